@@ -589,6 +589,10 @@ fn a_node_listens_where_it_did_before_tls_cluster() {
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     for tls_cluster in ["no", "yes"] {
         let mut node = Running::aikv(dir.path(), &[&options[..], &["--tls-cluster", tls_cluster]].concat());
+        // A node that is killed before it has acknowledged anything may begin anew, at any port.
+        let mut client = node.connect();
+        client.line("CLUSTER ADDSLOTSRANGE 0 16383");
+        until("a write", || matches!(client.line("INCR n"), Reply::Int(_)));
         node.kill();
     }
     let log = log_of(dir.path());
