@@ -32,17 +32,17 @@ use super::{prefetch, same_key};
 use crate::sys::pace;
 use handle::lend;
 use segment::{
-    DEEPEST, LONGEST, Segment, home, length_for, longer, slot_address, slot_window, slot_word, tag_of, window,
+    DEEPEST, LONGEST, Segment, home, length_for, longer, slot_address, slot_window, slot_word, window,
 };
 use std::marker::PhantomData;
 use std::ptr::NonNull;
 
 /// Two neighbour segments become one when together they hold at most this many elements: half of what a
 /// segment takes before it is split, so merging and splitting cannot alternate.
-const MERGED_MAX: u32 = 192;
+const MERGED_MAX: u32 = 224;
 /// Segments are made for no more than this many elements each: hashes are not even, and most segments shall
 /// have room for theirs before they have to be split.
-const EXPECTED_MAX: u32 = 360;
+const EXPECTED_MAX: u32 = 410;
 /// The directory is halved when it has this many words for every segment (and no segment needs the depth).
 const SPARSE_DIRECTORY: usize = 8;
 /// How many buckets ahead elements are prefetched when all of a segment are hashed again.
@@ -169,7 +169,7 @@ impl<E: Slot> Dict<E> {
             _ => self.make_room(hash),
         };
         let word = slot_word(element.into_ptr(), window);
-        let (mut place, steps) = segment.place(home, word, tag_of(hash));
+        let (mut place, steps) = segment.place(home, word);
         segment.count(1, steps);
         self.len += 1;
         if segment.is_crowded() {
@@ -214,44 +214,43 @@ impl<E: Slot> Dict<E> {
         prefetch(self.directory.as_ptr().wrapping_add(self.index(self.own(hash))));
     }
 
-    /// Second stage, when the directory word has arrived: fetches the home bucket.
+    /// Second stage, when the directory word has arrived: fetches the home bucket, and the next one, where
+    /// most of those lie that found it full.
     #[inline]
     pub fn prefetch_bucket(&self, hash: u64) {
         if let Some((segment, _, home)) = self.spot(hash) {
             prefetch(segment.bucket_ptr(home).as_ptr());
+            prefetch(segment.bucket_ptr(segment.after(home)).as_ptr());
         }
     }
 
-    /// For an element that is not there yet: its home bucket, and the counts of the segment.
+    /// For an element that is not there yet: its buckets, and the counts of the segment.
     #[inline]
     pub fn prefetch_insertion(&self, hash: u64) {
-        if let Some((segment, _, home)) = self.spot(hash) {
-            prefetch(segment.bucket_ptr(home).as_ptr());
+        self.prefetch_bucket(hash);
+        if let Some((segment, ..)) = self.spot(hash) {
             prefetch(std::ptr::from_ref(segment.header()));
         }
     }
 
-    /// Third stage, when the home bucket has arrived: fetches the likely element, with the second line where
+    /// Third stage, when the buckets have arrived: fetches the likely element, with the second line where
     /// its first `reach` bytes (at most 64) cross into it. Where there is none, an insertion will count.
     #[inline]
     pub fn prefetch_entry(&self, hash: u64, reach: usize) {
-        let Some((segment, window, home)) = self.spot(hash) else { return };
-        let bucket = segment.bucket(home);
-        let mut found = false;
-        for lane in bucket.lanes_with(tag_of(hash)) {
-            let word = bucket.words[lane as usize];
-            if slot_window(word) == window {
-                found = true;
-                let address = slot_address(word).as_ptr();
+        let Some((segment, window, mut index)) = self.spot(hash) else { return };
+        for _ in 0..2 {
+            let bucket = segment.bucket(index);
+            if let Some(lane) = bucket.lanes_with(window).next() {
+                let address = slot_address(bucket.words[lane as usize]).as_ptr();
                 prefetch(address);
-                if (address.addr() & 63) + reach >= 64 {
-                    prefetch(address.wrapping_add(reach));
-                }
+                return prefetch(address.wrapping_add(reach));
+            }
+            if bucket.is_full() {
+                index = segment.after(index);
             }
         }
-        if !found {
-            prefetch(std::ptr::from_ref(segment.header()));
-        }
+        prefetch(segment.bucket_ptr(index).as_ptr());
+        prefetch(std::ptr::from_ref(segment.header()));
     }
 
     /// Removes and drops all elements at once. For big tables see `drain_some`.
@@ -288,13 +287,11 @@ impl<E: Slot> Dict<E> {
     fn drain_segment(&mut self, mut segment: Segment, max: usize) -> usize {
         let mut dropped = 0;
         for index in 0..segment.length {
-            for lane in segment.bucket(index).occupied() {
+            for lane in segment.bucket(index).occupied().rev() {
                 if dropped == max {
                     return dropped;
                 }
-                let bucket = segment.bucket_mut(index);
-                let address = slot_address(bucket.words[lane as usize]);
-                bucket.vacate(lane);
+                let address = slot_address(segment.bucket_mut(index).vacate(lane));
                 segment.header_mut().count -= 1;
                 self.len -= 1;
                 dropped += 1;
@@ -347,26 +344,21 @@ impl<E: Slot> Dict<E> {
         Some(unsafe { Segment::spot(word, own) })
     }
 
-    /// The lookup: probes from the home bucket on as long as elements have passed the bucket.
+    /// The lookup: probes from the home bucket on as long as buckets are full.
     #[inline(always)]
     fn find(&self, hash: u64, mut is_it: impl FnMut(&E) -> bool) -> Option<Found> {
         let (segment, window, home) = self.spot(hash)?;
-        let tag = tag_of(hash);
         let mut index = home;
         loop {
             let bucket = segment.bucket(index);
-            for lane in bucket.lanes_with(tag) {
-                let word = bucket.words[lane as usize];
-                if slot_window(word) != window {
-                    continue;
-                }
-                let address = slot_address(word);
+            for lane in bucket.lanes_with(window) {
+                let address = slot_address(bucket.words[lane as usize]);
                 // SAFETY: an occupied lane holds a live element, and the table is borrowed.
                 if is_it(unsafe { lend(&address) }) {
                     return Some(Found { segment, bucket: index, lane });
                 }
             }
-            if bucket.overflow() == 0 {
+            if !bucket.is_full() {
                 return None;
             }
             index = segment.after(index);
@@ -485,11 +477,11 @@ impl<E: Slot> Dict<E> {
     fn replace(&mut self, own: u64, segment: Segment, mut new: Segment) {
         let mut steps = 0;
         if segment.is_scattered() || new.is_scattered() {
-            segment.for_each(|word, tag| steps += self.place_anew(&mut new, word, tag));
+            segment.for_each(|word| steps += self.place_anew(&mut new, word));
         } else {
             let (depth, length) = (new.depth, new.length);
-            segment.for_each(|word, tag| {
-                steps += new.place(home(slot_window(word), depth, length), word, tag).1;
+            segment.for_each(|word| {
+                steps += new.place(home(slot_window(word), depth, length), word).1;
             });
         }
         new.count(segment.header().count as i32, steps);
@@ -499,9 +491,9 @@ impl<E: Slot> Dict<E> {
 
     /// Places an element from another segment, with a window computed from its key; gives the steps.
     #[inline(always)]
-    fn place_anew(&self, new: &mut Segment, word: u64, tag: u8) -> i64 {
+    fn place_anew(&self, new: &mut Segment, word: u64) -> i64 {
         let window = new.window(self.own_of(word));
-        new.place(new.home(window), slot_word(slot_address(word), window), tag).1
+        new.place(new.home(window), slot_word(slot_address(word), window)).1
     }
 
     /// Lets the directory name a segment that has just been filled.
@@ -528,7 +520,7 @@ impl<E: Slot> Dict<E> {
             false => (slot_window(word) >> (15 - (depth & 3)) & 1) as usize,
         };
         let mut counts = [0u32; 2];
-        segment.for_each(|word, _| counts[side_of(self, word)] += 1);
+        segment.for_each(|word| counts[side_of(self, word)] += 1);
         let mut halves = counts.map(|count| self.new_segment(length_for(count), depth + 1));
         let mut steps = [0; 2];
         let scattered = segment.is_scattered() || halves.iter().any(Segment::is_scattered);
@@ -536,10 +528,10 @@ impl<E: Slot> Dict<E> {
             self.place_rehashed(segment, &mut halves, &mut steps, |word| side_of(self, word));
         } else {
             let lengths = [halves[0].length, halves[1].length];
-            segment.for_each(|word, tag| {
+            segment.for_each(|word| {
                 let side = (slot_window(word) >> (15 - (depth & 3)) & 1) as usize;
                 let home = home(slot_window(word), depth + 1, lengths[side]);
-                steps[side] += halves[side].place(home, word, tag).1;
+                steps[side] += halves[side].place(home, word).1;
             });
         }
         if depth + 1 == self.depth() {
@@ -577,7 +569,7 @@ impl<E: Slot> Dict<E> {
             for lane in bucket.occupied() {
                 let word = bucket.words[lane as usize];
                 let side = side_of(word);
-                steps[side] += self.place_anew(&mut halves[side], word, bucket.tag(lane));
+                steps[side] += self.place_anew(&mut halves[side], word);
             }
         }
     }
@@ -620,13 +612,13 @@ impl<E: Slot> Dict<E> {
             // When the window moves back by four bits, these are the ones the directory has told apart.
             let regained =
                 if depth.is_multiple_of(4) { Some(window(half_own, depth - 1) & 0xf000) } else { None };
-            half.for_each(|word, tag| {
+            half.for_each(|word| {
                 let window = match regained {
                     _ if half.is_scattered() => merged.window(self.own_of(word)),
                     Some(bits) => bits | slot_window(word) >> 4,
                     None => slot_window(word),
                 };
-                steps += merged.place(merged.home(window), slot_word(slot_address(word), window), tag).1;
+                steps += merged.place(merged.home(window), slot_word(slot_address(word), window)).1;
             });
         }
         merged.count(count as i32, steps);

@@ -3,7 +3,7 @@
 
 use super::handle::{Mut, Slot};
 use super::segment::{LINE, Segment, home, slot_address, window};
-use super::walk::{CURSOR_BITS, next_cursor};
+use super::walk::{CURSOR_BITS, cursor_behind, next_cursor};
 use super::{Dict, Found};
 use crate::collections::prefetch;
 use crate::collections::relocate::relocate_vec;
@@ -14,7 +14,7 @@ const AHEAD: u32 = 2;
 
 impl<E: Slot> Dict<E> {
     /// Moves blocks of one bucket: at the first of a segment that of the segment, at the first of all that of
-    /// the directory, and whatever `each` moves of the bucket's elements (up to 7, for as long as nothing
+    /// the directory, and whatever `each` moves of the bucket's elements (up to 8, for as long as nothing
     /// collides). Gives the cursor to go on from; 0 is the start and the end, as in `Dict::scan`. Between the
     /// calls anything may happen to the table: a bucket may then come twice or be left out.
     ///
@@ -47,6 +47,16 @@ impl<E: Slot> Dict<E> {
             end if end == 1 << CURSOR_BITS => 0,
             next => next,
         }
+    }
+
+    /// Moves the block of one segment and looks at no element. Cursors are those of `relocate_some`.
+    pub fn relocate_segment(&mut self, cursor: u64, mover: &mut Mover) -> u64 {
+        let hash = cursor << (64 - CURSOR_BITS);
+        let Some(mut segment) = self.segment(hash) else { return 0 };
+        if segment.relocate(mover) {
+            self.point(hash, segment);
+        }
+        cursor_behind(segment, cursor) & ((1 << CURSOR_BITS) - 1)
     }
 
     /// Fetches the elements that a walk comes to next, which lie anywhere in memory.

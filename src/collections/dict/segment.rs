@@ -4,9 +4,12 @@
 //! touches and why moving elements between segments needs no look at the elements.
 //!
 //! Bits of a hash, from the top: `depth` bits choose the segment, the next bits say where in the segment
-//! (as a fraction of its length, so the order in a segment is the order of the hashes), the lowest 8 are
-//! the tag. A slot keeps the 16 hash bits of a window that starts at `depth` rounded down to a multiple of
-//! four: enough to find the place again after a regrowth or three splits out of four.
+//! (as a fraction of its length, so the order in a segment is the order of the hashes). A slot keeps the 16
+//! hash bits of a window that starts at `depth` rounded down to a multiple of four: enough to tell nearly all
+//! others of its bucket from it, and to find the place again after a regrowth or three splits out of four.
+//!
+//! All buckets between an element's home and its place are full, so a lookup ends at the first that is not.
+//! A removal keeps that true by moving elements back (Knuth's algorithm 6.4R): no marks stay behind.
 //!
 //! A segment whose elements crowd together, as only chosen ones do, is *scattered*: its elements lie where a
 //! salt of its own puts them, and their slots keep 16 bits of the salted hash. Then its order is no longer
@@ -15,10 +18,11 @@
 
 use crate::sys::defrag::Mover;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
+use std::ops::Range;
 use std::ptr::NonNull;
 
 /// Slots of a bucket.
-pub(super) const LANES: u32 = 7;
+pub(super) const LANES: u32 = 8;
 /// Buckets of the longest regular segment; it and its header fill 4096 bytes. Only a segment that may not
 /// be split (see `depth_limit`) grows longer.
 pub(super) const LONGEST: u32 = 63;
@@ -29,15 +33,12 @@ pub(super) const DEEPEST: u32 = 32;
 const LENGTHS: [u32; 13] = [1, 2, 3, 5, 7, 11, 15, 23, 31, 39, 47, 55, LONGEST];
 pub(super) const LINE: usize = 64;
 const POINTER: u64 = (1 << 48) - 1;
-const LOW_BITS: u64 = 0x0001_0101_0101_0101;
-const SEVEN_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
-const LANE_MARKS: u64 = 0x0080_8080_8080_8080;
-const OVERFLOW_ONE: u64 = 1 << 56;
-const OVERFLOW_MAX: u64 = 0xff;
+/// The slot word of a lane without an element.
+const FREE: u64 = 0;
 /// In a directory word: the segment is scattered, its length and salt stand in the header.
 const SCATTERED: u32 = 0xffff;
 /// A segment is crowded when its elements are on average more than so many buckets away from home. Good
-/// hashes do that to one full segment in 30,000 (on average it is 0.44).
+/// hashes hardly ever do that: in a full segment it is less than half a bucket.
 const CROWDED_STEPS: i64 = 2;
 
 /// First bit (from the top) of the window of hash bits kept in the slots of a segment of this depth.
@@ -70,12 +71,6 @@ pub(super) fn home(window: u64, depth: u32, length: u32) -> u32 {
     ((fraction(window, depth) * u64::from(length)) >> fraction_bits(depth)) as u32
 }
 
-/// The tag of a hash: its lowest 8 bits, but never 0, which marks a free lane.
-#[inline(always)]
-pub(super) fn tag_of(hash: u64) -> u8 {
-    (hash as u8).max(1)
-}
-
 /// A slot word: address below, window above.
 #[inline(always)]
 pub(super) fn slot_word(address: NonNull<u8>, window: u64) -> u64 {
@@ -100,17 +95,15 @@ pub(super) fn slot_window(word: u64) -> u64 {
     word >> 48
 }
 
-/// One cache line: seven slot words and a word with seven tags (byte i for lane i) and, in the top byte,
-/// how many elements passed this full bucket on the way to a later one.
+/// One cache line of slot words. Lanes are filled from the first on.
 #[repr(C, align(64))]
 pub(super) struct Bucket {
     pub(super) words: [u64; LANES as usize],
-    meta: u64,
 }
 
-/// Lanes of a bucket, lowest first.
+/// Lanes of a bucket, a bit each, lowest first.
 #[derive(Clone, Copy)]
-pub(super) struct Lanes(u64);
+struct Lanes(u8);
 
 impl Iterator for Lanes {
     type Item = u32;
@@ -120,65 +113,72 @@ impl Iterator for Lanes {
         if self.0 == 0 {
             return None;
         }
-        let lane = self.0.trailing_zeros() / 8;
+        let lane = self.0.trailing_zeros();
         self.0 &= self.0 - 1;
         Some(lane)
     }
 }
 
 impl Bucket {
-    /// The lanes that hold this tag; exact, so tag 0 gives the free lanes.
+    /// The lanes that hold an element with this window.
     #[inline(always)]
-    pub(super) fn lanes_with(&self, tag: u8) -> Lanes {
-        let x = self.meta ^ (u64::from(tag) * LOW_BITS);
-        Lanes(!(((x & SEVEN_BITS) + SEVEN_BITS) | x) & LANE_MARKS)
+    pub(super) fn lanes_with(&self, window: u64) -> impl Iterator<Item = u32> {
+        // Free lanes look like window 0.
+        self.compare(window).take_while(|&lane| self.words[lane as usize] != FREE)
+    }
+
+    /// The lanes whose top 16 bits are these, all at once: a branch for each would mostly be guessed wrong.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    fn compare(&self, window: u64) -> Lanes {
+        use core::arch::x86_64::*;
+        // SAFETY: every x86-64 has SSE2, and all bits are valid as vectors.
+        unsafe {
+            let [a, b, c, d] = std::mem::transmute::<[u64; LANES as usize], [__m128; 4]>(self.words);
+            let tops = |x, y| _mm_srai_epi32::<16>(_mm_castps_si128(_mm_shuffle_ps::<0b11_01_11_01>(x, y)));
+            let windows = _mm_packs_epi32(tops(a, b), tops(c, d));
+            let same = _mm_cmpeq_epi16(windows, _mm_set1_epi16(window as i16));
+            Lanes(_mm_movemask_epi8(_mm_packs_epi16(same, same)) as u8)
+        }
+    }
+
+    #[cfg(not(target_arch = "x86_64"))]
+    #[inline(always)]
+    fn compare(&self, window: u64) -> Lanes {
+        self.lanes_where(|word| slot_window(word) == window)
+    }
+
+    /// The lanes whose word `accepts` says yes to; it is asked for free ones, too.
+    #[inline(always)]
+    fn lanes_where(&self, accepts: impl Fn(u64) -> bool) -> Lanes {
+        Lanes(self.words.iter().rev().fold(0, |lanes, &word| lanes << 1 | u8::from(accepts(word))))
     }
 
     /// The lanes that hold an element.
     #[inline(always)]
-    pub(super) fn occupied(&self) -> Lanes {
-        Lanes(self.lanes_with(0).0 ^ LANE_MARKS)
+    pub(super) fn occupied(&self) -> Range<u32> {
+        0..self.first_free() as u32 + u32::from(self.is_full())
     }
 
-    /// The tag of a lane.
+    /// Whether elements that are at home here, or before, may lie behind it.
     #[inline(always)]
-    pub(super) fn tag(&self, lane: u32) -> u8 {
-        (self.meta >> (lane * 8)) as u8
+    pub(super) fn is_full(&self) -> bool {
+        self.words[LANES as usize - 1] != FREE
     }
 
-    /// How many elements passed this bucket; 255 means "that many or more".
+    /// By halves; the last lane of a full bucket.
     #[inline(always)]
-    pub(super) fn overflow(&self) -> u64 {
-        self.meta >> 56
+    fn first_free(&self) -> usize {
+        let skip = |lane: usize, step: usize| lane + step * usize::from(self.words[lane + step - 1] != FREE);
+        skip(skip(skip(0, 4), 2), 1)
     }
 
-    /// Fills a free lane.
+    /// Takes the word out of an occupied lane; that of the last one takes its place.
     #[inline(always)]
-    fn fill(&mut self, lane: u32, word: u64, tag: u8) {
-        self.words[lane as usize] = word;
-        self.meta |= u64::from(tag) << (lane * 8);
-    }
-
-    /// Frees a lane; its word is stale from now on.
-    #[inline(always)]
-    pub(super) fn vacate(&mut self, lane: u32) {
-        self.meta &= !(0xff << (lane * 8));
-    }
-
-    #[inline(always)]
-    fn count_passer(&mut self) {
-        if self.overflow() < OVERFLOW_MAX {
-            self.meta += OVERFLOW_ONE;
-        }
-    }
-
-    /// Once saturated the count is lost, and the bucket stays marked until the segment is rebuilt.
-    #[inline(always)]
-    fn forget_passer(&mut self) {
-        debug_assert!(self.overflow() > 0);
-        if self.overflow() < OVERFLOW_MAX {
-            self.meta -= OVERFLOW_ONE;
-        }
+    pub(super) fn vacate(&mut self, lane: u32) -> u64 {
+        let last = self.occupied().end as usize - 1;
+        self.words.swap(lane as usize, last);
+        std::mem::replace(&mut self.words[last], FREE)
     }
 }
 
@@ -410,46 +410,63 @@ impl Segment {
     /// Puts an element in the first free lane from its home on, and gives the place of its word and the steps
     /// to it. The segment must have a free lane; counting is left to the caller.
     #[inline(always)]
-    pub(super) fn place(&mut self, home: u32, word: u64, tag: u8) -> (NonNull<u64>, i64) {
+    pub(super) fn place(&mut self, home: u32, word: u64) -> (NonNull<u64>, i64) {
         let mut index = home;
         let mut steps = 0;
         loop {
             let bucket = self.bucket_mut(index);
-            if let Some(lane) = bucket.lanes_with(0).next() {
-                bucket.fill(lane, word, tag);
-                return (NonNull::from(&mut bucket.words[lane as usize]), steps);
+            if !bucket.is_full() {
+                let place = &mut bucket.words[bucket.first_free()];
+                *place = word;
+                return (NonNull::from(place), steps);
             }
-            bucket.count_passer();
             index = self.after(index);
             steps += 1;
         }
     }
 
-    /// Frees a lane and takes the element out of all counts.
+    /// Buckets between the home of a slot word and the bucket `index`.
     #[inline(always)]
-    pub(super) fn take(&mut self, index: u32, lane: u32) -> u64 {
-        let bucket = self.bucket_mut(index);
-        let word = bucket.words[lane as usize];
-        bucket.vacate(lane);
-        let mut passed = self.home_of(word);
-        let mut steps = 0;
-        while passed != index {
-            self.bucket_mut(passed).forget_passer();
-            passed = self.after(passed);
-            steps += 1;
+    pub(super) fn steps(&self, word: u64, index: u32) -> u32 {
+        let home = self.home_of(word);
+        index + if index < home { self.length } else { 0 } - home
+    }
+
+    /// Takes an element out of its lane and out of the counts. Others may move.
+    #[inline]
+    pub(super) fn take(&mut self, mut index: u32, mut lane: u32) -> u64 {
+        let word = self.bucket(index).words[lane as usize];
+        let mut steps = i64::from(self.steps(word, index));
+        while let Some((from, from_lane, nearer)) = self.passer_of(index) {
+            self.bucket_mut(index).words[lane as usize] = self.bucket(from).words[from_lane as usize];
+            (index, lane) = (from, from_lane);
+            steps += i64::from(nearer);
         }
+        self.bucket_mut(index).vacate(lane);
         self.count(-1, -steps);
         word
     }
 
-    /// Hands every element (word, tag) to `each`, bucket by bucket.
+    /// The first element that found the bucket `passed` full: its bucket, its lane and the steps from there.
     #[inline(always)]
-    pub(super) fn for_each(&self, mut each: impl FnMut(u64, u8)) {
-        for index in 0..self.length {
-            let bucket = self.bucket(index);
-            for lane in bucket.occupied() {
-                each(bucket.words[lane as usize], bucket.tag(lane));
+    fn passer_of(&self, passed: u32) -> Option<(u32, u32, u32)> {
+        let (mut index, mut steps) = (passed, 1);
+        while self.bucket(index).is_full() && steps < self.length {
+            index = self.after(index);
+            let has_passed = |word| (word != FREE) & (self.steps(word, index) >= steps);
+            if let Some(lane) = self.bucket(index).lanes_where(has_passed).next() {
+                return Some((index, lane, steps));
             }
+            steps += 1;
+        }
+        None
+    }
+
+    /// Hands the word of every element to `each`, bucket by bucket.
+    #[inline(always)]
+    pub(super) fn for_each(&self, mut each: impl FnMut(u64)) {
+        for index in 0..self.length {
+            self.bucket(index).words.iter().take_while(|&&word| word != FREE).for_each(|&word| each(word));
         }
     }
 }
@@ -467,23 +484,23 @@ mod tests {
         }
         assert_eq!(size_of::<Bucket>(), LINE);
         assert_eq!(size_of::<Header>(), LINE);
-        assert_eq!(limit_of(LONGEST), 399);
+        assert_eq!(limit_of(LONGEST), 456);
     }
 
     #[test]
-    fn tags_match_exactly() {
-        let mut bucket = Bucket { words: [0; 7], meta: 0 };
-        assert_eq!(bucket.lanes_with(0).count(), 7);
-        bucket.fill(2, 1, 1);
-        bucket.fill(3, 2, 255);
-        bucket.count_passer();
-        assert_eq!(bucket.lanes_with(1).collect::<Vec<_>>(), [2]);
-        assert_eq!(bucket.lanes_with(255).collect::<Vec<_>>(), [3]);
-        assert_eq!(bucket.lanes_with(0).collect::<Vec<_>>(), [0, 1, 4, 5, 6]);
-        assert_eq!(bucket.occupied().collect::<Vec<_>>(), [2, 3]);
-        bucket.vacate(2);
-        bucket.forget_passer();
-        assert_eq!(bucket.meta, 255 << 24);
+    fn windows_match_exactly() {
+        let windows = [0xffff, 0, 0x8000, 7, 0x7fff, 7, 0x0700, 0];
+        let mut bucket = Bucket { words: windows.map(|window| window << 48 | POINTER) };
+        for len in (0..=LANES).rev() {
+            assert_eq!((bucket.occupied(), bucket.is_full()), (0..len, len == LANES));
+            for window in windows.into_iter().chain([1]) {
+                let lanes = (0..len).filter(|&lane| slot_window(bucket.words[lane as usize]) == window);
+                assert!(bucket.lanes_with(window).eq(lanes), "{window:x} among {len}");
+            }
+            if len > 0 {
+                assert_ne!(bucket.vacate(len / 3), FREE);
+            }
+        }
     }
 
     #[test]

@@ -66,10 +66,10 @@ fn check<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>) {
         let words = 1 << (dict.depth() - segment.depth);
         assert_eq!(index % words, 0);
         assert!(dict.directory[index..index + words].iter().all(|&word| word == segment.pack()));
-        let mut passers = vec![0u64; segment.length as usize];
         let (mut count, mut steps) = (0, 0);
         for bucket_index in 0..segment.length {
             let bucket = segment.bucket(bucket_index);
+            assert!(bucket.words[bucket.occupied().len()..].iter().all(|&word| word == 0));
             for lane in bucket.occupied() {
                 let word = bucket.words[lane as usize];
                 let address = slot_address(word);
@@ -78,19 +78,14 @@ fn check<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>) {
                 let own = dict.own(hash);
                 assert_eq!(dict.index(own) & !(words - 1), index);
                 assert_eq!(slot_window(word), segment.window(own));
-                assert_eq!(bucket.tag(lane), tag_of(hash));
                 let mut passed = segment.home_of(word);
                 while passed != bucket_index {
-                    passers[passed as usize] += 1;
+                    assert!(segment.bucket(passed).is_full(), "a lookup gets as far as the element");
                     passed = segment.after(passed);
                     steps += 1;
                 }
                 count += 1;
             }
-        }
-        for (bucket_index, &passers) in passers.iter().enumerate() {
-            let overflow = segment.bucket(bucket_index as u32).overflow();
-            assert!(overflow == 255 || overflow == passers, "overflow {overflow}, passers {passers}");
         }
         let patience = segment.header().slack - (2 * i64::from(count) - steps);
         assert!(count == segment.header().count && patience >= 0 && segment.header().slack >= 0);
@@ -131,6 +126,7 @@ fn against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], ope
         cursor = dict.relocate_some(cursor, &mut mover, &mut |item, mover| {
             crate::collections::relocate::relocate_box(&mut item.0, mover);
         });
+        dict.relocate_segment(random.next() >> 16, &mut mover);
         let key = &keys[random.below(keys.len() as u64) as usize];
         let hash = hash_of::<CRAFTED>(key);
         let insert_percent = [90, 50, 10, 70, 0][operation / phase];
@@ -194,7 +190,7 @@ fn grows_and_shrinks_by_hundreds_of_thousands() {
     check(&dict);
     let full = dict.stats();
     println!("{full:?}");
-    assert!(cfg!(miri) || full.bytes < 15 * count as usize);
+    assert!(cfg!(miri) || full.bytes < 11 * count as usize);
     for number in 0..count {
         assert_eq!(dict.get(hash_key(&key_of(number)), &key_of(number)).map(|item| item.0.0), Some(number));
     }
@@ -232,7 +228,7 @@ fn survives_colliding_hashes() {
 
 #[test]
 fn tables_are_made_for_what_is_expected() {
-    for (expected, come) in [(0, 10), (360, 400), (361, 361), (1_000, 3_000), (50_000, 50_000), (100_000, 7)]
+    for (expected, come) in [(0, 10), (410, 460), (411, 411), (1_000, 3_000), (50_000, 50_000), (100_000, 7)]
     {
         let (mut dict, mut grown) = (Dict::<Plain>::new(), Dict::<Plain>::new());
         dict.expect(expected);

@@ -75,8 +75,9 @@ impl<'a, E: Slot> Iterator for Iter<'a, E> {
         loop {
             let segment = self.dict.segment_at(self.at.index)?;
             let bucket = segment.bucket(self.at.bucket);
-            if let Some(lane) = bucket.occupied().find(|&lane| lane >= self.lane) {
-                self.lane = lane + 1;
+            let lane = self.lane;
+            if bucket.occupied().contains(&lane) {
+                self.lane += 1;
                 // SAFETY: the lane is occupied, and the loan borrows the table.
                 return Some(unsafe { Ref::new(bucket.words[lane as usize]) });
             }
@@ -125,7 +126,7 @@ impl<E: Slot> Dict<E> {
     /// Visits all elements of a segment without order whose hash is not below the cursor `at`.
     fn scan_scattered(&self, segment: Segment, at: u64, visit: &mut dyn FnMut(Ref<'_, E>)) -> usize {
         let mut visited = 0;
-        segment.for_each(|word, _| {
+        segment.for_each(|word| {
             if self.own_of(word) >> (64 - CURSOR_BITS) >= at {
                 visited += 1;
                 // SAFETY: the lane is occupied, and the loan borrows the table.
@@ -145,6 +146,7 @@ impl<E: Slot> Dict<E> {
         let finer = at & ((1 << (CURSOR_BITS - 16 - window_start(depth))) - 1) != 0;
         let mut visited = 0;
         let mut index = home_index;
+        self.prefetch_ahead(self.index(at << (64 - CURSOR_BITS)), index);
         loop {
             let bucket = segment.bucket(index);
             for lane in bucket.occupied() {
@@ -161,7 +163,7 @@ impl<E: Slot> Dict<E> {
                 visited += 1;
                 visit(element);
             }
-            if bucket.overflow() == 0 {
+            if !bucket.is_full() {
                 return visited;
             }
             index = segment.after(index);
@@ -193,9 +195,9 @@ impl<E: Slot> Dict<E> {
             if bucket >= segment.length || index & (self.words_of(segment) - 1) != 0 {
                 continue;
             }
-            let lane = bits as u32 & 7;
+            let lane = bits as u32 % LANES;
             let bucket = segment.bucket(bucket);
-            if lane < LANES && bucket.tag(lane) != 0 {
+            if bucket.occupied().contains(&lane) {
                 // SAFETY: the lane is occupied, and the loan borrows the table.
                 return Some(unsafe { Ref::new(bucket.words[lane as usize]) });
             }
@@ -245,8 +247,7 @@ impl<E: Slot> Dict<E> {
             }
             let bucket = segment.bucket(at.bucket);
             for lane in bucket.occupied() {
-                let home = segment.home_of(bucket.words[lane as usize]);
-                let chain = (at.bucket + segment.length - home) % segment.length;
+                let chain = segment.steps(bucket.words[lane as usize], at.bucket);
                 stats.displaced += usize::from(chain > 0);
                 stats.steps += chain as usize;
                 stats.max_chain = stats.max_chain.max(chain);
@@ -307,7 +308,7 @@ impl<E: Slot> Dict<E> {
 }
 
 /// The first cursor of the next segment: 2^48 at the end of the table.
-fn cursor_behind(segment: Segment, at: u64) -> u64 {
+pub(super) fn cursor_behind(segment: Segment, at: u64) -> u64 {
     let all = 1 << (CURSOR_BITS - segment.depth);
     (at & !(all - 1)) + all
 }
