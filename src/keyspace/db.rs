@@ -2,13 +2,13 @@
 //! of tables ends here: others look up, walk, add and remove by the functions of [`Db`], which keep the
 //! counts and the deadlines right.
 
+use super::horizon::{Horizon, STEP_ENTRIES};
 use super::parts::deadline;
 use super::tables::{Counts, Table, Tables, Tally};
 use super::{Expiry, Key};
 use crate::collections::dict::{Dict, DictStats, Lookup, Mut, Ref};
 use crate::collections::hash::{hash_key, slot_in, with_slots};
 use crate::collections::wheel::Wheel;
-use crate::sys::defrag::Mover;
 use crate::util::rng::Rng;
 use crate::value::Entry;
 
@@ -19,8 +19,9 @@ const ENTRY_REACH: usize = 64;
 pub struct Db {
     tables: Tables,
     all: Counts,
-    /// Deadlines; made with the first.
+    /// Deadlines up to the horizon; made with the first.
     pub(super) wheel: Option<Box<Wheel>>,
+    horizon: Horizon,
 }
 
 /// Takes an entry that has left its table out of all counts.
@@ -33,6 +34,11 @@ fn forget(all: &mut Counts, tally: Option<Tally<'_>>, entry: &Entry) {
     }
 }
 
+/// The wheel, made now if there is none.
+fn wheel_in(place: &mut Option<Box<Wheel>>, now_ms: i64) -> &mut Wheel {
+    place.get_or_insert_with(|| Box::new(Wheel::new(now_ms)))
+}
+
 /// What a lookup found.
 pub(super) enum Live<'a> {
     Missing,
@@ -43,7 +49,12 @@ pub(super) enum Live<'a> {
 
 impl Default for Db {
     fn default() -> Db {
-        Db { tables: Tables::One(Dict::new()), all: Counts::default(), wheel: None }
+        Db {
+            tables: Tables::One(Dict::new()),
+            all: Counts::default(),
+            wheel: None,
+            horizon: Horizon::default(),
+        }
     }
 }
 
@@ -143,7 +154,7 @@ impl Db {
     pub(super) fn insert(&mut self, hash: u64, entry: Entry, now_ms: i64) -> Mut<'_, Entry> {
         self.count(hash, Counts::default(), Counts::of(&entry));
         if let Some(at) = deadline(&entry) {
-            self.wheel_at(now_ms).file(hash, at);
+            self.file_if_near(hash, at, now_ms);
         }
         self.tables.open(hash).0.insert_new(hash, entry)
     }
@@ -215,14 +226,13 @@ impl Db {
         self.tables.sample(rng, count, visit);
     }
 
-    /// Moves the blocks of some entries, and of tables, from a cursor on, as `scan` does.
-    pub(super) fn relocate_some(
+    /// Lets `step` move blocks of the table at a cursor, and gives the cursor to go on from, as `scan` does.
+    pub(super) fn relocate_by(
         &mut self,
         cursor: u64,
-        mover: &mut Mover,
-        each: &mut dyn FnMut(&mut Entry, &mut Mover),
+        step: impl FnOnce(&mut Dict<Entry>, u64) -> u64,
     ) -> u64 {
-        self.tables.relocate_some(cursor, mover, each)
+        self.tables.relocate_by(cursor, step)
     }
 
     // ---- deadlines ----
@@ -252,7 +262,7 @@ impl Db {
         if let Some(at) = new.0
             && old.0.is_none_or(|old| at < old)
         {
-            self.wheel_at(now_ms).file(hash, at);
+            self.file_if_near(hash, at, now_ms);
         }
     }
 
@@ -264,9 +274,33 @@ impl Db {
         }
     }
 
-    /// The wheel, made now if there is none.
-    fn wheel_at(&mut self, now_ms: i64) -> &mut Wheel {
-        self.wheel.get_or_insert_with(|| Box::new(Wheel::new(now_ms)))
+    fn file_if_near(&mut self, hash: u64, at_ms: i64, now_ms: i64) {
+        self.horizon.draw_near(self.all, now_ms);
+        if self.horizon.covers(at_ms) {
+            wheel_in(&mut self.wheel, now_ms).file(hash, at_ms);
+        }
+    }
+
+    /// How far ahead the wheel knows deadlines.
+    pub(super) fn horizon(&self) -> Horizon {
+        self.horizon
+    }
+
+    /// When [`Db::look_ahead`] has work.
+    #[inline]
+    pub(super) fn look_ahead_ms(&self, now_ms: i64) -> Option<i64> {
+        self.horizon.due_ms(self.all, now_ms)
+    }
+
+    /// Files some of the deadlines that have come near, if that is due.
+    pub(super) fn look_ahead(&mut self, now_ms: i64) {
+        let Some(walk) = self.horizon.begin_step(self.all, now_ms) else { return };
+        let cursor = self.tables.scan(walk.cursor, STEP_ENTRIES, &mut |entry| {
+            if let Some(at) = deadline(entry).filter(|at| *at > walk.from_ms && self.horizon.covers(*at)) {
+                wheel_in(&mut self.wheel, now_ms).file(hash_key(entry.key()), at);
+            }
+        });
+        self.horizon.end_step(walk, cursor, now_ms);
     }
 
     // ---- slots, in a database that is kept by slot ----
@@ -296,7 +330,7 @@ impl Db {
                 let hash = hash_key(entry.key());
                 debug_assert_eq!(slot_in(hash), usize::from(slot), "a table is put in the slot of its keys");
                 if let Some(at) = deadline(&entry) {
-                    self.wheel_at(now_ms).file(hash, at);
+                    self.file_if_near(hash, at, now_ms);
                 }
             }
         }

@@ -167,9 +167,13 @@ impl Keyspace {
         sample_volatile(d, rng, POOL_SIZE, &mut |hash, e| {
             found = found.or_else(|| is_one(hash, e).then_some(hash));
         });
-        // Only others were seen. The wheel has every one that there is, and few items besides.
-        let wheel = d.wheel.as_ref()?;
-        found.or_else(|| wheel.find(&mut |hash| d.by_hash(hash, |e| is_one(hash, e)).is_some()))
+        // Only others were seen. The wheel has every one up to its horizon, and few items besides.
+        let near = || d.wheel.as_ref()?.find(&mut |hash| d.by_hash(hash, |e| is_one(hash, e)).is_some());
+        let far = || {
+            let mut entries = (!d.horizon().is_endless()).then(|| d.iter())?;
+            entries.find_map(|e| Some(hash_key(e.key())).filter(|hash| is_one(*hash, &e)))
+        };
+        found.or_else(near).or_else(far)
     }
 }
 
@@ -182,7 +186,7 @@ fn may_go(hidden: &Option<Box<[bool]>>, scope: Scope, hash: u64, entry: &Entry) 
 /// Visits about `samples` volatile entries at random, with their hashes. Where they are not too rare they
 /// are picked out of the table; else the wheel knows them, though it prefers those whose deadline was set
 /// lately.
-fn sample_volatile(d: &Db, rng: &mut Rng, samples: usize, visit: &mut dyn FnMut(u64, &Entry)) {
+pub(super) fn sample_volatile(d: &Db, rng: &mut Rng, samples: usize, visit: &mut dyn FnMut(u64, &Entry)) {
     if d.volatile() == 0 {
         return;
     }

@@ -1,7 +1,7 @@
 //! Active expiry: keys, and fields of hashes, go at their time, whatever else has a TTL. The wheel says which
 //! hashes are due; the entry says whether it is true.
 
-use super::parts::{TURN_FIELDS, deadline, has_deadline};
+use super::parts::{HIDDEN_MS, TURN_FIELDS, deadline, has_deadline};
 use super::{Db, Expiry, Keyspace};
 use crate::collections::wheel::Advance;
 
@@ -24,8 +24,8 @@ impl Db {
 }
 
 impl Keyspace {
-    /// The earliest time at which [`Keyspace::expire_due`] has work, if any: a key may be due, or a wheel
-    /// has to be swept, which is at once.
+    /// The earliest time at which [`Keyspace::expire_due`] has work, if any: a key may be due, a horizon
+    /// has to move on, or a wheel has to be swept, which is at once.
     pub fn next_expiry_ms(&self) -> Option<i64> {
         let removes = self.expiry == Expiry::Remove;
         let next = |d: &Db| {
@@ -35,11 +35,13 @@ impl Keyspace {
                 false => removes.then_some(due_ms),
             }
         };
-        self.dbs.iter().filter_map(next).min()
+        let timed = self.dbs.iter().filter(|d| d.wheel.is_some() || !d.horizon().is_endless());
+        timed.flat_map(|d| [next(d), d.look_ahead_ms(self.now_ms)]).flatten().min()
     }
 
     /// Removes keys that are due, if that is for this server to do. True if the budget ended before the work.
     pub fn expire_due(&mut self) -> bool {
+        self.dbs.iter_mut().for_each(|d| d.look_ahead(self.now_ms));
         if self.expiry != Expiry::Remove {
             return self.sweep_wheels();
         }
@@ -58,7 +60,8 @@ impl Keyspace {
         let mut more = false;
         for d in self.dbs.iter_mut().filter(|d| d.wheel_is_stale()) {
             let Some(mut wheel) = d.wheel.take() else { continue };
-            let mut look = |hash| d.by_hash(hash, has_deadline).and_then(|entry| deadline(&entry));
+            let mut look =
+                |hash| deadline(&*d.by_hash(hash, has_deadline)?).filter(|at| d.horizon().covers(*at));
             more |= wheel.compact(SWEEP_BUDGET, &mut look) == Advance::More;
             if !wheel.is_empty() {
                 d.wheel = Some(wheel);
@@ -72,7 +75,10 @@ impl Keyspace {
         let Some(mut wheel) = self.dbs[db].wheel.take() else { return false };
         let stale = wheel.len() > stale_from(&self.dbs[db]);
         let mut fields = TURN_FIELDS;
-        let mut resolve = |hash| self.resolve_due(db, hash, &mut fields);
+        // What is over and has to wait is given a later time, at which no walk would look for it.
+        let horizon = self.dbs[db].horizon();
+        let stays = |at: &i64| horizon.covers(*at) || *at <= now_ms + HIDDEN_MS;
+        let mut resolve = |hash| self.resolve_due(db, hash, &mut fields).filter(stays);
         let mut advance = wheel.advance(now_ms, TURN_BUDGET, &mut resolve);
         if stale {
             advance = wheel.compact(TURN_BUDGET, &mut resolve);
@@ -87,6 +93,8 @@ impl Keyspace {
 #[cfg(test)]
 pub(super) mod tests {
     use super::super::access::{AccessClock, Policy};
+    use super::super::evict::{Order, Scope};
+    use super::super::horizon::{MANY, REACH_MS};
     use super::super::{Free, Key, Ttl};
     use super::*;
     use crate::collections::entry::NewPayload;
@@ -137,6 +145,79 @@ pub(super) mod tests {
         assert_eq!(ks.db(0).len() as i64, many);
         assert_eq!(ks.stats.expired, 1000);
         assert!(turns <= 4, "{turns} turns");
+    }
+
+    /// Lets time pass as the loop does, which sleeps until there is work.
+    fn sleep_until(ks: &mut Keyspace, until_ms: i64) {
+        while let Some(at) = ks.next_expiry_ms().filter(|at| *at <= until_ms) {
+            ks.begin(at.max(ks.now_ms()));
+            ks.expire_due();
+        }
+        ks.begin(until_ms);
+    }
+
+    /// Keys `k0`, `k1`, ... of which most are beyond the horizon.
+    fn with_far_deadlines(keys: usize, at_ms: i64) -> Keyspace {
+        let mut ks = keyspace(1);
+        (0..keys).for_each(|i| set(&mut ks, 0, &format!("k{i}"), Ttl::At(at_ms)));
+        assert!(ks.dbs[0].wheel.as_ref().is_some_and(|wheel| wheel.len() < MANY));
+        ks
+    }
+
+    #[test]
+    fn far_deadlines_are_kept_to_the_millisecond_by_who_was_a_replica_meanwhile() {
+        let at_ms = START_MS + 10 * REACH_MS;
+        let mut ks = with_far_deadlines(3 * MANY, at_ms);
+        assert_eq!(ks.average_ttl_ms(0), 10 * REACH_MS);
+        ks.expiry = Expiry::Hide;
+        sleep_until(&mut ks, at_ms - 1);
+        assert_eq!(ks.db(0).len(), 3 * MANY);
+        ks.expiry = Expiry::Remove;
+        sleep_until(&mut ks, at_ms);
+        assert!(ks.db(0).is_empty());
+        sleep_until(&mut ks, at_ms + 1);
+        assert_eq!(ks.next_expiry_ms(), None, "nobody walks through keys without deadlines");
+    }
+
+    #[test]
+    fn far_deadlines_are_evicted_to_the_last_also_before_any_walk() {
+        let mut ks = with_far_deadlines(MANY + 200, i64::MAX);
+        (0..MANY).for_each(|i| set(&mut ks, 0, &format!("k{i}"), Ttl::Clear));
+        while ks.evict_one(Scope::Volatile, Order::Idleness, 5).is_some() {}
+        assert_eq!((ks.db(0).len(), ks.db(0).volatile()), (MANY, 0));
+    }
+
+    #[test]
+    fn deadlines_on_both_sides_of_a_horizon_agree_with_a_model() {
+        let (mut rng, mut ks) = (Rng::from_seed(test_seed()), keyspace(1));
+        let mut model: HashMap<u64, i64> = HashMap::new();
+        let mut were_endless = Vec::new();
+        for round in 0..120 {
+            // Volatile keys become many and rare in turns.
+            let volatile_percent = [95, 2][round / 30 % 2];
+            for _ in 0..MANY / 3 {
+                let (key, at) = (rng.below(3 * MANY as u64), ks.now_ms() + 1 + rng.below(1 << 23) as i64);
+                let at = Some(at).filter(|_| rng.below(100) < volatile_percent);
+                set(&mut ks, 0, &key.to_string(), at.map_or(Ttl::Clear, Ttl::At));
+                model.insert(key, at.unwrap_or(i64::MAX));
+            }
+            let (now_ms, some_ms) = (ks.now_ms(), rng.below(REACH_MS as u64) as i64);
+            match rng.below(10) {
+                // The clock is set.
+                0 => ks.begin(now_ms + 2 * some_ms),
+                1 => ks.begin(now_ms - some_ms),
+                2..=4 => sleep_until(&mut ks, now_ms + some_ms / 2),
+                _ => {
+                    let step_ms = ks.dbs[0].look_ahead_ms(now_ms);
+                    sleep_until(&mut ks, step_ms.unwrap_or(now_ms));
+                }
+            }
+            settle(&mut ks);
+            model.retain(|_, at| *at > ks.now_ms());
+            assert_eq!(ks.db(0).len(), model.len(), "round {round}");
+            were_endless.push(ks.dbs[0].horizon().is_endless());
+        }
+        assert!(were_endless.contains(&false));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Operations on whole keys and databases: rename, move, copy, random, scan, flush, swap.
 
 use super::change::Change;
+use super::evict::sample_volatile;
 use super::{Db, Expiry, Free, Key, Keyspace};
 use crate::collections::dict::Ref;
 use crate::collections::hash::slot_in;
@@ -123,18 +124,11 @@ impl Keyspace {
     /// Mean time to live of some volatile keys, in milliseconds (INFO's avg_ttl).
     pub fn average_ttl_ms(&self, db: usize) -> i64 {
         const SAMPLES: usize = 64;
-        let d = &self.dbs[db];
         let (mut sum, mut count) = (0i128, 0);
-        if let Some(wheel) = &d.wheel {
-            let mut rng = self.rng.clone();
-            wheel.sample(&mut || rng.next_u64(), SAMPLES, &mut |hash| {
-                let found = d.by_hash(hash, |e| e.expiry().is_some());
-                if let Some(expiry) = found.and_then(|e| e.expiry()) {
-                    sum += i128::from(expiry.saturating_sub(self.now_ms).max(0));
-                    count += 1;
-                }
-            });
-        }
+        sample_volatile(&self.dbs[db], &mut self.rng.clone(), SAMPLES, &mut |_, entry| {
+            sum += i128::from(entry.expiry().map_or(0, |at| at.saturating_sub(self.now_ms).max(0)));
+            count += 1;
+        });
         if count == 0 { 0 } else { (sum / count) as i64 }
     }
 

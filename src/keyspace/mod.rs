@@ -7,6 +7,7 @@ pub mod change;
 mod db;
 pub mod evict;
 mod expire;
+mod horizon;
 mod keys;
 mod parts;
 pub mod relocate;

@@ -10,7 +10,7 @@ use super::{Expiry, Free, Key, Keyspace, dispose};
 use crate::value::{Entry, hash, next_part_expiry};
 
 /// Milliseconds after which a key that is over and not shown is looked at again.
-const HIDDEN_MS: i64 = 1_000;
+pub(super) const HIDDEN_MS: i64 = 1_000;
 
 /// Fields removed per turn of the loop, so that a turn stays short however big a hash is.
 pub(super) const TURN_FIELDS: usize = 1000;

@@ -64,8 +64,8 @@ impl Keyspace {
         };
         match walk.at {
             At::Table(cursor) => {
-                let next = db.relocate_some(cursor, mover, &mut |entry, mover| {
-                    walk.take(entry, parts_max, mover);
+                let next = db.relocate_by(cursor, |table, at| {
+                    table.relocate_some(at, mover, &mut |entry, mover| walk.take(entry, parts_max, mover))
                 });
                 walk.at = if next == 0 { At::Wheel(RelocateCursor::default()) } else { At::Table(next) };
             }
@@ -78,6 +78,11 @@ impl Keyspace {
             }
         }
         true
+    }
+
+    /// Moves one segment of a database's tables, and gives the cursor to go on from; 0 is start and end.
+    pub fn relocate_segment(&mut self, db: usize, cursor: u64, mover: &mut Mover) -> u64 {
+        self.dbs[db].relocate_by(cursor, |table, at| table.relocate_segment(at, mover))
     }
 
     /// Moves some parts of a big value, if it is still there. If it is another one now, that does no harm.

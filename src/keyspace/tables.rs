@@ -5,7 +5,6 @@
 use crate::collections::dict::{Dict, DictStats, Ref};
 use crate::collections::hash::slot_in;
 use crate::collections::prefetch;
-use crate::sys::defrag::Mover;
 use crate::util::crc::SLOTS;
 use crate::util::rng::Rng;
 use crate::value::{Entry, next_part_expiry};
@@ -240,19 +239,14 @@ impl Tables {
         }
     }
 
-    /// As [`Dict::relocate_some`], with cursors as those of [`Tables::scan`].
-    pub fn relocate_some(
-        &mut self,
-        cursor: u64,
-        mover: &mut Mover,
-        each: &mut dyn FnMut(&mut Entry, &mut Mover),
-    ) -> u64 {
+    /// A step such as [`Dict::relocate_some`], with cursors as those of [`Tables::scan`].
+    pub fn relocate_by(&mut self, cursor: u64, step: impl FnOnce(&mut Dict<Entry>, u64) -> u64) -> u64 {
         let slots = match self {
-            Tables::One(table) => return table.relocate_some(cursor, mover, each),
+            Tables::One(table) => return step(table, cursor),
             Tables::BySlot(slots) => slots,
         };
         let (at, slot) = split(cursor);
-        match slots.tables[slot].relocate_some(at, mover, each) {
+        match step(&mut slots.tables[slot], at) {
             0 => slots.filled_from(slot + 1).map_or(0, |next| joined(0, next)),
             at => joined(at, slot),
         }

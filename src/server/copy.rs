@@ -252,6 +252,7 @@ impl Server {
         let (seed, background) = (process::os_random_u64(), Background::inline());
         let mut spare = Keyspace::new(self.keyspace.databases(), access, seed, background);
         spare.expiry = Expiry::Ignore;
+        spare.begin(self.time.now.wall_ms);
         Box::new(spare)
     }
 

@@ -24,6 +24,7 @@ const JOBS: &[Job] = &[
     (100, Server::end_postponing),
     (1000, Server::look_for_shard),
     (100, Server::look_for_big_keys),
+    (100, Server::pack_tables),
     (1000, |server| server.time.clock.tick()),
     (1000, Server::watch_certificates),
     (10_000, Server::tell_progress),

@@ -52,6 +52,13 @@ impl Server {
         }
     }
 
+    /// Closes some holes that tables of keys have left.
+    pub(super) fn pack_tables(&mut self) {
+        if !self.persist.has_child() {
+            self.upkeep.packing.go_on(&mut self.keyspace);
+        }
+    }
+
     /// Active defragmentation, and what it moves.
     pub(super) fn defrag_parts(&mut self) -> (&mut Defrag, Parts<'_>) {
         let parts = Parts {
