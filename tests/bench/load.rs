@@ -3,7 +3,7 @@
 use crate::client::{Client, Fleet, encode};
 use crate::peer::{Kind, Peer};
 use crate::probes::all;
-use crate::{Limit, Line, median};
+use crate::{Limit, Line};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
@@ -11,8 +11,13 @@ use std::time::{Duration, Instant};
 const KEYS: u64 = 1_000_000;
 /// Connections.
 const CONNECTIONS: usize = 50;
-/// How long one server is driven in one round.
-const ROUND: Duration = Duration::from_millis(700);
+/// How long one server is driven at a time: a shared machine changes its speed within a second, and all
+/// servers are to feel that alike.
+pub const TURN: Duration = Duration::from_millis(70);
+/// Turns of each server in a round.
+const TURNS: usize = 10;
+/// The first turns do not count.
+const WARMING_TURNS: usize = 4;
 
 /// A kind of request.
 pub struct Row {
@@ -446,7 +451,7 @@ pub fn run(row: &Row, rivals: &[Kind], rounds: usize) -> Line {
     })
 }
 
-/// The servers take turns, each figure is the median of its rounds.
+/// The servers take turns, each figure is the mean of the middle half of its turns.
 pub fn in_turn<T>(
     name: &str,
     limit: f64,
@@ -455,20 +460,29 @@ pub fn in_turn<T>(
     mut drive: impl FnMut(&mut T) -> f64,
 ) -> Line {
     let mut figures = vec![Vec::new(); driven.len()];
-    // The first round warms up and does not count.
-    for round in 0..=rounds {
-        for (one, figures) in driven.iter_mut().zip(&mut figures) {
-            let us = drive(one);
-            if round > 0 {
-                figures.push(us);
+    let (turns, mut spent) = (WARMING_TURNS + rounds * TURNS, vec![Duration::ZERO; driven.len()]);
+    for turn in 0..turns {
+        for ((one, figures), spent) in driven.iter_mut().zip(&mut figures).zip(&mut spent) {
+            // Who takes seconds for one pipeline is not asked as often.
+            if *spent > 3 * TURN * turn as u32 && turn != WARMING_TURNS {
+                continue;
             }
+            let begin = Instant::now();
+            figures.extend(Some(drive(one)).filter(|_| turn >= WARMING_TURNS));
+            *spent += begin.elapsed();
         }
     }
-    let mut medians = figures.into_iter().map(median);
-    let ours = medians.next().expect("AiKv is always there");
+    let mut means = figures.into_iter().map(middle_mean);
+    let ours = means.next().expect("AiKv is always there");
     let name = name.to_string();
-    let theirs = medians.collect();
+    let theirs = means.collect();
     Line { name, ours, theirs, beside: None, unit: "µs CPU", limit: Limit::Ratio(limit) }
+}
+
+fn middle_mean(mut figures: Vec<f64>) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    let middle = &figures[figures.len() / 4..figures.len() - figures.len() / 4];
+    middle.iter().sum::<f64>() / middle.len() as f64
 }
 
 /// A server, filled and connected to.
@@ -486,12 +500,19 @@ impl Driven {
         Driven { peer, fleet, seed: 1 }
     }
 
-    /// Microseconds of server CPU per request.
+    /// Drives it for a round, and measures nothing.
+    pub fn exercise(mut self, row: &Row) {
+        for _ in 0..TURNS {
+            self.drive(row);
+        }
+    }
+
+    /// Microseconds of server CPU per request, in one turn.
     pub fn drive(&mut self, row: &Row) -> f64 {
         let (begin, cpu) = (Instant::now(), self.peer.cpu_ns());
         let mut requests = 0;
         let seed = &mut self.seed;
-        while begin.elapsed() < ROUND {
+        while begin.elapsed() < TURN {
             requests += self.fleet.round(row.pipeline, row.reply, &mut |out| {
                 *seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
                 (row.make)(out, *seed >> 20);

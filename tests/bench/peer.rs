@@ -164,7 +164,10 @@ impl Drop for Peer {
             let _told = socket.write_all(b"SHUTDOWN NOSAVE\r\n");
         }
         let begin = Instant::now();
-        while begin.elapsed() < PATIENCE && matches!(self.child.try_wait(), Ok(None)) {
+        while self.kind == Kind::Aikv
+            && begin.elapsed() < PATIENCE
+            && matches!(self.child.try_wait(), Ok(None))
+        {
             std::thread::sleep(Duration::from_millis(5));
         }
         let _ended = self.child.kill();

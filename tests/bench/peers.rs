@@ -2,7 +2,7 @@
 //! have options, and begin with `env NAME=VALUE`. Without it they are redis-server and valkey-server, where
 //! they are installed. The server is pinned to one core and the client to another; what counts is the ratio of
 //! server CPU per request to the best of the peers, as the kernel accounts it, because absolute times mean
-//! nothing on a shared machine. Every figure is the median of several rounds in which the servers take turns.
+//! nothing on a shared machine. Figures of CPU come from several rounds in which the servers take turns.
 //! A peer that does not know a command is left out of its row; other measures it has to know (`--only`).
 //! The nearest rival in Rust, kevy (`cargo install kevy`), is shown where it is installed, but not counted.
 //!

@@ -1,11 +1,11 @@
 //! What a message to many costs: server CPU per PUBLISH, with its delivery to a hundred subscribers.
 
 use crate::client::{Fleet, encode};
-use crate::load::in_turn;
+use crate::load::{TURN, in_turn};
 use crate::peer::{Kind, Peer};
 use crate::probes::all;
 use crate::{Line, start};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Subscribers of the one channel.
 const SUBSCRIBERS: usize = 100;
@@ -14,8 +14,6 @@ const SUBSCRIBERS: usize = 100;
 const AT_ONCE: [usize; 2] = [16, 64];
 /// Rounds in which the servers take turns.
 const ROUNDS: usize = 5;
-/// How long one server is driven in one round.
-const ROUND: Duration = Duration::from_millis(700);
 
 const CHANNEL: &[u8] = b"channel";
 const MESSAGE: &[u8; 64] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
@@ -49,7 +47,7 @@ impl Driven {
     fn drive(&mut self) -> f64 {
         let (begin, cpu) = (Instant::now(), self.peer.cpu_ns());
         let mut messages = 0;
-        while begin.elapsed() < ROUND {
+        while begin.elapsed() < TURN {
             let publish = &mut |out: &mut Vec<u8>| encode(out, &[b"PUBLISH", CHANNEL, MESSAGE]);
             messages += self.publisher.round(self.at_once, b":100\r\n".len(), publish);
             self.subscribers.read(self.at_once * lengths().0);
@@ -63,7 +61,7 @@ pub fn to_many(rivals: &[Kind]) -> Vec<Line> {
     let row = |at_once| {
         let mut driven: Vec<Driven> = all(rivals).map(|kind| Driven::start(kind, at_once)).collect();
         let name = format!("PUBLISH to 100 subscribers, pipeline {at_once}");
-        in_turn(&name, 0.70, ROUNDS, &mut driven, Driven::drive)
+        in_turn(&name, 0.50, ROUNDS, &mut driven, Driven::drive)
     };
     AT_ONCE.map(row).into()
 }

@@ -2,7 +2,7 @@
 //! all data, and what the beginning of that costs clients. Both servers of a pair are of the same kind.
 
 use crate::client::{Client, Fleet, encode};
-use crate::load::in_turn;
+use crate::load::{TURN, in_turn};
 use crate::peer::{Kind, Peer};
 use crate::probes::{all, line};
 use crate::{Limit, Line, median, start};
@@ -11,8 +11,6 @@ use std::time::{Duration, Instant};
 /// Keys that a full synchronization brings over, and bytes of each value.
 const KEYS: u64 = 3_000_000;
 const VALUE_BYTES: usize = 100;
-/// How long a round of writes lasts.
-const ROUND: Duration = Duration::from_millis(700);
 /// Rounds of writes, and of full synchronizations.
 const ROUNDS: usize = 3;
 /// Connections that write, requests of each at once, and the keys they write to.
@@ -57,7 +55,7 @@ impl Pair {
         let before = (self.primary.cpu_ns(), self.replica.cpu_ns());
         let (begin, mut requests) = (Instant::now(), 0);
         let seed = &mut self.seed;
-        while begin.elapsed() < ROUND {
+        while begin.elapsed() < TURN {
             requests += self.fleet.round(PIPELINE, 5, &mut |out| {
                 *seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
                 let key = format!("key:{:012}", (*seed >> 20) % WRITTEN_KEYS);

@@ -2,7 +2,7 @@
 //! the clients of a server.
 
 use crate::client::{Client, Fleet, encode};
-use crate::peer::Kind;
+use crate::peer::{Kind, Peer};
 use crate::probes::{all, line};
 use crate::{Limit, Line, median};
 use std::time::{Duration, Instant};
@@ -26,8 +26,8 @@ const DATA: &[Data] = &[
 /// At least 1.3 times Redis' save rate, 1.5 times its load rate.
 const SAVE_LIMIT: f64 = 1.0 / 1.3;
 const LOAD_LIMIT: f64 = 1.0 / 1.5;
-/// Rounds of saving and loading.
-const ROUNDS: usize = 3;
+/// Rounds of saving and loading; the servers take turns in each.
+const ROUNDS: usize = 5;
 
 fn string(out: &mut Vec<u8>, n: u64) {
     let mixed = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -78,12 +78,7 @@ fn fill(port: u16, data: &Data) {
 pub fn rates(rivals: &[Kind]) -> Vec<Line> {
     let mut lines = Vec::new();
     for data in DATA {
-        let (mut saves, mut loads) = (Vec::new(), Vec::new());
-        for kind in all(rivals) {
-            let (save, load) = measure(kind, data);
-            saves.push(save);
-            loads.push(load);
-        }
+        let [saves, loads] = measure(rivals, data);
         let save = format!("SAVE, {}", data.name);
         lines.push(line(&save, saves, "µs CPU a key", Limit::Ratio(SAVE_LIMIT)));
         let load = format!("load, {}", data.name);
@@ -92,28 +87,33 @@ pub fn rates(rivals: &[Kind]) -> Vec<Line> {
     lines
 }
 
-fn measure(kind: Kind, data: &Data) -> (f64, f64) {
-    let mut peer = crate::start(kind, &[]);
-    fill(peer.port, data);
+/// The figures of all servers for saving, and for loading.
+fn measure(rivals: &[Kind], data: &Data) -> [Vec<f64>; 2] {
+    let mut peers: Vec<Peer> = all(rivals).map(|kind| crate::start(kind, &[])).collect();
+    peers.iter().for_each(|peer| fill(peer.port, data));
     let a_key = |ns: u64| ns as f64 / 1000.0 / data.keys as f64;
-    let mut saves = Vec::new();
+    let [mut saves, mut loads] = [(); 2].map(|()| vec![Vec::new(); peers.len()]);
     for _ in 0..ROUNDS {
-        let before = peer.cpu_ns();
-        assert_eq!(Client::connect(peer.port).line("SAVE").trim(), "+OK");
-        saves.push(a_key(peer.cpu_ns() - before));
-    }
-    let mut loads = Vec::new();
-    for _ in 0..ROUNDS {
-        peer = peer.restart(&[]);
-        let mut client = Client::connect(peer.port);
-        while client.info("persistence", "loading") != 0.0 {
-            std::thread::sleep(Duration::from_millis(20));
+        for (peer, saves) in peers.iter().zip(&mut saves) {
+            let before = peer.cpu_ns();
+            assert_eq!(Client::connect(peer.port).line("SAVE").trim(), "+OK");
+            saves.push(a_key(peer.cpu_ns() - before));
         }
-        loads.push(a_key(peer.cpu_ns()));
-        let keys = client.line("DBSIZE");
-        assert_eq!(keys.trim(), format!(":{}", data.keys), "everything was loaded");
     }
-    (median(saves), median(loads))
+    for _ in 0..ROUNDS {
+        let load = |(peer, loads): (Peer, &mut Vec<f64>)| {
+            let peer = peer.restart(&[]);
+            let mut client = Client::connect(peer.port);
+            while client.info("persistence", "loading") != 0.0 {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            loads.push(a_key(peer.cpu_ns()));
+            assert_eq!(client.line("DBSIZE").trim(), format!(":{}", data.keys), "everything was loaded");
+            peer
+        };
+        peers = peers.into_iter().zip(&mut loads).map(load).collect();
+    }
+    [saves, loads].map(|figures| figures.into_iter().map(median).collect())
 }
 
 /// The longest wait of a client that writes while a snapshot of three million keys is taken, and the memory

@@ -12,13 +12,13 @@ const BESIDE: [&str; 4] = ["PUBLISH", "log", "replication: the stream", "snapsho
 /// Runs it; nobody is told how fast.
 pub fn train() {
     for row in load::ROWS.iter().chain(json::ROWS) {
-        Driven::start(Peer::start(Kind::Aikv, &[]), row).drive(row);
+        Driven::start(Peer::start(Kind::Aikv, &[]), row).exercise(row);
     }
     for row in load::ROWS.iter().filter(|row| row.name.starts_with("GET p") || row.name.starts_with("SET p"))
     {
         let node = Peer::start(Kind::Aikv, &["--cluster-enabled", "yes"]);
         Client::connect(node.port).line("CLUSTER ADDSLOTSRANGE 0 16383");
-        Driven::start(node, row).drive(row);
+        Driven::start(node, row).exercise(row);
     }
     let beside = |name: &str| BESIDE.iter().any(|begin| name.starts_with(begin));
     for (_, probe) in probes::PROBES.iter().filter(|probe| beside(probe.0)) {
