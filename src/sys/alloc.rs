@@ -407,7 +407,15 @@ pub fn flush_thread_cache() -> bool {
 /// Lets a thread of jemalloc's own give free pages back (`jemalloc-bg-thread`), instead of whoever happens
 /// to free memory. To be called after daemonizing. False when it cannot be changed.
 pub fn set_background_thread(on: bool) -> bool {
-    write_ctl(c"background_thread", on)
+    // It inherits the priority of who starts it. As the loop's equal it holds that up for milliseconds when
+    // both are on one core.
+    let set = move || {
+        super::process::lower_own_priority();
+        // What this thread frees of its starter's is counted at its end.
+        publish();
+        write_ctl(c"background_thread", on)
+    };
+    std::thread::Builder::new().spawn(set).is_ok_and(|thread| thread.join().unwrap_or(false))
 }
 
 /// jemalloc's version, as INFO `mem_allocator` shows it: `jemalloc-5.3.1`.

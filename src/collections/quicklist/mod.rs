@@ -17,6 +17,7 @@ use super::relocate::relocate_deque;
 use super::size_class;
 use super::sorted::Direction;
 use crate::sys::defrag::Mover;
+use crate::sys::pace;
 use std::collections::VecDeque;
 
 /// Nodes of a chunk. With fewer, finding a node in its chunk is faster and finding the chunk is slower.
@@ -45,6 +46,14 @@ struct Chunk {
     nodes: VecDeque<Node>,
     /// Elements of all of them.
     len: usize,
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        /// To free a node's pages takes as long as so many small blocks.
+        const STEPS_EACH: usize = 8;
+        pace::worked(STEPS_EACH * self.nodes.len());
+    }
 }
 
 /// Where a node is.
