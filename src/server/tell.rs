@@ -21,6 +21,8 @@ use crate::util::quote::push_quoted;
 /// How many receivers ahead clients are fetched, and their output buffers.
 const CLIENTS_AHEAD: usize = 8;
 const BUFFERS_AHEAD: usize = 4;
+/// So many receivers stay in the processor's cache: to fetch them ahead would cost a twentieth of a PUBLISH.
+const CACHED_MAX: usize = 256;
 
 // ---- pushes ----
 
@@ -35,6 +37,9 @@ impl Server {
 
     /// Pushes to many clients, whose memory is fetched some ahead: nobody has touched it for long.
     fn push_to_all(&mut self, slots: impl Iterator<Item = usize> + Clone, push: &mut Encoded<'_>) {
+        if slots.size_hint().0 <= CACHED_MAX {
+            return slots.for_each(|slot| self.push_to(slot, push));
+        }
         let (mut clients, mut buffers) = (slots.clone(), slots.clone().skip(BUFFERS_AHEAD));
         clients.by_ref().take(CLIENTS_AHEAD).for_each(|slot| self.clients.prefetch(slot));
         for slot in slots {

@@ -29,7 +29,7 @@ use crate::collections::blob::Blob;
 use crate::collections::dict::{Dict, Slot};
 use crate::collections::element::Field;
 use crate::collections::entry::{NewPayload, Payload, PayloadMut};
-use crate::collections::{listpack, prefetch_bytes, size_class, sorted};
+use crate::collections::{listpack, prefetch, prefetch_bytes, size_class, sorted};
 use crate::config::Config;
 use crate::resp::Reply;
 use crate::util::rng::Rng;
@@ -185,6 +185,8 @@ pub fn next_part_expiry(entry: &Entry) -> Option<i64> {
 /// Where a collection finds its members, for fetching their memory ahead.
 #[derive(Clone, Copy)]
 pub enum MemberTable<'a> {
+    /// No table, and so few bytes that all are fetched.
+    Short(&'a [u8]),
     /// No table: bytes of the entry are searched.
     Inline(Kind, &'a [u8]),
     /// The same in a buffer whose length is not at hand yet.
@@ -201,7 +203,7 @@ impl MemberTable<'_> {
     /// Whether members are found by their hashes.
     #[inline]
     pub fn is_hashed(self) -> bool {
-        !matches!(self, MemberTable::Inline(..) | MemberTable::Blob(..))
+        !matches!(self, MemberTable::Short(_) | MemberTable::Inline(..) | MemberTable::Blob(..))
     }
 
     /// Brings a part of the memory that a lookup of `member`, whose hash is `hash` where that counts, will
@@ -210,11 +212,15 @@ impl MemberTable<'_> {
     #[inline]
     pub fn prefetch(self, stage: Stage, member: &[u8], hash: u64) {
         match (self, stage) {
+            (MemberTable::Short(bytes), Stage::Directory) => {
+                prefetch(bytes.as_ptr_range().end.wrapping_sub(1))
+            }
             (MemberTable::Inline(kind, bytes), Stage::Directory) => prefetch_packed(kind, bytes),
             (MemberTable::Inline(Kind::Hash, bytes), Stage::Member) => hash::prefetch(bytes, member),
             (MemberTable::Blob(_, blob), Stage::Directory) => blob.prefetch(),
             (MemberTable::Blob(Kind::Hash, blob), Stage::Member) => hash::prefetch(blob.as_slice(), member),
-            (MemberTable::Inline(..), _) | (MemberTable::Blob(..), Stage::Member) => {}
+            (MemberTable::Short(_) | MemberTable::Inline(..), _) | (MemberTable::Blob(..), Stage::Member) => {
+            }
             (MemberTable::Blob(kind, blob), _) => prefetch_packed(kind, blob.as_slice()),
             (MemberTable::Set(table), stage) => stage.of(table, hash),
             (MemberTable::Hash(table), stage) => stage.of(table, hash),
@@ -228,7 +234,7 @@ const MEMBER_REACH: usize = 32;
 
 /// How many of a hash's last bytes, which tell where its values are.
 const ENDS: usize = 34;
-/// So many bytes have come with the entry.
+/// Of so many bytes all but the last line have come with the entry.
 const PACKED_WITH_ENTRY: usize = 104;
 
 /// Fetches what a search of a small collection begins with.
@@ -270,6 +276,7 @@ impl Stage {
 pub fn member_table(kind: Kind, value: Payload<'_, Object>) -> Option<MemberTable<'_>> {
     match value {
         Payload::Inline(bytes) if bytes.len() > PACKED_WITH_ENTRY => Some(MemberTable::Inline(kind, bytes)),
+        Payload::Inline(bytes) => Some(MemberTable::Short(bytes)),
         Payload::Blob(blob) => Some(MemberTable::Blob(kind, blob)),
         Payload::Object(Object::Set(table)) => Some(MemberTable::Set(table)),
         Payload::Object(Object::Hash(hash::Large::Table(table))) => Some(MemberTable::Hash(table.fields())),

@@ -129,9 +129,7 @@ impl Context {
 /// The context of a state.
 #[inline]
 pub(super) unsafe fn context(l: State) -> *mut Context {
-    let mut data: *mut c_void = std::ptr::null_mut();
-    ffi::lua_getallocf(l, &raw mut data);
-    data.cast()
+    (*super::layout::global(l)).context
 }
 
 /// The buffer of a state, for one library function at a time: between [`begin_buffer`] and the last use of it

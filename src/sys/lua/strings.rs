@@ -20,6 +20,8 @@ const BIG_BYTES: usize = 4096;
 pub(super) const STRING_BYTES: usize = 128 * 1024;
 /// Bytes that are copied, hashed and compared in the time of an instruction.
 const BYTES_PER_STEP: usize = 64;
+/// The table does not shrink below this size: with short scripts it would grow again after each collection.
+const BUCKETS_KEPT: c_int = 1024;
 
 unsafe extern "C-unwind" {
     fn luaM_realloc_(l: State, block: *mut c_void, old: usize, new: usize) -> *mut c_void;
@@ -132,7 +134,7 @@ unsafe fn charge(l: State, ctx: *mut Context, len: usize) {
 /// Gives the table of strings another size, a power of two.
 #[unsafe(no_mangle)]
 unsafe extern "C-unwind" fn luaS_resize(l: State, size: c_int) {
-    if (*global(l)).phase == SWEEPING_STRINGS {
+    if (*global(l)).phase == SWEEPING_STRINGS || size < (*global(l)).size.min(BUCKETS_KEPT) {
         return;
     }
     let bytes = |size: c_int| size as usize * size_of::<*mut Text>();
