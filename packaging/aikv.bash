@@ -48,6 +48,7 @@ _aikv() {
         --lazyfree-lazy-user-flush) words='yes no' ;;
         --activerehashing) words='yes no' ;;
         --jemalloc-bg-thread) words='yes no' ;;
+        --io-uring) words='yes no' ;;
         --disable-thp) words='yes no' ;;
         --oom-score-adj) words='no yes absolute relative' ;;
         --activedefrag) words='yes no' ;;
@@ -211,6 +212,7 @@ _aikv() {
             --lazyfree-lazy-user-flush
             --activerehashing
             --jemalloc-bg-thread
+            --io-uring
             --disable-thp
             --oom-score-adj
             --oom-score-adj-values

@@ -12,7 +12,7 @@ use mio::net::{TcpStream, UnixStream};
 use mio::{Interest, Registry, Token};
 use std::io::{self, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 /// Slices given to one writev.
@@ -287,10 +287,23 @@ impl Connection {
         false
     }
 
+    /// The socket, if it may have room and takes output as it is.
+    pub fn plain_socket(&self) -> Option<BorrowedFd<'_>> {
+        match &self.stream {
+            _ if !self.writable || self.connecting => None,
+            Stream::Tcp(s) => Some(s.as_fd()),
+            Stream::Unix(s) => Some(s.as_fd()),
+            Stream::Tls(_) => None,
+        }
+    }
+
     /// Writes pending output, the first `open` bytes of it, until it is sent, the socket is full, or the
-    /// budget ends. Returns the bytes written.
-    pub fn write(&mut self, reply: &mut Reply, open: usize) -> io::Result<usize> {
-        let mut total = 0;
+    /// budget ends. The socket has been given `early` of them already. Returns the bytes written, with those.
+    pub fn write(&mut self, reply: &mut Reply, open: usize, early: usize) -> io::Result<usize> {
+        if early > 0 {
+            reply.advance(early);
+        }
+        let mut total = early;
         while !reply.is_empty() && self.writable && total < WRITE_BUDGET.min(open) {
             let left = open - total;
             let result = match reply.plain() {

@@ -12,13 +12,16 @@ mod listener;
 mod names;
 mod outgoing;
 mod peers;
+mod send;
 
 use crate::config::Config;
 use crate::server::Server;
+use crate::server::ahead::CLIENTS_AHEAD;
 use crate::server::host::{Begun, NetOp};
 use crate::server::request::Turn;
 use crate::session::client::{Blocked, Client, Close, Peer, Role};
 use crate::sys::process;
+use crate::sys::ring::Ring;
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::wire::Wire;
 use crate::util::text::plain_error;
@@ -52,6 +55,8 @@ const EVENTS_MAX: usize = 1024;
 const READ_BUDGET: usize = 16 * 1024;
 /// The same from a primary, which sends a lot at once.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
+/// Input up to so many bytes is too short a pipeline to overlap its own cache misses.
+const SHORT_INPUT: usize = 256;
 /// Low bits of a token: the slot; above them low bits of the client's number, to tell stale events.
 const SLOT_BITS: u32 = 24;
 
@@ -68,6 +73,10 @@ pub struct Reactor {
     next_round: Vec<usize>,
     /// Room for the list of clients with something to send.
     senders: Vec<usize>,
+    /// Sends for many of them at once.
+    ring: Option<Ring>,
+    /// Clients of this round whose short requests are read, and wait for those of others.
+    gathered: Vec<usize>,
     /// The buffer lent to clients that have no input of their own.
     scratch: Vec<u8>,
     /// Listeners at which accepting failed, and when it is tried again (monotonic milliseconds).
@@ -102,6 +111,8 @@ impl Reactor {
         let names = Names::new(poll.registry(), OTHERS)?;
         let mut reactor = Reactor {
             names,
+            ring: send::ring(&server.config),
+            gathered: Vec::new(),
             asker: None,
             handshakes: Handshakes::default(),
             poll,
@@ -261,19 +272,56 @@ impl Reactor {
 
     fn run_round(&mut self) {
         let mut round = std::mem::take(&mut self.round);
+        let are_many = round.len() > 1;
         for slot in round.drain(..) {
             let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { continue };
             connection.queued = false;
+            if !self.read_client(slot) || (are_many && self.gather(slot)) {
+                continue;
+            }
+            self.run_gathered();
             let mut goes_on = self.run_client(slot);
             // The rest of a big argument is most likely here already: saves a turn of the loop.
             if goes_on && self.is_amid_big(slot) {
-                goes_on = self.run_client(slot);
+                goes_on = self.read_client(slot) && self.run_client(slot);
             }
             if goes_on {
                 self.enqueue_next(slot);
             }
         }
+        self.run_gathered();
         self.round = round;
+    }
+
+    /// Lets a client that has sent little wait for the next ones of the round, so that their cache misses
+    /// overlap: a twelfth of a single GET. False if it is not such a one.
+    fn gather(&mut self, slot: usize) -> bool {
+        let is_drained = self.connections[slot].as_ref().is_some_and(|connection| !connection.readable);
+        let Some(client) = self.server.clients.get_mut(slot) else { return false };
+        if !is_drained || client.input.pending_bytes() > SHORT_INPUT {
+            return false;
+        }
+        client.input.give_back(&mut self.scratch);
+        self.gathered.push(slot);
+        if self.gathered.len() == CLIENTS_AHEAD {
+            self.run_gathered();
+        }
+        true
+    }
+
+    /// Runs those who were gathered. None of them has the scratch buffer, which another may have now.
+    fn run_gathered(&mut self) {
+        let mut gathered = std::mem::take(&mut self.gathered);
+        self.server.prefetch_for(&gathered);
+        for slot in gathered.drain(..) {
+            if self.server.run(slot) == Turn::More {
+                self.enqueue_next(slot);
+            }
+            if let Some(client) = self.server.clients.get_mut(slot) {
+                client.input.compact();
+            }
+        }
+        self.gathered = gathered;
     }
 
     /// Whether a client has sent the beginning of a big argument.
@@ -281,8 +329,8 @@ impl Reactor {
         self.server.clients.get(slot).is_some_and(|client| client.input.big_missing().is_some())
     }
 
-    /// One client's turn: read once, run a batch. Whether another is due at once.
-    fn run_client(&mut self, slot: usize) -> bool {
+    /// The first half of a client's turn: reads once. False if its turn is over with that.
+    fn read_client(&mut self, slot: usize) -> bool {
         let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { return false };
         let Some(client) = self.server.clients.get_mut(slot) else { return false };
         if client.close.is_some() {
@@ -325,6 +373,11 @@ impl Reactor {
             self.server.close_client(slot, Close::Now);
             return false;
         }
+        true
+    }
+
+    /// The second half: runs a batch. Whether another turn is due at once.
+    fn run_client(&mut self, slot: usize) -> bool {
         let turn = self.server.run(slot);
         if let Some(client) = self.server.clients.get_mut(slot) {
             client.input.give_back(&mut self.scratch);
@@ -350,54 +403,6 @@ impl Reactor {
     fn resume_clients(&mut self) {
         for slot in self.server.clients.take_woken() {
             self.enqueue_next(slot);
-        }
-    }
-
-    fn send_replies(&mut self) {
-        let room = std::mem::take(&mut self.senders);
-        let mut senders = self.server.clients.take_senders(room);
-        for slot in senders.drain(..) {
-            self.send(slot);
-        }
-        self.senders = senders;
-    }
-
-    fn send(&mut self, slot: usize) {
-        let Some(client) = self.server.clients.sender(slot) else { return };
-        let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { return };
-        if client.close == Some(Close::Now) {
-            return;
-        }
-        let open = client.open_bytes(self.server.effects.open());
-        let result = connection.write(&mut client.reply, open);
-        let mut drains = false;
-        if let Ok(n) = result {
-            client.bytes_out += n as u64;
-            if n > 0 {
-                client.active_ms = self.server.time.now.mono_ms();
-                drains = client.soft_limit_since_ms.is_some();
-            }
-            self.server.stats.counters.net_output_bytes += n as u64;
-            if client.role == Role::Replica {
-                self.server.replication.counts.output_bytes += n as u64;
-            }
-            self.server.stats.counters.writes += 1;
-        }
-        let sent = client.reply.is_empty();
-        // What waits for the log is asked for again when the log is durable.
-        let held = client.open_bytes(self.server.effects.open()) == 0;
-        let ends = result.is_err() || (sent && client.close == Some(Close::AfterReply));
-        connection.blocked_on_write = result.is_ok() && !sent && !connection.writable;
-        // Where the budget ended, not the room in the socket, there will be no event.
-        let goes_on = result.is_ok() && !sent && !held && connection.writable;
-        if drains {
-            self.server.clients.note_drained(slot);
-        }
-        if goes_on {
-            self.server.clients.send_on(slot);
-        }
-        if ends {
-            self.server.close_client(slot, Close::Now);
         }
     }
 

@@ -13,8 +13,24 @@ use crate::value::{MemberTable, Stage};
 
 /// How many members are looked for at once.
 const MEMBERS_AHEAD: usize = 64;
+/// For how many clients with single requests.
+pub const CLIENTS_AHEAD: usize = 16;
 
 impl Server {
+    /// Fetches the memory of the keys that up to [`CLIENTS_AHEAD`] clients are likely to ask for next.
+    pub fn prefetch_for(&self, slots: &[usize]) {
+        if slots.len() < 2 {
+            return;
+        }
+        let mut keys = [None; CLIENTS_AHEAD];
+        for (key, client) in keys.iter_mut().zip(slots.iter().filter_map(|slot| self.clients.get(*slot))) {
+            *key = client.input.likely_key().map(|key| (client.db, hash_key(key)));
+        }
+        let keys = || keys.iter().flatten();
+        keys().for_each(|(db, hash)| self.keyspace.prefetch_bucket(*db, *hash));
+        keys().for_each(|(db, hash)| self.keyspace.prefetch_entry(*db, *hash));
+    }
+
     /// Looks up the commands of the ready requests and brings the memory of their keys into the cache.
     pub(super) fn prepare(&mut self, client: &Client, input: &Input) -> Vec<Prepared> {
         let mut batch = std::mem::take(&mut self.batch);

@@ -3,7 +3,7 @@
 //! [`Clients`] lists.
 
 mod access;
-mod ahead;
+pub mod ahead;
 pub mod apply;
 pub mod call;
 mod carried;

@@ -287,10 +287,12 @@ impl Input {
         self.compact();
         self.make_room(budget.min(READ_BYTES_MIN));
         let mut want = budget.min(self.buf.len() - self.filled);
-        if std::mem::take(&mut self.follows_big) {
+        if self.follows_big {
             want = want.min(HEAD_BYTES);
         }
         let n = source.read(&mut self.buf[self.filled..self.filled + want])?;
+        // Not before: a read that finds nothing comes between nearly any two big arguments.
+        self.follows_big = false;
         self.filled += n;
         self.peak = self.peak.max(self.filled - self.front);
         Ok((n, want))
@@ -305,6 +307,15 @@ impl Input {
     fn big_capacity(&self) -> usize {
         let spare = self.big.last().map_or(0, |blob| blob.capacity() - blob.len());
         self.big_bytes + spare
+    }
+
+    /// The second word of the request that is to be parsed next, as far as a glance tells: mostly a key.
+    pub fn likely_key(&self) -> Option<&[u8]> {
+        let bytes = &self.buf[..self.filled];
+        let (_, at) = short_header(bytes, self.scan, b'*')?;
+        let (name_len, at) = short_header(bytes, at, b'$')?;
+        let (len, at) = short_header(bytes, at + name_len + END_BYTES, b'$')?;
+        bytes.get(at..at + len)
     }
 
     /// Whether a request is half read.

@@ -266,9 +266,20 @@ fn a_second_big_argument_is_read_to_its_place_at_once() {
         let read = |buf: &mut [u8]| std::io::Read::read(&mut rest, buf);
         reads.push(input.read_from(16 * 1024, read).unwrap().0);
         drain(&mut input, OPEN, &mut outcome);
+        assert!(input.read_from(16 * 1024, |_: &mut [u8]| Err("nothing has come")).is_err());
     }
     assert_eq!(reads[0], 16 * 1024);
     assert_eq!(reads[2], HEAD_BYTES, "no more of the value than comes with its beginning: {reads:?}");
+}
+
+#[test]
+fn a_key_is_seen_ahead_once_it_is_whole() {
+    let bytes = frame(&[b"GET", b"a key of a user"]);
+    for len in 0..=bytes.len() {
+        let mut input = Input::new();
+        input.feed(&bytes[..len]);
+        assert_eq!(input.likely_key(), (len + END_BYTES >= bytes.len()).then_some(&b"a key of a user"[..]));
+    }
 }
 
 #[test]
