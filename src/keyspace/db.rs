@@ -294,7 +294,23 @@ impl Db {
 
     /// Files some of the deadlines that have come near, if that is due.
     pub(super) fn look_ahead(&mut self, now_ms: i64) {
-        let Some(walk) = self.horizon.begin_step(self.all, now_ms) else { return };
+        if self.look_ahead_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
+            self.walk_on(now_ms);
+        }
+    }
+
+    /// Files at least one more deadline if volatile keys have become rare: eviction looks for them in the
+    /// wheel, and may be quicker than the walk.
+    pub(super) fn file_rare(&mut self, now_ms: i64) {
+        let filed = |db: &Db| db.wheel.as_ref().map_or(0, |wheel| wheel.len());
+        let before = filed(self);
+        while self.volatile() > 0 && self.horizon.is_receding(self.all) && filed(self) == before {
+            self.walk_on(now_ms);
+        }
+    }
+
+    fn walk_on(&mut self, now_ms: i64) {
+        let walk = self.horizon.begin_step(self.all, now_ms);
         let cursor = self.tables.scan(walk.cursor, STEP_ENTRIES, &mut |entry| {
             if let Some(at) = deadline(entry).filter(|at| *at > walk.from_ms && self.horizon.covers(*at)) {
                 wheel_in(&mut self.wheel, now_ms).file(hash_key(entry.key()), at);

@@ -76,6 +76,9 @@ impl Keyspace {
     /// Removes one key: the bytes that were freed at once by that alone, without what it takes to tell of it
     /// (records, messages to clients that track), which would lead to more evictions. Nothing: no key may go.
     pub fn evict_one(&mut self, scope: Scope, order: Order, samples: usize) -> Option<usize> {
+        if scope == Scope::Volatile {
+            self.dbs.iter_mut().for_each(|d| d.file_rare(self.now_ms));
+        }
         let found = match order {
             Order::Random => self.random_victim(scope),
             Order::Idleness | Order::Ttl => self.best_victim(scope, order, samples),

@@ -185,6 +185,7 @@ pub(super) mod tests {
         (0..MANY).for_each(|i| set(&mut ks, 0, &format!("k{i}"), Ttl::Clear));
         while ks.evict_one(Scope::Volatile, Order::Idleness, 5).is_some() {}
         assert_eq!((ks.db(0).len(), ks.db(0).volatile()), (MANY, 0));
+        assert!(ks.db(0).horizon().is_endless(), "the table was walked once, not for each victim");
     }
 
     #[test]

@@ -80,14 +80,23 @@ impl Horizon {
         }
     }
 
-    /// The walk, if a step is due; with its first one the horizon moves on.
-    pub fn begin_step(&mut self, all: Counts, now_ms: i64) -> Option<Walk> {
-        self.due_ms(all, now_ms).filter(|due_ms| *due_ms <= now_ms)?;
-        if self.walk.is_none() {
-            self.walk = Some(Walk { from_ms: self.at_ms, cursor: 0, due_ms: now_ms });
-            self.at_ms = if are_rare(all) { ENDLESS } else { now_ms + REACH_MS };
+    /// Whether the wheel is to have all deadlines, and does not yet.
+    pub fn is_receding(&self, all: Counts) -> bool {
+        !self.is_endless() && are_rare(all)
+    }
+
+    /// The walk; with its first step the horizon moves on. It begins anew if volatile keys have become rare.
+    pub fn begin_step(&mut self, all: Counts, now_ms: i64) -> Walk {
+        if let Some(walk) = &mut self.walk
+            && self.at_ms != ENDLESS
+            && are_rare(all)
+        {
+            (self.at_ms, walk.cursor) = (ENDLESS, 0);
         }
-        self.walk
+        *self.walk.get_or_insert_with(|| {
+            let to_ms = if are_rare(all) { ENDLESS } else { now_ms + REACH_MS };
+            Walk { from_ms: std::mem::replace(&mut self.at_ms, to_ms), cursor: 0, due_ms: now_ms }
+        })
     }
 
     /// The step has come as far as `cursor`; 0: to the end. A walk that is late does not rest.

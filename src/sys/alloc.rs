@@ -407,6 +407,9 @@ pub fn flush_thread_cache() -> bool {
 /// Lets a thread of jemalloc's own give free pages back (`jemalloc-bg-thread`), instead of whoever happens
 /// to free memory. To be called after daemonizing. False when it cannot be changed.
 pub fn set_background_thread(on: bool) -> bool {
+    if !on {
+        return write_ctl(c"background_thread", false);
+    }
     // It inherits the priority of who starts it. As the loop's equal it holds that up for milliseconds when
     // both are on one core.
     let set = move || {
