@@ -192,3 +192,18 @@ fn pages_are_filled_while_clients_go_on() {
     assert_eq!(client.line("DEBUG DIGEST"), digest);
     assert_eq!(client.info("active_defrag_running"), "0");
 }
+
+/// Without that, some 2 MB stay free in the slabs.
+#[test]
+fn holes_that_a_growing_table_leaves_are_closed_unasked() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let server = Running::aikv(dir.path(), &["--enable-debug-command", "yes", "--save", ""]);
+    let mut client = server.connect();
+    assert_eq!(client.line("DEBUG POPULATE 500000"), Reply::Text("OK".into()));
+    let (digest, begin) = (client.line("DEBUG DIGEST"), Instant::now());
+    while client.info("allocator_frag_bytes").parse::<u64>().expect("a number") > 700_000 {
+        assert!(begin.elapsed() < PATIENCE, "the holes stay");
+        sleep(Duration::from_millis(100));
+    }
+    assert_eq!(client.line("DEBUG DIGEST"), digest);
+}

@@ -3,7 +3,7 @@
 //! counts and the deadlines right.
 
 use super::horizon::{Horizon, STEP_ENTRIES};
-use super::parts::deadline;
+use super::parts::{deadline, has_deadline};
 use super::tables::{Counts, Table, Tables, Tally};
 use super::{Expiry, Key};
 use crate::collections::dict::{Dict, DictStats, Lookup, Mut, Ref};
@@ -299,14 +299,21 @@ impl Db {
         }
     }
 
-    /// Files at least one more deadline if volatile keys have become rare: eviction looks for them in the
-    /// wheel, and may be quicker than the walk.
-    pub(super) fn file_rare(&mut self, now_ms: i64) {
-        let filed = |db: &Db| db.wheel.as_ref().map_or(0, |wheel| wheel.len());
-        let before = filed(self);
-        while self.volatile() > 0 && self.horizon.is_receding(self.all) && filed(self) == before {
+    /// A step of the walk at once, if volatile keys have become rare: eviction looks for them in the wheel,
+    /// and may be quicker than the walk. False if there is nothing to do.
+    pub(super) fn file_rare(&mut self, now_ms: i64) -> bool {
+        let is_due = self.volatile() > 0 && self.horizon.is_receding(self.all);
+        if is_due {
             self.walk_on(now_ms);
         }
+        is_due
+    }
+
+    /// The hash of an entry in the wheel that `is_it` accepts.
+    pub(super) fn find_filed(&mut self, is_it: impl Fn(u64, &Entry) -> bool) -> Option<u64> {
+        let (wheel, tables) = (self.wheel.as_mut()?, &self.tables);
+        wheel.forget_first(&mut |hash| tables.at(hash).get_by_hash(hash, has_deadline).is_none());
+        wheel.find(&mut |hash| tables.at(hash).get_by_hash(hash, |entry| is_it(hash, entry)).is_some())
     }
 
     fn walk_on(&mut self, now_ms: i64) {

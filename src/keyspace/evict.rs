@@ -77,7 +77,9 @@ impl Keyspace {
     /// (records, messages to clients that track), which would lead to more evictions. Nothing: no key may go.
     pub fn evict_one(&mut self, scope: Scope, order: Order, samples: usize) -> Option<usize> {
         if scope == Scope::Volatile {
-            self.dbs.iter_mut().for_each(|d| d.file_rare(self.now_ms));
+            for d in &mut self.dbs {
+                d.file_rare(self.now_ms);
+            }
         }
         let found = match order {
             Order::Random => self.random_victim(scope),
@@ -161,7 +163,7 @@ impl Keyspace {
     }
 
     fn random_volatile_victim(&mut self, db: usize) -> Option<u64> {
-        let (d, rng, hidden) = (&self.dbs[db], &mut self.rng, &self.hidden);
+        let (d, rng, hidden) = (&mut self.dbs[db], &mut self.rng, &self.hidden);
         if d.volatile() == 0 {
             return None;
         }
@@ -171,12 +173,16 @@ impl Keyspace {
             found = found.or_else(|| is_one(hash, e).then_some(hash));
         });
         // Only others were seen. The wheel has every one up to its horizon, and few items besides.
-        let near = || d.wheel.as_ref()?.find(&mut |hash| d.by_hash(hash, |e| is_one(hash, e)).is_some());
-        let far = || {
-            let mut entries = (!d.horizon().is_endless()).then(|| d.iter())?;
-            entries.find_map(|e| Some(hash_key(e.key())).filter(|hash| is_one(*hash, &e)))
-        };
-        found.or_else(near).or_else(far)
+        if let Some(hash) = found.or_else(|| d.find_filed(is_one)) {
+            return Some(hash);
+        }
+        if d.horizon().is_endless() {
+            return None;
+        }
+        // Rare ones are searched for once, not for each victim.
+        while d.file_rare(self.now_ms) {}
+        let mut volatile = d.iter().filter(|e| e.expiry().is_some());
+        volatile.find_map(|e| Some(hash_key(e.key())).filter(|hash| is_one(*hash, &e)))
     }
 }
 

@@ -220,6 +220,28 @@ impl Wheel {
         chains.flat_map(Chain::iter).find(|hash| is_it(*hash))
     }
 
+    /// Forgets the items that `find` comes to first, up to one that is not gone: who removes what it finds
+    /// would pass more of them each time.
+    pub fn forget_first(&mut self, is_gone: &mut dyn FnMut(u64) -> bool) {
+        let mut empties = |chain: &mut Chain| {
+            while chain.some(0).last().is_some_and(|hash| is_gone(*hash)) {
+                self.chunks -= usize::from(matches!(chain.pop(), Some((_, Chunks::OneLess))));
+                self.len -= 1;
+            }
+            chain.is_empty()
+        };
+        for level in self.levels.iter_mut().flatten() {
+            while let Some(slot) = level.distance_from(0) {
+                if !empties(&mut level.slots[slot]) {
+                    return;
+                }
+                level.unmark(slot);
+            }
+        }
+        let waiting = self.refiling.chains.iter_mut().map(|(_, chain)| chain);
+        std::iter::once(&mut self.far).chain(waiting).all(empties);
+    }
+
     /// Files an item. A deadline that has passed is due at the next `advance`.
     pub fn file(&mut self, hash: u64, deadline_ms: i64) {
         self.len += 1;

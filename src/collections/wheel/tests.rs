@@ -266,3 +266,21 @@ fn what_is_filed_during_a_sweep_hides_no_earlier_deadline() {
     while wheel.advance(1000, 64, &mut end) == Advance::More {}
     assert_eq!(ended.len(), hashes.len());
 }
+
+#[test]
+fn who_removes_what_it_finds_does_not_pass_it_again() {
+    const ITEMS: usize = 3000;
+    let mut wheel = Wheel::new(0);
+    (0..ITEMS).for_each(|item| wheel.file(item as u64, 1 << (item % 3 * 25)));
+    let (mut gone, mut looks) = ([false; ITEMS], 0);
+    for _ in 0..ITEMS {
+        wheel.forget_first(&mut |item| gone[item as usize]);
+        let found = wheel.find(&mut |item| {
+            looks += 1;
+            !gone[item as usize]
+        });
+        gone[found.expect("what lives is not forgotten") as usize] = true;
+    }
+    wheel.forget_first(&mut |_| true);
+    assert!(wheel.is_empty() && wheel.chunks == 0 && looks < 30 * ITEMS, "{looks} looks");
+}
