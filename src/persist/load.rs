@@ -224,7 +224,7 @@ struct IntoKeyspace<'a> {
     now_s: i64,
     /// Bytes that are still to come, as far as that is believed.
     bytes_left: u64,
-    /// Entries on their way into the tables: the memory they will touch is being fetched.
+    /// Entries on their way into the tables.
     waiting: Vec<(usize, u64, Entry)>,
 }
 
@@ -235,11 +235,13 @@ const FED_BYTES_BELIEVED: u64 = 16 << 20;
 /// Nanoseconds of a turn that go to what a primary sends.
 const FED_SLICE_NS: u64 = 2_000_000;
 /// Entries whose buckets are fetched together.
-const WAITING_MAX: usize = 16;
+const WAITING_MAX: usize = 32;
 
 impl IntoKeyspace<'_> {
     /// Puts the waiting entries into the tables.
     fn settle(&mut self) -> Result<(), Refusal> {
+        // In a row: one alone waits for the page tables, a seventh of the time of loading.
+        self.waiting.iter().for_each(|(db, hash, _)| self.keyspace.prefetch_insertion(*db, *hash));
         for (db, hash, entry) in self.waiting.drain(..) {
             let Err(entry) = self.keyspace.adopt_hashed(db, hash, entry) else { continue };
             if self.duplicates == Duplicates::Refuse {
@@ -319,7 +321,6 @@ impl Sink for IntoKeyspace<'_> {
         self.tally.loaded.keys += 1;
         child::delay(self.delay_us, self.tally.loaded.keys);
         let (db, hash) = (self.tally.db, hash_key(entry.key()));
-        self.keyspace.prefetch_insertion(db, hash);
         self.waiting.push((db, hash, entry));
         if self.waiting.len() == WAITING_MAX { self.settle() } else { Ok(()) }
     }
