@@ -5,7 +5,8 @@ mod support;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use support::{PATIENCE, Running};
+use std::os::unix::net::UnixStream;
+use support::{PATIENCE, Reply, Running};
 
 /// More than go into one system call.
 const CLIENTS: usize = 100;
@@ -20,7 +21,8 @@ fn request(words: &[&str]) -> String {
 
 /// A request and its reply: short, long, or so long that no socket takes it at once.
 fn exchange(client: usize, round: usize, element: &str) -> (String, String) {
-    let text = format!("{client}:{round} ").repeat(if (client + round).is_multiple_of(7) { 200 } else { 1 });
+    let text =
+        format!("{client}:{round} ").repeat(if (client + round).is_multiple_of(7) { 100 * round } else { 1 });
     match client % 50 == round {
         true => {
             (request(&["SRANDMEMBER", "set", "-8000"]), format!("*8000\r\n{}", bulk(element).repeat(8000)))
@@ -55,4 +57,25 @@ fn each_client_gets_its_own_replies() {
             }
         }
     }
+}
+
+#[test]
+fn what_clients_send_before_they_leave_is_run() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = dir.path().join("socket");
+    let server = Running::aikv(dir.path(), &["--unixsocket", path.to_str().expect("a plain path")]);
+    let push = request(&["RPUSH", "list", &"e".repeat(223)]);
+    assert_eq!(push.len(), 256, "some pipelines end where a buffer does");
+    let connect = |pushes: usize| {
+        let mut client = UnixStream::connect(&path).expect("it listens");
+        client.write_all(b"PING\r\n").and_then(|()| client.read_exact(&mut [0; 7])).expect("a reply");
+        (client, pushes)
+    };
+    let clients = [1, 7, 8, 9, 16, 40].map(connect);
+    support::signal(server.child.id(), libc::SIGSTOP);
+    for (mut client, pushes) in clients {
+        client.write_all(push.repeat(pushes).as_bytes()).expect("there is room");
+    }
+    support::signal(server.child.id(), libc::SIGCONT);
+    assert_eq!(server.connect().line("LLEN list"), Reply::Int(81));
 }

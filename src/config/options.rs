@@ -386,7 +386,7 @@ options! {
             note: Some("AiKv's table never rehashes as a whole");
         /// Let jemalloc purge on a thread of its own.
         "jemalloc-bg-thread" jemalloc_bg_thread: bool = true, YesNo, MODIFIABLE, apply: Apply::JemallocThread;
-        /// Send the replies of many clients in one system call, where Linux allows io_uring.
+        /// Read from many clients, and send to them, in one system call, where Linux allows io_uring.
         "io-uring" io_uring: bool = true, YesNo, FIXED;
         /// Switch transparent huge pages off for this process.
         "disable-thp" disable_thp: bool = true, YesNo, FIXED;

@@ -158,6 +158,8 @@ pub struct Connection {
     pub blocked_on_write: bool,
     /// It is not connected yet, or its handshake is not over.
     pub connecting: bool,
+    /// Bytes of the last read.
+    pub last_read: usize,
     /// Bytes that have to be there before an event tells of them.
     awaited: usize,
 }
@@ -203,6 +205,7 @@ impl Connection {
             queued: false,
             blocked_on_write: false,
             connecting: false,
+            last_read: usize::MAX,
             awaited: 1,
         })
     }
@@ -255,9 +258,7 @@ impl Connection {
             match input.read_from(budget, &mut self.stream) {
                 Ok((0, _)) => return Flow::End,
                 Ok((n, asked)) => {
-                    // A short read means the socket is drained: new bytes make a new edge. After the
-                    // peer's end there is no further edge, so reading goes on to the end.
-                    self.readable = n == asked || self.ended || self.stream.may_have_more();
+                    self.note_read(n, asked);
                     return Flow::Bytes(n);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -271,6 +272,14 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Notes that a read has given `n` of the bytes that were asked for.
+    pub fn note_read(&mut self, n: usize, asked: usize) {
+        // A short read means the socket is drained: new bytes make a new edge. After the peer's end there is
+        // no further edge, so reading goes on to the end.
+        self.readable = n == asked || self.ended || self.stream.may_have_more();
+        self.last_read = n;
     }
 
     /// Asks for no event before so many more bytes are there, or all that the socket holds: a big argument
@@ -287,7 +296,7 @@ impl Connection {
         false
     }
 
-    /// The socket, if it may have room and takes output as it is.
+    /// The socket, if bytes go through it as they are and it is not known to be full.
     pub fn plain_socket(&self) -> Option<BorrowedFd<'_>> {
         match &self.stream {
             _ if !self.writable || self.connecting => None,

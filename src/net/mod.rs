@@ -12,20 +12,19 @@ mod listener;
 mod names;
 mod outgoing;
 mod peers;
+mod round;
 mod send;
 
 use crate::config::Config;
 use crate::server::Server;
-use crate::server::ahead::CLIENTS_AHEAD;
 use crate::server::host::{Begun, NetOp};
-use crate::server::request::Turn;
-use crate::session::client::{Blocked, Client, Close, Peer, Role};
+use crate::session::client::{Close, Peer};
 use crate::sys::process;
 use crate::sys::ring::Ring;
 use crate::sys::signals::{Signal, Signals};
 use crate::sys::wire::Wire;
 use crate::util::text::plain_error;
-use connection::{Connection, Flow, Stream};
+use connection::{Connection, Stream};
 use handshakes::Handshakes;
 use http::Asker;
 use listener::Listeners;
@@ -51,12 +50,6 @@ const FIGURES: Token = Token(SPECIAL - 1);
 const LISTENERS: usize = SPECIAL + 4;
 /// Events taken from one poll.
 const EVENTS_MAX: usize = 1024;
-/// Bytes read from one connection in one turn.
-const READ_BUDGET: usize = 16 * 1024;
-/// The same from a primary, which sends a lot at once.
-const PRIMARY_READ_BUDGET: usize = 256 * 1024;
-/// Input up to so many bytes is too short a pipeline to overlap its own cache misses.
-const SHORT_INPUT: usize = 256;
 /// Low bits of a token: the slot; above them low bits of the client's number, to tell stale events.
 const SLOT_BITS: u32 = 24;
 
@@ -73,8 +66,10 @@ pub struct Reactor {
     next_round: Vec<usize>,
     /// Room for the list of clients with something to send.
     senders: Vec<usize>,
-    /// Sends for many of them at once.
+    /// Sends and reads for many at once.
     ring: Option<Ring>,
+    /// Where it reads to.
+    rooms: Vec<u8>,
     /// Clients of this round whose short requests are read, and wait for those of others.
     gathered: Vec<usize>,
     /// The buffer lent to clients that have no input of their own.
@@ -111,7 +106,8 @@ impl Reactor {
         let names = Names::new(poll.registry(), OTHERS)?;
         let mut reactor = Reactor {
             names,
-            ring: send::ring(&server.config),
+            ring: ring(&server.config),
+            rooms: vec![0; round::ROOMS_BYTES],
             gathered: Vec::new(),
             asker: None,
             handshakes: Handshakes::default(),
@@ -123,7 +119,7 @@ impl Reactor {
             round: Vec::new(),
             next_round: Vec::new(),
             senders: Vec::new(),
-            scratch: vec![0; READ_BUDGET],
+            scratch: vec![0; round::READ_BUDGET],
             accept_again: Vec::new(),
             accept_again_ms: 0,
             awaiting: Vec::new(),
@@ -268,135 +264,6 @@ impl Reactor {
             connection.queued = true;
             self.next_round.push(slot);
         }
-    }
-
-    fn run_round(&mut self) {
-        let mut round = std::mem::take(&mut self.round);
-        let are_many = round.len() > 1;
-        for slot in round.drain(..) {
-            let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { continue };
-            connection.queued = false;
-            if !self.read_client(slot) || (are_many && self.gather(slot)) {
-                continue;
-            }
-            self.run_gathered();
-            let mut goes_on = self.run_client(slot);
-            // The rest of a big argument is most likely here already: saves a turn of the loop.
-            if goes_on && self.is_amid_big(slot) {
-                goes_on = self.read_client(slot) && self.run_client(slot);
-            }
-            if goes_on {
-                self.enqueue_next(slot);
-            }
-        }
-        self.run_gathered();
-        self.round = round;
-    }
-
-    /// Lets a client that has sent little wait for the next ones of the round, so that their cache misses
-    /// overlap: a twelfth of a single GET. False if it is not such a one.
-    fn gather(&mut self, slot: usize) -> bool {
-        let is_drained = self.connections[slot].as_ref().is_some_and(|connection| !connection.readable);
-        let Some(client) = self.server.clients.get_mut(slot) else { return false };
-        if !is_drained || client.input.pending_bytes() > SHORT_INPUT {
-            return false;
-        }
-        client.input.give_back(&mut self.scratch);
-        self.gathered.push(slot);
-        if self.gathered.len() == CLIENTS_AHEAD {
-            self.run_gathered();
-        }
-        true
-    }
-
-    /// Runs those who were gathered. None of them has the scratch buffer, which another may have now.
-    fn run_gathered(&mut self) {
-        let mut gathered = std::mem::take(&mut self.gathered);
-        self.server.prefetch_for(&gathered);
-        for slot in gathered.drain(..) {
-            if self.server.run(slot) == Turn::More {
-                self.enqueue_next(slot);
-            }
-            if let Some(client) = self.server.clients.get_mut(slot) {
-                client.input.compact();
-            }
-        }
-        self.gathered = gathered;
-    }
-
-    /// Whether a client has sent the beginning of a big argument.
-    fn is_amid_big(&self, slot: usize) -> bool {
-        self.server.clients.get(slot).is_some_and(|client| client.input.big_missing().is_some())
-    }
-
-    /// The first half of a client's turn: reads once. False if its turn is over with that.
-    fn read_client(&mut self, slot: usize) -> bool {
-        let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { return false };
-        let Some(client) = self.server.clients.get_mut(slot) else { return false };
-        if client.close.is_some() {
-            // What is still to be sent to it goes out as the socket takes it, unless nobody is there.
-            if connection.failed {
-                self.server.close_client(slot, Close::Now);
-            }
-            return false;
-        }
-        // Input that was not run yet holds back further reading: a client cannot fill the memory by
-        // sending faster than it is served. A blocked client is read on, to notice its end.
-        if connection.readable && !client.input.has_more() {
-            let budget = if client.role == Role::Primary { PRIMARY_READ_BUDGET } else { READ_BUDGET };
-            client.input.lend(&mut self.scratch);
-            let flow = connection.read(&mut client.input, budget);
-            // Before a request runs: a debugger of scripts reads on from the same socket.
-            if connection.await_bytes(client.input.big_missing().filter(|_| !connection.readable)) {
-                self.awaiting.push(slot);
-            }
-            match flow {
-                Flow::Bytes(n) => {
-                    client.bytes_in += n as u64;
-                    self.server.stats.counters.net_input_bytes += n as u64;
-                    self.server.stats.counters.reads += 1;
-                    let max = self.server.config.client_query_buffer_limit;
-                    self.server.clients.check_input(slot, max);
-                }
-                Flow::Nothing => {}
-                Flow::End => {
-                    client.input.give_back(&mut self.scratch);
-                    // It may have ended its own side only, and wait for a reply that waits for the disk.
-                    let is_owed = !client.held.is_empty() && client.blocked.is_none() && !connection.failed;
-                    let how = if is_owed { Close::AfterReply } else { Close::Now };
-                    self.server.close_client(slot, how);
-                    return false;
-                }
-            }
-        } else if connection.ended && client.blocked.is_some() {
-            // It has gone while it waits; the requests it left behind are nobody's any more.
-            self.server.close_client(slot, Close::Now);
-            return false;
-        }
-        true
-    }
-
-    /// The second half: runs a batch. Whether another turn is due at once.
-    fn run_client(&mut self, slot: usize) -> bool {
-        let turn = self.server.run(slot);
-        if let Some(client) = self.server.clients.get_mut(slot) {
-            client.input.give_back(&mut self.scratch);
-        }
-        if self.scratch.is_empty() {
-            // A client kept the buffer for its unfinished batch.
-            self.scratch = vec![0; READ_BUDGET];
-        }
-        turn == Turn::More || self.may_read_on(slot)
-    }
-
-    /// Whether there may be bytes to read, and reading on makes sense: not while requests wait that cannot
-    /// run now, but for a client that has gone and now waits for others. (The edge that told of the bytes, or
-    /// of the end, will not come again.)
-    fn may_read_on(&self, slot: usize) -> bool {
-        let Some(connection) = self.connections[slot].as_ref().filter(|c| c.readable) else { return false };
-        let waits = |c: &Client| c.blocked.as_deref().is_some_and(Blocked::is_for_others);
-        let may = |c: &Client| !c.input.has_more() || (connection.ended && waits(c));
-        self.server.clients.get(slot).is_some_and(|c| c.close.is_none() && may(c))
     }
 
     /// Lets clients go on whose wait has ended.
@@ -726,6 +593,14 @@ impl Reactor {
         process.tls_port = self.server.config.tls_port;
         process.bind = self.server.config.bind.clone();
     }
+}
+
+/// The ring, if it is wanted and to be had.
+fn ring(config: &Config) -> Option<Ring> {
+    let tell = |error: &_| {
+        log::info!(target: "aikv", "No io_uring ({}): sockets are served one by one", plain_error(error));
+    };
+    config.io_uring.then(Ring::new)?.inspect_err(tell).ok()
 }
 
 /// The token of a client's connection.

@@ -2,19 +2,9 @@
 //! system call where the system can; what that leaves undone, errors too, is met by the plain way behind it.
 
 use super::Reactor;
-use crate::config::Config;
 use crate::session::client::{Close, Role};
-use crate::sys::ring::{Ring, SENDS_MAX};
-use crate::util::text::plain_error;
+use crate::sys::ring::SOCKETS_MAX;
 use std::os::fd::BorrowedFd;
-
-/// The ring, if it is wanted and to be had.
-pub(super) fn ring(config: &Config) -> Option<Ring> {
-    let tell = |error: &_| {
-        log::info!(target: "aikv", "No io_uring ({}): replies are sent one by one", plain_error(error));
-    };
-    config.io_uring.then(Ring::new)?.inspect_err(tell).ok()
-}
 
 impl Reactor {
     pub(super) fn send_replies(&mut self) {
@@ -43,7 +33,7 @@ impl Reactor {
                 && self.server.clients.sender(**slot).is_some()
                 && self.plain_output(**slot).is_some()
         };
-        let slots = &slots[..slots.iter().take(SENDS_MAX).take_while(joins).count()];
+        let slots = &slots[..slots.iter().take(SOCKETS_MAX).take_while(joins).count()];
         let Some(mut ring) = self.ring.take_if(|_| slots.len() > 1) else { return 0 };
         let sent = ring.send(slots.iter().map_while(|slot| self.plain_output(*slot)));
         self.ring = Some(ring);

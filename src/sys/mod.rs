@@ -19,6 +19,6 @@ pub mod mapped; // parts of files as memory
 pub mod pace; // rests of long work
 pub mod panic; // reports of broken invariants
 pub mod process; // this process as the system sees it
-pub mod ring; // many sends in one system call
+pub mod ring; // many sockets in one system call
 pub mod signals; // signals that steer the server
 pub mod wire; // a connection past the event loop
