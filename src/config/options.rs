@@ -387,7 +387,7 @@ options! {
         /// Let jemalloc purge on a thread of its own.
         "jemalloc-bg-thread" jemalloc_bg_thread: bool = true, YesNo, MODIFIABLE, apply: Apply::JemallocThread;
         /// Read from many clients, and send to them, in one system call, where Linux allows io_uring.
-        "io-uring" io_uring: bool = true, YesNo, FIXED;
+        "io-uring" io_uring: bool = true, YesNo, FIXED | WRITTEN_BACK;
         /// Switch transparent huge pages off for this process.
         "disable-thp" disable_thp: bool = true, YesNo, FIXED;
         /// Adjust the kernel's out-of-memory score of the process.

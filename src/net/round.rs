@@ -44,6 +44,10 @@ impl Reactor {
             }
             self.run_gathered();
             let mut goes_on = self.run_client(slot);
+            if is_read && let Some(client) = self.server.clients.get_mut(slot) {
+                // It has read into a buffer of its own, and keeps no more of that than of a lent one.
+                client.input.give_back(&mut Vec::new());
+            }
             // The rest of a big argument is most likely here already: saves a turn of the loop.
             if goes_on && self.is_amid_big(slot) {
                 goes_on = self.read_client(slot) && self.run_client(slot);
