@@ -25,6 +25,8 @@ pub mod thin;
 pub mod tree;
 pub mod wheel;
 
+pub(crate) use crate::sys::cache::{prefetch, prefetch_bytes};
+
 /// The size of the block an allocation of `bytes` really takes: the size classes of jemalloc with a quantum
 /// of 8 bytes, four classes to every doubling. Zero bytes take no block.
 pub const fn size_class(bytes: usize) -> usize {
@@ -33,19 +35,6 @@ pub const fn size_class(bytes: usize) -> usize {
     }
     let step = bytes.next_power_of_two() / 8;
     bytes.next_multiple_of(step)
-}
-
-/// Asks the processor to bring the cache line of `address` close. Any address is allowed: it is a hint.
-#[inline(always)]
-pub(crate) fn prefetch<T>(address: *const T) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: a prefetch never faults and changes no state a program can see, whatever the address.
-    unsafe {
-        use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        _mm_prefetch::<_MM_HINT_T0>(address.cast());
-    }
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = address;
 }
 
 /// Whether two keys are equal. Those of 8 to 32 bytes are compared in two words that may overlap, which saves
@@ -61,17 +50,6 @@ pub(crate) fn same_key(a: &[u8], b: &[u8]) -> bool {
         _ => a == b,
     }
 }
-
-/// The same for all lines of some bytes.
-#[inline]
-pub(crate) fn prefetch_bytes(bytes: &[u8]) {
-    let start = bytes.as_ptr();
-    let lines = (start.addr() % LINE + bytes.len()).div_ceil(LINE);
-    (0..lines).for_each(|line| prefetch(start.wrapping_add(line * LINE)));
-}
-
-/// Bytes of a cache line.
-const LINE: usize = 64;
 
 /// Helpers of the tests of this floor.
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! socket, and it cannot reach the log: it reports changes to the keyspace and says how they propagate.
 
 use super::error::CmdError;
+use crate::collections::dict::LOOKUPS_AHEAD;
 use crate::collections::hash::hash_key;
 use crate::config::Config;
 use crate::keyspace::change::listener;
@@ -9,9 +10,6 @@ use crate::keyspace::{Key, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::value::list;
 use std::ops::Range;
-
-/// Keys whose memory is fetched together: enough to overlap, few enough to stay in the first-level cache.
-const KEYS_AHEAD: usize = 16;
 
 /// How the effect of a command is written to the log and to replicas.
 #[derive(Default)]
@@ -96,13 +94,15 @@ impl<'a> Ctx<'a> {
     }
 
     /// Argument `i` as a key; the hash made while prefetching is used again.
-    #[inline]
+    #[inline(always)]
     pub fn key(&self, i: usize) -> Key<'a> {
-        let bytes = self.args.get(i);
-        if i == self.hashed.index as usize {
-            return Key { bytes, hash: self.hashed.hash };
+        /// Out of line, so that what every command repeats is short.
+        #[inline(never)]
+        fn hash_now(bytes: &[u8]) -> u64 {
+            hash_key(bytes)
         }
-        Key::new(bytes)
+        let bytes = self.args.get(i);
+        Key { bytes, hash: if i == self.hashed.index as usize { self.hashed.hash } else { hash_now(bytes) } }
     }
 
     /// Pending bytes from which on a reply need not be finished: a client with so much is cut off.
@@ -175,15 +175,14 @@ impl<'a> Ctx<'a> {
         if first + step >= argc {
             return run(self, first, self.key(first));
         }
-        let mut hashes = [0u64; KEYS_AHEAD];
+        let mut hashes = [0u64; LOOKUPS_AHEAD];
         let mut at = first;
         while at < argc {
-            let chunk = (argc - at).div_ceil(step).min(KEYS_AHEAD);
+            let chunk = (argc - at).div_ceil(step).min(LOOKUPS_AHEAD);
             for (i, hash) in hashes[..chunk].iter_mut().enumerate() {
                 *hash = hash_key(self.args.get(at + i * step));
-                self.ks.prefetch_bucket(self.db, *hash);
             }
-            hashes[..chunk].iter().for_each(|hash| self.ks.prefetch_entry(self.db, *hash));
+            self.prefetch(&hashes[..chunk]);
             for (i, hash) in hashes[..chunk].iter().enumerate() {
                 let index = at + i * step;
                 run(self, index, Key { bytes: self.args.get(index), hash: *hash })?;
@@ -191,5 +190,11 @@ impl<'a> Ctx<'a> {
             at += chunk * step;
         }
         Ok(())
+    }
+
+    /// One copy of it for all commands.
+    #[inline(never)]
+    fn prefetch(&self, hashes: &[u64]) {
+        self.ks.prefetch(hashes.iter().map(|hash| (self.db, *hash)));
     }
 }

@@ -109,7 +109,7 @@ fn flush(ctx: &mut Ctx<'_>, db: Option<usize>) -> CmdResult {
     ctx.ks.changes.dirty += weight as u64;
     ctx.propagate = Propagate::Always;
     if mode == FlushMode::Sync && weight > 0 {
-        return Ok(Outcome::Free(Garbage { value: Box::new(flushed), weight }));
+        return Ok(Outcome::Free(Box::new(Garbage { value: Box::new(flushed), weight })));
     }
     if weight > 0 {
         ctx.ks.drop_later(Box::new(flushed), weight);

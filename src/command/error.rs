@@ -2,46 +2,61 @@
 //! it. A command returns one with `?`; `call` rewinds a half-written reply and writes the error.
 
 use crate::resp::Args;
-use std::borrow::Cow;
 
 /// An error reply: code and text, without the leading `-`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CmdError {
-    text: Cow<'static, [u8]>,
-    counted: bool,
+#[derive(Clone, Debug)]
+pub struct CmdError(Text);
+
+/// Whole words only: a flag with padding behind it stalled the copy of every command's result (4 % of a GET).
+#[derive(Clone, Debug)]
+enum Text {
+    Fixed(&'static [u8]),
+    Made(Box<[u8]>),
+    Counted(Box<[u8]>),
 }
 
 impl CmdError {
     /// A fixed text.
     pub const fn new(text: &'static str) -> Self {
-        CmdError { text: Cow::Borrowed(text.as_bytes()), counted: false }
+        CmdError(Text::Fixed(text.as_bytes()))
     }
 
     /// A text made on the spot; it may hold bytes of the client's.
     pub fn text(text: impl Into<Vec<u8>>) -> Self {
-        CmdError { text: Cow::Owned(text.into()), counted: false }
+        CmdError(Text::Made(text.into().into()))
     }
 
     /// The error of a command that a script ran, which was counted then.
     pub fn counted(text: impl Into<Vec<u8>>) -> Self {
-        CmdError { text: Cow::Owned(text.into()), counted: true }
+        CmdError(Text::Counted(text.into().into()))
     }
 
     /// Whether the statistics know it already.
     pub fn is_counted(&self) -> bool {
-        self.counted
+        matches!(self.0, Text::Counted(_))
     }
 
     /// The text, code first.
     pub fn as_bytes(&self) -> &[u8] {
-        &self.text
+        match &self.0 {
+            Text::Fixed(text) => text,
+            Text::Made(text) | Text::Counted(text) => text,
+        }
     }
 
     /// The code (`ERR`, `WRONGTYPE`), for errorstats.
     pub fn code(&self) -> &[u8] {
-        code_of(&self.text)
+        code_of(self.as_bytes())
     }
 }
+
+impl PartialEq for CmdError {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_bytes() == other.as_bytes()
+    }
+}
+
+impl Eq for CmdError {}
 
 /// Longest first word that is taken for a code, in bytes: scripts make errors of any text.
 const CODE_BYTES_MAX: usize = 30;

@@ -73,7 +73,7 @@ pub enum Outcome {
     Park,
     /// It ran, and is to be answered with OK when this is dropped: by another thread while the client
     /// waits, or at once where nobody may wait.
-    Free(Garbage),
+    Free(Box<Garbage>),
 }
 
 /// Something whose dropping takes long.

@@ -175,7 +175,7 @@ fn reply_item(reply: &mut Reply, item: &Item<'_>) {
 
 /// Reports a change that the watchers of the key do not see, as Redis has it for groups and counters.
 pub(super) fn noted(ks: &mut Keyspace, db: usize, key: &[u8], event: Event) {
-    ks.changes.dirty += 1;
+    ks.changed_aside(db, key, 1);
     ks.also(db, key, event);
 }
 

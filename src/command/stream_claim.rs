@@ -93,11 +93,11 @@ fn is_too_fresh(pending: &Pending, min_idle_ms: i64, now_ms: i64) -> bool {
 }
 
 /// What both commands report when they are done. Nothing but the effects is propagated.
-fn report(ctx: &mut Ctx<'_>, new_consumer: bool, dirty: u64, effects: Vec<OwnedArgs>) {
+fn report(ctx: &mut Ctx<'_>, new_consumer: bool, dirty: usize, effects: Vec<OwnedArgs>) {
     if new_consumer {
         noted(ctx.ks, ctx.db, ctx.args.get(1), CREATE_CONSUMER);
     }
-    ctx.ks.changes.dirty += dirty;
+    ctx.ks.changed_aside(ctx.db, ctx.args.get(1), dirty);
     ctx.propagate = Propagate::As(effects);
 }
 

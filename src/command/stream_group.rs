@@ -326,7 +326,7 @@ fn xack(ctx: &mut Ctx<'_>) -> CmdResult {
     let ids = (3..args.len()).map(|i| stream_id::strict(args.get(i), 0)).collect::<Result<Vec<_>, _>>()?;
     let taken = ids.into_iter().filter(|id| group.acknowledge(*id).is_some()).count();
     drop(entry);
-    ctx.ks.changes.dirty += taken as u64;
+    ctx.ks.changed_aside(ctx.db, key.bytes, taken);
     ctx.reply.len_int(taken);
     Ok(Outcome::Done)
 }

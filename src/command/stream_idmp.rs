@@ -189,7 +189,7 @@ fn xcfgset(ctx: &mut Ctx<'_>) -> CmdResult {
         idmp.clear();
     }
     drop(entry);
-    ctx.ks.changes.dirty += u64::from(changes);
+    ctx.ks.changed_aside(ctx.db, ctx.args.get(1), usize::from(changes));
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
@@ -231,7 +231,7 @@ fn xidmprecord(ctx: &mut Ctx<'_>) -> CmdResult {
         idmp.added += 1;
     }
     drop(entry);
-    ctx.ks.changes.dirty += u64::from(old != Some(id));
+    ctx.ks.changed_aside(ctx.db, key.bytes, usize::from(old != Some(id)));
     ctx.reply.ok();
     Ok(Outcome::Done)
 }

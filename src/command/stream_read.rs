@@ -493,7 +493,7 @@ impl Reading<'_> {
             noted(ctx.ks, ctx.db, key.bytes, CREATE_CONSUMER);
         }
         // What a consumer reads again is not counted as a change.
-        ctx.ks.changes.dirty += u64::from(claimed + delivered > 0);
+        ctx.ks.changed_aside(ctx.db, key.bytes, usize::from(claimed + delivered > 0));
         served
     }
 

@@ -164,7 +164,7 @@ fn delete_all(
     if !removed.entries.is_empty() {
         ctx.ks.changed_by(ctx.db, key.bytes, XDEL, removed.entries.len());
     } else {
-        ctx.ks.changes.dirty += removed.pending.len() as u64;
+        ctx.ks.changed_aside(ctx.db, key.bytes, removed.pending.len());
     }
     ctx.propagate = Propagate::As(effects);
 }

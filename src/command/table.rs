@@ -141,9 +141,7 @@ impl Table {
     /// The command of this name, in any case. No allocation for names of usual length.
     #[inline]
     pub fn get(&self, name: &[u8]) -> Option<&'static Command> {
-        let Some(folded) = fold(name) else {
-            return self.long.get(&lowercase(name)).copied();
-        };
+        let Some(folded) = fold(name) else { return self.get_long(name) };
         let mut slot = slot_of(folded);
         while let Some((found, command)) = self.slots[slot] {
             if found == folded {
@@ -152,6 +150,11 @@ impl Table {
             slot = (slot + 1) % SLOTS;
         }
         None
+    }
+
+    #[cold]
+    fn get_long(&self, name: &[u8]) -> Option<&'static Command> {
+        self.long.get(&lowercase(name)).copied()
     }
 
     /// The row that runs for these arguments: the command, or its subcommand.

@@ -174,7 +174,7 @@ impl Effects {
 
     /// Notes a command that nobody ran (DEBUG REPLICATE).
     pub fn note_also(&mut self, db: usize, args: OwnedArgs) {
-        self.noted.push(db, args);
+        self.noted.push(db, args.as_args());
     }
 
     /// Whether nothing is noted.

@@ -5,14 +5,9 @@ use crate::command::Propagate;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::keyspace::change::ChangeLog;
-use crate::resp::{Args, OwnedArgs, push_request};
+use crate::resp::{Args, push_request};
 
-/// Room for effects that is kept from one unit to the next.
-const EFFECTS_KEPT: usize = 1024;
-/// Copies of arguments whose memory is kept, and the bytes that each may have.
-const SPARES_MAX: usize = 16;
-const SPARE_BYTES_MAX: usize = 4096;
-/// Most bytes of the buffer that are kept.
+/// Most bytes of the buffer that are kept from one unit to the next.
 const BUFFER_KEPT_BYTES: usize = 1 << 20;
 
 /// How the effects of a unit belong together.
@@ -28,11 +23,13 @@ pub enum Together {
 /// What a unit has done so far.
 #[derive(Default)]
 pub struct Noted {
-    /// Effects and their databases.
-    effects: Vec<(usize, OwnedArgs)>,
-    /// Memory for further ones.
-    spares: Vec<OwnedArgs>,
+    /// The effects as requests. What has to stand before the first one is known only at the unit's end.
     buffer: Vec<u8>,
+    /// How many there are.
+    count: usize,
+    /// The databases of the first and the last one.
+    first_db: usize,
+    last_db: usize,
     /// The database that is selected at the end of the stream.
     pub selected: Option<usize>,
 }
@@ -53,58 +50,68 @@ impl Noted {
             Propagate::Verbatim if command.is(Flags::EXEC) || command.is(Flags::SCRIPT_RUNNER) => {}
             Propagate::Never => {}
             Propagate::Verbatim | Propagate::Always => {
-                changes.move_implicit(&mut self.effects);
-                let mut copy = self.spares.pop().unwrap_or_default();
-                copy.fill(&args);
-                self.effects.push((db, copy));
+                self.push_removals(changes);
+                self.push(db, args);
             }
             Propagate::As(commands) => {
-                changes.move_implicit(&mut self.effects);
-                self.effects.extend(commands.into_iter().map(|args| (db, args)));
+                self.push_removals(changes);
+                commands.iter().for_each(|args| self.push(db, args.as_args()));
             }
         }
     }
 
     /// Adds an effect.
-    pub fn push(&mut self, db: usize, args: OwnedArgs) {
-        self.effects.push((db, args));
+    pub fn push(&mut self, db: usize, args: Args<'_>) {
+        if self.is_empty() {
+            self.clear_buffer();
+            self.first_db = db;
+        } else if db != self.last_db {
+            push_select(&mut self.buffer, db);
+        }
+        push_request(&mut self.buffer, args.iter());
+        (self.count, self.last_db) = (self.count + 1, db);
+    }
+
+    /// Adds what the keyspace has removed by itself.
+    #[inline]
+    fn push_removals(&mut self, changes: &mut ChangeLog) {
+        changes.take_implicit().for_each(|(db, args)| self.push(db, args.as_args()));
+    }
+
+    fn clear_buffer(&mut self) {
+        self.buffer.clear();
+        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
     }
 
     /// Whether there is none.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.effects.is_empty()
+        self.count == 0
     }
 
-    /// Writes down and forgets all effects, and what the keyspace removed since the last one.
+    /// Gives and forgets all effects, and what the keyspace removed since the last one.
     pub fn encode(&mut self, changes: &mut ChangeLog, together: Together) -> &[u8] {
-        self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
-        let apart = self.effects.is_empty() && together == Together::Apart;
-        changes.move_implicit(&mut self.effects);
-        let mut effects = std::mem::take(&mut self.effects);
-        let wrap = effects.len() > 1 && !apart;
-        if wrap {
-            push_request(&mut self.buffer, [&b"MULTI"[..]].into_iter());
+        let apart = self.is_empty() && together == Together::Apart;
+        self.push_removals(changes);
+        if self.is_empty() {
+            self.clear_buffer();
+            return &[];
         }
-        for (db, args) in effects.drain(..) {
-            if self.selected != Some(db) {
-                let digits = db.to_string();
-                push_request(&mut self.buffer, [&b"SELECT"[..], digits.as_bytes()].into_iter());
-                self.selected = Some(db);
-            }
-            push_request(&mut self.buffer, args.as_args().iter());
-            if self.spares.len() < SPARES_MAX && args.memory_bytes() <= SPARE_BYTES_MAX {
-                self.spares.push(args);
-            }
-        }
-        if wrap {
+        let mut head = Vec::new();
+        if std::mem::take(&mut self.count) > 1 && !apart {
+            push_request(&mut head, [&b"MULTI"[..]].into_iter());
             push_request(&mut self.buffer, [&b"EXEC"[..]].into_iter());
         }
-        if effects.capacity() <= EFFECTS_KEPT {
-            // The next unit writes to the same memory.
-            self.effects = effects;
+        if self.selected.replace(self.last_db) != Some(self.first_db) {
+            push_select(&mut head, self.first_db);
+        }
+        if !head.is_empty() {
+            self.buffer.splice(..0, head);
         }
         &self.buffer
     }
+}
+
+fn push_select(out: &mut Vec<u8>, db: usize) {
+    push_request(out, [&b"SELECT"[..], db.to_string().as_bytes()].into_iter());
 }

@@ -165,3 +165,18 @@ fn readers_depend_on_what_they_may_have_seen() {
     effects.confirm(log, Report::Gone);
     assert_eq!(effects.open(), b, "nobody waits for a log that is gone");
 }
+
+#[test]
+fn a_unit_names_its_databases_as_they_are_at_its_end() {
+    let mut effects = Effects::default();
+    let log = effects.join(Kind::Log, Position(0)).unwrap();
+    effects.unit(1, &["SET a 1"]);
+    effects.rest(log);
+    effects.note_also(1, OwnedArgs::from_slices(&[b"DEL", b"a"]));
+    effects.forget_selected();
+    effects.unit(2, &["DEL b", "DEL c"]);
+    effects.unit(2, &[]);
+    effects.unit(2, &["DEL d"]);
+    let expected = ["MULTI", "SELECT 1", "DEL a", "SELECT 2", "DEL b", "DEL c", "EXEC", "DEL d"];
+    assert_eq!(effects.rest(log), expected.map(request).concat());
+}

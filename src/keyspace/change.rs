@@ -62,6 +62,8 @@ pub mod event {
     pub const NEW: Event = Event::new(class::NEW, "new");
     /// Fields of a hash were over.
     pub const FIELDS_EXPIRED: Event = Event::new(class::HASH, "hexpired");
+    /// None: nobody can listen to it.
+    pub const NONE: Event = Event::new(0, "");
     /// The key was removed.
     pub const DEL: Event = Event::new(class::GENERIC, "del");
 }
@@ -97,6 +99,8 @@ pub enum Effect {
     EventOnly,
     /// The value changed, and there is no event.
     Silent,
+    /// What is kept beside the value changed (consumer groups). Nobody is told, but readers wait for it.
+    Aside,
 }
 
 /// One entry of the log.
@@ -158,8 +162,12 @@ impl ChangeLog {
     /// Records a change to a key if anyone listens.
     #[inline]
     pub fn record(&mut self, db: usize, key: &[u8], event: Event, effect: Effect) {
-        let modified = if effect == Effect::EventOnly { 0 } else { listener::MODIFIED };
-        if self.listening & (event.class | modified) != 0 {
+        let listeners = match effect {
+            Effect::EventOnly => 0,
+            Effect::Aside => listener::DURABILITY,
+            Effect::Modified | Effect::Expired | Effect::Silent => listener::MODIFIED,
+        };
+        if self.listening & (event.class | listeners) != 0 {
             self.entries.push(Change::Key { db, key: key.into(), event, effect });
         }
     }
@@ -215,9 +223,9 @@ impl ChangeLog {
         self.entries = changes;
     }
 
-    /// Moves the removals that the keyspace made by itself behind other effects.
+    /// Takes the removals that the keyspace made by itself, each with its database.
     #[inline]
-    pub fn move_implicit(&mut self, effects: &mut Vec<(usize, OwnedArgs)>) {
-        effects.append(&mut self.implicit);
+    pub fn take_implicit(&mut self) -> impl Iterator<Item = (usize, OwnedArgs)> {
+        self.implicit.drain(..)
     }
 }

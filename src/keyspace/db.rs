@@ -6,8 +6,9 @@ use super::horizon::{Horizon, STEP_ENTRIES};
 use super::parts::{deadline, has_deadline};
 use super::tables::{Counts, Table, Tables, Tally};
 use super::{Expiry, Key};
-use crate::collections::dict::{Dict, DictStats, Lookup, Mut, Ref};
+use crate::collections::dict::{Dict, DictStats, LOOKUPS_AHEAD, Lookup, Mut, Ref};
 use crate::collections::hash::{hash_key, slot_in, with_slots};
+use crate::collections::prefetch;
 use crate::collections::wheel::Wheel;
 use crate::util::rng::Rng;
 use crate::value::Entry;
@@ -129,7 +130,7 @@ impl Db {
     }
 
     /// The entry of a key that is not over: whose deadline is behind `over_ms`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn live(&mut self, key: Key<'_>, over_ms: i64, expiry: Expiry) -> Live<'_> {
         let over = |entry: &Entry| entry.expiry().is_some_and(|t| t <= over_ms);
         let (table, tally) = self.tables.open(key.hash);
@@ -174,34 +175,24 @@ impl Db {
         Some(entry)
     }
 
-    /// Before the bucket where keys are kept by slot: fetches the slot's table, then its directory.
-    #[inline]
-    pub(super) fn prefetch_table(&self, hash: u64) {
-        self.tables.prefetch_table(hash);
-    }
-
-    /// The second of these.
-    #[inline]
-    pub(super) fn prefetch_directory(&self, hash: u64) {
-        self.tables.at(hash).prefetch_directory(hash);
-    }
-
-    /// Brings the memory that a lookup will touch into the cache: the bucket's line.
-    #[inline]
-    pub(super) fn prefetch_bucket(&self, hash: u64) {
-        self.tables.at(hash).prefetch_bucket(hash);
-    }
-
-    /// The same for a key that is not there yet.
+    /// Brings the memory that a key which is not there yet will touch into the cache.
     #[inline]
     pub(super) fn prefetch_insertion(&self, hash: u64) {
         self.tables.at(hash).prefetch_insertion(hash);
     }
 
-    /// The second stage: the entry's line.
+    /// See [`super::Keyspace::prefetch`].
     #[inline(always)]
-    pub(super) fn prefetch_entry(&self, hash: u64) {
-        self.tables.at(hash).prefetch_entry(hash, ENTRY_REACH);
+    pub(super) fn prefetch<'a>(
+        keys: impl Iterator<Item = (&'a Db, u64)> + Clone,
+    ) -> [Option<Ref<'a, Entry>>; LOOKUPS_AHEAD] {
+        let lookups = keys.map(|(db, hash)| (db.tables.at(hash), hash));
+        if with_slots() {
+            // There are too many tables for them to be in the cache.
+            lookups.clone().for_each(|(table, _)| prefetch(table));
+            lookups.clone().for_each(|(table, hash)| table.prefetch_directory(hash));
+        }
+        Dict::prefetch_all(lookups, ENTRY_REACH)
     }
 
     // ---- many entries ----

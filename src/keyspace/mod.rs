@@ -13,13 +13,13 @@ mod parts;
 pub mod relocate;
 mod tables;
 
-use crate::collections::dict::Mut;
+use crate::collections::dict::{LOOKUPS_AHEAD, Mut, Ref};
 use crate::collections::entry::NewPayload;
 use crate::collections::hash::hash_key;
 use crate::config::Config;
 use crate::sys::background::Background;
 use crate::util::rng::Rng;
-use crate::value::{self, Entry, Kind, MemberTable, Object};
+use crate::value::{Entry, Kind, Object};
 use crate::value::{has_more_parts, kind, memory_bytes, next_part_expiry};
 use access::AccessClock;
 use change::{ChangeLog, Effect, Event, event};
@@ -218,41 +218,20 @@ impl Keyspace {
         self.dbs[db].expect(keys);
     }
 
-    /// Fetches the table of a key's slot, in a node of a cluster.
-    #[inline]
-    pub fn prefetch_table(&self, db: usize, hash: u64) {
-        self.dbs[db].prefetch_table(hash);
+    /// Brings the memory of up to [`LOOKUPS_AHEAD`] keys, each a database and a hash, into the cache. Gives
+    /// the entries that are most likely meant: good for fetching more, and for nothing else.
+    #[inline(always)]
+    pub fn prefetch(
+        &self,
+        keys: impl Iterator<Item = (usize, u64)> + Clone,
+    ) -> [Option<Ref<'_, Entry>>; LOOKUPS_AHEAD] {
+        Db::prefetch(keys.map(|(db, hash)| (&self.dbs[db], hash)))
     }
 
-    /// Then its directory.
-    #[inline]
-    pub fn prefetch_directory(&self, db: usize, hash: u64) {
-        self.dbs[db].prefetch_directory(hash);
-    }
-
-    /// Brings the memory that a lookup of `hash` will touch into the cache: the bucket's line.
-    #[inline]
-    pub fn prefetch_bucket(&self, db: usize, hash: u64) {
-        self.dbs[db].prefetch_bucket(hash);
-    }
-
-    /// The same for a key that is not there yet.
+    /// Brings the memory that a key which is not there yet will touch into the cache.
     #[inline]
     pub fn prefetch_insertion(&self, db: usize, hash: u64) {
         self.dbs[db].prefetch_insertion(hash);
-    }
-
-    /// The second stage: the entry's line.
-    #[inline]
-    pub fn prefetch_entry(&self, db: usize, hash: u64) {
-        self.dbs[db].prefetch_entry(hash);
-    }
-
-    /// The third stage, for requests that name a member of a collection: its table, if it has one.
-    #[inline]
-    pub fn member_table(&self, db: usize, key: Key<'_>) -> Option<MemberTable<'_>> {
-        let entry = self.dbs[db].get(key)?;
-        value::member_table(kind(&entry), entry.into_payload())
     }
 
     // ---- looking up ----
@@ -321,7 +300,7 @@ impl Keyspace {
     }
 
     /// The entry for looking at, without any trace.
-    pub fn peek(&self, db: usize, key: Key<'_>) -> Option<crate::collections::dict::Ref<'_, Entry>> {
+    pub fn peek(&self, db: usize, key: Key<'_>) -> Option<Ref<'_, Entry>> {
         let over_ms = self.over_ms();
         self.dbs[db].get(key).filter(|e| e.expiry().is_none_or(|t| t > over_ms))
     }
@@ -524,7 +503,15 @@ impl Keyspace {
 
     /// Reports that a key was modified, without an event of its own.
     pub fn modified(&mut self, db: usize, key: &[u8]) {
-        self.changes.record(db, key, Event::new(0, ""), Effect::Silent);
+        self.changes.record(db, key, event::NONE, Effect::Silent);
+    }
+
+    /// Reports `count` changes, perhaps none, that watchers and caches do not see: those of consumer groups.
+    pub fn changed_aside(&mut self, db: usize, key: &[u8], count: usize) {
+        if count > 0 {
+            self.changes.dirty += count as u64;
+            self.changes.record(db, key, event::NONE, Effect::Aside);
+        }
     }
 
     /// Hands something to the background thread to be dropped there; `weight` is its number of parts.

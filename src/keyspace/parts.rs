@@ -276,9 +276,7 @@ mod tests {
             // What is left over is due in the next millisecond.
             ks.begin(START_MS + 9 + turn);
             settle(&mut ks);
-            let mut removals = Vec::new();
-            ks.changes.move_implicit(&mut removals);
-            assert_eq!(removals.len(), TURN_FIELDS);
+            assert_eq!(ks.changes.take_implicit().count(), TURN_FIELDS);
         }
         assert_eq!((ks.db(0).len(), ks.db(0).with_volatile_parts()), (0, 0));
         assert_eq!(ks.stats.expired_parts, 5000);

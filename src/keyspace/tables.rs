@@ -4,7 +4,6 @@
 
 use crate::collections::dict::{Dict, DictStats, Ref};
 use crate::collections::hash::slot_in;
-use crate::collections::prefetch;
 use crate::util::crc::SLOTS;
 use crate::util::rng::Rng;
 use crate::value::{Entry, next_part_expiry};
@@ -145,14 +144,6 @@ impl Tables {
     /// One table for each slot.
     pub fn by_slot() -> Tables {
         Tables::BySlot(Slots::new())
-    }
-
-    /// Fetches what is known of the table of a slot; nothing to do where there is one table.
-    #[inline]
-    pub fn prefetch_table(&self, hash: u64) {
-        if let Tables::BySlot(slots) = self {
-            prefetch(std::ptr::from_ref(&slots.tables[slot_in(hash)]));
-        }
     }
 
     /// The table that a hash belongs to.

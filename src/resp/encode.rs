@@ -20,18 +20,35 @@ pub fn request_len<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> usize {
 /// Appends the beginning of a request; [`push_arg`] has to follow so many times.
 #[inline]
 pub fn push_head(out: &mut Vec<u8>, argc: usize) {
-    out.push(b'*');
-    num::push_u64(out, argc as u64);
+    push_line(out, b'*', argc as i64);
+}
+
+/// Appends an argument of a request; a string in a reply looks the same.
+#[inline]
+pub fn push_arg(out: &mut Vec<u8>, arg: &[u8]) {
+    out.reserve(arg.len() + ARG_FRAME_MAX);
+    push_line(out, b'$', arg.len() as i64);
+    out.extend_from_slice(arg);
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends an argument of a request.
-#[inline]
-pub fn push_arg(out: &mut Vec<u8>, arg: &[u8]) {
-    out.push(b'$');
-    num::push_u64(out, arg.len() as u64);
-    out.extend_from_slice(b"\r\n");
-    out.extend_from_slice(arg);
+/// Most bytes that an argument needs around it: `$`, 20 digits and two line ends.
+const ARG_FRAME_MAX: usize = 25;
+
+/// Appends a type byte, a number and a line end. Most numbers are small, and need no loop over digits.
+#[inline(always)]
+pub(super) fn push_line(out: &mut Vec<u8>, kind: u8, n: i64) {
+    match n {
+        0..10 => out.extend_from_slice(&[kind, b'0' + n as u8, b'\r', b'\n']),
+        10..100 => out.extend_from_slice(&[kind, b'0' + n as u8 / 10, b'0' + n as u8 % 10, b'\r', b'\n']),
+        _ => push_long_line(out, kind, n),
+    }
+}
+
+#[inline(never)]
+fn push_long_line(out: &mut Vec<u8>, kind: u8, n: i64) {
+    out.push(kind);
+    num::push_i64(out, n);
     out.extend_from_slice(b"\r\n");
 }
 
@@ -44,5 +61,14 @@ mod tests {
         let mut out = b"+".to_vec();
         push_request(&mut out, [&b"SET"[..], b"", b"0123456789"].into_iter());
         assert_eq!(out, b"+*3\r\n$3\r\nSET\r\n$0\r\n\r\n$10\r\n0123456789\r\n");
+    }
+
+    #[test]
+    fn numbers_of_all_lengths_are_written() {
+        for n in (-11..1001).chain([i64::MIN, i64::MAX]) {
+            let mut out = Vec::new();
+            push_line(&mut out, b':', n);
+            assert_eq!(out, format!(":{n}\r\n").as_bytes());
+        }
     }
 }

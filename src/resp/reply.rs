@@ -1,6 +1,8 @@
 //! The reply writer: RESP2 and RESP3 straight into a client's output buffer. Long values are shared, not
 //! copied: they lie beside the buffer with the position at which they belong. Knows no command.
 
+use super::encode::{push_arg, push_line};
+use crate::sys::cache::{LINE, prefetch};
 use crate::util::num;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -245,6 +247,11 @@ impl Reply {
     pub fn encoded(&mut self, bytes: &Bytes) {
         let room = self.buf.capacity() - self.buf.len();
         if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= room && bytes.len() < SHARED_BYTES_MIN {
+            if !self.buf.is_empty() {
+                // More may follow, after all others had theirs: a sixth of a pipelined PUBLISH to 100.
+                let next = self.end().wrapping_add(bytes.len());
+                [LINE, 2 * LINE].into_iter().for_each(|ahead| prefetch(next.wrapping_add(ahead)));
+            }
             return self.raw(bytes);
         }
         self.shared_bytes += bytes.len();
@@ -303,19 +310,7 @@ impl Reply {
     /// A string of bytes, copied.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
-        let len = bytes.len();
-        self.buf.reserve(len + BULK_FRAME_MAX);
-        // Heads of known size are written without a loop over digits.
-        match len {
-            0..10 => self.buf.extend_from_slice(&[b'$', b'0' + len as u8, b'\r', b'\n']),
-            10..100 => {
-                let (tens, ones) = (b'0' + (len / 10) as u8, b'0' + (len % 10) as u8);
-                self.buf.extend_from_slice(&[b'$', tens, ones, b'\r', b'\n']);
-            }
-            _ => self.header(b'$', len as i64),
-        }
-        self.buf.extend_from_slice(bytes);
-        self.buf.extend_from_slice(b"\r\n");
+        push_arg(&mut self.buf, bytes);
     }
 
     /// A string of bytes that is shared when it is long.
@@ -472,20 +467,9 @@ impl Reply {
     /// A type byte, a number and a line end.
     #[inline]
     fn header(&mut self, kind: u8, n: i64) {
-        if (0..10).contains(&n) {
-            self.buf.extend_from_slice(&[kind, b'0' + n as u8, b'\r', b'\n']);
-            return;
-        }
-        let mut digits = itoa::Buffer::new();
-        let text = digits.format(n).as_bytes();
-        self.buf.reserve(text.len() + 3);
-        self.buf.push(kind);
-        self.buf.extend_from_slice(text);
-        self.buf.extend_from_slice(b"\r\n");
+        push_line(&mut self.buf, kind, n);
     }
 }
 
-/// Most bytes that a string needs around it: `$`, 20 digits and two line ends.
-const BULK_FRAME_MAX: usize = 25;
 /// Sent bytes are cut off the front of a long buffer only from this size on.
 const RECLAIM_SENT_BYTES: usize = 64 * 1024;

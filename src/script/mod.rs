@@ -123,10 +123,13 @@ impl Scripts {
         let failure = match self.vm().returned() {
             Returned::Value => match self.vm().write_result(out) {
                 Written::Part => return None,
-                Written::All => None,
-                Written::TooLong => Some(Failure { text: TOO_LONG.to_vec(), ..Failure::default() }),
+                Written::All => {
+                    self.forget_run();
+                    return Some(Ok(()));
+                }
+                Written::TooLong => Failure { text: TOO_LONG.to_vec(), ..Failure::default() },
             },
-            Returned::Error(failure) => Some(failure),
+            Returned::Error(failure) => failure,
             Returned::Raised(mut failure) => {
                 if let Some((source, line)) = failure.place.take() {
                     let name = self.running_name();
@@ -134,17 +137,21 @@ impl Scripts {
                         &[b" script: ", name.as_slice(), b", on ", &source, b":", &line, b"."].concat(),
                     );
                 }
-                Some(failure)
+                failure
             }
             Returned::Broken(why) => {
                 let (name, why) = (self.running_name(), &why[..why.len().min(100)]);
                 let text = [b"ERR Error running script ", name.as_slice(), b", ", why].concat();
-                Some(Failure { text, ..Failure::default() })
+                Failure { text, ..Failure::default() }
             }
         };
+        self.forget_run();
+        Some(Err(failure))
+    }
+
+    fn forget_run(&mut self) {
         self.vm().end();
         self.run = None;
-        Some(failure.map_or(Ok(()), Err))
     }
 }
 

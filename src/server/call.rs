@@ -137,7 +137,7 @@ impl Server {
             Outcome::Done => {}
             Outcome::Block(on) => self.block(client, command, args.to_owned(), *on),
             Outcome::Park => self.park(client),
-            Outcome::Free(garbage) => self.free_and_answer(client, garbage),
+            Outcome::Free(garbage) => self.free_and_answer(client, *garbage),
         }
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);

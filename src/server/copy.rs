@@ -550,16 +550,19 @@ impl Server {
     /// Does a batch of what a primary did. Gives the bytes of the input up to the end of the last whole unit.
     pub(super) fn repeat_batch(&mut self, client: &mut Client, input: &mut Input) -> usize {
         input.parse(Limits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
-        let batch = self.prepare(client, input);
+        let mut batch = std::mem::take(&mut self.batch);
+        batch.clear();
         self.set_applying(true);
         if self.armed & gates::MEMORY != 0 {
             self.make_room();
         }
         let outer = std::mem::replace(&mut self.unit.no_waiting, true);
         let mut whole = 0;
-        for prepared in &batch {
-            let Some(request) = input.next_request() else { break };
-            if !self.repeat(client, *prepared, input.args(request)) {
+        for at in 0.. {
+            let Some((prepared, request)) = self.next_prepared(client.db, input, &mut batch, at) else {
+                break;
+            };
+            if !self.repeat(client, prepared, input.args(request)) {
                 client.close_now();
                 break;
             }

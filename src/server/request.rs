@@ -51,9 +51,10 @@ impl Server {
         client.noted_input = (input.pending_bytes(), input.buffer_capacity());
         client.input_room_peak = client.input_room_peak.max(client.noted_input.1);
         client.input_room = client.input_room.max(client.input_room_peak);
-        let batch = self.prepare(&client, &input);
+        let mut batch = std::mem::take(&mut self.batch);
+        batch.clear();
         let start = client.output_end();
-        self.run_batch(&mut client, &mut input, &batch);
+        self.run_batch(&mut client, &mut input, &mut batch);
         if self.seat.is_some() {
             self.hold_unleased(&mut client, start, batch.iter().filter_map(|prepared| prepared.command));
         }
@@ -71,15 +72,16 @@ impl Server {
         if more { Turn::More } else { Turn::Done }
     }
 
-    fn run_batch(&mut self, client: &mut Client, input: &mut Input, batch: &[Prepared]) {
+    /// Leaves in `batch` what was found out of the requests, at least of all that ran.
+    fn run_batch(&mut self, client: &mut Client, input: &mut Input, batch: &mut Vec<Prepared>) {
         self.keyspace.touching = !client.no_touch;
-        for prepared in batch {
-            let Some(request) = input.next_request() else { break };
+        for at in 0.. {
+            let Some((prepared, request)) = self.next_prepared(client.db, input, batch, at) else { break };
             let args = input.args(request);
             if let Some(seat) = &mut self.seat {
                 seat.first_key = (prepared.hashed.index, slot_in(prepared.hashed.hash) as u16);
             }
-            if self.process(client, *prepared, args) == Processed::Postponed {
+            if self.process(client, prepared, args) == Processed::Postponed {
                 input.unget();
                 break;
             }

@@ -254,7 +254,9 @@ impl Server {
     /// Tells the clients that track of one change.
     pub(super) fn track_change(&mut self, change: &Change) {
         match change {
-            Change::Key { key, effect, event, .. } if *effect != Effect::EventOnly => {
+            Change::Key { key, effect, event, .. }
+                if !matches!(effect, Effect::EventOnly | Effect::Aside) =>
+            {
                 // Nobody's command made the time of a key or field run out.
                 let ran_out = *effect == Effect::Expired || *event == event::FIELDS_EXPIRED;
                 let by = if ran_out { 0 } else { self.unit.client };

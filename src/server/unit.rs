@@ -109,7 +109,7 @@ impl Server {
             self.track_change(change);
         }
         match change {
-            Change::Key { effect: Effect::Silent, .. } => {}
+            Change::Key { effect: Effect::Silent | Effect::Aside, .. } => {}
             Change::Key { db, key, event, .. } => self.notify(*db, key, *event),
             Change::Fields { db, key, event, fields } => self.notify_fields(*db, key, *event, fields),
             Change::Flush(_) | Change::Swap(..) => {}

@@ -388,7 +388,7 @@ impl Waits {
     /// Takes note of a change: who watches what it touches is marked, and keys that are waited for are ready.
     pub fn changed(&mut self, change: &Change, keyspace: &Keyspace) {
         match change {
-            Change::Key { effect: Effect::EventOnly, .. } | Change::Fields { .. } => {}
+            Change::Key { effect: Effect::EventOnly | Effect::Aside, .. } | Change::Fields { .. } => {}
             Change::Key { db, key, effect, .. } => self.key_changed(*db, key, *effect),
             Change::Flush(Some(db)) => self.flushed(&[*db]),
             Change::Flush(None) => self.flushed(&Vec::from_iter(0..self.interests.len())),

@@ -5,6 +5,7 @@
 pub mod alloc; // memory, and how much of it is used
 pub mod background; // threads for freeing, fsync and closing
 pub mod bar; // how far reading a file is
+pub mod cache; // fetching memory ahead
 pub mod clock; // the only source of time
 pub mod crash; // reports of fatal signals; the watchdog
 pub mod defrag; // moving blocks out of sparse slabs

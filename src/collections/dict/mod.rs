@@ -4,7 +4,7 @@
 //! elements and knows of them only how to get key and hash. It does not know what a database is.
 //!
 //! - `segment`: bit layouts, one segment. `handle`: `Slot`, `Ref`, `Mut`. `walk`: SCAN, iteration, sampling.
-//!   `relocate`: active defragmentation.
+//!   `relocate`: active defragmentation. `ahead`: fetching the memory of lookups to come.
 //! - A lookup touches the directory word, one bucket line and the element.
 //! - Elements lie in the order of their hashes, so a scan cursor is a position in the space of hashes and
 //!   holds whatever grows, splits, merges or shrinks meanwhile.
@@ -14,6 +14,7 @@
 //!
 //! Source of the idea: Fagin et al., "Extendible hashing", 1979.
 
+mod ahead;
 mod handle;
 mod relocate;
 mod segment;
@@ -24,6 +25,7 @@ mod bench;
 #[cfg(test)]
 mod tests;
 
+pub use ahead::LOOKUPS_AHEAD;
 pub use handle::{Lookup, Mut, Ref, Slot};
 pub use walk::{DictStats, Iter};
 
@@ -206,51 +208,6 @@ impl<E: Slot> Dict<E> {
     pub fn remove_by_hash(&mut self, hash: u64, mut pred: impl FnMut(&E) -> bool) -> Option<E> {
         let found = self.find(hash, |element| element.hash() == hash && pred(element))?;
         Some(self.take(hash, found))
-    }
-
-    /// First stage of hiding the memory latency of a lookup to come.
-    #[inline]
-    pub fn prefetch_directory(&self, hash: u64) {
-        prefetch(self.directory.as_ptr().wrapping_add(self.index(self.own(hash))));
-    }
-
-    /// Second stage, when the directory word has arrived: fetches the home bucket, and the next one, where
-    /// most of those lie that found it full.
-    #[inline]
-    pub fn prefetch_bucket(&self, hash: u64) {
-        if let Some((segment, _, home)) = self.spot(hash) {
-            prefetch(segment.bucket_ptr(home).as_ptr());
-            prefetch(segment.bucket_ptr(segment.after(home)).as_ptr());
-        }
-    }
-
-    /// For an element that is not there yet: its buckets, and the counts of the segment.
-    #[inline]
-    pub fn prefetch_insertion(&self, hash: u64) {
-        self.prefetch_bucket(hash);
-        if let Some((segment, ..)) = self.spot(hash) {
-            prefetch(std::ptr::from_ref(segment.header()));
-        }
-    }
-
-    /// Third stage, when the buckets have arrived: fetches the likely element, with the second line where
-    /// its first `reach` bytes (at most 64) cross into it. Where there is none, an insertion will count.
-    #[inline]
-    pub fn prefetch_entry(&self, hash: u64, reach: usize) {
-        let Some((segment, window, mut index)) = self.spot(hash) else { return };
-        for _ in 0..2 {
-            let bucket = segment.bucket(index);
-            if let Some(lane) = bucket.lanes_with(window).next() {
-                let address = slot_address(bucket.words[lane as usize]).as_ptr();
-                prefetch(address);
-                return prefetch(address.wrapping_add(reach));
-            }
-            if bucket.is_full() {
-                index = segment.after(index);
-            }
-        }
-        prefetch(segment.bucket_ptr(index).as_ptr());
-        prefetch(std::ptr::from_ref(segment.header()));
     }
 
     /// Removes and drops all elements at once. For big tables see `drain_some`.

@@ -20,7 +20,8 @@ pub use check::{adopt, adopt_with, is_valid};
 pub use entry::{Digits, Value};
 
 use super::buffer::Buffer;
-use entry::{back_byte, back_length, back_length_bytes, decode, encoded_length, skip, write};
+use super::same_key;
+use entry::{STRING_6, back_byte, back_length, back_length_bytes, decode, encoded_length, skip, write};
 
 /// A listpack of nothing.
 pub const EMPTY: [u8; 7] = [7, 0, 0, 0, 0, 0, END];
@@ -150,16 +151,19 @@ pub fn find(lp: &[u8], from: usize, wanted: Value<'_>, stride: usize) -> Option<
 const SHORT_MAX: usize = 63;
 
 /// `find` for a string whose encoding can be compared as it is. What names differ in stands mostly near their
-/// ends: the last eight bytes of an element, compared at once, spare all but the right one the rest.
+/// ends: the last eight bytes, compared at once, spare all but the right element the rest.
 fn find_short(lp: &[u8], from: usize, wanted: &[u8], stride: usize) -> Option<usize> {
-    let mut element = [0; SHORT_MAX + 2 + TAIL];
-    let size = write(&mut element[TAIL..], &Value::Str(wanted));
-    let (mask, tail) = (u64::MAX << (8 * TAIL.saturating_sub(size)), tail(&element, TAIL + size));
-    let first = element[TAIL];
+    let (first, len) = (STRING_6 | wanted.len() as u8, wanted.len());
+    let (mask, tail) = match wanted.last_chunk() {
+        Some(tail) => (u64::MAX, u64::from_le_bytes(*tail)),
+        None => {
+            (!(u64::MAX >> (8 * len)), wanted.iter().fold(0, |tail, byte| tail >> 8 | u64::from(*byte) << 56))
+        }
+    };
     let is_it = |lp: &[u8], at: usize| {
         lp[at] == first
-            && self::tail(lp, at + size) & mask == tail
-            && lp[at + 1..at + 1 + wanted.len()] == *wanted
+            && self::tail(lp, at + 1 + len) & mask == tail
+            && (len <= TAIL || same_key(&lp[at + 1..][..len], wanted))
     };
     match stride {
         1 => find_any(lp, from, is_it, 1),

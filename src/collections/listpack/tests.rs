@@ -158,3 +158,20 @@ fn damage_is_found() {
         assert!(!is_valid(bad));
     }
 }
+
+#[test]
+fn every_byte_of_a_string_counts_in_a_search() {
+    for len in 0..70 {
+        let wanted = vec![b'a'; len];
+        let unlike = |at: usize| [&wanted[..at], b"b", &wanted[at + 1..]].concat();
+        let mut all: Vec<Vec<u8>> = (0..len).map(unlike).chain([vec![b'a'; len + 1]]).collect();
+        let found = |all: &[Vec<u8>]| {
+            let lp = from_values(all.iter().map(|bytes| Value::Str(bytes)));
+            find(&lp, HEAD, Value::Str(&wanted), 1).map(|at| get(&lp, at).to_vec())
+        };
+        assert_eq!(found(&all), None, "{len} bytes");
+        all.push(wanted.clone());
+        assert_eq!(found(&all), Some(wanted.clone()));
+        assert_eq!(found(&all[len + 1..]), Some(wanted.clone()), "as the first one");
+    }
+}

@@ -214,6 +214,34 @@ fn replies_wait_for_the_disk_and_reads_only_for_their_keys() {
 }
 
 #[test]
+fn what_is_done_to_consumer_groups_is_not_shown_before_it_is_durable() {
+    let mut world = World::new(&[("appendfsync", "always")]);
+    let (writer, reader, watcher) = (world.client(), world.client(), world.client());
+    world.send(writer, &["XADD s 1 a b", "XADD s 2 a b", "XGROUP CREATE s first 0"]);
+    world.send(watcher, &["WATCH s"]);
+    world.settle();
+    world.server.config.debug.aof_flush_sleep_us = 20_000;
+    for change in [
+        "XGROUP CREATE s g 0",
+        "XGROUP CREATECONSUMER s g c",
+        "XREADGROUP GROUP g c STREAMS s >",
+        "XCLAIM s g c 0 1",
+        "XACK s g 1",
+        "XACKDEL s g ACKED IDS 1 2",
+        "XCFGSET s IDMP-DURATION 5",
+        "XIDMPRECORD s p m 1",
+    ] {
+        world.send(writer, &[change]);
+        world.send(reader, &["XINFO GROUPS s"]);
+        assert_eq!(text(world.open(reader)), "", "{change}");
+        world.settle();
+        assert!(text(world.open(reader)).starts_with("*2\r\n"), "{change}");
+    }
+    world.send(watcher, &["MULTI", "EXEC"]);
+    assert_eq!(text(world.open(watcher)), "+OK\r\n+OK\r\n*0\r\n", "as in Redis, the key counts as unchanged");
+}
+
+#[test]
 fn a_slow_disk_is_a_spike() {
     for (policy, event) in [("everysec", "aof-write"), ("always", "aof-fsync-always")] {
         let mut world = World::new(&[("appendfsync", policy), ("latency-monitor-threshold", "100")]);

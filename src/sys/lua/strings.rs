@@ -21,7 +21,7 @@ pub(super) const STRING_BYTES: usize = 128 * 1024;
 /// Bytes that are copied, hashed and compared in the time of an instruction.
 const BYTES_PER_STEP: usize = 64;
 /// The table does not shrink below this size: with short scripts it would grow again after each collection.
-const BUCKETS_KEPT: c_int = 1024;
+const BUCKETS_KEPT: c_int = 2048;
 
 unsafe extern "C-unwind" {
     fn luaM_realloc_(l: State, block: *mut c_void, old: usize, new: usize) -> *mut c_void;
