@@ -6,17 +6,21 @@
 //! A peer that does not know a command is left out of its row; other measures it has to know (`--only`).
 //! The nearest rival in Rust, kevy (`cargo install kevy`), is shown where it is installed, but not counted.
 //!
-//! JSON is compared with the Redis that `AIKV_REJSON=PROGRAM:MODULE` names, and left out without that.
+//! JSON is compared with the Redis that `AIKV_REJSON=PROGRAM:MODULE` names, and left out without that; so is
+//! BullMQ without `AIKV_BULLMQ` (queue.rs).
 //! `--only WORD` runs the rows whose name holds the word, `--rounds N` sets the rounds, `--write` renews
 //! docs/performance.md and its plot, in which rows that were not run stay as long as the peers are the same.
 //! `--train` compares nothing, and only makes the server do what it is for (`make profile`).
 //! The exit code is 1 if a row is worse than in that table, or misses a goal that it did not miss there.
+//! A kind of request that seems worse is measured three times, and the middle run counts: two processes of one
+//! program can differ by a tenth.
 
 mod client;
 mod freeing;
 mod json;
 mod load;
 mod log;
+mod objects;
 mod peer;
 #[path = "../support/plot.rs"]
 mod plot;
@@ -24,13 +28,14 @@ mod plot;
 mod port;
 mod probes;
 mod publish;
+mod queue;
 mod replication;
 mod snapshots;
 mod table;
 mod train;
 
 use peer::{Kind, Peer};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use table::Earlier;
 pub use table::{Limit, Line};
 
@@ -54,15 +59,19 @@ fn main() {
     let peers: Vec<Kind> = rivals.iter().copied().chain(json).chain(nearest).collect();
     let with_nearest: Vec<Kind> = rivals.iter().copied().chain(nearest).collect();
     peer::pin_client();
+    let earlier = std::fs::read_to_string(docs().join("performance.md")).unwrap_or_default();
+    let earlier = Earlier::read(&earlier, &peers, &machine());
     let mut lines = Vec::new();
     let mut add = |line: Line| {
         line.print(&peers);
         lines.push(line);
     };
     for row in load::ROWS.iter().filter(|row| wanted(&options, row.name)) {
-        let mut line = load::run(row, &with_nearest, options.rounds);
-        line.beside = nearest.and_then(|_| line.theirs.pop());
-        add(line);
+        add(earlier.confirmed(|| {
+            let mut line = load::run(row, &with_nearest, options.rounds);
+            line.beside = nearest.and_then(|_| line.theirs.pop());
+            line
+        }));
     }
     if Kind::RedisJson.is_installed() {
         let rows = json::ROWS.iter().filter(|row| wanted(&options, row.name));
@@ -73,25 +82,27 @@ fn main() {
     for probe in probes::PROBES.iter().filter(|probe| wanted(&options, probe.0)) {
         (probe.1)(&rivals).into_iter().for_each(&mut add);
     }
-    report(&lines, &peers, options.write);
+    report(&lines, &peers, &earlier, options.write);
+}
+
+fn docs() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
 }
 
 /// Prints the table, writes it if that is wanted, and ends the process with what the comparison says.
-fn report(lines: &[Line], peers: &[Kind], write: bool) {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
-    let earlier = std::fs::read_to_string(docs.join("performance.md")).unwrap_or_default();
-    let earlier = Earlier::read(&earlier, peers);
-    let table = earlier.table(lines, peers);
+fn report(lines: &[Line], peers: &[Kind], earlier: &Earlier, write: bool) {
+    let table = table::table(lines, peers);
     println!("\n{table}");
     if write {
-        let text = format!("{HEAD}\n{}\n\n{}", machine(), earlier.merge(&table));
+        let version = env!("CARGO_PKG_VERSION");
+        let text = format!("{HEAD}\nLast run: AiKv {version}{}\n\n{}", machine(), earlier.merge(&table));
         let plot = plot::plot(&text);
-        std::fs::write(docs.join("performance.md"), text).expect("docs can be written");
-        std::fs::write(docs.join("performance.svg"), plot).expect("docs can be written");
+        std::fs::write(docs().join("performance.md"), text).expect("docs can be written");
+        std::fs::write(docs().join("performance.svg"), plot).expect("docs can be written");
     }
     let failures = earlier.failures(lines);
     if !failures.is_empty() {
-        eprintln!("\nWorse than in docs/performance.md, or newly missed: {}", failures.join("; "));
+        eprintln!("\nWORSE than in docs/performance.md, or newly missed: {}", failures.join("; "));
         std::process::exit(1);
     }
 }
@@ -125,17 +136,17 @@ the server pinned to one core, the client to another. CPU figures are microsecon
 as the kernel accounts them; only ratios mean something on a shared machine. Goals are set by the best of Redis \
 and Valkey; kevy is the nearest rival in Rust.\n";
 
-/// What was measured, and where.
+/// How it was built, and where it is measured.
 fn machine() -> String {
     let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = processor.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let model = model.map_or("an unknown processor", |(_, model)| model);
     let profiled = if std::env::var_os("AIKV_PROFILED").is_some() {
-        ", built with a profile (`make profile`)"
+        "built with a profile (`make profile`)"
     } else {
-        ""
+        "as `make` builds it"
     };
-    format!("Last run: AiKv {}{profiled}, {model}.", env!("CARGO_PKG_VERSION"))
+    format!(", {profiled}, {model}.")
 }
 
 /// The middle one of some figures.

@@ -13,13 +13,14 @@ type Probe = fn(&[Kind]) -> Vec<Line>;
 pub const PROBES: &[(&str, Probe)] = &[
     ("memory per key", memory_per_key),
     ("memory of collections", memory_of_collections),
-    ("memory of small hashes", memory_of_small_hashes),
+    ("memory of small hashes", crate::objects::memory),
     ("memory of JSON documents", crate::json::memory),
     ("stalls while freeing", crate::freeing::stalls),
     ("stalls while growing", stalls),
     ("expiry lag", expiry_lag),
     ("idle connections", idle_connections),
     ("PUBLISH to 100 subscribers", crate::publish::to_many),
+    ("BullMQ", crate::queue::jobs),
     ("log: sets under always", crate::log::sets_under_always),
     ("log: gets beside sets", crate::log::gets_beside_sets),
     ("replication: the stream", crate::replication::stream),
@@ -142,29 +143,6 @@ pub const COLLECTIONS: &[Collection] = &[
         limit: 50.0,
     },
 ];
-
-fn memory_of_small_hashes(rivals: &[Kind]) -> Vec<Line> {
-    const KEYS: u64 = 200_000;
-    const FIELDS: [&str; 5] = ["name", "mail", "city", "born", "seen"];
-    let measure = |kind| {
-        let peer = start(kind, &[]);
-        let (mut client, mut fleet) = (Client::connect(peer.port), Fleet::connect(peer.port, 10));
-        let before = client.info("memory", "used_memory");
-        let mut next = 0;
-        while next < KEYS {
-            fleet.round(100, 4, &mut |out| {
-                let (key, value) = (format!("user:{next:011}"), format!("v{next:07}"));
-                let mut args = vec![&b"HSET"[..], key.as_bytes()];
-                args.extend(FIELDS.iter().flat_map(|field| [field.as_bytes(), value.as_bytes()]));
-                encode(out, &args);
-                next += 1;
-            });
-        }
-        (client.info("memory", "used_memory") - before) / KEYS as f64
-    };
-    let figures = all(rivals).map(measure).collect();
-    vec![line("hash of 5 fields of 4 B with 8 B", figures, "bytes a key", Limit::Ratio(0.6))]
-}
 
 fn memory_of_collections(rivals: &[Kind]) -> Vec<Line> {
     let measure = |collection: &Collection, kind| {

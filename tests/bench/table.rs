@@ -41,8 +41,6 @@ const NOISE: f64 = 1.15;
 enum Verdict {
     Holds,
     Missed,
-    /// It holds or not, but it was clearly better when the table was written.
-    Worse,
     Open,
 }
 
@@ -51,7 +49,6 @@ impl Verdict {
         match self {
             Verdict::Holds => "holds",
             Verdict::Missed => "MISSED",
-            Verdict::Worse => "WORSE",
             Verdict::Open => "",
         }
     }
@@ -71,7 +68,7 @@ impl Line {
         self.best().map(|(_, best)| self.ours / best)
     }
 
-    fn verdict(&self, before: Option<&Before>) -> Verdict {
+    fn verdict(&self) -> Verdict {
         let ratio = self.ratio();
         let holds = match self.limit {
             Limit::Ratio(max) => ratio.map(|ratio| ratio <= max),
@@ -79,16 +76,19 @@ impl Line {
             Limit::AtMost(max) => Some(self.ours <= max),
             Limit::None => None,
         };
-        let is_worse = match (self.limit, ratio, before.and_then(|before| before.ratio)) {
-            (Limit::Ratio(_), Some(now), Some(before)) => now > before * NOISE,
-            (Limit::RatioAtLeast(_), Some(now), Some(before)) => now * NOISE < before,
-            _ => false,
-        };
         match holds {
-            _ if is_worse => Verdict::Worse,
             Some(true) => Verdict::Holds,
             Some(false) => Verdict::Missed,
             None => Verdict::Open,
+        }
+    }
+
+    /// Whether it was clearly better when the table was written.
+    fn is_worse(&self, before: Option<&Before>) -> bool {
+        match (self.limit, self.ratio(), before.and_then(|before| before.ratio)) {
+            (Limit::Ratio(_), Some(now), Some(before)) => now > before * NOISE,
+            (Limit::RatioAtLeast(_), Some(now), Some(before)) => now * NOISE < before,
+            _ => false,
         }
     }
 
@@ -120,9 +120,11 @@ pub struct Earlier {
 }
 
 impl Earlier {
-    /// Reads it; ratios to other peers than today's say nothing, and their rows are not kept.
-    pub fn read(text: &str, peers: &[Kind]) -> Earlier {
-        let text = if text.contains(&head(peers)) { text.to_owned() } else { String::new() };
+    /// Reads it. Ratios to other peers than today's say nothing, nor do those of another kind of build or
+    /// processor (`machine`): their rows are not kept.
+    pub fn read(text: &str, peers: &[Kind], machine: &str) -> Earlier {
+        let is_alike = text.contains(&head(peers)) && text.contains(machine);
+        let text = if is_alike { text.to_owned() } else { String::new() };
         let row = |line: &str| {
             let cells: Vec<&str> = line.split('|').map(str::trim).collect();
             let from_end = |n: usize| cells.len().checked_sub(n).map_or("", |at| cells[at]);
@@ -140,38 +142,22 @@ impl Earlier {
     pub fn failures<'a>(&self, lines: &'a [Line]) -> Vec<&'a str> {
         let fails = |line: &&Line| {
             let before = self.row(&line.name);
-            match line.verdict(before) {
-                Verdict::Worse => true,
-                Verdict::Missed => !before.is_some_and(|before| before.missed),
-                Verdict::Holds | Verdict::Open => false,
-            }
+            let is_newly_missed = line.verdict() == Verdict::Missed && !before.is_some_and(|row| row.missed);
+            line.is_worse(before) || is_newly_missed
         };
         lines.iter().filter(fails).map(|line| line.name.as_str()).collect()
     }
 
-    /// The table of these lines.
-    pub fn table(&self, lines: &[Line], peers: &[Kind]) -> String {
-        let mut out = head(peers);
-        for line in lines {
-            write!(out, "| {} | {} | {:.3} |", line.name, line.unit, line.ours).expect("strings take all");
-            for at in 0..peers.len() {
-                let beside = line.beside.as_ref().filter(|_| at + 1 == peers.len());
-                match beside.or(line.theirs.get(at)).filter(|figure| figure.is_finite()) {
-                    Some(figure) => write!(out, " {figure:.3} |").expect("strings take all"),
-                    None => out.push_str(" |"),
-                }
-            }
-            let ratio = line.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}"));
-            let goal = match line.limit {
-                Limit::Ratio(max) => format!("ratio ≤ {max:.2}"),
-                Limit::RatioAtLeast(min) => format!("ratio ≥ {min:.2}"),
-                Limit::AtMost(max) => format!("≤ {max}"),
-                Limit::None => String::new(),
-            };
-            let verdict = line.verdict(self.row(&line.name)).word();
-            writeln!(out, " {ratio} | {goal} | {verdict} |").expect("strings take all");
+    /// What `measure` gives; if that seems worse, the middle one of three.
+    pub fn confirmed(&self, measure: impl Fn() -> Line) -> Line {
+        let first = measure();
+        if !first.is_worse(self.row(&first.name)) {
+            return first;
         }
-        out
+        let mut lines = [first, measure(), measure()];
+        lines.sort_by(|a, b| a.ratio().unwrap_or(f64::NAN).total_cmp(&b.ratio().unwrap_or(f64::NAN)));
+        let [_, middle, _] = lines;
+        middle
     }
 
     /// The rows of a table, and the earlier ones that were not measured anew.
@@ -188,6 +174,31 @@ impl Earlier {
         merged.extend(fresh);
         merged.join("\n") + "\n"
     }
+}
+
+/// The table of these lines.
+pub fn table(lines: &[Line], peers: &[Kind]) -> String {
+    let mut out = head(peers);
+    for line in lines {
+        write!(out, "| {} | {} | {:.3} |", line.name, line.unit, line.ours).expect("strings take all");
+        for at in 0..peers.len() {
+            let beside = line.beside.as_ref().filter(|_| at + 1 == peers.len());
+            match beside.or(line.theirs.get(at)).filter(|figure| figure.is_finite()) {
+                Some(figure) => write!(out, " {figure:.3} |").expect("strings take all"),
+                None => out.push_str(" |"),
+            }
+        }
+        let ratio = line.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}"));
+        let goal = match line.limit {
+            Limit::Ratio(max) => format!("ratio ≤ {max:.2}"),
+            Limit::RatioAtLeast(min) => format!("ratio ≥ {min:.2}"),
+            Limit::AtMost(max) => format!("≤ {max}"),
+            Limit::None => String::new(),
+        };
+        let verdict = line.verdict().word();
+        writeln!(out, " {ratio} | {goal} | {verdict} |").expect("strings take all");
+    }
+    out
 }
 
 fn is_row(line: &&str) -> bool {
