@@ -3,9 +3,9 @@
 //! pace and reports how safe they are with it. Come here to learn what is written for a command, and when a
 //! reply may leave. Knows no file, no connection and no client.
 //!
-//! The way of an effect: [`Effects::note`] while a unit runs; [`Effects::seal`] at its end encodes what was
-//! noted and gives it a position; sinks [`Effects::take`] it and [`Effects::confirm`] it; [`Effects::open`]
-//! is the position up to which the promise of the configuration is kept.
+//! The way of an effect: [`Effects::note`] encodes it while a unit runs; [`Effects::seal`] at its end
+//! gives it a position; sinks [`Effects::take`] it and [`Effects::confirm`] it; [`Effects::open`] is the
+//! position up to which the promise of the configuration is kept.
 //!
 //! - `noted`: the running unit. `tape`: the bytes. `promise`: what replies wait for, also after the
 //!   configuration has changed. `recent`: which keys have writes that are not safe yet.
@@ -186,11 +186,12 @@ impl Effects {
     /// Ends a unit: what was noted, and what the keyspace removed since, gets its place in the stream. Gives
     /// the position behind it.
     pub fn seal(&mut self, changes: &mut ChangeLog, together: Together) -> Position {
-        let bytes = self.noted.encode(changes, together);
-        if !bytes.is_empty() && (!self.sinks.is_empty() || self.backlog_bytes > 0) {
-            self.tape.append(bytes);
-            self.db = self.noted.selected.unwrap_or(self.db);
-        }
+        self.noted.end(changes, together, |bytes, db| {
+            if !self.sinks.is_empty() || self.backlog_bytes > 0 {
+                self.tape.append(bytes);
+                self.db = db;
+            }
+        });
         self.tape.end()
     }
 

@@ -63,7 +63,6 @@ impl Noted {
     /// Adds an effect.
     pub fn push(&mut self, db: usize, args: Args<'_>) {
         if self.is_empty() {
-            self.clear_buffer();
             self.first_db = db;
         } else if db != self.last_db {
             push_select(&mut self.buffer, db);
@@ -78,24 +77,19 @@ impl Noted {
         changes.take_implicit().for_each(|(db, args)| self.push(db, args.as_args()));
     }
 
-    fn clear_buffer(&mut self) {
-        self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
-    }
-
     /// Whether there is none.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Gives and forgets all effects, and what the keyspace removed since the last one.
-    pub fn encode(&mut self, changes: &mut ChangeLog, together: Together) -> &[u8] {
+    /// Forgets all effects, and what the keyspace removed since the last one. If there are any, `take` gets
+    /// their bytes and the database that is selected behind them.
+    pub fn end(&mut self, changes: &mut ChangeLog, together: Together, take: impl FnOnce(&[u8], usize)) {
         let apart = self.is_empty() && together == Together::Apart;
         self.push_removals(changes);
         if self.is_empty() {
-            self.clear_buffer();
-            return &[];
+            return;
         }
         let mut head = Vec::new();
         if std::mem::take(&mut self.count) > 1 && !apart {
@@ -108,10 +102,29 @@ impl Noted {
         if !head.is_empty() {
             self.buffer.splice(..0, head);
         }
-        &self.buffer
+        take(&self.buffer, self.last_db);
+        // At once: what a big unit left would count as used memory, and keep the next write out.
+        self.buffer.clear();
+        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
     }
 }
 
 fn push_select(out: &mut Vec<u8>, db: usize) {
     push_request(out, [&b"SELECT"[..], db.to_string().as_bytes()].into_iter());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::OwnedArgs;
+
+    #[test]
+    fn a_big_unit_leaves_no_big_buffer() {
+        let (mut noted, mut taken) = (Noted::default(), 0);
+        let set = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; 1000]]);
+        (0..5000).for_each(|_| noted.push(0, set.as_args()));
+        noted.end(&mut ChangeLog::default(), Together::Whole, |bytes, _| taken = bytes.len());
+        assert!(taken > 5_000_000 && noted.is_empty());
+        assert!(noted.buffer.capacity() <= BUFFER_KEPT_BYTES);
+    }
 }

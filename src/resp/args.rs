@@ -84,7 +84,7 @@ impl<'a> Args<'a> {
     /// A copy that outlives the input buffer (queued, blocked and propagated commands).
     pub fn to_owned(&self) -> OwnedArgs {
         let mut owned = OwnedArgs::default();
-        owned.fill(self);
+        owned.extend(self);
         owned
     }
 }
@@ -134,12 +134,6 @@ impl OwnedArgs {
     /// Bytes of all arguments.
     pub fn bytes(&self) -> usize {
         self.buf.len() + self.big_bytes
-    }
-
-    /// Copies arguments, into the memory it has.
-    pub fn fill(&mut self, args: &Args<'_>) {
-        self.clear();
-        self.extend(args);
     }
 
     /// Adds copies of arguments.
