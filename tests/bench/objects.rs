@@ -1,5 +1,4 @@
-//! Memory of objects that are kept as hashes: made-up ones, for which there is a goal, and some that look like
-//! those of applications.
+//! Memory of objects that are kept as hashes: made-up ones, and some that look like those of applications.
 
 use crate::client::{Client, Fleet, encode};
 use crate::peer::Kind;
@@ -8,7 +7,7 @@ use crate::{Limit, Line, start};
 
 /// How many there are of a sort.
 const KEYS: u64 = 200_000;
-/// For hashes with the same names, and values that are about as long as these.
+/// For hashes that have the same fields.
 const GOAL: Limit = Limit::Ratio(0.6);
 
 /// Fields and values of object `n`; there are as many in each.
@@ -19,10 +18,10 @@ const SORTS: &[(&str, Make, Limit)] = &[
     ("hash of 5 fields of 9 B with 16 B", numbered::<5>, GOAL),
     ("hash of 20 fields of 9 B with 16 B", numbered::<20>, GOAL),
     ("hash of 100 fields of 9 B with 16 B", numbered::<100>, GOAL),
-    ("hash of a session", session, Limit::None),
-    ("hash of a user", user, Limit::None),
-    ("hash of a sensor", sensor, Limit::None),
-    ("hash of a cart: no two have the same fields", cart, Limit::None),
+    ("hash of a session", session, GOAL),
+    ("hash of a user", user, GOAL),
+    ("hash of a sensor", sensor, GOAL),
+    ("hash of a cart: no two have the same fields", cart, Limit::Ratio(1.0)),
 ];
 
 fn named<const N: usize>(pairs: [(&str, String); N]) -> Vec<(String, String)> {

@@ -61,6 +61,12 @@ fn main() {
     peer::pin_client();
     let earlier = std::fs::read_to_string(docs().join("performance.md")).unwrap_or_default();
     let earlier = Earlier::read(&earlier, &peers, &machine());
+    if earlier.is_empty() {
+        println!(
+            "docs/performance.md is of other peers, another processor or kind of build: only goals count"
+        );
+        assert!(!options.write || options.only.is_none(), "some rows alone cannot take its place");
+    }
     let mut lines = Vec::new();
     let mut add = |line: Line| {
         line.print(&peers);
@@ -91,7 +97,7 @@ fn docs() -> PathBuf {
 
 /// Prints the table, writes it if that is wanted, and ends the process with what the comparison says.
 fn report(lines: &[Line], peers: &[Kind], earlier: &Earlier, write: bool) {
-    let table = table::table(lines, peers);
+    let table = earlier.table(lines, peers);
     println!("\n{table}");
     if write {
         let version = env!("CARGO_PKG_VERSION");

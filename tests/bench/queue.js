@@ -15,10 +15,12 @@ const job = (n) => ({
 
 let open = 0;
 worker.on('completed', () => --open === 0 && console.log('worked'));
-worker.on('error', (error) => {
+const fail = (error) => {
   console.error(error);
   process.exit(1);
-});
+};
+worker.on('error', fail);
+worker.on('failed', (_, error) => fail(error));
 lines.on('line', (count) => {
   open = Number(count);
   queue.addBulk(Array.from({ length: open }, (_, n) => job(n)));

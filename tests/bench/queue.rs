@@ -1,5 +1,5 @@
-//! A real application: server CPU per job of BullMQ, added and worked, which is mostly scripts. It needs Node.js,
-//! and `AIKV_BULLMQ=FOLDER` to say where `npm install bullmq ioredis` was run.
+//! A real application: server CPU per job of BullMQ, added and worked, which is mostly scripts. It needs
+//! Node.js, and `AIKV_BULLMQ=FOLDER` to say where `npm install bullmq ioredis` was run.
 
 use crate::load::in_turn;
 use crate::peer::{Kind, Peer};

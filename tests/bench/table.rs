@@ -128,10 +128,15 @@ impl Earlier {
         let row = |line: &str| {
             let cells: Vec<&str> = line.split('|').map(str::trim).collect();
             let from_end = |n: usize| cells.len().checked_sub(n).map_or("", |at| cells[at]);
-            let (ratio, missed) = (from_end(4).parse().ok(), from_end(2) == Verdict::Missed.word());
+            let (ratio, missed) = (from_end(4).parse().ok(), from_end(2).starts_with(Verdict::Missed.word()));
             Before { name: cells[1].to_owned(), ratio, missed }
         };
         Earlier { rows: text.lines().filter(is_row).map(row).collect(), text }
+    }
+
+    /// Whether there is nothing to compare with.
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
     }
 
     fn row(&self, name: &str) -> Option<&Before> {
@@ -160,6 +165,32 @@ impl Earlier {
         middle
     }
 
+    /// The table of these lines.
+    pub fn table(&self, lines: &[Line], peers: &[Kind]) -> String {
+        let mut out = head(peers);
+        for line in lines {
+            write!(out, "| {} | {} | {:.3} |", line.name, line.unit, line.ours).expect("strings take all");
+            for at in 0..peers.len() {
+                let beside = line.beside.as_ref().filter(|_| at + 1 == peers.len());
+                match beside.or(line.theirs.get(at)).filter(|figure| figure.is_finite()) {
+                    Some(figure) => write!(out, " {figure:.3} |").expect("strings take all"),
+                    None => out.push_str(" |"),
+                }
+            }
+            let ratio = line.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}"));
+            let goal = match line.limit {
+                Limit::Ratio(max) => format!("ratio ≤ {max:.2}"),
+                Limit::RatioAtLeast(min) => format!("ratio ≥ {min:.2}"),
+                Limit::AtMost(max) => format!("≤ {max}"),
+                Limit::None => String::new(),
+            };
+            let verdict = line.verdict().word();
+            let worse = if line.is_worse(self.row(&line.name)) { ", WORSE" } else { "" };
+            writeln!(out, " {ratio} | {goal} | {verdict}{worse} |").expect("strings take all");
+        }
+        out
+    }
+
     /// The rows of a table, and the earlier ones that were not measured anew.
     pub fn merge(&self, table: &str) -> String {
         let name = |line: &str| line.split('|').nth(1).map(str::trim).map(str::to_owned);
@@ -174,31 +205,6 @@ impl Earlier {
         merged.extend(fresh);
         merged.join("\n") + "\n"
     }
-}
-
-/// The table of these lines.
-pub fn table(lines: &[Line], peers: &[Kind]) -> String {
-    let mut out = head(peers);
-    for line in lines {
-        write!(out, "| {} | {} | {:.3} |", line.name, line.unit, line.ours).expect("strings take all");
-        for at in 0..peers.len() {
-            let beside = line.beside.as_ref().filter(|_| at + 1 == peers.len());
-            match beside.or(line.theirs.get(at)).filter(|figure| figure.is_finite()) {
-                Some(figure) => write!(out, " {figure:.3} |").expect("strings take all"),
-                None => out.push_str(" |"),
-            }
-        }
-        let ratio = line.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}"));
-        let goal = match line.limit {
-            Limit::Ratio(max) => format!("ratio ≤ {max:.2}"),
-            Limit::RatioAtLeast(min) => format!("ratio ≥ {min:.2}"),
-            Limit::AtMost(max) => format!("≤ {max}"),
-            Limit::None => String::new(),
-        };
-        let verdict = line.verdict().word();
-        writeln!(out, " {ratio} | {goal} | {verdict} |").expect("strings take all");
-    }
-    out
 }
 
 fn is_row(line: &&str) -> bool {
