@@ -5,7 +5,7 @@
 # make docs       write the generated pages anew: config.toml, docs/config.md, docs/commands.md
 # make bench      compare with the servers that AIKV_PEERS=COMMAND:COMMAND names, or with redis-server and
 #                 valkey-server, where they are on PATH, and show kevy beside them (cargo install kevy); fails when
-#                 a row has become worse (tests/bench/peers.rs)
+#                 a row has become worse (tests/bench/peers.rs); AIKV_BULLMQ=FOLDER adds a real queue
 # make fuzz       a million random frames (tests/fuzz_frames.rs), damaged snapshots (tests/fuzz_rdb.rs),
 #                 hostile scripts (tests/fuzz_scripts.rs)
 # make sim        10,000 seeds of each kind of fault for the groups of a cluster, and for whole clusters

@@ -459,7 +459,7 @@ const NEEDED: &[(Rule, Faults)] = &[
 ];
 
 #[test]
-#[ignore = "minutes, and one rule is not shown yet: docs/status.md"]
+#[ignore = "minutes, and one rule is not shown yet: docs/known-gaps.md"]
 fn every_rule_is_needed() {
     std::panic::set_hook(Box::new(|_| {}));
     let most = number("AIKV_SEEDS", 2000);
