@@ -141,9 +141,11 @@ pub fn advance(lp: &[u8], mut at: usize, count: usize) -> (usize, usize) {
 
 /// The first element from `from` on that equals `wanted`, looking only at every `stride`th (1: at all).
 pub fn find(lp: &[u8], from: usize, wanted: Value<'_>, stride: usize) -> Option<usize> {
-    match wanted {
-        Value::Str(wanted) if wanted.len() <= SHORT_MAX => find_short(lp, from, wanted, stride),
-        _ => find_any(lp, from, |lp, at| get(lp, at) == wanted, stride),
+    match (wanted, stride) {
+        (Value::Str(text), 1) if text.len() <= SHORT_MAX => find_short(lp, from, text, 1),
+        (Value::Str(text), 2) if text.len() <= SHORT_MAX => find_short(lp, from, text, 2),
+        (Value::Str(text), _) if text.len() <= SHORT_MAX => find_short(lp, from, text, stride),
+        _ => find_any(lp, from, wanted, stride),
     }
 }
 
@@ -152,23 +154,28 @@ const SHORT_MAX: usize = 63;
 
 /// `find` for a string whose encoding can be compared as it is. What names differ in stands mostly near their
 /// ends: the last eight bytes, compared at once, spare all but the right element the rest.
-fn find_short(lp: &[u8], from: usize, wanted: &[u8], stride: usize) -> Option<usize> {
+#[inline(always)]
+fn find_short(lp: &[u8], mut at: usize, wanted: &[u8], stride: usize) -> Option<usize> {
     let (first, len) = (STRING_6 | wanted.len() as u8, wanted.len());
-    let (mask, tail) = match wanted.last_chunk() {
+    let shift_in = |tail: u64, byte: &u8| tail >> 8 | u64::from(*byte) << 56;
+    let (mask, wanted_tail) = match wanted.last_chunk() {
         Some(tail) => (u64::MAX, u64::from_le_bytes(*tail)),
-        None => {
-            (!(u64::MAX >> (8 * len)), wanted.iter().fold(0, |tail, byte| tail >> 8 | u64::from(*byte) << 56))
+        None => (!(u64::MAX >> (8 * len)), wanted.iter().fold(0, shift_in)),
+    };
+    loop {
+        if lp[at] == first {
+            let end = at + 1 + len;
+            if tail(lp, end) & mask == wanted_tail && (len <= TAIL || same_key(&lp[at + 1..end], wanted)) {
+                return Some(at);
+            }
+            // A step that waits for no byte: among members of one length, the processor runs ahead.
+            at = end + 1;
+        } else if lp[at] == END {
+            return None;
+        } else {
+            at += skip(lp, at);
         }
-    };
-    let is_it = |lp: &[u8], at: usize| {
-        lp[at] == first
-            && self::tail(lp, at + 1 + len) & mask == tail
-            && (len <= TAIL || same_key(&lp[at + 1..][..len], wanted))
-    };
-    match stride {
-        1 => find_any(lp, from, is_it, 1),
-        2 => find_any(lp, from, is_it, 2),
-        _ => find_any(lp, from, is_it, stride),
+        (1..stride).for_each(|_| at += skip(lp, at));
     }
 }
 
@@ -180,11 +187,10 @@ fn tail(bytes: &[u8], end: usize) -> u64 {
     bytes[..end].last_chunk().map_or(0, |tail| u64::from_le_bytes(*tail))
 }
 
-#[inline(always)]
-fn find_any(lp: &[u8], from: usize, is_it: impl Fn(&[u8], usize) -> bool, stride: usize) -> Option<usize> {
+fn find_any(lp: &[u8], from: usize, wanted: Value<'_>, stride: usize) -> Option<usize> {
     let mut at = from;
     while lp[at] != END {
-        if is_it(lp, at) {
+        if get(lp, at) == wanted {
             return Some(at);
         }
         for _ in 0..stride {
