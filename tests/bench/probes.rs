@@ -2,8 +2,9 @@
 //! of idle connections.
 
 use crate::client::{Client, Fleet, encode};
+use crate::load::TURN;
 use crate::peer::Kind;
-use crate::{Limit, Line, start};
+use crate::{Limit, Line, median, start};
 use std::time::{Duration, Instant};
 
 /// A probe gives finished lines.
@@ -228,28 +229,24 @@ fn lag_p99(client: &mut Client, deadlines: &[Instant], others: u64) -> f64 {
     lags[(due as usize * 99) / 100]
 }
 
-/// Throughput of 50 busy connections, alone and beside ten thousand idle ones: of several short drives the
-/// best counts, which is the one that least else on the machine disturbed.
+/// Throughput of 50 busy connections at a server that has ten thousand idle ones, too, against one that has
+/// none. The two take turns, and the middle pair of turns counts.
 fn idle_connections(rivals: &[Kind]) -> Vec<Line> {
     const IDLE: usize = 10_000;
+    const PAIRS: usize = 61;
+    let drive = |busy: &mut Fleet| -> f64 {
+        let (begin, mut requests) = (Instant::now(), 0);
+        while begin.elapsed() < TURN {
+            requests += busy.round(1, 7, &mut |out| out.extend_from_slice(b"*1\r\n$4\r\nPING\r\n"));
+        }
+        requests as f64 / begin.elapsed().as_secs_f64()
+    };
     let measure = |kind| {
-        let peer = start(kind, &["--maxclients", "20000"]);
-        let mut busy = Fleet::connect(peer.port, 50);
-        let mut drive = || -> f64 {
-            let (begin, mut requests) = (Instant::now(), 0);
-            while begin.elapsed() < Duration::from_millis(250) {
-                requests += busy.round(1, 7, &mut |out| out.extend_from_slice(b"*1\r\n$4\r\nPING\r\n"));
-            }
-            requests as f64 / begin.elapsed().as_secs_f64()
-        };
-        let mut best_drive = || (0..12).map(|_| drive()).fold(0.0, f64::max);
-        let before = best_drive();
-        let idle = Fleet::connect(peer.port, IDLE);
+        let peers = [(); 2].map(|()| start(kind, &["--maxclients", "20000"]));
+        let [mut alone, mut beside] = peers.each_ref().map(|peer| Fleet::connect(peer.port, 50));
+        let _idle = Fleet::connect(peers[1].port, IDLE);
         std::thread::sleep(Duration::from_secs(3));
-        let beside = best_drive();
-        drop(idle);
-        std::thread::sleep(Duration::from_secs(1));
-        (1.0 - beside / before.max(best_drive())) * 100.0
+        median((0..PAIRS).map(|_| (1.0 - drive(&mut beside) / drive(&mut alone)) * 100.0).collect())
     };
     raise_own_limit();
     let figures = all(rivals).map(measure).collect();
