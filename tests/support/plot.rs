@@ -3,17 +3,18 @@
 use std::fmt::Write;
 
 /// Rows that are shown, their names there, and their unit.
-const SHOWN: [(&str, &str, &str); 10] = [
+const SHOWN: [(&str, &str, &str); 11] = [
     ("GET pipeline 64", "GET, pipelined", "µs of CPU"),
     ("SET pipeline 64", "SET, pipelined", "µs of CPU"),
     ("GET pipeline 1", "GET, one at a time", "µs of CPU"),
+    ("GET of 64 KiB", "GET of 64 KiB", "µs of CPU"),
     ("HGET, hashes of 20", "HGET, 20 fields", "µs of CPU"),
     ("ZADD pipeline 64", "ZADD", "µs of CPU"),
     ("HGETALL_50 pipeline 16", "HGETALL, 50 fields", "µs of CPU"),
     ("EVALSHA pipeline 16", "EVALSHA", "µs of CPU"),
     ("BullMQ, a job added and worked", "a job of BullMQ", "µs of CPU"),
     ("resident memory per key, 16 B + 16 B, 1M keys", "memory of small keys", "bytes a key"),
-    ("hash of a user", "memory of a user's hash", "bytes a key"),
+    ("hash of a user", "memory of a hash", "bytes a key"),
 ];
 
 /// Colours that can be read on light and on dark ground.
