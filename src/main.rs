@@ -1,4 +1,4 @@
-//! Arguments, configuration, log, then the reactor. Nothing else lives here.
+//! Entry point of the `aikv` binary. Startup is implemented in the library's `startup` module.
 
 fn main() -> std::process::ExitCode {
     aikv::start::main()

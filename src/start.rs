@@ -1,21 +1,24 @@
-//! From the command line to the running loop, and what the operator is told when that fails.
+//! Process startup: parses the command line, loads the configuration, prepares the process and runs the event
+//! loop. Also runs the `--check-*` tools and reports startup errors.
 
-use crate::aof::check::{Check, Mode, Verdict};
-use crate::config::{Action, CommandLine, Config, ConfigError, Engine, Supervised, Warning, YesNoAuto};
+use crate::aof::check::{AofChecker, CheckMode, CheckResult};
+use crate::config::{
+    CliAction, CommandLine, Config, ConfigError, ConfigWarning, Engine, Supervised, YesNoAuto,
+};
 use crate::net::Reactor;
-use crate::persist::{LOCK_FILE, log_folder_in};
+use crate::persist::{LOCK_FILE, aof_dir_in};
 use crate::rdb;
 use crate::server::Server;
 use crate::server::commands::config::RESERVED_FILES;
 use crate::sys::background::Background;
-use crate::sys::bar::{Lines, Watched};
+use crate::sys::bar::{ProgressReader, ProgressStdout};
 use crate::sys::clock::Clock;
 use crate::sys::signals::Signals;
 use crate::sys::{crash, file, log as logger, panic, process};
 use crate::tls;
-use crate::util::text::plain_error as plain;
+use crate::util::text::io_error_text as plain;
 use crate::util::version::{AIKV_VERSION, REDIS_VERSION};
-use crate::value::Limits;
+use crate::value::EncodingLimits;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
@@ -23,187 +26,188 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Why the server did not start: the line for the operator.
-type Failure = String;
+/// An error message for the operator that explains why startup failed.
+type StartupError = String;
 
-/// The system's words for an error, and what to do about it.
-fn advised(error: &io::Error) -> String {
-    let advice = match error.kind() {
-        ErrorKind::NotFound => ". Create it, or name another one.",
-        ErrorKind::PermissionDenied => {
-            ". Give it to the user that runs the server (chown), or name another one."
-        }
-        ErrorKind::ReadOnlyFilesystem => ". A systemd unit lets the server write there by ReadWritePaths=.",
-        ErrorKind::AddrInUse => ". End the process that has it (lsof -i shows which), or set another port.",
-        ErrorKind::StorageFull => ". Make room on this disk.",
+/// Formats an I/O error and appends a suggested fix, if there is one.
+fn error_with_hint(error: &io::Error) -> String {
+    let hint = match error.kind() {
+        ErrorKind::NotFound => ". Create it or choose another path.",
+        ErrorKind::PermissionDenied => ". Make the server's user its owner (chown) or choose another path.",
+        ErrorKind::ReadOnlyFilesystem => ". Under systemd, add the path to ReadWritePaths= in the unit.",
+        ErrorKind::AddrInUse => ". Stop the process using it (see lsof -i) or set another port.",
+        ErrorKind::StorageFull => ". Free up space on this disk.",
         _ => "",
     };
-    format!("{}{advice}", plain(error))
+    format!("{}{hint}", plain(error))
 }
 
-/// Runs the program; the status for the shell.
+/// Runs the binary and returns its exit status.
 pub fn main() -> ExitCode {
     panic::install_panic_hook();
     match run() {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
-            tell(&mut io::stderr(), &format!("Error: {failure}\n"));
+            write_ignoring_errors(&mut io::stderr(), &format!("Error: {failure}\n"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Writes to whoever reads; a reader who has gone (`aikv --help | head`) is no reason to fail.
-fn tell(to: &mut dyn Write, text: &str) {
-    let _ = to.write_all(text.as_bytes()).and_then(|()| to.flush());
+/// Writes `text` and ignores errors, so that a closed pipe (`aikv --help | head`) is not a failure.
+fn write_ignoring_errors(out: &mut dyn Write, text: &str) {
+    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-fn say(text: &str) {
-    tell(&mut io::stdout(), text);
+fn print(text: &str) {
+    write_ignoring_errors(&mut io::stdout(), text);
 }
 
-fn run() -> Result<u8, Failure> {
-    let line =
-        CommandLine::parse(as_named(std::env::args_os()).into_iter()).map_err(|e| config_failure(&e))?;
+fn run() -> Result<u8, StartupError> {
+    let line = CommandLine::parse(args_for_binary_name(std::env::args_os()).into_iter())
+        .map_err(|e| config_failure(&e))?;
     let cwd = std::env::current_dir().map_err(|e| format!("current directory: {e}"))?;
     match &line.action {
-        Action::Run => serve(&line, &cwd),
-        Action::Version => {
-            say(&format!("{}\n", version_line()));
+        CliAction::Run => serve(&line, &cwd),
+        CliAction::Version => {
+            print(&format!("{}\n", version_line()));
             Ok(0)
         }
-        Action::Help(text) => {
-            say(text);
+        CliAction::Help(text) => {
+            print(text);
             Ok(0)
         }
-        Action::CheckConfig(path) => {
+        CliAction::CheckConfig(path) => {
             let (config, warnings) = Config::check_file(path, &cwd).map_err(|e| config_failure(&e))?;
             check_certificates(&config)?;
-            warnings.iter().for_each(|warning| say(&format!("Warning: {warning}\n")));
-            say(&format!("{}: configuration is valid\n", path.display()));
+            warnings.iter().for_each(|warning| print(&format!("Warning: {warning}\n")));
+            print(&format!("{}: configuration is valid\n", path.display()));
             Ok(0)
         }
-        Action::CheckAof { path, fix, truncate_to } => {
+        CliAction::CheckAof { path, fix, truncate_to } => {
             let mode = match (fix, truncate_to) {
-                (_, Some(seconds)) => Mode::TruncateTo(*seconds),
-                (true, None) => Mode::Fix,
-                (false, None) => Mode::Look,
+                (_, Some(seconds)) => CheckMode::TruncateTo(*seconds),
+                (true, None) => CheckMode::Fix,
+                (false, None) => CheckMode::ReadOnly,
             };
-            check_log(path, mode)
+            check_aof(path, mode)
         }
-        Action::CheckRdb(path) => check_snapshot(path),
+        CliAction::CheckRdb(path) => check_rdb(path),
     }
 }
 
-/// Their files are named from the data directory, as the server sees them.
-fn check_certificates(config: &Config) -> Result<(), Failure> {
+/// Loads the TLS files to validate them. Relative paths are resolved against the data directory, as in a
+/// running server.
+fn check_certificates(config: &Config) -> Result<(), StartupError> {
     if config.dir.is_dir() {
         process::chdir(&config.dir)
             .map_err(|e| format!("data_dir {}: {}", config.dir.display(), plain(&e)))?;
     }
-    tls::Context::load(config).map(|_| ())
+    tls::TlsContext::load(config).map(|_| ())
 }
 
-/// A link named `aikv-check-aof` (or `redis-check-aof`) stands for the switch.
-fn as_named(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+/// Inserts `--check-aof` or `--check-rdb` if the binary was invoked through a link such as `aikv-check-aof`
+/// or `redis-check-rdb`.
+fn args_for_binary_name(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut args: Vec<OsString> = args.collect();
     let name = args.first().and_then(|program| Path::new(program).file_name());
     let name = name.unwrap_or_default().to_string_lossy().into_owned();
-    for switch in ["check-aof", "check-rdb"] {
-        if name.ends_with(switch) {
-            args.insert(1, format!("--{switch}").into());
+    for flag in ["check-aof", "check-rdb"] {
+        if name.ends_with(flag) {
+            args.insert(1, format!("--{flag}").into());
         }
     }
     args
 }
 
-/// `aikv --check-rdb`: status 0 when the snapshot is whole.
-fn check_snapshot(path: &Path) -> Result<u8, Failure> {
+/// Implements `aikv --check-rdb`. Returns exit status 0 if the RDB file is valid.
+fn check_rdb(path: &Path) -> Result<u8, StartupError> {
     let failed = |error: io::Error| format!("Cannot check {}: {}", path.display(), plain(&error));
     let file = std::fs::File::open(path).map_err(failed)?;
     let length = file.metadata().map_err(failed)?.len();
-    let file = Watched::new(file, length);
-    let limits = Limits::from_config(&Config::default());
+    let file = ProgressReader::new(file, length);
+    let limits = EncodingLimits::from_config(&Config::default());
     let now_ms = Clock::real().wall_ms();
     let name = path.display().to_string();
-    match rdb::check::check(file, &name, limits, now_ms, &mut Lines::new()).map_err(failed)? {
-        rdb::check::Verdict::Valid => Ok(0),
-        rdb::check::Verdict::Damaged => Ok(1),
+    match rdb::check::check(file, &name, limits, now_ms, &mut ProgressStdout::new()).map_err(failed)? {
+        rdb::check::RdbCheckResult::Valid => Ok(0),
+        rdb::check::RdbCheckResult::Corrupt => Ok(1),
     }
 }
 
-/// `aikv --check-aof`: status 0 when the log is whole.
-fn check_log(path: &Path, mode: Mode) -> Result<u8, Failure> {
+/// Implements `aikv --check-aof`. Returns exit status 0 if the AOF is valid.
+fn check_aof(path: &Path, mode: CheckMode) -> Result<u8, StartupError> {
     let mut confirm = || {
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer).is_ok() && answer.trim().eq_ignore_ascii_case("y")
+        let mut response = String::new();
+        io::stdin().read_line(&mut response).is_ok() && response.trim().eq_ignore_ascii_case("y")
     };
-    let mut out = Lines::new();
-    let mut check = Check::new(mode, &mut out, &mut confirm);
+    let mut out = ProgressStdout::new();
+    let mut check = AofChecker::new(mode, &mut out, &mut confirm);
     match check.run(path) {
-        Ok(Verdict::Valid) => Ok(0),
-        Ok(Verdict::NotValid) => Ok(1),
+        Ok(CheckResult::Valid) => Ok(0),
+        Ok(CheckResult::Invalid) => Ok(1),
         Err(error) => Err(format!("Cannot check {}: {}", path.display(), plain(&error))),
     }
 }
 
-/// One line for people, and Redis' own words for harnesses that look for them.
-fn config_failure(error: &ConfigError) -> Failure {
-    tell(&mut io::stderr(), &error.redis_report());
+/// Prints the error in Redis' format, which test harnesses match, and returns AiKv's one-line message.
+fn config_failure(error: &ConfigError) -> StartupError {
+    write_ignoring_errors(&mut io::stderr(), &error.redis_report());
     error.to_string()
 }
 
-/// `aikv --version`. Harnesses of client libraries read `v=X.Y.Z`.
+/// Returns the output of `aikv --version`. Test harnesses of client libraries parse `v=X.Y.Z`.
 pub fn version_line() -> String {
     let sha = env!("AIKV_GIT_SHA1");
     format!("AiKv server v={REDIS_VERSION} aikv={AIKV_VERSION} sha={sha}:0 malloc=jemalloc bits=64")
 }
 
-fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, Failure> {
+fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
     let (config, warnings) = Config::load(line, cwd).map_err(|e| config_failure(&e))?;
-    // The title needs the memory of the arguments, which have been read now.
+    // The process title overwrites the memory of `argv`, so this must follow argument parsing.
     process::prepare_title();
     enter_data_dir(&config)?;
-    // Before the terminal is left: who started us sees a log file that cannot be written.
+    // Open the log file before daemonizing, so that an error still reaches the terminal.
     logger::init(config.log_options())
-        .map_err(|e| format!("log file {}: {}", config.logfile, advised(&e)))?;
-    if config.detaches() {
+        .map_err(|e| format!("log file {}: {}", config.logfile, error_with_hint(&e)))?;
+    if config.should_daemonize() {
         process::daemonize().map_err(|e| format!("daemonize: {e}"))?;
     }
-    announce(&config, &warnings);
+    log_startup_banner(&config, &warnings);
     let on_console = config.log_options().console;
-    let config_file = line.config.clone().map(|path| cwd.join(path)).or_else(|| usual_file(line, cwd));
-    let ended = run_server(config, config_file);
-    if let Err(failure) = &ended
+    let config_file =
+        line.config.clone().map(|path| cwd.join(path)).or_else(|| default_config_file(line, cwd));
+    let result = run_server(config, config_file);
+    if let Err(failure) = &result
         && !on_console
     {
-        // Standard error may lead nowhere, and the log is where an operator looks.
+        // Standard error may be closed or redirected, so also write the error to the server log.
         log::error!(target: "aikv", "{failure}");
     }
-    ended
+    result
 }
 
-/// From the configuration to the end of the loop; the status for the shell.
-fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, Failure> {
+/// Creates the server, runs the event loop until shutdown, and returns the exit status.
+fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, StartupError> {
     if config.crash_log_enabled
         && let Err(error) = crash::install_crash_handler()
     {
-        log::warn!(target: "aikv", "Installing the crash handler: {error}");
+        log::warn!(target: "aikv", "Failed to install the crash handler: {error}");
     }
-    limit_clients(&mut config);
+    adjust_open_files_limit(&mut config);
     tune_process(&config);
-    let _lock = keep_data(&mut config)?;
+    let _lock = lock_persistence(&mut config)?;
     let signals = Signals::install().map_err(|e| format!("signals: {e}"))?;
     let background = Background::start().map_err(|e| format!("background threads: {e}"))?;
     let pidfile = config.pidfile.clone();
     let supervised = config.supervised;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
     server.tune_process();
-    server.host.process.executable = process::executable();
-    server.host.process.called_as = process::called_as();
-    server.host.process.config_file = config_file.map(|p| p.display().to_string()).unwrap_or_default();
-    let mut reactor = Reactor::new(server, signals).map_err(|e| advised(&e))?;
-    let pidfile = write_pidfile(&pidfile, reactor.server_mut().config.detaches());
+    server.env.process.executable = process::executable();
+    server.env.process.argv0 = process::argv0();
+    server.env.process.config_file = config_file.map(|p| p.display().to_string()).unwrap_or_default();
+    let mut reactor = Reactor::new(server, signals).map_err(|e| error_with_hint(&e))?;
+    let pidfile = write_pidfile(&pidfile, reactor.server_mut().config.should_daemonize());
     log::info!(target: "aikv", "Server initialized");
     for address in reactor.addresses() {
         log::info!(target: "aikv", "Starting AiKv server on {address}");
@@ -211,84 +215,89 @@ fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, Fa
     let transports = reactor.transports();
     reactor.server_mut().start_with_data(move || {
         log::info!(target: "aikv", "Ready to accept connections {transports}");
-        notify(supervised, sd_notify::NotifyState::Ready);
+        notify_systemd(supervised, sd_notify::NotifyState::Ready);
     });
-    let ended = reactor.run();
-    notify(supervised, sd_notify::NotifyState::Stopping);
+    let result = reactor.run();
+    notify_systemd(supervised, sd_notify::NotifyState::Stopping);
     if let Some(path) = pidfile
         && let Err(error) = process::remove_pidfile(&path)
     {
-        log::warn!(target: "aikv", "Removing {}: {error}", path.display());
+        log::warn!(target: "aikv", "Failed to remove {}: {error}", path.display());
     }
-    ended.map(|status| status as u8)
+    result.map(|status| status as u8)
 }
 
-/// The configuration file that is read when none is named.
-fn usual_file(line: &CommandLine, cwd: &Path) -> Option<PathBuf> {
-    let usual = cwd.join("config.toml");
-    (!line.stdin && usual.is_file()).then_some(usual)
+/// Returns `./config.toml` if it exists and the configuration does not come from standard input.
+fn default_config_file(line: &CommandLine, cwd: &Path) -> Option<PathBuf> {
+    let path = cwd.join("config.toml");
+    (!line.stdin && path.is_file()).then_some(path)
 }
 
-/// The server works in its data directory, which is made if its parent exists.
-fn enter_data_dir(config: &Config) -> Result<(), Failure> {
+/// Changes to the data directory, creating it if needed. Its parent must exist.
+fn enter_data_dir(config: &Config) -> Result<(), StartupError> {
     let dir = &config.dir;
-    let failed = |e: io::Error| format!("data_dir {}: {}", dir.display(), advised(&e));
+    let failed = |e: io::Error| format!("data_dir {}: {}", dir.display(), error_with_hint(&e));
     if !dir.exists() {
         std::fs::create_dir(dir).map_err(failed)?;
     }
     process::chdir(dir).map_err(failed)
 }
 
-/// Engine `aidb`: the log is on, and the data directory is this server's alone as long as the lock is held.
-/// With engine `memory`, a log is not kept where a server with engine `aidb` keeps its own. Neither goes on
-/// with the log of a running server, which may have come before there was a lock.
-fn keep_data(config: &mut Config) -> Result<Option<File>, Failure> {
-    let is_alone = config.storage_engine == Engine::Aidb;
-    config.appendonly |= is_alone;
+/// Enables the AOF for engine `aidb` and takes the locks that protect it. The caller must keep the returned
+/// lock file open.
+///
+/// Engine `aidb` locks the whole data directory. Engine `memory` with `appendonly` takes that lock only if
+/// the lock file exists, so that it stays out of a directory that an `aidb` server is using. Both also check
+/// that no running server has the same AOF open, because that server may have started before the lock file
+/// was created.
+fn lock_persistence(config: &mut Config) -> Result<Option<File>, StartupError> {
+    let is_exclusive = config.storage_engine == Engine::Aidb;
+    config.appendonly |= is_exclusive;
     if !config.appendonly {
         return Ok(None);
     }
-    let locks = is_alone || Path::new(LOCK_FILE).exists();
-    let lock = locks.then(|| lock_data_dir(&config.dir)).transpose()?;
-    leave_log_of_others(config)?;
+    let needs_lock = is_exclusive || Path::new(LOCK_FILE).exists();
+    let lock = needs_lock.then(|| lock_data_dir(&config.dir)).transpose()?;
+    check_aof_unused(config)?;
     Ok(lock)
 }
 
-fn lock_data_dir(dir: &Path) -> Result<File, Failure> {
-    let failed = |e: io::Error| format!("data_dir {}: {LOCK_FILE}: {}", dir.display(), advised(&e));
-    let lock = patiently(|| file::try_lock(Path::new(LOCK_FILE)), Option::is_some).map_err(failed)?;
+fn lock_data_dir(dir: &Path) -> Result<File, StartupError> {
+    let failed = |e: io::Error| format!("data_dir {}: {LOCK_FILE}: {}", dir.display(), error_with_hint(&e));
+    let lock = retry_lock(|| file::try_lock(Path::new(LOCK_FILE)), Option::is_some).map_err(failed)?;
     let in_use =
         || format!("data_dir {} is in use by another server (its file {LOCK_FILE} is locked)", dir.display());
     lock.ok_or_else(in_use)
 }
 
-/// With engine `memory` servers may share a folder, but each has a log of its own.
-fn leave_log_of_others(config: &Config) -> Result<(), Failure> {
-    let folder = log_folder_in(PathBuf::new(), config);
-    let busy = patiently(|| Ok(folder.check_unused().err()), Option::is_none).unwrap_or_default();
-    busy.map_or(Ok(()), |error| Err(format!("{error}, or name another one (appendfilename)")))
+/// Fails if another server is using this AOF. With engine `memory`, servers may share a directory but not an
+/// AOF.
+fn check_aof_unused(config: &Config) -> Result<(), StartupError> {
+    let aof_dir = aof_dir_in(PathBuf::new(), config);
+    let busy = retry_lock(|| Ok(aof_dir.check_unused().err()), Option::is_none).unwrap_or_default();
+    busy.map_or(Ok(()), |error| Err(format!("{error}, or choose another appendfilename")))
 }
 
-/// Tries for a second: a server that was killed may leave a child behind that holds its locks for a moment.
-fn patiently<T>(mut lock: impl FnMut() -> io::Result<T>, is_had: impl Fn(&T) -> bool) -> io::Result<T> {
+/// Retries a lock for up to a second. The fork child of a killed server may hold its locks a little longer.
+fn retry_lock<T>(mut lock: impl FnMut() -> io::Result<T>, is_acquired: impl Fn(&T) -> bool) -> io::Result<T> {
     for _ in 0..LOCK_ATTEMPTS {
         let lock = lock()?;
-        if is_had(&lock) {
+        if is_acquired(&lock) {
             return Ok(lock);
         }
-        std::thread::sleep(LOCK_PAUSE);
+        std::thread::sleep(LOCK_RETRY_INTERVAL);
     }
     lock()
 }
 
 const LOCK_ATTEMPTS: u32 = 20;
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-fn announce(config: &Config, warnings: &[Warning]) {
+fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
     log::info!(
         target: "aikv",
-        "AiKv is starting: version={AIKV_VERSION}, answers as Redis {}, bits=64, PID: {}",
-        config.told_version(),
+        "AiKv is starting: version={AIKV_VERSION}, compatible with Redis {}, bits=64, PID: {}",
+        config.announced_version(),
         process::pid()
     );
     let mode = if config.cluster_enabled { "cluster" } else { "standalone" };
@@ -298,15 +307,15 @@ fn announce(config: &Config, warnings: &[Warning]) {
     }
 }
 
-/// Raises the limit of open files to what `maxclients` needs, or lowers `maxclients`.
-fn limit_clients(config: &mut Config) {
+/// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails.
+fn adjust_open_files_limit(config: &mut Config) {
     let wanted = u64::from(config.maxclients) + RESERVED_FILES;
     let limit = process::raise_open_files(wanted);
     if limit < wanted {
         let possible = limit.saturating_sub(RESERVED_FILES).max(1) as u32;
         log::warn!(
             target: "aikv",
-            "maxclients is {} but the limit of open files allows {possible}: lowered. Raise it with \
+            "maxclients lowered from {} to {possible} because of the open file limit. Raise the limit with \
              'ulimit -n {wanted}' or LimitNOFILE in the unit file.",
             config.maxclients
         );
@@ -314,11 +323,11 @@ fn limit_clients(config: &mut Config) {
     }
 }
 
-/// What may fail without harm is only warned about.
+/// Applies `disable-thp` and `server-cpulist`. Failures are logged and are not fatal.
 fn tune_process(config: &Config) {
-    let warn = |what: &str, result: std::io::Result<()>| {
+    let warn = |option: &str, result: std::io::Result<()>| {
         if let Err(error) = result {
-            log::warn!(target: "aikv", "{what}: {error}");
+            log::warn!(target: "aikv", "{option}: {error}");
         }
     };
     if config.disable_thp {
@@ -329,7 +338,7 @@ fn tune_process(config: &Config) {
     }
 }
 
-/// Writes the pid file if one is wanted; a failure is no reason not to serve.
+/// Writes the pid file, if one is needed, and returns its path. A failure is logged and is not fatal.
 fn write_pidfile(configured: &str, daemonized: bool) -> Option<PathBuf> {
     let path = match configured {
         "" if daemonized => PathBuf::from("/var/run/aikv.pid"),
@@ -339,13 +348,13 @@ fn write_pidfile(configured: &str, daemonized: bool) -> Option<PathBuf> {
     match process::write_pidfile(&path) {
         Ok(()) => Some(path),
         Err(error) => {
-            log::warn!(target: "aikv", "Writing the pid file {}: {error}", path.display());
+            log::warn!(target: "aikv", "Failed to write the pid file {}: {error}", path.display());
             None
         }
     }
 }
 
-/// Whether somebody waits to hear from this process.
+/// Returns true if the process runs under systemd or upstart.
 fn is_supervised(supervised: Supervised) -> bool {
     match supervised {
         Supervised::No => false,
@@ -356,23 +365,24 @@ fn is_supervised(supervised: Supervised) -> bool {
     }
 }
 
-/// Tells systemd, if it is there and wanted.
-fn notify(supervised: Supervised, state: sd_notify::NotifyState<'_>) {
+/// Sends a state change to systemd. Does nothing under upstart or without `NOTIFY_SOCKET`.
+fn notify_systemd(supervised: Supervised, state: sd_notify::NotifyState<'_>) {
     if matches!(supervised, Supervised::Upstart) {
         return;
     }
     if let Err(error) = sd_notify::notify(&[state]) {
-        log::warn!(target: "aikv", "Notifying systemd: {error}");
+        log::warn!(target: "aikv", "Failed to notify systemd: {error}");
     }
 }
 
 impl Config {
-    /// Whether the server leaves the terminal. Who supervises it would take that for its end.
-    fn detaches(&self) -> bool {
+    /// Returns true if the server should daemonize. A supervised server never does, because the supervisor
+    /// would treat the parent's exit as the end of the service.
+    fn should_daemonize(&self) -> bool {
         self.daemonize && !is_supervised(self.supervised)
     }
 
-    /// Where log lines go.
+    /// Returns the settings of the server log.
     pub fn log_options(&self) -> logger::LogOptions {
         let to_file = !self.logfile.is_empty();
         logger::LogOptions {
@@ -380,7 +390,7 @@ impl Config {
             console: match self.log_console {
                 YesNoAuto::Yes => true,
                 YesNoAuto::No => false,
-                YesNoAuto::Auto => !to_file && !self.detaches(),
+                YesNoAuto::Auto => !to_file && !self.should_daemonize(),
             },
             file: to_file.then(|| PathBuf::from(&self.logfile)),
             rotate_bytes: self.log_rotate_size,

@@ -1,4 +1,5 @@
-# Our own Tcl tests: a server on a free port per file, a small client, and tests as `test name body`.
+# Harness for AiKv's own Tcl tests. It starts servers on free ports, wraps redis-cli and provides
+# `test name body`.
 # Called by tests-tcl/run with the path of the binary. A test fails when its body raises an error.
 
 set aikv [lindex $argv 0]
@@ -18,7 +19,7 @@ proc test {name body} {
 }
 
 proc assert {condition} {
-    if {![uplevel 1 [list expr $condition]]} { error "does not hold: [uplevel 1 [list subst $condition]]" }
+    if {![uplevel 1 [list expr $condition]]} { error "assertion failed: [uplevel 1 [list subst $condition]]" }
 }
 
 proc assert_equal {expected got} {
@@ -36,7 +37,7 @@ proc free_port {} {
     return $port
 }
 
-# Starts a server with these options in a folder of its own; returns {port pid dir}.
+# Starts a server with the given options in a new temporary directory. Returns {port pid dir}.
 proc start_server {args} {
     set port [free_port]
     set dir [exec mktemp -d -p $::work]
@@ -58,12 +59,12 @@ proc stop_server {server} {
     error "the server did not stop"
 }
 
-# One command through redis-cli.
+# Runs one command through redis-cli and returns its output.
 proc cli {server args} {
     exec redis-cli -p [lindex $server 0] {*}$args
 }
 
-# Standard output, standard error and status of a command that may fail.
+# Runs a program that may fail. Returns {status output}, with standard error included in the output.
 proc run {args} {
     set status [catch {exec {*}$args 2>@1} output options]
     return [list $status $output]

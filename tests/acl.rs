@@ -1,42 +1,40 @@
-//! Access control against facts and attacks: for every command of facts/commands.tsv that has keys, a key
-//! that the user may not touch is tried at each place; then ways around key permissions, forged replies, and
-//! what clients that have not logged in can make the server hold.
+//! ACL enforcement tests. For every command with keys in the `commands.tsv` fixture, a forbidden key is tried
+//! at each key position. Further tests try to bypass key permissions, forge replies, and make the server
+//! buffer output for unauthenticated clients.
 
 use aikv::config::Config;
 use aikv::server::Server;
-use aikv::session::client::{Close, Peer};
+use aikv::session::client::{CloseMode, ConnInfo};
 use aikv::sys::background::Background;
 use aikv::sys::clock::Clock;
 use std::collections::BTreeMap;
 
 const START_MS: i64 = 1_767_225_600_000;
 
-/// A server and two clients: one of the default user, one of the user `u`.
-struct World {
+/// A server with two clients: `admin` runs as the default user, and `user` as the user `u`.
+struct Fixture {
     server: Server,
     admin: usize,
     user: usize,
 }
 
-impl World {
-    fn new() -> World {
+impl Fixture {
+    fn new() -> Fixture {
         aikv::collections::hash::seed_hashes(7);
         let server = Server::new(Config::default(), Clock::fake(START_MS), 7, Background::inline());
-        let mut server = server.expect("as the facts and the test have it");
+        let mut server = server.expect("the server starts");
         let mut accept = || {
-            server
-                .accept(Peer { is_local: true, ..Peer::default() })
-                .expect("as the facts and the test have it")
+            server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted")
         };
         let (admin, user) = (accept(), accept());
-        let mut world = World { server, admin, user };
-        world.admin(&["ACL", "SETUSER", "u", "on", "nopass", "+@all", "&*", "~allowed*"]);
-        assert_eq!(world.send(user, &["AUTH", "u", "x"]), "+OK\r\n");
-        world
+        let mut fixture = Fixture { server, admin, user };
+        fixture.admin(&["ACL", "SETUSER", "u", "on", "nopass", "+@all", "&*", "~allowed*"]);
+        assert_eq!(fixture.send(user, &["AUTH", "u", "x"]), "+OK\r\n");
+        fixture
     }
 
-    /// Sends a request and gives the reply's bytes.
-    fn send<A: AsRef<[u8]>>(&mut self, slot: usize, argv: &[A]) -> String {
+    /// Sends a request and returns the raw reply.
+    fn send<A: AsRef<[u8]>>(&mut self, index: usize, argv: &[A]) -> String {
         let mut request = format!("*{}\r\n", argv.len()).into_bytes();
         for arg in argv {
             let arg = arg.as_ref();
@@ -44,11 +42,10 @@ impl World {
             request.extend_from_slice(arg);
             request.extend_from_slice(b"\r\n");
         }
-        self.server.begin_turn();
-        self.server.clients.get_mut(slot).expect("as the facts and the test have it").input.feed(&request);
-        self.server.run(slot);
-        let reply =
-            self.server.clients.get_mut(slot).expect("as the facts and the test have it").reply.take();
+        self.server.begin_iteration();
+        self.server.clients.get_mut(index).expect("the client exists").query_buf.feed(&request);
+        self.server.process_input(index);
+        let reply = self.server.clients.get_mut(index).expect("the client exists").reply.take();
         String::from_utf8_lossy(&reply).into_owned()
     }
 
@@ -56,8 +53,8 @@ impl World {
         self.send(self.admin, argv)
     }
 
-    /// Whether `u` might run a request.
-    fn may_run(&mut self, argv: &[String]) -> bool {
+    /// Returns true if ACL DRYRUN allows the request for `u`.
+    fn is_allowed(&mut self, argv: &[String]) -> bool {
         let mut request = vec!["ACL".to_owned(), "DRYRUN".into(), "u".into()];
         request.extend_from_slice(argv);
         let reply = self.send(self.admin, &request);
@@ -66,26 +63,26 @@ impl World {
     }
 }
 
-// ---- key specs, as the facts say them ----
+// ---- Key specs from the fixture ----
 
-/// A key spec of the facts.
+/// A key spec as Redis reports it in the fixture.
 #[derive(Clone, Debug)]
-struct Fact {
+struct KeySpec {
     begin: (String, BTreeMap<String, String>),
     find: (String, BTreeMap<String, String>),
     flags: Vec<String>,
 }
 
-impl Fact {
-    fn parse(text: &str) -> Fact {
-        let (place, flags) = text.trim().rsplit_once(':').expect("as the facts and the test have it");
+impl KeySpec {
+    fn parse(text: &str) -> KeySpec {
+        let (search, flags) = text.trim().rsplit_once(':').expect("a key spec has flags");
         let part = |text: &str| {
-            let (kind, rest) = text.split_once('(').expect("as the facts and the test have it");
+            let (kind, rest) = text.split_once('(').expect("a key spec part has parameters");
             let pairs = rest.trim_end_matches(')').split(',').filter_map(|pair| pair.split_once('='));
             (kind.to_owned(), pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect())
         };
-        let (begin, find) = place.split_once('>').expect("as the facts and the test have it");
-        Fact { begin: part(begin), find: part(find), flags: flags.split('+').map(str::to_owned).collect() }
+        let (begin, find) = search.split_once('>').expect("a key spec has two parts");
+        KeySpec { begin: part(begin), find: part(find), flags: flags.split('+').map(str::to_owned).collect() }
     }
 
     fn has(&self, flag: &str) -> bool {
@@ -93,87 +90,89 @@ impl Fact {
     }
 
     fn begin_number(&self, name: &str) -> i64 {
-        self.begin.1[name].parse().expect("as the facts and the test have it")
+        self.begin.1[name].parse().expect("an integer")
     }
 
     fn find_number(&self, name: &str) -> i64 {
-        self.find.1[name].parse().expect("as the facts and the test have it")
+        self.find.1[name].parse().expect("an integer")
     }
 }
 
-/// A request in the making: words at places, and the places of keys.
+/// A generated request: its arguments by index, and the indexes of its keys.
 #[derive(Default)]
-struct Form {
-    words: BTreeMap<usize, String>,
+struct Request {
+    args: BTreeMap<usize, String>,
     keys: Vec<usize>,
 }
 
-impl Form {
-    /// A form of the command with keys at all places of its specs; nothing if the specs do not say where.
-    fn of(name: &str, arity: i64, facts: &[Fact]) -> Option<Form> {
-        let mut form = Form::default();
-        form.words.extend(name.split(' ').map(str::to_owned).enumerate());
+impl Request {
+    /// Builds a request with a key at every position that the specs describe. Returns `None` if a spec's
+    /// position is unknown.
+    fn of(name: &str, arity: i64, key_specs: &[KeySpec]) -> Option<Request> {
+        let mut request = Request::default();
+        request.args.extend(name.split(' ').map(str::to_owned).enumerate());
         if name == "XREADGROUP" {
-            form.words.extend([(1, "GROUP".into()), (2, "g".into()), (3, "c".into())]);
+            request.args.extend([(1, "GROUP".into()), (2, "g".into()), (3, "c".into())]);
         }
         if name == "MIGRATE" {
-            form.words.extend((1..).zip(["host", "1", "", "0", "1000"].map(str::to_owned)));
+            request.args.extend((1..).zip(["host", "1", "", "0", "1000"].map(str::to_owned)));
         }
-        for fact in facts {
-            let start = match fact.begin.0.as_str() {
-                "index" => fact.begin_number("index") as usize,
+        for spec in key_specs {
+            let start = match spec.begin.0.as_str() {
+                "index" => spec.begin_number("index") as usize,
                 "keyword" => {
-                    let at = fact.begin_number("startfrom");
-                    let at = if at < 0 { form.end() } else { (at as usize).max(form.end()) };
-                    form.words.insert(at, fact.begin.1["keyword"].clone());
+                    let at = spec.begin_number("startfrom");
+                    let at = if at < 0 { request.end() } else { (at as usize).max(request.end()) };
+                    request.args.insert(at, spec.begin.1["keyword"].clone());
                     at + 1
                 }
                 _ => return None,
             };
-            form.add_keys(start, fact);
+            request.add_keys(start, spec);
         }
-        let least = arity.unsigned_abs() as usize;
-        for i in 0..least.max(form.end()) {
-            form.words.entry(i).or_insert_with(|| "allowed".into());
+        let min_len = arity.unsigned_abs() as usize;
+        for i in 0..min_len.max(request.end()) {
+            request.args.entry(i).or_insert_with(|| "allowed".into());
         }
-        Some(form)
+        Some(request)
     }
 
-    /// All forms of the command: one, or, where the key specs exclude each other, one for each of them.
-    fn all(name: &str, arity: i64, facts: &[Fact]) -> Vec<Form> {
-        let facts: Vec<&[Fact]> = match name {
-            "MIGRATE" => facts.iter().map(std::slice::from_ref).collect(),
-            _ => vec![facts],
+    /// Builds the requests for a command: one in total, or one per key spec if the specs are mutually
+    /// exclusive.
+    fn all(name: &str, arity: i64, key_specs: &[KeySpec]) -> Vec<Request> {
+        let key_specs: Vec<&[KeySpec]> = match name {
+            "MIGRATE" => key_specs.iter().map(std::slice::from_ref).collect(),
+            _ => vec![key_specs],
         };
-        facts.into_iter().filter_map(|facts| Form::of(name, arity, facts)).collect()
+        key_specs.into_iter().filter_map(|key_specs| Request::of(name, arity, key_specs)).collect()
     }
 
     fn end(&self) -> usize {
-        self.words.keys().next_back().map_or(0, |last| last + 1)
+        self.args.keys().next_back().map_or(0, |last| last + 1)
     }
 
-    fn add_keys(&mut self, start: usize, fact: &Fact) {
-        let not_key = fact.has("not_key");
+    fn add_keys(&mut self, start: usize, spec: &KeySpec) {
+        let not_key = spec.has("not_key");
         let mut add = |at: usize, key: bool| {
-            self.words.insert(at, "allowed".into());
+            self.args.insert(at, "allowed".into());
             if key && !not_key {
                 self.keys.push(at);
             }
         };
-        let step = fact.find_number("keystep") as usize;
-        if fact.find.0 == "keynum" {
-            let first = start + fact.find_number("firstkey") as usize;
+        let step = spec.find_number("keystep") as usize;
+        if spec.find.0 == "keynum" {
+            let first = start + spec.find_number("firstkey") as usize;
             (0..2).for_each(|i| add(first + i * step, true));
-            self.words.insert(start + fact.find_number("keynumidx") as usize, "2".into());
+            self.args.insert(start + spec.find_number("keynumidx") as usize, "2".into());
             return;
         }
-        match fact.find_number("lastkey") {
+        match spec.find_number("lastkey") {
             last @ 0.. => (0..=last as usize).step_by(step).for_each(|i| add(start + i, true)),
             last => {
                 (0..2).for_each(|i| add(start + i * step, true));
                 let mut end = start + 2 * step;
-                if fact.find_number("limit") > 1 {
-                    end += 2 * (fact.find_number("limit") as usize - 1);
+                if spec.find_number("limit") > 1 {
+                    end += 2 * (spec.find_number("limit") as usize - 1);
                 }
                 end += (-1 - last) as usize;
                 (start + step + 1..end).for_each(|i| add(i, false));
@@ -182,45 +181,49 @@ impl Form {
     }
 
     fn argv(&self) -> Vec<String> {
-        self.words.values().cloned().collect()
+        self.args.values().cloned().collect()
     }
 }
 
-fn facts(name: &str) -> String {
+fn read_fixture(name: &str) -> String {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/facts").join(name);
-    std::fs::read_to_string(path).expect("the facts are there")
+    std::fs::read_to_string(path).expect("the fixture is readable")
 }
 
-/// Commands of the facts that the server has, and their key specs.
-fn commands_with_keys(world: &World) -> Vec<(String, i64, Vec<Fact>)> {
-    let text = facts("commands.tsv");
+/// Returns the name, arity and key specs of each fixture command that has keys and that the server
+/// implements.
+fn commands_with_keys(fixture: &Fixture) -> Vec<(String, i64, Vec<KeySpec>)> {
+    let text = read_fixture("commands.tsv");
     let mut found = Vec::new();
     for line in text.lines().skip(1) {
         let columns: Vec<&str> = line.split('\t').collect();
-        let (name, arity, specs) =
-            (columns[0], columns[3].parse().expect("as the facts and the test have it"), columns[6]);
+        let (name, arity, specs) = (columns[0], columns[3].parse().expect("an integer arity"), columns[6]);
         let full = name.to_lowercase().replace(' ', "|");
-        if specs.is_empty() || world.server.acl.catalog().find(full.as_bytes()).is_none() {
+        if specs.is_empty() || fixture.server.acl.catalog().find(full.as_bytes()).is_none() {
             continue;
         }
-        found.push((name.to_owned(), arity, specs.split(" ; ").map(Fact::parse).collect()));
+        found.push((name.to_owned(), arity, specs.split(" ; ").map(KeySpec::parse).collect()));
     }
     found
 }
 
 #[test]
-fn every_command_refuses_a_forbidden_key() {
-    let mut world = World::new();
+fn every_command_denies_a_forbidden_key() {
+    let mut fixture = Fixture::new();
     let mut tried = 0;
-    for (name, arity, facts) in commands_with_keys(&world) {
-        for form in Form::all(&name, arity, &facts) {
-            assert!(world.may_run(&form.argv()), "{name}: keys that are allowed: {:?}", form.argv());
-            for at in &form.keys {
-                let mut argv = form.argv();
+    for (name, arity, key_specs) in commands_with_keys(&fixture) {
+        for request in Request::all(&name, arity, &key_specs) {
+            assert!(
+                fixture.is_allowed(&request.argv()),
+                "{name}: keys that are allowed: {:?}",
+                request.argv()
+            );
+            for at in &request.keys {
+                let mut argv = request.argv();
                 argv[*at] = "forbidden".into();
-                let reply = world.send(world.user, &argv);
+                let reply = fixture.send(fixture.user, &argv);
                 assert_eq!(reply, "-NOPERM No permissions to access a key\r\n", "{argv:?}");
-                assert!(!world.may_run(&argv), "{argv:?}");
+                assert!(!fixture.is_allowed(&argv), "{argv:?}");
                 tried += 1;
             }
         }
@@ -228,14 +231,14 @@ fn every_command_refuses_a_forbidden_key() {
     assert!(tried > 150, "{tried} tried");
 }
 
-/// Whose key specs do not say where all keys are: `HIDDEN` and tests/cases/acl.txt try them.
-const TRIED_BY_HAND: &[&str] = &["SORT", "SORT_RO"];
+/// Commands whose key specs do not locate all keys. `HIDDEN` and the `acl.txt` transcript cover them.
+const TESTED_MANUALLY: &[&str] = &["SORT", "SORT_RO"];
 
 #[test]
-fn no_command_with_keys_is_left_out() {
-    let world = World::new();
-    let (all, not_yet) = (facts("commands.tsv"), facts("not-yet.txt"));
-    let tried = commands_with_keys(&world);
+fn every_command_with_keys_is_covered() {
+    let fixture = Fixture::new();
+    let (all, not_yet) = (read_fixture("commands.tsv"), read_fixture("not-yet.txt"));
+    let tried = commands_with_keys(&fixture);
     for line in all.lines().skip(1) {
         let columns: Vec<&str> = line.split('\t').collect();
         let (name, since, specs) = (columns[0], columns[1], columns[6]);
@@ -245,45 +248,46 @@ fn no_command_with_keys_is_left_out() {
         let known = tried.iter().any(|(tried, ..)| tried == name);
         assert!(specs.is_empty() || known || absent, "{name} has keys and is not tried");
     }
-    let unsaid = tried.iter().filter(|(name, arity, facts)| Form::of(name, *arity, facts).is_none());
-    assert_eq!(unsaid.map(|(name, ..)| name.as_str()).collect::<Vec<_>>(), TRIED_BY_HAND);
-    for name in TRIED_BY_HAND {
+    let unlocated =
+        tried.iter().filter(|(name, arity, key_specs)| Request::of(name, *arity, key_specs).is_none());
+    assert_eq!(unlocated.map(|(name, ..)| name.as_str()).collect::<Vec<_>>(), TESTED_MANUALLY);
+    for name in TESTED_MANUALLY {
         assert!(HIDDEN.iter().any(|request| request.starts_with(&format!("{name} "))), "{name}");
     }
 }
 
 #[test]
-fn every_command_asks_for_reading_and_writing() {
-    let mut world = World::new();
-    let user = |world: &mut World, permission: &str| {
-        world.admin(&["ACL", "SETUSER", "u", "resetkeys", &format!("%{permission}~allowed*")]);
+fn every_command_requires_matching_read_write_permissions() {
+    let mut fixture = Fixture::new();
+    let user = |fixture: &mut Fixture, permission: &str| {
+        fixture.admin(&["ACL", "SETUSER", "u", "resetkeys", &format!("%{permission}~allowed*")]);
     };
-    for (name, arity, facts) in commands_with_keys(&world) {
-        let keys: Vec<&Fact> = facts.iter().filter(|fact| !fact.has("not_key")).collect();
-        // What SET and BITFIELD do with their keys hangs on the other arguments.
-        if keys.iter().any(|fact| fact.has("variable_flags")) {
+    for (name, arity, key_specs) in commands_with_keys(&fixture) {
+        let keys: Vec<&KeySpec> = key_specs.iter().filter(|spec| !spec.has("not_key")).collect();
+        // The access of SET and BITFIELD depends on their other arguments.
+        if keys.iter().any(|spec| spec.has("variable_flags")) {
             continue;
         }
-        let mut reads = keys.iter().any(|fact| fact.has("access"));
-        let mut writes = keys.iter().any(|fact| ["update", "insert", "delete"].iter().any(|f| fact.has(f)));
+        let mut reads = keys.iter().any(|spec| spec.has("access"));
+        let mut writes = keys.iter().any(|spec| ["update", "insert", "delete"].iter().any(|f| spec.has(f)));
         if let Some(name) = name.strip_prefix("JSON.") {
-            // RedisJSON does not say what it does with keys, so that any permission is enough there.
+            // RedisJSON declares no access flags, so derive the expected permissions here.
             const WRITES_ONLY: &[&str] = &["SET", "MSET", "MERGE", "DEL", "FORGET", "CLEAR"];
             reads = !WRITES_ONLY.contains(&name) && name != "DEBUG";
-            writes = keys.iter().any(|fact| fact.has("RW"));
+            writes = keys.iter().any(|spec| spec.has("RW"));
         }
-        for form in Form::all(&name, arity, &facts) {
-            user(&mut world, "R");
-            assert_eq!(world.may_run(&form.argv()), !writes, "{name} with keys to be read");
-            user(&mut world, "W");
-            assert_eq!(world.may_run(&form.argv()), !reads, "{name} with keys to be written");
+        for request in Request::all(&name, arity, &key_specs) {
+            user(&mut fixture, "R");
+            assert_eq!(fixture.is_allowed(&request.argv()), !writes, "{name} with keys to be read");
+            user(&mut fixture, "W");
+            assert_eq!(fixture.is_allowed(&request.argv()), !reads, "{name} with keys to be written");
         }
     }
 }
 
-// ---- attacks ----
+// ---- Attacks ----
 
-/// Requests that hide a key from who looks only at the usual places.
+/// Requests with a forbidden key in a position that a naive key finder would miss.
 const HIDDEN: &[&str] = &[
     "EXEC IFEQ forbidden value",
     "SORT allowed STORE forbidden",
@@ -331,37 +335,37 @@ const HIDDEN: &[&str] = &[
 
 #[test]
 fn keys_cannot_be_hidden() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for request in HIDDEN {
         let argv: Vec<&str> = request.split(' ').collect();
-        let reply = world.send(world.user, &argv);
-        // EXEC says what it gives up for.
+        let reply = fixture.send(fixture.user, &argv);
+        // EXEC wraps the error in EXECABORT.
         assert!(reply.ends_with("NOPERM No permissions to access a key\r\n"), "{request}: {reply}");
     }
 }
 
 #[test]
-fn counts_of_keys_that_are_none_run_nothing() {
-    let mut world = World::new();
-    world.admin(&["SADD", "forbidden", "secret"]);
-    for (name, arity, facts) in commands_with_keys(&world) {
-        let Some(fact) = facts.iter().find(|fact| fact.find.0 == "keynum") else { continue };
-        let form = Form::of(&name, arity, &facts).expect("as the facts and the test have it");
-        let count_at = (fact.begin_number("index") + fact.find_number("keynumidx")) as usize;
+fn invalid_numkeys_does_not_bypass_key_checks() {
+    let mut fixture = Fixture::new();
+    fixture.admin(&["SADD", "forbidden", "secret"]);
+    for (name, arity, key_specs) in commands_with_keys(&fixture) {
+        let Some(spec) = key_specs.iter().find(|spec| spec.find.0 == "keynum") else { continue };
+        let request = Request::of(&name, arity, &key_specs).expect("key positions are known");
+        let count_at = (spec.begin_number("index") + spec.find_number("keynumidx")) as usize;
         for count in ["-1", "00", "01", "+1", " 1", "1 ", "3x", "99", "4294967297", "9223372036854775807"] {
-            let mut argv = form.argv();
+            let mut argv = request.argv();
             argv[count_at] = count.into();
-            form.keys.iter().filter(|at| **at > count_at).for_each(|at| argv[*at] = "forbidden".into());
-            let reply = world.send(world.user, &argv);
+            request.keys.iter().filter(|at| **at > count_at).for_each(|at| argv[*at] = "forbidden".into());
+            let reply = fixture.send(fixture.user, &argv);
             assert!(reply.starts_with('-') && !reply.contains("secret"), "{argv:?}: {reply}");
         }
     }
-    assert_eq!(world.admin(&["SMEMBERS", "forbidden"]), "*1\r\n$6\r\nsecret\r\n");
+    assert_eq!(fixture.admin(&["SMEMBERS", "forbidden"]), "*1\r\n$6\r\nsecret\r\n");
 }
 
 #[test]
 fn clients_cannot_forge_replies_through_errors() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let evil = "x\r\n+OK\r\n$1\r\nz\n";
     let requests: &[&[&str]] = &[
         &[evil],
@@ -401,93 +405,86 @@ fn clients_cannot_forge_replies_through_errors() {
         &["DEBUG", evil],
     ];
     for argv in requests {
-        let reply = world.admin(argv);
+        let reply = fixture.admin(argv);
         assert!(reply.starts_with('-') && reply.ends_with("\r\n"), "{argv:?}: {reply:?}");
         assert_eq!(reply.matches(['\r', '\n']).count(), 2, "{argv:?}: {reply:?}");
     }
 }
 
 #[test]
-fn strangers_cannot_pile_up_output() {
-    for ask_for_a_password in [
+fn unauthenticated_client_cannot_accumulate_output() {
+    for require_password in [
         &["CONFIG", "SET", "requirepass", "secret"][..],
         &["ACL", "SETUSER", "default", "resetpass", ">secret"],
     ] {
-        pile_up_output(ask_for_a_password);
+        pile_up_output(require_password);
     }
 }
 
-fn pile_up_output(ask_for_a_password: &[&str]) {
-    let mut world = World::new();
-    world.admin(ask_for_a_password);
-    let stranger = world
+fn pile_up_output(require_password: &[&str]) {
+    let mut fixture = Fixture::new();
+    fixture.admin(require_password);
+    let unauthenticated = fixture
         .server
-        .accept(Peer { is_local: true, ..Peer::default() })
-        .expect("as the facts and the test have it");
-    let mut most = 0;
+        .accept(ConnInfo { is_local: true, ..ConnInfo::default() })
+        .expect("the client is accepted");
+    let mut max_pending = 0;
     for _ in 0..10_000 {
-        world.server.begin_turn();
-        let client = world.server.clients.get_mut(stranger).expect("as the facts and the test have it");
-        if client.close == Some(Close::Now) {
+        fixture.server.begin_iteration();
+        let client = fixture.server.clients.get_mut(unauthenticated).expect("the client exists");
+        if client.close == Some(CloseMode::Now) {
             break;
         }
-        client.input.feed(b"*1\r\n$4\r\nPING\r\n");
-        world.server.run(stranger);
-        most = most.max(
-            world
-                .server
-                .clients
-                .get(stranger)
-                .expect("as the facts and the test have it")
-                .reply
-                .pending_bytes(),
+        client.query_buf.feed(b"*1\r\n$4\r\nPING\r\n");
+        fixture.server.process_input(unauthenticated);
+        max_pending = max_pending.max(
+            fixture.server.clients.get(unauthenticated).expect("the client exists").reply.pending_bytes(),
         );
     }
-    let client = world.server.clients.get(stranger).expect("as the facts and the test have it");
-    assert_eq!(client.close, Some(Close::Now), "closed at {most} bytes");
-    assert!(most < 32 * 1024, "{most} bytes");
-    // Who has logged in may.
-    let known = world
+    let client = fixture.server.clients.get(unauthenticated).expect("the client exists");
+    assert_eq!(client.close, Some(CloseMode::Now), "closed at {max_pending} bytes");
+    assert!(max_pending < 32 * 1024, "{max_pending} bytes");
+    // The limit does not apply to an authenticated client.
+    let authenticated = fixture
         .server
-        .accept(Peer { is_local: true, ..Peer::default() })
-        .expect("as the facts and the test have it");
-    assert_eq!(world.send(known, &["AUTH", "secret"]), "+OK\r\n");
+        .accept(ConnInfo { is_local: true, ..ConnInfo::default() })
+        .expect("the client is accepted");
+    assert_eq!(fixture.send(authenticated, &["AUTH", "secret"]), "+OK\r\n");
     for _ in 0..10_000 {
-        world
+        fixture
             .server
             .clients
-            .get_mut(known)
-            .expect("as the facts and the test have it")
-            .input
+            .get_mut(authenticated)
+            .expect("the client exists")
+            .query_buf
             .feed(b"*1\r\n$4\r\nPING\r\n");
-        world.server.run(known);
+        fixture.server.process_input(authenticated);
     }
-    assert_eq!(world.server.clients.get(known).expect("as the facts and the test have it").close, None);
+    assert_eq!(fixture.server.clients.get(authenticated).expect("the client exists").close, None);
 }
 
-// ---- users of the configuration and of files ----
+// ---- Users from the configuration and from ACL files ----
 
-fn started(config: Config) -> Result<World, String> {
+fn start(config: Config) -> Result<Fixture, String> {
     aikv::collections::hash::seed_hashes(7);
     let mut server = Server::new(config, Clock::fake(START_MS), 7, Background::inline())?;
-    let mut accept = || {
-        server.accept(Peer { is_local: true, ..Peer::default() }).expect("as the facts and the test have it")
-    };
+    let mut accept =
+        || server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted");
     let (admin, user) = (accept(), accept());
-    Ok(World { server, admin, user })
+    Ok(Fixture { server, admin, user })
 }
 
 #[test]
-fn users_of_the_configuration() {
+fn user_directives_define_users() {
     let with =
         |users: &[&str]| Config { users: users.iter().map(|u| u.to_string()).collect(), ..Config::default() };
-    let mut world = started(with(&["alice on \">two words\" ~* +get", "default on nopass ~* +@all"]))
-        .expect("as the facts and the test have it");
-    assert_eq!(world.send(world.user, &["AUTH", "alice", "two words"]), "+OK\r\n");
-    assert!(world.send(world.user, &["SET", "k", "v"]).starts_with("-NOPERM"));
-    // The line of the default user begins with nothing, also no channels.
-    assert!(world.admin(&["PUBLISH", "c", "x"]).starts_with("-NOPERM"));
-    assert_eq!(world.admin(&["ACL", "USERS"]), "*2\r\n$5\r\nalice\r\n$7\r\ndefault\r\n");
+    let mut fixture = start(with(&["alice on \">two words\" ~* +get", "default on nopass ~* +@all"]))
+        .expect("the server starts");
+    assert_eq!(fixture.send(fixture.user, &["AUTH", "alice", "two words"]), "+OK\r\n");
+    assert!(fixture.send(fixture.user, &["SET", "k", "v"]).starts_with("-NOPERM"));
+    // A `user default` directive starts from no permissions, including no channels.
+    assert!(fixture.admin(&["PUBLISH", "c", "x"]).starts_with("-NOPERM"));
+    assert_eq!(fixture.admin(&["ACL", "USERS"]), "*2\r\n$5\r\nalice\r\n$7\r\ndefault\r\n");
     for (users, error) in [
         (&["a on", "a off"][..], "Duplicate user found"),
         (&["default", "default"], "Duplicate user found"),
@@ -496,71 +493,63 @@ fn users_of_the_configuration() {
         (&["a (+get"], "Unmatched parenthesis"),
         (&["\"a b\" on"], "Spaces not allowed"),
     ] {
-        let refused = started(with(users)).err().expect("as the facts and the test have it");
-        assert!(refused.contains(error) && !refused.contains("secret"), "{users:?}: {refused}");
+        let message = start(with(users)).err().expect("startup fails");
+        assert!(message.contains(error) && !message.contains("secret"), "{users:?}: {message}");
     }
     let both = Config { aclfile: "users.acl".into(), ..with(&["a on"]) };
-    assert!(started(both).err().expect("as the facts and the test have it").contains("aclfile"));
+    assert!(start(both).err().expect("startup fails").contains("aclfile"));
 }
 
 #[test]
-fn users_of_a_file() {
-    let dir = tempfile::tempdir().expect("as the facts and the test have it");
+fn acl_file_load_and_save() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("users.acl");
-    let write = |text: &str| std::fs::write(&path, text).expect("as the facts and the test have it");
-    let config = || Config {
-        aclfile: path.to_str().expect("as the facts and the test have it").into(),
-        ..Config::default()
-    };
-    assert!(
-        started(config())
-            .err()
-            .expect("as the facts and the test have it")
-            .contains("Error loading ACLs, opening file")
-    );
+    let write = |text: &str| std::fs::write(&path, text).expect("the ACL file is writable");
+    let config = || Config { aclfile: path.to_str().expect("a UTF-8 path").into(), ..Config::default() };
+    assert!(start(config()).err().expect("startup fails").contains("Error loading ACLs, opening file"));
     write("user alice on >a ~a* &* +@all\n\n  user bob on nopass (~b +get)\n");
-    let mut world = started(config()).expect("as the facts and the test have it");
-    assert_eq!(world.send(world.user, &["AUTH", "alice", "a"]), "+OK\r\n");
-    assert_eq!(world.send(world.user, &["SET", "a", "1"]), "+OK\r\n");
-    // An error changes nothing.
+    let mut fixture = start(config()).expect("the server starts");
+    assert_eq!(fixture.send(fixture.user, &["AUTH", "alice", "a"]), "+OK\r\n");
+    assert_eq!(fixture.send(fixture.user, &["SET", "a", "1"]), "+OK\r\n");
+    // A failed ACL LOAD changes nothing.
     write("user alice on nopass\nuser alice off\n");
-    assert!(world.admin(&["ACL", "LOAD"]).contains("Duplicate user 'alice' found on line 2"));
-    assert_eq!(world.send(world.user, &["SET", "a", "1"]), "+OK\r\n");
-    // Clients get the new rules; those of users that are gone are closed.
-    world.admin(&["ACL", "SETUSER", "alice", "resetkeys"]);
-    assert_eq!(world.admin(&["ACL", "SAVE"]), "+OK\r\n");
-    let saved = std::fs::read_to_string(&path).expect("as the facts and the test have it");
+    assert!(fixture.admin(&["ACL", "LOAD"]).contains("Duplicate user 'alice' found on line 2"));
+    assert_eq!(fixture.send(fixture.user, &["SET", "a", "1"]), "+OK\r\n");
+    // Clients get the new rules, and the clients of deleted users are closed.
+    fixture.admin(&["ACL", "SETUSER", "alice", "resetkeys"]);
+    assert_eq!(fixture.admin(&["ACL", "SAVE"]), "+OK\r\n");
+    let saved = std::fs::read_to_string(&path).expect("the ACL file is readable");
     assert!(saved.contains("user default on nopass sanitize-payload ~* &* +@all\n"), "{saved}");
     assert!(
         saved.contains("user bob on nopass sanitize-payload resetchannels -@all (~b resetchannels"),
         "{saved}"
     );
-    world.admin(&["ACL", "SETUSER", "alice", "allkeys"]);
-    assert_eq!(world.send(world.user, &["SET", "a", "1"]), "+OK\r\n");
-    assert_eq!(world.admin(&["ACL", "LOAD"]), "+OK\r\n");
-    assert!(world.send(world.user, &["SET", "a", "1"]).starts_with("-NOPERM"));
+    fixture.admin(&["ACL", "SETUSER", "alice", "allkeys"]);
+    assert_eq!(fixture.send(fixture.user, &["SET", "a", "1"]), "+OK\r\n");
+    assert_eq!(fixture.admin(&["ACL", "LOAD"]), "+OK\r\n");
+    assert!(fixture.send(fixture.user, &["SET", "a", "1"]).starts_with("-NOPERM"));
     write("user bob on\n");
-    assert_eq!(world.admin(&["ACL", "LOAD"]), "+OK\r\n");
+    assert_eq!(fixture.admin(&["ACL", "LOAD"]), "+OK\r\n");
     assert_eq!(
-        world.server.clients.get(world.user).expect("as the facts and the test have it").close,
-        Some(Close::Now)
+        fixture.server.clients.get(fixture.user).expect("the client exists").close,
+        Some(CloseMode::Now)
     );
-    assert_eq!(world.admin(&["ACL", "USERS"]), "*2\r\n$3\r\nbob\r\n$7\r\ndefault\r\n");
+    assert_eq!(fixture.admin(&["ACL", "USERS"]), "*2\r\n$3\r\nbob\r\n$7\r\ndefault\r\n");
 }
 
 #[test]
-fn secrets_are_cut_from_the_slow_log() {
-    let mut world = World::new();
-    world.admin(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100"]);
-    world.admin(&["SLOWLOG", "RESET"]);
-    world.admin(&["CONFIG", "SET", "port", "0", "requirepass", "hush"]);
-    world.admin(&["ACL", "SETUSER", "hush", ">hush", "+get"]);
-    world.admin(&["ACL", "GETUSER", "hush"]);
-    world.admin(&["ACL", "DELUSER", "hush"]);
-    world.admin(&["AUTH", "hush"]);
-    world.admin(&["AUTH", "default", "hush"]);
-    world.admin(&["HELLO", "2", "AUTH", "default", "hush"]);
-    let log = world.admin(&["SLOWLOG", "GET", "-1"]);
+fn secrets_are_redacted_in_slow_log() {
+    let mut fixture = Fixture::new();
+    fixture.admin(&["CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "100"]);
+    fixture.admin(&["SLOWLOG", "RESET"]);
+    fixture.admin(&["CONFIG", "SET", "port", "0", "requirepass", "hush"]);
+    fixture.admin(&["ACL", "SETUSER", "hush", ">hush", "+get"]);
+    fixture.admin(&["ACL", "GETUSER", "hush"]);
+    fixture.admin(&["ACL", "DELUSER", "hush"]);
+    fixture.admin(&["AUTH", "hush"]);
+    fixture.admin(&["AUTH", "default", "hush"]);
+    fixture.admin(&["HELLO", "2", "AUTH", "default", "hush"]);
+    let log = fixture.admin(&["SLOWLOG", "GET", "-1"]);
     assert!(!log.contains("hush"), "{log}");
     for kept in ["requirepass", "SETUSER", "DELUSER", "port", "HELLO"] {
         assert!(log.contains(kept), "{kept}: {log}");

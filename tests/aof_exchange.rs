@@ -1,12 +1,13 @@
-//! Logs are exchanged with a real redis-server (Debian's 7.0.15, when it is installed): what one wrote, the
-//! other loads, with the same digest of all data. Also that our own plain form holds everything.
+//! AOF compatibility with a real `redis-server` (Debian's 7.0.15, if installed): each server must load the
+//! other's AOF with the same `DEBUG DIGEST`. Also checks that both base formats preserve all data in AiKv
+//! itself.
 
 mod support;
 
 use std::path::Path;
-use support::{Client, Reply, Running, must_have};
+use support::{Client, Reply, ServerProcess, must_have};
 
-/// Data of all types that both know.
+/// Creates keys of every type that both servers support.
 fn fill(client: &mut Client) {
     let lines = [
         "SET string value",
@@ -23,7 +24,7 @@ fn fill(client: &mut Client) {
         "XADD stream 5-0 c 1",
         "XDEL stream 1-2",
         "XGROUP CREATE stream group 0",
-        // A consumer that never got anything would need snapshots of version 11, which Redis 7.0 does not read.
+        // A consumer that never read an entry would need RDB version 11, which Redis 7.0 cannot load.
         "XREADGROUP GROUP group first COUNT 1 STREAMS stream >",
         "XREADGROUP GROUP group busy STREAMS stream >",
         "XADD emptied 7-7 a b",
@@ -59,14 +60,14 @@ fn wait_for_rewrite(client: &mut Client) {
         }
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    panic!("the rewrite does not end");
+    panic!("the AOF rewrite did not finish");
 }
 
 const OPTIONS: &[&str] = &["--appendonly", "yes", "--save", "", "--enable-debug-command", "yes"];
 
-type Start = fn(&Path, &[&str]) -> Running;
+type Start = fn(&Path, &[&str]) -> ServerProcess;
 
-/// One server writes a log, before and after a rewrite; another one loads it.
+/// Writes an AOF with one server and loads it with another, with and without a rewrite.
 fn exchange(writer: Start, reader: Start, preamble: &str) {
     let mut options = OPTIONS.to_vec();
     options.extend_from_slice(&["--aof-use-rdb-preamble", preamble]);
@@ -85,7 +86,7 @@ fn exchange(writer: Start, reader: Start, preamble: &str) {
         let mut server = reader(dir.path(), &options);
         let mut client = server.connect();
         assert_eq!(digest(&mut client), before, "preamble {preamble}, rewritten: {rewrite}");
-        // It can be written on, and read by its own writer again.
+        // The second server can append to the AOF, and the first can load the result.
         client.line("SET string again");
         let after = digest(&mut client);
         server.shut_down(b"NOSAVE");
@@ -95,30 +96,30 @@ fn exchange(writer: Start, reader: Start, preamble: &str) {
 }
 
 #[test]
-fn our_logs_hold_everything() {
+fn aof_round_trips_in_both_base_formats() {
     for preamble in ["yes", "no"] {
-        exchange(Running::aikv, Running::aikv, preamble);
+        exchange(ServerProcess::aikv, ServerProcess::aikv, preamble);
     }
 }
 
 #[test]
-fn redis_and_aikv_load_each_others_logs() {
+fn redis_and_aikv_load_each_others_aof() {
     if !must_have("redis-server") {
         return;
     }
     for preamble in ["yes", "no"] {
-        exchange(Running::aikv, Running::redis, preamble);
-        exchange(Running::redis, Running::aikv, preamble);
+        exchange(ServerProcess::aikv, ServerProcess::redis, preamble);
+        exchange(ServerProcess::redis, ServerProcess::aikv, preamble);
     }
 }
 
 #[test]
-fn fields_with_deadlines_survive_in_both_forms() {
+fn hash_field_ttls_survive_rewrite_in_both_base_formats() {
     for preamble in ["yes", "no"] {
         let dir = tempfile::TempDir::new().expect("a directory");
         let mut options = OPTIONS.to_vec();
         options.extend_from_slice(&["--aof-use-rdb-preamble", preamble]);
-        let mut server = Running::aikv(dir.path(), &options);
+        let mut server = ServerProcess::aikv(dir.path(), &options);
         let mut client = server.connect();
         client.line("HSET hash a 1 b 2");
         client.line("HEXPIRE hash 100000 FIELDS 1 a");
@@ -126,38 +127,38 @@ fn fields_with_deadlines_survive_in_both_forms() {
         wait_for_rewrite(&mut client);
         let before = client.line("HPEXPIRETIME hash FIELDS 2 a b");
         server.shut_down(b"NOSAVE");
-        let server = Running::aikv(dir.path(), &options);
+        let server = ServerProcess::aikv(dir.path(), &options);
         assert_eq!(server.connect().line("HPEXPIRETIME hash FIELDS 2 a b"), before);
     }
 }
 
-/// A log with a script that runs for long, alone and in a transaction.
-fn slow_log(folder: &Path) {
+/// Creates an AOF that runs a slow script, once on its own and once in a transaction.
+fn write_slow_script_aof(data_dir: &Path) {
     const SLOW: &str = "redis.call('incr', KEYS[1]) for i = 1, 2e7 do end redis.call('incr', KEYS[1])";
     let eval: &[&str] = &["EVAL", SLOW, "1", "k"];
     let commands = [&["SELECT", "0"], eval, &["MULTI"], &["INCR", "k"], eval, &["INCR", "k"], &["EXEC"]];
-    let mut log = String::new();
-    for words in commands.iter().copied().chain([&["SET", "after", "1"][..]]) {
-        log += &format!("*{}\r\n", words.len());
-        words.iter().for_each(|word| log += &format!("${}\r\n{word}\r\n", word.len()));
+    let mut aof = String::new();
+    for args in commands.iter().copied().chain([&["SET", "after", "1"][..]]) {
+        aof += &format!("*{}\r\n", args.len());
+        args.iter().for_each(|arg| aof += &format!("${}\r\n{arg}\r\n", arg.len()));
     }
-    let folder = folder.join("appendonlydir");
-    std::fs::create_dir(&folder).expect("a new folder");
-    std::fs::write(folder.join("appendonly.aof.1.incr.aof"), log).expect("writing");
+    let aof_dir = data_dir.join("appendonlydir");
+    std::fs::create_dir(&aof_dir).expect("create the AOF directory");
+    std::fs::write(aof_dir.join("appendonly.aof.1.incr.aof"), aof).expect("writing");
     let manifest = "file appendonly.aof.1.incr.aof seq 1 type i\n";
-    std::fs::write(folder.join("appendonly.aof.manifest"), manifest).expect("writing");
+    std::fs::write(aof_dir.join("appendonly.aof.manifest"), manifest).expect("writing");
 }
 
 #[test]
-fn clients_are_answered_while_a_slow_script_of_the_log_runs() {
+fn clients_get_replies_while_aof_replays_slow_script() {
     let dir = tempfile::TempDir::new().unwrap();
-    slow_log(dir.path());
+    write_slow_script_aof(dir.path());
     let options = ["--appendonly", "yes", "--busy-reply-threshold", "1", "--enable-debug-command", "yes"];
-    let server = Running::aikv(dir.path(), &options);
+    let server = ServerProcess::aikv(dir.path(), &options);
     let mut client = server.connect();
     let loaded = Reply::Array(vec![Reply::Text("6".into()), Reply::Text("1".into())]);
     assert_eq!(client.line("MGET k after"), loaded);
-    // Once more, with somebody there.
+    // Load again, this time with a connected client.
     let mut admin = server.connect();
     let waiting = std::thread::spawn(move || admin.line("DEBUG LOADAOF"));
     let (mut loading, mut busy) = (0, 0);
@@ -166,7 +167,7 @@ fn clients_are_answered_while_a_slow_script_of_the_log_runs() {
         loading += u32::from(starts(client.line("GET k"), "LOADING "));
         busy += u32::from(starts(client.line("ECHO hello"), "BUSY "));
     }
-    assert_eq!(waiting.join().expect("it is answered"), Reply::Text("OK".into()));
-    assert!(loading > 1 && busy > 1, "{loading} and {busy} replies meanwhile");
+    assert_eq!(waiting.join().expect("DEBUG LOADAOF must reply"), Reply::Text("OK".into()));
+    assert!(loading > 1 && busy > 1, "{loading} LOADING and {busy} BUSY replies during the load");
     assert_eq!((client.line("MGET k after"), client.line("PING")), (loaded, Reply::Text("PONG".into())));
 }

@@ -1,4 +1,4 @@
-//! Runs the scripts of docs/backup.md as they stand there, against a real server under writes.
+//! Runs the scripts in `docs/backup.md` verbatim against a real server under write load, and tests `BACKUP`.
 
 mod support;
 
@@ -6,14 +6,14 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use support::{Reply, Running, must_have};
+use support::{Reply, ServerProcess, must_have};
 
-/// The script of this name in the page.
+/// Extracts the shell script with this name from the guide.
 fn script(name: &str) -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup.md");
-    let text = std::fs::read_to_string(page).expect("the page is there");
-    let begin = text.split(&format!("```sh {name}\n")).nth(1).expect("the page has the script");
-    begin.split("\n```").next().expect("it ends").to_owned()
+    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup.md");
+    let text = std::fs::read_to_string(guide).expect("read docs/backup.md");
+    let rest = text.split(&format!("```sh {name}\n")).nth(1).expect("the guide must contain the script");
+    rest.split("\n```").next().expect("the code block must be closed").to_owned()
 }
 
 fn output(name: &str, port: u16, data: &Path, backup: &Path) -> std::process::Output {
@@ -31,45 +31,45 @@ fn run(name: &str, port: u16, data: &Path, backup: &Path) {
 
 const OPTIONS: &[&str] = &["--engine", "aidb", "--save", "", "--appendfsync", "everysec"];
 
-/// Writes pairs of keys in transactions: both of a pair are there, or none, and no pair is missing before one
-/// that is there.
-fn write_pairs(server: &Running, stop: &Arc<AtomicBool>) -> std::thread::JoinHandle<u64> {
+/// Writes numbered pairs of keys, one pair per transaction, until `stop` is set. A consistent backup contains
+/// only complete pairs, without gaps.
+fn write_pairs(server: &ServerProcess, stop: &Arc<AtomicBool>) -> std::thread::JoinHandle<u64> {
     let (mut client, stop) = (server.connect(), Arc::clone(stop));
     std::thread::spawn(move || {
-        let mut pairs = 0;
+        let mut count = 0;
         while !stop.load(Ordering::Relaxed) {
-            for line in ["MULTI", &format!("SET a:{pairs} 1"), &format!("SET b:{pairs} 1"), "EXEC"] {
+            for line in ["MULTI", &format!("SET a:{count} 1"), &format!("SET b:{count} 1"), "EXEC"] {
                 client.line(line);
             }
-            pairs += 1;
+            count += 1;
         }
-        pairs
+        count
     })
 }
 
-/// Checks a restored server; gives the number of pairs.
-fn pairs(server: &Running) -> u64 {
+/// Verifies the pairs on a restored server and returns their number.
+fn verify_pairs(server: &ServerProcess) -> u64 {
     let mut client = server.connect();
     let Reply::Int(keys) = client.line("DBSIZE") else { panic!("DBSIZE is a number") };
     assert!(keys % 2 == 0, "half a transaction was restored");
-    let pairs = keys as u64 / 2;
-    for i in 0..pairs {
-        assert_eq!(client.line(&format!("EXISTS a:{i} b:{i}")), Reply::Int(2), "pair {i} of {pairs}");
+    let count = keys as u64 / 2;
+    for i in 0..count {
+        assert_eq!(client.line(&format!("EXISTS a:{i} b:{i}")), Reply::Int(2), "pair {i} of {count}");
     }
-    pairs
+    count
 }
 
 #[test]
-fn snapshots_and_directories_are_restored() {
+fn documented_backup_scripts_restore_consistent_data() {
     if !must_have("redis-cli") {
         return;
     }
     let (data, other) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
-    let (snapshot, archive) = (other.path().join("backup.rdb"), other.path().join("backup.tar.gz"));
-    let mut server = Running::aikv(data.path(), OPTIONS);
+    let (rdb, archive) = (other.path().join("backup.rdb"), other.path().join("backup.tar.gz"));
+    let mut server = ServerProcess::aikv(data.path(), OPTIONS);
     let stop = Arc::new(AtomicBool::new(false));
     let writer = write_pairs(&server, &stop);
-    run("backup-snapshot", server.port, data.path(), &snapshot);
+    run("backup-snapshot", server.port, data.path(), &rdb);
     let mut admin = server.connect();
     admin.line("BGREWRITEAOF");
     run("backup-directory", server.port, data.path(), &archive);
@@ -79,40 +79,40 @@ fn snapshots_and_directories_are_restored() {
     );
     let sealed = other.path().join("sealed.tar.gz");
     run("backup-log", server.port, data.path(), &sealed);
-    let Reply::Array(left) = admin.line("BACKUP LIST") else { panic!("BACKUP LIST answers an array") };
+    let Reply::Array(left) = admin.line("BACKUP LIST") else { panic!("BACKUP LIST must return an array") };
     assert!(left.is_empty(), "the script cleans up");
     stop.store(true, Ordering::Relaxed);
     let written = writer.join().expect("writing works");
     server.kill();
 
-    // The log alone is later than the directory.
+    // The sealed backup was taken last, so it contains the most pairs.
     run("restore", server.port, data.path(), &sealed);
-    let in_log = pairs(&Running::aikv(data.path(), OPTIONS));
+    let in_sealed = verify_pairs(&ServerProcess::aikv(data.path(), OPTIONS));
 
-    // The directory, by the guide: stop, empty, unpack, start.
+    // Restore the directory archive as the guide describes: stop, empty, unpack, start.
     run("restore", server.port, data.path(), &archive);
-    let restored = Running::aikv(data.path(), OPTIONS);
-    let refused = output("restore", server.port, data.path(), &archive);
-    let text = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && text.contains("stop it first"), "{text}");
-    let in_archive = pairs(&restored);
-    assert!(in_archive <= in_log && in_log <= written);
+    let restored = ServerProcess::aikv(data.path(), OPTIONS);
+    let rejected = output("restore", server.port, data.path(), &archive);
+    let text = String::from_utf8_lossy(&rejected.stderr);
+    assert!(!rejected.status.success() && text.contains("stop it first"), "{text}");
+    let in_archive = verify_pairs(&restored);
+    assert!(in_archive <= in_sealed && in_sealed <= written);
     drop(restored);
 
-    // The snapshot alone, in an empty directory.
+    // Restore only the RDB file, into an empty directory.
     let empty = tempfile::TempDir::new().unwrap();
-    std::fs::copy(&snapshot, empty.path().join("dump.rdb")).expect("copying");
-    let mut restored = Running::aikv(empty.path(), OPTIONS);
-    let in_snapshot = pairs(&restored);
-    assert!(in_snapshot > 0 && in_snapshot <= in_archive && in_archive <= written);
+    std::fs::copy(&rdb, empty.path().join("dump.rdb")).expect("copying");
+    let mut restored = ServerProcess::aikv(empty.path(), OPTIONS);
+    let in_rdb = verify_pairs(&restored);
+    assert!(in_rdb > 0 && in_rdb <= in_archive && in_archive <= written);
     restored.shut_down(b"NOSAVE");
-    // It is in the log now.
-    std::fs::remove_file(empty.path().join("dump.rdb")).expect("it is there");
-    assert_eq!(pairs(&Running::aikv(empty.path(), OPTIONS)), in_snapshot);
+    // The data is now in the AOF, so the RDB file is no longer needed.
+    std::fs::remove_file(empty.path().join("dump.rdb")).expect("remove dump.rdb");
+    assert_eq!(verify_pairs(&ServerProcess::aikv(empty.path(), OPTIONS)), in_rdb);
 }
 
 #[test]
-fn nothing_is_removed_for_a_backup_that_is_not_there() {
+fn restore_script_keeps_data_if_archive_is_missing_or_corrupt() {
     let data = tempfile::TempDir::new().unwrap();
     let kept = data.path().join("kept");
     std::fs::write(&kept, "data").unwrap();
@@ -124,18 +124,18 @@ fn nothing_is_removed_for_a_backup_that_is_not_there() {
 }
 
 #[test]
-fn a_sealed_backup_holds_its_moment() {
+fn sealed_backup_contains_only_writes_before_seal() {
     back_up_and_restore("yes");
 }
 
 #[test]
-fn a_server_without_a_log_keeps_one_for_a_backup() {
+fn backup_with_appendonly_no_uses_temporary_aof() {
     back_up_and_restore("no");
 }
 
 fn back_up_and_restore(appendonly: &str) {
-    let data = tempfile::TempDir::new().expect("a folder");
-    let server = Running::aikv(data.path(), &["--appendonly", appendonly, "--save", ""]);
+    let data = tempfile::TempDir::new().expect("create a temp directory");
+    let server = ServerProcess::aikv(data.path(), &["--appendonly", appendonly, "--save", ""]);
     let mut client = server.connect();
     let ok = Reply::Text("OK".into());
     let is_error = |reply: Reply| matches!(reply, Reply::Error(_));
@@ -158,7 +158,7 @@ fn back_up_and_restore(appendonly: &str) {
     client.line("SET after 1");
     assert_eq!(state(&mut client), Reply::Text("sealed".into()));
     assert_eq!(client.info("backup_in_progress"), "0");
-    // The log goes on, and may be written anew without harm; one that was kept for the backup ends.
+    // A permanent AOF can be rewritten without affecting the backup. A temporary AOF is removed.
     if appendonly == "yes" {
         client.line("BGREWRITEAOF");
     }
@@ -172,15 +172,16 @@ fn back_up_and_restore(appendonly: &str) {
     let Reply::Array(files) = client.line("BACKUP LIST") else { panic!("an array") };
     assert_eq!(files.len(), 3, "{files:?}");
 
-    let restored = tempfile::TempDir::new().expect("a folder");
-    let log = restored.path().join("appendonlydir");
-    std::fs::create_dir(&log).expect("it is new");
+    let restored = tempfile::TempDir::new().expect("create a temp directory");
+    let aof_dir = restored.path().join("appendonlydir");
+    std::fs::create_dir(&aof_dir).expect("create the AOF directory");
     for file in files {
         let Reply::Text(path) = file else { panic!("a path") };
         let path = Path::new(&path);
-        std::fs::copy(path, log.join(path.file_name().expect("it is a file"))).expect("the file is there");
+        std::fs::copy(path, aof_dir.join(path.file_name().expect("it is a file")))
+            .expect("the file is there");
     }
-    let copy = Running::aikv(restored.path(), &["--appendonly", "yes", "--save", ""]);
+    let copy = ServerProcess::aikv(restored.path(), &["--appendonly", "yes", "--save", ""]);
     assert_eq!(copy.connect().line("EXISTS before between after"), Reply::Int(2));
 
     assert_eq!(client.line("BACKUP CLEANUP"), ok);
@@ -192,36 +193,36 @@ fn back_up_and_restore(appendonly: &str) {
     assert_eq!(client.line("DBSIZE"), Reply::Int(3));
 }
 
-/// The log of a backup is nobody's data: a server that was killed meanwhile does not find it.
+/// After a crash during a backup, the server must not load the backup's temporary AOF as its dataset.
 #[test]
-fn a_backup_that_was_cut_off_leaves_no_log() {
-    let data = tempfile::TempDir::new().expect("a folder");
-    let mut server = Running::aikv(data.path(), &["--appendonly", "no", "--save", ""]);
+fn temporary_backup_aof_is_discarded_after_crash() {
+    let data = tempfile::TempDir::new().expect("create a temp directory");
+    let mut server = ServerProcess::aikv(data.path(), &["--appendonly", "no", "--save", ""]);
     let mut client = server.connect();
     client.line("SET old 1");
     client.line("BACKUP START");
-    let is_gathering = |client: &mut support::Client| match client.line("BACKUP STATUS") {
+    let is_incrementing = |client: &mut support::Client| match client.line("BACKUP STATUS") {
         Reply::Array(fields) => fields[1] == Reply::Text("incrementing".into()),
         other => panic!("{other:?}"),
     };
-    while !is_gathering(&mut client) {
+    while !is_incrementing(&mut client) {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     client.line("RENAME old new");
     client.line("SAVE");
     server.kill();
-    // What was done since is in the log alone, which was not asked for.
-    let server = Running::aikv(data.path(), &["--appendonly", "yes", "--save", ""]);
+    // The temporary AOF is discarded, and the RDB file is loaded.
+    let server = ServerProcess::aikv(data.path(), &["--appendonly", "yes", "--save", ""]);
     assert_eq!(server.connect().line("EXISTS new"), Reply::Int(1));
     assert_eq!(server.connect().line("DBSIZE"), Reply::Int(1));
 }
 
-/// Until its first base is written there is no log, and the next start would find nothing but a snapshot.
+/// A new AOF is not valid until its first base is written, so the next start depends on the RDB file.
 #[test]
-fn a_server_that_ends_before_its_log_has_begun_leaves_a_snapshot() {
-    let data = tempfile::TempDir::new().expect("a folder");
+fn shutdown_before_first_aof_base_requires_rdb_save() {
+    let data = tempfile::TempDir::new().expect("create a temp directory");
     let options = ["--appendonly", "no", "--save", "", "--rdb-key-save-delay", "200000"];
-    let mut server = Running::aikv(data.path(), &options);
+    let mut server = ServerProcess::aikv(data.path(), &options);
     let mut client = server.connect();
     (0..100).for_each(|i| drop(client.line(&format!("SET k:{i} 1"))));
     client.line("BGSAVE");
@@ -229,6 +230,6 @@ fn a_server_that_ends_before_its_log_has_begun_leaves_a_snapshot() {
     assert!(matches!(client.line("SHUTDOWN NOSAVE"), Reply::Error(_)));
     client.line("CONFIG SET rdb-key-save-delay 0");
     server.shut_down(b"SAVE");
-    let server = Running::aikv(data.path(), &["--appendonly", "yes", "--save", ""]);
+    let server = ServerProcess::aikv(data.path(), &["--appendonly", "yes", "--save", ""]);
     assert_eq!(server.connect().line("DBSIZE"), Reply::Int(100));
 }

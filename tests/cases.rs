@@ -1,33 +1,39 @@
-//! Runs the transcripts of tests/cases on a whole server without sockets, with a clock that stands still
-//! until it is moved. Come here to add a case: write the requests, let `AIKV_UPDATE_CASES=1` fill in the
-//! replies, and read every one of them. `AIKV_CASES=string` runs only files with that in their name.
+//! Runs the golden transcripts in `tests/transcripts/` against a complete server, without sockets and with a
+//! manually advanced clock.
 //!
-//! Each file starts with an empty server. Its lines:
+//! To add a test, write the requests, run with `AIKV_UPDATE_CASES=1` to fill in the replies, and review every
+//! reply. `AIKV_CASES=string` runs only the files whose name contains `string`.
+//!
+//! Each file starts with an empty server. The line types are:
 //!
 //! ```text
-//! # remark                 remarks and blank lines are passed over
-//! > SET k v                a request of client 1; quoting as in redis-cli
-//! > [2] GET k              a request of client 2, who connects with its first request
-//! >> "PING\r\n"            bytes as they are (also `>> [2] ...`)
-//! < +OK                    a reply to the client of the last request
-//! < [2] "v"                a reply that another client gets meanwhile (it was blocked, it is subscribed)
-//! @ 10ms                   the clock moves on (units ms and s), due keys go, waits end
-//! = SET k v PXAT 5         an effect for the log; a file with one such line has to list all effects
+//! # comment                comments and blank lines are ignored
+//! > SET k v                a request from client 1, quoted as in redis-cli
+//! > [2] GET k              a request from client 2, which connects on its first request
+//! >> "PING\r\n"            raw bytes (also `>> [2] ...`)
+//! < +OK                    a reply to the client that sent the last request
+//! < [2] "v"                a reply to another client, such as a blocked one or a subscriber
+//! @ 10ms                   advances the clock (ms or s), so that keys expire and timeouts fire
+//! = SET k v PXAT 5         a propagated command; a file that lists one must list all of them
 //! ```
 //!
-//! Replies: `+simple`, `-ERR error`, `:5`, `"bulk"`, `(nil)` for nulls (`(nil array)` insists on RESP2's null
-//! array), `*2` with an element on each line below (`%2` maps, `~2` sets, `>2` pushes, `|1` attributes),
-//! `,1.5`, `#t`, `(12345` big number, `="txt:verbatim"`, `(closed)` when the connection is closed, and `...`
-//! for one reply or element whatever it is. Indentation is for the reader. What comes without being listed is
-//! a failure.
+//! Replies are written as follows. Indentation is ignored, and any reply that is not listed fails the test.
+//!
+//! - Scalars: `+simple`, `-ERR error`, `:5`, `"bulk"`, `,1.5`, `#t`, `(12345` (big number),
+//!   `="txt:verbatim"`.
+//! - Nulls: `(nil)` matches any null, and `(nil array)` only the RESP2 null array.
+//! - Aggregates, with one element per following line: `*2` array, `%2` map, `~2` set, `>2` push, `|1`
+//!   attributes.
+//! - `(closed)`: the server closed the connection.
+//! - `...`: any single reply or element.
 
 use aikv::config::Config;
-use aikv::effects::Kind;
-use aikv::resp::Input;
-use aikv::resp::request::Limits;
+use aikv::effects::SinkKind;
+use aikv::resp::QueryBuffer;
+use aikv::resp::request::RequestLimits;
 use aikv::server::Server;
-use aikv::server::request::Turn;
-use aikv::session::client::{Close, Peer};
+use aikv::server::request::BatchResult;
+use aikv::session::client::{CloseMode, ConnInfo};
 use aikv::sys::background::Background;
 use aikv::sys::clock::Clock;
 use aikv::util::quote::{push_quoted, split_args};
@@ -35,14 +41,14 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-/// Where the clock stands when a file begins: 2026-01-01T00:00:00Z, in milliseconds since 1970.
+/// The initial clock value of each transcript: 2026-01-01T00:00:00Z as Unix time in ms.
 const START_MS: i64 = 1_767_225_600_000;
-/// Seed of each server's random choices.
+/// The random seed of each server.
 const SEED: u64 = 7;
-/// Stands for the log among the clients.
-const LOG: usize = usize::MAX;
-/// Turns that one step may take; more means that the server never comes to rest.
-const TURNS_MAX: usize = 10_000;
+/// The pseudo client number under which propagated commands are collected.
+const PROPAGATION: usize = usize::MAX;
+/// Maximum number of event-loop iterations per step. Exceeding it means that the server never becomes idle.
+const MAX_ITERATIONS: usize = 10_000;
 
 #[test]
 fn transcripts() {
@@ -56,7 +62,7 @@ fn transcripts() {
         }
         let text = std::fs::read_to_string(&path).expect("a transcript is UTF-8");
         match catch_unwind(AssertUnwindSafe(|| run(&name, &text))) {
-            Ok(Report { failed, updated }) if update && failed.iter().all(|f| f.mendable) => {
+            Ok(TranscriptResult { failed, updated }) if update && failed.iter().all(|f| f.can_update) => {
                 if updated != text {
                     std::fs::write(&path, updated).expect("a transcript can be written");
                 }
@@ -69,43 +75,43 @@ fn transcripts() {
 }
 
 fn files() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
-    let entries = std::fs::read_dir(folder).expect("tests/cases is there");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
+    let entries = std::fs::read_dir(dir).expect("the transcript directory exists");
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("readable").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     paths.sort();
     paths
 }
 
-// ---- reading a transcript ----
+// ---- parsing ----
 
-/// What happens in a step.
+/// The input of a step: bytes from a client, or a clock advance in nanoseconds.
 enum Action {
     Send(usize, Vec<u8>),
     Wait(u64),
 }
 
-/// A request or a wait, and the replies that are expected by clients.
+/// An action and the expected replies, by client number.
 struct Step {
     line: usize,
     source: String,
     action: Action,
     expected: BTreeMap<usize, Vec<String>>,
-    /// The same as it was written.
-    kept: BTreeMap<usize, Vec<String>>,
-    /// Remarks and blank lines behind the step.
+    /// The expected replies with their original formatting.
+    original: BTreeMap<usize, Vec<String>>,
+    /// The comments and blank lines after the step.
     trailer: String,
 }
 
-/// The text before the first step, and the steps.
-fn read(name: &str, text: &str) -> (String, Vec<Step>) {
+/// Parses a transcript into the text before the first step, and the steps.
+fn parse_transcript(name: &str, text: &str) -> (String, Vec<Step>) {
     let (mut head, mut steps) = (String::new(), Vec::<Step>::new());
     for (at, line) in text.lines().enumerate() {
-        let fail = |why: &str| -> ! { panic!("tests/cases/{name}:{}: {why}: {line}", at + 1) };
-        if let Some(effect) = line.strip_prefix('=') {
-            let Some(step) = steps.last_mut() else { fail("an effect before any request") };
-            step.expected.entry(LOG).or_default().push(effect.to_string());
-            step.kept.entry(LOG).or_default().push(line.to_string());
+        let fail = |reason: &str| -> ! { panic!("tests/cases/{name}:{}: {reason}: {line}", at + 1) };
+        if let Some(command) = line.strip_prefix('=') {
+            let Some(step) = steps.last_mut() else { fail("a propagated command before any request") };
+            step.expected.entry(PROPAGATION).or_default().push(command.to_string());
+            step.original.entry(PROPAGATION).or_default().push(line.to_string());
             continue;
         }
         if let Some(reply) = line.strip_prefix('<') {
@@ -116,28 +122,28 @@ fn read(name: &str, text: &str) -> (String, Vec<Step>) {
                 Action::Wait(_) => 1,
             });
             step.expected.entry(client).or_default().push(rest.trim_end().to_string());
-            step.kept.entry(client).or_default().push(line.to_string());
+            step.original.entry(client).or_default().push(line.to_string());
             continue;
         }
         let action = match line.as_bytes() {
             [b'>', ..] => request(line).unwrap_or_else(|| fail("unbalanced quotes")),
             [b'@', ..] => wait(&line[1..]).unwrap_or_else(|| fail("not a time such as 10ms")),
             [] | [b'#', ..] => {
-                let place = steps.last_mut().map_or(&mut head, |step| &mut step.trailer);
-                place.push_str(line);
-                place.push('\n');
+                let section = steps.last_mut().map_or(&mut head, |step| &mut step.trailer);
+                section.push_str(line);
+                section.push('\n');
                 continue;
             }
-            _ => fail("neither request, reply, effect, wait nor remark"),
+            _ => fail("not a request, reply, propagated command, clock advance or comment"),
         };
-        let (expected, kept) = (BTreeMap::new(), BTreeMap::new());
+        let (expected, original) = (BTreeMap::new(), BTreeMap::new());
         let (source, trailer) = (line.to_string(), String::new());
-        steps.push(Step { line: at + 1, source, action, expected, kept, trailer });
+        steps.push(Step { line: at + 1, source, action, expected, original, trailer });
     }
     (head, steps)
 }
 
-/// A client's number in brackets, if there is one, and the rest of the line.
+/// Splits off an optional client number in brackets.
 fn label(text: &str) -> (Option<usize>, &str) {
     let number = || {
         let (number, rest) = text.trim_start().strip_prefix('[')?.split_once(']')?;
@@ -152,22 +158,22 @@ fn request(line: &str) -> Option<Action> {
         None => (false, &line[1..]),
     };
     let (client, rest) = label(rest);
-    let words = split_args(rest.as_bytes())?;
-    let bytes = if raw { words.concat() } else { encode(&words) };
+    let args = split_args(rest.as_bytes())?;
+    let bytes = if raw { args.concat() } else { encode(&args) };
     Some(Action::Send(client.unwrap_or(1), bytes))
 }
 
-fn encode(words: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        out.extend_from_slice(word);
+fn encode(args: &[Vec<u8>]) -> Vec<u8> {
+    let mut out = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args {
+        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        out.extend_from_slice(arg);
         out.extend_from_slice(b"\r\n");
     }
     out
 }
 
-/// The nanoseconds of `10ms` or `3s`.
+/// Parses a duration such as `10ms` or `3s`.
 fn wait(text: &str) -> Option<Action> {
     let text = text.trim();
     let ns = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
@@ -178,37 +184,37 @@ fn wait(text: &str) -> Option<Action> {
     Some(Action::Wait(ns))
 }
 
-// ---- running it ----
+// ---- running ----
 
 struct Failure {
     text: String,
-    /// Whether writing down what came mends it.
-    mendable: bool,
+    /// True if update mode can fix the failure by recording the actual reply.
+    can_update: bool,
 }
 
-struct Report {
+struct TranscriptResult {
     failed: Vec<Failure>,
-    /// The transcript with the replies that came.
+    /// The transcript with the actual replies.
     updated: String,
 }
 
-fn run(name: &str, text: &str) -> Report {
-    let (mut updated, steps) = read(name, text);
-    let mut world = World::new();
-    let logged = steps.iter().any(|step| step.expected.contains_key(&LOG));
-    let log = logged.then(|| world.server.add_sink(Kind::Replica));
+fn run(name: &str, text: &str) -> TranscriptResult {
+    let (mut updated, steps) = parse_transcript(name, text);
+    let mut test = TestServer::new();
+    let checks_propagation = steps.iter().any(|step| step.expected.contains_key(&PROPAGATION));
+    let sink = checks_propagation.then(|| test.server.add_sink(SinkKind::Replica));
     let mut failed = Vec::new();
     for step in &steps {
-        world.act(&step.action);
-        let own = match step.action {
+        test.act(&step.action);
+        let sender = match step.action {
             Action::Send(client, _) => client,
             Action::Wait(_) => 1,
         };
-        let mut got = world.outputs();
-        let pieces = std::iter::from_fn(|| world.server.effects.take(log?, usize::MAX));
-        let effects: Vec<u8> = pieces.flat_map(|piece| piece.bytes.to_vec()).collect();
-        if !effects.is_empty() {
-            got.insert(LOG, Output { bytes: effects, closed: false });
+        let mut got = test.outputs();
+        let chunks = std::iter::from_fn(|| test.server.repl_stream.read_chunk(sink?, usize::MAX));
+        let propagated: Vec<u8> = chunks.flat_map(|chunk| chunk.bytes.to_vec()).collect();
+        if !propagated.is_empty() {
+            got.insert(PROPAGATION, Output { bytes: propagated, closed: false });
         }
         for client in step.expected.keys() {
             got.entry(*client).or_default();
@@ -218,25 +224,27 @@ fn run(name: &str, text: &str) -> Report {
         for (client, output) in got {
             let none = Vec::new();
             let expected = step.expected.get(&client).unwrap_or(&none);
-            let reply = if client == LOG { Rendered::effects(&output) } else { Rendered::of(&output) };
-            let agrees = agrees(expected, &reply.lines);
+            let reply =
+                if client == PROPAGATION { Rendered::propagated(&output) } else { Rendered::of(&output) };
+            let is_match = lines_match(expected, &reply.lines);
             let tag = match client {
-                LOG => "=".to_string(),
-                _ if client == own => "<".to_string(),
+                PROPAGATION => "=".to_string(),
+                _ if client == sender => "<".to_string(),
                 _ => format!("< [{client}]"),
             };
             let shown = |line: &String| format!("{tag} {line}\n");
-            if agrees {
-                updated.extend(step.kept.get(&client).into_iter().flatten().map(|line| format!("{line}\n")));
+            if is_match {
+                updated
+                    .extend(step.original.get(&client).into_iter().flatten().map(|line| format!("{line}\n")));
             } else {
                 updated.extend(reply.lines.iter().map(shown));
                 let text = failure(name, step, client, expected, &reply.lines);
-                failed.push(Failure { text, mendable: reply.whole });
+                failed.push(Failure { text, can_update: reply.is_complete });
             }
         }
         updated.push_str(&step.trailer);
     }
-    Report { failed, updated }
+    TranscriptResult { failed, updated }
 }
 
 fn failure(name: &str, step: &Step, client: usize, expected: &[String], got: &[String]) -> String {
@@ -244,9 +252,10 @@ fn failure(name: &str, step: &Step, client: usize, expected: &[String], got: &[S
         [] => "    (nothing)\n".to_string(),
         _ => lines.iter().map(|line| format!("    {line}\n")).collect(),
     };
-    let who = if client == LOG { "the log".to_string() } else { format!("client {client}") };
+    let recipient =
+        if client == PROPAGATION { "propagation".to_string() } else { format!("client {client}") };
     format!(
-        "tests/cases/{name}:{}: {}\n  {who} expected\n{}  got\n{}",
+        "tests/cases/{name}:{}: {}\n  {recipient} expected\n{}  got\n{}",
         step.line,
         step.source,
         block(expected),
@@ -254,28 +263,28 @@ fn failure(name: &str, step: &Step, client: usize, expected: &[String], got: &[S
     )
 }
 
-/// What a client was sent in a step.
+/// The output that a client received during one step.
 #[derive(Default)]
 struct Output {
     bytes: Vec<u8>,
     closed: bool,
 }
 
-/// A server and its clients by their numbers.
-struct World {
+/// A server and its clients, by client number.
+struct TestServer {
     server: Server,
-    slots: BTreeMap<usize, usize>,
+    client_indexes: BTreeMap<usize, usize>,
     closed: Vec<usize>,
 }
 
-impl World {
-    fn new() -> World {
-        // Keys come in the order of their hashes: KEYS and SCAN must not differ from run to run.
+impl TestServer {
+    fn new() -> TestServer {
+        // KEYS and SCAN return keys in hash order, which must be the same in every run.
         aikv::collections::hash::seed_hashes(SEED);
         let clock = Clock::fake(START_MS);
         let server = Server::new(Config::default(), clock, SEED, Background::inline());
         let server = server.expect("the default configuration is valid");
-        World { server, slots: BTreeMap::new(), closed: Vec::new() }
+        TestServer { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
     }
 
     fn act(&mut self, action: &Action) {
@@ -283,99 +292,99 @@ impl World {
             Action::Wait(ns) => self.server.time.clock.advance(*ns),
             Action::Send(..) => {}
         }
-        self.server.begin_turn();
-        let mut due = Vec::new();
+        self.server.begin_iteration();
+        let mut ready = Vec::new();
         if let Action::Send(number, bytes) = action {
-            let slot = self.slot(*number);
-            self.server.clients.get_mut(slot).expect("it is connected").input.feed(bytes);
-            due.push(slot);
+            let index = self.client_index(*number);
+            self.server.clients.get_mut(index).expect("the client is connected").query_buf.feed(bytes);
+            ready.push(index);
         }
-        self.settle(due);
+        self.run_until_idle(ready);
     }
 
-    /// The slot of a client, who connects if need be.
-    fn slot(&mut self, number: usize) -> usize {
+    /// Returns the registry index of a client, connecting it on first use.
+    fn client_index(&mut self, number: usize) -> usize {
         let server = &mut self.server;
-        *self.slots.entry(number).or_insert_with(|| {
-            let peer = Peer {
+        *self.client_indexes.entry(number).or_insert_with(|| {
+            let peer = ConnInfo {
                 addr: format!("127.0.0.1:{}", 50_000 + number),
                 laddr: "127.0.0.1:6379".to_string(),
                 fd: 8 + number as i32,
                 is_local: true,
-                ..Peer::default()
+                ..ConnInfo::default()
             };
-            server.accept(peer).unwrap_or_else(|refused| panic!("{}", String::from_utf8_lossy(refused)))
+            server.accept(peer).unwrap_or_else(|rejection| panic!("{}", String::from_utf8_lossy(rejection)))
         })
     }
 
-    /// Runs turns as the reactor does until nothing is left to do.
-    fn settle(&mut self, mut due: Vec<usize>) {
-        for _ in 0..TURNS_MAX {
-            let begin_ns = self.server.time.now.mono_ns;
-            for slot in std::mem::take(&mut due) {
-                if self.server.run(slot) == Turn::More {
-                    due.push(slot);
+    /// Runs event-loop iterations, as the reactor would, until the server is idle.
+    fn run_until_idle(&mut self, mut ready: Vec<usize>) {
+        for _ in 0..MAX_ITERATIONS {
+            let start_ns = self.server.time.now.mono_ns;
+            for index in std::mem::take(&mut ready) {
+                if self.server.process_input(index) == BatchResult::More {
+                    ready.push(index);
                 }
             }
             self.server.run_cron();
             let more = self.server.before_sleep();
-            self.server.background_woke();
-            due.append(&mut self.server.clients.take_woken());
-            due.dedup();
+            self.server.on_background_jobs_done();
+            ready.append(&mut self.server.clients.take_woken());
+            ready.dedup();
             self.close_clients();
-            self.server.end_turn(begin_ns);
-            if due.is_empty() && !more && !self.server.has_urgent_work() {
+            self.server.end_iteration(start_ns);
+            if ready.is_empty() && !more && !self.server.has_urgent_work() {
                 return;
             }
-            drop(self.server.clients.take_senders(Vec::new()));
+            drop(self.server.clients.take_pending_writes(Vec::new()));
         }
-        panic!("the server did not come to rest within {TURNS_MAX} turns");
+        panic!("the server was not idle after {MAX_ITERATIONS} iterations");
     }
 
     fn close_clients(&mut self) {
-        let slots = self.server.clients.take_closing();
-        for slot in slots {
-            if self.server.clients.get(slot).is_some_and(|c| c.close == Some(Close::Now)) {
-                self.closed.push(slot);
+        let client_indexes = self.server.clients.take_closing();
+        for index in client_indexes {
+            if self.server.clients.get(index).is_some_and(|c| c.close == Some(CloseMode::Now)) {
+                self.closed.push(index);
             }
         }
-        for slot in self.slots.values() {
-            if self.server.clients.get(*slot).is_some_and(|c| c.close.is_some()) {
-                self.closed.push(*slot);
+        for index in self.client_indexes.values() {
+            if self.server.clients.get(*index).is_some_and(|c| c.close.is_some()) {
+                self.closed.push(*index);
             }
         }
     }
 
-    /// What each client was sent since the last call; closed ones are gone afterwards.
+    /// Takes the output of each client since the last call, and removes closed clients.
     fn outputs(&mut self) -> BTreeMap<usize, Output> {
         let mut outputs = BTreeMap::new();
-        for (number, slot) in &self.slots {
-            let Some(client) = self.server.clients.sender(*slot) else { continue };
-            let output = Output { bytes: client.reply.take(), closed: self.closed.contains(slot) };
+        for (number, index) in &self.client_indexes {
+            let Some(client) = self.server.clients.client_for_write(*index) else { continue };
+            let output = Output { bytes: client.reply.take(), closed: self.closed.contains(index) };
             if output.closed || !output.bytes.is_empty() {
                 outputs.insert(*number, output);
             }
         }
-        for slot in std::mem::take(&mut self.closed) {
-            self.slots.retain(|_, other| *other != slot);
-            self.server.closed(slot);
+        for index in std::mem::take(&mut self.closed) {
+            self.client_indexes.retain(|_, other| *other != index);
+            self.server.on_connection_closed(index);
         }
         outputs
     }
 }
 
-// ---- showing and comparing replies ----
+// ---- rendering and comparing replies ----
 
-/// Bytes of the protocol as lines of a transcript.
+/// RESP data rendered as transcript lines.
 struct Rendered {
     lines: Vec<String>,
-    /// Whether the bytes were whole replies.
-    whole: bool,
+    /// True if the data consisted of complete replies.
+    is_complete: bool,
 }
 
 impl Rendered {
     fn of(output: &Output) -> Rendered {
-        let mut rendered = Rendered { lines: Vec::new(), whole: true };
+        let mut rendered = Rendered { lines: Vec::new(), is_complete: true };
         let mut rest = &output.bytes[..];
         while !rest.is_empty() {
             match rendered.push_reply(rest, 0) {
@@ -384,7 +393,7 @@ impl Rendered {
                     let mut quoted = Vec::new();
                     push_quoted(&mut quoted, rest);
                     rendered.lines.push(format!("no reply: {}", String::from_utf8_lossy(&quoted)));
-                    rendered.whole = false;
+                    rendered.is_complete = false;
                     break;
                 }
             }
@@ -395,24 +404,24 @@ impl Rendered {
         rendered
     }
 
-    /// Shows requests, one a line, quoted where that is needed.
-    fn effects(output: &Output) -> Rendered {
-        let mut input = Input::new();
+    /// Renders propagated commands, one per line, with quotes where needed.
+    fn propagated(output: &Output) -> Rendered {
+        let mut input = QueryBuffer::new();
         input.feed(&output.bytes);
-        let mut rendered = Rendered { lines: Vec::new(), whole: true };
-        while rendered.whole && input.pending_bytes() > 0 {
-            input.parse(Limits { bulk_bytes_max: u64::MAX, unauthenticated: false });
-            rendered.whole = !input.ready().is_empty();
+        let mut rendered = Rendered { lines: Vec::new(), is_complete: true };
+        while rendered.is_complete && input.pending_bytes() > 0 {
+            input.parse(RequestLimits { bulk_bytes_max: u64::MAX, unauthenticated: false });
+            rendered.is_complete = !input.parsed_requests().is_empty();
             while let Some(request) = input.next_request() {
-                let words: Vec<String> = input.args(request).iter().map(word).collect();
-                rendered.lines.push(words.join(" "));
+                let args: Vec<String> = input.args(request).iter().map(render_arg).collect();
+                rendered.lines.push(args.join(" "));
             }
             input.compact();
         }
         rendered
     }
 
-    /// Shows the reply at the front of `bytes` and gives what is behind it.
+    /// Renders the reply at the start of `bytes` and returns the remaining bytes.
     fn push_reply<'a>(&mut self, bytes: &'a [u8], depth: usize) -> Option<&'a [u8]> {
         let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
         let (line, mut rest) = (&bytes[..end], &bytes[end + 2..]);
@@ -441,15 +450,15 @@ impl Rendered {
         Some(rest)
     }
 
-    /// Adds a line; 0, the number of elements of a scalar.
+    /// Adds a line and returns 0, the element count of a scalar.
     fn push_line(&mut self, indent: String, text: &str) -> usize {
         self.lines.push(indent + text);
         0
     }
 }
 
-/// A word of a request, in quotes if it cannot do without them.
-fn word(bytes: &[u8]) -> String {
+/// Renders one argument, with quotes only if needed.
+fn render_arg(bytes: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\'' | b'\\');
     if !bytes.is_empty() && bytes.iter().all(is_plain) {
         return String::from_utf8_lossy(bytes).into_owned();
@@ -459,8 +468,8 @@ fn word(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&quoted).into_owned()
 }
 
-/// Whether the lines that came are those expected; `...` stands for a whole reply or element.
-fn agrees(expected: &[String], got: &[String]) -> bool {
+/// Returns true if the actual lines match the expected ones. `...` matches one complete reply or element.
+fn lines_match(expected: &[String], got: &[String]) -> bool {
     let mut at = 0;
     for want in expected {
         let Some(line) = got.get(at) else { return false };
@@ -478,24 +487,24 @@ fn agrees(expected: &[String], got: &[String]) -> bool {
 }
 
 #[test]
-fn replies_are_shown_and_compared() {
+fn replies_are_rendered_and_compared() {
     let bytes = b"*3\r\n:1\r\n*2\r\n$1\r\na\r\n$-1\r\n*-1\r\n+OK\r\n".to_vec();
     let lines = Rendered::of(&Output { bytes, closed: true }).lines;
     assert_eq!(lines, ["*3", "  :1", "  *2", "    \"a\"", "    (nil)", "  (nil array)", "+OK", "(closed)"]);
-    let words = |text: &str| text.split(',').map(str::to_string).collect::<Vec<_>>();
-    assert!(agrees(&words("*3,:1,...,(nil),+OK,(closed)"), &lines));
-    assert!(agrees(&words("...,+OK,(closed)"), &lines));
-    assert!(!agrees(&words("*3,:1,...,(nil),+OK"), &lines));
-    assert!(!agrees(&words("...,+OK,(closed),:1"), &lines));
-    assert!(!Rendered::of(&Output { bytes: b"$5\r\nab".to_vec(), closed: false }).whole);
+    let args = |text: &str| text.split(',').map(str::to_string).collect::<Vec<_>>();
+    assert!(lines_match(&args("*3,:1,...,(nil),+OK,(closed)"), &lines));
+    assert!(lines_match(&args("...,+OK,(closed)"), &lines));
+    assert!(!lines_match(&args("*3,:1,...,(nil),+OK"), &lines));
+    assert!(!lines_match(&args("...,+OK,(closed),:1"), &lines));
+    assert!(!Rendered::of(&Output { bytes: b"$5\r\nab".to_vec(), closed: false }).is_complete);
 }
 
 #[test]
-fn a_pipeline_longer_than_a_batch_is_run_whole() {
-    let mut world = World::new();
+fn pipeline_longer_than_one_batch_runs_completely() {
+    let mut test = TestServer::new();
     let big = encode(&[b"ECHO".to_vec(), vec![b'x'; 40_000]]);
     let bytes = [b"PING\r\n".repeat(200), big.clone(), big, b"PING\r\n".repeat(130)].concat();
-    world.act(&Action::Send(1, bytes));
-    let output = world.outputs().remove(&1).expect("there are replies");
+    test.act(&Action::Send(1, bytes));
+    let output = test.outputs().remove(&1).expect("there are replies");
     assert_eq!(Rendered::of(&output).lines.len(), 332);
 }

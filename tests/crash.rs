@@ -1,9 +1,12 @@
-//! Kills the real server at random moments under load and checks what is there afterwards, for every policy
-//! of `appendfsync`: with `always` and `no`, every acknowledged write (a process that is killed takes nothing
-//! with it that it gave to the kernel); with `everysec`, every write acknowledged more than the promised
-//! two seconds before. Transactions are there whole or not at all. The same again under `always` while
-//! somebody changes the policy, pauses clients, rewrites the log and runs scripts that take long: that must
-//! lose nothing either. The long forms (`--ignored`) kill 210 and 300 times.
+//! Kills a real server at random moments under load and checks the recovered data for each `appendfsync`
+//! policy.
+//!
+//! Under `always` and `no`, every acknowledged write must survive, because killing a process does not lose
+//! data already written to the kernel. Under `everysec`, only writes within the loss window may be missing.
+//! Transactions must be atomic.
+//!
+//! A second test runs under `always` while another client changes the policy, pauses clients, rewrites the
+//! AOF and runs slow scripts. The long variants (`--ignored`) kill the server 210 and 300 times.
 
 mod support;
 
@@ -11,47 +14,52 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use support::{Client, Reply, Running};
+use support::{Client, Reply, ServerProcess};
 
-/// Connections that write.
+/// Number of writing connections.
 const WORKERS: usize = 4;
-/// Keys of each.
+/// Number of keys per worker.
 const KEYS: usize = 5;
-/// Under `everysec`, a write may be lost that is not older than this: a sync each second, and up to two
-/// seconds in which a write is put off.
-const LOSS: Duration = Duration::from_millis(3_500);
+/// Maximum age of a write that may be lost under `everysec`: one second between fsyncs, up to two seconds of
+/// postponement, and a margin.
+const LOSS_WINDOW: Duration = Duration::from_millis(3_500);
 
-/// What a worker did to one of its keys, by rising numbers.
+/// The increasing sequence numbers that a worker wrote to one key.
 #[derive(Default, Clone)]
 struct History {
     /// The last number sent.
     sent: u64,
-    /// Acknowledged numbers and when.
+    /// Acknowledged numbers, with the time of each acknowledgment.
     acknowledged: Vec<(Instant, u64)>,
 }
 
-/// A source of repeatable choices.
-struct Choices(u64);
+/// A small deterministic random generator.
+struct Lcg(u64);
 
-impl Choices {
+impl Lcg {
     fn next(&mut self, below: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % below
     }
 }
 
-/// Writes until the server is gone. Numbers of a key only rise, and go on where they were.
-fn work(mut client: Client, worker: usize, mut histories: Vec<History>, stop: &AtomicBool) -> Vec<History> {
-    let mut choices = Choices(worker as u64 + 1);
+/// Writes until the server is gone. Each key's numbers continue from the previous round.
+fn run_worker(
+    mut client: Client,
+    worker: usize,
+    mut histories: Vec<History>,
+    stop: &AtomicBool,
+) -> Vec<History> {
+    let mut rng = Lcg(worker as u64 + 1);
     while !stop.load(Ordering::Relaxed) {
-        let key = choices.next(KEYS as u64) as usize;
+        let key = rng.next(KEYS as u64) as usize;
         let history = &mut histories[key];
         let number = history.sent + 1;
         history.sent = number;
         let name = format!("w{worker}:{key}");
-        let value = format!("{number}:{}", "x".repeat(choices.next(200) as usize));
-        let done = match choices.next(4) {
-            // Both halves or none.
+        let value = format!("{number}:{}", "x".repeat(rng.next(200) as usize));
+        let reply = match rng.next(4) {
+            // A script and a transaction each write two keys, which must be recovered together.
             1 => {
                 let twin = format!("{name}:twin");
                 let both = "redis.call('SET', KEYS[1], ARGV[1]) return redis.call('SET', KEYS[2], ARGV[1])";
@@ -73,9 +81,9 @@ fn work(mut client: Client, worker: usize, mut histories: Vec<History>, stop: &A
             }
             _ => client.try_call(&[b"SET", name.as_bytes(), value.as_bytes()]),
         };
-        match done {
+        match reply {
             Some(Reply::Text(_) | Reply::Array(_)) => history.acknowledged.push((Instant::now(), number)),
-            // A script takes long: nothing was done.
+            // A script is busy, so the write was not executed.
             Some(Reply::Error(text)) if text.starts_with("BUSY") || text.starts_with("EXECABORT") => {}
             Some(other) => panic!("{other:?}"),
             None => break,
@@ -92,31 +100,34 @@ fn number(reply: &Reply) -> u64 {
     }
 }
 
-/// Checks what a new server has against what was done, and makes it the new beginning.
+/// Checks the recovered values against the histories, and resets the histories for the next round.
 fn check(client: &mut Client, all: &mut [Vec<History>], policy: &str, killed: Instant, round: usize) {
     for (worker, histories) in all.iter_mut().enumerate() {
         for (key, history) in histories.iter_mut().enumerate() {
             let name = format!("w{worker}:{key}");
             let found = number(&client.call(&[b"GET", name.as_bytes()]));
-            let promised = |at: &Instant| policy != "everysec" || killed.duration_since(*at) > LOSS;
-            let kept = history.acknowledged.iter().filter(|(at, _)| promised(at)).map(|(_, n)| *n).max();
+            let must_survive =
+                |at: &Instant| policy != "everysec" || killed.duration_since(*at) > LOSS_WINDOW;
+            let kept = history.acknowledged.iter().filter(|(at, _)| must_survive(at)).map(|(_, n)| *n).max();
             let kept = kept.unwrap_or(0);
             assert!(
                 found >= kept && found <= history.sent,
-                "{policy}, kill {round}: {name} is {found}, promised was {kept}, sent {}",
+                "{policy}, kill {round}: {name} is {found}, expected at least {kept}, last sent {}",
                 history.sent
             );
             let twin = number(&client.call(&[b"GET", format!("{name}:twin").as_bytes()]));
             assert!(twin <= found, "{policy}, kill {round}: half a transaction on {name}");
-            // What is there now stays: it came from the disk.
-            let before = killed.checked_sub(2 * LOSS).expect("the clock began before");
+            // The recovered value came from disk, so it must survive all later kills.
+            let before =
+                killed.checked_sub(2 * LOSS_WINDOW).expect("the monotonic clock is far enough from zero");
             history.acknowledged = vec![(before, found)];
         }
     }
 }
 
-/// What somebody does to a server under `always`. No policy in it lets a killed process lose anything.
-const TROUBLE: &[&str] = &[
+/// Disruptive commands for a server that starts under `always`. None of them permits data loss on a process
+/// kill.
+const DISRUPTIONS: &[&str] = &[
     "CONFIG SET appendfsync no",
     "CONFIG SET appendfsync always",
     "CONFIG SET appendfsync always",
@@ -133,27 +144,27 @@ const TROUBLE: &[&str] = &[
     "EVAL for_i=1,300000_do_end_redis.call('INCR','long') 0",
 ];
 
-/// Makes trouble until the server is gone.
-fn trouble(mut client: Client, seed: u64) {
-    let mut choices = Choices(seed);
+/// Sends random disruptive commands until the server is gone.
+fn disrupt(mut client: Client, seed: u64) {
+    let mut rng = Lcg(seed);
     loop {
-        let line = TROUBLE[choices.next(TROUBLE.len() as u64) as usize];
+        let line = DISRUPTIONS[rng.next(DISRUPTIONS.len() as u64) as usize];
         let script = line.replace('_', " ");
-        let words: Vec<&[u8]> = match line.starts_with("EVAL") {
+        let args: Vec<&[u8]> = match line.starts_with("EVAL") {
             true => vec![b"EVAL", &script.as_bytes()[5..script.len() - 2], b"0"],
             false => line.split(' ').map(str::as_bytes).collect(),
         };
-        if client.try_call(&words).is_none() {
+        if client.try_call(&args).is_none() {
             return;
         }
-        std::thread::sleep(Duration::from_millis(choices.next(15)));
+        std::thread::sleep(Duration::from_millis(rng.next(15)));
     }
 }
 
-/// Nothing is left of servers that were killed.
+/// Checks that the killed servers left no orphan or temporary files.
 fn check_files(dir: &Path) {
     let manifest = std::fs::read_to_string(dir.join("appendonlydir/appendonly.aof.manifest"));
-    let manifest = manifest.expect("there is a log");
+    let manifest = manifest.expect("read the AOF manifest");
     let names = |dir: &Path| -> Vec<String> {
         let entries = std::fs::read_dir(dir).expect("a directory");
         entries.map(|entry| entry.expect("a file").file_name().to_string_lossy().into_owned()).collect()
@@ -165,9 +176,9 @@ fn check_files(dir: &Path) {
     assert!(unknown.is_empty() && unfinished.len() <= 1, "{unknown:?} {unfinished:?}\n{manifest}");
 }
 
-fn kills(policy: &str, count: usize, seed: u64, troubled: bool) {
+fn run_kill_rounds(policy: &str, count: usize, seed: u64, with_disruptions: bool) {
     let dir = tempfile::TempDir::new().expect("a directory");
-    let mut choices = Choices(seed);
+    let mut rng = Lcg(seed);
     let mut all = vec![vec![History::default(); KEYS]; WORKERS];
     let mut server = start(dir.path(), policy);
     for round in 0..count {
@@ -176,46 +187,46 @@ fn kills(policy: &str, count: usize, seed: u64, troubled: bool) {
             .map(|worker| {
                 let (client, histories) = (server.connect(), std::mem::take(&mut all[worker]));
                 let stop = Arc::clone(&stop);
-                std::thread::spawn(move || work(client, worker, histories, &stop))
+                std::thread::spawn(move || run_worker(client, worker, histories, &stop))
             })
             .collect();
-        let maker = troubled.then(|| {
-            let (client, seed) = (server.connect(), choices.next(u32::MAX as u64));
-            std::thread::spawn(move || trouble(client, seed))
+        let disruptor = with_disruptions.then(|| {
+            let (client, seed) = (server.connect(), rng.next(u32::MAX as u64));
+            std::thread::spawn(move || disrupt(client, seed))
         });
-        std::thread::sleep(Duration::from_millis(choices.next(250)));
+        std::thread::sleep(Duration::from_millis(rng.next(250)));
         let mut admin = server.connect();
-        match choices.next(if troubled { 1 } else { 4 }) {
+        match rng.next(if with_disruptions { 1 } else { 4 }) {
             0 => drop(admin.try_call(&[b"BGREWRITEAOF"])),
             1 => drop(admin.try_call(&[b"BGSAVE"])),
             _ => {}
         }
-        std::thread::sleep(Duration::from_millis(choices.next(150)));
+        std::thread::sleep(Duration::from_millis(rng.next(150)));
         server.kill();
         let killed = Instant::now();
         stop.store(true, Ordering::Relaxed);
         all = workers.into_iter().map(|worker| worker.join().expect("no worker fails")).collect();
-        maker.into_iter().for_each(|maker| maker.join().expect("it ends with the server"));
+        disruptor.into_iter().for_each(|disruptor| disruptor.join().expect("the disruptor must not panic"));
         server = start(dir.path(), policy);
         check(&mut server.connect(), &mut all, policy, killed, round);
     }
     check_files(dir.path());
-    let log = std::fs::read_to_string(dir.path().join("server.log")).expect("there is a log");
+    let log = std::fs::read_to_string(dir.path().join("server.log")).expect("read the server log");
     assert!(!log.contains("panicked") && !log.contains("Corrupted data file"), "{log}");
     let sent: u64 = all.iter().flatten().map(|history| history.sent).sum();
     println!("{policy}: {count} kills survived, {sent} writes");
 }
 
-fn start(dir: &Path, policy: &str) -> Running {
+fn start(dir: &Path, policy: &str) -> ServerProcess {
     let args =
         ["--engine", "aidb", "--appendfsync", policy, "--save", "", "--auto-aof-rewrite-min-size", "64kb"];
-    Running::aikv(dir, &args)
+    ServerProcess::aikv(dir, &args)
 }
 
 #[test]
 fn acknowledged_writes_survive_kills() {
     for (policy, seed) in [("always", 1), ("everysec", 2), ("no", 3)] {
-        kills(policy, 7, seed, false);
+        run_kill_rounds(policy, 7, seed, false);
     }
 }
 
@@ -223,23 +234,23 @@ fn acknowledged_writes_survive_kills() {
 #[ignore = "takes some minutes"]
 fn acknowledged_writes_survive_many_kills() {
     for (policy, seed) in [("always", 11), ("everysec", 12), ("no", 13)] {
-        kills(policy, 70, seed, false);
+        run_kill_rounds(policy, 70, seed, false);
     }
 }
 
 #[test]
-fn nothing_is_lost_while_the_configuration_changes() {
-    kills("always", 12, 4, true);
+fn acknowledged_writes_survive_kills_during_config_changes() {
+    run_kill_rounds("always", 12, 4, true);
 }
 
 #[test]
 #[ignore = "takes some minutes"]
-fn nothing_is_lost_in_300_kills_while_the_configuration_changes() {
-    kills("always", 300, 14, true);
+fn acknowledged_writes_survive_300_kills_during_config_changes() {
+    run_kill_rounds("always", 300, 14, true);
 }
 
 #[test]
-fn a_data_directory_has_one_server() {
+fn second_server_cannot_use_locked_data_dir() {
     let dir = tempfile::TempDir::new().expect("a directory");
     let mut first = start(dir.path(), "always");
     let second = std::process::Command::new(env!("CARGO_BIN_EXE_aikv"))
@@ -258,10 +269,10 @@ fn a_data_directory_has_one_server() {
 }
 
 #[test]
-fn a_log_has_one_server() {
+fn second_server_cannot_use_locked_aof() {
     let dir = tempfile::TempDir::new().expect("a directory");
     let options = ["--appendonly", "yes", "--dir", dir.path().to_str().unwrap()];
-    let begin = |engine: &str, name: &str| {
+    let spawn_server = |engine: &str, name: &str| {
         let port = support::port::free_port().to_string();
         std::process::Command::new(env!("CARGO_BIN_EXE_aikv"))
             .args(options)
@@ -271,30 +282,30 @@ fn a_log_has_one_server() {
             .spawn()
             .expect("the program runs")
     };
-    let mut first = begin("memory", "one");
-    let log = dir.path().join("appendonlydir");
-    until_there(&log.join("one.1.incr.aof"));
-    // The second of them leaves its lock behind, which the first server knows nothing of.
+    let mut first = spawn_server("memory", "one");
+    let aof_dir = dir.path().join("appendonlydir");
+    wait_for_file(&aof_dir.join("one.1.incr.aof"));
+    // The `aidb` attempt leaves a lock file, which the first server does not use.
     for engine in ["memory", "aidb", "memory"] {
-        let mut second = begin(engine, "one");
-        let refused = ends(&mut second);
+        let mut second = spawn_server(engine, "one");
+        let rejected = exits_by_itself(&mut second);
         second.kill().expect("it is our child");
         let output = second.wait_with_output().expect("it ends");
         let error = String::from_utf8_lossy(&output.stderr);
-        assert!(refused && error.contains("is in use by a running server"), "{engine}: {error}");
+        assert!(rejected && error.contains("is in use by a running server"), "{engine}: {error}");
     }
-    let mut other = begin("memory", "other");
-    until_there(&log.join("other.1.incr.aof"));
+    let mut other = spawn_server("memory", "other");
+    wait_for_file(&aof_dir.join("other.1.incr.aof"));
     for server in [&mut first, &mut other] {
         server.kill().expect("it runs");
         server.wait().expect("it ends");
     }
 }
 
-/// Whether a process ends by itself.
-fn ends(process: &mut std::process::Child) -> bool {
-    let begin = std::time::Instant::now();
-    while begin.elapsed() < std::time::Duration::from_secs(10) {
+/// Returns true if the process exits by itself within 10 seconds.
+fn exits_by_itself(process: &mut std::process::Child) -> bool {
+    let started = std::time::Instant::now();
+    while started.elapsed() < std::time::Duration::from_secs(10) {
         if process.try_wait().expect("it is our child").is_some() {
             return true;
         }
@@ -303,16 +314,16 @@ fn ends(process: &mut std::process::Child) -> bool {
     false
 }
 
-fn until_there(path: &std::path::Path) {
-    let begin = std::time::Instant::now();
+fn wait_for_file(path: &std::path::Path) {
+    let started = std::time::Instant::now();
     while !path.exists() {
-        assert!(begin.elapsed() < support::PATIENCE, "{} does not appear", path.display());
+        assert!(started.elapsed() < support::TEST_TIMEOUT, "{} does not appear", path.display());
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }
 
 #[test]
-fn damage_is_named_and_torn_ends_are_mended() {
+fn truncated_aof_is_repaired_and_corrupt_aof_is_reported() {
     let dir = tempfile::TempDir::new().expect("a directory");
     let mut server = start(dir.path(), "always");
     let mut client = server.connect();
@@ -321,18 +332,18 @@ fn damage_is_named_and_torn_ends_are_mended() {
     }
     server.shut_down(b"NOSAVE");
     let path = dir.path().join("appendonlydir/appendonly.aof.1.incr.aof");
-    let whole = std::fs::read(&path).expect("the log");
-    // A torn end: the server says what it cut, and starts.
-    std::fs::write(&path, &whole[..whole.len() - 50]).expect("writing");
+    let original = std::fs::read(&path).expect("read the incr file");
+    // With a truncated tail, the server logs the repair and starts.
+    std::fs::write(&path, &original[..original.len() - 50]).expect("writing");
     let mut server = start(dir.path(), "always");
     assert_eq!(server.connect().line("DBSIZE"), Reply::Int(199));
     server.shut_down(b"NOSAVE");
-    let log = std::fs::read_to_string(dir.path().join("server.log")).expect("there is a log");
-    assert!(log.contains("AOF loaded anyway") && log.contains("were cut off"), "{log}");
-    // Damage in the middle: it does not start, and says where.
-    let mut damaged = whole.clone();
-    damaged[5000] ^= 1;
-    std::fs::write(&path, &damaged).expect("writing");
+    let log = std::fs::read_to_string(dir.path().join("server.log")).expect("read the server log");
+    assert!(log.contains("AOF loaded anyway") && log.contains("were removed"), "{log}");
+    // With corruption in the middle, the server exits and reports the location.
+    let mut corrupt = original.clone();
+    corrupt[5000] ^= 1;
+    std::fs::write(&path, &corrupt).expect("writing");
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_aikv"))
         .args(["--port", &support::port::free_port().to_string(), "--engine", "aidb", "--save", ""])
         .args(["--dir", dir.path().to_str().expect("a plain path")])

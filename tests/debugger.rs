@@ -1,32 +1,32 @@
-//! Sessions of the script debugger in a whole server: what stays of a script's changes, who is served
-//! meanwhile, how sessions end, and that users see what redis-server shows them.
+//! Tests of Lua debugger sessions against a real server: which writes persist, whether other clients are
+//! served, how sessions end, and that the output matches redis-server.
 
 mod support;
 
 use std::io::{Read, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use support::{Client, PATIENCE, Reply, Running, must_have, must_have_redis, signal};
+use support::{Client, Reply, ServerProcess, TEST_TIMEOUT, must_have, must_have_redis, signal};
 
 const SCRIPT: &str = "redis.call('set', KEYS[1], ARGV[1])\nlocal v = redis.call('get', KEYS[1])\nreturn v";
 const NO_SAVING: &[&str] = &["--save", ""];
 
 fn dir() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a folder")
+    tempfile::tempdir().expect("temporary directory")
 }
 
-/// Lines of an answer of the debugger.
+/// Returns the lines of a debugger reply.
 fn lines(reply: Option<Reply>) -> Vec<String> {
-    let Some(Reply::Array(lines)) = reply else { panic!("an answer has lines: {reply:?}") };
+    let Some(Reply::Array(lines)) = reply else { panic!("expected an array of lines: {reply:?}") };
     let text = |line| match line {
         Reply::Text(text) => text,
-        other => panic!("a line is a status: {other:?}"),
+        other => panic!("expected a status line: {other:?}"),
     };
     lines.into_iter().map(text).collect()
 }
 
-/// Begins a session, which stops at line 1.
-fn begin(server: &Running, mode: &str, script: &str) -> Client {
+/// Starts a session and checks that it stops at line 1.
+fn start_session(server: &ServerProcess, mode: &str, script: &str) -> Client {
     let mut client = server.connect();
     assert_eq!(client.line(&format!("SCRIPT DEBUG {mode}")), Reply::Text("OK".into()));
     let reply = client.try_call(&[b"EVAL", script.as_bytes(), b"1", b"k", b"v"]);
@@ -34,142 +34,143 @@ fn begin(server: &Running, mode: &str, script: &str) -> Client {
     client
 }
 
-/// Says a line in a session.
-fn say(client: &mut Client, line: &str) -> Vec<String> {
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    lines(client.try_call(&words))
+/// Sends a debugger command and returns the lines of its reply.
+fn send_command(client: &mut Client, line: &str) -> Vec<String> {
+    let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    lines(client.try_call(&args))
 }
 
-/// Waits until something is so.
-fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begin = Instant::now();
-    while !is_so() {
-        assert!(begin.elapsed() < PATIENCE, "{what}");
+/// Polls `condition` until it holds, and panics with `what` on timeout.
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TEST_TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Children of a process that are alive.
+/// Returns the number of child processes of `pid`.
 fn children(pid: u32) -> usize {
     let path = format!("/proc/{pid}/task/{pid}/children");
     std::fs::read_to_string(path).map_or(0, |pids| pids.split_whitespace().count())
 }
 
-fn log_size(dir: &Path) -> u64 {
-    let files = std::fs::read_dir(dir.join("appendonlydir")).expect("the log's folder");
+fn aof_size(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir.join("appendonlydir")).expect("AOF directory");
     files.map(|file| file.expect("a file").metadata().expect("its size").len()).sum()
 }
 
-/// The server waits for what a big argument lacks, not for as much of what the user says then.
+/// After a large argument arrives in chunks, the socket must not keep waiting for that many bytes before it
+/// delivers short debugger commands.
 #[test]
-fn a_script_may_come_in_pieces() {
+fn large_script_sent_in_chunks_can_be_debugged() {
     let dir = dir();
-    let server = Running::aikv(dir.path(), NO_SAVING);
+    let server = ServerProcess::aikv(dir.path(), NO_SAVING);
     let mut client = server.connect();
     assert_eq!(client.line("SCRIPT DEBUG YES"), Reply::Text("OK".into()));
     let script = format!("return 1 --{}", " ".repeat(300_000));
     let request = format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len());
     let mut stream = client.into_stream();
-    for piece in request.as_bytes().chunks(60_000) {
-        stream.write_all(piece).expect("the server reads");
+    for chunk in request.as_bytes().chunks(60_000) {
+        stream.write_all(chunk).expect("the server reads");
         std::thread::sleep(Duration::from_millis(20));
     }
-    stream.set_read_timeout(Some(PATIENCE)).expect("a time limit");
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("a time limit");
     stream.write_all(b"*1\r\n$1\r\nc\r\n").expect("the server reads");
-    let (mut told, mut buffer) = (Vec::new(), [0; 4096]);
-    while !String::from_utf8_lossy(&told).contains("<endsession>") {
-        let read = stream.read(&mut buffer).expect("the session goes on");
-        assert!(read > 0, "{}", String::from_utf8_lossy(&told));
-        told.extend_from_slice(&buffer[..read]);
+    let (mut received, mut buffer) = (Vec::new(), [0; 4096]);
+    while !String::from_utf8_lossy(&received).contains("<endsession>") {
+        let read = stream.read(&mut buffer).expect("the session stays open");
+        assert!(read > 0, "{}", String::from_utf8_lossy(&received));
+        received.extend_from_slice(&buffer[..read]);
     }
 }
 
 #[test]
-fn a_forked_session_leaves_nothing_and_holds_up_nobody() {
+fn forked_session_discards_writes_and_does_not_block_server() {
     let dir = dir();
-    // A checksum would follow when the log has been quiet for a second.
+    // Disable AOF checksums: one would be appended after a second without writes and change the size.
     let options = ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--aof-checksum", "no"];
-    let server = Running::aikv(dir.path(), &options);
+    let server = ServerProcess::aikv(dir.path(), &options);
     let mut other = server.connect();
     let mut monitor = server.connect();
     assert_eq!(other.line("SET before 1"), Reply::Text("OK".into()));
-    let size = log_size(dir.path());
+    let size = aof_size(dir.path());
     assert_eq!(monitor.line("MONITOR"), Reply::Text("OK".into()));
-    let mut user = begin(&server, "YES", SCRIPT);
-    let answer = say(&mut user, "s");
-    assert_eq!(answer[..2], ["<redis> set k v", "<reply> \"+OK\""]);
+    let mut user = start_session(&server, "YES", SCRIPT);
+    let reply = send_command(&mut user, "s");
+    assert_eq!(reply[..2], ["<redis> set k v", "<reply> \"+OK\""]);
     assert_eq!(other.line("GET k"), Reply::Nil);
-    assert_eq!(say(&mut user, "r flushall")[1], "<reply> \"+OK\"");
-    assert_eq!(say(&mut user, "r unlink k")[1], "<reply> 0");
-    assert_eq!(say(&mut user, "r publish c x")[1], "<reply> 0");
-    assert_eq!(say(&mut user, "r set k w")[1], "<reply> \"+OK\"");
-    assert_eq!(say(&mut user, "c"), ["<endsession>"]);
+    assert_eq!(send_command(&mut user, "r flushall")[1], "<reply> \"+OK\"");
+    assert_eq!(send_command(&mut user, "r unlink k")[1], "<reply> 0");
+    assert_eq!(send_command(&mut user, "r publish c x")[1], "<reply> 0");
+    assert_eq!(send_command(&mut user, "r set k w")[1], "<reply> \"+OK\"");
+    assert_eq!(send_command(&mut user, "c"), ["<endsession>"]);
     assert_eq!(user.read(), Some(Reply::Text("w".into())));
     assert_eq!(user.read(), None);
     assert_eq!((other.line("GET k"), other.line("GET before")), (Reply::Nil, Reply::Text("1".into())));
-    assert_eq!(log_size(dir.path()), size);
+    assert_eq!(aof_size(dir.path()), size);
     assert_eq!(other.info("total_forks"), "1");
-    wait_until("the child is collected", || children(server.child.id()) == 0);
-    // Of the session others saw the command that began it.
-    let shown =
+    wait_until("the child is reaped", || children(server.child.id()) == 0);
+    // MONITOR shows only the EVAL that started the session.
+    let output =
         std::iter::from_fn(|| monitor.read()).take_while(|line| !format!("{line:?}").contains("INFO"));
-    let shown: Vec<String> = shown.map(|line| format!("{line:?}").to_lowercase()).collect();
-    assert_eq!(shown.iter().filter(|line| line.contains("eval")).count(), 1, "{shown:?}");
-    assert!(!shown.iter().any(|line| line.contains("flushall")), "{shown:?}");
+    let output: Vec<String> = output.map(|line| format!("{line:?}").to_lowercase()).collect();
+    assert_eq!(output.iter().filter(|line| line.contains("eval")).count(), 1, "{output:?}");
+    assert!(!output.iter().any(|line| line.contains("flushall")), "{output:?}");
 }
 
 #[test]
-fn a_session_of_the_server_keeps_what_it_did() {
+fn sync_session_keeps_writes() {
     let dir = dir();
-    let server = Running::aikv(dir.path(), &["--save", "", "--appendonly", "yes"]);
+    let server = ServerProcess::aikv(dir.path(), &["--save", "", "--appendonly", "yes"]);
     let mut other = server.connect();
-    let size = log_size(dir.path());
-    let mut user = begin(&server, "SYNC", SCRIPT);
+    let size = aof_size(dir.path());
+    let mut user = start_session(&server, "SYNC", SCRIPT);
     other.send(&[b"GET", b"k"]).expect("the socket takes it");
-    assert_eq!(say(&mut user, "s")[0], "<redis> set k v");
-    assert_eq!(say(&mut user, "r set k w")[1], "<reply> \"+OK\"");
-    assert_eq!(say(&mut user, "abort"), ["<endsession>"]);
+    assert_eq!(send_command(&mut user, "s")[0], "<redis> set k v");
+    assert_eq!(send_command(&mut user, "r set k w")[1], "<reply> \"+OK\"");
+    assert_eq!(send_command(&mut user, "abort"), ["<endsession>"]);
     let Some(Reply::Error(error)) = user.read() else { panic!("an aborted script ends with an error") };
     assert!(error.starts_with("ERR script aborted for user request script: "), "{error}");
     assert_eq!(user.read(), None);
     assert_eq!(other.read(), Some(Reply::Text("w".into())));
-    wait_until("the effects are in the log", || log_size(dir.path()) > size);
+    wait_until("the writes reach the AOF", || aof_size(dir.path()) > size);
     assert_eq!(other.info("total_forks"), "0");
 }
 
 #[test]
-fn a_user_who_goes_ends_the_session() {
+fn client_disconnect_ends_session() {
     let dir = dir();
-    let server = Running::aikv(dir.path(), &["--save", "", "--busy-reply-threshold", "200"]);
+    let server = ServerProcess::aikv(dir.path(), &["--save", "", "--busy-reply-threshold", "200"]);
     let mut other = server.connect();
-    drop(begin(&server, "SYNC", SCRIPT));
+    drop(start_session(&server, "SYNC", SCRIPT));
     assert_eq!(other.line("GET k"), Reply::Text("v".into()));
-    // One without an end is ended.
+    // An endless script is killed after its client disconnects.
     for mode in ["SYNC", "YES"] {
-        drop(begin(&server, mode, "local a = 1\nwhile true do a = a + 1 end"));
+        drop(start_session(&server, mode, "local a = 1\nwhile true do a = a + 1 end"));
         assert_eq!(other.line("PING"), Reply::Text("PONG".into()));
         wait_until("the session ends", || children(server.child.id()) == 0);
     }
-    // While the user thinks, the script does not run for too long.
-    let mut user = begin(&server, "YES", SCRIPT);
+    // Time spent stopped does not count toward the script's timeout.
+    let mut user = start_session(&server, "YES", SCRIPT);
     std::thread::sleep(Duration::from_millis(500));
-    assert_eq!(say(&mut user, "s")[2], "* Stopped at 2, stop reason = step over");
+    assert_eq!(send_command(&mut user, "s")[2], "* Stopped at 2, stop reason = step over");
     let endless = "e while true do end";
-    assert_eq!(say(&mut user, endless), ["<error> ERR evaluated for too long"]);
+    assert_eq!(send_command(&mut user, endless), ["<error> ERR evaluation timed out"]);
 }
 
 #[test]
-fn sessions_end_with_the_server() {
+fn forked_sessions_are_limited_and_killed_on_shutdown() {
     let dir = dir();
-    let mut server = Running::aikv(dir.path(), NO_SAVING);
-    let mut users: Vec<Client> = (0..64).map(|_| begin(&server, "YES", SCRIPT)).collect();
+    let mut server = ServerProcess::aikv(dir.path(), NO_SAVING);
+    let mut users: Vec<Client> = (0..64).map(|_| start_session(&server, "YES", SCRIPT)).collect();
     let mut late = server.connect();
     assert_eq!(late.line("SCRIPT DEBUG YES"), Reply::Text("OK".into()));
     let reply = late.call(&[b"EVAL", SCRIPT.as_bytes(), b"1", b"k", b"v"]);
-    let refused = "ERR Fork() failed: can't run EVAL in debugging mode: too many sessions";
-    assert_eq!(reply, Reply::Error(refused.into()));
-    assert_eq!(say(&mut users[0], "c"), ["<endsession>"]);
-    wait_until("there is room again", || children(server.child.id()) < 64);
+    let rejected = "ERR Fork() failed: can't run EVAL in debugging mode: too many sessions";
+    assert_eq!(reply, Reply::Error(rejected.into()));
+    assert_eq!(send_command(&mut users[0], "c"), ["<endsession>"]);
+    wait_until("a session has ended", || children(server.child.id()) < 64);
     assert_eq!(late.line("SCRIPT KILL").clone(), {
         Reply::Error("NOTBUSY No scripts in execution right now.".into())
     });
@@ -180,23 +181,23 @@ fn sessions_end_with_the_server() {
 }
 
 #[test]
-fn a_signal_ends_a_session_of_the_server() {
+fn sigterm_ends_sync_session() {
     let dir = dir();
-    let mut server = Running::aikv(dir.path(), NO_SAVING);
-    let mut user = begin(&server, "SYNC", SCRIPT);
+    let mut server = ServerProcess::aikv(dir.path(), NO_SAVING);
+    let mut user = start_session(&server, "SYNC", SCRIPT);
     signal(server.child.id(), libc::SIGTERM);
     assert!(server.child.wait().expect("it is our child").success());
-    assert_eq!(say_nothing(&mut user).last().map(String::as_str), Some("<endsession>"));
+    assert_eq!(read_lines(&mut user).last().map(String::as_str), Some("<endsession>"));
 }
 
-fn say_nothing(user: &mut Client) -> Vec<String> {
+fn read_lines(user: &mut Client) -> Vec<String> {
     lines(user.read())
 }
 
 #[test]
-fn commands_are_those_the_user_may_run() {
+fn debugger_commands_respect_acl() {
     let dir = dir();
-    let server = Running::aikv(dir.path(), NO_SAVING);
+    let server = ServerProcess::aikv(dir.path(), NO_SAVING);
     let mut admin = server.connect();
     let rules = "ACL SETUSER u on nopass ~k +@scripting +set +get +auth +acl|whoami";
     assert_eq!(admin.line(rules), Reply::Text("OK".into()));
@@ -206,21 +207,21 @@ fn commands_are_those_the_user_may_run() {
         assert_eq!(user.line(&format!("SCRIPT DEBUG {mode}")), Reply::Text("OK".into()));
         let reply = user.try_call(&[b"EVAL", SCRIPT.as_bytes(), b"1", b"k", b"v"]);
         assert_eq!(lines(reply).len(), 2);
-        assert_eq!(say(&mut user, "r set k 1")[1], "<reply> \"+OK\"");
-        for refused in
+        assert_eq!(send_command(&mut user, "r set k 1")[1], "<reply> \"+OK\"");
+        for rejected in
             ["r set other 1", "r flushall", "r acl list", "r shutdown", "r eval x 0", "r script flush"]
         {
-            let answer = say(&mut user, refused);
-            assert!(answer[1].starts_with("<error> ") && answer.len() == 2, "{refused}: {answer:?}");
+            let reply = send_command(&mut user, rejected);
+            assert!(reply[1].starts_with("<error> ") && reply.len() == 2, "{rejected}: {reply:?}");
         }
-        assert_eq!(say(&mut user, "c"), ["<endsession>"]);
+        assert_eq!(send_command(&mut user, "c"), ["<endsession>"]);
         assert_eq!(user.read(), Some(Reply::Text("v".into())));
     }
     assert_eq!(admin.line("GET other"), Reply::Nil);
 }
 
-/// Scripts, and what is said while they are debugged.
-const TALKS: &[(&str, &str)] = &[
+/// Scripts, each with the debugger commands to send, separated by `|`.
+const SESSIONS: &[(&str, &str)] = &[
     (
         "local a = 1\nlocal t = {1,2,{3,4},k='v'}\nlocal function f(x)\n  local y = x * 2\n  return y\nend\n\
          a = f(21)\nredis.call('set', KEYS[1], ARGV[1])\nlocal r = redis.pcall('incr', KEYS[1])\n\
@@ -245,39 +246,39 @@ const TALKS: &[(&str, &str)] = &[
     ("", "w|c"),
 ];
 
-/// What a user is shown in all these sessions.
-fn transcript(server: &Running, mode: &str) -> Vec<String> {
-    let mut shown = Vec::new();
-    for (script, talk) in TALKS {
+/// Runs all `SESSIONS` and returns everything that the client receives.
+fn transcript(server: &ServerProcess, mode: &str) -> Vec<String> {
+    let mut output = Vec::new();
+    for (script, commands) in SESSIONS {
         let mut user = server.connect();
         user.line(&format!("SCRIPT DEBUG {mode}"));
-        shown.push(format!("# {script:?}"));
-        shown.push(format!("{:?}", user.try_call(&[b"EVAL", script.as_bytes(), b"1", b"k", b"5"])));
-        for line in talk.split('|').filter(|line| !line.is_empty()) {
-            let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            shown.push(format!("> {line}: {:?}", user.try_call(&words)));
+        output.push(format!("# {script:?}"));
+        output.push(format!("{:?}", user.try_call(&[b"EVAL", script.as_bytes(), b"1", b"k", b"5"])));
+        for line in commands.split('|').filter(|line| !line.is_empty()) {
+            let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            output.push(format!("> {line}: {:?}", user.try_call(&args)));
         }
         while let Some(reply) = user.read() {
-            shown.push(format!("{reply:?}"));
+            output.push(format!("{reply:?}"));
         }
     }
-    shown
+    output
 }
 
 #[test]
-fn sessions_look_like_those_of_redis() {
+fn session_output_matches_redis() {
     let dir = dir();
-    let server = Running::aikv(dir.path(), NO_SAVING);
+    let server = ServerProcess::aikv(dir.path(), NO_SAVING);
     let ours = transcript(&server, "SYNC");
     server.connect().line("FLUSHALL");
     let forked = transcript(&server, "YES");
     assert_eq!(server.connect().line("DBSIZE"), Reply::Int(0));
-    // In a forked session the key is set by nobody before.
+    // Only the lengths are comparable, because forked sessions do not see keys set by earlier sessions.
     assert_eq!(forked.len(), ours.len());
     if !must_have_redis("redis-server", "") {
         return;
     }
-    let redis = Running::redis(dir.path(), NO_SAVING);
+    let redis = ServerProcess::redis(dir.path(), NO_SAVING);
     for (mode, ours) in [("SYNC", ours), ("YES", forked)] {
         redis.connect().line("FLUSHALL");
         for (theirs, ours) in transcript(&redis, mode).iter().zip(&ours) {
@@ -287,14 +288,14 @@ fn sessions_look_like_those_of_redis() {
 }
 
 #[test]
-fn redis_cli_holds_sessions() {
+fn redis_cli_ldb_modes_work() {
     if !must_have("redis-cli") {
         return;
     }
     let dir = dir();
-    let server = Running::aikv(dir.path(), NO_SAVING);
+    let server = ServerProcess::aikv(dir.path(), NO_SAVING);
     std::fs::write(dir.path().join("s.lua"), SCRIPT).expect("a file");
-    for (mode, end, stays) in [
+    for (mode, end, expected_value) in [
         ("--ldb", "(Lua debugging session ended -- dataset changes rolled back)", Reply::Nil),
         ("--ldb-sync-mode", "(Lua debugging session ended)", Reply::Text("v".into())),
     ] {
@@ -310,6 +311,6 @@ fn redis_cli_holds_sessions() {
         let output = cli.wait_with_output().expect("redis-cli ends");
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(text.contains("<redis> set k v") && text.contains("\"v\"") && text.contains(end), "{text}");
-        assert_eq!(server.connect().line("GET k"), stays);
+        assert_eq!(server.connect().line("GET k"), expected_value);
     }
 }

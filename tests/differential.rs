@@ -1,7 +1,10 @@
-//! Random command sequences against AiKv and a real redis-server: replies must be the same to the byte, and
-//! so must the data afterwards. Runs when redis-server is on PATH. The seed is printed and can be given with
-//! AIKV_SEED; AIKV_DIFF_COMMANDS sets the length (default 20,000). Differences by design are in `EXCUSED`.
-//! `replicas` does the same with a primary and its replicas, `newer` with later servers and their commands.
+//! Differential test: sends random command sequences to AiKv and to a real `redis-server`, and requires
+//! byte-identical replies.
+//!
+//! Runs when `redis-server` 7.0 is on `PATH`. The seed is printed and can be set with `AIKV_SEED`.
+//! `AIKV_DIFF_COMMANDS` sets the number of commands (default 20,000). Intentional differences are listed in
+//! `KNOWN_DIFFERENCES`. The submodule `replicas` compares primaries with their replicas, and `newer` compares
+//! with later Redis and Valkey versions.
 
 #[path = "differential/json.rs"]
 mod json;
@@ -26,23 +29,23 @@ use std::time::{Duration, Instant};
 use support::must_have_redis;
 use support::port::free_port;
 
-/// Differences by design: the command, the reason, and which pairs of replies (theirs, ours) it excuses.
-type Excuse = (&'static str, &'static str, fn(&[u8], &[u8]) -> bool);
-const EXCUSED: &[Excuse] = &[
-    ("BITCOUNT", "since 7.2 bad arguments are found before the key is looked up", now_an_error),
-    ("BITPOS", "since 7.2 bad arguments are found before the key is looked up", now_an_error),
-    ("XSETID", "since 7.2 the largest deleted ID is looked at first", both_errors),
-    ("XGROUP", "since 7.2 claims create their consumer even when they claim nothing", already_there),
-    ("EXPIRETIME", "the two servers may see the same EXPIRE on two sides of a second", one_apart),
-    ("ACL", "the category of JSON comes with a module of Redis", has_json),
+/// An intentional difference: the command, the reason, and a predicate on the two replies (Redis, AiKv).
+type KnownDifference = (&'static str, &'static str, fn(&[u8], &[u8]) -> bool);
+const KNOWN_DIFFERENCES: &[KnownDifference] = &[
+    ("BITCOUNT", "since 7.2, arguments are validated before the key lookup", now_an_error),
+    ("BITPOS", "since 7.2, arguments are validated before the key lookup", now_an_error),
+    ("XSETID", "since 7.2, the largest deleted ID is checked first", both_errors),
+    ("XGROUP", "since 7.2, a claim creates its consumer even if it claims nothing", consumer_already_exists),
+    ("EXPIRETIME", "the two servers may execute the same EXPIRE in different seconds", differ_by_one),
+    ("ACL", "Redis has the json category only with the RedisJSON module", differs_by_json_category),
 ];
 
-fn one_apart(theirs: &[u8], ours: &[u8]) -> bool {
+fn differ_by_one(theirs: &[u8], ours: &[u8]) -> bool {
     let number = |reply: &[u8]| String::from_utf8_lossy(reply).trim_start_matches(':').trim().parse::<i64>();
     matches!((number(theirs), number(ours)), (Ok(a), Ok(b)) if (a - b).abs() <= 1)
 }
 
-fn has_json(theirs: &[u8], ours: &[u8]) -> bool {
+fn differs_by_json_category(theirs: &[u8], ours: &[u8]) -> bool {
     let names =
         |reply: &[u8]| String::from_utf8_lossy(reply).split("\r\n").skip(1).collect::<Vec<_>>().join(" ");
     names(ours).replace("$4 json ", "") == names(theirs)
@@ -52,7 +55,7 @@ fn now_an_error(theirs: &[u8], ours: &[u8]) -> bool {
     (theirs.starts_with(b":") || theirs.starts_with(b"-WRONGTYPE")) && ours.starts_with(b"-ERR")
 }
 
-/// Whether replies differ in nothing but how numbers are written.
+/// Returns true if the replies differ only in the formatting of numbers.
 fn same_numbers(theirs: &[u8], ours: &[u8]) -> bool {
     let (theirs, ours) = (String::from_utf8_lossy(theirs), String::from_utf8_lossy(ours));
     let lines = |text: &str| -> Vec<String> {
@@ -64,54 +67,55 @@ fn same_numbers(theirs: &[u8], ours: &[u8]) -> bool {
         && theirs.iter().zip(&ours).all(|(a, b)| a == b || (number(a).is_some() && number(a) == number(b)))
 }
 
-/// Whether a difference of two replies to a command is by design.
-fn is_excused(name: &str, theirs: &[u8], ours: &[u8]) -> bool {
-    (sorted::SHOW_SCORES.contains(&name) && same_numbers(theirs, ours))
-        || EXCUSED.iter().any(|(command, _, excuses)| *command == name && excuses(theirs, ours))
+/// Returns true if the difference between two replies to the command `name` is intentional.
+fn is_known_difference(name: &str, theirs: &[u8], ours: &[u8]) -> bool {
+    (sorted::SCORE_REPLY_COMMANDS.contains(&name) && same_numbers(theirs, ours))
+        || KNOWN_DIFFERENCES.iter().any(|(command, _, accepts)| *command == name && accepts(theirs, ours))
 }
 
-/// Whether there are differences of a command that are by design.
-fn needs_excuse(name: &str) -> bool {
-    sorted::SHOW_SCORES.contains(&name) || EXCUSED.iter().any(|(command, ..)| *command == name)
+/// Returns true if the command has any intentional difference.
+fn has_known_difference(name: &str) -> bool {
+    sorted::SCORE_REPLY_COMMANDS.contains(&name)
+        || KNOWN_DIFFERENCES.iter().any(|(command, ..)| *command == name)
 }
 
 fn both_errors(theirs: &[u8], ours: &[u8]) -> bool {
     theirs.starts_with(b"-ERR") && ours.starts_with(b"-ERR")
 }
 
-fn already_there(theirs: &[u8], ours: &[u8]) -> bool {
+fn consumer_already_exists(theirs: &[u8], ours: &[u8]) -> bool {
     (theirs, ours) == (&b":1\r\n"[..], &b":0\r\n"[..])
 }
 
-/// A word of a generated command.
-enum Word {
+/// A template for one argument of a generated command.
+enum Arg {
     Fixed(&'static str),
     Key,
     Value,
-    /// One of a few values, so that they are found again; some are names of keys.
+    /// One of a few values, so that lookups hit. Some match key names in `SORT BY` patterns.
     Element,
-    /// A field of a hash or a member of a set: one of few.
+    /// One of a few hash fields or set members.
     Field,
     Int,
     Float,
-    /// Small offsets, some negative.
+    /// A small offset, possibly negative.
     Offset,
     Bit,
     Pattern,
-    /// Far enough away never to come during the test.
+    /// A TTL that does not expire during the test, or an invalid one.
     FarSeconds,
-    /// Far enough away, and never twice the same: conditions on order must not hang on a millisecond.
+    /// A long TTL that is practically never repeated, so that `GT` and `LT` do not depend on timing.
     AnySeconds,
     OneOf(&'static [&'static str]),
-    /// One of these keys.
+    /// `(prefix, count)`: one of `count` keys with this prefix.
     KeyOf(&'static str, u64),
-    /// Made on the spot.
-    Made(fn(&mut Rng) -> Vec<u8>),
+    /// Produced by the given function.
+    Generated(fn(&mut Rng) -> Vec<u8>),
 }
-use Word::*;
+use Arg::*;
 
-/// What is sent, with weights by repetition.
-const COMMANDS: &[&[Word]] = &[
+/// Command templates. A repeated template is chosen more often.
+const COMMANDS: &[&[Arg]] = &[
     &[Fixed("SET"), Key, Value],
     &[Fixed("SET"), Key, Int],
     &[Fixed("SET"), Key, Value, OneOf(&["NX", "XX", "GET", "KEEPTTL", "BAD"])],
@@ -283,16 +287,23 @@ const COMMANDS: &[&[Word]] = &[
     &[Fixed("SET"), Key],
 ];
 
-/// All commands; families come equally often.
-const FAMILIES: &[&[&[Word]]] =
-    &[COMMANDS, sorted::ZSET, sorted::ALGEBRA, sorted::GEO, sorted::HLL, stream::STREAMS, units::UNITS];
+/// All template groups. Each group is chosen equally often.
+const COMMAND_GROUPS: &[&[&[Arg]]] = &[
+    COMMANDS,
+    sorted::ZSET,
+    sorted::SET_OPS,
+    sorted::GEO,
+    sorted::HLL,
+    stream::STREAMS,
+    units::MULTI_SCRIPT,
+];
 
-impl Word {
-    fn make(&self, rng: &mut Rng) -> Vec<u8> {
+impl Arg {
+    fn generate(&self, rng: &mut Rng) -> Vec<u8> {
         let pick =
             |rng: &mut Rng, list: &[&str]| list[rng.below(list.len() as u64) as usize].as_bytes().to_vec();
         match self {
-            Fixed(word) => word.as_bytes().to_vec(),
+            Fixed(arg) => arg.as_bytes().to_vec(),
             Key => format!("key:{}", rng.below(12)).into_bytes(),
             Value => value(rng),
             Element => pick(rng, &["a", "b", "c", "1", "2", "3", "7", "11", "", "-1.5"]),
@@ -325,7 +336,7 @@ impl Word {
             AnySeconds => (1000 + rng.below(1 << 40)).to_string().into_bytes(),
             OneOf(list) => pick(rng, list),
             KeyOf(prefix, count) => format!("{prefix}:{}", rng.below(*count)).into_bytes(),
-            Made(make) => make(rng),
+            Generated(generate) => generate(rng),
         }
     }
 }
@@ -364,33 +375,33 @@ impl Server {
             .stderr(Stdio::null())
             .spawn()
             .ok()?;
-        let begin = Instant::now();
+        let start = Instant::now();
         loop {
             if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
                 stream.set_nodelay(true).expect("a TCP option");
                 return Some(Server { child, port, stream: BufReader::new(stream), dir });
             }
-            assert!(begin.elapsed() < Duration::from_secs(20), "{program} answers");
+            assert!(start.elapsed() < Duration::from_secs(20), "{program} did not start in time");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// The last lines that it wrote.
+    /// Returns the end of the server log.
     fn log(&self) -> String {
         let log = std::fs::read(self.dir.path().join("server.log")).unwrap_or_default();
         String::from_utf8_lossy(&log[log.len().saturating_sub(14_000)..]).into_owned()
     }
 
-    fn ask(&mut self, words: &[Vec<u8>]) -> Vec<u8> {
-        let mut request = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
-            request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            request.extend_from_slice(word);
+    fn call(&mut self, args: &[Vec<u8>]) -> Vec<u8> {
+        let mut request = format!("*{}\r\n", args.len()).into_bytes();
+        for arg in args {
+            request.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+            request.extend_from_slice(arg);
             request.extend_from_slice(b"\r\n");
         }
-        self.stream.get_mut().write_all(&request).expect("the server reads");
+        self.stream.get_mut().write_all(&request).expect("send request");
         let is_open = self.stream.fill_buf().is_ok_and(|first| !first.is_empty());
-        assert!(is_open, "{} closed the connection\n{}", show(words), self.log());
+        assert!(is_open, "{} closed the connection\n{}", format_command(args), self.log());
         let mut reply = Vec::new();
         self.read_reply(&mut reply);
         reply
@@ -398,13 +409,13 @@ impl Server {
 
     fn read_reply(&mut self, out: &mut Vec<u8>) {
         let start = out.len();
-        self.stream.read_until(b'\n', out).expect("the server answers");
+        self.stream.read_until(b'\n', out).expect("read reply");
         let line = String::from_utf8_lossy(&out[start..]).trim_end().to_string();
         let number = || line[1..].parse::<i64>().expect("a number");
         match line.as_bytes()[0] {
             b'$' if number() >= 0 => {
                 let mut body = vec![0; number() as usize + 2];
-                self.stream.read_exact(&mut body).expect("the whole string");
+                self.stream.read_exact(&mut body).expect("read bulk string");
                 out.extend_from_slice(&body);
             }
             b'*' => (0..number()).for_each(|_| self.read_reply(out)),
@@ -420,11 +431,11 @@ impl Drop for Server {
     }
 }
 
-fn show(words: &[Vec<u8>]) -> String {
-    words.iter().map(|w| format!("{:?}", String::from_utf8_lossy(w))).collect::<Vec<_>>().join(" ")
+fn format_command(args: &[Vec<u8>]) -> String {
+    args.iter().map(|w| format!("{:?}", String::from_utf8_lossy(w))).collect::<Vec<_>>().join(" ")
 }
 
-/// Commands that answer in an order of their own.
+/// Commands whose reply order is unspecified.
 const UNORDERED: &[&str] = &[
     "KEYS",
     "HGETALL",
@@ -441,8 +452,9 @@ const UNORDERED: &[&str] = &[
     "SSCAN",
 ];
 
-/// Takes the order out of the replies of `UNORDERED`.
-fn normal(name: &str, reply: Vec<u8>) -> Vec<u8> {
+/// Removes the parts of a reply that may legitimately differ: element order, idle times and some `XINFO`
+/// fields.
+fn normalize(name: &str, reply: Vec<u8>) -> Vec<u8> {
     if name == "XPENDING" {
         return stream::without_idle_times(&reply);
     }
@@ -457,10 +469,10 @@ fn normal(name: &str, reply: Vec<u8>) -> Vec<u8> {
     lines.join(&b'\n')
 }
 
-/// Whether the digests of this key may differ: those of sorted sets do where scores are no integers, which
-/// Redis writes with more digits since 7.2.
-fn digests_may_differ(aikv: &mut Server, words: &[Vec<u8>]) -> bool {
-    words[0] == b"DEBUG" && aikv.ask(&[b"TYPE".to_vec(), words[2].clone()]) == b"+zset\r\n"
+/// Returns true for a `DEBUG DIGEST-VALUE` of a sorted set. Its digest depends on the formatting of
+/// non-integer scores, which changed in Redis 7.2.
+fn digests_may_differ(aikv: &mut Server, args: &[Vec<u8>]) -> bool {
+    args[0] == b"DEBUG" && aikv.call(&[b"TYPE".to_vec(), args[2].clone()]) == b"+zset\r\n"
 }
 
 fn from_env(name: &str) -> Option<u64> {
@@ -468,52 +480,54 @@ fn from_env(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn replies_are_those_of_redis() {
+fn replies_match_redis() {
     if must_have_redis("redis-server", "7.0.") {
-        let mut redis = Server::start("redis-server").expect("the program starts");
-        compare(&mut redis, FAMILIES, is_excused, |_| false);
+        let mut redis = Server::start("redis-server").expect("start redis-server");
+        compare(&mut redis, COMMAND_GROUPS, is_known_difference, |_| false);
     }
 }
 
-/// Sends the same random commands to a server and to a new one of ours. `excused` says which differences are by
-/// design, `left_out` what the server cannot be sent.
+/// Sends the same random commands to `redis` and to a new AiKv server, and panics on the first unexpected
+/// difference. `is_known` accepts intentional differences, and `should_skip` filters out commands that
+/// `redis` cannot handle.
 fn compare(
     redis: &mut Server,
-    families: &[&[&[Word]]],
-    excused: fn(&str, &[u8], &[u8]) -> bool,
-    left_out: fn(&[Vec<u8>]) -> bool,
+    groups: &[&[&[Arg]]],
+    is_known: fn(&str, &[u8], &[u8]) -> bool,
+    should_skip: fn(&[Vec<u8>]) -> bool,
 ) {
-    let mut aikv = Server::start(env!("CARGO_BIN_EXE_aikv")).expect("our own binary starts");
+    let mut aikv = Server::start(env!("CARGO_BIN_EXE_aikv")).expect("start aikv");
     let seed = test_seed();
     let mut rng = Rng::from_seed(seed);
     let mut history: Vec<String> = Vec::new();
     let mut in_multi = false;
     for _ in 0..from_env("AIKV_DIFF_COMMANDS").unwrap_or(20_000) {
-        let family = families[rng.below(families.len() as u64) as usize];
-        let shape = family[rng.below(family.len() as u64) as usize];
-        let words: Vec<Vec<u8>> = shape.iter().map(|word| word.make(&mut rng)).collect();
-        let name = String::from_utf8_lossy(&words[0]).into_owned();
-        // What needs an excuse is not hidden inside the reply of EXEC, where Redis 8.2 does not answer AUTH.
+        let group = groups[rng.below(groups.len() as u64) as usize];
+        let template = group[rng.below(group.len() as u64) as usize];
+        let args: Vec<Vec<u8>> = template.iter().map(|arg| arg.generate(&mut rng)).collect();
+        let name = String::from_utf8_lossy(&args[0]).into_owned();
+        // Keep commands whose replies need special handling out of transactions, because their replies would
+        // be nested in that of EXEC. Redis 8.2 also omits the reply to AUTH there.
         let unordered = UNORDERED.contains(&name.as_str());
         let unordered = unordered || ["DEBUG", "XINFO", "XPENDING", "ACL", "AUTH"].contains(&name.as_str());
-        if left_out(&words) || (in_multi && (unordered || needs_excuse(&name))) {
+        if should_skip(&args) || (in_multi && (unordered || has_known_difference(&name))) {
             continue;
         }
         in_multi = if name == "MULTI" { true } else { in_multi && name != "EXEC" && name != "DISCARD" };
-        history.push(show(&words));
-        let theirs = normal(&name, units::normal(&words, redis.ask(&words)));
-        let ours = normal(&name, units::normal(&words, aikv.ask(&words)));
+        history.push(format_command(&args));
+        let theirs = normalize(&name, units::normalize(&args, redis.call(&args)));
+        let ours = normalize(&name, units::normalize(&args, aikv.call(&args)));
         if name == "XSETID" && stream::is_below_deleted(&theirs, &ours) {
-            // From here on the two streams are not the same: they go.
-            let removal = [b"DEL".to_vec(), words[1].clone()];
-            assert_eq!(redis.ask(&removal), aikv.ask(&removal));
+            // The two streams have diverged, so delete both.
+            let removal = [b"DEL".to_vec(), args[1].clone()];
+            assert_eq!(redis.call(&removal), aikv.call(&removal));
             continue;
         }
-        if ours != theirs && !excused(&name, &theirs, &ours) && !digests_may_differ(&mut aikv, &words) {
+        if ours != theirs && !is_known(&name, &theirs, &ours) && !digests_may_differ(&mut aikv, &args) {
             let recent = &history[history.len().saturating_sub(30)..];
             panic!(
                 "seed {seed}: {}\n redis: {}\n aikv:  {}\n before:\n  {}",
-                show(&words),
+                format_command(&args),
                 String::from_utf8_lossy(&theirs),
                 String::from_utf8_lossy(&ours),
                 recent.join("\n  ")

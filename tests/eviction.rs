@@ -1,35 +1,35 @@
-//! Eviction on a whole server without sockets: each policy removes what it should, and no more than it must.
-//! One test, in a process of its own: used memory is that of the process.
+//! Eviction in a complete server without sockets: each policy must evict the right keys and no more than
+//! necessary. This is a single test in its own binary, because used memory is measured per process.
 
-#![allow(clippy::unwrap_used)] // helpers of tests
+#![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 use aikv::collections::hash::seed_hashes;
 use aikv::config::Config;
 use aikv::server::Server;
-use aikv::session::client::Peer;
+use aikv::session::client::ConnInfo;
 use aikv::sys::background::Background;
 use aikv::sys::clock::Clock;
 use std::ops::Range;
 
 const SEED: u64 = 7;
-/// Length of the values: long enough that all else does not matter.
+/// Value length, large enough that all overhead is negligible.
 const VALUE_BYTES: usize = 1000;
-/// Keys before memory is limited.
+/// Number of keys written before `maxmemory` is set.
 const KEYS: usize = 2000;
-/// Room that is left when memory is limited, in bytes; then as much again and more is written.
-const ROOM: usize = 100 * VALUE_BYTES;
+/// Free memory in bytes when `maxmemory` is set. The tests then write several times as much.
+const HEADROOM: usize = 100 * VALUE_BYTES;
 
-struct World {
+struct TestServer {
     server: Server,
-    slot: usize,
+    client_index: usize,
 }
 
-impl World {
-    fn new(options: &[(&str, &str)]) -> World {
-        World::with(Background::inline(), options)
+impl TestServer {
+    fn new(options: &[(&str, &str)]) -> TestServer {
+        TestServer::with_background(Background::inline(), options)
     }
 
-    fn with(background: Background, options: &[(&str, &str)]) -> World {
+    fn with_background(background: Background, options: &[(&str, &str)]) -> TestServer {
         seed_hashes(SEED);
         let mut config = Config::default();
         let pairs: Vec<_> = options.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
@@ -37,50 +37,50 @@ impl World {
         let clock = Clock::fake(1_767_225_600_000);
         let server = Server::new(config, clock, SEED, background);
         let mut server = server.expect("the configuration is valid");
-        let slot = server.accept(Peer { is_local: true, ..Peer::default() });
-        let slot = slot.expect("there is room for a client");
-        World { server, slot }
+        let client_index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() });
+        let client_index = client_index.expect("accept client");
+        TestServer { server, client_index }
     }
 
-    /// Runs an inline request and gives its reply.
-    fn ask(&mut self, request: &str) -> String {
-        self.server.begin_turn();
-        let client = self.server.clients.get_mut(self.slot).expect("it is connected");
-        client.input.feed(format!("{request}\r\n").as_bytes());
-        self.server.run(self.slot);
-        while self.server.before_sleep() || self.server.upkeep.room.is_evicting() {}
-        drop(self.server.clients.take_senders(Vec::new()));
-        let client = self.server.clients.sender(self.slot).expect("it is connected");
+    /// Runs an inline command and returns its reply.
+    fn request(&mut self, request: &str) -> String {
+        self.server.begin_iteration();
+        let client = self.server.clients.get_mut(self.client_index).expect("client is connected");
+        client.query_buf.feed(format!("{request}\r\n").as_bytes());
+        self.server.process_input(self.client_index);
+        while self.server.before_sleep() || self.server.memory.eviction.is_evicting() {}
+        drop(self.server.clients.take_pending_writes(Vec::new()));
+        let client = self.server.clients.client_for_write(self.client_index).expect("client is connected");
         String::from_utf8_lossy(&client.reply.take()).into_owned()
     }
 
-    fn set(&mut self, name: &str, i: usize, more: &str) -> String {
-        self.ask(&format!("SET {name}:{i} {} {more}", "v".repeat(VALUE_BYTES)))
+    fn set(&mut self, name: &str, i: usize, options: &str) -> String {
+        self.request(&format!("SET {name}:{i} {} {options}", "v".repeat(VALUE_BYTES)))
     }
 
-    /// Leaves `ROOM` bytes of memory.
+    /// Sets the policy, and sets `maxmemory` to `HEADROOM` bytes above used memory.
     fn limit(&mut self, policy: &str) {
-        let limit = aikv::sys::alloc::used_memory() + ROOM;
-        let reply = self.ask(&format!("CONFIG SET maxmemory-policy {policy} maxmemory {limit}"));
+        let limit = aikv::sys::alloc::used_memory() + HEADROOM;
+        let reply = self.request(&format!("CONFIG SET maxmemory-policy {policy} maxmemory {limit}"));
         assert_eq!(reply, "+OK\r\n");
     }
 
-    /// How many of the keys `name:i` are there.
-    fn there(&mut self, name: &str, range: Range<usize>) -> usize {
+    /// Returns how many of the keys `name:i` exist.
+    fn count_existing(&mut self, name: &str, range: Range<usize>) -> usize {
         let names: Vec<String> = range.map(|i| format!("{name}:{i}")).collect();
-        let reply = self.ask(&format!("EXISTS {}", names.join(" ")));
-        reply[1..].trim_end().parse().expect("EXISTS gives a number")
+        let reply = self.request(&format!("EXISTS {}", names.join(" ")));
+        reply[1..].trim_end().parse().expect("EXISTS returns an integer")
     }
 
     fn advance_s(&mut self, seconds: u64) {
         self.server.time.clock.advance(seconds * 1_000_000_000);
-        self.server.begin_turn();
+        self.server.begin_iteration();
     }
 
-    /// Writes 500 new keys, each of which has to succeed, and checks that memory stays within its limit.
-    fn write_new(&mut self, more: &str) {
+    /// Writes 500 new keys, which must all succeed, and checks that memory stays within the limit.
+    fn write_new(&mut self, options: &str) {
         for i in 0..500 {
-            assert_eq!(self.set("new", i, more), "+OK\r\n");
+            assert_eq!(self.set("new", i, options), "+OK\r\n");
         }
         let used = aikv::sys::alloc::used_memory();
         let limit = self.server.config.maxmemory as usize;
@@ -90,181 +90,188 @@ impl World {
 }
 
 #[test]
-fn policies() {
-    nothing_goes_without_a_policy();
-    least_recently_used_goes_first("allkeys-lru", "");
-    least_recently_used_goes_first("volatile-lru", "EX 100000");
-    least_often_used_goes_first("allkeys-lfu", "");
-    least_often_used_goes_first("volatile-lfu", "EX 100000");
-    anything_goes("allkeys-random");
-    nearest_deadline_goes_first();
+fn eviction_policies_select_expected_keys() {
+    noeviction_rejects_writes();
+    lru_evicts_idle_keys_first("allkeys-lru", "");
+    lru_evicts_idle_keys_first("volatile-lru", "EX 100000");
+    lfu_evicts_rarely_used_keys_first("allkeys-lfu", "");
+    lfu_evicts_rarely_used_keys_first("volatile-lfu", "EX 100000");
+    random_policy_evicts_uniformly("allkeys-random");
+    volatile_ttl_evicts_nearest_expiry_first();
     for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
-        keys_without_expiry_stay(policy);
+        volatile_policy_keeps_persistent_keys(policy);
     }
-    databases_share_the_burden();
-    telling_of_evictions_evicts_nothing();
-    no_more_big_values_go_than_must();
-    replicas_let_keys_go_if_they_are_to();
+    eviction_spreads_across_databases();
+    invalidation_messages_do_not_cause_evictions();
+    lazy_free_does_not_cause_extra_evictions();
+    replica_evicts_unless_it_ignores_maxmemory();
 }
 
-/// A replica whose clients may write.
-fn replicas_let_keys_go_if_they_are_to() {
-    let mut world = World::new(&[("replica-read-only", "no"), ("replica-ignore-maxmemory", "no")]);
-    (0..KEYS).for_each(|i| drop(world.set("old", i, "")));
-    world.ask("REPLICAOF 127.0.0.1 1");
-    world.limit("allkeys-random");
-    world.write_new("");
-    world.ask("CONFIG SET replica-ignore-maxmemory yes");
-    let evicted = world.server.keyspace.stats.evicted;
-    world.limit("allkeys-random");
-    (0..500).for_each(|i| assert_eq!(world.set("newer", i, ""), "+OK\r\n"));
-    world.ask("CONFIG SET maxmemory 1mb");
-    assert_eq!(world.server.keyspace.stats.evicted, evicted);
+/// A writable replica evicts only if `replica-ignore-maxmemory` is off.
+fn replica_evicts_unless_it_ignores_maxmemory() {
+    let mut node = TestServer::new(&[("replica-read-only", "no"), ("replica-ignore-maxmemory", "no")]);
+    (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
+    node.request("REPLICAOF 127.0.0.1 1");
+    node.limit("allkeys-random");
+    node.write_new("");
+    node.request("CONFIG SET replica-ignore-maxmemory yes");
+    let evicted = node.server.keyspace.stats.evicted;
+    node.limit("allkeys-random");
+    (0..500).for_each(|i| assert_eq!(node.set("newer", i, ""), "+OK\r\n"));
+    node.request("CONFIG SET maxmemory 1mb");
+    assert_eq!(node.server.keyspace.stats.evicted, evicted);
 }
 
-/// They are freed in the background, which takes its time.
-fn no_more_big_values_go_than_must() {
+/// Large values are freed in the background, and that delay must not cause extra evictions.
+fn lazy_free_does_not_cause_extra_evictions() {
     let background = Background::start().expect("threads start");
-    let mut world = World::with(background, &[]);
+    let mut node = TestServer::with_background(background, &[]);
     let members: Vec<String> = (0..2000).map(|i| format!("member:{i}")).collect();
-    (0..100).for_each(|i| drop(world.ask(&format!("SADD set:{i} {}", members.join(" ")))));
-    world.limit("allkeys-random");
-    (0..300).for_each(|i| assert_eq!(world.set("new", i, ""), "+OK\r\n"));
-    let left = world.there("set", 0..100);
-    assert!(left >= 90, "{left} of 100 sets are left, each as big as 50 of the new keys or more");
+    (0..100).for_each(|i| drop(node.request(&format!("SADD set:{i} {}", members.join(" ")))));
+    node.limit("allkeys-random");
+    (0..300).for_each(|i| assert_eq!(node.set("new", i, ""), "+OK\r\n"));
+    let left = node.count_existing("set", 0..100);
+    assert!(left >= 90, "only {left} of 100 sets remain, although each is as large as 50 new keys");
 }
 
-fn nothing_goes_without_a_policy() {
-    let mut world = World::new(&[]);
-    (0..KEYS).for_each(|i| drop(world.set("old", i, "")));
-    world.limit("noeviction");
-    let refused = (0..500).filter(|i| world.set("new", *i, "").starts_with("-OOM ")).count();
-    assert!((350..=450).contains(&refused), "{refused}");
-    assert_eq!(world.there("old", 0..KEYS), KEYS);
-    assert_eq!(world.ask("GET nosuch"), "$-1\r\n");
-    assert_eq!(world.ask("DEL old:1"), ":1\r\n");
-    // In a transaction as well.
-    assert_eq!(world.ask("MULTI"), "+OK\r\n");
-    assert_eq!(world.ask("DEL old:1"), "+QUEUED\r\n");
-    assert!(world.ask("SET old:1 x").starts_with("-OOM "));
-    assert!(world.ask("EXEC").starts_with("-EXECABORT "));
-    assert_eq!(world.server.keyspace.stats.evicted, 0);
+fn noeviction_rejects_writes() {
+    let mut node = TestServer::new(&[]);
+    (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
+    node.limit("noeviction");
+    let rejected = (0..500).filter(|i| node.set("new", *i, "").starts_with("-OOM ")).count();
+    assert!((350..=450).contains(&rejected), "{rejected}");
+    assert_eq!(node.count_existing("old", 0..KEYS), KEYS);
+    assert_eq!(node.request("GET nosuch"), "$-1\r\n");
+    assert_eq!(node.request("DEL old:1"), ":1\r\n");
+    // A transaction also rejects writes that need memory.
+    assert_eq!(node.request("MULTI"), "+OK\r\n");
+    assert_eq!(node.request("DEL old:1"), "+QUEUED\r\n");
+    assert!(node.request("SET old:1 x").starts_with("-OOM "));
+    assert!(node.request("EXEC").starts_with("-EXECABORT "));
+    assert_eq!(node.server.keyspace.stats.evicted, 0);
 }
 
-fn least_recently_used_goes_first(policy: &str, more: &str) {
-    let mut world = World::new(&[("maxmemory-samples", "10")]);
+fn lru_evicts_idle_keys_first(policy: &str, options: &str) {
+    let mut node = TestServer::new(&[("maxmemory-samples", "10")]);
     for i in 0..KEYS {
-        assert_eq!(world.set("old", i, more), "+OK\r\n");
+        assert_eq!(node.set("old", i, options), "+OK\r\n");
     }
-    world.limit(policy);
-    world.advance_s(1000);
-    (KEYS / 2..KEYS).for_each(|i| drop(world.ask(&format!("GET old:{i}"))));
-    world.advance_s(10);
-    world.write_new(more);
-    let (idle, used) = (world.there("old", 0..KEYS / 2), world.there("old", KEYS / 2..KEYS));
+    node.limit(policy);
+    node.advance_s(1000);
+    (KEYS / 2..KEYS).for_each(|i| drop(node.request(&format!("GET old:{i}"))));
+    node.advance_s(10);
+    node.write_new(options);
+    let (idle, used) = (node.count_existing("old", 0..KEYS / 2), node.count_existing("old", KEYS / 2..KEYS));
     assert!(idle < 700 && used > 980, "{policy}: {idle} idle and {used} used keys of 1000 are left");
 }
 
-fn least_often_used_goes_first(policy: &str, more: &str) {
-    let mut world = World::new(&[("maxmemory-samples", "10"), ("maxmemory-policy", policy)]);
+fn lfu_evicts_rarely_used_keys_first(policy: &str, options: &str) {
+    let mut node = TestServer::new(&[("maxmemory-samples", "10"), ("maxmemory-policy", policy)]);
     for i in 0..KEYS {
-        assert_eq!(world.set("old", i, more), "+OK\r\n");
+        assert_eq!(node.set("old", i, options), "+OK\r\n");
     }
-    world.limit(policy);
+    node.limit(policy);
     for _ in 0..20 {
-        (KEYS / 2..KEYS).for_each(|i| drop(world.ask(&format!("GET old:{i}"))));
+        (KEYS / 2..KEYS).for_each(|i| drop(node.request(&format!("GET old:{i}"))));
     }
-    // The counters of the others fall while those in use stay above that of a new key.
-    world.advance_s(120);
-    world.write_new(more);
-    let (rare, often) = (world.there("old", 0..KEYS / 2), world.there("old", KEYS / 2..KEYS));
+    // Let the counters of unused keys decay, while those of used keys stay above the initial value.
+    node.advance_s(120);
+    node.write_new(options);
+    let (rare, often) = (node.count_existing("old", 0..KEYS / 2), node.count_existing("old", KEYS / 2..KEYS));
     assert!(rare < 700 && often > 950, "{policy}: {rare} rare and {often} frequent keys of 1000 are left");
 }
 
-fn anything_goes(policy: &str) {
-    let mut world = World::new(&[]);
-    (0..KEYS).for_each(|i| drop(world.set("old", i, "")));
-    world.limit(policy);
-    world.write_new("");
-    let (first, second) = (world.there("old", 0..KEYS / 2), world.there("old", KEYS / 2..KEYS));
+fn random_policy_evicts_uniformly(policy: &str) {
+    let mut node = TestServer::new(&[]);
+    (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
+    node.limit(policy);
+    node.write_new("");
+    let (first, second) =
+        (node.count_existing("old", 0..KEYS / 2), node.count_existing("old", KEYS / 2..KEYS));
     assert!(first.abs_diff(second) < 150, "{first} and {second} are about equal");
-    assert!(world.there("new", 0..500) < 500);
+    assert!(node.count_existing("new", 0..500) < 500);
 }
 
-fn nearest_deadline_goes_first() {
-    let mut world = World::new(&[("maxmemory-samples", "10")]);
+fn volatile_ttl_evicts_nearest_expiry_first() {
+    let mut node = TestServer::new(&[("maxmemory-samples", "10")]);
     for i in 0..KEYS {
-        assert_eq!(world.set("old", i, &format!("EX {}", 10_000 + 10 * i)), "+OK\r\n");
+        assert_eq!(node.set("old", i, &format!("EX {}", 10_000 + 10 * i)), "+OK\r\n");
     }
-    world.limit("volatile-ttl");
-    world.write_new("EX 100000");
-    let (near, far) = (world.there("old", 0..KEYS / 2), world.there("old", KEYS / 2..KEYS));
+    node.limit("volatile-ttl");
+    node.write_new("EX 100000");
+    let (near, far) = (node.count_existing("old", 0..KEYS / 2), node.count_existing("old", KEYS / 2..KEYS));
     assert!(near < 650 && far > 950, "{near} near and {far} far keys of 1000 are left");
-    assert_eq!(world.there("new", 0..500), 500);
+    assert_eq!(node.count_existing("new", 0..500), 500);
 }
 
-fn keys_without_expiry_stay(policy: &str) {
-    let mut world = World::new(&[]);
-    (0..KEYS).for_each(|i| drop(world.set("lasting", i, "")));
-    (0..KEYS).for_each(|i| drop(world.set("volatile", i, "EX 1000")));
-    // Keys that lost their expiry leave their mark in the wheel.
-    (0..KEYS / 2).for_each(|i| drop(world.ask(&format!("PERSIST volatile:{i}"))));
-    world.limit(policy);
-    let refused = (0..1500).filter(|i| world.set("new", *i, "").starts_with("-OOM ")).count();
-    assert_eq!(world.there("lasting", 0..KEYS), KEYS, "{policy}");
-    assert_eq!(world.there("volatile", 0..KEYS / 2), KEYS / 2, "{policy}");
-    assert_eq!(world.there("volatile", KEYS / 2..KEYS), 0, "{policy}: all volatile keys had to go");
-    assert!((350..=450).contains(&refused), "{policy}: {refused}");
+fn volatile_policy_keeps_persistent_keys(policy: &str) {
+    let mut node = TestServer::new(&[]);
+    (0..KEYS).for_each(|i| drop(node.set("lasting", i, "")));
+    (0..KEYS).for_each(|i| drop(node.set("volatile", i, "EX 1000")));
+    // Keys whose TTL is removed leave stale items in the timing wheel.
+    (0..KEYS / 2).for_each(|i| drop(node.request(&format!("PERSIST volatile:{i}"))));
+    node.limit(policy);
+    let rejected = (0..1500).filter(|i| node.set("new", *i, "").starts_with("-OOM ")).count();
+    assert_eq!(node.count_existing("lasting", 0..KEYS), KEYS, "{policy}");
+    assert_eq!(node.count_existing("volatile", 0..KEYS / 2), KEYS / 2, "{policy}");
+    assert_eq!(
+        node.count_existing("volatile", KEYS / 2..KEYS),
+        0,
+        "{policy}: all volatile keys must be evicted"
+    );
+    assert!((350..=450).contains(&rejected), "{policy}: {rejected}");
 }
 
-fn databases_share_the_burden() {
-    let mut world = World::new(&[]);
+fn eviction_spreads_across_databases() {
+    let mut node = TestServer::new(&[]);
     for db in 0..4 {
-        world.ask(&format!("SELECT {db}"));
-        (0..KEYS / 4).for_each(|i| drop(world.set("old", i, "")));
+        node.request(&format!("SELECT {db}"));
+        (0..KEYS / 4).for_each(|i| drop(node.set("old", i, "")));
     }
-    world.limit("allkeys-lru");
-    world.advance_s(10);
-    world.ask("SELECT 0");
-    world.write_new("");
+    node.limit("allkeys-lru");
+    node.advance_s(10);
+    node.request("SELECT 0");
+    node.write_new("");
     for db in 0..4 {
-        world.ask(&format!("SELECT {db}"));
-        let left = world.there("old", 0..KEYS / 4);
+        node.request(&format!("SELECT {db}"));
+        let left = node.count_existing("old", 0..KEYS / 4);
         assert!((300..480).contains(&left), "{left} of 500 in database {db}");
     }
 }
 
-/// Messages to clients that track are longer than what goes with a key.
-fn telling_of_evictions_evicts_nothing() {
-    let mut world =
-        World::new(&[("maxmemory-policy", "allkeys-lru"), ("maxmemory-eviction-tenacity", "100")]);
-    let own = world.slot;
-    let accept = |world: &mut World| world.server.accept(Peer { is_local: true, ..Peer::default() });
-    let trackers: Vec<usize> = (0..10).map(|_| accept(&mut world).expect("there is room")).collect();
-    for slot in &trackers {
-        world.slot = *slot;
-        world.ask("HELLO 3");
-        assert_eq!(world.ask("CLIENT TRACKING ON"), "+OK\r\n");
+/// The invalidation messages for tracking clients use more memory than the eviction of their key frees.
+fn invalidation_messages_do_not_cause_evictions() {
+    let mut node =
+        TestServer::new(&[("maxmemory-policy", "allkeys-lru"), ("maxmemory-eviction-tenacity", "100")]);
+    let writer = node.client_index;
+    let accept =
+        |node: &mut TestServer| node.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() });
+    let trackers: Vec<usize> = (0..10).map(|_| accept(&mut node).expect("accept client")).collect();
+    for client_index in &trackers {
+        node.client_index = *client_index;
+        node.request("HELLO 3");
+        assert_eq!(node.request("CLIENT TRACKING ON"), "+OK\r\n");
     }
     let name = "x".repeat(VALUE_BYTES);
     for i in 0..300 {
-        world.slot = own;
-        world.ask(&format!("SET {i}{name} x"));
-        for slot in &trackers {
-            world.slot = *slot;
-            world.ask(&format!("GET {i}{name}"));
+        node.client_index = writer;
+        node.request(&format!("SET {i}{name} x"));
+        for client_index in &trackers {
+            node.client_index = *client_index;
+            node.request(&format!("GET {i}{name}"));
         }
     }
-    world.slot = own;
+    node.client_index = writer;
     let limit = aikv::sys::alloc::used_memory() - 40 * VALUE_BYTES;
-    world.ask(&format!("CONFIG SET maxmemory {limit}"));
-    for slot in &trackers {
-        let told = world.server.clients.get_mut(*slot).expect("it is connected").reply.take();
-        let told = String::from_utf8_lossy(&told).matches("invalidate").count() as u64;
-        assert_eq!(told, world.server.keyspace.stats.evicted);
+    node.request(&format!("CONFIG SET maxmemory {limit}"));
+    for client_index in &trackers {
+        let invalidations =
+            node.server.clients.get_mut(*client_index).expect("client is connected").reply.take();
+        let invalidations = String::from_utf8_lossy(&invalidations).matches("invalidate").count() as u64;
+        assert_eq!(invalidations, node.server.keyspace.stats.evicted);
     }
-    let left = world.ask("DBSIZE");
-    let evicted = world.server.keyspace.stats.evicted;
+    let left = node.request("DBSIZE");
+    let evicted = node.server.keyspace.stats.evicted;
     assert!((10..=50).contains(&evicted), "{evicted} evicted");
     assert_eq!(left, format!(":{}\r\n", 300 - evicted));
 }

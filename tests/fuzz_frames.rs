@@ -1,119 +1,126 @@
-//! Random and damaged requests against a whole server without sockets: each connection ends in well-formed
-//! replies or is closed, nothing panics, and memory does not grow. The seed is printed; `AIKV_SEED` repeats a
-//! run, `AIKV_FRAMES` sets its length. The long run is `cargo test --test fuzz_frames -- --ignored`.
+//! Fuzzes an in-process server with random and corrupted requests. Every connection must get well-formed
+//! replies or be closed, nothing may panic, and memory must not grow. The seed is printed; set `AIKV_SEED` to
+//! repeat a run and `AIKV_FRAMES` to change its length. For the long run, use `cargo test --test fuzz_frames
+//! -- --ignored`.
 
 use aikv::command::spec::Flags;
 use aikv::config::Config;
 use aikv::server::Server;
 use aikv::server::command_table;
-use aikv::server::request::Turn;
-use aikv::session::client::{Close, Peer};
+use aikv::server::request::BatchResult;
+use aikv::session::client::{CloseMode, ConnInfo};
 use aikv::sys::alloc::used_memory;
 use aikv::sys::background::Background;
 use aikv::sys::clock::Clock;
 use aikv::util::rng::Rng;
 
-/// Frames of the usual run and of the long one.
+/// Number of frames in the default run and in the long run.
 const FRAMES: u64 = 50_000;
 const FRAMES_LONG: u64 = 1_000_000;
-/// Frames between two looks at the memory; the databases are emptied then.
+/// Number of frames between memory checks. The databases are flushed before each check.
 const FRAMES_PER_ROUND: u64 = 10_000;
-/// Bytes by which memory may differ between looks: counters and logs that fill up to their limits.
+/// Allowed memory growth in bytes, for counters and logs that fill up to their limits.
 const GROWTH_MAX: usize = 2 << 20;
-/// Commands for operators that are safe here; the others are taken out of the table.
+/// Admin commands that are safe to fuzz. All others are disabled.
 const SAFE_ADMIN: &[&str] = &["client", "monitor", "slowlog", "latency", "acl"];
-/// Clients at once.
+/// Number of concurrent clients.
 const CLIENTS: u64 = 4;
 
-/// A server and what was sent to its clients.
-struct World {
+/// An in-process server and the replies that its clients have received.
+struct Harness {
     server: Server,
-    /// Slots in use, each with the replies that came.
+    /// The index of each connected client, with its replies.
     clients: Vec<(usize, Vec<u8>)>,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
+impl Harness {
+    fn new(seed: u64) -> Harness {
         let mut config = Config { proto_max_bulk_len: 1 << 20, slowlog_max_len: 8, ..Config::default() };
-        config.renamed_commands = dangerous().into_iter().map(|name| (name, String::new())).collect();
+        config.renamed_commands = unsafe_commands().into_iter().map(|name| (name, String::new())).collect();
         let server = Server::new(config, Clock::fake(1_767_225_600_000), seed, Background::inline());
-        World { server: server.expect("commands can be taken out"), clients: Vec::new() }
+        Harness { server: server.expect("commands can be disabled"), clients: Vec::new() }
     }
 
     fn connect(&mut self) -> usize {
-        let peer = Peer { addr: "127.0.0.1:5".into(), laddr: "127.0.0.1:6".into(), fd: 9, ..Peer::default() };
-        let slot = self.server.accept(Peer { is_local: true, ..peer }).expect("there is room");
-        self.clients.push((slot, Vec::new()));
-        slot
+        let peer = ConnInfo {
+            addr: "127.0.0.1:5".into(),
+            laddr: "127.0.0.1:6".into(),
+            fd: 9,
+            ..ConnInfo::default()
+        };
+        let index =
+            self.server.accept(ConnInfo { is_local: true, ..peer }).expect("maxclients is not reached");
+        self.clients.push((index, Vec::new()));
+        index
     }
 
-    /// Gives a client bytes and lets the server come to rest. False when the client is closed.
-    fn feed(&mut self, slot: usize, bytes: &[u8]) -> bool {
-        self.server.begin_turn();
-        let Some(client) = self.server.clients.get_mut(slot) else { return false };
-        client.input.feed(bytes);
+    /// Feeds bytes to a client and runs the server until it is idle. Returns false if the client was closed.
+    fn feed(&mut self, index: usize, bytes: &[u8]) -> bool {
+        self.server.begin_iteration();
+        let Some(client) = self.server.clients.get_mut(index) else { return false };
+        client.query_buf.feed(bytes);
         let max = self.server.config.client_query_buffer_limit;
-        self.server.clients.check_input(slot, max);
-        let mut due = vec![slot];
+        self.server.clients.check_query_buffer(index, max);
+        let mut due = vec![index];
         while !due.is_empty() {
-            for slot in std::mem::take(&mut due) {
-                if self.server.run(slot) == Turn::More {
-                    due.push(slot);
+            for index in std::mem::take(&mut due) {
+                if self.server.process_input(index) == BatchResult::More {
+                    due.push(index);
                 }
             }
             self.server.run_cron();
             self.server.before_sleep();
             due.append(&mut self.server.clients.take_woken());
-            drop(self.server.host.asked());
+            drop(self.server.env.take_net_requests());
             self.collect();
         }
-        self.server.clients.get(slot).is_some()
+        self.server.clients.get(index).is_some()
     }
 
-    /// Takes the replies, as a socket that is never full, and closes what is to be closed.
+    /// Collects all replies, like a socket that is never full, and closes the clients that are due to close.
     fn collect(&mut self) {
-        drop(self.server.clients.take_senders(Vec::new()));
-        for (slot, replies) in &mut self.clients {
-            let Some(client) = self.server.clients.sender(*slot) else { continue };
+        drop(self.server.clients.take_pending_writes(Vec::new()));
+        for (index, replies) in &mut self.clients {
+            let Some(client) = self.server.clients.client_for_write(*index) else { continue };
             replies.extend(client.reply.take());
-            if client.close == Some(Close::AfterReply) {
-                self.server.close_client(*slot, Close::Now);
+            if client.close == Some(CloseMode::AfterReply) {
+                self.server.close_client(*index, CloseMode::Now);
             }
         }
-        for slot in self.server.clients.take_closing() {
-            if self.server.clients.get(slot).is_some_and(|client| client.close == Some(Close::Now)) {
-                self.server.closed(slot);
+        for index in self.server.clients.take_closing() {
+            if self.server.clients.get(index).is_some_and(|client| client.close == Some(CloseMode::Now)) {
+                self.server.on_connection_closed(index);
             }
         }
         let clients = &self.server.clients;
-        self.clients.retain(|(slot, replies)| {
+        self.clients.retain(|(index, replies)| {
             check_replies(replies);
-            clients.get(*slot).is_some()
+            clients.get(*index).is_some()
         });
     }
 
-    /// Forgets replies that were looked at.
-    fn forget_replies(&mut self) {
+    /// Discards the replies that have been checked.
+    fn clear_replies(&mut self) {
         self.clients.iter_mut().for_each(|(_, replies)| *replies = Vec::new());
     }
 
-    /// A server as after its start, as far as clients and data go.
-    fn clean(&mut self) {
-        for (slot, _) in std::mem::take(&mut self.clients) {
-            self.server.closed(slot);
+    /// Disconnects all clients and resets the data, pauses and slow log.
+    fn reset(&mut self) {
+        for (index, _) in std::mem::take(&mut self.clients) {
+            self.server.on_connection_closed(index);
         }
         self.server.time.clock.advance(3_600_000_000_000);
-        let slot = self.connect();
-        assert!(self.feed(slot, b"FLUSHALL\r\nCLIENT UNPAUSE\r\nSLOWLOG RESET\r\n"));
-        self.server.closed(slot);
+        let index = self.connect();
+        assert!(self.feed(index, b"FLUSHALL\r\nCLIENT UNPAUSE\r\nSLOWLOG RESET\r\n"));
+        self.server.on_connection_closed(index);
         self.clients.clear();
     }
 }
 
-/// Names of commands that stop, fork, wait, write files or change the configuration.
-fn dangerous() -> Vec<String> {
+/// Returns the names of commands that stop the server, fork, block, write files or change the configuration.
+fn unsafe_commands() -> Vec<String> {
     let table = command_table();
-    let admin = table.rows().iter().filter(|command| command.is(Flags::ADMIN));
+    let admin = table.commands().iter().filter(|command| command.has_flag(Flags::ADMIN));
     let names = admin.map(|command| command.spec.container().unwrap_or(command.spec.name).to_string());
     let mut names: Vec<String> = names.filter(|name| !SAFE_ADMIN.contains(&name.as_str())).collect();
     names.sort();
@@ -121,18 +128,18 @@ fn dangerous() -> Vec<String> {
     names
 }
 
-/// Replies are complete and well formed: every one ends where the next begins.
+/// Asserts that `replies` is a sequence of complete, well-formed RESP values.
 fn check_replies(replies: &[u8]) {
     let mut at = 0;
     while at < replies.len() {
         at = end_of_reply(replies, at).unwrap_or_else(|| {
             let from = replies[at..].escape_ascii().to_string();
-            panic!("no reply: {}", &from[..from.len().min(300)]);
+            panic!("malformed reply: {}", &from[..from.len().min(300)]);
         });
     }
 }
 
-/// Where the reply at `at` ends.
+/// Returns the offset just past the reply that starts at `at`, or `None` if it is malformed or incomplete.
 fn end_of_reply(bytes: &[u8], at: usize) -> Option<usize> {
     let line_end = at + bytes[at..].windows(2).position(|pair| pair == b"\r\n")?;
     let head = std::str::from_utf8(&bytes[at + 1..line_end]).ok();
@@ -161,21 +168,23 @@ fn end_of_reply(bytes: &[u8], at: usize) -> Option<usize> {
     }
 }
 
-/// Makes requests from the commands and from the words of their usage lines.
-struct Maker {
+/// Generates requests from the command names and the tokens of their usage strings.
+struct RequestGenerator {
     names: Vec<Vec<Vec<u8>>>,
-    words: Vec<Vec<u8>>,
+    tokens: Vec<Vec<u8>>,
 }
 
-impl Maker {
-    fn new(server: &Server) -> Maker {
-        let mut maker = Maker { names: Vec::new(), words: Vec::new() };
+impl RequestGenerator {
+    fn new(server: &Server) -> RequestGenerator {
+        let mut generator = RequestGenerator { names: Vec::new(), tokens: Vec::new() };
         for (_, command) in server.table.named() {
-            for row in std::iter::once(command).chain(command.subcommands.iter().map(|(_, sub)| *sub)) {
-                maker.names.push(row.spec.name.split('|').map(|part| part.as_bytes().to_vec()).collect());
-                let words =
-                    row.spec.usage.split([' ', '[', ']', '<', '>', '|']).filter(|word| !word.is_empty());
-                maker.words.extend(words.map(|word| word.as_bytes().to_vec()));
+            for entry in std::iter::once(command).chain(command.subcommands.iter().map(|(_, sub)| *sub)) {
+                generator
+                    .names
+                    .push(entry.spec.name.split('|').map(|part| part.as_bytes().to_vec()).collect());
+                let tokens =
+                    entry.spec.usage.split([' ', '[', ']', '<', '>', '|']).filter(|token| !token.is_empty());
+                generator.tokens.extend(tokens.map(|token| token.as_bytes().to_vec()));
             }
         }
         let values = [
@@ -203,34 +212,34 @@ impl Maker {
             "\0",
             "k\u{e9}",
         ];
-        (0..8).for_each(|_| maker.words.extend(values.iter().map(|value| value.as_bytes().to_vec())));
-        maker.words.sort();
-        maker
+        (0..8).for_each(|_| generator.tokens.extend(values.iter().map(|value| value.as_bytes().to_vec())));
+        generator.tokens.sort();
+        generator
     }
 
-    fn word(&self, rng: &mut Rng) -> Vec<u8> {
+    fn random_arg(&self, rng: &mut Rng) -> Vec<u8> {
         match rng.below(40) {
             0 => {
-                let most = [10, 300, 16_500, 40_000, 120_000][rng.below(5) as usize];
-                let mut word = vec![b'x'; rng.below(most) as usize];
-                let some = word.len().min(20);
-                rng.fill(&mut word[..some]);
-                word
+                let max_len = [10, 300, 16_500, 40_000, 120_000][rng.below(5) as usize];
+                let mut token = vec![b'x'; rng.below(max_len) as usize];
+                let some = token.len().min(20);
+                rng.fill(&mut token[..some]);
+                token
             }
             1..=15 => vec![b'a' + rng.below(6) as u8],
             16..=25 => rng.below(20).to_string().into_bytes(),
-            _ => self.words[rng.below(self.words.len() as u64) as usize].clone(),
+            _ => self.tokens[rng.below(self.tokens.len() as u64) as usize].clone(),
         }
     }
 
-    /// A request, well formed.
+    /// Returns a well-formed request, usually multibulk and sometimes inline.
     fn frame(&self, rng: &mut Rng) -> Vec<u8> {
         let mut args = match rng.below(20) {
-            0 => vec![self.word(rng)],
+            0 => vec![self.random_arg(rng)],
             _ => self.names[rng.below(self.names.len() as u64) as usize].clone(),
         };
         let more = if rng.below(50) == 0 { rng.below(300) } else { rng.below(6) };
-        args.extend((0..more).map(|_| self.word(rng)));
+        args.extend((0..more).map(|_| self.random_arg(rng)));
         if rng.below(8) == 0 {
             let mut line = args.join(&b' ');
             line.extend_from_slice(if rng.below(2) == 0 { b"\n" } else { b"\r\n" });
@@ -246,8 +255,8 @@ impl Maker {
     }
 }
 
-/// Damages a frame: a changed, lost or added byte, a lost end, another count.
-fn damage(frame: &mut Vec<u8>, rng: &mut Rng) {
+/// Corrupts a frame: changes, removes or inserts a byte, truncates it, changes a digit or duplicates a range.
+fn corrupt(frame: &mut Vec<u8>, rng: &mut Rng) {
     let at = rng.below(frame.len() as u64) as usize;
     match rng.below(6) {
         0 => frame[at] = rng.below(256) as u8,
@@ -270,14 +279,14 @@ fn damage(frame: &mut Vec<u8>, rng: &mut Rng) {
     }
 }
 
-/// Sends `bytes` torn at random places. False when the client is closed.
-fn send_torn(world: &mut World, slot: usize, bytes: &[u8], rng: &mut Rng) -> bool {
+/// Sends `bytes` in chunks of random size. Returns false if the client was closed.
+fn send_in_chunks(harness: &mut Harness, index: usize, bytes: &[u8], rng: &mut Rng) -> bool {
     let mut rest = bytes;
     while !rest.is_empty() {
-        let most = [4, 60, 20_000, 1 << 20][rng.below(4) as usize];
-        let (part, tail) = rest.split_at((1 + rng.below(most) as usize).min(rest.len()));
+        let max_len = [4, 60, 20_000, 1 << 20][rng.below(4) as usize];
+        let (part, tail) = rest.split_at((1 + rng.below(max_len) as usize).min(rest.len()));
         rest = tail;
-        if !world.feed(slot, part) {
+        if !harness.feed(index, part) {
             return false;
         }
     }
@@ -290,92 +299,92 @@ fn fuzz(frames: u64) {
     let frames = from_environment("AIKV_FRAMES").unwrap_or(frames);
     println!("seed {seed}, {frames} frames");
     let mut rng = Rng::from_seed(seed);
-    let mut world = World::new(seed);
-    let maker = Maker::new(&world.server);
+    let mut harness = Harness::new(seed);
+    let generator = RequestGenerator::new(&harness.server);
     let (mut sent, mut memory) = (0, None);
     while sent < frames {
         let until = sent + FRAMES_PER_ROUND;
         while sent < until {
-            while (world.clients.len() as u64) < CLIENTS {
-                world.connect();
+            while (harness.clients.len() as u64) < CLIENTS {
+                harness.connect();
             }
-            let slot = world.clients[rng.below(world.clients.len() as u64) as usize].0;
+            let index = harness.clients[rng.below(harness.clients.len() as u64) as usize].0;
             let mut bytes = Vec::new();
             for _ in 0..1 + rng.below(10) {
-                let mut frame = maker.frame(&mut rng);
+                let mut frame = generator.frame(&mut rng);
                 if rng.below(4) == 0 {
-                    damage(&mut frame, &mut rng);
+                    corrupt(&mut frame, &mut rng);
                 }
                 bytes.extend(frame);
                 sent += 1;
             }
-            send_torn(&mut world, slot, &bytes, &mut rng);
-            world.forget_replies();
-            world.server.time.clock.advance(rng.below(50_000_000));
-            if rng.below(20) == 0 && !world.clients.is_empty() {
-                let at = rng.below(world.clients.len() as u64) as usize;
-                let (slot, _) = world.clients.swap_remove(at);
-                world.server.closed(slot);
+            send_in_chunks(&mut harness, index, &bytes, &mut rng);
+            harness.clear_replies();
+            harness.server.time.clock.advance(rng.below(50_000_000));
+            if rng.below(20) == 0 && !harness.clients.is_empty() {
+                let at = rng.below(harness.clients.len() as u64) as usize;
+                let (index, _) = harness.clients.swap_remove(at);
+                harness.server.on_connection_closed(index);
             }
         }
-        world.clean();
+        harness.reset();
         let now = used_memory();
-        // The first round fills what fills only once.
+        // The first round is the baseline, because it includes one-time allocations.
         let before = *memory.get_or_insert(now);
         assert!(now <= before + GROWTH_MAX, "memory grew from {before} to {now} after {sent} frames");
     }
 }
 
 #[test]
-fn frames() {
+fn random_frames_get_well_formed_replies() {
     fuzz(FRAMES);
 }
 
 #[test]
 #[ignore = "takes minutes"]
-fn frames_long() {
+fn random_frames_get_well_formed_replies_long() {
     fuzz(FRAMES_LONG);
 }
 
-/// The replies to a stream of bytes, given in these parts.
+/// Returns the replies to a byte stream that is sent in the given chunks.
 fn replies(parts: &[&[u8]]) -> Vec<u8> {
-    let mut world = World::new(1);
-    let slot = world.connect();
+    let mut harness = Harness::new(1);
+    let index = harness.connect();
     for part in parts {
-        world.feed(slot, part);
+        harness.feed(index, part);
     }
-    world.clients.into_iter().next().map(|(_, replies)| replies).unwrap_or_default()
+    harness.clients.into_iter().next().map(|(_, replies)| replies).unwrap_or_default()
 }
 
 #[test]
-fn a_session_torn_at_every_byte_answers_the_same() {
+fn session_split_at_any_byte_gets_same_replies() {
     let mut session =
         b"PING\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\nvalue\r\n*0\r\n\r\nGET k\r\n*-1\r\n".to_vec();
     session.extend_from_slice(b"*2\r\n$4\r\nECHO\r\n$0\r\n\r\nMULTI\r\nGET k\r\nEXEC\r\nGET 'k'\r\n");
-    let whole = replies(&[&session]);
-    check_replies(&whole);
-    assert!(whole.starts_with(b"+PONG\r\n+OK\r\n$5\r\nvalue\r\n$0\r\n\r\n+OK\r\n+QUEUED\r\n*1\r\n"));
+    let unsplit = replies(&[&session]);
+    check_replies(&unsplit);
+    assert!(unsplit.starts_with(b"+PONG\r\n+OK\r\n$5\r\nvalue\r\n$0\r\n\r\n+OK\r\n+QUEUED\r\n*1\r\n"));
     for at in 1..session.len() {
-        let torn = replies(&[&session[..at], &session[at..]]);
-        assert!(torn == whole, "torn at {at}: {}", torn.escape_ascii());
+        let split = replies(&[&session[..at], &session[at..]]);
+        assert!(split == unsplit, "split at {at}: {}", split.escape_ascii());
     }
 }
 
 #[test]
-fn big_arguments_torn_anywhere_arrive_whole() {
+fn big_argument_split_anywhere_arrives_intact() {
     let value = vec![b'v'; 100_000];
     let mut session = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\n".to_vec();
     session.extend_from_slice(&value);
     session.extend_from_slice(b"\r\nGET k\r\nPING\r\n");
-    let whole = replies(&[&session]);
-    assert!(whole.ends_with(b"v\r\n+PONG\r\n") && whole.len() == 100_000 + 23, "{}", whole.len());
-    let places =
+    let unsplit = replies(&[&session]);
+    assert!(unsplit.ends_with(b"v\r\n+PONG\r\n") && unsplit.len() == 100_000 + 23, "{}", unsplit.len());
+    let offsets =
         [1, 20, 28, 29, 30, 31, 50, 16_000, 32_768, 65_536, 100_028, 100_029, 100_030, 100_031, 100_032];
-    for at in places {
-        assert!(replies(&[&session[..at], &session[at..]]) == whole, "torn at {at}");
-        for then in places.into_iter().filter(|then| *then > at) {
+    for at in offsets {
+        assert!(replies(&[&session[..at], &session[at..]]) == unsplit, "split at {at}");
+        for then in offsets.into_iter().filter(|then| *then > at) {
             assert!(
-                replies(&[&session[..at], &session[at..then], &session[then..]]) == whole,
+                replies(&[&session[..at], &session[at..then], &session[then..]]) == unsplit,
                 "{at}, {then}"
             );
         }

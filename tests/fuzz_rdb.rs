@@ -1,26 +1,29 @@
-//! Damaged snapshots and RESTORE payloads: each is refused with a reason, or what was taken in can be worked
-//! with; nothing panics, hangs or takes memory that the bytes do not vouch for. The seed is printed;
-//! `AIKV_SEED` repeats a run, `AIKV_ROUNDS` sets its length. The long run is `cargo test --test fuzz_rdb --
-//! --ignored`.
+//! Fuzzes RDB files and `RESTORE` payloads. Each corrupted input must either be rejected or produce a usable
+//! value, without panics, hangs or memory use out of proportion to its size. The seed is printed; set
+//! `AIKV_SEED` to repeat a run and `AIKV_ROUNDS` to change its length. For the long run, use `cargo test
+//! --test fuzz_rdb -- --ignored`.
 
 use aikv::collections::hash::seed_hashes;
 use aikv::config::Config;
 use aikv::keyspace::Keyspace;
-use aikv::keyspace::access::{AccessClock, Policy};
-use aikv::rdb::read::{Refusal, Verify};
-use aikv::rdb::{self, Age, Compression, Loader, Options, Progress, Sink, dump};
+use aikv::keyspace::access::{AccessClock, AccessPolicy};
+use aikv::rdb::read::{ChecksumMode, RejectReason};
+use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump};
 use aikv::sys::alloc::used_memory;
 use aikv::sys::background::Background;
 use aikv::util::rng::Rng;
-use aikv::value::digest::of_value;
-use aikv::value::stream::{self, NewId, Stream};
-use aikv::value::{Entry, KINDS, Kind, Limits, draft, hash, list, set, string, zset};
+use aikv::value::digest::value_digest;
+use aikv::value::stream::{self, IdSpec, Stream};
+use aikv::value::{
+    EncodingLimits, Entry, VALUE_TYPES, ValueType, empty_entry, hash, list, set, string, zset,
+};
 
-/// Damaged payloads and snapshots of the usual run and of the long one.
+/// Number of rounds in the default run.
 const ROUNDS: u64 = 5_000;
 const ROUNDS_LONG: u64 = 500_000;
 const NOW_MS: i64 = 1_767_225_600_000;
-/// Bytes that reading a few damaged kilobytes may take: LZF makes one byte 88, and tables have room.
+/// Memory limit for loading a few corrupted kilobytes. LZF can expand data 88 times, and tables have spare
+/// capacity.
 const MEMORY_MAX: usize = 64 << 20;
 
 fn text(rng: &mut Rng) -> Vec<u8> {
@@ -32,18 +35,18 @@ fn text(rng: &mut Rng) -> Vec<u8> {
     }
 }
 
-/// A random value of a random type under a key.
-fn random_entry(rng: &mut Rng, key: &[u8], limits: &Limits) -> Entry {
-    let kind = KINDS[rng.below(6) as usize];
-    let most = if rng.below(4) == 0 { 40 } else { 5 };
-    let count = 1 + rng.below(most);
-    let mut entry = draft(kind);
+/// Returns an entry of a random type.
+fn random_entry(rng: &mut Rng, key: &[u8], limits: &EncodingLimits) -> Entry {
+    let kind = VALUE_TYPES[rng.below(6) as usize];
+    let max_len = if rng.below(4) == 0 { 40 } else { 5 };
+    let count = 1 + rng.below(max_len);
+    let mut entry = empty_entry(kind);
     match kind {
-        Kind::String => {
+        ValueType::String => {
             let text = text(rng);
             return Entry::new(key, kind as u8, string::payload(&text, None), None);
         }
-        Kind::Stream => {
+        ValueType::Stream => {
             let stream = random_stream(rng, count);
             return Entry::new(key, kind as u8, stream::payload(stream), None);
         }
@@ -52,14 +55,14 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &Limits) -> Entry {
     for i in 0..count {
         let (text, other) = (text(rng), text(rng));
         match kind {
-            Kind::List => {
-                list::push(&mut entry, &limits.list, list::End::Back, std::iter::once(&text[..]));
+            ValueType::List => {
+                list::push(&mut entry, &limits.list, list::ListEnd::Back, std::iter::once(&text[..]));
             }
-            Kind::Set if count > 3 => {
+            ValueType::Set if count > 3 => {
                 set::add(&mut entry, &limits.set, &set::Probe::new(i.to_string().as_bytes()));
             }
-            Kind::Set => drop(set::add(&mut entry, &limits.set, &set::Probe::new(&text))),
-            Kind::Zset => drop(zset::set(&mut entry, &limits.zset, &text, rng.below(9) as f64 / 2.0)),
+            ValueType::Set => drop(set::add(&mut entry, &limits.set, &set::Probe::new(&text))),
+            ValueType::Zset => drop(zset::set(&mut entry, &limits.zset, &text, rng.below(9) as f64 / 2.0)),
             _ => {
                 let ttl = match rng.below(4) {
                     0 => hash::FieldTtl::At(1 + rng.below(1 << 44) as i64),
@@ -70,26 +73,26 @@ fn random_entry(rng: &mut Rng, key: &[u8], limits: &Limits) -> Entry {
         }
     }
     let mut inline = Vec::new();
-    Entry::new(key, kind as u8, entry.take_payload().as_new(&mut inline), None)
+    Entry::new(key, kind as u8, entry.take_payload().into_new_payload(&mut inline), None)
 }
 
 fn random_stream(rng: &mut Rng, count: u64) -> Stream {
-    let limits = stream::Limits { node_max_bytes: 300, node_max_entries: 1 + rng.below(9) };
+    let limits = stream::StreamLimits { node_max_bytes: 300, node_max_entries: 1 + rng.below(9) };
     let mut stream = Stream::default();
     for _ in 0..count {
-        let id = stream.next_id(NewId::Auto, NOW_MS + rng.below(3) as i64).expect("IDs ascend");
+        let id = stream.next_id(IdSpec::Auto, NOW_MS + rng.below(3) as i64).expect("IDs ascend");
         let pair = (text(rng), text(rng));
         stream.append(&limits, id, std::iter::once((&pair.0[..], &pair.1[..])));
     }
-    if let Some(group) = stream.create_group(b"group", stream::Id::MIN, Some(1)) {
-        let consumer = group.create_consumer(b"Alice", NOW_MS).expect("the first one");
+    if let Some(group) = stream.create_group(b"group", stream::StreamId::MIN, Some(1)) {
+        let consumer = group.create_consumer(b"Alice", NOW_MS).expect("the name is unused");
         stream.deliver(b"group", Some(consumer), 3, NOW_MS, &mut |_, _| {});
     }
     stream
 }
 
-/// Changes, cuts, doubles or removes some bytes.
-fn damage(rng: &mut Rng, bytes: &mut Vec<u8>, end: usize) {
+/// Modifies, inserts, duplicates or removes a few bytes before offset `end`, or truncates there.
+fn corrupt(rng: &mut Rng, bytes: &mut Vec<u8>, end: usize) {
     for _ in 0..1 + rng.below(3) {
         let at = rng.below(end.min(bytes.len()).max(1) as u64) as usize;
         if at >= bytes.len() {
@@ -110,65 +113,66 @@ fn damage(rng: &mut Rng, bytes: &mut Vec<u8>, end: usize) {
     }
 }
 
-/// Keeps what comes, and looks at it.
-struct Look {
+/// A visitor that collects the loaded entries.
+struct EntryCollector {
     entries: Vec<Entry>,
 }
 
-impl Sink for Look {
-    fn select(&mut self, _: u64) -> Result<(), Refusal> {
+impl RdbVisitor for EntryCollector {
+    fn on_select_db(&mut self, _: u64) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn entry(&mut self, entry: Entry, _: Age) -> Result<(), Refusal> {
+    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
         self.entries.push(entry);
         Ok(())
     }
 
-    fn empty(&mut self, _: &[u8]) {}
+    fn on_empty_key(&mut self, _: &[u8]) {}
 
-    fn library(&mut self, _: &[u8]) -> Result<(), Refusal> {
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn module_aux(&mut self, _: &str) -> Result<(), Refusal> {
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn module_value(&mut self, _: &str, _: &[u8]) -> Result<(), Refusal> {
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
         Err("no modules".to_string())
     }
 }
 
-/// What was taken in can be written again, and is the same then.
-fn work_with(entry: &Entry, limits: &Limits) {
+/// Asserts that a loaded value survives a `DUMP` and `RESTORE` round trip.
+fn assert_round_trips(entry: &Entry, limits: &EncodingLimits) {
     let payload = dump::dump(entry, Compression::Off);
-    let back = dump::restore(&payload, entry.key(), None, limits).expect("our own payload is right");
-    let mut back = back.expect("it has elements");
-    back.set_expiry(entry.expiry());
-    assert_eq!(of_value(&back), of_value(entry));
+    let restored =
+        dump::restore(&payload, entry.key(), None, limits).expect("a dumped value can be restored");
+    let mut restored = restored.expect("the value is not empty");
+    restored.set_expiry(entry.expiry());
+    assert_eq!(value_digest(&restored), value_digest(entry));
 }
 
-fn snapshot(rng: &mut Rng, limits: &Limits) -> Vec<u8> {
-    let mut ks = Keyspace::new(2, AccessClock::new(Policy::Lru, NOW_MS), 1, Background::inline());
+fn snapshot(rng: &mut Rng, limits: &EncodingLimits) -> Vec<u8> {
+    let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, NOW_MS), 1, Background::inline());
     ks.begin(NOW_MS);
     for i in 0..1 + rng.below(5) {
-        assert!(ks.adopt(0, random_entry(rng, format!("key:{i}").as_bytes(), limits)).is_ok());
+        assert!(ks.insert_restored(0, random_entry(rng, format!("key:{i}").as_bytes(), limits)).is_ok());
     }
-    let options = Options {
+    let options = RdbWriteOptions {
         compression: if rng.below(2) == 0 { Compression::Lzf } else { Compression::Off },
         checksum: true,
-        version: rdb::Version::Lowest,
-        purpose: rdb::Purpose::Snapshot,
-        content: rdb::Content::ALL,
-        ages: rdb::Ages::Idle,
+        version: rdb::VersionPolicy::Lowest,
+        purpose: rdb::RdbPurpose::Snapshot,
+        content: rdb::RdbContent::ALL,
+        access_info: rdb::AccessInfoKind::Idle,
         server_version: "7.4.1",
         created_s: 1,
         used_memory: 1,
-        facts: Vec::new(),
+        aux_fields: Vec::new(),
     };
     let sink = std::io::Cursor::new(Vec::new());
-    rdb::write(sink, &ks, &[b"library"], &options, &mut ()).expect("memory takes everything").0.into_inner()
+    rdb::write(sink, &ks, &[b"library"], &options, &mut ()).expect("writing to a Vec succeeds").0.into_inner()
 }
 
 fn run(default_rounds: u64) {
@@ -177,45 +181,47 @@ fn run(default_rounds: u64) {
     println!("AIKV_SEED={seed} AIKV_ROUNDS={rounds}");
     seed_hashes(seed);
     let mut rng = Rng::from_seed(seed);
-    let roomy = Limits::from_config(&Config::default());
-    let mut tight = roomy;
-    (tight.hash.max_listpack_entries, tight.zset.max_listpack_entries) = (4, 4);
-    (tight.set.max_listpack_entries, tight.set.max_intset_entries, tight.list.fill) = (4, 4, 4);
+    let default_limits = EncodingLimits::from_config(&Config::default());
+    let mut tight_limits = default_limits;
+    (tight_limits.hash.max_listpack_entries, tight_limits.zset.max_listpack_entries) = (4, 4);
+    (tight_limits.set.max_listpack_entries, tight_limits.set.max_intset_entries, tight_limits.list.fill) =
+        (4, 4, 4);
     let before = used_memory();
-    let (mut taken, mut refused) = (0, 0);
+    let (mut accepted, mut rejected) = (0, 0);
     for round in 0..rounds {
-        let (from, to) = if round % 2 == 0 { (&roomy, &tight) } else { (&tight, &roomy) };
+        let (from, to) =
+            if round % 2 == 0 { (&default_limits, &tight_limits) } else { (&tight_limits, &default_limits) };
         let mut payload = dump::dump(&random_entry(&mut rng, b"k", from), Compression::Lzf);
         let end = payload.len() - 10;
-        damage(&mut rng, &mut payload, end);
+        corrupt(&mut rng, &mut payload, end);
         match dump::restore(&payload, b"k", None, to) {
             Ok(Some(entry)) => {
-                taken += 1;
-                work_with(&entry, from);
+                accepted += 1;
+                assert_round_trips(&entry, from);
             }
-            Ok(None) | Err(_) => refused += 1,
+            Ok(None) | Err(_) => rejected += 1,
         }
         let mut file = snapshot(&mut rng, from);
         let end = file.len();
-        damage(&mut rng, &mut file, end);
-        let mut look = Look { entries: Vec::new() };
-        let mut loader = Loader::new(&file[..], *to, Verify::Nothing);
-        while let Ok(Progress::More) = loader.step(&mut look, 1 + rng.below(500)) {}
-        look.entries.iter().for_each(|entry| work_with(entry, from));
+        corrupt(&mut rng, &mut file, end);
+        let mut collector = EntryCollector { entries: Vec::new() };
+        let mut loader = RdbLoader::new(&file[..], *to, ChecksumMode::Skip);
+        while let Ok(RdbLoadStatus::More) = loader.step(&mut collector, 1 + rng.below(500)) {}
+        collector.entries.iter().for_each(|entry| assert_round_trips(entry, from));
         let used = used_memory().saturating_sub(before);
         assert!(used < MEMORY_MAX, "round {round}: {used} bytes in use");
     }
-    println!("payloads taken in: {taken}, refused: {refused}");
-    assert!(taken > 0 && refused > taken);
+    println!("payloads accepted: {accepted}, rejected: {rejected}");
+    assert!(accepted > 0 && rejected > accepted);
 }
 
 #[test]
-fn damaged_snapshots_and_payloads() {
+fn corrupted_rdbs_and_payloads_load_safely() {
     run(ROUNDS);
 }
 
 #[test]
-#[ignore = "the long run"]
-fn damaged_snapshots_and_payloads_for_long() {
+#[ignore = "long run"]
+fn corrupted_rdbs_and_payloads_load_safely_long() {
     run(ROUNDS_LONG);
 }

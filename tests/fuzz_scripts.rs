@@ -1,23 +1,26 @@
-//! Random hostile scripts against a running server: whatever they call with whatever values, from callbacks,
-//! coroutines and metamethods too, the server goes on, SCRIPT KILL ends them, and memory has its limit. The
-//! seed is printed; `AIKV_SEED` repeats a run, `AIKV_SCRIPTS` sets its length, `make fuzz` makes the long one.
+//! Runs random hostile scripts against a real server. Whatever functions they call with whatever values,
+//! including from callbacks, coroutines and metamethods, the server must survive, SCRIPT KILL must stop them,
+//! and memory must stay bounded.
+//!
+//! The seed is printed. `AIKV_SEED` reproduces a run, `AIKV_SCRIPTS` sets the number of scripts, and `make
+//! fuzz` starts the long run.
 
 mod support;
 
 use aikv::util::rng::Rng;
 use std::time::{Duration, Instant};
-use support::{Client, Reply, Running};
+use support::{Client, Reply, ServerProcess};
 
-/// Scripts of the usual run and of the long one.
+/// Number of scripts in the normal run and in the long run.
 const SCRIPTS: u64 = 400;
 const SCRIPTS_LONG: u64 = 40_000;
-/// From SCRIPT KILL to the end of its script, on a busy machine and without optimization.
-const KILL_PATIENCE: Duration = Duration::from_secs(60);
-/// What the server may hold; scripts may hold 64 MB, and a reply is as long again.
+/// Time allowed for a killed script to end, generous enough for a debug build on a loaded machine.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Upper bound for the server's memory. Scripts may use 64 MB, and a reply may be as large again.
 const MEMORY_MAX: u64 = 400 << 20;
 
-/// Gathers all functions that a script sees, and values that some function will not expect. What calls return
-/// joins the values.
+/// Collects every function visible to a script, and a pool of unusual values to pass to them. Results of
+/// calls are added to the pool.
 const PRELUDE: &str = r#"
 local F, N = {}, {}
 local function gather(prefix, from)
@@ -54,7 +57,7 @@ end
 local function text(i) return tostring(v(i)) end
 "#;
 
-/// Commands that answer with every kind of reply and change nothing.
+/// Read-only commands that together produce every reply type.
 const COMMANDS: &[&str] = &[
     "'get', 'k'",
     "'hgetall', 'h'",
@@ -76,7 +79,8 @@ const COMMANDS: &[&str] = &[
     "text(A), v(B), v(C)",
 ];
 
-/// Statements; each letter stands for a random number, `$` for another statement.
+/// Statement templates. `A` to `D` are replaced by random numbers, `$` by another statement and `@` by a
+/// command.
 const STATEMENTS: &[&str] = &[
     "keep(pcall(f(A), v(B), v(C), v(D)))",
     "keep(pcall(f(A), v(B), v(C)))",
@@ -103,7 +107,7 @@ const STATEMENTS: &[&str] = &[
     "V[B % #V + 1] = {v(A), v(C), x = v(D), err = v(A)}",
     "pcall(function() v(A)[v(B)] = v(C) end)",
 ];
-/// Statements that do not end, or hardly.
+/// Statements that run forever or for a very long time.
 const ENDLESS: &[&str] = &[
     "while true do $ end",
     "while true do pcall(function() while true do end end) end",
@@ -123,16 +127,18 @@ fn statement(rng: &mut Rng, depth: u32) -> String {
     fill(&template, rng, depth)
 }
 
-/// Puts numbers and statements in their places.
+/// Replaces the number and statement placeholders in `template`.
 fn fill(template: &str, rng: &mut Rng, depth: u32) -> String {
     let mut out = String::new();
     let bytes = template.as_bytes();
     for (i, c) in template.char_indices() {
-        let alone = |at: Option<&u8>| !at.is_some_and(u8::is_ascii_alphanumeric);
+        let is_boundary = |at: Option<&u8>| !at.is_some_and(u8::is_ascii_alphanumeric);
         match c {
             '$' if depth > 0 => out.push_str(&statement(rng, depth - 1)),
             '$' => {}
-            'A'..='D' if alone(i.checked_sub(1).map(|i| &bytes[i])) && alone(bytes.get(i + 1)) => {
+            'A'..='D'
+                if is_boundary(i.checked_sub(1).map(|i| &bytes[i])) && is_boundary(bytes.get(i + 1)) =>
+            {
                 out.push_str(&rng.below(1000).to_string());
             }
             _ => out.push(c),
@@ -158,10 +164,10 @@ fn fuzz(scripts: u64) {
     let seed = from_environment("AIKV_SEED").unwrap_or(20_261_217);
     let scripts = from_environment("AIKV_SCRIPTS").unwrap_or(scripts);
     println!("seed {seed}, {scripts} scripts");
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temporary directory");
     let options =
         ["--save", "", "--busy-reply-threshold", "50", "--lua-memory-limit", "64mb", "--loglevel", "warning"];
-    let server = Running::aikv(dir.path(), &options);
+    let server = ServerProcess::aikv(dir.path(), &options);
     let (mut caller, mut other) = (server.connect(), server.connect());
     for line in ["SET k v", "HSET h a 1 b 2", "ZADD z 1 a 2.5 b", "SADD s 1 2 3", "XADD x 1-1 a b"] {
         other.line(line);
@@ -174,7 +180,7 @@ fn fuzz(scripts: u64) {
         let log = || std::fs::read_to_string(dir.path().join("server.log")).unwrap_or_default();
         match end {
             Ok(was_killed) => killed += u64::from(was_killed),
-            Err(why) => panic!("script {number} of seed {seed}: {why}\n{code}\n{}", log()),
+            Err(error) => panic!("script {number} of seed {seed}: {error}\n{code}\n{}", log()),
         }
         if number % 20 == 0 {
             let used: u64 = other.info("used_memory").parse().expect("a number");
@@ -188,25 +194,26 @@ fn fuzz(scripts: u64) {
     );
 }
 
-/// Runs a script, and stops it if it is long: whether it was. The error says what is wrong.
+/// Runs a script and kills it if the server becomes busy. Returns whether it was killed, or a description of
+/// the failure.
 fn run(caller: &mut Client, other: &mut Client, code: &str) -> Result<bool, String> {
-    let gone = || "the server has ended, or does not answer".to_owned();
-    // A script that has written cannot be stopped.
-    caller.send(&[b"EVAL_RO", code.as_bytes(), b"0"]).ok_or_else(gone)?;
-    let begin = Instant::now();
+    let server_gone = || "the server has exited or is not responding".to_owned();
+    // Use EVAL_RO, because a script that has written cannot be killed.
+    caller.send(&[b"EVAL_RO", code.as_bytes(), b"0"]).ok_or_else(server_gone)?;
+    let start = Instant::now();
     let is_busy = |reply: &Reply| matches!(reply, Reply::Error(text) if text.starts_with("BUSY"));
-    let busy = is_busy(&other.try_call(&[b"PING"]).ok_or_else(gone)?);
+    let busy = is_busy(&other.try_call(&[b"PING"]).ok_or_else(server_gone)?);
     if busy {
-        other.try_call(&[b"SCRIPT", b"KILL"]).ok_or_else(gone)?;
+        other.try_call(&[b"SCRIPT", b"KILL"]).ok_or_else(server_gone)?;
     }
-    let reply = caller.read().ok_or_else(gone)?;
+    let reply = caller.read().ok_or_else(server_gone)?;
     if let Reply::Error(text) = &reply
         && text.starts_with("ERR Error compiling")
     {
         return Err(text.clone());
     }
-    let took = begin.elapsed();
-    if took > KILL_PATIENCE { Err(format!("it took {took:?}")) } else { Ok(busy) }
+    let elapsed = start.elapsed();
+    if elapsed > KILL_TIMEOUT { Err(format!("it took {elapsed:?}")) } else { Ok(busy) }
 }
 
 #[test]

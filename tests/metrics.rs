@@ -1,5 +1,5 @@
-//! The port for Prometheus and people: names that dashboards ask for, health, who may look, strange requests, the
-//! page in a real browser, and the keys that HOTKEYS and the page show.
+//! Tests of the metrics port: Prometheus metric names, the health check, access control, malformed requests,
+//! the dashboard in a real browser, and hot and big key reporting.
 
 #[path = "support/browser.rs"]
 mod browser;
@@ -10,62 +10,62 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use support::port::free_port;
-use support::{PATIENCE, Reply, Running, must_have};
+use support::{Reply, ServerProcess, TEST_TIMEOUT, must_have};
 use tempfile::TempDir;
 
 /// A server with a metrics port.
-struct Site {
-    server: Running,
+struct MetricsServer {
+    server: ServerProcess,
     port: u16,
     dir: TempDir,
 }
 
-impl Site {
-    fn start(args: &[&str]) -> Site {
+impl MetricsServer {
+    fn start(args: &[&str]) -> MetricsServer {
         let (dir, port) = (TempDir::new().expect("a directory"), free_port());
-        let server = Site::serve(&dir, port, args);
-        let site = Site { server, port, dir };
-        site.wait_for("/health", "200 OK");
-        site
+        let server = MetricsServer::serve(&dir, port, args);
+        let fixture = MetricsServer { server, port, dir };
+        fixture.wait_for("/health", "200 OK");
+        fixture
     }
 
-    fn serve(dir: &TempDir, port: u16, args: &[&str]) -> Running {
+    fn serve(dir: &TempDir, port: u16, args: &[&str]) -> ServerProcess {
         let port = port.to_string();
         let mut all = vec!["--metrics-port", port.as_str()];
         all.extend_from_slice(args);
-        Running::aikv(dir.path(), &all)
+        ServerProcess::aikv(dir.path(), &all)
     }
 
-    /// Sends bytes; all that is answered.
-    fn say(&self, bytes: &[u8]) -> String {
+    /// Sends raw bytes and returns the complete response.
+    fn send_raw(&self, bytes: &[u8]) -> String {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).expect("the port is open");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a time limit");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("set the read timeout");
         let _closed = stream.write_all(bytes);
-        let mut answer = Vec::new();
-        let _closed = stream.read_to_end(&mut answer);
-        String::from_utf8_lossy(&answer).into_owned()
+        let mut response = Vec::new();
+        let _closed = stream.read_to_end(&mut response);
+        String::from_utf8_lossy(&response).into_owned()
     }
 
     fn get(&self, path: &str) -> String {
-        self.say(format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\n\r\n", self.port).as_bytes())
+        self.send_raw(format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\n\r\n", self.port).as_bytes())
     }
 
-    /// Waits until a page has a text: figures are up to a second old.
+    /// Polls `path` until the response contains `text`. The metrics snapshot can be up to a second old.
     fn wait_for(&self, path: &str, text: &str) -> String {
-        let begin = Instant::now();
+        let start = Instant::now();
         loop {
             let page = self.get(path);
             if page.contains(text) {
                 return page;
             }
-            assert!(begin.elapsed() < PATIENCE, "{path} has no {text}:\n{page}");
+            assert!(start.elapsed() < TEST_TIMEOUT, "{path} has no {text}:\n{page}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 }
 
-/// What the dashboards and alerts that come with redis_exporter ask for, and those most used beside them.
-const ASKED: &[&str] = &[
+/// Metrics used by the dashboards and alerts of redis_exporter, and other commonly used ones.
+const REQUIRED_METRICS: &[&str] = &[
     "redis_blocked_clients",
     "redis_commands_duration_seconds_total",
     "redis_commands_total",
@@ -102,31 +102,31 @@ const ASKED: &[&str] = &[
 ];
 
 #[test]
-fn dashboards_find_all_names_they_ask_for() {
-    // A replica has all of them; its primary need not be there.
-    let site = Site::start(&[]);
-    let mut client = site.server.connect();
+fn exposition_has_metrics_required_by_dashboards() {
+    // Only a replica exports all of the metrics. Its primary does not have to exist.
+    let fixture = MetricsServer::start(&[]);
+    let mut client = fixture.server.connect();
     client.line("SET a 1");
     client.line("GET a");
     client.line("REPLICAOF 127.0.0.1 1");
-    let text = site.wait_for("/metrics", "redis_master_link_up{");
-    for name in ASKED {
+    let text = fixture.wait_for("/metrics", "redis_master_link_up{");
+    for name in REQUIRED_METRICS {
         let has = |line: &str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
         assert!(text.lines().any(has), "{name} is missing");
     }
     assert!(text.contains("redis_commands_total{cmd=\"set\"} 1\n"), "{text}");
     assert!(text.contains("redis_db_keys{db=\"db0\"} 1\n"));
-    well_formed(text.split_once("\r\n\r\n").expect("a head").1);
+    assert_well_formed(text.split_once("\r\n\r\n").expect("a head").1);
 }
 
-/// Every line is a remark or `name{labels} number`, the lines of a name stand together behind its type, and no
-/// sample comes twice.
-fn well_formed(text: &str) {
+/// Asserts that every line is a comment or `name{labels} number`, that the samples of a family follow its
+/// TYPE line, and that no sample is repeated.
+fn assert_well_formed(text: &str) {
     let (mut family, mut seen) = (String::new(), std::collections::HashSet::new());
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# TYPE ") {
             family = rest.split(' ').next().expect("a name").to_owned();
-            assert!(seen.insert(format!("# {family}")), "{family} comes twice");
+            assert!(seen.insert(format!("# {family}")), "{family} is declared twice");
         } else if !line.starts_with("# HELP ") {
             let (sample, value) = line.rsplit_once(' ').expect("a value");
             assert!(value.parse::<f64>().is_ok(), "{line}");
@@ -136,13 +136,13 @@ fn well_formed(text: &str) {
 }
 
 #[test]
-fn strange_requests_are_answered_and_hold_up_nobody() {
-    let site = Site::start(&[]);
-    // More connections than there is room for, which say nothing.
-    let silent: Vec<_> = (0..100).map(|_| TcpStream::connect(("127.0.0.1", site.port))).collect();
-    let begin = Instant::now();
-    assert!(site.get("/health").ends_with("ready\n"));
-    let answers: [(&[u8], &str); 9] = [
+fn malformed_and_idle_requests_do_not_block_others() {
+    let fixture = MetricsServer::start(&[]);
+    // Open more idle connections than the limit allows.
+    let idle: Vec<_> = (0..100).map(|_| TcpStream::connect(("127.0.0.1", fixture.port))).collect();
+    let start = Instant::now();
+    assert!(fixture.get("/health").ends_with("ready\n"));
+    let cases: [(&[u8], &str); 9] = [
         (b"PING\r\n", "400 Bad Request"),
         (b"*1\r\n$4\r\nPING\r\n", "400 Bad Request"),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "400 Bad Request"),
@@ -153,89 +153,89 @@ fn strange_requests_are_answered_and_hold_up_nobody() {
         (b"HEAD / HTTP/1.0\n\n", "200 OK"),
         (b"GET /data?since=99999999999999999999999&&=x HTTP/1.1\r\nHost: localhost\r\n\r\n", "200 OK"),
     ];
-    for (request, answer) in answers {
-        let got = site.say(request);
+    for (request, response) in cases {
+        let got = fixture.send_raw(request);
         let shown = String::from_utf8_lossy(request).into_owned();
-        assert!(got.starts_with(&format!("HTTP/1.1 {answer}\r\n")), "{shown}: {got:.200}");
+        assert!(got.starts_with(&format!("HTTP/1.1 {response}\r\n")), "{shown}: {got:.200}");
     }
     let long = [b"GET / HTTP/1.1\r\nX: ".to_vec(), vec![b'x'; 100_000]].concat();
-    assert!(site.say(&long).starts_with("HTTP/1.1 431 "));
-    assert!(begin.elapsed() < Duration::from_secs(9), "slow guests hold up others");
-    assert!(site.get("/").contains("<title>AiKv</title>"));
-    assert_eq!(site.server.connect().line("PING"), Reply::Text("PONG".to_owned()));
-    drop(silent);
+    assert!(fixture.send_raw(&long).starts_with("HTTP/1.1 431 "));
+    assert!(start.elapsed() < Duration::from_secs(9), "idle connections delayed other requests");
+    assert!(fixture.get("/").contains("<title>AiKv</title>"));
+    assert_eq!(fixture.server.connect().line("PING"), Reply::Text("PONG".to_owned()));
+    drop(idle);
 }
 
 #[test]
-fn a_password_and_foreign_names_keep_others_out() {
-    let refuses_foreign_sites = |site: &Site| {
-        let named = format!("GET /data HTTP/1.1\r\nHost: evil.example:{}\r\n\r\n", site.port);
+fn password_and_host_check_restrict_access() {
+    let assert_rejects_foreign_host = |fixture: &MetricsServer| {
+        let named = format!("GET /data HTTP/1.1\r\nHost: evil.example:{}\r\n\r\n", fixture.port);
         assert!(
-            site.say(named.as_bytes()).starts_with("HTTP/1.1 403 "),
-            "a foreign site could read the page"
+            fixture.send_raw(named.as_bytes()).starts_with("HTTP/1.1 403 "),
+            "/data is open to DNS rebinding"
         );
     };
-    refuses_foreign_sites(&Site::start(&["--protected-mode", "no"]));
-    let site = Site::start(&[]);
-    refuses_foreign_sites(&site);
-    assert!(site.get("/data").starts_with("HTTP/1.1 200 "));
-    site.server.connect().line("CONFIG SET metrics-password open:sesame");
-    site.wait_for("/metrics", "401 Unauthorized");
-    assert!(site.get("/health").ends_with("ready\n"), "health is no secret");
+    assert_rejects_foreign_host(&MetricsServer::start(&["--protected-mode", "no"]));
+    let fixture = MetricsServer::start(&[]);
+    assert_rejects_foreign_host(&fixture);
+    assert!(fixture.get("/data").starts_with("HTTP/1.1 200 "));
+    fixture.server.connect().line("CONFIG SET metrics-password open:sesame");
+    fixture.wait_for("/metrics", "401 Unauthorized");
+    assert!(fixture.get("/health").ends_with("ready\n"), "/health needs no password");
     // `prometheus:open:sesame` and `prometheus:sesame`.
     let with = |code: &str| {
-        site.say(format!("GET /metrics HTTP/1.1\r\nAuthorization: Basic {code}\r\n\r\n").as_bytes())
+        fixture.send_raw(format!("GET /metrics HTTP/1.1\r\nAuthorization: Basic {code}\r\n\r\n").as_bytes())
     };
     assert!(with("cHJvbWV0aGV1czpvcGVuOnNlc2FtZQ==").starts_with("HTTP/1.1 200 "));
     assert!(with("cHJvbWV0aGV1czpzZXNhbWU=").starts_with("HTTP/1.1 401 "));
 }
 
 #[test]
-fn where_clients_need_a_password_keys_are_not_shown_without_one() {
-    let site = Site::start(&["--slowlog-log-slower-than", "0"]);
-    let mut client = site.server.connect();
+fn requirepass_hides_keys_unless_metrics_password_is_set() {
+    let fixture = MetricsServer::start(&["--slowlog-log-slower-than", "0"]);
+    let mut client = fixture.server.connect();
     client.line("SET secret-key hidden-value");
-    site.wait_for("/data", "hidden-value");
+    fixture.wait_for("/data", "hidden-value");
     client.line("CONFIG SET requirepass x");
-    let page = site.wait_for("/data", "\"keys\":false");
+    let page = fixture.wait_for("/data", "\"keys\":false");
     assert!(page.contains("\"SET\"") && !page.contains("secret-key") && !page.contains("hidden-value"));
     client.line("CONFIG SET metrics-password y");
-    site.wait_for("/data", "401 Unauthorized");
+    fixture.wait_for("/data", "401 Unauthorized");
 }
 
 #[test]
-fn health_tells_what_is_wrong() {
-    let site = Site::start(&["--enable-debug-command", "yes"]);
-    let mut client = site.server.connect();
-    client.send(&[b"DEBUG", b"SLEEP", b"6"]).expect("it is sent");
-    site.wait_for("/health", "not ready: the server has been busy for");
+fn health_reports_stalled_main_thread() {
+    let fixture = MetricsServer::start(&["--enable-debug-command", "yes"]);
+    let mut client = fixture.server.connect();
+    client.send(&[b"DEBUG", b"SLEEP", b"6"]).expect("send the command");
+    fixture.wait_for("/health", "not ready: the server has been busy for");
     client.read();
-    site.wait_for("/health", "200 OK");
+    fixture.wait_for("/health", "200 OK");
 }
 
 #[test]
-fn the_page_draws_and_goes_on_after_a_restart() {
+fn dashboard_renders_and_recovers_after_restart() {
     if !must_have("chromium") {
         return;
     }
-    let mut site = Site::start(&["--enable-debug-command", "yes"]);
-    let mut client = site.server.connect();
+    let mut fixture = MetricsServer::start(&["--enable-debug-command", "yes"]);
+    let mut client = fixture.server.connect();
     client.line("CONFIG SET slowlog-log-slower-than 0");
     client.line("SET <b>busy</b> 1");
     let profile = TempDir::new().expect("a directory");
-    let mut page = Browser::open(&format!("http://127.0.0.1:{}/", site.port), profile.path());
+    let mut page = Browser::open(&format!("http://127.0.0.1:{}/", fixture.port), profile.path());
     page.wait_for("document.getElementById('state').textContent === 'ready'");
     page.wait_for("document.querySelectorAll('.plot path').length >= 15");
-    // While somebody looks, the busiest keys are found; what clients send stays text.
-    let begin = Instant::now();
+    // An open dashboard enables hot key sampling. Key names must be rendered as text, not as HTML.
+    let start = Instant::now();
     let found = "document.getElementById('tables').innerText.includes('<b>busy</b>') && !document.querySelector('td b')";
-    while page.ask(found) != "true" {
+    while page.evaluate(found) != "true" {
         (0..500).for_each(|_| drop(client.line("GET <b>busy</b>")));
-        assert!(begin.elapsed() < PATIENCE, "no busy key is shown");
+        assert!(start.elapsed() < TEST_TIMEOUT, "the hot key is not shown");
     }
-    site.server.kill();
+    fixture.server.kill();
     page.wait_for("document.getElementById('state').textContent.startsWith('no answer')");
-    site.server = Site::serve(&site.dir, site.port, &[]);
+    fixture.server = MetricsServer::serve(&fixture.dir, fixture.port, &[]);
     page.wait_for("document.getElementById('state').textContent === 'ready'");
     page.wait_for("rows.length > 3 && rows[rows.length - 1].at_ms > Date.now() - 4000");
 }
@@ -247,9 +247,9 @@ fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {
 }
 
 #[test]
-fn hotkeys_find_what_is_busy_and_info_what_is_big() {
-    let site = Site::start(&[]);
-    let mut client = site.server.connect();
+fn hotkeys_and_info_bigkeys_report_expected_keys() {
+    let fixture = MetricsServer::start(&[]);
+    let mut client = fixture.server.connect();
     assert_eq!(client.line("HOTKEYS GET"), Reply::Nil);
     assert_eq!(client.line("HOTKEYS STOP"), Reply::Nil);
     assert!(matches!(client.line("HOTKEYS START METRICS 2 CPU"), Reply::Error(_)));
@@ -270,17 +270,17 @@ fn hotkeys_find_what_is_busy_and_info_what_is_big() {
     assert_eq!(client.line("HOTKEYS RESET"), Reply::Text("OK".to_owned()));
     assert_eq!(client.line("HOTKEYS GET"), Reply::Nil);
 
-    let words: Vec<String> = (0..5000).map(|i| format!("member:{i}")).collect();
+    let members: Vec<String> = (0..5000).map(|i| format!("member:{i}")).collect();
     let mut add: Vec<&[u8]> = vec![b"SADD", b"big"];
-    add.extend(words.iter().map(|word| word.as_bytes()));
+    add.extend(members.iter().map(|member| member.as_bytes()));
     client.call(&add);
-    let begin = Instant::now();
+    let start = Instant::now();
     loop {
         let Reply::Text(text) = client.line("INFO bigkeys") else { panic!("a text") };
         if text.contains("bigkey0:db=0,bytes=") && text.contains("len=5000,type=set,key=\"big\"") {
             break;
         }
-        assert!(begin.elapsed() < PATIENCE, "no big key: {text}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "no big key: {text}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

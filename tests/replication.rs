@@ -1,8 +1,12 @@
-//! A primary and two replicas under load, to which bad things happen: processes are killed, stand still or
-//! change roles, links are cut, also in the middle of a full synchronization. After each round all three must
-//! have the same data, and what WAIT promised must be there: a write that one replica has is on the one that
-//! is furthest, a write that both have is on either. The seed is printed and can be given with `AIKV_SEED`;
-//! the long form (`--ignored`) has `AIKV_ROUNDS` rounds (200).
+//! Fault injection on a primary and two replicas under load. Processes are killed or suspended, roles change,
+//! and links are cut, including during a full resync.
+//!
+//! After each round, all three servers must have the same data, and the guarantee of `WAIT` must hold: a
+//! write acknowledged by one replica is on the replica with the highest offset, and a write acknowledged by
+//! both is on both.
+//!
+//! The seed is printed and can be set with `AIKV_SEED`. The long variant (`--ignored`) runs `AIKV_ROUNDS`
+//! rounds (default 200).
 
 mod support;
 
@@ -12,19 +16,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use support::door::Door;
-use support::{Client, Reply, Running};
+use support::door::FaultProxy;
+use support::{Client, Reply, ServerProcess};
 
-/// Connections that write.
+/// Number of writing connections.
 const WORKERS: usize = 4;
-/// Servers.
 const NODES: usize = 3;
-/// Everything that is waited for comes within that time, on a busy machine too.
-const PATIENCE: Duration = Duration::from_secs(40);
-/// Rounds with the same servers: then others begin, with other options.
-const ROUNDS_OF_TRIO: u64 = 8;
+/// Limit for every wait, generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(40);
+/// Number of rounds after which the servers are replaced by new ones with different options.
+const ROUNDS_PER_TRIO: u64 = 8;
 
-/// What workers send: `#` is one of few numbers, `%` any number, `$` some milliseconds.
+/// Command templates. `#` is a small number, `%` a large number and `$` a duration in milliseconds.
 const WRITES: &[&str] = &[
     "SET s:# %",
     "SET s:# % PX $",
@@ -73,161 +76,166 @@ const WRITES: &[&str] = &[
     "PUBLISH c %",
 ];
 
-/// Chosen elements and the time differ between servers: what came of them has to be sent.
+/// A nondeterministic script. Replicas stay consistent only if its effects are replicated instead of its
+/// source.
 const SCRIPT: &str = "redis.call('SADD', 'u:1', math.random(1000), redis.call('TIME')[2]) \
     redis.call('SPOP', 'u:1') redis.call('SET', KEYS[1], ARGV[1]) redis.call('SET', KEYS[2], ARGV[1])";
 
-/// What a worker did to its mark, a key that gets rising numbers.
+/// The increasing sequence numbers that a worker wrote to its marker key.
 #[derive(Default, Clone)]
 struct History {
     /// The last number sent.
     sent: u64,
-    /// The last number that was acknowledged, that one replica has, and that both have.
-    kept: [u64; NODES],
+    /// The last number acknowledged by the primary, by one replica and by both replicas.
+    acked: [u64; NODES],
 }
 
-fn one_of<T: Copy>(choices: &mut Rng, list: &[T]) -> T {
-    list[choices.below(list.len() as u64) as usize]
+fn one_of<T: Copy>(rng: &mut Rng, list: &[T]) -> T {
+    list[rng.below(list.len() as u64) as usize]
 }
 
-// ---- the load ----
+// ---- workload ----
 
-/// Workers at a primary.
-struct Load {
+/// Worker threads that write to a primary.
+struct Workload {
     stop: Arc<AtomicBool>,
     workers: Vec<JoinHandle<History>>,
 }
 
-impl Load {
-    fn start(server: &Running, histories: &[History], choices: &mut Rng) -> Load {
+impl Workload {
+    fn start(server: &ServerProcess, histories: &[History], rng: &mut Rng) -> Workload {
         let stop = Arc::new(AtomicBool::new(false));
         let start = |(worker, history): (usize, &History)| {
             let (client, history) = (server.connect(), history.clone());
-            let (stop, seed) = (Arc::clone(&stop), Rng::from_seed(choices.below(u64::MAX)));
-            std::thread::spawn(move || work(client, worker, history, seed, &stop))
+            let (stop, seed) = (Arc::clone(&stop), Rng::from_seed(rng.below(u64::MAX)));
+            std::thread::spawn(move || run_worker(client, worker, history, seed, &stop))
         };
         let workers = histories.iter().enumerate().map(start).collect();
-        Load { stop, workers }
+        Workload { stop, workers }
     }
 
-    fn end(self) -> Vec<History> {
+    fn finish(self) -> Vec<History> {
         self.stop.store(true, Ordering::Relaxed);
         self.workers.into_iter().map(|worker| worker.join().expect("no worker fails")).collect()
     }
 }
 
-/// Writes until it is to stop, or the server is gone or a replica.
-fn work(
+/// Writes until `stop` is set, or the server is gone or has become a replica.
+fn run_worker(
     mut client: Client,
     worker: usize,
     mut history: History,
-    mut choices: Rng,
+    mut rng: Rng,
     stop: &AtomicBool,
 ) -> History {
     while !stop.load(Ordering::Relaxed) {
-        let going_on = match choices.below(12) {
-            0 => mark(&mut client, worker, &mut history, &mut choices),
-            1 => twins(&mut client, worker, &mut choices),
+        let can_continue = match rng.below(12) {
+            0 => write_marker(&mut client, worker, &mut history, &mut rng),
+            1 => write_twins(&mut client, worker, &mut rng),
             2 => {
-                // So much is soon more than is kept for replicas that come back.
-                let value = vec![b'x'; choices.below(20_000) as usize];
-                is_fine(client.try_call(&[b"SET", format!("big:{}", choices.below(50)).as_bytes(), &value]))
+                // Large values quickly overflow the backlog.
+                let value = vec![b'x'; rng.below(20_000) as usize];
+                is_still_primary(client.try_call(&[
+                    b"SET",
+                    format!("big:{}", rng.below(50)).as_bytes(),
+                    &value,
+                ]))
             }
-            _ => is_fine(line(&mut client, &made(&mut choices))),
+            _ => is_still_primary(line(&mut client, &random_command(&mut rng))),
         };
-        if !going_on {
+        if !can_continue {
             break;
         }
     }
     history
 }
 
-fn made(choices: &mut Rng) -> String {
-    let template = one_of(choices, WRITES);
-    let word = |letter: char| match letter {
-        '#' => choices.below(5).to_string(),
-        '%' => choices.below(100_000).to_string(),
-        '$' => (1 + choices.below(300)).to_string(),
+fn random_command(rng: &mut Rng) -> String {
+    let template = one_of(rng, WRITES);
+    let expand = |symbol: char| match symbol {
+        '#' => rng.below(5).to_string(),
+        '%' => rng.below(100_000).to_string(),
+        '$' => (1 + rng.below(300)).to_string(),
         other => other.to_string(),
     };
-    template.chars().map(word).collect()
+    template.chars().map(expand).collect()
 }
 
 fn line(client: &mut Client, line: &str) -> Option<Reply> {
     client.try_call(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
 }
 
-/// Whether the server is there and a primary.
-fn is_fine(reply: Option<Reply>) -> bool {
-    const ENDS: [&str; 4] = ["READONLY", "UNBLOCKED", "EXECABORT", "MASTERDOWN"];
+/// Returns true if the reply shows that the server is reachable and still a primary.
+fn is_still_primary(reply: Option<Reply>) -> bool {
+    const ROLE_ERRORS: [&str; 4] = ["READONLY", "UNBLOCKED", "EXECABORT", "MASTERDOWN"];
     match reply {
         None => false,
-        Some(Reply::Error(text)) => !ENDS.iter().any(|end| text.starts_with(end)),
+        Some(Reply::Error(text)) => !ROLE_ERRORS.iter().any(|prefix| text.starts_with(prefix)),
         Some(_) => true,
     }
 }
 
-/// Gives the mark its next number and asks who has it.
-fn mark(client: &mut Client, worker: usize, history: &mut History, choices: &mut Rng) -> bool {
-    if !is_fine(line(client, "SELECT 0")) {
+/// Writes the next number to the worker's marker key and uses `WAIT` to count the replicas that have it.
+fn write_marker(client: &mut Client, worker: usize, history: &mut History, rng: &mut Rng) -> bool {
+    if !is_still_primary(line(client, "SELECT 0")) {
         return false;
     }
     history.sent += 1;
     let number = history.sent;
     match line(client, &format!("SET mark:{worker} {number}")) {
-        Some(Reply::Text(_)) => history.kept[0] = number,
-        other => return is_fine(other),
+        Some(Reply::Text(_)) => history.acked[0] = number,
+        other => return is_still_primary(other),
     }
-    match line(client, &format!("WAIT {} {}", 1 + choices.below(2), 1 + choices.below(300))) {
+    match line(client, &format!("WAIT {} {}", 1 + rng.below(2), 1 + rng.below(300))) {
         Some(Reply::Int(replicas)) => {
             let replicas = usize::try_from(replicas).expect("a number of replicas");
-            history.kept[..=replicas.min(NODES - 1)].fill(number);
+            history.acked[..=replicas.min(NODES - 1)].fill(number);
             true
         }
-        other => is_fine(other),
+        other => is_still_primary(other),
     }
 }
 
-/// Writes two keys that are always the same.
-fn twins(client: &mut Client, worker: usize, choices: &mut Rng) -> bool {
-    let value = choices.below(1 << 30).to_string();
+/// Atomically writes the same value to two keys.
+fn write_twins(client: &mut Client, worker: usize, rng: &mut Rng) -> bool {
+    let value = rng.below(1 << 30).to_string();
     let (one, other) = (format!("twin:{worker}"), format!("twin:{worker}:other"));
-    if !is_fine(line(client, "SELECT 0")) {
+    if !is_still_primary(line(client, "SELECT 0")) {
         return false;
     }
-    if choices.below(2) == 0 {
+    if rng.below(2) == 0 {
         let args = [SCRIPT, "2", &one, &other, &value].map(str::as_bytes);
-        return is_fine(client.try_call(&[&[&b"EVAL"[..]], &args[..]].concat()));
+        return is_still_primary(client.try_call(&[&[&b"EVAL"[..]], &args[..]].concat()));
     }
     let requests = ["MULTI".to_owned(), format!("SET {one} {value}"), format!("SET {other} {value}")];
-    requests.iter().chain([&"EXEC".to_owned()]).all(|request| is_fine(line(client, request)))
+    requests.iter().chain([&"EXEC".to_owned()]).all(|request| is_still_primary(line(client, request)))
 }
 
-// ---- the servers ----
+// ---- servers ----
 
-/// A server, which may be down.
+/// A server, which may be down, and the proxy through which its replicas connect.
 struct Node {
     dir: tempfile::TempDir,
-    running: Option<Running>,
-    door: Door,
+    running: Option<ServerProcess>,
+    proxy: FaultProxy,
 }
 
 impl Node {
     fn client(&self) -> Client {
-        self.running.as_ref().expect("it runs").connect()
+        self.running.as_ref().expect("the server is running").connect()
     }
 
     fn info(&self, field: &str) -> String {
         self.client().info(field)
     }
 
-    /// Up to where it has the stream.
+    /// Returns the server's replication offset.
     fn offset(&self) -> u64 {
         self.info("master_repl_offset").parse().expect("an offset")
     }
 
     fn signal(&self, signal: i32) {
-        support::signal(self.running.as_ref().expect("it runs").child.id(), signal);
+        support::signal(self.running.as_ref().expect("the server is running").child.id(), signal);
     }
 
     fn log(&self) -> String {
@@ -241,16 +249,16 @@ struct Trio {
     primary: usize,
     options: Vec<String>,
     histories: Vec<History>,
-    choices: Rng,
+    rng: Rng,
 }
 
 impl Trio {
     fn start(seed: u64) -> Trio {
-        let mut choices = Rng::from_seed(seed);
+        let mut rng = Rng::from_seed(seed);
         let mut options: Vec<String> = "--save|--enable-debug-command yes --repl-diskless-sync-delay 0 \
             --replica-announce-ip 127.0.0.1"
             .split(' ')
-            .flat_map(|word| word.split('|'))
+            .flat_map(|arg| arg.split('|'))
             .map(str::to_owned)
             .collect();
         options.insert(1, String::new());
@@ -262,52 +270,52 @@ impl Trio {
             ("--repl-backlog-size", &["16kb", "200kb", "10mb"]),
         ];
         for (name, values) in varied {
-            options.extend([(*name).to_owned(), one_of(&mut choices, values).to_owned()]);
+            options.extend([(*name).to_owned(), one_of(&mut rng, values).to_owned()]);
         }
         println!("AIKV_SEED={seed}: {}", options.join(" "));
         let node = |_| Node {
             dir: tempfile::TempDir::new().expect("a directory"),
             running: None,
-            door: Door::new(),
+            proxy: FaultProxy::new(),
         };
         let nodes = (0..NODES).map(node).collect();
         let histories = vec![History::default(); WORKERS];
-        let mut trio = Trio { nodes, primary: 0, options, histories, choices };
+        let mut trio = Trio { nodes, primary: 0, options, histories, rng };
         (0..NODES).for_each(|node| trio.start_node(node, &[]));
-        // So much that a full synchronization takes its time.
+        // Load enough data for a fault to hit in the middle of a full resync.
         let mut primary = trio.nodes[0].client();
         let value = vec![b'v'; 1000];
         for number in 0..2_000 {
             primary.send(&[b"SET", format!("old:{number}").as_bytes(), &value]).expect("it is there");
         }
         (0..2_000).for_each(|_| drop(primary.read()));
-        trio.follow_primary();
+        trio.attach_replicas();
         trio
     }
 
-    fn has(&self, name: &str, value: &str) -> bool {
+    fn has_option(&self, name: &str, value: &str) -> bool {
         self.options.windows(2).any(|pair| pair == [name, value])
     }
 
     fn start_node(&mut self, node: usize, more: &[&str]) {
-        let Node { dir, running, door } = &mut self.nodes[node];
+        let Node { dir, running, proxy: door } = &mut self.nodes[node];
         let port = door.port.to_string();
         let options = self.options.iter().map(String::as_str);
         let args: Vec<&str> =
             options.chain(["--replica-announce-port", &port]).chain(more.iter().copied()).collect();
-        let server = Running::aikv(dir.path(), &args);
-        door.lead_to(server.port);
+        let server = ServerProcess::aikv(dir.path(), &args);
+        door.set_target(server.port);
         *running = Some(server);
     }
 
     fn kill(&mut self, node: usize) {
-        self.nodes[node].running.take().expect("it runs").kill();
-        self.nodes[node].door.cut();
+        self.nodes[node].running.take().expect("the server is running").kill();
+        self.nodes[node].proxy.cut();
     }
 
-    fn follow(&self, node: usize, primary: usize) {
-        let request = format!("REPLICAOF 127.0.0.1 {}", self.nodes[primary].door.port);
-        // While it loads it takes no orders.
+    fn replicate_from(&self, node: usize, primary: usize) {
+        let request = format!("REPLICAOF 127.0.0.1 {}", self.nodes[primary].proxy.port);
+        // The server rejects `REPLICAOF` while it is loading.
         self.wait_for("REPLICAOF", || {
             matches!(self.nodes[node].client().line(&request), Reply::Text(text) if text.starts_with("OK"))
         });
@@ -317,33 +325,33 @@ impl Trio {
         (0..NODES).filter(|node| *node != self.primary).collect()
     }
 
-    fn follow_primary(&self) {
-        self.replicas().into_iter().for_each(|node| self.follow(node, self.primary));
+    fn attach_replicas(&self) {
+        self.replicas().into_iter().for_each(|node| self.replicate_from(node, self.primary));
     }
 
-    fn a_replica(&mut self) -> usize {
+    fn random_replica(&mut self) -> usize {
         let replicas = self.replicas();
-        one_of(&mut self.choices, &replicas)
+        one_of(&mut self.rng, &replicas)
     }
 
-    fn door(&self) -> &Door {
-        &self.nodes[self.primary].door
+    fn proxy(&self) -> &FaultProxy {
+        &self.nodes[self.primary].proxy
     }
 
     fn pause(&mut self, ms: u64) {
-        std::thread::sleep(Duration::from_millis(self.choices.below(ms)));
+        std::thread::sleep(Duration::from_millis(self.rng.below(ms)));
     }
 
-    fn load(&mut self) -> Load {
-        let server = self.nodes[self.primary].running.as_ref().expect("it runs");
-        Load::start(server, &self.histories, &mut self.choices)
+    fn start_workload(&mut self) -> Workload {
+        let server = self.nodes[self.primary].running.as_ref().expect("the server is running");
+        Workload::start(server, &self.histories, &mut self.rng)
     }
 
-    /// Waits until something is so.
-    fn wait_for(&self, what: &str, mut is_so: impl FnMut() -> bool) {
-        let begin = Instant::now();
-        while !is_so() {
-            assert!(begin.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}\n{}", self.state());
+    /// Polls until `condition` holds, and panics after [`TIMEOUT`].
+    fn wait_for(&self, what: &str, mut condition: impl FnMut() -> bool) {
+        let started = Instant::now();
+        while !condition() {
+            assert!(started.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}\n{}", self.state());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -357,115 +365,116 @@ impl Trio {
     }
 }
 
-// ---- what happens ----
+// ---- faults ----
 
-/// One round; what it was.
-fn happen(trio: &mut Trio) -> &'static str {
-    let load = trio.load();
+/// Runs one round with a random fault and returns a description of the fault.
+fn run_fault_round(trio: &mut Trio) -> &'static str {
+    let load = trio.start_workload();
     trio.pause(250);
-    let kind = trio.choices.below(8);
-    // Who loses the primary needs its replicas' word for what is there.
+    let kind = trio.rng.below(8);
+    // When the primary is lost, only writes acknowledged by replicas are guaranteed to survive.
     match kind {
         0 | 1 => {
-            let node = trio.a_replica();
+            let node = trio.random_replica();
             trio.kill(node);
             trio.pause(100);
-            let cut = 1_000 << trio.choices.below(12);
-            trio.door().cut_after(cut);
-            let port = trio.door().port.to_string();
-            let follows = format!("127.0.0.1 {port}");
-            trio.start_node(node, &["--replicaof", &follows]);
+            let cut = 1_000 << trio.rng.below(12);
+            trio.proxy().cut_after(cut);
+            let port = trio.proxy().port.to_string();
+            let replicaof = format!("127.0.0.1 {port}");
+            trio.start_node(node, &["--replicaof", &replicaof]);
             trio.pause(200);
-            trio.histories = load.end();
+            trio.histories = load.finish();
             "a replica was killed"
         }
         2 | 3 => {
             let old = trio.primary;
-            if trio.choices.below(2) == 0 && !trio.has("--repl-backlog-size", "16kb") {
-                // Replicas are not equally far then. Where little is kept they might be loading all data.
-                trio.door().cut();
+            if trio.rng.below(2) == 0 && !trio.has_option("--repl-backlog-size", "16kb") {
+                // Cut the links first, so that the replicas have different offsets. Skip this with a small
+                // backlog, where it could leave them in a full resync.
+                trio.proxy().cut();
                 trio.pause(30);
             }
             trio.kill(old);
-            trio.histories = load.end();
+            trio.histories = load.finish();
             promote(trio);
-            let load = trio.load();
+            let load = trio.start_workload();
             trio.pause(100);
             trio.start_node(old, &[]);
             trio.pause(50);
-            trio.follow(old, trio.primary);
+            trio.replicate_from(old, trio.primary);
             trio.pause(100);
-            trio.histories = load.end();
+            trio.histories = load.finish();
             "the primary was killed"
         }
         4 => {
-            let node = trio.choices.below(NODES as u64) as usize;
+            let node = trio.rng.below(NODES as u64) as usize;
             trio.nodes[node].signal(libc::SIGSTOP);
             trio.pause(400);
             trio.nodes[node].signal(libc::SIGCONT);
-            trio.histories = load.end();
-            "a server stood still"
+            trio.histories = load.finish();
+            "a server was suspended"
         }
         5 => {
-            for _ in 0..=trio.choices.below(3) {
-                trio.door().cut();
+            for _ in 0..=trio.rng.below(3) {
+                trio.proxy().cut();
                 trio.pause(60);
-                let bytes = 100 << trio.choices.below(14);
-                trio.door().cut_after(bytes);
+                let bytes = 100 << trio.rng.below(14);
+                trio.proxy().cut_after(bytes);
                 trio.pause(200);
             }
-            trio.histories = load.end();
+            trio.histories = load.finish();
             "links were cut"
         }
-        6 if trio.has("--appendonly", "yes") => {
-            // It comes back with all it acknowledged, and goes on as the primary.
+        6 if trio.has_option("--appendonly", "yes") => {
+            // The primary recovers all acknowledged writes from its AOF and keeps its role.
             let primary = trio.primary;
             trio.kill(primary);
-            trio.histories = load.end();
+            trio.histories = load.finish();
             trio.start_node(primary, &[]);
-            let load = trio.load();
+            let load = trio.start_workload();
             trio.pause(200);
-            trio.histories = load.end();
-            "the primary was started anew"
+            trio.histories = load.finish();
+            "the primary was restarted"
         }
         _ => {
-            hand_over(trio);
-            trio.histories = load.end();
+            run_failover(trio);
+            trio.histories = load.finish();
             "the roles were changed"
         }
     }
 }
 
-/// The replica that is furthest takes the place of a primary that is gone.
+/// Promotes the replica with the highest offset after the primary was killed.
 fn promote(trio: &mut Trio) {
     let offset = |node: &usize| trio.nodes[*node].offset();
     let furthest = trio.replicas().into_iter().max_by_key(offset).expect("there are replicas");
     for node in trio.replicas() {
-        // Both have what both acknowledged.
-        check_marks(trio, node, if node == furthest { 1 } else { 2 });
+        // Even the other replica must have the writes that both acknowledged.
+        check_markers(trio, node, if node == furthest { 1 } else { 2 });
     }
     assert_eq!(trio.nodes[furthest].client().line("REPLICAOF NO ONE"), Reply::Text("OK".into()));
     trio.primary = furthest;
-    check_marks(trio, furthest, 1);
+    check_markers(trio, furthest, 1);
     for worker in 0..WORKERS {
         let Reply::Text(found) = trio.nodes[furthest].client().line(&format!("GET mark:{worker}")) else {
             continue;
         };
         let found = found.parse().expect("a number");
-        trio.histories[worker].kept = [found, 0, 0];
+        trio.histories[worker].acked = [found, 0, 0];
     }
     for node in trio.replicas().into_iter().filter(|node| trio.nodes[*node].running.is_some()) {
-        trio.follow(node, furthest);
+        trio.replicate_from(node, furthest);
     }
 }
 
-/// FAILOVER. Who followed the old primary follows it still, until the round ends.
-fn hand_over(trio: &mut Trio) {
+/// Runs `FAILOVER`. The third server remains a replica of the old primary until the round ends.
+fn run_failover(trio: &mut Trio) {
     let old = trio.primary;
-    let target = trio.a_replica();
-    let request = match trio.choices.below(2) {
+    let target = trio.random_replica();
+    let request = match trio.rng.below(2) {
         0 => "FAILOVER".to_owned(),
-        _ => format!("FAILOVER TO 127.0.0.1 {}", trio.nodes[target].door.port),
+        _ => format!("FAILOVER TO 127.0.0.1 {}", trio.nodes[target].proxy.port),
     };
     trio.wait_for("FAILOVER", || trio.nodes[old].client().line(&request) == Reply::Text("OK".into()));
     trio.wait_for("the end of the failover", || {
@@ -473,13 +482,13 @@ fn hand_over(trio: &mut Trio) {
     });
     let new = trio.replicas().into_iter().find(|node| trio.nodes[*node].info("role") == "master");
     trio.primary = new.unwrap_or(old);
-    assert!(new.is_some(), "nobody took over\n{}", trio.state());
+    assert!(new.is_some(), "no replica was promoted\n{}", trio.state());
 }
 
-// ---- what must be ----
+// ---- invariants ----
 
-/// Checks that a server has what so many replicas acknowledged, and no half of a unit.
-fn check_marks(trio: &Trio, node: usize, replicas: usize) {
+/// Checks that a server has every write acknowledged by `replicas` replicas, and no partial execution unit.
+fn check_markers(trio: &Trio, node: usize, replicas: usize) {
     let mut client = trio.nodes[node].client();
     for (worker, history) in trio.histories.iter().enumerate() {
         let found = match client.line(&format!("GET mark:{worker}")) {
@@ -488,9 +497,9 @@ fn check_marks(trio: &Trio, node: usize, replicas: usize) {
             other => panic!("{other:?}"),
         };
         assert!(
-            (history.kept[replicas]..=history.sent).contains(&found),
+            (history.acked[replicas]..=history.sent).contains(&found),
             "mark:{worker} is {found} on {node}, kept by {replicas} replicas: {:?}, sent {}\n{}",
-            history.kept,
+            history.acked,
             history.sent,
             trio.state()
         );
@@ -500,7 +509,7 @@ fn check_marks(trio: &Trio, node: usize, replicas: usize) {
     }
 }
 
-/// Waits until all have the whole stream, and checks that they have the same data.
+/// Waits until the replicas reach the primary's offset, then checks that all datasets are equal.
 fn check_equal(trio: &Trio) {
     let digest = |node: &Node| node.client().line("DEBUG DIGEST");
     trio.wait_for("replicas have everything", || {
@@ -510,20 +519,20 @@ fn check_equal(trio: &Trio) {
             info("master_link_status") == "up" && info("slave_repl_offset") == end.to_string()
         })
     });
-    // Keys whose time is over go when the primary says so: that may still be on its way.
-    let begin = Instant::now();
+    // Replicas delete expired keys only on the primary's `DEL`, which may still be in flight.
+    let started = Instant::now();
     loop {
         let digests: Vec<Reply> = trio.nodes.iter().map(digest).collect();
         if digests.iter().all(|digest| *digest == digests[0]) {
             return;
         }
-        let late = begin.elapsed() > PATIENCE / 4;
+        let late = started.elapsed() > TIMEOUT / 4;
         assert!(!late, "the data differs: {digests:?}\n{}\n{}", differences(trio), trio.state());
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Keys that are not the same everywhere.
+/// Lists the keys whose value or expire time differs between the servers.
 fn differences(trio: &Trio) -> String {
     let mut clients: Vec<Client> = trio.nodes.iter().map(Node::client).collect();
     let mut found = Vec::new();
@@ -531,18 +540,20 @@ fn differences(trio: &Trio) -> String {
         let mut keys = std::collections::BTreeSet::new();
         for client in &mut clients {
             client.line(&format!("SELECT {db}"));
-            let Reply::Array(all) = client.line("KEYS *") else { panic!("KEYS gives keys") };
+            let Reply::Array(all) = client.line("KEYS *") else { panic!("KEYS must return an array") };
             keys.extend(all.into_iter().map(|key| format!("{key:?}")));
         }
         for key in keys {
             let name = key.trim_start_matches("Text(\"").trim_end_matches("\")");
-            let mut ask = |request: &str| -> Vec<Reply> {
+            let mut query_all = |request: &str| -> Vec<Reply> {
                 clients.iter_mut().map(|client| client.line(&format!("{request} {name}"))).collect()
             };
-            let digests = ask("DEBUG DIGEST-VALUE");
-            let ends = ask("PEXPIRETIME");
-            if digests.iter().any(|one| *one != digests[0]) || ends.iter().any(|one| *one != ends[0]) {
-                found.push(format!("db {db} {name}: {digests:?} {ends:?}"));
+            let digests = query_all("DEBUG DIGEST-VALUE");
+            let expire_times = query_all("PEXPIRETIME");
+            if digests.iter().any(|one| *one != digests[0])
+                || expire_times.iter().any(|one| *one != expire_times[0])
+            {
+                found.push(format!("db {db} {name}: {digests:?} {expire_times:?}"));
             }
         }
     }
@@ -559,157 +570,158 @@ fn check_logs(trio: &Trio) {
 }
 
 impl Drop for Trio {
-    /// Shows what the servers said when the test fails.
+    /// Prints the end of each server log if the test failed.
     fn drop(&mut self) {
         if std::thread::panicking() {
             for (number, node) in self.nodes.iter().enumerate() {
                 let log = node.log();
                 let lines: Vec<&str> = log.lines().collect();
                 let last = lines[lines.len().saturating_sub(60)..].join("\n");
-                eprintln!("---- server {number}, door {}\n{last}", node.door.port);
+                eprintln!("---- server {number}, proxy port {}\n{last}", node.proxy.port);
             }
         }
     }
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
-fn rounds(count: u64) {
+fn run_rounds(count: u64) {
     let seed = test_seed() % 1_000_000_007;
     let mut done = 0;
     while done < count {
         let mut trio = Trio::start(seed + done);
         check_equal(&trio);
-        for _ in 0..ROUNDS_OF_TRIO.min(count - done) {
-            let begin = Instant::now();
-            let what = happen(&mut trio);
-            trio.nodes.iter().for_each(|node| node.door.keep());
-            if trio.choices.below(2) == 0 {
-                trio.follow_primary();
+        for _ in 0..ROUNDS_PER_TRIO.min(count - done) {
+            let started = Instant::now();
+            let what = run_fault_round(&mut trio);
+            trio.nodes.iter().for_each(|node| node.proxy.cancel_cut());
+            if trio.rng.below(2) == 0 {
+                trio.attach_replicas();
             }
             check_equal(&trio);
-            check_marks(&trio, trio.primary, 0);
+            check_markers(&trio, trio.primary, 0);
             check_logs(&trio);
-            trio.follow_primary();
+            trio.attach_replicas();
             check_equal(&trio);
             done += 1;
-            println!("round {done}: {what}, {} ms", begin.elapsed().as_millis());
+            println!("round {done}: {what}, {} ms", started.elapsed().as_millis());
         }
     }
 }
 
 #[test]
-fn replicas_survive_what_happens() {
-    rounds(6);
+fn replicas_converge_after_random_faults() {
+    run_rounds(6);
 }
 
 #[test]
 #[ignore = "takes some minutes"]
-fn replicas_survive_what_happens_200_times() {
-    rounds(number("AIKV_ROUNDS").unwrap_or(200));
+fn replicas_converge_after_200_random_faults() {
+    run_rounds(env_number("AIKV_ROUNDS").unwrap_or(200));
 }
 
-// ---- single mishaps ----
+// ---- specific scenarios ----
 
 /// Starts servers, each in a directory of its own.
-fn start_all(dirs: &[tempfile::TempDir; NODES]) -> [Running; NODES] {
+fn start_all(dirs: &[tempfile::TempDir; NODES]) -> [ServerProcess; NODES] {
     [0, 1, 2].map(|node| {
         let args =
             "--appendonly no --enable-debug-command yes --repl-diskless-sync-delay 0 --repl-backlog-size";
-        // Only the second keeps much of the stream.
+        // Only the second server has a large backlog.
         let backlog = if node == 1 { "10mb" } else { "16kb" };
         let args: Vec<&str> = args.split(' ').chain([backlog, "--save", ""]).collect();
-        Running::aikv(dirs[node].path(), &args)
+        ServerProcess::aikv(dirs[node].path(), &args)
     })
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begin = Instant::now();
-    while !is_so() {
-        assert!(begin.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-fn follow(server: &Running, port: u16) {
+fn replicate_from(server: &ServerProcess, port: u16) {
     let request = format!("REPLICAOF 127.0.0.1 {port}");
-    until("REPLICAOF", || matches!(server.connect().line(&request), Reply::Text(_)));
+    wait_until("REPLICAOF", || matches!(server.connect().line(&request), Reply::Text(_)));
 }
 
-fn digest(server: &Running) -> Reply {
+fn digest(server: &ServerProcess) -> Reply {
     server.connect().line("DEBUG DIGEST")
 }
 
-fn fill(server: &Running, from: usize, to: usize) {
+fn fill(server: &ServerProcess, from: usize, to: usize) {
     let (mut client, value) = (server.connect(), [b'v'; 100]);
     (from..to).for_each(|n| drop(client.call(&[b"SET", format!("k:{n}").as_bytes(), &value])));
 }
 
-/// A primary that sends a snapshot with an error in it, to everybody who comes.
-fn liar() -> u16 {
+/// Starts a fake primary that sends a corrupt RDB to every replica, and returns its port.
+fn start_corrupt_primary() -> u16 {
     let port = support::port::free_port();
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a free port");
-    let snapshot = b"REDIS0011\x00\x01k\x01v\xc8";
-    let head = format!("+PONG\r\n+OK\r\n+OK\r\n+OK\r\n+FULLRESYNC {} 7\r\n$14\r\n", "a".repeat(40));
+    let rdb = b"REDIS0011\x00\x01k\x01v\xc8";
+    let header = format!("+PONG\r\n+OK\r\n+OK\r\n+OK\r\n+FULLRESYNC {} 7\r\n$14\r\n", "a".repeat(40));
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let _gone_already = stream.write_all(&[head.as_bytes(), snapshot].concat());
+            let _gone_already = stream.write_all(&[header.as_bytes(), rdb].concat());
             let _gone_already = std::io::copy(&mut stream, &mut std::io::sink());
         }
     });
     port
 }
 
-/// A replica has lost its data to a synchronization that came to nothing. It may not go on from where it stood
-/// before, though another server would let it.
+/// A failed full resync has emptied the replica. The replica must not resume from its old offset, even though
+/// another server could serve that offset.
 #[test]
-fn who_lost_its_data_begins_anew() {
+fn replica_emptied_by_failed_resync_does_full_resync() {
     let dirs = [(); NODES].map(|()| tempfile::TempDir::new().expect("a directory"));
     let [first, second, third] = start_all(&dirs);
     fill(&first, 0, 100);
-    follow(&second, first.port);
-    follow(&third, first.port);
-    until("both are up", || [&second, &third].iter().all(|server| digest(server) == digest(&first)));
-    follow(&third, liar());
-    until("its data is gone", || third.connect().line("DBSIZE") == Reply::Int(0));
-    follow(&third, second.port);
-    until("it has all data", || digest(&third) == digest(&first));
+    replicate_from(&second, first.port);
+    replicate_from(&third, first.port);
+    wait_until("both are up", || [&second, &third].iter().all(|server| digest(server) == digest(&first)));
+    replicate_from(&third, start_corrupt_primary());
+    wait_until("its data is gone", || third.connect().line("DBSIZE") == Reply::Int(0));
+    replicate_from(&third, second.port);
+    wait_until("it has all data", || digest(&third) == digest(&first));
 }
 
-/// The primary goes while a replica loads what it sent: that may be all that is left of the data.
+/// The primary dies while a replica loads its RDB. That RDB may be the only remaining copy of the data.
 #[test]
-fn what_was_received_is_kept() {
+fn replica_keeps_received_rdb_when_primary_dies_during_load() {
     let dirs = [(); NODES].map(|()| tempfile::TempDir::new().expect("a directory"));
     let [mut first, second, third] = start_all(&dirs);
     fill(&first, 0, 2_000);
     let data = digest(&first);
     third.connect().line("CONFIG SET key-load-delay 1000 loading-process-events-interval-bytes 1024");
-    follow(&third, first.port);
-    until("it loads", || third.connect().info("loading") == "1");
+    replicate_from(&third, first.port);
+    wait_until("it loads", || third.connect().info("loading") == "1");
     first.kill();
-    until("that ends", || third.connect().info("loading") == "0");
+    wait_until("that ends", || third.connect().info("loading") == "0");
     assert_eq!((digest(&third), third.connect().info("master_link_status")), (data.clone(), "down".into()));
     assert_eq!(third.connect().line("REPLICAOF NO ONE"), Reply::Text("OK".into()));
-    follow(&second, third.port);
-    until("another one has it too", || digest(&second) == data);
+    replicate_from(&second, third.port);
+    wait_until("another one has it too", || digest(&second) == data);
 }
 
-/// What is meant for a database that the replica lacks is not done to another one.
+/// Writes to a database that the replica does not have must not be applied to another database.
 #[test]
-fn a_database_that_is_not_there_is_not_taken_for_another() {
+fn replica_disconnects_on_select_of_missing_db() {
     let dirs = [(); 2].map(|()| tempfile::TempDir::new().expect("a directory"));
-    let start =
-        |node: usize, databases| Running::aikv(dirs[node].path(), &["--save", "", "--databases", databases]);
+    let start = |node: usize, databases| {
+        ServerProcess::aikv(dirs[node].path(), &["--save", "", "--databases", databases])
+    };
     let (primary, replica) = (start(0, "32"), start(1, "16"));
-    follow(&replica, primary.port);
+    replicate_from(&replica, primary.port);
     let mut client = primary.connect();
     client.line("SET k 1");
-    until("it follows", || replica.connect().line("EXISTS k") == Reply::Int(1));
+    wait_until("it follows", || replica.connect().line("EXISTS k") == Reply::Int(1));
     for line in ["SELECT 20", "MULTI", "LPUSH q x", "EXEC"] {
         client.line(line);
     }
-    until("it gives up", || replica.connect().info("master_link_status") == "down");
+    wait_until("the link is down", || replica.connect().info("master_link_status") == "down");
     assert_eq!(replica.connect().line("EXISTS q"), Reply::Int(0));
 }

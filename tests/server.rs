@@ -1,5 +1,5 @@
-//! The real program: how it starts, answers over real sockets, and ends. Each test has a server of its own in
-//! a directory of its own; it is ended by its process id.
+//! End-to-end tests of the `aikv` binary: startup, shutdown, listeners, limits and socket behavior. Each test
+//! starts its own server in a temporary directory.
 
 mod support;
 
@@ -9,11 +9,11 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use support::PATIENCE;
+use support::TEST_TIMEOUT;
 use support::port::free_port;
 use tempfile::TempDir;
 
-/// A running server.
+/// A running server process, which is killed on drop.
 struct Server {
     child: Child,
     port: u16,
@@ -27,23 +27,23 @@ impl Server {
         Server::start_in(dir, None, args)
     }
 
-    fn start_in(dir: TempDir, given: Option<u16>, args: &[&str]) -> Server {
-        let port = given.unwrap_or_else(free_port);
+    fn start_in(dir: TempDir, fixed_port: Option<u16>, args: &[&str]) -> Server {
+        let port = fixed_port.unwrap_or_else(free_port);
         let mut command = command(&dir, port, args);
         command.stdout(Stdio::piped()).stderr(Stdio::inherit());
-        let mut child = command.spawn().expect("the program starts");
+        let mut child = command.spawn().expect("the server starts");
         let mut log = BufReader::new(child.stdout.take().expect("piped"));
         let mut text = String::new();
         while !text.contains("Ready to accept connections") {
             let read = log.read_line(&mut text).expect("text");
-            if read == 0 && given.is_none() && TcpStream::connect(("127.0.0.1", port)).is_ok() {
-                // Another process has taken the port since the look at it.
-                child.wait().expect("it is our child");
+            if read == 0 && fixed_port.is_none() && TcpStream::connect(("127.0.0.1", port)).is_ok() {
+                // Another process took the port after it was chosen.
+                child.wait().expect("wait succeeds");
                 return Server::start_in(dir, None, args);
             }
-            assert!(read > 0, "the server ended before it was ready: {args:?}\n{text}");
+            assert!(read > 0, "the server exited before it was ready: {args:?}\n{text}");
         }
-        // What else it writes is taken, so that it never waits for us.
+        // Drain the rest of the log, so that the server never blocks on the pipe.
         std::thread::spawn(move || std::io::copy(&mut log, &mut std::io::sink()));
         Server { child, port, dir }
     }
@@ -56,17 +56,17 @@ impl Server {
         support::signal(self.child.id(), signal);
     }
 
-    /// Waits for the end; the exit status.
+    /// Waits for the process to exit and returns its status, or `None` if a signal killed it.
     fn wait(&mut self) -> Option<i32> {
-        eventually("the server ends", || self.child.try_wait().expect("it is our child").is_some());
-        self.child.wait().expect("it is our child").code()
+        eventually("the server exits", || self.child.try_wait().expect("wait succeeds").is_some());
+        self.child.wait().expect("wait succeeds").code()
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ended_already = self.child.kill();
-        let _ended_already = self.child.wait();
+        let _already_exited = self.child.kill();
+        let _already_exited = self.child.wait();
     }
 }
 
@@ -79,24 +79,24 @@ fn command(dir: &TempDir, port: u16, args: &[&str]) -> Command {
     command
 }
 
-/// Runs the program with these arguments to its end.
+/// Runs the binary with these arguments until it exits.
 fn run(args: &[&str]) -> Output {
     let dir = TempDir::new().expect("a directory");
     let mut command = Command::new(env!("CARGO_BIN_EXE_aikv"));
-    command.current_dir(dir.path()).args(args).output().expect("the program runs")
+    command.current_dir(dir.path()).args(args).output().expect("the binary runs")
 }
 
-fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    for _ in 0..PATIENCE.as_millis() / 10 {
-        if is_so() {
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    for _ in 0..TEST_TIMEOUT.as_millis() / 10 {
+        if condition() {
             return;
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    panic!("{what}: not within {PATIENCE:?}");
+    panic!("{what}: not within {TEST_TIMEOUT:?}");
 }
 
-/// A connection.
+/// A minimal client that works with raw RESP bytes.
 struct Client<S> {
     stream: S,
 }
@@ -104,8 +104,8 @@ struct Client<S> {
 impl Client<TcpStream> {
     fn to(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).expect("the server listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a time limit");
-        stream.set_write_timeout(Some(PATIENCE)).expect("a time limit");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("a time limit");
+        stream.set_write_timeout(Some(TEST_TIMEOUT)).expect("a time limit");
         Client { stream }
     }
 }
@@ -115,42 +115,42 @@ impl<S: Read + Write> Client<S> {
         self.stream.write_all(bytes).expect("the server reads");
     }
 
-    /// Sends bytes and expects exactly this answer.
-    fn ask(&mut self, bytes: &[u8], answer: &str) {
+    /// Sends a request and asserts the exact reply.
+    fn assert_reply(&mut self, bytes: &[u8], reply: &str) {
         self.send(bytes);
-        self.expect(answer);
+        self.expect(reply);
     }
 
-    fn expect(&mut self, answer: &str) {
-        let mut got = vec![0; answer.len()];
-        self.stream.read_exact(&mut got).expect("the server answers");
-        assert_eq!(String::from_utf8_lossy(&got), answer);
+    fn expect(&mut self, reply: &str) {
+        let mut got = vec![0; reply.len()];
+        self.stream.read_exact(&mut got).expect("the server replies");
+        assert_eq!(String::from_utf8_lossy(&got), reply);
     }
 
-    /// The answer as a line.
+    /// Sends a request and returns one line of the reply.
     fn line(&mut self, bytes: &[u8]) -> String {
         self.send(bytes);
         let (mut line, mut byte) = (Vec::new(), [0]);
         while !line.ends_with(b"\r\n") {
-            self.stream.read_exact(&mut byte).expect("the server answers");
+            self.stream.read_exact(&mut byte).expect("the server replies");
             line.push(byte[0]);
         }
         String::from_utf8_lossy(&line).trim_end().to_string()
     }
 
-    /// A string answer.
+    /// Sends a request and returns its bulk string reply.
     fn bulk(&mut self, bytes: &[u8]) -> String {
         let head = self.line(bytes);
         let len: usize = head.strip_prefix('$').and_then(|len| len.parse().ok()).expect("a string");
         let mut body = vec![0; len + 2];
-        self.stream.read_exact(&mut body).expect("the server answers");
+        self.stream.read_exact(&mut body).expect("the server replies");
         String::from_utf8_lossy(&body[..len]).into_owned()
     }
 
-    /// Everything up to the end of the connection.
+    /// Reads until the server closes the connection.
     fn rest(&mut self) -> String {
         let mut rest = Vec::new();
-        // The end may come as a reset.
+        // The connection may end with a reset.
         let _end = self.stream.read_to_end(&mut rest);
         String::from_utf8_lossy(&rest).into_owned()
     }
@@ -162,47 +162,47 @@ fn field(text: &str, name: &str) -> String {
     found.unwrap_or_else(|| panic!("{name} in {text}")).to_string()
 }
 
-// ---- starting and ending ----
+// ---- Startup and shutdown ----
 
 #[test]
-fn signals_end_it_in_order() {
-    for (signal, word) in [(libc::SIGTERM, "SIGTERM"), (libc::SIGINT, "SIGINT")] {
+fn sigterm_and_sigint_shut_down_cleanly() {
+    for (signal, name) in [(libc::SIGTERM, "SIGTERM"), (libc::SIGINT, "SIGINT")] {
         let mut server = Server::start(&["--logfile", "log", "--log-console", "yes", "--pidfile", "pid"]);
-        server.connect().ask(b"PING\r\n", "+PONG\r\n");
+        server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
         let pid = std::fs::read_to_string(server.dir.path().join("pid")).expect("a pid file");
         assert_eq!(pid.trim(), server.child.id().to_string());
         server.signal(signal);
         assert_eq!(server.wait(), Some(0));
         let log = std::fs::read_to_string(server.dir.path().join("log")).expect("a log");
-        assert!(log.contains(&format!("Received {word} scheduling shutdown")), "{log}");
+        assert!(log.contains(&format!("Received {name} scheduling shutdown")), "{log}");
         assert!(!server.dir.path().join("pid").exists());
     }
 }
 
 #[test]
-fn shutdown_ends_it_and_the_connections() {
+fn shutdown_exits_and_closes_connections() {
     let mut server = Server::start(&[]);
     let (mut one, mut other) = (server.connect(), server.connect());
-    other.ask(b"PING\r\n", "+PONG\r\n");
+    other.assert_reply(b"PING\r\n", "+PONG\r\n");
     one.send(b"SHUTDOWN NOSAVE\r\n");
     assert_eq!((one.rest(), other.rest()), (String::new(), String::new()));
     assert_eq!(server.wait(), Some(0));
 }
 
 #[test]
-fn a_killed_server_can_be_started_again_at_once() {
+fn killed_server_restarts_on_the_same_port() {
     let mut server = Server::start(&[]);
     let mut client = server.connect();
-    client.ask(b"SET k v\r\n", "+OK\r\n");
+    client.assert_reply(b"SET k v\r\n", "+OK\r\n");
     server.signal(libc::SIGKILL);
     assert_eq!(server.wait(), None);
     let port = server.port;
     let again = Server::start_in(TempDir::new().expect("a directory"), Some(port), &[]);
-    again.connect().ask(b"GET k\r\n", "$-1\r\n");
+    again.connect().assert_reply(b"GET k\r\n", "$-1\r\n");
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn port_in_use_is_reported() {
     let server = Server::start(&[]);
     let output = run(&["--port", &server.port.to_string(), "--bind", "127.0.0.1"]);
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -211,35 +211,35 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_failed_start_is_noted_in_the_log_file() {
+fn startup_failure_is_written_to_log_file() {
     let server = Server::start(&[]);
     let dir = TempDir::new().expect("a directory");
     for args in [&["--logfile", "a.log"][..], &["--logfile", "b.log", "--daemonize", "yes"]] {
-        let started = command(&dir, server.port, args).output().expect("the program runs");
+        let started = command(&dir, server.port, args).output().expect("the binary runs");
         assert_eq!(started.status.success(), args.contains(&"--daemonize"));
         let log = dir.path().join(args[1]);
         eventually("the reason is in the log", || {
             std::fs::read_to_string(&log).is_ok_and(|text| text.contains("Address already in use"))
         });
     }
-    // A log that cannot be written is told before the terminal is left.
+    // A log file that cannot be opened is reported before daemonizing.
     let started = command(&dir, server.port, &["--logfile", "no/such", "--daemonize", "yes"]).output();
-    assert_eq!(started.expect("the program runs").status.code(), Some(1));
+    assert_eq!(started.expect("the binary runs").status.code(), Some(1));
 }
 
 #[test]
-fn a_reader_who_goes_away_is_no_failure() {
+fn closed_stdout_does_not_change_exit_status() {
     for (args, status) in [(&["--help"][..], 0), (&["--version"], 0), (&["--port", "x"], 1)] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_aikv"));
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         command.stdout(writer.try_clone().expect("a descriptor")).stderr(writer);
-        assert_eq!(command.args(args).status().expect("the program runs").code(), Some(status), "{args:?}");
+        assert_eq!(command.args(args).status().expect("the binary runs").code(), Some(status), "{args:?}");
     }
 }
 
 #[test]
-fn faults_of_the_configuration_are_named() {
+fn configuration_errors_name_the_cause() {
     let dir = TempDir::new().expect("a directory");
     let file = |text: &str| {
         let path = dir.path().join("faulty.toml");
@@ -256,16 +256,16 @@ fn faults_of_the_configuration_are_named() {
             "not-an-address",
         ),
     ];
-    for (args, word) in cases {
+    for (args, expected) in cases {
         let output = run(&args.iter().map(String::as_str).collect::<Vec<_>>());
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{args:?}: {errors}");
-        assert!(errors.contains("Error: ") && errors.contains(word), "{args:?}: {errors}");
+        assert!(errors.contains("Error: ") && errors.contains(expected), "{args:?}: {errors}");
     }
 }
 
 #[test]
-fn version_and_check_of_a_configuration() {
+fn version_and_check_config_flags() {
     for flag in ["--version", "-v"] {
         let output = run(&[flag]);
         let text = String::from_utf8_lossy(&output.stdout);
@@ -284,93 +284,93 @@ fn version_and_check_of_a_configuration() {
 }
 
 #[test]
-fn a_moved_log_is_opened_again() {
+fn sighup_reopens_rotated_log_file() {
     let server = Server::start(&["--logfile", "log", "--log-console", "yes", "--loglevel", "debug"]);
     let (log, moved) = (server.dir.path().join("log"), server.dir.path().join("log.1"));
     std::fs::rename(&log, &moved).expect("there is a log");
     server.signal(libc::SIGHUP);
     eventually("a new log", || {
-        server.connect().ask(b"PING\r\n", "+PONG\r\n");
+        server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
         log.exists() && std::fs::read_to_string(&log).is_ok_and(|text| text.contains("connection"))
     });
     assert!(std::fs::read_to_string(&moved).expect("the old log").contains("Ready to accept connections"));
 }
 
-// ---- listening ----
+// ---- Listeners ----
 
 #[test]
-fn a_unix_socket_serves_and_goes() {
+fn unix_socket_serves_and_is_removed_on_exit() {
     let mut server = Server::start(&["--unixsocket", "socket", "--unixsocketperm", "700"]);
     let path = server.dir.path().join("socket");
     let mut client = Client { stream: UnixStream::connect(&path).expect("it listens") };
-    client.ask(b"PING\r\n", "+PONG\r\n");
+    client.assert_reply(b"PING\r\n", "+PONG\r\n");
     let info = client.bulk(b"CLIENT INFO\r\n");
     assert!(field(&info, "flags").contains('U') && field(&info, "addr").ends_with("socket:0"), "{info}");
     use std::os::unix::fs::PermissionsExt;
     assert_eq!(std::fs::metadata(&path).expect("it is there").permissions().mode() & 0o777, 0o700);
     drop(client);
-    server.connect().ask(b"PING\r\n", "+PONG\r\n");
+    server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
     server.signal(libc::SIGTERM);
     assert_eq!(server.wait(), Some(0));
     assert!(!path.exists());
 }
 
 #[test]
-fn several_addresses_are_listened_on() {
+fn listens_on_multiple_addresses() {
     let server = Server::start(&["--bind", "127.0.0.1 127.0.0.2 -::1"]);
     for address in [IpAddr::from([127, 0, 0, 1]), IpAddr::from([127, 0, 0, 2])] {
-        Client::to(SocketAddr::new(address, server.port)).ask(b"PING\r\n", "+PONG\r\n");
+        Client::to(SocketAddr::new(address, server.port)).assert_reply(b"PING\r\n", "+PONG\r\n");
     }
 }
 
 #[test]
-fn the_port_can_be_changed() {
+fn config_set_port_rebinds_listener() {
     let server = Server::start(&[]);
     let (free, taken) = (free_port(), TcpListener::bind("127.0.0.1:0").expect("a port"));
     let taken = taken.local_addr().map(|address| (taken, address.port())).expect("it is bound");
     let mut client = server.connect();
-    client.ask(format!("CONFIG SET port {free}\r\n").as_bytes(), "+OK\r\n");
+    client.assert_reply(format!("CONFIG SET port {free}\r\n").as_bytes(), "+OK\r\n");
     let at = |port: u16| SocketAddr::new([127, 0, 0, 1].into(), port);
-    Client::to(at(free)).ask(b"PING\r\n", "+PONG\r\n");
+    Client::to(at(free)).assert_reply(b"PING\r\n", "+PONG\r\n");
     assert!(TcpStream::connect(at(server.port)).is_err());
-    let refused = client.line(format!("CONFIG SET port {}\r\n", taken.1).as_bytes());
-    assert!(refused.contains("Unable to listen on this port"), "{refused}");
+    let error = client.line(format!("CONFIG SET port {}\r\n", taken.1).as_bytes());
+    assert!(error.contains("Unable to listen on this port"), "{error}");
     assert!(client.line(b"CONFIG SET bind 203.0.113.1\r\n").contains("Failed to bind"));
-    Client::to(at(free)).ask(b"PING\r\n", "+PONG\r\n");
+    Client::to(at(free)).assert_reply(b"PING\r\n", "+PONG\r\n");
 }
 
-/// An address of this machine that is not its loopback, if it has one.
-fn outer_address() -> Option<IpAddr> {
+/// Returns a non-loopback address of this host, if it has one.
+fn external_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    // Nothing is sent: the system only chooses where it would be sent from.
+    // Connecting a UDP socket sends nothing; the kernel only picks the source address.
     socket.connect("192.0.2.1:9").ok()?;
     Some(socket.local_addr().ok()?.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified())
 }
 
 #[test]
-fn protected_mode_keeps_others_out() {
-    let Some(outer) = outer_address() else { return };
+fn protected_mode_rejects_remote_clients() {
+    let Some(external) = external_address() else { return };
     let server = Server::start(&["--bind", "*"]);
-    let at = SocketAddr::new(outer, server.port);
-    let refusal = Client::to(at).rest();
-    assert!(refusal.starts_with("-DENIED ") && refusal.ends_with("\r\n"), "{refusal}");
-    server.connect().ask(b"CONFIG SET protected-mode no\r\n", "+OK\r\n");
-    Client::to(at).ask(b"PING\r\n", "+PONG\r\n");
-    server.connect().ask(b"CONFIG SET protected-mode yes requirepass secret\r\n", "+OK\r\n");
+    let at = SocketAddr::new(external, server.port);
+    let rejection = Client::to(at).rest();
+    assert!(rejection.starts_with("-DENIED ") && rejection.ends_with("\r\n"), "{rejection}");
+    server.connect().assert_reply(b"CONFIG SET protected-mode no\r\n", "+OK\r\n");
+    Client::to(at).assert_reply(b"PING\r\n", "+PONG\r\n");
+    server.connect().assert_reply(b"CONFIG SET protected-mode yes requirepass secret\r\n", "+OK\r\n");
     assert!(Client::to(at).line(b"PING\r\n").starts_with("-NOAUTH "));
 }
 
-// ---- limits ----
+// ---- Limits ----
 
 #[test]
-fn a_password_is_asked_for() {
+fn requirepass_requires_auth() {
     let server = Server::start(&["--requirepass", "secret"]);
     let mut client = server.connect();
     assert!(client.line(b"GET k\r\n").starts_with("-NOAUTH "));
     assert!(client.line(b"AUTH wrong\r\n").starts_with("-WRONGPASS "));
-    client.ask(b"AUTH secret\r\n", "+OK\r\n");
-    client.ask(b"GET k\r\n", "$-1\r\n");
-    // What is sent together with AUTH is not held to the limits of those who have not authenticated.
+    client.assert_reply(b"AUTH secret\r\n", "+OK\r\n");
+    client.assert_reply(b"GET k\r\n", "$-1\r\n");
+    // Requests pipelined after AUTH are not subject to the limits for unauthenticated clients.
     let many = format!("ECHO {}\r\n", "x".repeat(20_000));
     let mut frames = b"*2\r\n$4\r\nAUTH\r\n$6\r\nsecret\r\n*2\r\n$4\r\nECHO\r\n$20000\r\n".to_vec();
     frames.extend_from_slice(&many.as_bytes()[5..]);
@@ -378,25 +378,25 @@ fn a_password_is_asked_for() {
     let mut other = server.connect();
     other.send(&frames);
     other.expect(&format!("+OK\r\n$20000\r\n{}\r\n+PONG\r\n", "x".repeat(20_000)));
-    // Without AUTH they are.
+    // Without AUTH, those limits apply.
     let mut third = server.connect();
     third.send(b"*100\r\n");
     assert_eq!(third.rest(), "-ERR Protocol error: unauthenticated multibulk length\r\n");
 }
 
 #[test]
-fn too_many_clients_are_told_so() {
+fn maxclients_rejects_extra_connections() {
     let server = Server::start(&["--maxclients", "2"]);
     let (mut one, mut two) = (server.connect(), server.connect());
-    one.ask(b"PING\r\n", "+PONG\r\n");
-    two.ask(b"PING\r\n", "+PONG\r\n");
+    one.assert_reply(b"PING\r\n", "+PONG\r\n");
+    two.assert_reply(b"PING\r\n", "+PONG\r\n");
     assert_eq!(server.connect().rest(), "-ERR max number of clients reached\r\n");
     drop(two);
-    eventually("room again", || {
+    eventually("a connection is accepted", || {
         let mut client = server.connect();
         let _may_be_closed = client.stream.write_all(b"PING\r\n");
-        let mut answer = [0; 5];
-        client.stream.read_exact(&mut answer).is_ok() && &answer == b"+PONG"
+        let mut reply = [0; 5];
+        client.stream.read_exact(&mut reply).is_ok() && &reply == b"+PONG"
     });
 }
 
@@ -404,13 +404,13 @@ fn too_many_clients_are_told_so() {
 fn idle_clients_are_closed() {
     let server = Server::start(&["--timeout", "1"]);
     let mut idle = server.connect();
-    idle.ask(b"PING\r\n", "+PONG\r\n");
+    idle.assert_reply(b"PING\r\n", "+PONG\r\n");
     assert_eq!(idle.rest(), "");
-    server.connect().ask(b"PING\r\n", "+PONG\r\n");
+    server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
 }
 
 #[test]
-fn who_sends_a_big_argument_slowly_is_not_idle() {
+fn slow_upload_of_big_argument_is_not_idle() {
     let server = Server::start(&["--timeout", "1"]);
     let mut slow = server.connect();
     slow.send(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n");
@@ -419,28 +419,31 @@ fn who_sends_a_big_argument_slowly_is_not_idle() {
         slow.send(b"some");
     }
     slow.send(&vec![b'v'; 1_000_000 - 200]);
-    slow.ask(b"\r\n", "+OK\r\n");
+    slow.assert_reply(b"\r\n", "+OK\r\n");
 }
 
 #[test]
-fn many_keys_that_go_at_once_are_a_spike() {
+fn mass_expiry_is_recorded_as_latency_spike() {
     let server = Server::start(&["--latency-monitor-threshold", "1", "--save", ""]);
     let mut client = server.connect();
     let script = "local fields = {} for i = 1, 2000 do fields[i] = i end \
                   for key = 1, 400 do redis.call('HSET', key, unpack(fields)) end \
                   for key = 1, 400 do redis.call('PEXPIRE', key, 100) end";
-    client.ask(format!("EVAL \"{script}\" 0\r\n").as_bytes(), "$-1\r\n");
+    client.assert_reply(format!("EVAL \"{script}\" 0\r\n").as_bytes(), "$-1\r\n");
     eventually("the spike is seen", || client.bulk(b"LATENCY DOCTOR\r\n").contains("expire-cycle:"));
 }
 
 #[test]
-fn who_does_not_read_is_closed_at_the_limit() {
+fn non_reading_client_is_closed_at_output_limit() {
     let server = Server::start(&["--client-output-buffer-limit", "normal 3mb 0 0"]);
     let mut client = server.connect();
     let value = "v".repeat(1 << 20);
-    client.ask(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n", 1 << 20).as_bytes(), "+OK\r\n");
-    let mut deaf = server.connect();
-    let _closed_in_between = deaf.stream.write_all(&b"GET k\r\n".repeat(64));
+    client.assert_reply(
+        format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n", 1 << 20).as_bytes(),
+        "+OK\r\n",
+    );
+    let mut non_reader = server.connect();
+    let _closed_in_between = non_reader.stream.write_all(&b"GET k\r\n".repeat(64));
     eventually("the client is closed", || {
         let info = client.bulk(b"INFO clients\r\n");
         field(&info, "connected_clients") == "1"
@@ -448,10 +451,10 @@ fn who_does_not_read_is_closed_at_the_limit() {
 }
 
 #[test]
-fn endless_answers_are_cut_off() {
+fn unbounded_replies_stop_at_output_limit() {
     let server = Server::start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
     let mut admin = server.connect();
-    admin.ask(b"HSET h f v\r\nSADD s a\r\nZADD z 1 a\r\n", ":1\r\n:1\r\n:1\r\n");
+    admin.assert_reply(b"HSET h f v\r\nSADD s a\r\nZADD z 1 a\r\n", ":1\r\n:1\r\n:1\r\n");
     for request in [
         "HRANDFIELD h -999999999",
         "HRANDFIELD h -999999999 WITHVALUES",
@@ -462,9 +465,9 @@ fn endless_answers_are_cut_off() {
         let mut greedy = server.connect();
         let begin = std::time::Instant::now();
         greedy.send(format!("{request}\r\n").as_bytes());
-        let answer = greedy.rest();
-        assert!(answer.len() < 100, "{request}: {}", answer.len());
-        assert!(begin.elapsed() < PATIENCE, "{request}");
+        let reply = greedy.rest();
+        assert!(reply.len() < 100, "{request}: {}", reply.len());
+        assert!(begin.elapsed() < TEST_TIMEOUT, "{request}");
     }
     let peak = field(&admin.bulk(b"INFO memory\r\n"), "used_memory_peak");
     assert!(peak.parse::<u64>().is_ok_and(|bytes| bytes < 64 << 20), "{peak}");
@@ -475,7 +478,8 @@ fn transactions_and_pipelines_stop_at_the_output_limit() {
     let server = Server::start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
     let mut admin = server.connect();
     let value = "v".repeat(100_000);
-    admin.ask(format!("*3\r\n$5\r\nRPUSH\r\n$1\r\nl\r\n$100000\r\n{value}\r\n").as_bytes(), ":1\r\n");
+    admin
+        .assert_reply(format!("*3\r\n$5\r\nRPUSH\r\n$1\r\nl\r\n$100000\r\n{value}\r\n").as_bytes(), ":1\r\n");
     let before: u64 = field(&admin.bulk(b"INFO memory\r\n"), "used_memory_peak").parse().unwrap();
     let many = "LRANGE l 0 -1\r\n".repeat(1000);
     for request in [format!("MULTI\r\n{many}INCR n\r\nEXEC\r\n"), many] {
@@ -485,7 +489,7 @@ fn transactions_and_pipelines_stop_at_the_output_limit() {
             field(&admin.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
         });
     }
-    admin.ask(b"GET n\r\n", "$1\r\n1\r\n");
+    admin.assert_reply(b"GET n\r\n", "$1\r\n1\r\n");
     let peak: u64 = field(&admin.bulk(b"INFO memory\r\n"), "used_memory_peak").parse().unwrap();
     assert!(peak < before + (8 << 20), "{before} {peak}");
 }
@@ -494,32 +498,32 @@ fn transactions_and_pipelines_stop_at_the_output_limit() {
 fn a_client_sees_its_own_writes_to_watched_keys_within_a_pipeline() {
     let server = Server::start(&[]);
     let mut client = server.connect();
-    client.ask(b"WATCH h\r\nSET h 2\r\nMULTI\r\nEXEC\r\n", "+OK\r\n+OK\r\n+OK\r\n*-1\r\n");
-    client.ask(b"WATCH w\r\nSET w 7\r\nUNWATCH\r\nWATCH w\r\n", &"+OK\r\n".repeat(4));
-    client.ask(b"MULTI\r\nEXEC\r\n", "+OK\r\n*0\r\n");
+    client.assert_reply(b"WATCH h\r\nSET h 2\r\nMULTI\r\nEXEC\r\n", "+OK\r\n+OK\r\n+OK\r\n*-1\r\n");
+    client.assert_reply(b"WATCH w\r\nSET w 7\r\nUNWATCH\r\nWATCH w\r\n", &"+OK\r\n".repeat(4));
+    client.assert_reply(b"MULTI\r\nEXEC\r\n", "+OK\r\n*0\r\n");
 }
 
 #[test]
-fn endless_requests_are_cut_off() {
+fn oversized_requests_hit_query_buffer_limit() {
     let server = Server::start(&["--client-query-buffer-limit", "1mb"]);
     let mut client = server.connect();
     let request = [&b"*1\r\n$20000000\r\n"[..], &vec![b'x'; 4 << 20]].concat();
     let _closed_in_between = client.stream.write_all(&request);
     assert_eq!(client.rest(), "");
-    // Commands of a transaction wait as well.
+    // Commands queued by MULTI also count toward the limit.
     let mut client = server.connect();
     let set = [&b"SET k "[..], &vec![b'x'; 50_000], b"\r\n"].concat();
     client.send(b"MULTI\r\n");
     let _closed_in_between = (0..100).try_for_each(|_| client.stream.write_all(&set));
     let queued = client.rest().matches("+QUEUED").count();
-    assert!(queued < 25, "{queued} were taken");
-    server.connect().ask(b"PING\r\n", "+PONG\r\n");
+    assert!(queued < 25, "{queued} were queued");
+    server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
 }
 
-// ---- conduct ----
+// ---- Socket behavior ----
 
 #[test]
-fn long_pipelines_are_answered_whole() {
+fn long_pipelines_get_all_replies() {
     let server = Server::start(&[]);
     let mut client = server.connect();
     for requests in [63, 64, 65, 100, 1_000, 100_000] {
@@ -532,14 +536,14 @@ fn long_pipelines_are_answered_whole() {
     let mixed =
         [set(40_000), "PING\r\n".repeat(3), set(100_000), "GET k\r\n".into(), "PING\r\n".into()].concat();
     let value = "v".repeat(100_000);
-    client.ask(
+    client.assert_reply(
         mixed.as_bytes(),
         &format!("+OK\r\n+PONG\r\n+PONG\r\n+PONG\r\n+OK\r\n$100000\r\n{value}\r\n+PONG\r\n"),
     );
 }
 
 #[test]
-fn the_pieces_of_a_big_argument_cost_no_turn_each() {
+fn big_argument_is_read_in_few_calls() {
     let server = Server::start(&[]);
     let (mut client, mut other) = (server.connect(), server.connect());
     let reads = |other: &mut Client<TcpStream>| -> u32 {
@@ -551,30 +555,35 @@ fn the_pieces_of_a_big_argument_cost_no_turn_each() {
         client.send(&[b'v'; 16 * 1024]);
         std::thread::sleep(Duration::from_millis(1));
     }
-    client.ask(b"\r\nPING\r\n", "+OK\r\n+PONG\r\n");
+    client.assert_reply(b"\r\nPING\r\n", "+OK\r\n+PONG\r\n");
     let reads = reads(&mut other) - before;
     assert!(reads < 32, "{reads} reads");
-    // What ends amid its argument is noticed all the same.
+    // A disconnect in the middle of an argument is still detected.
     client.send(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048576\r\nbut");
     std::thread::sleep(Duration::from_millis(10));
     drop(client);
-    eventually("it is gone", || field(&other.bulk(b"INFO clients\r\n"), "connected_clients") == "1");
+    eventually("the client is closed", || {
+        field(&other.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
+    });
 }
 
 #[test]
-fn a_slow_reader_gets_everything_and_holds_up_nobody() {
+fn slow_reader_gets_all_replies_without_blocking_others() {
     let server = Server::start(&[]);
     let mut slow = server.connect();
     let value = "v".repeat(1 << 20);
-    slow.ask(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n", 1 << 20).as_bytes(), "+OK\r\n");
-    slow.ask(
+    slow.assert_reply(
+        format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n", 1 << 20).as_bytes(),
+        "+OK\r\n",
+    );
+    slow.assert_reply(
         format!("*3\r\n$3\r\nSET\r\n$1\r\ns\r\n$10000\r\n{}\r\n", &value[..10_000]).as_bytes(),
         "+OK\r\n",
     );
     slow.send(&[b"GET k\r\n".repeat(40), b"GET s\r\n".repeat(500), b"PING\r\n".to_vec()].concat());
     let mut other = server.connect();
     for _ in 0..100 {
-        other.ask(b"PING\r\n", "+PONG\r\n");
+        other.assert_reply(b"PING\r\n", "+PONG\r\n");
     }
     for _ in 0..40 {
         slow.expect(&format!("$1048576\r\n{value}\r\n"));
@@ -589,10 +598,10 @@ fn a_slow_reader_gets_everything_and_holds_up_nobody() {
 fn info_counts_the_time_above_maxmemory() {
     let server = Server::start(&[]);
     let mut client = server.connect();
-    client.ask(b"CONFIG SET maxmemory 1\r\n", "+OK\r\n");
+    client.assert_reply(b"CONFIG SET maxmemory 1\r\n", "+OK\r\n");
     for _ in 0..20 {
-        // The count starts anew with the admission of INFO itself.
-        client.ask(b"CONFIG RESETSTAT\r\nINFO stats\r\n", "+OK\r\n");
+        // The timer restarts when INFO itself is admitted.
+        client.assert_reply(b"CONFIG RESETSTAT\r\nINFO stats\r\n", "+OK\r\n");
         let ms = field(&client.bulk(b""), "current_eviction_exceeded_time");
         assert!(ms.parse::<u64>().is_ok_and(|ms| ms < 20_000), "{ms}");
     }
@@ -605,7 +614,7 @@ fn a_half_closed_connection_gets_its_replies() {
     client.send(&b"PING\r\n".repeat(500));
     client.stream.shutdown(std::net::Shutdown::Write).expect("half a connection");
     assert_eq!(client.rest(), "+PONG\r\n".repeat(500));
-    // Also where a reply waits for the disk.
+    // This also holds for a reply that is held for an fsync.
     let server = Server::start(&["--appendonly", "yes", "--appendfsync", "always"]);
     for _ in 0..20 {
         let mut client = server.connect();
@@ -616,52 +625,56 @@ fn a_half_closed_connection_gets_its_replies() {
 }
 
 #[test]
-fn a_client_that_goes_while_it_waits_is_noticed() {
+fn disconnect_while_postponed_is_detected() {
     let server = Server::start(&[]);
     let mut client = server.connect();
-    client.ask(b"CLIENT PAUSE 1000000 WRITE\r\n", "+OK\r\n");
+    client.assert_reply(b"CLIENT PAUSE 1000000 WRITE\r\n", "+OK\r\n");
     for last in [&b"SET k v\r\n"[..], b"SET k v\r\nPING\r\nPING\r\nPI"] {
         let mut waiting = server.connect();
         waiting.send(last);
-        eventually("it waits", || field(&client.bulk(b"INFO clients\r\n"), "blocked_clients") == "1");
+        eventually("the client blocks", || {
+            field(&client.bulk(b"INFO clients\r\n"), "blocked_clients") == "1"
+        });
         drop(waiting);
-        eventually("it is gone", || field(&client.bulk(b"INFO clients\r\n"), "connected_clients") == "1");
+        eventually("the client is closed", || {
+            field(&client.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
+        });
         assert_eq!(field(&client.bulk(b"INFO clients\r\n"), "blocked_clients"), "0");
     }
-    client.ask(b"CLIENT UNPAUSE\r\nGET k\r\n", "+OK\r\n$-1\r\n");
+    client.assert_reply(b"CLIENT UNPAUSE\r\nGET k\r\n", "+OK\r\n$-1\r\n");
 }
 
 #[test]
-fn a_client_that_was_gone_before_it_came_to_wait_is_noticed() {
+fn disconnect_before_blocking_is_detected() {
     let server = Server::start(&["--enable-debug-command", "yes"]);
     let mut admin = server.connect();
-    for (count, waits) in (2..).zip(["BLPOP k 0", "XREAD BLOCK 0 STREAMS s $", "WAIT 1 0"]) {
-        // What it sends and its end are found at once, and nothing further tells of it.
+    for (count, blocking) in (2..).zip(["BLPOP k 0", "XREAD BLOCK 0 STREAMS s $", "WAIT 1 0"]) {
+        // The request and the disconnect arrive in one event, and no later event reports the disconnect.
         admin.send(b"DEBUG SLEEP 0.2\r\n");
         std::thread::sleep(Duration::from_millis(50));
         let mut gone = server.connect();
-        gone.send(format!("{waits}\r\nPING\r\n").as_bytes());
+        gone.send(format!("{blocking}\r\nPING\r\n").as_bytes());
         drop(gone);
         admin.expect("+OK\r\n");
-        eventually(waits, || {
+        eventually(blocking, || {
             let (all, now) = (admin.bulk(b"INFO stats\r\n"), admin.bulk(b"INFO clients\r\n"));
             field(&all, "total_connections_received") == format!("{count}")
                 && field(&now, "connected_clients") == "1"
         });
     }
-    admin.ask(b"RPUSH k a\r\nLLEN k\r\n", ":1\r\n:1\r\n");
+    admin.assert_reply(b"RPUSH k a\r\nLLEN k\r\n", ":1\r\n:1\r\n");
 }
 
 #[test]
-fn a_limit_of_clients_memory_leaves_room_to_change_it() {
+fn tiny_maxmemory_clients_still_allows_config_set() {
     let server = Server::start(&["--maxmemory-clients", "1"]);
-    server.connect().ask(b"CONFIG SET maxmemory-clients 0\r\n", "+OK\r\n");
+    server.connect().assert_reply(b"CONFIG SET maxmemory-clients 0\r\n", "+OK\r\n");
 }
 
 #[test]
-fn quit_and_protocol_errors_close_behind_their_replies() {
+fn quit_and_protocol_errors_close_after_reply() {
     let server = Server::start(&[]);
-    for (sent, answer) in [
+    for (sent, reply) in [
         (&b"PING\r\nQUIT\r\nPING\r\n"[..], "+PONG\r\n+OK\r\n"),
         (b"PING\r\n*1\r\n$-1\r\nPING\r\n", "+PONG\r\n-ERR Protocol error: invalid bulk length\r\n"),
         (b"CLIENT REPLY OFF\r\nQUIT\r\n", ""),
@@ -669,7 +682,7 @@ fn quit_and_protocol_errors_close_behind_their_replies() {
     ] {
         let mut client = server.connect();
         client.send(sent);
-        assert_eq!(client.rest(), answer);
+        assert_eq!(client.rest(), reply);
     }
     let mut client = server.connect();
     assert_eq!(field(&client.bulk(b"INFO clients\r\n"), "connected_clients"), "1");
@@ -677,7 +690,7 @@ fn quit_and_protocol_errors_close_behind_their_replies() {
 
 #[test]
 fn two_thousand_connections() {
-    // Descriptors of the other tests of this process, too.
+    // Leave descriptors for the other tests in this process.
     let files = aikv::sys::process::raise_open_files(3_000);
     let count = 2_000.min(files.saturating_sub(1_000)) as usize;
     let server = Server::start(&["--maxclients", "2100"]);
@@ -695,7 +708,7 @@ fn two_thousand_connections() {
 #[test]
 fn ten_thousand_subscribers_get_a_message() {
     const WANTED: u64 = 10_000;
-    // Descriptors of the other tests of this process, too.
+    // Leave descriptors for the other tests in this process.
     let files = aikv::sys::process::raise_open_files(WANTED + 4_000);
     let count = WANTED.min(files.saturating_sub(4_000)).max(100);
     if count < WANTED {
@@ -709,7 +722,7 @@ fn ten_thousand_subscribers_get_a_message() {
     }
     let mut publisher = server.connect();
     for text in ["short".to_owned(), "m".repeat(20_000)] {
-        publisher.ask(
+        publisher.assert_reply(
             format!("*3\r\n$7\r\nPUBLISH\r\n$4\r\nnews\r\n${}\r\n{text}\r\n", text.len()).as_bytes(),
             &format!(":{count}\r\n"),
         );
@@ -718,54 +731,54 @@ fn ten_thousand_subscribers_get_a_message() {
     }
 }
 
-// ---- clients that go while something of theirs goes on ----
+// ---- Clients that disconnect while blocked or running a script ----
 
-/// Waits until so many clients are blocked.
+/// Waits until `blocked_clients` equals `count`.
 fn until_blocked(admin: &mut Client<TcpStream>, count: &str) {
     eventually("clients wait", || field(&admin.bulk(b"INFO clients\r\n"), "blocked_clients") == count);
 }
 
 #[test]
-fn clients_killed_while_they_wait_get_nothing() {
+fn killed_blocked_clients_consume_nothing() {
     let server = Server::start(&[]);
     let mut admin = server.connect();
-    for (waits, fills, len) in [
+    for (blocking, write, len) in [
         ("BLPOP k other 0", "RPUSH k a", "LLEN k"),
         ("BLMOVE k other LEFT LEFT 0", "RPUSH k a", "LLEN k"),
         ("BZMPOP 0 1 k MIN", "ZADD k 1 a", "ZCARD k"),
         ("XREAD BLOCK 0 STREAMS k $", "XADD k 1-1 f v", "XLEN k"),
         ("XREADGROUP GROUP g c BLOCK 0 STREAMS k >", "XADD k 1-1 f v", "XLEN k"),
     ] {
-        if waits.starts_with("XREADGROUP") {
-            admin.ask(b"XGROUP CREATE k g $ MKSTREAM\r\n", "+OK\r\n");
+        if blocking.starts_with("XREADGROUP") {
+            admin.assert_reply(b"XGROUP CREATE k g $ MKSTREAM\r\n", "+OK\r\n");
         }
         let mut victims = [server.connect(), server.connect()];
-        victims.iter_mut().for_each(|victim| victim.send(format!("{waits}\r\n").as_bytes()));
+        victims.iter_mut().for_each(|victim| victim.send(format!("{blocking}\r\n").as_bytes()));
         until_blocked(&mut admin, "2");
-        // Killed together with the write that they wait for: the key is ready when they go.
-        admin.send(format!("MULTI\r\nCLIENT KILL TYPE normal\r\n{fills}\r\nEXEC\r\n").as_bytes());
+        // Kill the clients in the transaction that also makes their key ready.
+        admin.send(format!("MULTI\r\nCLIENT KILL TYPE normal\r\n{write}\r\nEXEC\r\n").as_bytes());
         admin.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:2\r\n");
-        assert!(!admin.line(b"").starts_with('-'), "{fills}");
-        if fills.starts_with("XADD") {
+        assert!(!admin.line(b"").starts_with('-'), "{write}");
+        if write.starts_with("XADD") {
             admin.expect("1-1\r\n");
         }
-        victims.iter_mut().for_each(|victim| assert_eq!(victim.rest(), "", "{waits}"));
-        admin.ask(format!("{len}\r\nDEL k\r\n").as_bytes(), ":1\r\n:1\r\n");
+        victims.iter_mut().for_each(|victim| assert_eq!(victim.rest(), "", "{blocking}"));
+        admin.assert_reply(format!("{len}\r\nDEL k\r\n").as_bytes(), ":1\r\n:1\r\n");
         until_blocked(&mut admin, "0");
         assert_eq!(field(&admin.bulk(b"INFO clients\r\n"), "connected_clients"), "1");
     }
 }
 
 #[test]
-fn clients_that_go_while_their_script_is_busy() {
+fn client_disconnects_during_its_busy_script() {
     let server = Server::start(&["--busy-reply-threshold", "20"]);
     let mut admin = server.connect();
     let script = |code: &str| format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{code}\r\n$1\r\n0\r\n", code.len());
     let endless = script("while true do end");
     let slow = "local t = os.clock() while os.clock() < t + 2 do end return redis.call('incr', 'k')";
     let (slow, last) = (script(slow), "INCR last\r\n");
-    // What is sent, whether it has to be killed, and how often the keys have been written then.
-    for (sent, kills, k, last_value) in [
+    // The request, whether SCRIPT KILL is needed, and the expected values of `k` and `last`.
+    for (sent, needs_kill, k, last_value) in [
         (endless.clone(), true, "$-1", "$-1"),
         (format!("MULTI\r\n{last}{endless}{last}EXEC\r\n"), true, "$-1", "2"),
         (slow.clone(), false, "1", "2"),
@@ -774,33 +787,37 @@ fn clients_that_go_while_their_script_is_busy() {
         let mut victim = server.connect();
         victim.send(sent.as_bytes());
         eventually("the script is busy", || admin.line(b"PING\r\n").starts_with("-BUSY"));
-        // Nobody can be killed beside it; but a client may go.
+        // CLIENT KILL is rejected during a busy script, but a client can still disconnect.
         assert!(admin.line(b"CLIENT KILL TYPE normal\r\n").starts_with("-BUSY"));
         drop(victim);
         std::thread::sleep(Duration::from_millis(30));
-        if kills {
-            admin.ask(b"SCRIPT KILL\r\n", "+OK\r\n");
+        if needs_kill {
+            admin.assert_reply(b"SCRIPT KILL\r\n", "+OK\r\n");
         }
-        eventually("it has ended", || admin.line(b"PING\r\n") == "+PONG");
-        eventually("it is gone", || field(&admin.bulk(b"INFO clients\r\n"), "connected_clients") == "1");
+        eventually("the script ends", || admin.line(b"PING\r\n") == "+PONG");
+        eventually("the client is closed", || {
+            field(&admin.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
+        });
         for (key, value) in [("k", k), ("last", last_value)] {
             let got = admin.line(format!("GET {key}\r\n").as_bytes());
             let got = if got == "$-1" { got } else { admin.line(b"") };
             assert_eq!(got, value, "{key} after {sent}");
         }
-        admin.ask(b"EVAL 'return 1' 0\r\n", ":1\r\n");
+        admin.assert_reply(b"EVAL 'return 1' 0\r\n", ":1\r\n");
     }
 }
 
 #[test]
-fn an_end_that_waits_for_a_replica_waits_for_no_script() {
+fn pending_shutdown_does_not_wait_for_busy_script() {
     let mut server = Server::start(&["--busy-reply-threshold", "20", "--shutdown-timeout", "2"]);
     let (mut client, mut replica) = (server.connect(), server.connect());
-    // It never says how far it is.
+    // This replica never sends an acknowledgment.
     assert!(replica.line(b"PSYNC ? -1\r\n").starts_with("+FULLRESYNC"));
-    client.ask(b"SET k 1\r\n", "+OK\r\n");
+    client.assert_reply(b"SET k 1\r\n", "+OK\r\n");
     server.signal(libc::SIGTERM);
-    eventually("it waits", || client.bulk(b"INFO server\r\n").contains("shutdown_in_milliseconds"));
+    eventually("the shutdown is pending", || {
+        client.bulk(b"INFO server\r\n").contains("shutdown_in_milliseconds")
+    });
     client.send(b"EVAL_RO 'while true do end' 0\r\n");
     assert_eq!(server.wait(), Some(0));
 }
@@ -809,31 +826,31 @@ fn an_end_that_waits_for_a_replica_waits_for_no_script() {
 fn nothing_is_pushed_into_the_reply_of_a_busy_script() {
     let server = Server::start(&["--busy-reply-threshold", "20"]);
     let mut client = server.connect();
-    client.ask(b"HELLO 3\r\nSUBSCRIBE c\r\nCONFIG SET save ''\r\n", "%7\r\n");
+    client.assert_reply(b"HELLO 3\r\nSUBSCRIBE c\r\nCONFIG SET save ''\r\n", "%7\r\n");
     while client.line(b"") != "+OK" {}
     let slow =
         "local c = os.clock() while os.clock() < c + 0.1 do end redis.call('publish', 'c', 'm') return 2";
     let queue = format!("MULTI\r\nEVAL \"{slow}\" 0\r\nEVAL \"{slow}\" 0\r\nEXEC\r\n");
     let message = ">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\nm\r\n";
     let replies = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:2\r\n:2\r\n";
-    client.ask(queue.as_bytes(), &[replies, message, message].concat());
+    client.assert_reply(queue.as_bytes(), &[replies, message, message].concat());
 }
 
 #[test]
-fn a_script_that_waits_for_a_time_ends() {
+fn time_advances_inside_busy_script() {
     let server = Server::start(&["--busy-reply-threshold", "20"]);
     let mut client = server.connect();
     let code = "local function us() local t = redis.call('time') return t[1] * 1000000 + t[2] end \
                 local begin = us() while us() < begin + 100000 do end return 'late'";
-    client.ask(format!("EVAL \"{code}\" 0\r\n").as_bytes(), "$4\r\nlate\r\n");
+    client.assert_reply(format!("EVAL \"{code}\" 0\r\n").as_bytes(), "$4\r\nlate\r\n");
 }
 
 #[test]
-fn what_a_script_does_itself_is_not_its_commands_time() {
+fn script_time_is_not_attributed_to_its_commands() {
     let server = Server::start(&[]);
     let mut client = server.connect();
     let code = "local s = string.rep('x', 200000000) redis.call('get', 'k') return 1";
-    client.ask(format!("EVAL \"{code}\" 0\r\n").as_bytes(), ":1\r\n");
+    client.assert_reply(format!("EVAL \"{code}\" 0\r\n").as_bytes(), ":1\r\n");
     let stats = client.bulk(b"INFO commandstats\r\n");
     let us = |name: &str| {
         let stat = field(&stats, name);
@@ -847,14 +864,14 @@ fn what_a_script_does_itself_is_not_its_commands_time() {
 fn monitors_see_other_connections() {
     let server = Server::start(&[]);
     let (mut monitor, mut client) = (server.connect(), server.connect());
-    monitor.ask(b"MONITOR\r\n", "+OK\r\n");
-    client.ask(b"SET k 'a b'\r\n", "+OK\r\n");
+    monitor.assert_reply(b"MONITOR\r\n", "+OK\r\n");
+    client.assert_reply(b"SET k 'a b'\r\n", "+OK\r\n");
     let line = monitor.line(b"");
     assert!(line.starts_with('+') && line.ends_with("] \"SET\" \"k\" \"a b\""), "{line}");
     assert!(line.contains(" [0 127.0.0.1:"), "{line}");
 }
 
-/// Whoever starts a server here gets the port that was looked for, while other threads start programs.
+/// A port returned by `free_port` can be bound immediately, even while other threads spawn processes.
 #[test]
 fn a_free_port_can_be_taken_at_once() {
     let is_done = AtomicBool::new(false);
@@ -862,7 +879,7 @@ fn a_free_port_can_be_taken_at_once() {
         for _ in 0..4 {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
-                    Command::new("true").status().expect("a program");
+                    Command::new("true").status().expect("`true` runs");
                 }
             });
         }

@@ -1,7 +1,8 @@
-//! Several clients of one server, step by step, against a real redis-server: what each is sent must be the
-//! same to the byte, whoever waits, watches, listens, wants no replies or vanishes meanwhile. Runs when
-//! redis-server is installed; AIKV_REFERENCE names another program. The seed is printed and can be given
-//! with AIKV_SEED; AIKV_SESSION_STEPS sets the length (default 1,500).
+//! Differential test with several clients against a real `redis-server`. Each client must receive identical
+//! bytes from both servers while clients block, watch keys, subscribe, turn off replies or disconnect.
+//!
+//! The test runs if `redis-server` is installed; `AIKV_REFERENCE` selects another binary. The seed is printed
+//! and can be set with `AIKV_SEED`. `AIKV_SESSION_STEPS` sets the number of steps (default 1,500).
 
 mod support;
 
@@ -9,16 +10,19 @@ use aikv::util::rng::{Rng, test_seed};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
-use support::{Running, must_have_redis};
+use support::{ServerProcess, must_have_redis};
 
 const CLIENTS: usize = 6;
-/// Turns of the loop after which nothing follows any more.
-const TURNS: usize = 20;
+/// Number of event-loop iterations after which all consequences of a request have been processed.
+const SETTLE_ITERATIONS: usize = 20;
 
-/// Requests; `K` is a key that mostly holds a list, `Z` a sorted set, `X` a stream, `S` a string, `V` a
-/// value, `C` a channel, `I` the number of a client, `M` the list that blocked clients move to: who waits
-/// for that and for others too is served from its first key since Redis 7.2, from the one that became ready
-/// before. Redis breaks the reply of an EXEC in which CLIENT REPLY stands.
+/// Command templates. `K` is a key that usually holds a list, `Z` a sorted set, `X` a stream and `S` a
+/// string. `V` is a value, `C` a channel and `I` a client ID.
+///
+/// `M` is the destination of blocking moves. It never appears together with other keys in a blocking pop,
+/// because Redis 7.2 changed which key serves such a client: the first listed key instead of the one that
+/// became ready. `DISCARD` precedes `CLIENT REPLY`, because Redis corrupts the reply of an `EXEC` that
+/// contains it.
 const REQUESTS: &[&str] = &[
     "LPUSH K V",
     "RPUSH K V V",
@@ -79,14 +83,14 @@ const REQUESTS: &[&str] = &[
     "EVAL redis.call('publish',ARGV[1],'s')_return_1 0 C",
 ];
 
-/// One request, or several that belong together.
+/// Generates the commands of one random template.
 fn requests(rng: &mut Rng) -> Vec<Vec<String>> {
-    let form = REQUESTS[rng.below(REQUESTS.len() as u64) as usize];
-    form.split(';').map(|form| request(form, rng)).collect()
+    let template = REQUESTS[rng.below(REQUESTS.len() as u64) as usize];
+    template.split(';').map(|template| request(template, rng)).collect()
 }
 
-fn request(form: &str, rng: &mut Rng) -> Vec<String> {
-    let words = form.split(' ').map(|word| match word {
+fn request(template: &str, rng: &mut Rng) -> Vec<String> {
+    let args = template.split(' ').map(|arg| match arg {
         "K" => format!("list{}", rng.below(3)),
         "M" => "moved".to_owned(),
         "Z" => format!("zset{}", rng.below(2)),
@@ -95,25 +99,25 @@ fn request(form: &str, rng: &mut Rng) -> Vec<String> {
         "V" => rng.below(100).to_string(),
         "C" => "c".to_owned(),
         "C*" => "c*".to_owned(),
-        word => word.replace('_', " "),
+        arg => arg.replace('_', " "),
     });
-    words.collect()
+    args.collect()
 }
 
-/// A server and its clients; the last one only looks whether the server is done.
-struct Side {
-    server: Running,
+/// One server with its test clients and a control connection for `PING` and `CLIENT LIST`.
+struct TestServer {
+    server: ServerProcess,
     clients: Vec<(i64, TcpStream)>,
-    watch: TcpStream,
+    control: TcpStream,
 }
 
-fn frame(words: &[String]) -> Vec<u8> {
-    let mut frame = format!("*{}\r\n", words.len()).into_bytes();
-    words.iter().for_each(|word| frame.extend(format!("${}\r\n{word}\r\n", word.len()).into_bytes()));
+fn frame(args: &[String]) -> Vec<u8> {
+    let mut frame = format!("*{}\r\n", args.len()).into_bytes();
+    args.iter().for_each(|arg| frame.extend(format!("${}\r\n{arg}\r\n", arg.len()).into_bytes()));
     frame
 }
 
-/// Everything that has come.
+/// Reads all available bytes without blocking.
 fn received(stream: &mut TcpStream) -> Vec<u8> {
     stream.set_nonblocking(true).expect("a socket option");
     let (mut all, mut chunk) = (Vec::new(), [0; 4096]);
@@ -132,12 +136,12 @@ fn received(stream: &mut TcpStream) -> Vec<u8> {
     all
 }
 
-impl Side {
-    fn new(server: Running) -> Side {
-        let watch = server.connect().into_stream();
-        let mut side = Side { server, clients: Vec::new(), watch };
-        (0..CLIENTS).for_each(|_| side.connect());
-        side
+impl TestServer {
+    fn new(server: ServerProcess) -> TestServer {
+        let control = server.connect().into_stream();
+        let mut test_server = TestServer { server, clients: Vec::new(), control };
+        (0..CLIENTS).for_each(|_| test_server.connect());
+        test_server
     }
 
     fn connect(&mut self) {
@@ -145,46 +149,47 @@ impl Side {
         stream.write_all(b"CLIENT ID\r\n").expect("the server reads");
         let (mut line, mut byte) = (Vec::new(), [0]);
         while !line.ends_with(b"\r\n") {
-            stream.read_exact(&mut byte).expect("the server answers");
+            stream.read_exact(&mut byte).expect("read from the server");
             line.push(byte[0]);
         }
         let id = String::from_utf8_lossy(&line[1..line.len() - 2]).parse().expect("a number");
         self.clients.push((id, stream));
     }
 
-    /// Asks by the connection that only looks.
+    /// Sends `PING` on the control connection and waits for the reply.
     fn ping(&mut self) {
-        self.watch.write_all(b"PING\r\n").expect("the server reads");
-        self.watch.read_exact(&mut [0; 7]).expect("the server answers");
+        self.control.write_all(b"PING\r\n").expect("the server reads");
+        self.control.read_exact(&mut [0; 7]).expect("read from the server");
     }
 
-    /// Waits until the server has done what follows from everything that was sent. What stood in a socket
-    /// before a request came is seen in the same turn of the loop at the latest; each answer is another
-    /// turn.
-    fn settle(&mut self) {
-        (0..TURNS).for_each(|_| self.ping());
+    /// Waits until the server has processed everything sent so far. Data already in a socket is read no later
+    /// than the iteration that reads the `PING`, and each round trip forces another iteration.
+    fn wait_until_idle(&mut self) {
+        (0..SETTLE_ITERATIONS).for_each(|_| self.ping());
     }
 
-    /// Sends requests as one piece and gives what all clients are sent then.
+    /// Sends requests in one write, and returns the bytes that each client receives as a result.
     fn step(&mut self, client: usize, requests: &[Vec<String>], target: usize) -> Vec<String> {
         let id = self.clients[target].0.to_string();
-        let number = |word: &String| if word == "I" { id.clone() } else { word.clone() };
-        let bytes: Vec<u8> =
-            requests.iter().flat_map(|words| frame(&words.iter().map(number).collect::<Vec<_>>())).collect();
+        let substitute_id = |arg: &String| if arg == "I" { id.clone() } else { arg.clone() };
+        let bytes: Vec<u8> = requests
+            .iter()
+            .flat_map(|args| frame(&args.iter().map(substitute_id).collect::<Vec<_>>()))
+            .collect();
         self.clients[client].1.write_all(&bytes).expect("the server reads");
-        self.settle();
+        self.wait_until_idle();
         self.clients.iter_mut().map(|(_, stream)| received(stream).escape_ascii().to_string()).collect()
     }
 
-    /// Whether a client waits for something. What is sent to it then would run at times that no server
-    /// promises.
-    fn waits(&mut self, client: usize) -> bool {
+    /// Returns true if a client is blocked. The test sends nothing to a blocked client, because neither
+    /// server specifies exactly when such requests run.
+    fn is_blocked(&mut self, client: usize) -> bool {
         let request = format!("CLIENT LIST ID {}\r\n", self.clients[client].0);
-        self.watch.write_all(request.as_bytes()).expect("the server reads");
+        self.control.write_all(request.as_bytes()).expect("the server reads");
         let mut line = Vec::new();
         while !line.ends_with(b"\n\r\n") {
             let mut byte = [0];
-            self.watch.read_exact(&mut byte).expect("the server answers");
+            self.control.read_exact(&mut byte).expect("read from the server");
             line.push(byte[0]);
         }
         let line = String::from_utf8_lossy(&line).into_owned();
@@ -192,43 +197,49 @@ impl Side {
         flags.expect("a line has flags").contains('b')
     }
 
-    /// A client vanishes, and another one comes in its place.
+    /// Disconnects a client and replaces it with a new one.
     fn replace(&mut self, client: usize) {
         drop(self.clients.remove(client));
         self.connect();
-        let last = self.clients.pop().expect("it came just now");
+        let last = self.clients.pop().expect("a client was just added");
         self.clients.insert(client, last);
-        // Its end is noticed in a turn of its own.
+        // The server notices the disconnect in a separate iteration.
         std::thread::sleep(Duration::from_millis(5));
-        self.settle();
+        self.wait_until_idle();
     }
 }
 
 #[test]
-fn clients_are_sent_what_redis_sends() {
+fn concurrent_clients_receive_same_bytes_as_from_redis() {
     let reference = std::env::var("AIKV_REFERENCE").unwrap_or_else(|_| "redis-server".to_owned());
     if !must_have_redis(&reference, "") {
         return;
     }
-    let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
+    let env_number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let seed = test_seed();
     let (ours_dir, theirs_dir) =
-        (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+        (tempfile::tempdir().expect("a temp directory"), tempfile::tempdir().expect("a temp directory"));
     let options = ["--save", "", "--appendonly", "no"];
-    let mut ours =
-        Side::new(Running::aikv(ours_dir.path(), &[&options[..], &["--storage-engine", "memory"]].concat()));
-    let mut theirs = Side::new(Running::program(&reference, theirs_dir.path(), &options));
+    let mut ours = TestServer::new(ServerProcess::aikv(
+        ours_dir.path(),
+        &[&options[..], &["--storage-engine", "memory"]].concat(),
+    ));
+    let mut theirs = TestServer::new(ServerProcess::program(&reference, theirs_dir.path(), &options));
     let mut rng = Rng::from_seed(seed);
     let mut history = Vec::new();
-    for step in 0..number("AIKV_SESSION_STEPS").unwrap_or(1500) {
+    for step in 0..env_number("AIKV_SESSION_STEPS").unwrap_or(1500) {
         let (client, target) = (rng.below(CLIENTS as u64) as usize, rng.below(CLIENTS as u64) as usize);
-        let waits = theirs.waits(client);
-        assert_eq!(ours.waits(client), waits, "whether {client} waits at step {step}, seed {seed}");
-        if waits && rng.below(4) > 0 {
+        let is_blocked = theirs.is_blocked(client);
+        assert_eq!(
+            ours.is_blocked(client),
+            is_blocked,
+            "blocked state of client {client} at step {step}, seed {seed}"
+        );
+        if is_blocked && rng.below(4) > 0 {
             continue;
         }
-        if waits || rng.below(50) == 0 {
-            history.push(format!("{client}: (vanishes)"));
+        if is_blocked || rng.below(50) == 0 {
+            history.push(format!("{client}: (disconnects)"));
             ours.replace(client);
             theirs.replace(client);
             continue;

@@ -1,20 +1,21 @@
-//! A keyspace that is kept by slot, as in a node of a cluster, against a plain one: the same operations
-//! give the same answers. In a process of its own, since hashes carry slots from the first key on or never.
+//! Compares a keyspace with one table per slot, as in cluster mode, against a standalone keyspace. This is a
+//! separate test binary because embedding the slot in key hashes is a process-wide setting that must precede
+//! the first key.
 
 use aikv::collections::entry::NewPayload;
-use aikv::collections::hash::carry_slots;
+use aikv::collections::hash::enable_slot_hashes;
 use aikv::config::Config;
-use aikv::keyspace::access::{AccessClock, Policy};
-use aikv::keyspace::evict::{Order, Scope};
-use aikv::keyspace::relocate::Walk;
-use aikv::keyspace::{Free, Key, Keyspace, Ttl};
-use aikv::rdb::read::{Refusal, Verify};
-use aikv::rdb::{self, Age, Compression, Loader, Options, Progress, Sink};
+use aikv::keyspace::access::{AccessClock, AccessPolicy};
+use aikv::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv::keyspace::relocate::KeyspaceDefrag;
+use aikv::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
+use aikv::rdb::read::{ChecksumMode, RejectReason};
+use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions};
 use aikv::sys::background::Background;
-use aikv::sys::defrag::{Mover, Select};
+use aikv::sys::defrag::{DefragSelection, Defragger};
 use aikv::util::crc::{SLOTS, key_slot};
 use aikv::util::rng::{Rng, test_seed};
-use aikv::value::{Entry, Kind, Limits};
+use aikv::value::{EncodingLimits, Entry, ValueType};
 use std::collections::{BTreeMap, BTreeSet};
 
 const START_MS: i64 = 1_767_225_600_000;
@@ -22,17 +23,17 @@ const START_MS: i64 = 1_767_225_600_000;
 type Keys = BTreeMap<Vec<u8>, Option<i64>>;
 
 fn keyspace(by_slot: bool) -> Keyspace {
-    carry_slots();
-    let mut ks = Keyspace::new(2, AccessClock::new(Policy::Lru, START_MS), 5, Background::inline());
+    enable_slot_hashes();
+    let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, Background::inline());
     if by_slot {
-        ks.keep_by_slot();
+        ks.use_slot_tables();
     }
     ks.begin(START_MS);
     ks
 }
 
-fn set(ks: &mut Keyspace, db: usize, name: &str, number: i64, ttl: Ttl) -> bool {
-    ks.set(db, Key::new(name.as_bytes()), Kind::String, NewPayload::Int(number), ttl)
+fn set(ks: &mut Keyspace, db: usize, name: &str, number: i64, ttl: TtlUpdate) -> bool {
+    ks.set(db, HashedKey::new(name.as_bytes()), ValueType::String, NewPayload::Int(number), ttl)
 }
 
 fn keys(ks: &Keyspace, db: usize) -> Keys {
@@ -44,7 +45,7 @@ fn scanned(ks: &mut Keyspace, db: usize, count: usize) -> Keys {
     loop {
         cursor = ks.scan(db, cursor, count, &mut |entry| {
             let old = keys.insert(entry.key().to_vec(), entry.expiry());
-            assert!(old.is_none(), "a key comes once");
+            assert!(old.is_none(), "SCAN returned a key twice");
         });
         if cursor == 0 {
             return keys;
@@ -52,28 +53,28 @@ fn scanned(ks: &mut Keyspace, db: usize, count: usize) -> Keys {
     }
 }
 
-/// Few slots have keys, some of them many: tags are few.
-fn some_name(rng: &mut Rng) -> String {
+/// Generates a key name from a small set of hash tags, so that few slots have keys and some have many.
+fn random_key_name(rng: &mut Rng) -> String {
     let tags = 1 << rng.below(10);
     format!("{{{}}}:{}", rng.below(tags), rng.below(12))
 }
 
-/// One operation on one keyspace; what it says.
-fn operate(ks: &mut Keyspace, rng: &mut Rng) -> String {
-    let (db, name, other) = (rng.below(2) as usize, some_name(rng), some_name(rng));
-    let (key, to) = (Key::new(name.as_bytes()), Key::new(other.as_bytes()));
+/// Runs one random operation and returns a description of its result.
+fn random_op(ks: &mut Keyspace, rng: &mut Rng) -> String {
+    let (db, name, other) = (rng.below(2) as usize, random_key_name(rng), random_key_name(rng));
+    let (key, to) = (HashedKey::new(name.as_bytes()), HashedKey::new(other.as_bytes()));
     let (now_ms, at) = (ks.now_ms(), ks.now_ms() + (1 << rng.below(20)));
     let number = rng.below(1000) as i64;
     match rng.below(10) {
-        0..=2 => set(ks, db, &name, number, Ttl::Clear).to_string(),
-        3 => set(ks, db, &name, number, Ttl::At(at)).to_string(),
-        4 => ks.remove(db, key, Free::User).to_string(),
+        0..=2 => set(ks, db, &name, number, TtlUpdate::Clear).to_string(),
+        3 => set(ks, db, &name, number, TtlUpdate::At(at)).to_string(),
+        4 => ks.remove(db, key, DeleteReason::User).to_string(),
         5 if ks.exists(db, key) => {
             ks.set_expiry(db, key, (number % 2 == 0).then_some(at));
             String::new()
         }
         6 if name != other && ks.exists(db, key) => {
-            ks.transfer((db, key), (1 - db, to));
+            ks.move_key((db, key), (1 - db, to));
             String::new()
         }
         7 if !ks.exists(db, to) && ks.exists(db, key) => {
@@ -83,7 +84,7 @@ fn operate(ks: &mut Keyspace, rng: &mut Rng) -> String {
         8 => {
             ks.begin(now_ms + (1 << rng.below(12)));
             while ks.next_expiry_ms().is_some_and(|at| at <= ks.now_ms()) {
-                ks.expire_due();
+                ks.active_expire_cycle();
             }
             ks.stats.expired.to_string()
         }
@@ -92,45 +93,51 @@ fn operate(ks: &mut Keyspace, rng: &mut Rng) -> String {
 }
 
 #[test]
-fn both_shapes_give_the_same_answers() {
+fn slot_tables_behave_like_a_single_table() {
     let mut rng = Rng::from_seed(test_seed());
-    let (mut plain, mut node) = (keyspace(false), keyspace(true));
-    let (mut walk, mut mover) = (Walk::default(), Mover::new(Select::Everything));
+    let (mut standalone, mut slotted) = (keyspace(false), keyspace(true));
+    let (mut walk, mut mover) = (KeyspaceDefrag::default(), Defragger::new(DefragSelection::All));
     for round in 0..30_000 {
         let step = rng.next_u64();
-        let wanted = operate(&mut plain, &mut Rng::from_seed(step));
-        assert_eq!(operate(&mut node, &mut Rng::from_seed(step)), wanted, "round {round}");
-        node.relocate_some(&mut walk, 100, &mut mover);
+        let expected = random_op(&mut standalone, &mut Rng::from_seed(step));
+        assert_eq!(random_op(&mut slotted, &mut Rng::from_seed(step)), expected, "round {round}");
+        slotted.defrag_step(&mut walk, 100, &mut mover);
         if round % 300 == 0 {
             for db in 0..2 {
-                let all = keys(&plain, db);
-                assert_eq!(keys(&node, db), all);
-                assert_eq!(scanned(&mut node, db, 1 + round % 50), all);
-                assert_eq!(node.db(db).len(), plain.db(db).len());
-                assert_eq!(node.db(db).volatile(), plain.db(db).volatile());
-                assert_eq!(node.random_key(db).is_some(), !all.is_empty());
-                assert!(node.random_key(db).is_none_or(|key| all.contains_key(&key)));
+                let all = keys(&standalone, db);
+                assert_eq!(keys(&slotted, db), all);
+                assert_eq!(scanned(&mut slotted, db, 1 + round % 50), all);
+                assert_eq!(slotted.db(db).len(), standalone.db(db).len());
+                assert_eq!(slotted.db(db).volatile(), standalone.db(db).volatile());
+                assert_eq!(slotted.random_key(db).is_some(), !all.is_empty());
+                assert!(slotted.random_key(db).is_none_or(|key| all.contains_key(&key)));
             }
-            node.check_invariants();
+            slotted.check_invariants();
         }
         if round == 20_000 {
-            assert_eq!(node.flush(Some(0)).len(), plain.flush(Some(0)).len());
+            assert_eq!(slotted.flush(Some(0)).len(), standalone.flush(Some(0)).len());
         }
     }
     assert!(walk.key_hits > 1000);
 }
 
 #[test]
-fn evictions_take_the_same_keys() {
-    for (scope, order) in [(Scope::AllKeys, Order::Idleness), (Scope::Volatile, Order::Ttl)] {
+fn eviction_picks_same_keys_with_slot_tables() {
+    for (scope, order) in
+        [(EvictionScope::AllKeys, EvictionOrder::Idleness), (EvictionScope::Volatile, EvictionOrder::Ttl)]
+    {
         let mut left = [false, true].map(|by_slot| {
             let mut ks = keyspace(by_slot);
             for number in 0..300 {
                 ks.begin(START_MS + 1000 * number);
-                let ttl = if number % 3 == 0 { Ttl::At(START_MS + 900_000 + number) } else { Ttl::Clear };
+                let ttl = if number % 3 == 0 {
+                    TtlUpdate::At(START_MS + 900_000 + number)
+                } else {
+                    TtlUpdate::Clear
+                };
                 set(&mut ks, 0, &format!("k{number}"), number, ttl);
             }
-            // With as many samples as there are keys the choice is exact.
+            // With as many samples as keys, eviction is exact.
             (0..50).for_each(|_| assert!(ks.evict_one(scope, order, 300).is_some()));
             ks.check_invariants();
             keys(&ks, 0)
@@ -140,38 +147,40 @@ fn evictions_take_the_same_keys() {
     }
     let mut ks = keyspace(true);
     for number in 0..20 {
-        set(&mut ks, 0, &format!("k{number}"), number, Ttl::Clear);
+        set(&mut ks, 0, &format!("k{number}"), number, TtlUpdate::Clear);
     }
-    (0..20).for_each(|_| assert!(ks.evict_one(Scope::AllKeys, Order::Random, 5).is_some()));
-    assert_eq!(ks.evict_one(Scope::AllKeys, Order::Random, 5), None);
+    (0..20).for_each(|_| assert!(ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 5).is_some()));
+    assert_eq!(ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 5), None);
 }
 
 #[test]
-fn keys_on_their_way_here_are_not_evicted() {
+fn keys_in_hidden_slots_are_not_evicted() {
     let mut ks = keyspace(true);
     for number in 0..2000 {
-        let ttl = if number % 2 == 0 { Ttl::At(START_MS + 1_000_000) } else { Ttl::Clear };
+        let ttl = if number % 2 == 0 { TtlUpdate::At(START_MS + 1_000_000) } else { TtlUpdate::Clear };
         set(&mut ks, 0, &format!("k{number}"), number, ttl);
     }
-    let coming: Vec<u16> = (0..SLOTS).filter(|slot| slot % 50 > 0).collect();
-    ks.hide_slots(&coming);
-    let shown = ks.shown(0);
-    assert!(shown > 0);
-    for (scope, order) in [(Scope::Volatile, Order::Random), (Scope::AllKeys, Order::Idleness)] {
+    let importing: Vec<u16> = (0..SLOTS).filter(|slot| slot % 50 > 0).collect();
+    ks.set_invisible_slots(&importing);
+    let visible = ks.visible_len(0);
+    assert!(visible > 0);
+    for (scope, order) in
+        [(EvictionScope::Volatile, EvictionOrder::Random), (EvictionScope::AllKeys, EvictionOrder::Idleness)]
+    {
         while ks.evict_one(scope, order, 5).is_some() {}
     }
-    assert_eq!((ks.shown(0), ks.db(0).len()), (0, 2000 - shown));
+    assert_eq!((ks.visible_len(0), ks.db(0).len()), (0, 2000 - visible));
 }
 
 #[test]
-fn random_keys_are_equally_likely() {
+fn random_key_is_uniform_across_slots() {
     let mut ks = keyspace(true);
-    // One slot with 90 keys, ten slots with one.
+    // One slot with 90 keys, and ten slots with one key each.
     for number in 0..90 {
-        set(&mut ks, 0, &format!("{{big}}{number}"), number, Ttl::Clear);
+        set(&mut ks, 0, &format!("{{big}}{number}"), number, TtlUpdate::Clear);
     }
     for number in 0..10 {
-        set(&mut ks, 0, &format!("small{number}"), number, Ttl::Clear);
+        set(&mut ks, 0, &format!("small{number}"), number, TtlUpdate::Clear);
     }
     let drawn = (0..10_000).filter_map(|_| ks.random_key(0));
     let small = drawn.filter(|key| key.starts_with(b"small")).count();
@@ -179,92 +188,92 @@ fn random_keys_are_equally_likely() {
 }
 
 #[test]
-fn slots_are_counted_listed_taken_and_put() {
+fn slots_can_be_counted_listed_and_moved() {
     let (mut from, mut to) = (keyspace(true), keyspace(true));
     for number in 0..5_000 {
-        let ttl = if number % 2 == 0 { Ttl::At(START_MS + 1 + number) } else { Ttl::Clear };
+        let ttl = if number % 2 == 0 { TtlUpdate::At(START_MS + 1 + number) } else { TtlUpdate::Clear };
         set(&mut from, 0, &format!("{{{}}}{number}", number % 70), number, ttl);
     }
     let all = keys(&from, 0);
     for slot in 0..SLOTS {
-        let wanted: BTreeSet<_> = all.keys().filter(|key| key_slot(key) == slot).cloned().collect();
-        assert_eq!(from.db(0).slot_len(slot), wanted.len());
+        let expected: BTreeSet<_> = all.keys().filter(|key| key_slot(key) == slot).cloned().collect();
+        assert_eq!(from.db(0).slot_len(slot), expected.len());
         let listed = from.db(0).slot_keys(slot, usize::MAX);
-        assert_eq!(listed.into_iter().map(Vec::from).collect::<BTreeSet<_>>(), wanted);
+        assert_eq!(listed.into_iter().map(Vec::from).collect::<BTreeSet<_>>(), expected);
         assert!(from.db(0).slot_keys(slot, 7).len() <= 7);
         let table = from.db_mut(0).take_slot(slot);
-        assert_eq!((table.len(), from.db(0).slot_len(slot)), (wanted.len(), 0));
+        assert_eq!((table.len(), from.db(0).slot_len(slot)), (expected.len(), 0));
         to.db_mut(0).put_slot(slot, table, START_MS);
     }
     assert!(from.db(0).is_empty() && from.db(0).volatile() == 0);
     from.check_invariants();
     assert_eq!(keys(&to, 0), all);
-    // Deadlines have come along, and those that were left behind do no harm.
+    // The expire times moved with the keys, and the stale timers in the source have no effect.
     for ks in [&mut from, &mut to] {
         ks.begin(START_MS + 5_001);
         while ks.next_expiry_ms().is_some_and(|at| at <= ks.now_ms()) {
-            ks.expire_due();
+            ks.active_expire_cycle();
         }
     }
     assert_eq!((from.stats.expired, to.stats.expired, to.db(0).len()), (0, 2_500, 2_500));
 }
 
-/// Takes a snapshot in.
-struct Into<'a> {
+/// Loads RDB entries into a keyspace.
+struct KeyspaceLoader<'a> {
     ks: &'a mut Keyspace,
     db: usize,
 }
 
-impl Sink for Into<'_> {
-    fn select(&mut self, db: u64) -> Result<(), Refusal> {
+impl RdbVisitor for KeyspaceLoader<'_> {
+    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
         self.db = db as usize;
         Ok(())
     }
 
-    fn entry(&mut self, entry: Entry, _: Age) -> Result<(), Refusal> {
-        self.ks.adopt(self.db, entry).map_err(|_| "duplicate".to_string())
+    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
+        self.ks.insert_restored(self.db, entry).map_err(|_| "duplicate".to_string())
     }
 
-    fn empty(&mut self, _: &[u8]) {}
+    fn on_empty_key(&mut self, _: &[u8]) {}
 
-    fn library(&mut self, _: &[u8]) -> Result<(), Refusal> {
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn module_aux(&mut self, _: &str) -> Result<(), Refusal> {
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn module_value(&mut self, _: &str, _: &[u8]) -> Result<(), Refusal> {
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
         Err("no modules".to_string())
     }
 }
 
 #[test]
-fn snapshots_go_from_one_shape_to_the_other() {
+fn rdb_round_trips_between_table_layouts() {
     let mut rng = Rng::from_seed(3);
     for by_slot in [false, true] {
         let (mut from, mut to) = (keyspace(by_slot), keyspace(!by_slot));
-        (0..3000).for_each(|_| drop(operate(&mut from, &mut rng)));
-        let options = Options {
+        (0..3000).for_each(|_| drop(random_op(&mut from, &mut rng)));
+        let options = RdbWriteOptions {
             compression: Compression::Lzf,
             checksum: true,
-            version: rdb::Version::Lowest,
-            purpose: rdb::Purpose::Snapshot,
-            content: rdb::Content::ALL,
-            ages: rdb::Ages::Idle,
+            version: rdb::VersionPolicy::Lowest,
+            purpose: rdb::RdbPurpose::Snapshot,
+            content: rdb::RdbContent::ALL,
+            access_info: rdb::AccessInfoKind::Idle,
             server_version: "7.4.1",
             created_s: 1,
             used_memory: 1,
-            facts: Vec::new(),
+            aux_fields: Vec::new(),
         };
         let file = std::io::Cursor::new(Vec::new());
-        let file = rdb::write(file, &from, &[], &options, &mut ()).expect("memory takes everything").0;
-        let limits = Limits::from_config(&Config::default());
+        let file = rdb::write(file, &from, &[], &options, &mut ()).expect("write RDB to memory").0;
+        let limits = EncodingLimits::from_config(&Config::default());
         let bytes = file.into_inner();
-        let mut loader = Loader::new(&bytes[..], limits, Verify::Checksum);
-        let mut sink = Into { ks: &mut to, db: 0 };
-        while loader.step(&mut sink, 1000).expect("the file is whole") == Progress::More {}
+        let mut loader = RdbLoader::new(&bytes[..], limits, ChecksumMode::Verify);
+        let mut sink = KeyspaceLoader { ks: &mut to, db: 0 };
+        while loader.step(&mut sink, 1000).expect("valid RDB") == RdbLoadStatus::More {}
         for db in 0..2 {
             assert!(from.db(db).len() > 50);
             assert_eq!(keys(&to, db), keys(&from, db));

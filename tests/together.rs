@@ -1,25 +1,25 @@
-//! Many clients in one turn of the loop: their requests are gathered and their replies leave together, and
-//! each gets its own bytes once and in order, whatever the others do.
+//! Tests of batched socket I/O. When many clients are served in one event loop iteration, each must receive
+//! exactly its own replies, in order, whatever the other clients do.
 
 mod support;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use support::{PATIENCE, Reply, Running};
+use support::{Reply, ServerProcess, TEST_TIMEOUT};
 
-/// More than go into one system call.
+/// More clients than fit in one batched system call.
 const CLIENTS: usize = 100;
 
 fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
 }
 
-fn request(words: &[&str]) -> String {
-    format!("*{}\r\n", words.len()) + &words.iter().map(|word| bulk(word)).collect::<String>()
+fn request(args: &[&str]) -> String {
+    format!("*{}\r\n", args.len()) + &args.iter().map(|arg| bulk(arg)).collect::<String>()
 }
 
-/// A request and its reply: short, long, or so long that no socket takes it at once.
+/// Returns a request and its expected reply, which is short, long, or too large for the socket buffer.
 fn exchange(client: usize, round: usize, element: &str) -> (String, String) {
     let text =
         format!("{client}:{round} ").repeat(if (client + round).is_multiple_of(7) { 100 * round } else { 1 });
@@ -32,26 +32,26 @@ fn exchange(client: usize, round: usize, element: &str) -> (String, String) {
 }
 
 #[test]
-fn each_client_gets_its_own_replies() {
+fn batched_io_delivers_each_client_its_own_replies() {
     for io_uring in ["yes", "no"] {
-        let dir = tempfile::tempdir().expect("a folder");
-        let server = Running::aikv(dir.path(), &["--io-uring", io_uring]);
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let server = ServerProcess::aikv(dir.path(), &["--io-uring", io_uring]);
         let element = "0123456789".repeat(100);
         server.connect().line(&format!("SADD set {element}"));
-        let connect = |_| TcpStream::connect(("127.0.0.1", server.port)).expect("it listens");
+        let connect = |_| TcpStream::connect(("127.0.0.1", server.port)).expect("connect");
         let mut clients: Vec<TcpStream> = (0..CLIENTS).map(connect).collect();
         for round in 0..10 {
-            // When it goes on, it finds all requests at once.
+            // Stop the server, so that it finds all requests at once when it resumes.
             support::signal(server.child.id(), libc::SIGSTOP);
             for (number, client) in clients.iter_mut().enumerate() {
-                client.write_all(exchange(number, round, &element).0.as_bytes()).expect("there is room");
+                client.write_all(exchange(number, round, &element).0.as_bytes()).expect("send the request");
             }
             drop(clients.pop());
             support::signal(server.child.id(), libc::SIGCONT);
             for (number, client) in clients.iter_mut().enumerate().rev() {
                 let expected = exchange(number, round, &element).1;
                 let mut reply = vec![0; expected.len()];
-                client.set_read_timeout(Some(PATIENCE)).expect("an option");
+                client.set_read_timeout(Some(TEST_TIMEOUT)).expect("set the read timeout");
                 client.read_exact(&mut reply).expect("a reply");
                 assert!(reply == expected.as_bytes(), "client {number}, round {round}, io-uring {io_uring}");
             }
@@ -60,21 +60,21 @@ fn each_client_gets_its_own_replies() {
 }
 
 #[test]
-fn what_clients_send_before_they_leave_is_run() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn requests_sent_before_disconnect_are_executed() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let path = dir.path().join("socket");
-    let server = Running::aikv(dir.path(), &["--unixsocket", path.to_str().expect("a plain path")]);
+    let server = ServerProcess::aikv(dir.path(), &["--unixsocket", path.to_str().expect("a plain path")]);
     let push = request(&["RPUSH", "list", &"e".repeat(223)]);
-    assert_eq!(push.len(), 256, "some pipelines end where a buffer does");
+    assert_eq!(push.len(), 256, "some pipelines must end exactly at a buffer boundary");
     let connect = |pushes: usize| {
-        let mut client = UnixStream::connect(&path).expect("it listens");
+        let mut client = UnixStream::connect(&path).expect("connect");
         client.write_all(b"PING\r\n").and_then(|()| client.read_exact(&mut [0; 7])).expect("a reply");
         (client, pushes)
     };
     let clients = [1, 7, 8, 9, 16, 40].map(connect);
     support::signal(server.child.id(), libc::SIGSTOP);
     for (mut client, pushes) in clients {
-        client.write_all(push.repeat(pushes).as_bytes()).expect("there is room");
+        client.write_all(push.repeat(pushes).as_bytes()).expect("send the pipeline");
     }
     support::signal(server.child.id(), libc::SIGCONT);
     assert_eq!(server.connect().line("LLEN list"), Reply::Int(81));

@@ -1,138 +1,129 @@
-//! The ACL log: what was refused lately, similar refusals counted together.
+//! The ACL log: recent denials, with similar ones merged into one entry.
 
 use std::collections::VecDeque;
 
-/// Why something was refused, and how far it came: later ones were nearer to being allowed.
+/// The check that failed. Variants are ordered by how many checks had passed before; when several selectors
+/// deny a command, the greatest reason is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
-    /// The command.
+pub enum DenialReason {
     Command,
-    /// A key.
     Key,
-    /// The name or password of a login.
+    /// Wrong user name or password.
     Auth,
-    /// A channel.
     Channel,
 }
 
-impl Reason {
-    /// The word of ACL LOG.
+impl DenialReason {
+    /// Returns the `reason` field of ACL LOG.
     pub fn name(self) -> &'static str {
         match self {
-            Reason::Command => "command",
-            Reason::Key => "key",
-            Reason::Auth => "auth",
-            Reason::Channel => "channel",
+            DenialReason::Command => "command",
+            DenialReason::Key => "key",
+            DenialReason::Auth => "auth",
+            DenialReason::Channel => "channel",
         }
     }
 }
 
-/// Where it was refused.
+/// Where a denied command was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Context {
-    /// As a request.
+pub enum DenialContext {
     Toplevel,
-    /// In a transaction.
     Multi,
     /// In a script or function.
     Lua,
 }
 
-impl Context {
-    /// The word of ACL LOG.
+impl DenialContext {
+    /// Returns the `context` field of ACL LOG.
     pub fn name(self) -> &'static str {
         match self {
-            Context::Toplevel => "toplevel",
-            Context::Multi => "multi",
-            Context::Lua => "lua",
+            DenialContext::Toplevel => "toplevel",
+            DenialContext::Multi => "multi",
+            DenialContext::Lua => "lua",
         }
     }
 }
 
-/// What was refused.
+/// The details of one denial, as shown by ACL LOG.
 #[derive(Clone, Debug)]
-pub struct Refusal {
-    /// Why.
-    pub reason: Reason,
-    /// Where.
-    pub context: Context,
-    /// The command, key, channel, or how a login was tried.
+pub struct DenialEvent {
+    pub reason: DenialReason,
+    pub context: DenialContext,
+    /// The denied command, key or channel. For a failed login, the command that was used (AUTH or HELLO).
     pub object: Vec<u8>,
-    /// The user.
     pub user: Vec<u8>,
-    /// The client, as CLIENT LIST shows it.
+    /// The client's CLIENT LIST line.
     pub client: Vec<u8>,
 }
 
-/// One entry.
+/// An entry of the ACL log, which covers one or more similar denials.
 #[derive(Clone, Debug)]
-pub struct Entry {
-    /// Number, growing for ever.
+pub struct AclLogEntry {
+    /// Unique and increasing.
     pub id: u64,
-    /// How often it was refused.
+    /// Number of denials merged into this entry.
     pub count: u64,
-    /// What; of similar refusals the last.
-    pub refusal: Refusal,
-    /// Milliseconds since 1970 of the first.
+    /// The most recent of them.
+    pub event: DenialEvent,
+    /// Unix time in ms of the first denial.
     pub created_ms: i64,
-    /// Milliseconds since 1970 of the last.
+    /// Unix time in ms of the most recent denial.
     pub updated_ms: i64,
 }
 
-/// The log, newest first.
+/// The entries of ACL LOG, newest first.
 #[derive(Default)]
 pub struct AclLog {
-    entries: VecDeque<Entry>,
+    entries: VecDeque<AclLogEntry>,
     next_id: u64,
 }
 
-/// Entries that are looked through for a similar one.
-const LOOKED_THROUGH: usize = 10;
-/// Refusals further apart are not the same, in milliseconds.
-const GROUPED_MS: i64 = 60_000;
+/// Number of recent entries that are searched for a similar denial.
+const GROUPING_MAX_ENTRIES: usize = 10;
+/// Denials further apart than this get separate entries.
+const GROUPING_MAX_AGE_MS: i64 = 60_000;
 
 impl AclLog {
-    /// Adds a refusal and drops what is beyond `max` entries.
-    pub fn add(&mut self, refusal: Refusal, now_ms: i64, max: usize) {
+    /// Records a denial and trims the log to `max` entries.
+    pub fn add(&mut self, event: DenialEvent, now_ms: i64, max: usize) {
         if max == 0 {
             return self.entries.clear();
         }
-        let similar = |e: &Entry| {
-            let old = &e.refusal;
-            now_ms - e.updated_ms <= GROUPED_MS
-                && (old.reason, old.context) == (refusal.reason, refusal.context)
-                && old.object == refusal.object
-                && old.user == refusal.user
+        let similar = |e: &AclLogEntry| {
+            let old = &e.event;
+            now_ms - e.updated_ms <= GROUPING_MAX_AGE_MS
+                && (old.reason, old.context) == (event.reason, event.context)
+                && old.object == event.object
+                && old.user == event.user
         };
-        let place = self.entries.iter().take(LOOKED_THROUGH).position(similar);
-        let entry = match place.and_then(|at| self.entries.remove(at)) {
-            Some(old) => Entry { count: old.count + 1, updated_ms: now_ms, refusal, ..old },
+        let index = self.entries.iter().take(GROUPING_MAX_ENTRIES).position(similar);
+        let entry = match index.and_then(|at| self.entries.remove(at)) {
+            Some(old) => AclLogEntry { count: old.count + 1, updated_ms: now_ms, event, ..old },
             None => {
                 self.next_id += 1;
                 let id = self.next_id - 1;
-                Entry { id, count: 1, refusal, created_ms: now_ms, updated_ms: now_ms }
+                AclLogEntry { id, count: 1, event, created_ms: now_ms, updated_ms: now_ms }
             }
         };
         self.entries.push_front(entry);
         self.entries.truncate(max);
     }
 
-    /// Entries, newest first.
-    pub fn iter(&self) -> impl Iterator<Item = &Entry> {
+    /// Iterates over the entries, newest first.
+    pub fn iter(&self) -> impl Iterator<Item = &AclLogEntry> {
         self.entries.iter()
     }
 
-    /// Number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Forgets the entries; numbers go on.
+    /// Removes all entries. Entry IDs are not reused.
     pub fn reset(&mut self) {
         self.entries.clear();
     }

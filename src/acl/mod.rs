@@ -1,6 +1,5 @@
-//! Access control: users, what they may do, and what was refused. It knows the rows of commands, but no
-//! server, no client and no file: texts of ACL files are handed in and out. Rules and texts are those of
-//! Redis 7.4.
+//! Access control lists: users, their permissions and the ACL log. Rule syntax and error texts follow Redis
+//! 7.4. The caller reads and writes ACL files; this module only parses and formats their text.
 
 mod catalog;
 mod log;
@@ -9,44 +8,42 @@ mod selector;
 mod tests;
 mod user;
 
-pub use catalog::{Catalog, CommandId};
-pub use log::{AclLog, Context, Entry, Reason, Refusal};
-pub use selector::{ChannelName, Selector};
-pub use user::{Rules, User};
+pub use catalog::{CommandCatalog, CommandId};
+pub use log::{AclLog, AclLogEntry, DenialContext, DenialEvent, DenialReason};
+pub use selector::{ChannelMatch, Selector};
+pub use user::{RuleContext, User};
 
 use crate::util::quote::split_args;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// The user that every connection starts as.
+/// The user that a new connection starts as.
 pub const DEFAULT_USER: &[u8] = b"default";
 
-/// A refused command: why, and which argument was at fault.
+/// The result of a failed permission check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Denied {
-    /// Why.
-    pub reason: Reason,
-    /// Index of the key or channel; 0 for the command itself.
+pub struct Denial {
+    pub reason: DenialReason,
+    /// Argument index of the denied key or channel, or 0 if the command itself is denied.
     pub index: usize,
 }
 
-/// A rule that cannot be.
+/// The reason why one ACL rule is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
-    /// There is no such command or category.
+    /// Unknown command or category.
     Unknown,
-    /// It is no rule.
     Syntax,
-    /// A pattern of keys, though all are allowed.
+    /// A key pattern follows `allkeys`.
     AfterAllKeys,
-    /// A pattern of channels, though all are allowed.
+    /// A channel pattern follows `allchannels`.
     AfterAllChannels,
-    /// The password to be removed does not exist.
+    /// The password to remove does not exist.
     NoSuchPassword,
-    /// A digest that is none.
-    Digest,
-    /// `+config|get|x`.
+    /// A password hash is not 64 lowercase hex digits.
+    InvalidHash,
+    /// A first-argument rule on a subcommand, such as `+config|get|x`.
     FirstArgOfSubcommand,
 }
 
@@ -64,7 +61,7 @@ impl fmt::Display for RuleError {
                  have any effect. Try 'resetchannels' to start with an empty list of channels"
             }
             RuleError::NoSuchPassword => "The password you are trying to remove from the user does not exist",
-            RuleError::Digest => {
+            RuleError::InvalidHash => {
                 "The password hash must be exactly 64 characters and contain only lowercase hexadecimal \
                  characters"
             }
@@ -73,165 +70,173 @@ impl fmt::Display for RuleError {
     }
 }
 
-/// Why rules were not applied; nothing has changed then.
+/// The reason why a list of ACL rules was rejected. The user is left unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RulesError {
-    /// A bracket was opened with this word and never closed.
+pub enum RuleListError {
+    /// The selector that starts with this argument has no closing parenthesis.
     Unmatched(Vec<u8>),
-    /// This rule is in error.
+    /// The invalid rule and its error.
     Rule(Vec<u8>, RuleError),
 }
 
 /// Users by name.
 pub type Users = BTreeMap<Vec<u8>, Arc<User>>;
 
-/// Users, commands and the log.
+/// The server's ACL state: users, the command catalog and the ACL log.
 pub struct Acl {
     users: Users,
-    catalog: Catalog,
-    /// What was refused lately.
+    catalog: CommandCatalog,
+    /// Recent denials, for ACL LOG.
     pub log: AclLog,
 }
 
 impl Acl {
-    /// The user `default` alone, who may do everything without a password.
-    pub fn new(catalog: Catalog) -> Acl {
+    /// Creates the state with only the `default` user, which has all permissions and no password.
+    pub fn new(catalog: CommandCatalog) -> Acl {
         let mut acl = Acl { users: Users::new(), catalog, log: AclLog::default() };
-        let user = acl.open_default_user();
+        let user = acl.unrestricted_default_user();
         acl.users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
         acl
     }
 
-    fn rules(&self, all_channels: bool) -> Rules<'_> {
-        Rules { catalog: &self.catalog, all_channels }
+    fn rule_context(&self, all_channels: bool) -> RuleContext<'_> {
+        RuleContext { catalog: &self.catalog, all_channels }
     }
 
-    fn open_default_user(&self) -> User {
-        let rules = self.rules(false);
+    fn unrestricted_default_user(&self) -> User {
+        let rules = self.rule_context(false);
         let mut user = User::new(DEFAULT_USER, rules);
         for rule in ["+@all", "~*", "&*", "on", "nopass"] {
-            user.apply(rule.as_bytes(), rules).expect("the rules of the default user are rules");
+            user.apply(rule.as_bytes(), rules).expect("the default user's rules are valid");
         }
         user
     }
 
-    /// The commands by name and category.
-    pub fn catalog(&self) -> &Catalog {
+    pub fn catalog(&self) -> &CommandCatalog {
         &self.catalog
     }
 
-    /// All users, by name.
     pub fn users(&self) -> &Users {
         &self.users
     }
 
-    /// A user.
     pub fn user(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.users.get(name)
     }
 
-    /// The user that connections start as.
     pub fn default_user(&self) -> &Arc<User> {
         &self.users[DEFAULT_USER]
     }
 
-    /// Whether connections have to log in before they may do anything.
+    /// Returns true if the default user has a password or is disabled, so that new connections must
+    /// authenticate.
     pub fn must_authenticate(&self) -> bool {
         let default = self.default_user();
         !default.nopass || !default.enabled
     }
 
-    /// The user with this name and password, if one may log in as it.
+    /// Returns the user if it is enabled and the password matches.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
-        self.users.get(name).filter(|user| user.accepts(password))
+        self.users.get(name).filter(|user| user.check_password(password))
     }
 
-    /// The user as it would be with these rules on top: a new one if there is none of this name.
-    pub fn changed_user(&self, name: &[u8], words: &[&[u8]], all_channels: bool) -> Result<User, RulesError> {
-        let rules = self.rules(all_channels);
+    /// Returns a copy of the named user, or a new user, with the rules in `args` applied. The stored user is
+    /// not modified.
+    pub fn user_with_rules(
+        &self,
+        name: &[u8],
+        args: &[&[u8]],
+        all_channels: bool,
+    ) -> Result<User, RuleListError> {
+        let rules = self.rule_context(all_channels);
         let mut user = self.users.get(name).map_or_else(|| User::new(name, rules), |u| User::clone(u));
-        for rule in merge_brackets(words).map_err(|at| RulesError::Unmatched(words[at].to_vec()))? {
-            user.apply(&rule, rules).map_err(|error| RulesError::Rule(rule, error))?;
+        for rule in merge_selector_args(args).map_err(|at| RuleListError::Unmatched(args[at].to_vec()))? {
+            user.apply(&rule, rules).map_err(|error| RuleListError::Rule(rule, error))?;
         }
         Ok(user)
     }
 
-    /// Puts a user in the place of the one of its name.
+    /// Stores a user, replacing any user of the same name.
     pub fn replace(&mut self, user: User) -> Arc<User> {
         let user = Arc::new(user);
         self.users.insert(user.name.clone(), user.clone());
         user
     }
 
-    /// Puts all users in the place of the present ones. If there is no default user, one is added who may do
-    /// everything with this password.
+    /// Replaces all users. If `users` has no default user, adds one with all permissions and `password`.
     pub fn replace_all(&mut self, mut users: Users, password: &[u8]) {
         if !users.contains_key(DEFAULT_USER) {
-            let user = self.with_password(self.open_default_user(), password);
+            let user = self.with_password(self.unrestricted_default_user(), password);
             users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
         }
         self.users = users;
     }
 
-    /// Removes a user. The default user stays.
+    /// Removes a user and returns true if it existed.
+    ///
+    /// # Panics
+    /// Panics if `name` is the default user.
     pub fn remove(&mut self, name: &[u8]) -> bool {
-        assert_ne!(name, DEFAULT_USER, "the default user stays");
+        assert_ne!(name, DEFAULT_USER, "the default user cannot be removed");
         self.users.remove(name).is_some()
     }
 
-    /// The default user with this as its only password, or open without one (`requirepass`).
+    /// Returns a copy of the default user with `password` as its only password, or with `nopass` if it is
+    /// empty. Implements `requirepass`.
     pub fn default_with_password(&self, password: &[u8]) -> User {
         self.with_password(User::clone(self.default_user()), password)
     }
 
     fn with_password(&self, mut user: User, password: &[u8]) -> User {
-        let rules = self.rules(false);
+        let rules = self.rule_context(false);
         let rule = if password.is_empty() { b"nopass".to_vec() } else { [b">", password].concat() };
         for rule in [b"resetpass", rule.as_slice()] {
-            user.apply(rule, rules).expect("passwords are rules");
+            user.apply(rule, rules).expect("password rules are always valid");
         }
         user
     }
 
-    /// One line for each user, as in ACL files: `user name rules`.
+    /// Returns one `user <name> <rules>` line per user, in the format of ACL files.
     pub fn lines(&self) -> Vec<Vec<u8>> {
         let line = |u: &Arc<User>| [b"user ", u.name.as_slice(), b" ", &u.describe()].concat();
         self.users.values().map(line).collect()
     }
 
-    /// Adds the users of `user` directives, each its name and rules. The error says what is wrong where.
+    /// Adds the users declared by `user` directives. Each line holds a name followed by rules.
     pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), String> {
         let mut seen: Vec<Vec<u8>> = Vec::new();
         for line in lines {
-            let words = split_args(line.as_bytes()).unwrap_or_default();
-            let [name, rules @ ..] = words.as_slice() else { return Err("user: a name is missing".into()) };
-            let shown = String::from_utf8_lossy(name);
+            let args = split_args(line.as_bytes()).unwrap_or_default();
+            let [name, rules @ ..] = args.as_slice() else { return Err("user: missing name".into()) };
+            let display_name = String::from_utf8_lossy(name);
             if has_spaces(name) {
                 return Err("Spaces not allowed in ACL usernames".into());
             }
             if seen.contains(name) {
-                return Err(format!("Error in user declaration '{shown}': {DUPLICATE}"));
+                return Err(format!("Error in user declaration '{display_name}': {DUPLICATE_USER}"));
             }
             seen.push(name.clone());
-            let mut words: Vec<&[u8]> = if name == DEFAULT_USER { vec![b"reset"] } else { Vec::new() };
-            words.extend(rules.iter().map(Vec::as_slice));
-            let user = self.changed_user(name, &words, all_channels).map_err(|error| match error {
-                RulesError::Unmatched(word) => {
-                    let word = String::from_utf8_lossy(&word);
-                    format!("Unmatched parenthesis in acl selector starting at '{word}'.")
+            let mut args: Vec<&[u8]> = if name == DEFAULT_USER { vec![b"reset"] } else { Vec::new() };
+            args.extend(rules.iter().map(Vec::as_slice));
+            let user = self.user_with_rules(name, &args, all_channels).map_err(|error| match error {
+                RuleListError::Unmatched(arg) => {
+                    let arg = String::from_utf8_lossy(&arg);
+                    format!("Unmatched parenthesis in acl selector starting at '{arg}'.")
                 }
-                // Rules may be passwords: only names of commands are shown.
-                RulesError::Rule(rule, RuleError::Unknown) => {
+                // A rule may contain a password, so only unknown command names are echoed.
+                RuleListError::Rule(rule, RuleError::Unknown) => {
                     let rule = String::from_utf8_lossy(&rule);
                     let error = RuleError::Unknown;
-                    format!("Error loading ACL rule '{rule}' for the user named '{shown}': {error}")
+                    format!("Error loading ACL rule '{rule}' for the user named '{display_name}': {error}")
                 }
-                RulesError::Rule(_, error) => format!("Error in user declaration '{shown}': {error}"),
+                RuleListError::Rule(_, error) => {
+                    format!("Error in user declaration '{display_name}': {error}")
+                }
             })?;
             if !user.enabled {
                 ::log::info!(
                     target: "aikv",
-                    "The user '{shown}' is disabled (there is no 'on' modifier in the user description). \
+                    "The user '{display_name}' is disabled (there is no 'on' modifier in the user description). \
                      Make sure this is not a configuration error."
                 );
             }
@@ -240,9 +245,9 @@ impl Acl {
         Ok(())
     }
 
-    /// The users of the text of an ACL file. The error tells of every line that is wrong.
+    /// Parses the text of an ACL file. The error lists every invalid line.
     pub fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, String> {
-        let rules = self.rules(all_channels);
+        let rules = self.rule_context(all_channels);
         let mut users = Users::new();
         let mut errors = String::new();
         for (i, line) in text.split(|b| *b == b'\n').enumerate() {
@@ -261,49 +266,48 @@ impl Acl {
     }
 }
 
-/// The same user twice.
-const DUPLICATE: &str = "Duplicate user found. A user can only be defined once in config files";
+const DUPLICATE_USER: &str = "Duplicate user found. A user can only be defined once in config files";
 
 fn parse_line(
-    place: &str,
-    number: usize,
+    location: &str,
+    line_number: usize,
     line: &[u8],
-    rules: Rules<'_>,
+    rules: RuleContext<'_>,
     users: &mut Users,
     errors: &mut String,
 ) {
-    let words: Vec<&[u8]> = line.split(|b| *b == b' ').filter(|word| !word.is_empty()).collect();
-    let [b"user", name, words @ ..] = words.as_slice() else {
-        errors.push_str(&format!("{place} should start with user keyword followed by the username. "));
+    let args: Vec<&[u8]> = line.split(|b| *b == b' ').filter(|arg| !arg.is_empty()).collect();
+    let [b"user", name, args @ ..] = args.as_slice() else {
+        errors.push_str(&format!("{location} should start with user keyword followed by the username. "));
         return;
     };
-    let shown = String::from_utf8_lossy(name);
+    let display_name = String::from_utf8_lossy(name);
     if has_spaces(name) {
-        errors.push_str(&format!("'{place}: username '{shown}' contains invalid characters. "));
+        errors.push_str(&format!("'{location}: username '{display_name}' contains invalid characters. "));
         return;
     }
     if users.contains_key(*name) {
-        errors.push_str(&format!("WARNING: Duplicate user '{shown}' found on line {number}. "));
+        errors.push_str(&format!("WARNING: Duplicate user '{display_name}' found on line {line_number}. "));
         return;
     }
     let mut user = User::new(name, rules);
-    let Ok(merged) = merge_brackets(words) else {
-        errors.push_str(&format!("{place}: Unmatched parenthesis in selector definition."));
+    let Ok(merged) = merge_selector_args(args) else {
+        errors.push_str(&format!("{location}: Unmatched parenthesis in selector definition."));
         return;
     };
-    let mut told = false;
+    let mut reported = false;
     for rule in merged {
         match user.apply(rule.trim_ascii(), rules) {
             Ok(()) => {}
             Err(RuleError::Unknown) => {
                 let rule = String::from_utf8_lossy(&rule);
                 let error = RuleError::Unknown;
-                errors.push_str(&format!("{place}: Error in applying operation '{rule}': {error}. "));
+                errors.push_str(&format!("{location}: Error in applying operation '{rule}': {error}. "));
             }
-            // Of others only the first is told: it may cause the rest.
-            Err(error) if !told => {
-                errors.push_str(&format!("{place}: {error}. "));
-                told = true;
+            // Report only the first of the other errors, because it may cause the rest.
+            Err(error) if !reported => {
+                errors.push_str(&format!("{location}: {error}. "));
+                reported = true;
             }
             Err(_) => {}
         }
@@ -311,30 +315,31 @@ fn parse_line(
     users.insert(name.to_vec(), Arc::new(user));
 }
 
-/// Joins the words between brackets to one rule each. The error is the index of a bracket that stays open.
-fn merge_brackets(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, usize> {
+/// Joins the arguments of each parenthesized selector into one rule, like `ACLMergeSelectorArguments` in
+/// Redis. The error is the index of an unmatched opening parenthesis.
+fn merge_selector_args(args: &[&[u8]]) -> Result<Vec<Vec<u8>>, usize> {
     let mut merged: Vec<Vec<u8>> = Vec::new();
     let mut open: Option<usize> = None;
-    for (i, word) in words.iter().enumerate() {
+    for (i, arg) in args.iter().enumerate() {
         match open {
             Some(_) => {
                 let selector = merged.last_mut().expect("a selector is open");
                 selector.push(b' ');
-                selector.extend_from_slice(word);
-                if word.ends_with(b")") {
+                selector.extend_from_slice(arg);
+                if arg.ends_with(b")") {
                     open = None;
                 }
             }
             None => {
-                open = (word.starts_with(b"(") && !word.ends_with(b")")).then_some(i);
-                merged.push(word.to_vec());
+                open = (arg.starts_with(b"(") && !arg.ends_with(b")")).then_some(i);
+                merged.push(arg.to_vec());
             }
         }
     }
     open.map_or(Ok(merged), Err)
 }
 
-/// Whether a name or pattern could not be written into a line of rules.
-pub fn has_spaces(word: &[u8]) -> bool {
-    word.iter().any(|b| b.is_ascii_whitespace() || matches!(b, 0 | 0x0b))
+/// Returns true if `text` contains whitespace or NUL, which an ACL line cannot represent.
+pub fn has_spaces(text: &[u8]) -> bool {
+    text.iter().any(|b| b.is_ascii_whitespace() || matches!(b, 0 | 0x0b))
 }

@@ -1,38 +1,39 @@
-//! A selector: a set of commands, key patterns and channel patterns. A user has one or more of them; a
-//! command may run if one selector allows all of it.
+//! ACL selectors. A selector is a set of allowed commands, key patterns and channel patterns. A user may run
+//! a command if a single selector allows the command and all of its keys and channels.
 
-use super::catalog::{Catalog, CommandId};
-use super::{Denied, Reason, RuleError, Rules};
+use super::catalog::{CommandCatalog, CommandId};
+use super::{Denial, DenialReason, RuleContext, RuleError};
 use crate::command::keys::find_keys;
-use crate::command::spec::{Channels, Flags, Spec, access};
+use crate::command::spec::{ChannelArgs, Flags, Spec, access};
 use crate::resp::Args;
 use crate::util::glob::{self, Case};
 use std::collections::HashMap;
 
-/// Keys may be read.
+/// Key permission bit for `%R`.
 pub const READ: u8 = 1;
-/// Keys may be written.
+/// Key permission bit for `%W`.
 pub const WRITE: u8 = 2;
 
-/// A pattern of keys and what may be done with those that match.
+/// A glob pattern and the permissions for the keys that match it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
     permissions: u8,
     pattern: Vec<u8>,
 }
 
-/// A set of permissions.
+/// One set of command, key and channel permissions of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
-    /// Whether the rules begin with all commands (also those to come) or none.
-    from_all: bool,
-    /// The rules after that, in order: allowed or not, a command or `@category`.
+    /// Whether the rules start with `+@all` instead of `-@all`.
+    starts_with_all: bool,
+    /// The command rules that follow, in order: the sign (true for `+`) and a command or `@category`. Used
+    /// only for display.
     rules: Vec<(bool, String)>,
-    /// One bit for each command.
+    /// Bitmap of allowed commands, indexed by command ID.
     allowed: Vec<u64>,
-    /// Whether nothing was taken from all commands.
+    /// True after `+@all` until any command is removed.
     all_commands: bool,
-    /// First arguments with which a command is allowed that is not allowed otherwise.
+    /// For otherwise denied commands, the first arguments that are allowed (`+select|0`).
     first_args: HashMap<CommandId, Vec<Vec<u8>>>,
     all_keys: bool,
     keys: Vec<KeyPattern>,
@@ -41,31 +42,29 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Nothing is allowed but, if so given, all channels.
-    pub fn new(rules: Rules<'_>) -> Selector {
+    /// Creates a selector that allows nothing, except all channels if `acl-pubsub-default` grants them.
+    pub fn new(rules: RuleContext<'_>) -> Selector {
         let allowed = vec![0; rules.catalog.len().div_ceil(64)];
         Selector { all_channels: rules.all_channels, allowed, ..Selector::default() }
     }
 
-    /// Whether everything is allowed.
+    /// Returns true if all commands, keys and channels are allowed.
     pub fn is_unrestricted(&self) -> bool {
         self.all_commands && self.all_keys && self.all_channels
     }
 
-    /// Whether all channels are allowed.
     pub fn has_all_channels(&self) -> bool {
         self.all_channels
     }
 
-    /// The channel patterns.
     pub fn channels(&self) -> &[Vec<u8>] {
         &self.channels
     }
 
-    // ---- rules ----
+    // ---- Applying rules ----
 
     /// Applies one rule.
-    pub fn apply(&mut self, rule: &[u8], catalog: &Catalog) -> Result<(), RuleError> {
+    pub fn apply(&mut self, rule: &[u8], catalog: &CommandCatalog) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"allkeys" | b"~*" => self.set_all_keys(true),
             b"resetkeys" => self.set_all_keys(false),
@@ -75,7 +74,7 @@ impl Selector {
             b"nocommands" | b"-@all" => self.set_all_commands(false, catalog),
             lower => {
                 return match rule {
-                    // As Redis has it, before it looks at the rule's form.
+                    // Redis reports this error before it checks the rule's syntax.
                     [b'~' | b'%', ..] if self.all_keys => Err(RuleError::AfterAllKeys),
                     [b'~', pattern @ ..] => self.add_key_pattern(READ | WRITE, pattern),
                     [b'%', rest @ ..] => {
@@ -87,7 +86,7 @@ impl Selector {
                         self.set_category(*sign == b'+', &lower[2..], catalog)
                     }
                     [b'+', ..] => self.allow(&lower[1..], catalog),
-                    [b'-', ..] => self.forbid(&lower[1..], catalog),
+                    [b'-', ..] => self.deny(&lower[1..], catalog),
                     _ => Err(RuleError::Syntax),
                 };
             }
@@ -105,8 +104,8 @@ impl Selector {
         self.channels.clear();
     }
 
-    fn set_all_commands(&mut self, on: bool, catalog: &Catalog) {
-        self.from_all = on;
+    fn set_all_commands(&mut self, on: bool, catalog: &CommandCatalog) {
+        self.starts_with_all = on;
         self.all_commands = on;
         self.allowed = vec![if on { u64::MAX } else { 0 }; catalog.len().div_ceil(64)];
         self.rules.clear();
@@ -137,15 +136,15 @@ impl Selector {
         Ok(())
     }
 
-    fn set_category(&mut self, on: bool, name: &[u8], catalog: &Catalog) -> Result<(), RuleError> {
-        let category = Catalog::category(name).ok_or(RuleError::Unknown)?;
-        self.note_rule(on, format!("@{}", String::from_utf8_lossy(name)));
+    fn set_category(&mut self, on: bool, name: &[u8], catalog: &CommandCatalog) -> Result<(), RuleError> {
+        let category = CommandCatalog::category(name).ok_or(RuleError::Unknown)?;
+        self.record_rule(on, format!("@{}", String::from_utf8_lossy(name)));
         catalog.in_category(category).for_each(|id| self.set_with_subcommands(id, on, catalog));
         Ok(())
     }
 
-    /// Allows a command, a subcommand, or a command with a certain first argument.
-    fn allow(&mut self, name: &[u8], catalog: &Catalog) -> Result<(), RuleError> {
+    /// Allows a command, a subcommand, or a command with a specific first argument.
+    fn allow(&mut self, name: &[u8], catalog: &CommandCatalog) -> Result<(), RuleError> {
         if let Some(at) = name.iter().rposition(|b| *b == b'|') {
             let (command, sub) = (&name[..at], &name[at + 1..]);
             let id = catalog.find(command).ok_or(RuleError::Unknown)?;
@@ -160,24 +159,24 @@ impl Selector {
                 if !args.iter().any(|known| known == sub) {
                     args.push(sub.to_vec());
                 }
-                self.note_rule(true, String::from_utf8_lossy(name).into_owned());
+                self.record_rule(true, String::from_utf8_lossy(name).into_owned());
                 return Ok(());
             }
         }
         let id = catalog.find(name).ok_or(RuleError::Unknown)?;
         self.set_with_subcommands(id, true, catalog);
-        self.note_rule(true, catalog.spec(id).name.to_owned());
+        self.record_rule(true, catalog.spec(id).name.to_owned());
         Ok(())
     }
 
-    fn forbid(&mut self, name: &[u8], catalog: &Catalog) -> Result<(), RuleError> {
+    fn deny(&mut self, name: &[u8], catalog: &CommandCatalog) -> Result<(), RuleError> {
         let id = catalog.find(name).ok_or(RuleError::Unknown)?;
         self.set_with_subcommands(id, false, catalog);
-        self.note_rule(false, catalog.spec(id).name.to_owned());
+        self.record_rule(false, catalog.spec(id).name.to_owned());
         Ok(())
     }
 
-    fn set_with_subcommands(&mut self, id: CommandId, on: bool, catalog: &Catalog) {
+    fn set_with_subcommands(&mut self, id: CommandId, on: bool, catalog: &CommandCatalog) {
         self.first_args.remove(&id);
         self.set_bit(id, on);
         catalog.subcommands(id).iter().for_each(|sub| self.set_bit(*sub, on));
@@ -193,9 +192,9 @@ impl Selector {
         }
     }
 
-    /// Keeps the rule for showing. Earlier rules that it makes meaningless go: the same one, and those on
-    /// its subcommands.
-    fn note_rule(&mut self, on: bool, rule: String) {
+    /// Records a rule for display and drops the earlier rules that it overrides: those for the same name and
+    /// for its subcommands.
+    fn record_rule(&mut self, on: bool, rule: String) {
         self.rules.retain(|(_, old)| match old.strip_prefix(&rule) {
             Some(rest) => !rest.is_empty() && !rest.starts_with('|'),
             None => true,
@@ -203,39 +202,38 @@ impl Selector {
         self.rules.push((on, rule));
     }
 
-    // ---- checking ----
+    // ---- Permission checks ----
 
-    /// Whether a command may run with these arguments.
-    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denied> {
+    /// Checks the command, then its keys, then its channels.
+    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
         if !self.all_commands && !spec.flags.has(Flags::NO_AUTH) && !self.allows_command(id, spec, args) {
-            return Err(Denied { reason: Reason::Command, index: 0 });
+            return Err(Denial { reason: DenialReason::Command, index: 0 });
         }
         if !self.all_keys && (!spec.keys.is_empty() || spec.get_keys.is_some()) {
             let mut found = Vec::new();
-            // Counts of keys that are no counts are errors that the command answers; what was found is
-            // checked all the same.
+            // The command itself reports an invalid `numkeys`. Any keys found so far are still checked.
             find_keys(spec, args, &mut found);
             let keys = found.into_iter().filter(|(_, flags)| flags & access::NOT_KEY == 0);
             for (index, flags) in keys {
                 if !self.allows_key(args.get(index), flags) {
-                    return Err(Denied { reason: Reason::Key, index });
+                    return Err(Denial { reason: DenialReason::Key, index });
                 }
             }
         }
         self.check_channels(spec, args)
     }
 
-    fn check_channels(&self, spec: &Spec, args: &Args<'_>) -> Result<(), Denied> {
+    fn check_channels(&self, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
         let (count, match_as) = match spec.channels {
             _ if self.all_channels => return Ok(()),
-            Channels::None => return Ok(()),
-            Channels::First => (2.min(args.len()), ChannelName::Literal),
-            Channels::All => (args.len(), ChannelName::Literal),
-            Channels::Patterns => (args.len(), ChannelName::Pattern),
+            ChannelArgs::None => return Ok(()),
+            ChannelArgs::First => (2.min(args.len()), ChannelMatch::Literal),
+            ChannelArgs::All => (args.len(), ChannelMatch::Literal),
+            ChannelArgs::Patterns => (args.len(), ChannelMatch::Pattern),
         };
         for index in 1..count {
             if !self.allows_channel(args.get(index), match_as) {
-                return Err(Denied { reason: Reason::Channel, index });
+                return Err(Denial { reason: DenialReason::Channel, index });
             }
         }
         Ok(())
@@ -261,30 +259,31 @@ impl Selector {
         if flags & writes != 0 {
             needed |= WRITE;
         }
-        let fits = |p: &KeyPattern| p.permissions & needed == needed;
-        self.all_keys || self.keys.iter().any(|p| fits(p) && glob::matches(&p.pattern, key, Case::Sensitive))
+        let has_permission = |p: &KeyPattern| p.permissions & needed == needed;
+        self.all_keys
+            || self.keys.iter().any(|p| has_permission(p) && glob::matches(&p.pattern, key, Case::Sensitive))
     }
 
-    /// Whether a channel, or a pattern of channels, may be used.
-    pub fn allows_channel(&self, name: &[u8], match_as: ChannelName) -> bool {
-        let fits = |allowed: &Vec<u8>| match match_as {
-            ChannelName::Pattern => allowed == name,
-            ChannelName::Literal => glob::matches(allowed, name, Case::Sensitive),
+    /// Returns true if the channel or channel pattern is allowed.
+    pub fn allows_channel(&self, name: &[u8], match_as: ChannelMatch) -> bool {
+        let matches = |allowed: &Vec<u8>| match match_as {
+            ChannelMatch::Pattern => allowed == name,
+            ChannelMatch::Literal => glob::matches(allowed, name, Case::Sensitive),
         };
-        self.all_channels || self.channels.iter().any(fits)
+        self.all_channels || self.channels.iter().any(matches)
     }
 
-    /// Whether every key may be read.
-    pub fn reads_all_keys(&self) -> bool {
+    /// Returns true if every key may be read.
+    pub fn can_read_all_keys(&self) -> bool {
         let reads_all = |p: &KeyPattern| p.permissions & READ != 0 && p.pattern == b"*";
         self.all_keys || self.keys.iter().any(reads_all)
     }
 
-    // ---- showing ----
+    // ---- Formatting ----
 
-    /// The rules on commands.
+    /// Returns the `commands` field of ACL GETUSER.
     pub fn commands_text(&self) -> String {
-        let mut text = String::from(if self.from_all { "+@all" } else { "-@all" });
+        let mut text = String::from(if self.starts_with_all { "+@all" } else { "-@all" });
         for (on, rule) in &self.rules {
             text.push_str(if *on { " +" } else { " -" });
             text.push_str(rule);
@@ -292,7 +291,7 @@ impl Selector {
         text
     }
 
-    /// The rules on keys.
+    /// Returns the `keys` field of ACL GETUSER.
     pub fn keys_text(&self) -> Vec<u8> {
         if self.all_keys {
             return b"~*".to_vec();
@@ -308,7 +307,7 @@ impl Selector {
         self.keys.iter().map(show).collect::<Vec<_>>().join(&b' ')
     }
 
-    /// The rules on channels.
+    /// Returns the `channels` field of ACL GETUSER.
     pub fn channels_text(&self) -> Vec<u8> {
         if self.all_channels {
             return b"&*".to_vec();
@@ -316,34 +315,34 @@ impl Selector {
         self.channels.iter().map(|c| [b"&", c.as_slice()].concat()).collect::<Vec<_>>().join(&b' ')
     }
 
-    /// All rules, as a line that makes the same selector.
+    /// Returns a line of rules that recreates this selector.
     pub fn describe(&self) -> Vec<u8> {
-        let mut words = vec![self.keys_text()];
+        let mut parts = vec![self.keys_text()];
         if !self.all_channels {
-            words.push(b"resetchannels".to_vec());
+            parts.push(b"resetchannels".to_vec());
         }
-        words.push(self.channels_text());
-        words.push(self.commands_text().into_bytes());
-        words.retain(|word| !word.is_empty());
-        words.join(&b' ')
+        parts.push(self.channels_text());
+        parts.push(self.commands_text().into_bytes());
+        parts.retain(|part| !part.is_empty());
+        parts.join(&b' ')
     }
 }
 
-/// What the name of a channel is compared with.
+/// How an argument is compared with a selector's channel patterns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChannelName {
-    /// A channel: the permission is a pattern that it has to match.
+pub enum ChannelMatch {
+    /// The argument is a channel name, which must match an allowed pattern.
     Literal,
-    /// A pattern: the permission has to name it as it is.
+    /// The argument is a PSUBSCRIBE pattern, which must be equal to an allowed pattern.
     Pattern,
 }
 
-/// Cuts `RW~pattern` into permissions and pattern.
+/// Splits `RW~pattern` into permission bits and pattern.
 fn split_permissions(rest: &[u8]) -> Result<(u8, &[u8]), RuleError> {
     let at = rest.iter().position(|b| *b == b'~').ok_or(RuleError::Syntax)?;
     let mut permissions = 0;
-    for letter in &rest[..at] {
-        let bit = match letter.to_ascii_uppercase() {
+    for flag in &rest[..at] {
+        let bit = match flag.to_ascii_uppercase() {
             b'R' => READ,
             b'W' => WRITE,
             _ => return Err(RuleError::Syntax),

@@ -1,71 +1,68 @@
-//! A user: whether and how one may log in as it, and its selectors. Users are never changed in place: rules
-//! are applied to a copy that replaces the old one, so that a rule in error changes nothing.
+//! ACL users. A stored user is never modified: rules are applied to a copy, which then replaces it, so an
+//! invalid rule changes nothing.
 
-use super::catalog::{Catalog, CommandId};
-use super::selector::{ChannelName, Selector};
-use super::{Denied, RuleError};
+use super::catalog::{CommandCatalog, CommandId};
+use super::selector::{ChannelMatch, Selector};
+use super::{Denial, RuleError};
 use crate::command::spec::Spec;
-use crate::pubsub::{Kind, Subscriptions};
+use crate::pubsub::{SubscriptionKind, Subscriptions};
 use crate::resp::Args;
 use crate::util::crc::sha256_hex;
 use crate::util::quote::split_args;
 
-/// A user.
+/// An ACL user: credentials and one or more selectors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// Its name.
     pub name: Vec<u8>,
-    /// Whether one may log in as it.
+    /// The `on` flag. Clients cannot authenticate as a disabled user.
     pub enabled: bool,
-    /// Whether any password will do.
+    /// Whether any password is accepted.
     pub nopass: bool,
-    /// Whether the payloads of its RESTOREs are looked through.
-    pub sanitizes: bool,
-    /// SHA-256 of its passwords, as hex digits.
+    /// The `sanitize-payload` flag: whether the user's RESTORE payloads get deep validation.
+    pub sanitize_payload: bool,
+    /// SHA-256 hashes of the passwords, in hex.
     passwords: Vec<String>,
-    /// Its selectors: the first one always exists.
+    /// Never empty. The first one is the root selector.
     selectors: Vec<Selector>,
 }
 
-/// What rules need to know.
+/// The inputs needed to apply ACL rules.
 #[derive(Clone, Copy)]
-pub struct Rules<'a> {
-    /// The commands.
-    pub catalog: &'a Catalog,
+pub struct RuleContext<'a> {
+    pub catalog: &'a CommandCatalog,
     /// `acl-pubsub-default`: whether new selectors allow all channels.
     pub all_channels: bool,
 }
 
 impl User {
-    /// A user that may do nothing.
-    pub fn new(name: &[u8], rules: Rules<'_>) -> User {
+    /// Creates a disabled user with no passwords that may not run any command.
+    pub fn new(name: &[u8], rules: RuleContext<'_>) -> User {
         User {
             name: name.to_vec(),
             enabled: false,
             nopass: false,
-            sanitizes: true,
+            sanitize_payload: true,
             passwords: Vec::new(),
             selectors: vec![Selector::new(rules)],
         }
     }
 
-    /// The selectors, the user's own rules first.
+    /// Returns the selectors, starting with the root selector.
     pub fn selectors(&self) -> &[Selector] {
         &self.selectors
     }
 
-    /// The digests of the passwords.
     pub fn passwords(&self) -> &[String] {
         &self.passwords
     }
 
-    /// Whether nothing has to be checked.
+    /// Returns true if permission checks can be skipped for this user.
     pub fn is_unrestricted(&self) -> bool {
         self.selectors.iter().any(Selector::is_unrestricted)
     }
 
-    /// Whether this password lets one in. The time it takes does not depend on where passwords differ.
-    pub fn accepts(&self, password: &[u8]) -> bool {
+    /// Returns true if the user is enabled and `password` is valid. Hashes are compared in constant time.
+    pub fn check_password(&self, password: &[u8]) -> bool {
         if !self.enabled {
             return false;
         }
@@ -80,54 +77,61 @@ impl User {
         self.passwords.iter().filter(|known| same(known)).count() > 0
     }
 
-    // ---- checking ----
+    // ---- Permission checks ----
 
-    /// Whether a command may run. Of the selectors that refuse it the one that came furthest gives the
-    /// reason.
-    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denied> {
-        let mut nearest: Option<Denied> = None;
+    /// Checks whether any selector allows the command. If none does, returns the denial of the selector that
+    /// passed the most checks.
+    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
+        let mut closest: Option<Denial> = None;
         for selector in &self.selectors {
             let Err(denied) = selector.check(id, spec, args) else { return Ok(()) };
-            if nearest.is_none_or(|old| (denied.reason, denied.index) > (old.reason, old.index)) {
-                nearest = Some(denied);
+            if closest.is_none_or(|old| (denied.reason, denied.index) > (old.reason, old.index)) {
+                closest = Some(denied);
             }
         }
-        Err(nearest.expect("a user has a selector"))
+        Err(closest.expect("a user has a selector"))
     }
 
-    /// Whether a command may run, and may beside its own keys read all others (SORT's BY and GET).
-    pub fn reads_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
-        self.selectors.iter().any(|s| s.reads_all_keys() && s.check(id, spec, args).is_ok())
+    /// Returns true if one selector allows both the command and reading every key, as SORT with BY or GET
+    /// requires.
+    pub fn can_read_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
+        self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(id, spec, args).is_ok())
     }
 
-    /// Whether a client that is subscribed to these names has to go when its user `self` becomes `new`.
+    /// Returns true if replacing this user with `new` revokes one of `subscriptions`. Such a client must be
+    /// disconnected.
     pub fn loses_channels(&self, new: &User, subscriptions: &Subscriptions) -> bool {
         if new.selectors.iter().any(Selector::has_all_channels) {
             return false;
         }
-        let is_kept = |channel: &Vec<u8>| new.selectors.iter().any(|s| s.channels().contains(channel));
-        let keeps = |old: &Selector| !old.has_all_channels() && old.channels().iter().all(is_kept);
-        if self.selectors.iter().all(keeps) {
+        let is_still_allowed =
+            |channel: &Vec<u8>| new.selectors.iter().any(|s| s.channels().contains(channel));
+        let is_unaffected =
+            |old: &Selector| !old.has_all_channels() && old.channels().iter().all(is_still_allowed);
+        if self.selectors.iter().all(is_unaffected) {
             return false;
         }
-        let allowed = |name: &[u8], kind: Kind| {
-            let match_as = if kind == Kind::Pattern { ChannelName::Pattern } else { ChannelName::Literal };
+        let allowed = |name: &[u8], kind: SubscriptionKind| {
+            let match_as =
+                if kind == SubscriptionKind::Pattern { ChannelMatch::Pattern } else { ChannelMatch::Literal };
             new.selectors.iter().any(|s| s.allows_channel(name, match_as))
         };
-        let refused = |kind: Kind| subscriptions.iter(kind).any(|name| !allowed(name, kind));
-        [Kind::Channel, Kind::Pattern, Kind::Shard].into_iter().any(refused)
+        let is_denied = |kind: SubscriptionKind| subscriptions.iter(kind).any(|name| !allowed(name, kind));
+        [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard]
+            .into_iter()
+            .any(is_denied)
     }
 
-    // ---- rules ----
+    // ---- Applying rules ----
 
-    /// Applies one rule; words in brackets are one.
-    pub fn apply(&mut self, rule: &[u8], rules: Rules<'_>) -> Result<(), RuleError> {
+    /// Applies one rule. A parenthesized selector counts as one rule.
+    pub fn apply(&mut self, rule: &[u8], rules: RuleContext<'_>) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"" => {}
             b"on" => self.enabled = true,
             b"off" => self.enabled = false,
-            b"sanitize-payload" => self.sanitizes = true,
-            b"skip-sanitize-payload" => self.sanitizes = false,
+            b"sanitize-payload" => self.sanitize_payload = true,
+            b"skip-sanitize-payload" => self.sanitize_payload = false,
             b"nopass" => {
                 self.nopass = true;
                 self.passwords.clear();
@@ -145,8 +149,8 @@ impl User {
                 [b'!', digest @ ..] => return self.remove_password(&check_digest(digest)?),
                 [b'(', inner @ .., b')'] => {
                     let mut selector = Selector::new(rules);
-                    for word in split_args(inner).ok_or(RuleError::Syntax)? {
-                        selector.apply(&word, rules.catalog)?;
+                    for token in split_args(inner).ok_or(RuleError::Syntax)? {
+                        selector.apply(&token, rules.catalog)?;
                     }
                     self.selectors.push(selector);
                 }
@@ -169,31 +173,31 @@ impl User {
         Ok(())
     }
 
-    // ---- showing ----
+    // ---- Formatting ----
 
-    /// The flags as rules name them.
+    /// Returns the `flags` field of ACL GETUSER.
     pub fn flags(&self) -> impl Iterator<Item = &'static str> {
         let flags = [
             (self.enabled, "on"),
             (!self.enabled, "off"),
             (self.nopass, "nopass"),
-            (!self.sanitizes, "skip-sanitize-payload"),
-            (self.sanitizes, "sanitize-payload"),
+            (!self.sanitize_payload, "skip-sanitize-payload"),
+            (self.sanitize_payload, "sanitize-payload"),
         ];
         flags.into_iter().filter(|(set, _)| *set).map(|(_, name)| name)
     }
 
-    /// All rules, as a line that makes the same user.
+    /// Returns a line of rules that recreates this user.
     pub fn describe(&self) -> Vec<u8> {
-        let mut words: Vec<Vec<u8>> = self.flags().map(|flag| flag.into()).collect();
-        words.extend(self.passwords.iter().map(|digest| format!("#{digest}").into_bytes()));
-        words.push(self.selectors[0].describe());
-        words.extend(self.selectors[1..].iter().map(|s| [b"(", s.describe().as_slice(), b")"].concat()));
-        words.join(&b' ')
+        let mut parts: Vec<Vec<u8>> = self.flags().map(|flag| flag.into()).collect();
+        parts.extend(self.passwords.iter().map(|digest| format!("#{digest}").into_bytes()));
+        parts.push(self.selectors[0].describe());
+        parts.extend(self.selectors[1..].iter().map(|s| [b"(", s.describe().as_slice(), b")"].concat()));
+        parts.join(&b' ')
     }
 }
 
 fn check_digest(digest: &[u8]) -> Result<String, RuleError> {
-    let fits = digest.len() == 64 && digest.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    if fits { Ok(String::from_utf8_lossy(digest).into_owned()) } else { Err(RuleError::Digest) }
+    let is_valid = digest.len() == 64 && digest.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if is_valid { Ok(String::from_utf8_lossy(digest).into_owned()) } else { Err(RuleError::InvalidHash) }
 }

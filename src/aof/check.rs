@@ -1,238 +1,248 @@
-//! The report of `--check-aof`: is a log whole, up to where, and, if wanted, the broken end cut off or
-//! everything after a point in time. A log is a manifest, a folder with one, or a single file of an old
-//! version. Writes its report to whoever reads; knows no server.
+//! Implements `--check-aof`, the counterpart of `redis-check-aof`. Validates an AOF and optionally truncates
+//! it at the first error or at a timestamp. The path may be a manifest, a directory that contains one, or a
+//! single-file AOF from before Redis 7.
 
-use super::manifest::{Kind, LoadError, Manifest, Part};
-use super::reader::{Fault, FaultKind, Item, Reader, Tail, Verify, examine_tail};
-use super::rescue::{Kept, keep_tail, requests_behind, snapshot_beside};
+use super::manifest::{AofFile, AofFileKind, Manifest, ManifestLoadError};
+use super::reader::{AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, TailState, classify_tail};
+use super::rescue::{KeyCounter, count_commands_after, find_best_rdb, save_tail};
 use crate::config::Config;
 use crate::rdb;
-use crate::rdb::format::{MAGIC_LONGEST, is_snapshot};
+use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use crate::resp::OwnedArgs;
-use crate::sys::bar::Watched;
+use crate::sys::bar::ProgressReader;
 use crate::sys::file;
-use crate::value::Limits;
+use crate::value::EncodingLimits;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-/// What is to be done with a log besides looking at it.
+/// The action that `--check-aof` takes in addition to validating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Nothing.
-    Look,
-    /// A broken end is cut off.
+pub enum CheckMode {
+    /// Changes nothing.
+    ReadOnly,
+    /// Truncates the last file at the first error (`--fix`).
     Fix,
-    /// What was written after this second since 1970 is cut off.
+    /// Removes the commands written after this Unix time in seconds (`--truncate-to-timestamp`).
     TruncateTo(i64),
 }
 
-/// What was found.
+/// The result of `--check-aof`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// All is well, or well again.
+pub enum CheckResult {
+    /// The AOF is valid, or was repaired.
     Valid,
-    /// It is not, or it could not be mended.
-    NotValid,
+    /// The AOF is invalid and was not repaired.
+    Invalid,
 }
 
-/// How the report names a file.
+/// The role of a file, which determines its label in the report.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    Old,
+enum FileRole {
+    Legacy,
     Base,
     Incr,
 }
 
-impl Role {
+impl FileRole {
     fn title(self) -> &'static str {
         match self {
-            Role::Old => "AOF",
-            Role::Base => "BASE AOF",
-            Role::Incr => "INCR AOF",
+            FileRole::Legacy => "AOF",
+            FileRole::Base => "BASE AOF",
+            FileRole::Incr => "INCR AOF",
         }
     }
 }
 
-/// The check of one log.
-pub struct Check<'a> {
-    /// What to do.
-    pub mode: Mode,
-    /// Takes the report.
+/// Validates one AOF and optionally truncates it.
+pub struct AofChecker<'a> {
+    pub mode: CheckMode,
+    /// Receives the report.
     pub out: &'a mut dyn Write,
-    /// Asks the operator whether to go on.
+    /// Reads the operator's confirmation before `--fix` truncates a file.
     pub confirm: &'a mut dyn FnMut() -> bool,
-    /// What the files read so far hold.
-    kept: Kept,
+    /// The keys seen in the files read so far.
+    keys_seen: KeyCounter,
 }
 
-/// What reading a file came to.
-struct Reading {
+/// The result of scanning one file.
+struct FileScan {
     length: u64,
-    /// Everything before is whole.
-    whole: u64,
+    /// Length of the valid prefix in bytes.
+    valid_up_to: u64,
     line: u64,
-    fault: Option<Fault>,
-    /// Whether the snapshot at its beginning is bad: nothing can be cut then.
+    error: Option<AofError>,
+    /// True if the RDB preamble is corrupt. Truncation cannot repair that.
     bad_preamble: bool,
-    /// Where the first command after the wanted time begins.
-    too_late: Option<u64>,
+    /// File offset of the first timestamp annotation later than the requested time.
+    first_late_offset: Option<u64>,
 }
 
-impl<'a> Check<'a> {
-    /// A check that tells `out` and, before it cuts anything, asks `confirm`.
-    pub fn new(mode: Mode, out: &'a mut dyn Write, confirm: &'a mut dyn FnMut() -> bool) -> Check<'a> {
-        Check { mode, out, confirm, kept: Kept::default() }
+impl<'a> AofChecker<'a> {
+    pub fn new(
+        mode: CheckMode,
+        out: &'a mut dyn Write,
+        confirm: &'a mut dyn FnMut() -> bool,
+    ) -> AofChecker<'a> {
+        AofChecker { mode, out, confirm, keys_seen: KeyCounter::default() }
     }
 
-    /// Checks the log at a path. An error is one of the system's.
-    pub fn run(&mut self, path: &Path) -> io::Result<Verdict> {
-        let path = find(path)?;
+    /// Checks the AOF at `path`. Invalid content is reported through the result; `Err` means that a file
+    /// could not be found, locked, read or written.
+    pub fn run(&mut self, path: &Path) -> io::Result<CheckResult> {
+        let path = resolve_path(path)?;
         match is_manifest(&path)? {
-            true => self.multi_part(&path),
+            true => self.check_multi_part(&path),
             false => {
                 writeln!(self.out, "Start checking Old-Style AOF")?;
-                self.file(&path, Role::Old, true)
+                self.check_file(&path, FileRole::Legacy, true)
             }
         }
     }
 
-    fn multi_part(&mut self, path: &Path) -> io::Result<Verdict> {
+    fn check_multi_part(&mut self, path: &Path) -> io::Result<CheckResult> {
         writeln!(self.out, "Start checking Multi Part AOF")?;
         let manifest = match Manifest::load(path) {
             Ok(Some(manifest)) => manifest,
             Ok(None) => return Err(io::ErrorKind::NotFound.into()),
-            Err(LoadError::Io(error)) => return Err(error),
-            Err(LoadError::Bad(error)) => {
+            Err(ManifestLoadError::Io(error)) => return Err(error),
+            Err(ManifestLoadError::Invalid(error)) => {
                 writeln!(self.out, "*** FATAL AOF MANIFEST FILE ERROR ***")?;
                 writeln!(self.out, "{}: {error}", path.display())?;
-                return Ok(Verdict::NotValid);
+                return Ok(CheckResult::Invalid);
             }
         };
-        let folder = file::directory_of(path).to_owned();
-        let parts: Vec<Part> = manifest.parts().cloned().collect();
-        for (i, part) in parts.iter().enumerate() {
-            let role = if part.kind == Kind::Base { Role::Base } else { Role::Incr };
-            let file = folder.join(&part.name);
+        let dir = file::directory_of(path).to_owned();
+        let aof_files: Vec<AofFile> = manifest.files().cloned().collect();
+        for (i, aof_file) in aof_files.iter().enumerate() {
+            let role = if aof_file.kind == AofFileKind::Base { FileRole::Base } else { FileRole::Incr };
+            let file = dir.join(&aof_file.name);
             match role {
-                Role::Base => {
-                    let form = if has_preamble(&file)? { "RDB" } else { "RESP" };
-                    writeln!(self.out, "Start to check BASE AOF ({form} format).")?;
+                FileRole::Base => {
+                    let format = if has_preamble(&file)? { "RDB" } else { "RESP" };
+                    writeln!(self.out, "Start to check BASE AOF ({format} format).")?;
                 }
-                _ if i == 0 || parts[i - 1].kind == Kind::Base => {
+                _ if i == 0 || aof_files[i - 1].kind == AofFileKind::Base => {
                     writeln!(self.out, "Start to check INCR files.")?;
                 }
                 _ => {}
             }
-            if self.file(&file, role, i + 1 == parts.len())? == Verdict::NotValid {
-                return Ok(Verdict::NotValid);
+            if self.check_file(&file, role, i + 1 == aof_files.len())? == CheckResult::Invalid {
+                return Ok(CheckResult::Invalid);
             }
         }
         writeln!(self.out, "All AOF files and manifest are valid")?;
-        Ok(Verdict::Valid)
+        Ok(CheckResult::Valid)
     }
 
-    /// Checks one file. Only the last one of a log may be cut.
-    fn file(&mut self, path: &Path, role: Role, last: bool) -> io::Result<Verdict> {
+    /// Checks one file. Only the last file of an AOF may be truncated.
+    fn check_file(&mut self, path: &Path, role: FileRole, last: bool) -> io::Result<CheckResult> {
         let (name, title) = (path.display(), role.title());
-        let may_cut = last && self.mode != Mode::Look;
-        let _lock = may_cut.then(|| file::lock_unused(path)).transpose()?;
-        let found = self.read(path)?;
-        if found.length == 0 {
+        let may_truncate = last && self.mode != CheckMode::ReadOnly;
+        let _lock = may_truncate.then(|| file::lock_unused(path)).transpose()?;
+        let scan = self.scan_file(path)?;
+        if scan.length == 0 {
             writeln!(self.out, "{title} {name} is empty")?;
-            return Ok(Verdict::Valid);
+            return Ok(CheckResult::Valid);
         }
-        if found.bad_preamble {
-            return Ok(Verdict::NotValid);
+        if scan.bad_preamble {
+            return Ok(CheckResult::Invalid);
         }
-        if let (Mode::TruncateTo(seconds), None) = (self.mode, &found.fault) {
-            return self.truncate_to(path, role, &found, seconds, last);
+        if let (CheckMode::TruncateTo(seconds), None) = (self.mode, &scan.error) {
+            return self.truncate_to(path, role, &scan, seconds, last);
         }
-        let Some(fault) = &found.fault else {
-            self.analyzed(path, &found)?;
+        let Some(error) = &scan.error else {
+            self.print_analysis(path, &scan)?;
             writeln!(self.out, "{title} {name} is valid")?;
-            return Ok(Verdict::Valid);
+            return Ok(CheckResult::Valid);
         };
-        match fault.kind {
-            FaultKind::Ended => writeln!(self.out, "Unexpected end of file reading {name}: {fault}")?,
-            _ => writeln!(self.out, "Corrupted data file {name}: {fault}")?,
+        match error.kind {
+            AofErrorKind::UnexpectedEof => {
+                writeln!(self.out, "Unexpected end of file reading {name}: {error}")?
+            }
+            _ => writeln!(self.out, "Corrupted data file {name}: {error}")?,
         }
-        self.analyzed(path, &found)?;
-        if self.mode != Mode::Fix {
+        self.print_analysis(path, &scan)?;
+        if self.mode != CheckMode::Fix {
             writeln!(self.out, "{title} {name} is not valid. Use the --fix option to try fixing it.")?;
-            return Ok(Verdict::NotValid);
+            return Ok(CheckResult::Invalid);
         }
         if !last {
             writeln!(self.out, "Failed to truncate AOF {name} because it is not the last file")?;
-            return Ok(Verdict::NotValid);
+            return Ok(CheckResult::Invalid);
         }
-        self.cut(path, &found, fault)
+        self.confirm_and_truncate(path, &scan, error)
     }
 
-    fn analyzed(&mut self, path: &Path, found: &Reading) -> io::Result<()> {
+    fn print_analysis(&mut self, path: &Path, scan: &FileScan) -> io::Result<()> {
         writeln!(
             self.out,
             "AOF analyzed: filename={}, size={}, ok_up_to={}, ok_up_to_line={}, diff={}",
             path.display(),
-            found.length,
-            found.whole,
-            found.line,
-            found.length - found.whole
+            scan.length,
+            scan.valid_up_to,
+            scan.line,
+            scan.length - scan.valid_up_to
         )
     }
 
-    fn cut(&mut self, path: &Path, found: &Reading, fault: &Fault) -> io::Result<Verdict> {
-        let lost = found.length - found.whole;
-        if examine_tail(File::open(path)?, fault)? == Tail::Damaged {
+    fn confirm_and_truncate(
+        &mut self,
+        path: &Path,
+        scan: &FileScan,
+        error: &AofError,
+    ) -> io::Result<CheckResult> {
+        let lost = scan.length - scan.valid_up_to;
+        if classify_tail(File::open(path)?, error)? == TailState::Corrupt {
             writeln!(
                 self.out,
-                "This is damage in the middle, not a torn end: what stands behind it would be lost."
+                "The file is corrupt in the middle: all data after the corruption would be lost."
             )?;
         }
-        self.compare_sources(path, found)?;
+        self.print_truncation_report(path, scan)?;
         writeln!(
             self.out,
             "This will shrink the AOF {} from {} bytes, with {lost} bytes, to {} bytes",
             path.display(),
-            found.length,
-            found.whole
+            scan.length,
+            scan.valid_up_to
         )?;
         write!(self.out, "Continue? [y/N]: ")?;
         self.out.flush()?;
         if !(self.confirm)() {
             writeln!(self.out, "Aborting...")?;
-            return Ok(Verdict::NotValid);
+            return Ok(CheckResult::Invalid);
         }
-        self.shorten(path, found.whole)?;
+        self.truncate_with_backup(path, scan.valid_up_to)?;
         writeln!(self.out, "Successfully truncated AOF {}", path.display())?;
-        Ok(Verdict::Valid)
+        Ok(CheckResult::Valid)
     }
 
-    /// Says what a cut would leave and take, and whether a snapshot has more.
-    fn compare_sources(&mut self, path: &Path, found: &Reading) -> io::Result<()> {
-        let (kept, lost) = (self.kept.keys(), requests_behind(path, found.whole)?);
+    /// Reports what truncation would keep and lose, and whether an RDB file contains more keys.
+    fn print_truncation_report(&mut self, path: &Path, scan: &FileScan) -> io::Result<()> {
+        let (kept, lost) = (self.keys_seen.count(), count_commands_after(path, scan.valid_up_to)?);
         writeln!(
             self.out,
-            "What is kept of the log names {kept} keys. About {lost} commands stand in what would be cut off."
+            "The valid part of the AOF refers to {kept} keys. About {lost} commands would be removed."
         )?;
-        let Some(snapshot) = snapshot_beside(path) else { return Ok(()) };
-        let (name, keys) = (snapshot.path.display(), snapshot.keys);
-        writeln!(self.out, "The snapshot {name} holds {keys} keys.")?;
+        let Some(rdb_file) = find_best_rdb(path) else { return Ok(()) };
+        let (name, keys) = (rdb_file.path.display(), rdb_file.keys);
+        writeln!(self.out, "The RDB file {name} contains {keys} keys.")?;
         if keys > kept {
-            let folder = file::directory_of(path).display();
+            let aof_dir = file::directory_of(path).display();
             writeln!(
                 self.out,
-                "The snapshot is the better source: to use it, answer no, move {folder} away and start the \
-                 server, which begins a new log from the snapshot."
+                "The RDB file has more keys. To use it instead, reply no, move {aof_dir} elsewhere and start \
+                 the server. The server then creates a new AOF from the RDB file."
             )?;
         }
         Ok(())
     }
 
-    /// Cuts a file, and keeps what is cut off.
-    fn shorten(&mut self, path: &Path, length: u64) -> io::Result<()> {
-        let tail = keep_tail(path, length)?;
-        writeln!(self.out, "What is cut off was written to {}", tail.display())?;
+    /// Truncates a file to `length` bytes after saving a copy of the removed tail.
+    fn truncate_with_backup(&mut self, path: &Path, length: u64) -> io::Result<()> {
+        let tail = save_tail(path, length)?;
+        writeln!(self.out, "The removed bytes were saved to {}", tail.display())?;
         let file = File::options().write(true).open(path)?;
         file::truncate(&file, length)?;
         file::fsync(&file)
@@ -241,46 +251,50 @@ impl<'a> Check<'a> {
     fn truncate_to(
         &mut self,
         path: &Path,
-        role: Role,
-        found: &Reading,
+        role: FileRole,
+        scan: &FileScan,
         seconds: i64,
         last: bool,
-    ) -> io::Result<Verdict> {
+    ) -> io::Result<CheckResult> {
         let name = path.display();
-        let Some(offset) = found.too_late else {
+        let Some(offset) = scan.first_late_offset else {
             match last {
                 true => writeln!(self.out, "Truncate nothing in AOF {name} to timestamp {seconds}")?,
                 false => writeln!(self.out, "{} {name} is valid", role.title())?,
             }
-            return Ok(Verdict::Valid);
+            return Ok(CheckResult::Valid);
         };
         if !last {
             writeln!(
                 self.out,
                 "Failed to truncate AOF {name} to timestamp {seconds} because it is not the last file"
             )?;
-            return Ok(Verdict::NotValid);
+            return Ok(CheckResult::Invalid);
         }
         if offset == 0 {
             writeln!(self.out, "AOF {name} has nothing before timestamp {seconds}, aborting...")?;
-            return Ok(Verdict::NotValid);
+            return Ok(CheckResult::Invalid);
         }
-        self.shorten(path, offset)?;
+        self.truncate_with_backup(path, offset)?;
         writeln!(self.out, "Successfully truncated AOF {name} to timestamp {seconds}")?;
-        Ok(Verdict::Valid)
+        Ok(CheckResult::Valid)
     }
 
-    /// Reads the snapshot at the beginning of a file; gives the reader of what is behind it, or nothing when
-    /// it is damaged.
-    fn preamble(&mut self, file: Watched<File>, length: u64) -> io::Result<Option<Reader<Watched<File>>>> {
+    /// Checks the RDB preamble. Returns a reader for the commands after it, or `None` if the preamble is
+    /// corrupt.
+    fn check_preamble(
+        &mut self,
+        file: ProgressReader<File>,
+        length: u64,
+    ) -> io::Result<Option<AofReader<ProgressReader<File>>>> {
         writeln!(self.out, "The AOF appears to start with an RDB preamble.")?;
         writeln!(self.out, "Checking the RDB preamble to start:")?;
-        let limits = Limits::from_config(&Config::default());
-        let mut loader = rdb::Loader::new(file, limits, rdb::read::Verify::Checksum);
+        let limits = EncodingLimits::from_config(&Config::default());
+        let mut loader = rdb::RdbLoader::new(file, limits, rdb::read::ChecksumMode::Verify);
         loop {
-            match loader.step(&mut self.kept, u64::MAX) {
-                Ok(rdb::Progress::More) => {}
-                Ok(rdb::Progress::Done) => break,
+            match loader.step(&mut self.keys_seen, u64::MAX) {
+                Ok(rdb::RdbLoadStatus::More) => {}
+                Ok(rdb::RdbLoadStatus::Done) => break,
                 Err(error) => {
                     writeln!(self.out, "Corrupted data file: {error}")?;
                     writeln!(self.out, "RDB preamble of AOF file is not sane, aborting.")?;
@@ -290,43 +304,49 @@ impl<'a> Check<'a> {
         }
         writeln!(self.out, "RDB preamble is OK, proceeding with AOF tail...")?;
         let offset = loader.position();
-        let (file, read) = loader.into_source();
-        Ok(Some(Reader::behind(file, read, offset, length)))
+        let (file, buffered) = loader.into_source();
+        Ok(Some(AofReader::starting_at(file, buffered, offset, length)))
     }
 
-    fn read(&mut self, path: &Path) -> io::Result<Reading> {
+    fn scan_file(&mut self, path: &Path) -> io::Result<FileScan> {
         let file = File::open(path)?;
         let length = file.metadata()?.len();
-        let file = Watched::new(file, length);
-        let mut found =
-            Reading { length, whole: 0, line: 1, fault: None, bad_preamble: false, too_late: None };
+        let file = ProgressReader::new(file, length);
+        let mut scan = FileScan {
+            length,
+            valid_up_to: 0,
+            line: 1,
+            error: None,
+            bad_preamble: false,
+            first_late_offset: None,
+        };
         let mut reader = match has_preamble(path)? {
-            false => Reader::new(file, length, Verify::Checksums),
-            true => match self.preamble(file, length)? {
+            false => AofReader::new(file, length, AofChecksumMode::Verify),
+            true => match self.check_preamble(file, length)? {
                 Some(reader) => reader,
                 None => {
-                    found.bad_preamble = true;
-                    return Ok(found);
+                    scan.bad_preamble = true;
+                    return Ok(scan);
                 }
             },
         };
         let mut args = OwnedArgs::default();
-        // Where the transaction that is being read begins, and its line.
+        // File offset and line number of the open `MULTI`, if any.
         let mut multi: Option<(u64, u64)> = None;
         loop {
             let (at, line) = (reader.position(), reader.line());
             let item = match reader.read(&mut args) {
                 Ok(item) => item,
-                Err(fault) => {
-                    let whole = reader.whole(&fault, examine_tail(File::open(path)?, &fault)?);
-                    (found.whole, found.line) = multi.map_or(whole, |begin| begin.min(whole));
-                    found.fault = Some(fault);
-                    return Ok(found);
+                Err(error) => {
+                    let valid_end = reader.repair_point(&error, classify_tail(File::open(path)?, &error)?);
+                    (scan.valid_up_to, scan.line) = multi.map_or(valid_end, |start| start.min(valid_end));
+                    scan.error = Some(error);
+                    return Ok(scan);
                 }
             };
             match item {
-                Item::Command => {
-                    self.kept.note(args.as_args().try_get(1));
+                AofItem::Command => {
+                    self.keys_seen.record(args.as_args().try_get(1));
                     let name = args.as_args().get(0).to_ascii_lowercase();
                     match name.as_slice() {
                         b"multi" if multi.is_none() => multi = Some((at, line)),
@@ -334,35 +354,38 @@ impl<'a> Check<'a> {
                         _ => {}
                     }
                 }
-                Item::Time(seconds) => {
-                    if let Mode::TruncateTo(limit) = self.mode
+                AofItem::Timestamp(seconds) => {
+                    if let CheckMode::TruncateTo(limit) = self.mode
                         && seconds > limit
                     {
-                        found.too_late.get_or_insert(at);
+                        scan.first_late_offset.get_or_insert(at);
                     }
                 }
-                Item::Remark => writeln!(self.out, "{}: unknown remark at offset {at}", path.display())?,
-                Item::Checksum | Item::Place(..) => {}
-                Item::End => break,
+                AofItem::UnknownAnnotation => {
+                    writeln!(self.out, "{}: unknown annotation at offset {at}", path.display())?
+                }
+                AofItem::Checksum | AofItem::ReplPosition(..) => {}
+                AofItem::Eof => break,
             }
         }
-        (found.whole, found.line) = multi.unwrap_or((length, reader.line()));
+        (scan.valid_up_to, scan.line) = multi.unwrap_or((length, reader.line()));
         if multi.is_some() {
             writeln!(self.out, "Reached EOF before reading EXEC for MULTI")?;
-            let kind = FaultKind::Ended;
-            found.fault = Some(Fault { offset: found.whole, at: length, line: found.line, kind });
+            let kind = AofErrorKind::UnexpectedEof;
+            scan.error =
+                Some(AofError { valid_up_to: scan.valid_up_to, detected_at: length, line: scan.line, kind });
         }
-        Ok(found)
+        Ok(scan)
     }
 }
 
-/// The manifest or file that a path means: a folder stands for the log in it.
-fn find(path: &Path) -> io::Result<PathBuf> {
+/// Resolves a directory to the manifest in it or in its `appendonlydir`. Other paths are returned unchanged.
+fn resolve_path(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.to_owned());
     }
-    for folder in [path.to_owned(), path.join("appendonlydir")] {
-        let Ok(entries) = std::fs::read_dir(&folder) else { continue };
+    for dir in [path.to_owned(), path.join("appendonlydir")] {
+        let Ok(entries) = std::fs::read_dir(&dir) else { continue };
         let mut manifests: Vec<PathBuf> = entries
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| path.extension().is_some_and(|extension| extension == "manifest"))
@@ -372,15 +395,15 @@ fn find(path: &Path) -> io::Result<PathBuf> {
             [] => {}
             [one] => return Ok(one.clone()),
             _ => {
-                let text = format!("there are several manifests in {}: name one", folder.display());
+                let text = format!("{} contains several AOF manifests; pass the path of one", dir.display());
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
             }
         }
     }
-    Err(io::Error::new(io::ErrorKind::NotFound, "there is no manifest of a log in it"))
+    Err(io::Error::new(io::ErrorKind::NotFound, "no AOF manifest found in the directory"))
 }
 
-/// Whether a file is a manifest: it has that ending, or reads like one.
+/// Returns true if the file has the extension `.manifest` or starts like a manifest.
 fn is_manifest(path: &Path) -> io::Result<bool> {
     if path.extension().is_some_and(|extension| extension == "manifest") {
         return Ok(true);
@@ -389,7 +412,7 @@ fn is_manifest(path: &Path) -> io::Result<bool> {
 }
 
 fn has_preamble(path: &Path) -> io::Result<bool> {
-    Ok(is_snapshot(&first_bytes(path, MAGIC_LONGEST as u64)?))
+    Ok(has_rdb_signature(&first_bytes(path, MAGIC_MAX_LEN as u64)?))
 }
 
 fn first_bytes(path: &Path, count: u64) -> io::Result<Vec<u8>> {

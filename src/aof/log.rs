@@ -1,14 +1,12 @@
-//! The file of the log that is being written: what was appended and not yet written, the remarks between
-//! commands, and what became of the last write. Knows where bytes go, not when: that is decided in
-//! `server/aof.rs`.
+//! Appends to an incr file. [`AofWriter`] owns the open file, [`AofBuffer`] collects the bytes to append, and
+//! [`Annotator`] generates the `#TS` and `#CRC` lines. `persistence::aof` decides when to write and fsync.
 //!
-//! States of a [`LogFile`]: whole -> (a write ended early, the rest was cut off) whole
-//!                                -> (that failed too, or a sync failed, or it was deleted) broken, for ever
-//! Nothing is written to a broken file any more, and it is never said to be on disk: a new file has to take
-//! its place.
+//! After a partial write, the file is truncated to its previous length and remains usable. If that truncation
+//! fails, an fsync fails or the file is deleted, the file is permanently *broken*: every later write and
+//! fsync fails, and a rewrite must replace the file.
 
-use super::reader::{CHECKSUM, TIME};
-use crate::collections::tape::View;
+use super::reader::{CHECKSUM_PREFIX, TIMESTAMP_PREFIX};
+use crate::collections::tape::BlockView;
 use crate::sys::file;
 use crate::util::crc::Crc64;
 use crate::util::num;
@@ -20,34 +18,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Bytes behind the last checksum line after which another one is due.
-pub const MARK_BYTES: u64 = 4096;
+/// Number of bytes after which the next checksum annotation is due.
+pub const CHECKSUM_INTERVAL_BYTES: u64 = 4096;
 
-/// An open file of the log. Shared with the thread that syncs; only one of the two writes at a time.
+/// An AOF file open for appending. The main thread and the fsync thread share it, but only one of them writes
+/// at a time.
 #[derive(Debug)]
-pub struct LogFile {
+pub struct AofWriter {
     file: File,
-    /// Where it is. Only the thread that syncs moves it.
+    /// Current path. Only the fsync thread renames the file.
     path: Mutex<PathBuf>,
-    /// Bytes of it that are whole.
+    /// Length in bytes after the last successful write.
     size: AtomicU64,
     broken: AtomicBool,
-    /// The last write failed: what was to follow it must not be written before it.
+    /// Set by a failed write. Blocks later writes until `resume`, so that they cannot overtake the failed
+    /// one.
     halted: AtomicBool,
 }
 
-impl LogFile {
-    /// Creates a file, or empties it.
-    pub fn create(path: &Path) -> io::Result<LogFile> {
+impl AofWriter {
+    /// Creates the file, or truncates an existing one.
+    pub fn create(path: &Path) -> io::Result<AofWriter> {
         drop(file::create(path)?);
-        LogFile::open(path, 0)
+        AofWriter::open(path, 0)
     }
 
-    /// Opens a file for appending; it has to hold `size` bytes.
-    pub fn open(path: &Path, size: u64) -> io::Result<LogFile> {
+    /// Opens a file for appending and locks it as in use. `size` must be its current length.
+    pub fn open(path: &Path, size: u64) -> io::Result<AofWriter> {
         let file = file::open_append(path)?;
-        file::note_use(&file);
-        Ok(LogFile {
+        file::mark_in_use(&file);
+        Ok(AofWriter {
             file,
             path: Mutex::new(path.to_owned()),
             size: AtomicU64::new(size),
@@ -56,12 +56,12 @@ impl LogFile {
         })
     }
 
-    /// Nothing more comes: another log may begin here, whoever still reads this file.
-    pub fn release(&self) {
+    /// Releases the file lock, so that another server can use this AOF even while replicas still read the
+    /// file.
+    pub fn unlock(&self) {
         drop(self.file.unlock());
     }
 
-    /// Gives it another name.
     pub fn rename(&self, to: &Path) -> io::Result<()> {
         let mut path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         file::rename(&path, to)?;
@@ -69,44 +69,46 @@ impl LogFile {
         Ok(())
     }
 
-    /// An error if a server that starts now would not find it: it was deleted, or its folder moved.
-    pub fn look(&self) -> io::Result<()> {
+    /// Checks that the file is still at its path, where a restart would look for it. If the file was deleted
+    /// or its directory moved, marks it as broken and returns an error.
+    pub fn check_path(&self) -> io::Result<()> {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
-        if file::is_at(&self.file, &path) {
+        if file::is_at_path(&self.file, &path) {
             return Ok(());
         }
         self.broken.store(true, Ordering::Release);
-        let text = format!("{} was deleted or moved away", path.display());
+        let text = format!("{} was deleted or moved", path.display());
         Err(io::Error::new(io::ErrorKind::NotFound, text))
     }
 
-    /// Bytes of it that are whole.
+    /// Returns the length in bytes after the last successful write.
     pub fn size(&self) -> u64 {
         self.size.load(Ordering::Acquire)
     }
 
-    /// Reads what was written at an offset; 0 bytes: it ends there.
+    /// Reads from a file offset. Returns the number of bytes read, which is 0 at the end of the file.
     pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         FileExt::read_at(&self.file, buffer, offset)
     }
 
-    /// Lets nobody use it any more.
-    pub fn give_up(&self) {
+    /// Makes all later writes and fsyncs fail.
+    pub fn mark_broken(&self) {
         self.broken.store(true, Ordering::Release);
     }
 
-    /// Whether it cannot be used any more.
+    /// Returns true if the file can no longer be written or fsynced.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
     }
 
-    /// Writes all bytes to its end, or none.
-    pub fn write(&self, batch: &Batch) -> io::Result<()> {
+    /// Appends the entire buffer or nothing. A partial write is undone by truncation; if that fails too, the
+    /// file is broken.
+    pub fn write(&self, buffer: &AofBuffer) -> io::Result<()> {
         if self.is_broken() || self.halted.load(Ordering::Acquire) {
-            return Err(broken());
+            return Err(broken_error());
         }
         let size = self.size();
-        let (written, result) = file::append_all(&self.file, size, &mut batch.slices());
+        let (written, result) = file::append_vectored(&self.file, size, &mut buffer.slices());
         self.halted.store(result.is_err(), Ordering::Release);
         match result {
             Ok(()) => self.size.store(size + written as u64, Ordering::Release),
@@ -118,369 +120,380 @@ impl LogFile {
         result
     }
 
-    /// Lets it be written again after a failed write.
+    /// Allows writes again after a failed write.
     pub fn resume(&self) {
         self.halted.store(false, Ordering::Release);
     }
 
-    /// Waits until all of it is on disk, where it will be found. After an error what was not may be lost,
-    /// whatever a later sync says.
-    pub fn sync(&self) -> io::Result<()> {
+    /// Calls `fdatasync` and checks that the file is still at its path. A failure breaks the file
+    /// permanently: the kernel may have dropped the dirty pages, so a later successful fsync would prove
+    /// nothing.
+    pub fn fsync(&self) -> io::Result<()> {
         if self.is_broken() {
-            return Err(broken());
+            return Err(broken_error());
         }
         let result = file::fdatasync(&self.file);
         if result.is_err() {
             self.broken.store(true, Ordering::Release);
         }
-        result.and_then(|()| self.look())
+        result.and_then(|()| self.check_path())
     }
 }
 
-fn broken() -> io::Error {
+fn broken_error() -> io::Error {
     io::Error::from_raw_os_error(libc::EIO)
 }
 
-/// Bytes that belong behind the end of a file: effects, which others read too, and remarks between them.
+/// Bytes waiting to be appended to the AOF: shared views of the replication stream, interleaved with
+/// annotations.
 #[derive(Debug, Default)]
-pub struct Batch {
-    parts: Vec<Part>,
+pub struct AofBuffer {
+    chunks: Vec<Chunk>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-enum Part {
-    Effects(View),
-    Remark(Vec<u8>),
+enum Chunk {
+    Commands(BlockView),
+    Annotation(Vec<u8>),
 }
 
-impl Part {
+impl Chunk {
     fn bytes(&self) -> &[u8] {
         match self {
-            Part::Effects(view) => view,
-            Part::Remark(line) => line,
+            Chunk::Commands(view) => view,
+            Chunk::Annotation(line) => line,
         }
     }
 }
 
-impl Batch {
-    /// Adds effects.
-    pub fn effects(&mut self, view: View) {
+impl AofBuffer {
+    /// Appends a view of the replication stream without copying it.
+    pub fn push_commands(&mut self, view: BlockView) {
         self.bytes += view.len();
-        self.parts.push(Part::Effects(view));
+        self.chunks.push(Chunk::Commands(view));
     }
 
-    /// Adds a remark, if there is one.
-    pub fn remark(&mut self, line: Option<Vec<u8>>) {
+    /// Appends an annotation, unless it is `None` or empty.
+    pub fn push_annotation(&mut self, line: Option<Vec<u8>>) {
         self.bytes += line.as_ref().map_or(0, Vec::len);
-        self.parts.extend(line.filter(|line| !line.is_empty()).map(Part::Remark));
+        self.chunks.extend(line.filter(|line| !line.is_empty()).map(Chunk::Annotation));
     }
 
-    /// Moves what is in another batch behind what is in this one.
-    pub fn append(&mut self, other: &mut Batch) {
+    /// Moves the contents of `other` to the end of this buffer.
+    pub fn append(&mut self, other: &mut AofBuffer) {
         self.bytes += std::mem::take(&mut other.bytes);
-        self.parts.append(&mut other.parts);
+        self.chunks.append(&mut other.chunks);
     }
 
-    /// Forgets everything.
     pub fn clear(&mut self) {
-        self.parts.clear();
+        self.chunks.clear();
         self.bytes = 0;
     }
 
-    /// Bytes in it.
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.bytes
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
     fn slices(&self) -> Vec<IoSlice<'_>> {
-        self.parts.iter().map(|part| IoSlice::new(part.bytes())).collect()
+        self.chunks.iter().map(|chunk| IoSlice::new(chunk.bytes())).collect()
     }
 }
 
-/// Bytes on their way to the file in another thread, and back if they did not get there.
+/// One write and fsync to be performed by the fsync thread. If the write fails, the main thread takes the
+/// buffer back and retries.
 #[derive(Debug)]
-pub struct Shipment {
-    /// Where they go.
-    pub file: Arc<LogFile>,
-    /// The bytes.
-    pub batch: Batch,
-    /// How long to wait first (DEBUG AOF-FLUSH-SLEEP).
+pub struct WriteBatch {
+    pub file: Arc<AofWriter>,
+    pub buffer: AofBuffer,
+    /// Artificial delay before the write (`DEBUG AOF-FLUSH-SLEEP`).
     pub delay: Duration,
 }
 
-/// How a shipment ended.
+/// The outcome of a [`WriteBatch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Delivery {
-    /// Written and synced.
-    Done,
-    /// Nothing of it is in the file.
-    NotWritten,
-    /// It is in the file, but perhaps not on disk.
-    NotSynced,
+pub enum WriteResult {
+    /// The bytes are on disk.
+    Fsynced,
+    /// None of the bytes were written.
+    WriteFailed,
+    /// The bytes were written, but may not have reached the disk.
+    FsyncFailed,
 }
 
-impl Shipment {
-    /// Writes and syncs.
-    pub fn deliver(&self) -> (Delivery, io::Result<()>) {
+impl WriteBatch {
+    /// Writes the buffer and fsyncs the file. Blocks the calling thread.
+    pub fn write_and_fsync(&self) -> (WriteResult, io::Result<()>) {
         if !self.delay.is_zero() {
             std::thread::sleep(self.delay);
         }
-        if let Err(error) = self.file.write(&self.batch) {
-            return (Delivery::NotWritten, Err(error));
+        if let Err(error) = self.file.write(&self.buffer) {
+            return (WriteResult::WriteFailed, Err(error));
         }
-        match self.file.sync() {
-            Ok(()) => (Delivery::Done, Ok(())),
-            Err(error) => (Delivery::NotSynced, Err(error)),
+        match self.file.fsync() {
+            Ok(()) => (WriteResult::Fsynced, Ok(())),
+            Err(error) => (WriteResult::FsyncFailed, Err(error)),
         }
     }
 }
 
-/// What stands between the commands of one file, and the checksum of all of it.
+/// Generates the annotations of one AOF file and maintains its running checksum.
 #[derive(Debug)]
 pub struct Annotator {
-    /// Length of the file with everything appended so far.
+    /// File length in bytes, including buffered bytes that are not written yet.
     pub length: u64,
-    /// None: it is not known, and no checksum lines are written.
-    sum: Option<Crc64>,
-    /// Bytes behind the last checksum line.
-    unmarked: u64,
-    /// Second of the last time stamp.
-    stamped: i64,
+    /// Checksum of the whole file. `None` if unknown, which disables checksum annotations.
+    crc: Option<Crc64>,
+    /// Number of bytes since the last checksum annotation.
+    bytes_since_checksum: u64,
+    /// Unix time in seconds of the last timestamp annotation.
+    last_timestamp_s: i64,
 }
 
 impl Annotator {
-    /// For a file that holds `length` bytes of this checksum.
+    /// Creates an annotator for a file that already contains `length` bytes with the given checksum.
     pub fn new(length: u64, checksum: Option<u64>) -> Annotator {
-        Annotator { length, sum: checksum.map(Crc64::resume), unmarked: 0, stamped: 0 }
+        Annotator { length, crc: checksum.map(Crc64::resume), bytes_since_checksum: 0, last_timestamp_s: 0 }
     }
 
-    /// Takes in what is added to the file.
-    pub fn note(&mut self, bytes: &[u8]) {
-        if let Some(sum) = &mut self.sum {
+    /// Adds bytes to the length and the checksum. Every byte appended to the file must pass through here.
+    pub fn update(&mut self, bytes: &[u8]) {
+        if let Some(sum) = &mut self.crc {
             sum.update(bytes);
         }
         self.length += bytes.len() as u64;
-        self.unmarked += bytes.len() as u64;
+        self.bytes_since_checksum += bytes.len() as u64;
     }
 
-    /// Another line that is added between commands.
-    pub fn line(&mut self, line: Vec<u8>) -> Option<Vec<u8>> {
-        self.note(&line);
-        Some(line)
+    /// Accounts for an annotation built by the caller and returns it for appending.
+    pub fn custom_line(&mut self, custom_line: Vec<u8>) -> Option<Vec<u8>> {
+        self.update(&custom_line);
+        Some(custom_line)
     }
 
-    /// The time stamp that has to be added if the last one is of an earlier second.
-    pub fn time(&mut self, unix_seconds: i64) -> Option<Vec<u8>> {
-        if unix_seconds <= self.stamped {
+    /// Returns a `#TS` line to append, or `None` if the last one is for this second or a later one.
+    pub fn timestamp_line(&mut self, unix_seconds: i64) -> Option<Vec<u8>> {
+        if unix_seconds <= self.last_timestamp_s {
             return None;
         }
-        self.stamped = unix_seconds;
-        let mut line = TIME.to_vec();
+        self.last_timestamp_s = unix_seconds;
+        let mut line = TIMESTAMP_PREFIX.to_vec();
         num::push_i64(&mut line, unix_seconds);
         line.extend_from_slice(b"\r\n");
-        self.note(&line);
+        self.update(&line);
         Some(line)
     }
 
-    /// Bytes that no checksum line covers yet.
-    pub fn unmarked(&self) -> u64 {
-        self.unmarked
+    /// Returns the number of bytes since the last checksum annotation.
+    pub fn bytes_since_checksum(&self) -> u64 {
+        self.bytes_since_checksum
     }
 
-    /// The checksum line that has to be added if anything stands behind the last one.
-    pub fn mark(&mut self) -> Option<Vec<u8>> {
-        let sum = self.sum.as_ref().filter(|_| self.unmarked > 0)?;
-        let mut line = CHECKSUM.to_vec();
+    /// Returns a `#CRC` line to append, or `None` if there are no new bytes or the checksum is unknown.
+    pub fn checksum_line(&mut self) -> Option<Vec<u8>> {
+        let sum = self.crc.as_ref().filter(|_| self.bytes_since_checksum > 0)?;
+        let mut line = CHECKSUM_PREFIX.to_vec();
         line.extend_from_slice(format!("{:016x}@", sum.value()).as_bytes());
         num::push_u64(&mut line, self.length);
         line.extend_from_slice(b"\r\n");
-        self.note(&line);
-        self.unmarked = 0;
+        self.update(&line);
+        self.bytes_since_checksum = 0;
         Some(line)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::reader::{Fault, FaultKind, Item, Reader, Tail, Verify, examine_tail};
+    use super::super::reader::{
+        AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, TailState, classify_tail,
+    };
     use super::*;
     use crate::resp::OwnedArgs;
-    use crate::sys::file::{Fault as DiskFault, Operation, exclusive};
+    use crate::sys::file::{DiskFault, FileOperation, exclusive};
     use crate::util::rng::Rng;
     use std::io::Cursor;
 
-    /// A small log with all kinds of lines, every command under a checksum.
+    /// Returns a small AOF with timestamp annotations and a checksum after every command.
     fn sample() -> Vec<u8> {
         let mut out = Vec::new();
         let mut annotator = Annotator::new(0, Some(0));
         for i in 0..6 {
-            out.extend(annotator.time(1_600_000_000 + i / 2).unwrap_or_default());
+            out.extend(annotator.timestamp_line(1_600_000_000 + i / 2).unwrap_or_default());
             let value = "v".repeat(i as usize * 5);
             let text = format!("*3\r\n$3\r\nSET\r\n$1\r\n{i}\r\n${}\r\n{value}\r\n", value.len());
-            annotator.note(text.as_bytes());
+            annotator.update(text.as_bytes());
             out.extend_from_slice(text.as_bytes());
-            out.extend(annotator.mark().unwrap());
+            out.extend(annotator.checksum_line().unwrap());
         }
         out
     }
 
-    /// All commands of a file, and why reading ended.
-    fn read_all(bytes: &[u8], verify: Verify) -> (Vec<Vec<u8>>, Option<Fault>) {
-        let mut reader = Reader::new(bytes, bytes.len() as u64, verify);
+    /// Returns the commands of a file and the error that stopped reading, if any.
+    fn read_all(bytes: &[u8], verify: AofChecksumMode) -> (Vec<Vec<u8>>, Option<AofError>) {
+        let mut reader = AofReader::new(bytes, bytes.len() as u64, verify);
         let (mut args, mut commands) = (OwnedArgs::default(), Vec::new());
         loop {
             match reader.read(&mut args) {
-                Ok(Item::Command) => commands.push(args.as_args().iter().collect::<Vec<_>>().join(&b' ')),
-                Ok(Item::End) => return (commands, None),
+                Ok(AofItem::Command) => commands.push(args.as_args().iter().collect::<Vec<_>>().join(&b' ')),
+                Ok(AofItem::Eof) => return (commands, None),
                 Ok(_) => {}
-                Err(fault) => return (commands, Some(fault)),
+                Err(error) => return (commands, Some(error)),
             }
         }
     }
 
     #[test]
-    fn reads_what_was_written() {
+    fn reader_returns_written_commands() {
         let bytes = sample();
-        let (commands, fault) = read_all(&bytes, Verify::Checksums);
-        assert!(fault.is_none() && commands.len() == 6, "{fault:?}");
+        let (commands, error) = read_all(&bytes, AofChecksumMode::Verify);
+        assert!(error.is_none() && commands.len() == 6, "{error:?}");
         assert_eq!(commands[1], b"SET 1 vvvvv");
         assert_eq!(String::from_utf8(bytes).unwrap().matches("#TS:").count(), 3);
     }
 
     #[test]
-    fn every_flipped_bit_is_found_or_harmless() {
+    fn bit_flip_is_detected_or_harmless() {
         let bytes = sample();
-        let (whole, _) = read_all(&bytes, Verify::Checksums);
+        let (expected, _) = read_all(&bytes, AofChecksumMode::Verify);
         for at in 0..bytes.len() {
             for bit in 0..8 {
-                let mut damaged = bytes.clone();
-                damaged[at] ^= 1 << bit;
-                let (commands, fault) = read_all(&damaged, Verify::Checksums);
-                let Some(fault) = fault else {
-                    assert_eq!(commands, whole, "byte {at} bit {bit}: silent damage");
+                let mut corrupt = bytes.clone();
+                corrupt[at] ^= 1 << bit;
+                let (commands, error) = read_all(&corrupt, AofChecksumMode::Verify);
+                let Some(error) = error else {
+                    assert_eq!(commands, expected, "byte {at} bit {bit}: undetected corruption");
                     continue;
                 };
-                assert!(fault.offset <= at as u64 + 128 && fault.offset <= fault.at, "{at}: {fault}");
-                let tail = examine_tail(Cursor::new(&damaged), &fault).unwrap();
-                // Only in the last command or its checksum line can damage look like a torn end.
+                assert!(
+                    error.valid_up_to <= at as u64 + 128 && error.valid_up_to <= error.detected_at,
+                    "{at}: {error}"
+                );
+                let tail = classify_tail(Cursor::new(&corrupt), &error).unwrap();
+                // Corruption can be mistaken for truncation only in the last command or its checksum.
                 let last = bytes.len() - 90;
-                assert!(tail == Tail::Damaged || at >= last, "byte {at} bit {bit}: {fault}");
+                assert!(tail == TailState::Corrupt || at >= last, "byte {at} bit {bit}: {error}");
             }
         }
     }
 
     #[test]
-    fn a_repair_keeps_only_what_was_written() {
+    fn repair_after_bit_flip_keeps_only_original_commands() {
         let bytes = sample();
-        let (whole, _) = read_all(&bytes, Verify::Checksums);
-        // Before the first checksum line nothing says that there are any.
-        let first = bytes.windows(5).position(|window| window == CHECKSUM).unwrap() + 50;
+        let (expected, _) = read_all(&bytes, AofChecksumMode::Verify);
+        // Before the first checksum annotation, the reader cannot know that the file has checksums.
+        let first = bytes.windows(5).position(|window| window == CHECKSUM_PREFIX).unwrap() + 50;
         for (at, bit) in (first..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1 << bit;
-            let mut reader = Reader::new(&damaged[..], damaged.len() as u64, Verify::Checksums);
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 1 << bit;
+            let mut reader = AofReader::new(&corrupt[..], corrupt.len() as u64, AofChecksumMode::Verify);
             let mut args = OwnedArgs::default();
-            let fault = loop {
+            let error = loop {
                 match reader.read(&mut args) {
-                    Ok(Item::End) => break None,
+                    Ok(AofItem::Eof) => break None,
                     Ok(_) => {}
-                    Err(fault) => break Some(fault),
+                    Err(error) => break Some(error),
                 }
             };
-            let Some(fault) = fault else { continue };
-            let tail = examine_tail(Cursor::new(&damaged), &fault).unwrap();
-            let (keep, _) = reader.whole(&fault, tail);
-            let (kept, more) = read_all(&damaged[..keep as usize], Verify::Checksums);
-            assert!(more.is_none() && whole.starts_with(&kept), "byte {at} bit {bit}: {fault}, {keep}");
+            let Some(error) = error else { continue };
+            let tail = classify_tail(Cursor::new(&corrupt), &error).unwrap();
+            let (keep, _) = reader.repair_point(&error, tail);
+            let (kept, more) = read_all(&corrupt[..keep as usize], AofChecksumMode::Verify);
+            assert!(more.is_none() && expected.starts_with(&kept), "byte {at} bit {bit}: {error}, {keep}");
         }
     }
 
     #[test]
-    fn every_cut_is_a_torn_end() {
+    fn truncation_at_any_offset_is_classified_as_truncated() {
         let bytes = sample();
-        let (whole, _) = read_all(&bytes, Verify::Checksums);
-        for cut in 0..bytes.len() {
-            let (commands, fault) = read_all(&bytes[..cut], Verify::Checksums);
-            assert_eq!(commands, whole[..commands.len()]);
-            if let Some(fault) = fault {
-                assert!(matches!(fault.kind, FaultKind::Ended), "{cut}: {fault}");
-                assert_eq!(examine_tail(Cursor::new(&bytes[..cut]), &fault).unwrap(), Tail::Torn);
-                let (again, fault) = read_all(&bytes[..fault.offset as usize], Verify::Checksums);
-                assert!(fault.is_none() && again == commands);
+        let (expected, _) = read_all(&bytes, AofChecksumMode::Verify);
+        for length in 0..bytes.len() {
+            let (commands, error) = read_all(&bytes[..length], AofChecksumMode::Verify);
+            assert_eq!(commands, expected[..commands.len()]);
+            if let Some(error) = error {
+                assert!(matches!(error.kind, AofErrorKind::UnexpectedEof), "{length}: {error}");
+                assert_eq!(
+                    classify_tail(Cursor::new(&bytes[..length]), &error).unwrap(),
+                    TailState::Truncated
+                );
+                let (reread, error) = read_all(&bytes[..error.valid_up_to as usize], AofChecksumMode::Verify);
+                assert!(error.is_none() && reread == commands);
             }
-            // What some file systems leave behind after a power failure.
-            let mut zeros = bytes[..cut].to_vec();
-            zeros.resize(cut + 5000, 0);
-            let (_, fault) = read_all(&zeros, Verify::Checksums);
-            let fault = fault.expect("zeros are no request");
-            assert_eq!(examine_tail(Cursor::new(&zeros), &fault).unwrap(), Tail::Torn, "{cut}: {fault}");
+            // Some file systems leave a zero-filled tail after a power failure.
+            let mut zeros = bytes[..length].to_vec();
+            zeros.resize(length + 5000, 0);
+            let (_, error) = read_all(&zeros, AofChecksumMode::Verify);
+            let error = error.expect("zeros must not parse as a command");
+            assert_eq!(
+                classify_tail(Cursor::new(&zeros), &error).unwrap(),
+                TailState::Truncated,
+                "{length}: {error}"
+            );
         }
     }
 
     #[test]
-    fn random_bytes_never_panic() {
+    fn random_corruption_does_not_panic() {
         let seed = 11;
         let mut rng = Rng::from_seed(seed);
         let bytes = sample();
         for _ in 0..20_000 {
-            let mut damaged = bytes.clone();
+            let mut corrupt = bytes.clone();
             for _ in 0..1 + rng.below(4) {
-                let at = rng.below(damaged.len() as u64) as usize;
+                let at = rng.below(corrupt.len() as u64) as usize;
                 match rng.below(4) {
-                    0 => damaged[at] = rng.next_u64() as u8,
-                    1 => damaged.truncate(at.max(1)),
-                    2 => drop(damaged.splice(at..at, *b"$99999999999999999999\r\n")),
-                    _ => drop(damaged.drain(at..(at + 9).min(damaged.len()))),
+                    0 => corrupt[at] = rng.next_u64() as u8,
+                    1 => corrupt.truncate(at.max(1)),
+                    2 => drop(corrupt.splice(at..at, *b"$99999999999999999999\r\n")),
+                    _ => drop(corrupt.drain(at..(at + 9).min(corrupt.len()))),
                 }
-                if damaged.is_empty() {
+                if corrupt.is_empty() {
                     break;
                 }
             }
-            for verify in [Verify::Checksums, Verify::Nothing] {
-                if let (_, Some(fault)) = read_all(&damaged, verify) {
-                    examine_tail(Cursor::new(&damaged), &fault).unwrap();
+            for verify in [AofChecksumMode::Verify, AofChecksumMode::Skip] {
+                if let (_, Some(error)) = read_all(&corrupt, verify) {
+                    classify_tail(Cursor::new(&corrupt), &error).unwrap();
                 }
             }
         }
     }
 
-    fn batch(text: &str) -> Batch {
-        let mut batch = Batch::default();
+    fn buffer_of(text: &str) -> AofBuffer {
+        let mut buffer = AofBuffer::default();
         let (first, second) = text.split_at(1);
-        batch.remark(Some(first.into()));
-        batch.remark(Some(second.into()));
-        batch
+        buffer.push_annotation(Some(first.into()));
+        buffer.push_annotation(Some(second.into()));
+        buffer
     }
 
-    fn fail(operation: Operation, after: u64) {
-        DiskFault::inject(Some(DiskFault { operation, errno: libc::ENOSPC, after }));
+    fn inject_enospc(operation: FileOperation, after: u64) {
+        DiskFault::inject(Some(DiskFault { operation, errno: libc::ENOSPC, after_bytes: after }));
     }
 
     #[test]
-    fn failed_writes_leave_nothing_and_failed_syncs_break_the_file() {
-        let _alone = exclusive();
+    fn failed_write_is_undone_and_failed_fsync_breaks_file() {
+        let _guard = exclusive();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let file = Arc::new(LogFile::open(&path, 0).unwrap());
-        file.write(&batch("one")).unwrap();
-        fail(Operation::Write, 5);
-        let shipment = Shipment { file: Arc::clone(&file), batch: batch("four"), delay: Duration::ZERO };
-        assert_eq!(shipment.deliver().0, Delivery::NotWritten);
+        let file = Arc::new(AofWriter::open(&path, 0).unwrap());
+        file.write(&buffer_of("one")).unwrap();
+        inject_enospc(FileOperation::Write, 5);
+        let batch = WriteBatch { file: Arc::clone(&file), buffer: buffer_of("four"), delay: Duration::ZERO };
+        assert_eq!(batch.write_and_fsync().0, WriteResult::WriteFailed);
         assert_eq!(std::fs::read(&path).unwrap(), b"one");
         DiskFault::inject(None);
-        assert_eq!(shipment.deliver().0, Delivery::NotWritten, "nothing may overtake what failed");
+        assert_eq!(batch.write_and_fsync().0, WriteResult::WriteFailed, "writes must fail until resume");
         file.resume();
-        assert_eq!(shipment.deliver().0, Delivery::Done);
+        assert_eq!(batch.write_and_fsync().0, WriteResult::Fsynced);
         assert_eq!((std::fs::read(&path).unwrap().as_slice(), file.size()), (&b"onefour"[..], 7));
-        fail(Operation::Sync, 0);
-        assert_eq!(shipment.deliver().0, Delivery::NotSynced);
+        inject_enospc(FileOperation::Sync, 0);
+        assert_eq!(batch.write_and_fsync().0, WriteResult::FsyncFailed);
         DiskFault::inject(None);
-        assert!(file.is_broken() && file.sync().is_err() && file.write(&batch("x")).is_err());
+        assert!(file.is_broken() && file.fsync().is_err() && file.write(&buffer_of("x")).is_err());
     }
 }

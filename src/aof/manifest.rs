@@ -1,9 +1,8 @@
-//! The manifest: a small text file that names the files of a log. It is replaced as a whole, so that the log
-//! is always a complete set of files. Read it to learn how the files are named and which of them count.
-//! Knows no file's content.
+//! The AOF manifest and the layout of the AOF directory. The manifest is a small text file that is replaced
+//! atomically, so it always describes a complete set of files.
 //!
-//! A line is `file <name> seq <number> type <b|i|h>`: the base, the increments in the order in which they are
-//! loaded, and files that are history and wait for being deleted. Further pairs of words are passed over.
+//! Each line has the form `file <name> seq <number> type <b|i|h>`. The types are the base file, the incr
+//! files in load order, and history files that await deletion. Unknown key-value pairs are ignored.
 
 use crate::sys::file;
 use crate::util::{num, quote};
@@ -11,71 +10,68 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Longest line, its end included.
-const LINE_BYTES_MAX: usize = 1024;
+/// Line length limit, including the newline.
+const MAX_LINE_BYTES: usize = 1024;
 
-/// What a file is for.
+/// The role of a file in a multi-part AOF.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// The whole data at one moment.
+pub enum AofFileKind {
+    /// The complete dataset at one point in time.
     Base,
-    /// What changed since the file before.
+    /// The commands executed since the previous file.
     Incr,
-    /// Not part of the log any more.
+    /// Superseded by a rewrite and awaiting deletion.
     History,
 }
 
-impl Kind {
-    const ALL: [(Kind, &'static [u8]); 3] = [(Kind::Base, b"b"), (Kind::Incr, b"i"), (Kind::History, b"h")];
+impl AofFileKind {
+    const ALL: [(AofFileKind, &'static [u8]); 3] =
+        [(AofFileKind::Base, b"b"), (AofFileKind::Incr, b"i"), (AofFileKind::History, b"h")];
 
-    fn letter(self) -> &'static [u8] {
-        Kind::ALL[self as usize].1
+    fn type_code(self) -> &'static [u8] {
+        AofFileKind::ALL[self as usize].1
     }
 }
 
-/// A file of the log.
+/// One entry of the manifest (`aofInfo` in Redis).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
-    /// Its name in the log's folder.
+pub struct AofFile {
+    /// File name within the AOF directory.
     pub name: String,
-    /// Its number.
+    /// Sequence number. Base and incr files are numbered separately.
     pub seq: u64,
-    /// What it is for.
-    pub kind: Kind,
+    pub kind: AofFileKind,
 }
 
-/// Form of a base.
+/// The encoding of a base file, selected by `aof-use-rdb-preamble`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
-    /// A snapshot.
+pub enum BaseFormat {
     Rdb,
-    /// Commands.
     Commands,
 }
 
-/// The files of a log.
+/// The list of files that make up a multi-part AOF (`aofManifest` in Redis).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// The base, if there is one.
-    pub base: Option<Part>,
-    /// Increments, oldest first.
-    pub incrs: Vec<Part>,
-    /// Files to be deleted, the latest first.
-    pub history: Vec<Part>,
-    /// The highest number of a base.
+    pub base: Option<AofFile>,
+    /// Incr files, oldest first.
+    pub incrs: Vec<AofFile>,
+    /// Files awaiting deletion, newest first.
+    pub history: Vec<AofFile>,
+    /// Highest sequence number used for a base file.
     base_seq: u64,
-    /// The highest number of an increment.
+    /// Highest sequence number used for an incr file.
     incr_seq: u64,
 }
 
-/// Why a manifest cannot be used.
+/// A syntax or consistency error in a manifest.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ManifestError {
-    /// The line at fault, from 1; 0 when it is the whole file.
+    /// One-based line number, or 0 if the error concerns the whole file.
     pub line: usize,
-    /// That line's text.
+    /// The first 100 characters of that line.
     pub text: String,
-    /// What is wrong, in Redis' words.
+    /// The message that Redis uses for this error.
     pub reason: &'static str,
 }
 
@@ -88,48 +84,46 @@ impl fmt::Display for ManifestError {
     }
 }
 
-/// A manifest that cannot be read, or cannot be used.
+/// The error returned by [`Manifest::load`].
 #[derive(Debug)]
-pub enum LoadError {
-    /// The file cannot be read.
+pub enum ManifestLoadError {
     Io(io::Error),
-    /// It does not say what a manifest has to say.
-    Bad(ManifestError),
+    /// The file was read, but is not a valid manifest.
+    Invalid(ManifestError),
 }
 
 impl Manifest {
-    /// The name of the manifest of a log.
-    pub fn file_name(log_name: &str) -> String {
-        format!("{log_name}.manifest")
+    /// Returns the manifest's file name for the given `appendfilename`.
+    pub fn file_name(aof_name: &str) -> String {
+        format!("{aof_name}.manifest")
     }
 
-    /// Reads a manifest; None if there is no such file.
-    pub fn load(path: &Path) -> Result<Option<Manifest>, LoadError> {
+    /// Reads and parses a manifest. Returns `None` if the file does not exist.
+    pub fn load(path: &Path) -> Result<Option<Manifest>, ManifestLoadError> {
         match std::fs::read(path) {
-            Ok(text) => Manifest::parse(&text).map(Some).map_err(LoadError::Bad),
+            Ok(text) => Manifest::parse(&text).map(Some).map_err(ManifestLoadError::Invalid),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(LoadError::Io(error)),
+            Err(error) => Err(ManifestLoadError::Io(error)),
         }
     }
 
-    /// Reads the text of a manifest.
     pub fn parse(text: &[u8]) -> Result<Manifest, ManifestError> {
         let mut manifest = Manifest::default();
         let mut rest = text;
-        let mut number = 0;
+        let mut line_number = 0;
         while !rest.is_empty() {
-            number += 1;
+            line_number += 1;
             let length = rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |at| at + 1);
             let (line, after) = rest.split_at(length);
             rest = after;
-            let shown = || String::from_utf8_lossy(line).trim_end().chars().take(100).collect();
-            manifest.take_line(line).map_err(|reason| ManifestError {
-                line: number,
-                text: shown(),
+            let excerpt = || String::from_utf8_lossy(line).trim_end().chars().take(100).collect();
+            manifest.parse_line(line).map_err(|reason| ManifestError {
+                line: line_number,
+                text: excerpt(),
                 reason,
             })?;
         }
-        if number == 0 {
+        if line_number == 0 {
             return Err(ManifestError {
                 line: 0,
                 text: String::new(),
@@ -139,162 +133,163 @@ impl Manifest {
         Ok(manifest)
     }
 
-    fn take_line(&mut self, line: &[u8]) -> Result<(), &'static str> {
+    fn parse_line(&mut self, line: &[u8]) -> Result<(), &'static str> {
         const INVALID: &str = "Invalid AOF manifest file format";
         if line.first() == Some(&b'#') {
             return Ok(());
         }
-        if line.len() >= LINE_BYTES_MAX {
+        if line.len() >= MAX_LINE_BYTES {
             return Err("The AOF manifest file contains too long line");
         }
         let line = line.strip_suffix(b"\n").ok_or(INVALID)?;
-        let words = quote::split_args(line).ok_or(INVALID)?;
-        if words.len() < 6 || words.len() % 2 == 1 {
+        let tokens = quote::split_args(line).ok_or(INVALID)?;
+        if tokens.len() < 6 || tokens.len() % 2 == 1 {
             return Err(INVALID);
         }
         let (mut name, mut seq, mut kind) = (None, None, None);
-        for pair in words.chunks(2) {
+        for pair in tokens.chunks(2) {
             match pair[0].to_ascii_lowercase().as_slice() {
-                b"file" => name = Some(file_name(&pair[1])?),
+                b"file" => name = Some(parse_file_name(&pair[1])?),
                 b"seq" => seq = Some(num::parse_u64(&pair[1]).filter(|n| *n > 0).ok_or(INVALID)?),
                 b"type" => {
-                    let found = Kind::ALL.iter().find(|(_, letter)| pair[1] == *letter);
+                    let found = AofFileKind::ALL.iter().find(|(_, code)| pair[1] == *code);
                     kind = Some(found.ok_or("Unknown AOF file type")?.0);
                 }
                 _ => {}
             }
         }
         match (name, seq, kind) {
-            (Some(name), Some(seq), Some(kind)) => self.add(Part { name, seq, kind }),
+            (Some(name), Some(seq), Some(kind)) => self.add(AofFile { name, seq, kind }),
             _ => Err(INVALID),
         }
     }
 
-    fn add(&mut self, part: Part) -> Result<(), &'static str> {
-        match part.kind {
-            Kind::Base if self.base.is_some() => return Err("Found duplicate base file information"),
-            Kind::Base => {
-                self.base_seq = self.base_seq.max(part.seq);
-                self.base = Some(part);
+    fn add(&mut self, entry: AofFile) -> Result<(), &'static str> {
+        match entry.kind {
+            AofFileKind::Base if self.base.is_some() => return Err("Found duplicate base file information"),
+            AofFileKind::Base => {
+                self.base_seq = self.base_seq.max(entry.seq);
+                self.base = Some(entry);
             }
-            Kind::Incr if self.incrs.last().is_some_and(|last| last.seq >= part.seq) => {
+            AofFileKind::Incr if self.incrs.last().is_some_and(|last| last.seq >= entry.seq) => {
                 return Err("Found a non-monotonic sequence number");
             }
-            Kind::Incr => {
-                self.incr_seq = self.incr_seq.max(part.seq);
-                self.incrs.push(part);
+            AofFileKind::Incr => {
+                self.incr_seq = self.incr_seq.max(entry.seq);
+                self.incrs.push(entry);
             }
-            Kind::History => {
-                // Its file may still be there: no new one takes its name.
-                (self.base_seq, self.incr_seq) = (self.base_seq.max(part.seq), self.incr_seq.max(part.seq));
-                self.history.push(part);
+            AofFileKind::History => {
+                // The history file may still exist, so a new file must not reuse its name.
+                (self.base_seq, self.incr_seq) = (self.base_seq.max(entry.seq), self.incr_seq.max(entry.seq));
+                self.history.push(entry);
             }
         }
         Ok(())
     }
 
-    /// The text of the file.
-    pub fn text(&self) -> Vec<u8> {
+    /// Serializes the manifest.
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        for part in self.base.iter().chain(&self.history).chain(&self.incrs) {
+        for entry in self.base.iter().chain(&self.history).chain(&self.incrs) {
             out.extend_from_slice(b"file ");
-            match quote::needs_quotes(part.name.as_bytes()) {
-                true => quote::push_quoted(&mut out, part.name.as_bytes()),
-                false => out.extend_from_slice(part.name.as_bytes()),
+            match quote::needs_quotes(entry.name.as_bytes()) {
+                true => quote::push_quoted(&mut out, entry.name.as_bytes()),
+                false => out.extend_from_slice(entry.name.as_bytes()),
             }
             out.extend_from_slice(b" seq ");
-            num::push_u64(&mut out, part.seq);
+            num::push_u64(&mut out, entry.seq);
             out.extend_from_slice(b" type ");
-            out.extend_from_slice(part.kind.letter());
+            out.extend_from_slice(entry.kind.type_code());
             out.push(b'\n');
         }
         out
     }
 
-    /// Replaces the file. On an error the old one is untouched.
+    /// Replaces the manifest file atomically. After an error, the file contains either the old or the new
+    /// manifest; see [`Manifest::is_stored_at`].
     pub fn store(&self, path: &Path) -> io::Result<()> {
-        file::write_atomically(path, &self.text())
+        file::write_atomically(path, &self.to_bytes())
     }
 
-    /// Whether this is what a file says. After an error of [`Manifest::store`] it may be there all the same,
-    /// though perhaps not after a power failure.
-    pub fn is_at(&self, path: &Path) -> bool {
-        std::fs::read(path).is_ok_and(|text| text == self.text())
+    /// Returns true if the file at `path` contains this manifest. That can be the case even after
+    /// [`Manifest::store`] failed, although the new file might then not survive a power failure.
+    pub fn is_stored_at(&self, path: &Path) -> bool {
+        std::fs::read(path).is_ok_and(|text| text == self.to_bytes())
     }
 
-    /// The files that are loaded, in order.
-    pub fn parts(&self) -> impl Iterator<Item = &Part> {
+    /// Returns the base and incr files in load order.
+    pub fn files(&self) -> impl Iterator<Item = &AofFile> {
         self.base.iter().chain(&self.incrs)
     }
 
-    /// Whether a file is one of the log's, be it history.
-    fn names(&self, name: &str) -> bool {
-        self.parts().chain(&self.history).any(|part| part.name == name)
+    /// Returns true if the manifest lists the file, including as history.
+    fn contains(&self, name: &str) -> bool {
+        self.files().chain(&self.history).any(|entry| entry.name == name)
     }
 
-    /// Whether there is nothing to load.
+    /// Returns true if there is no file to load.
     pub fn is_empty(&self) -> bool {
         self.base.is_none() && self.incrs.is_empty()
     }
 
-    /// Begins a new base; the old one becomes history. Gives the new one's name.
-    pub fn new_base(&mut self, log_name: &str, form: Form) -> String {
+    /// Adds a new base file, moves the old one to the history and returns the new file name.
+    pub fn new_base(&mut self, aof_name: &str, format: BaseFormat) -> String {
         if let Some(old) = self.base.take() {
-            self.history.insert(0, Part { kind: Kind::History, ..old });
+            self.history.insert(0, AofFile { kind: AofFileKind::History, ..old });
         }
         self.base_seq += 1;
-        let name = base_name(log_name, self.base_seq, form);
-        self.base = Some(Part { name: name.clone(), seq: self.base_seq, kind: Kind::Base });
+        let name = base_name(aof_name, self.base_seq, format);
+        self.base = Some(AofFile { name: name.clone(), seq: self.base_seq, kind: AofFileKind::Base });
         name
     }
 
-    /// Begins a new increment. Gives its name.
-    pub fn new_incr(&mut self, log_name: &str) -> String {
+    /// Adds a new incr file and returns its name.
+    pub fn new_incr(&mut self, aof_name: &str) -> String {
         self.incr_seq += 1;
-        let name = incr_name(log_name, self.incr_seq);
-        self.incrs.push(Part { name: name.clone(), seq: self.incr_seq, kind: Kind::Incr });
+        let name = incr_name(aof_name, self.incr_seq);
+        self.incrs.push(AofFile { name: name.clone(), seq: self.incr_seq, kind: AofFileKind::Incr });
         name
     }
 
-    /// Increments but the last `kept` become history: a new base holds what is in them.
-    pub fn retire_incrs(&mut self, kept: usize) {
-        let retired = self.incrs.len().saturating_sub(kept);
-        for part in self.incrs.drain(..retired) {
-            self.history.insert(0, Part { kind: Kind::History, ..part });
+    /// Moves all but the last `keep` incr files to the history, once a new base contains their data.
+    pub fn retire_incrs(&mut self, keep: usize) {
+        let retired = self.incrs.len().saturating_sub(keep);
+        for entry in self.incrs.drain(..retired) {
+            self.history.insert(0, AofFile { kind: AofFileKind::History, ..entry });
         }
     }
 
-    /// The manifest of a log of one file, as old versions wrote it.
-    pub fn of_old_file(log_name: &str) -> Manifest {
-        let base = Part { name: log_name.to_owned(), seq: 1, kind: Kind::Base };
+    /// Returns a manifest whose base is the single-file AOF written by Redis before version 7.
+    pub fn for_legacy_file(aof_name: &str) -> Manifest {
+        let base = AofFile { name: aof_name.to_owned(), seq: 1, kind: AofFileKind::Base };
         Manifest { base: Some(base), base_seq: 1, ..Manifest::default() }
     }
 }
 
-fn base_name(log_name: &str, seq: u64, form: Form) -> String {
-    let suffix = match form {
-        Form::Rdb => "rdb",
-        Form::Commands => "aof",
+fn base_name(aof_name: &str, seq: u64, format: BaseFormat) -> String {
+    let suffix = match format {
+        BaseFormat::Rdb => "rdb",
+        BaseFormat::Commands => "aof",
     };
-    format!("{log_name}.{seq}.base.{suffix}")
+    format!("{aof_name}.{seq}.base.{suffix}")
 }
 
-fn incr_name(log_name: &str, seq: u64) -> String {
-    format!("{log_name}.{seq}.incr.aof")
+fn incr_name(aof_name: &str, seq: u64) -> String {
+    format!("{aof_name}.{seq}.incr.aof")
 }
 
-/// Whether a file is one that a log of this name would make.
-fn is_of_log(log_name: &str, name: &str) -> bool {
-    let Some(rest) = name.strip_prefix(log_name).and_then(|rest| rest.strip_prefix('.')) else {
+/// Returns true if `name` has the form of a base or incr file of the AOF `aof_name`.
+fn is_aof_file_name(aof_name: &str, name: &str) -> bool {
+    let Some(rest) = name.strip_prefix(aof_name).and_then(|rest| rest.strip_prefix('.')) else {
         return false;
     };
     let Some(seq) = rest.split('.').next().and_then(|digits| digits.parse().ok()) else { return false };
-    let bases = [Form::Rdb, Form::Commands].map(|form| base_name(log_name, seq, form));
-    name == incr_name(log_name, seq) || bases.iter().any(|base| base == name)
+    let bases = [BaseFormat::Rdb, BaseFormat::Commands].map(|format| base_name(aof_name, seq, format));
+    name == incr_name(aof_name, seq) || bases.iter().any(|base| base == name)
 }
 
-/// A file's name: not a path.
-fn file_name(bytes: &[u8]) -> Result<String, &'static str> {
+/// Parses a file name from the manifest, rejecting paths.
+fn parse_file_name(bytes: &[u8]) -> Result<String, &'static str> {
     let name = std::str::from_utf8(bytes).map_err(|_| "File name is not valid UTF-8")?;
     if name.is_empty() || name.contains('/') || name == ".." {
         return Err("File can't be a path, just a filename");
@@ -302,37 +297,36 @@ fn file_name(bytes: &[u8]) -> Result<String, &'static str> {
     Ok(name.to_owned())
 }
 
-/// Where the files of a log are.
+/// The location and naming of an AOF's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Folder {
-    /// The data directory.
+pub struct AofDir {
     pub data_dir: PathBuf,
     /// `appenddirname`.
     pub dir_name: String,
     /// `appendfilename`.
-    pub log_name: String,
+    pub aof_name: String,
 }
 
-impl Folder {
-    /// A file of the log.
+impl AofDir {
+    /// Returns the path of a file in the AOF directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.path().join(name)
     }
 
-    /// The log's folder.
+    /// Returns the path of the AOF directory.
     pub fn path(&self) -> PathBuf {
         self.data_dir.join(&self.dir_name)
     }
 
-    /// The manifest.
-    pub fn manifest(&self) -> PathBuf {
-        self.file(&Manifest::file_name(&self.log_name))
+    /// Returns the path of the manifest.
+    pub fn manifest_path(&self) -> PathBuf {
+        self.file(&Manifest::file_name(&self.aof_name))
     }
 
-    /// An error if a running server writes this log.
+    /// Returns an error if a running server holds the lock on the last incr file.
     pub fn check_unused(&self) -> io::Result<()> {
-        // What is wrong with the manifest is told when the log is loaded.
-        let manifest = Manifest::load(&self.manifest()).ok().flatten().unwrap_or_default();
+        // An invalid manifest is reported later, when the AOF is loaded.
+        let manifest = Manifest::load(&self.manifest_path()).ok().flatten().unwrap_or_default();
         let Some(last) = manifest.incrs.last() else { return Ok(()) };
         match file::lock_unused(&self.file(&last.name)) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Err(error),
@@ -340,78 +334,84 @@ impl Folder {
         }
     }
 
-    /// The log of an old version, which was one file in the data directory.
-    pub fn old_file(&self) -> PathBuf {
-        self.data_dir.join(&self.log_name)
+    /// Returns the path of a pre-Redis 7 AOF, which is a single file in the data directory.
+    pub fn legacy_file(&self) -> PathBuf {
+        self.data_dir.join(&self.aof_name)
     }
 
-    /// The increment of a log that waits for its first base.
+    /// Returns the path of the incr file used while the first base is being written.
     pub fn temporary_incr(&self) -> PathBuf {
-        self.file(&format!("temp-{}.incr.aof", self.log_name))
+        self.file(&format!("temp-{}.incr.aof", self.aof_name))
     }
 
-    /// The first base of a log, until it is whole.
+    /// Returns the path that the first base has until it is complete.
     pub fn temporary_base(&self) -> PathBuf {
-        self.file(&format!("temp-{}.base", self.log_name))
+        self.file(&format!("temp-{}.base", self.aof_name))
     }
 
-    /// Files that a log of this name has made and that the manifest does not name: names in the folder.
-    pub fn strays(&self, manifest: &Manifest) -> Vec<String> {
+    /// Returns the names of this AOF's base and incr files that exist but are not in the manifest.
+    pub fn orphans(&self, manifest: &Manifest) -> Vec<String> {
         let entries = std::fs::read_dir(self.path()).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| is_of_log(&self.log_name, name) && !manifest.names(name)).collect()
+        names.filter(|name| is_aof_file_name(&self.aof_name, name) && !manifest.contains(name)).collect()
     }
 
-    /// Deletes what servers that were killed have left in the folder.
-    pub fn sweep(&self, manifest: &Manifest) {
-        file::sweep(&self.path(), |pid| file::temporary_of(&self.manifest(), pid));
-        let begun = [self.temporary_incr(), self.temporary_base()].into_iter().filter(|path| path.exists());
-        for path in self.strays(manifest).iter().map(|name| self.file(name)).chain(begun) {
-            log::info!(target: "aikv", "Removing {}, which no manifest names", path.display());
-            file::remove_if_there(&path);
+    /// Deletes the orphans and temporary files that crashed servers left in the AOF directory.
+    pub fn remove_orphans(&self, manifest: &Manifest) {
+        file::remove_stale_temp_files(&self.path(), |pid| {
+            file::temp_path_for_pid(&self.manifest_path(), pid)
+        });
+        let temp_files =
+            [self.temporary_incr(), self.temporary_base()].into_iter().filter(|path| path.exists());
+        for path in self.orphans(manifest).iter().map(|name| self.file(name)).chain(temp_files) {
+            log::info!(target: "aikv", "Removing {}, which is not listed in the AOF manifest", path.display());
+            file::remove_if_exists(&path);
         }
     }
 
-    /// The manifest of a log whose place the last snapshot has taken.
-    pub fn old_manifest(&self) -> PathBuf {
-        replaced(self.manifest())
+    /// Returns the path of a manifest that was archived because the RDB file is more complete than its AOF.
+    pub fn archived_manifest(&self) -> PathBuf {
+        archived_path(self.manifest_path())
     }
 
-    /// Removes that log: a new one has begun with the snapshot.
-    pub fn remove_old(&self) {
-        let Ok(Some(old)) = Manifest::load(&self.old_manifest()) else { return };
-        let files = old.parts().chain(&old.history).map(|part| self.file(&old_name(&part.name)));
-        // What is not there was not set aside.
-        for path in files.chain([self.old_manifest()]).filter(|path| path.exists()) {
-            log::info!(target: "aikv", "Removing {}, whose place the snapshot has taken", path.display());
-            file::remove_if_there(&path);
+    /// Deletes the archived AOF. Called after a new AOF has been created from the RDB file.
+    pub fn remove_archived(&self) {
+        let Ok(Some(old)) = Manifest::load(&self.archived_manifest()) else { return };
+        let files = old.files().chain(&old.history).map(|entry| self.file(&archived_name(&entry.name)));
+        // A file that does not exist was never archived.
+        for path in files.chain([self.archived_manifest()]).filter(|path| path.exists()) {
+            log::info!(target: "aikv", "Removing {}, which the RDB file has superseded", path.display());
+            file::remove_if_exists(&path);
         }
     }
 
-    /// There is no manifest, but there are files of a log: they may be all that somebody has. They get names
-    /// under which nothing will overwrite or delete them.
-    pub fn set_aside(&self, now_s: i64) -> io::Result<()> {
-        let old = Manifest::load(&self.old_manifest()).ok().flatten().unwrap_or_default();
-        // A start that was cut short has left others of the same names.
-        let is_old = |name: &String| old.names(name) && !self.file(&old_name(name)).exists();
-        let (old, lost): (Vec<_>, Vec<_>) = self.strays(&Manifest::default()).into_iter().partition(is_old);
+    /// Renames AOF files found without a manifest, so that they cannot be overwritten or deleted as orphans:
+    /// they may be the only copy of the data. Files of an archived manifest get the prefix `old-`, and all
+    /// others get `lost-<now_s>-`.
+    pub fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
+        let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
+        // If the `old-` name is taken, an interrupted startup has created a different file with the same
+        // name.
+        let is_archived = |name: &String| old.contains(name) && !self.file(&archived_name(name)).exists();
+        let (old, lost): (Vec<_>, Vec<_>) =
+            self.orphans(&Manifest::default()).into_iter().partition(is_archived);
         for name in old {
-            file::rename(&self.file(&name), &self.file(&old_name(&name)))?;
-            log::info!(target: "aikv", "A snapshot has taken the place of {name}: it is set aside");
+            file::rename(&self.file(&name), &self.file(&archived_name(&name)))?;
+            log::info!(target: "aikv", "Archived AOF file {name}, which the RDB file has superseded");
         }
         for name in lost {
-            let kept = self.file(&format!("lost-{now_s}-{name}"));
-            file::rename(&self.file(&name), &kept)?;
+            let new_path = self.file(&format!("lost-{now_s}-{name}"));
+            file::rename(&self.file(&name), &new_path)?;
             log::warn!(
                 target: "aikv",
                 "There is no AOF manifest, so {name} is not loaded. It was renamed to {}.",
-                kept.display()
+                new_path.display()
             );
         }
         Ok(())
     }
 
-    /// Creates the folder if need be.
+    /// Creates the AOF directory if it does not exist.
     pub fn create(&self) -> io::Result<()> {
         match std::fs::create_dir(self.path()) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -420,16 +420,17 @@ impl Folder {
     }
 }
 
-/// What a file is called in whose place a snapshot is to be read: as nobody calls a file that he sets aside,
-/// for the log behind that name is removed.
-pub fn replaced(path: PathBuf) -> PathBuf {
+/// Returns the path under which a manifest or legacy AOF is archived so that the next start loads the RDB
+/// file. An AOF archived this way is later deleted, so the suffix is one that an operator would not choose
+/// for a manual backup.
+pub fn archived_path(path: PathBuf) -> PathBuf {
     let mut path = path.into_os_string();
     path.push(".replaced-by-snapshot");
     path.into()
 }
 
-/// What a file of a log is called until the log that follows it has begun.
-fn old_name(name: &str) -> String {
+/// Returns the name of an archived AOF file, which is kept until the new AOF has been created.
+fn archived_name(name: &str) -> String {
     format!("old-{name}")
 }
 
@@ -442,56 +443,56 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_it_writes() {
+    fn manifest_round_trips() {
         let mut manifest = Manifest::default();
-        assert_eq!(manifest.new_base("a b", Form::Rdb), "a b.1.base.rdb");
+        assert_eq!(manifest.new_base("a b", BaseFormat::Rdb), "a b.1.base.rdb");
         assert_eq!(manifest.new_incr("a b"), "a b.1.incr.aof");
-        assert_eq!(manifest.new_base("a b", Form::Commands), "a b.2.base.aof");
+        assert_eq!(manifest.new_base("a b", BaseFormat::Commands), "a b.2.base.aof");
         manifest.new_incr("a b");
         manifest.retire_incrs(1);
-        let text = String::from_utf8(manifest.text()).unwrap();
+        let text = String::from_utf8(manifest.to_bytes()).unwrap();
         assert_eq!(
             text,
             "file \"a b.2.base.aof\" seq 2 type b\nfile \"a b.1.incr.aof\" seq 1 type h\n\
              file \"a b.1.base.rdb\" seq 1 type h\nfile \"a b.2.incr.aof\" seq 2 type i\n"
         );
         assert_eq!(Manifest::parse(text.as_bytes()).unwrap(), manifest);
-        let old = Manifest::of_old_file("x.aof");
-        assert_eq!(Manifest::parse(&old.text()).unwrap(), old);
+        let old = Manifest::for_legacy_file("x.aof");
+        assert_eq!(Manifest::parse(&old.to_bytes()).unwrap(), old);
     }
 
     #[test]
-    fn passes_over_remarks_and_unknown_words() {
+    fn parse_ignores_comments_and_unknown_keys() {
         let text = b"#x\nfile a seq 3 type i more 1\nfile b seq 7 type i\n";
         let mut manifest = Manifest::parse(text).unwrap();
-        assert_eq!(manifest.parts().map(|p| p.seq).collect::<Vec<_>>(), [3, 7]);
+        assert_eq!(manifest.files().map(|p| p.seq).collect::<Vec<_>>(), [3, 7]);
         assert_eq!(manifest.new_incr("n"), "n.8.incr.aof");
     }
 
     #[test]
-    fn no_new_file_takes_the_name_of_an_old_one() {
+    fn new_files_do_not_reuse_history_sequence_numbers() {
         let text = b"file n.4.base.rdb seq 4 type b\nfile n.7.incr.aof seq 7 type h\n";
         assert_eq!(Manifest::parse(text).unwrap().new_incr("n"), "n.8.incr.aof");
         let text = b"file n.4.base.rdb seq 4 type h\nfile n.2.incr.aof seq 2 type i\n";
-        assert_eq!(Manifest::parse(text).unwrap().new_base("n", Form::Rdb), "n.5.base.rdb");
+        assert_eq!(Manifest::parse(text).unwrap().new_base("n", BaseFormat::Rdb), "n.5.base.rdb");
     }
 
     #[test]
-    fn a_manifest_knows_its_file_whatever_numbers_it_has_had() {
-        let _alone = file::exclusive();
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("manifest");
+    fn is_stored_at_ignores_sequence_counters() {
+        let _guard = file::exclusive();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("manifest");
         let mut manifest = Manifest::default();
         manifest.new_incr("n");
-        manifest.new_base("n", Form::Rdb);
+        manifest.new_base("n", BaseFormat::Rdb);
         manifest.retire_incrs(0);
         manifest.history.clear();
         manifest.store(&path).unwrap();
-        assert!(manifest.is_at(&path));
+        assert!(manifest.is_stored_at(&path));
     }
 
     #[test]
-    fn refuses_what_redis_refuses() {
+    fn parse_rejects_invalid_manifests_with_redis_messages() {
         assert_eq!(reason(""), "Found an empty AOF manifest");
         for text in [
             "\n",
@@ -515,7 +516,7 @@ mod tests {
         );
         let long = format!("file {} seq 1 type i\n", "x".repeat(1100));
         assert_eq!(reason(&long), "The AOF manifest file contains too long line");
-        let fault = Manifest::parse(b"file a seq 1 type b\n\n").unwrap_err();
-        assert_eq!(fault.line, 2);
+        let error = Manifest::parse(b"file a seq 1 type b\n\n").unwrap_err();
+        assert_eq!(error.line, 2);
     }
 }

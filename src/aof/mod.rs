@@ -1,20 +1,20 @@
-//! The append-only log on disk: which files it has, what is in them, how they are read and written. Knows the
-//! keyspace's values (a rewrite lists them as commands), no server and no client: those are in
-//! `server/aof.rs`.
+//! The file formats of the append-only file (AOF). The `persistence` module decides when files are written.
 //!
-//! - `manifest`: the list of the log's files. `reader`: commands out of a file. `log`: the file that is
-//!   being written. `rewrite`: values as commands. `check`: the report of
-//!   `--check-aof`; `rescue`: what it says and keeps before it cuts. `reread`: the stream of effects, read
-//!   back for replicas.
+//! - `manifest`: the list of files that make up the AOF.
+//! - `reader` and `writer`: read and append commands and annotations.
+//! - `rewrite`: serializes the keyspace as commands.
+//! - `check` and `truncation_report`: implement `--check-aof`.
+//! - `catch_up`: reads the replication stream back from the AOF for lagging replicas.
 //!
-//! The format is Redis' (multi-part AOF of version 7): a base, the increments since, and a manifest that
-//! names them; each file is a run of requests in the protocol, the base may be a snapshot. Lines that begin
-//! with `#` stand between requests and are passed over by Redis. AiKv knows three of them:
-//! - `#TS:<seconds>`: the time at which what follows was written.
-//! - `#CRC:<16 hex digits>@<offset>`: the CRC-64 of all bytes of the file before the line, which stands at
-//!   that offset.
-//! - `#AT:<name>:<place>` in a base of commands: the stream of effects and the place in it that the data is
-//!   of. A base that is a snapshot says so in its facts, as Redis does.
+//! The format is the multi-part AOF of Redis 7: a base file, the incr files written since, and a manifest
+//! that lists them. Each file is a sequence of RESP commands, except that the base may be an RDB file. Lines
+//! that start with `#` are annotations, which Redis skips when loading. AiKv uses three:
+//!
+//! - `#TS:<seconds>`: the Unix time at which the following commands were written.
+//! - `#CRC:<16 hex digits>@<offset>`: the CRC-64 of all preceding bytes of the file, and the file offset of
+//!   this line.
+//! - `#AT:<replid>:<offset>[:<db>]`: the replication ID and offset at this point. An RDB base stores these in
+//!   aux fields instead, as Redis does.
 
 pub mod check;
 pub mod log;

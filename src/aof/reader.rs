@@ -1,6 +1,5 @@
-//! Commands out of a file of the log, one after the other, with the place of each: for loading, and for
-//! `--check-aof`. It verifies the checksum lines and tells a torn end from damage in the middle. Knows no
-//! command's meaning.
+//! Parses the commands and annotations of one AOF file, for loading, `--check-aof` and AOF catch-up. Verifies
+//! checksum annotations and distinguishes a truncated tail from corruption in the middle.
 
 use crate::resp::{OwnedArgs, push_request};
 use crate::util::crc::Crc64;
@@ -8,305 +7,307 @@ use crate::util::num;
 use std::fmt;
 use std::io::{self, Read, Seek, SeekFrom};
 
-/// Bytes asked of the source at once.
-const CHUNK: usize = 256 * 1024;
-/// Longest line (a length, a remark), its end included.
-const LINE_BYTES_MAX: usize = 1024;
-/// How a checksum line begins.
-pub const CHECKSUM: &[u8] = b"#CRC:";
-/// How a time stamp begins.
-pub const TIME: &[u8] = b"#TS:";
-/// How a line begins that holds an [`Origin`].
-const PLACE: &[u8] = b"#AT:";
+/// Minimum size of a read from the source.
+const READ_CHUNK_BYTES: usize = 256 * 1024;
+/// Length limit for a RESP header or an annotation, including the line ending.
+const MAX_LINE_BYTES: usize = 1024;
+/// Prefix of a checksum annotation.
+pub const CHECKSUM_PREFIX: &[u8] = b"#CRC:";
+/// Prefix of a timestamp annotation.
+pub const TIMESTAMP_PREFIX: &[u8] = b"#TS:";
+/// Prefix of a [`ReplAnnotation`].
+const REPL_PREFIX: &[u8] = b"#AT:";
 
-/// What stands next in the file.
+/// One item of an AOF file, returned by [`AofReader::read`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Item {
-    /// A command: its arguments were put where the caller wants them.
+pub enum AofItem {
+    /// A command. Its arguments are in the caller's buffer.
     Command,
-    /// What follows was written at this second since 1970.
-    Time(i64),
-    /// A checksum line, which is right.
+    /// The Unix time in seconds at which the following commands were written.
+    Timestamp(i64),
+    /// A checksum annotation that matched, or was not verified.
     Checksum,
-    /// What follows comes from there.
-    Place(Origin),
-    /// Another line that begins with `#`.
-    Remark,
-    /// The end of the file.
-    End,
+    /// The replication ID and offset of the following commands.
+    ReplPosition(ReplAnnotation),
+    /// Any other line that starts with `#`.
+    UnknownAnnotation,
+    /// The file ends here, between two items.
+    Eof,
 }
 
-/// Where what follows in a file stands in the stream of effects.
+/// An `#AT` annotation, which ties a point in an AOF file to a replication ID and offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
-    /// The name of the stream.
-    pub stream: String,
-    /// The place in it.
-    pub at: u64,
-    /// In the stream of another server: the database that is selected there. The SELECT behind the line says
-    /// so to Redis and is no part of the stream.
+pub struct ReplAnnotation {
+    pub replid: String,
+    /// Replication offset of the next command.
+    pub offset: u64,
+    /// The selected database, if the stream was forwarded from a primary. The annotation is then followed by
+    /// a `SELECT`, which lets Redis load the file but does not count toward the replication offset.
     pub db: Option<usize>,
 }
 
-impl Origin {
-    /// What is written into the file.
-    pub fn lines(&self) -> Vec<u8> {
-        let Origin { stream, at, db } = self;
-        let mut lines = [PLACE, format!("{stream}:{at}").as_bytes()].concat();
+impl ReplAnnotation {
+    /// Returns the annotation line and, if `db` is set, the `SELECT` that follows it.
+    pub fn encode(&self) -> Vec<u8> {
+        let ReplAnnotation { replid: stream, offset: at, db } = self;
+        let mut lines = [REPL_PREFIX, format!("{stream}:{at}").as_bytes()].concat();
         let Some(db) = db.map(|db| db.to_string()) else { return [&lines[..], b"\r\n"].concat() };
         lines.extend_from_slice(format!(":{db}\r\n").as_bytes());
         push_request(&mut lines, [&b"SELECT"[..], db.as_bytes()].into_iter());
         lines
     }
 
-    /// Reads what stands behind `#AT:`.
-    fn parse(text: &[u8]) -> Option<Origin> {
-        let mut words = std::str::from_utf8(text).ok()?.split(':');
-        let (stream, at) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
-        let db = words.next().map(str::parse).transpose().ok()?;
-        Some(Origin { stream, at, db })
+    /// Parses the text after `#AT:`.
+    fn parse(text: &[u8]) -> Option<ReplAnnotation> {
+        let mut fields = std::str::from_utf8(text).ok()?.split(':');
+        let (replid, offset) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?);
+        let db = fields.next().map(str::parse).transpose().ok()?;
+        Some(ReplAnnotation { replid, offset, db })
     }
 }
 
-/// Why reading cannot go on.
+/// An error in an AOF file, with its location.
 #[derive(Debug)]
-pub struct Fault {
-    /// Everything before is whole: where the command or line at fault begins, or, when a checksum line does
-    /// not fit, where the bytes begin that it stands for.
-    pub offset: u64,
-    /// Where it was noticed.
-    pub at: u64,
-    /// The number of the line in which it was noticed, from 1.
+pub struct AofError {
+    /// File offset at which the invalid command or line starts. For a checksum mismatch, the offset after the
+    /// last matching checksum.
+    pub valid_up_to: u64,
+    /// File offset at which the error was detected.
+    pub detected_at: u64,
+    /// One-based number of the line in which the error was detected.
     pub line: u64,
-    /// What is wrong.
-    pub kind: FaultKind,
+    pub kind: AofErrorKind,
 }
 
-/// What can be wrong.
+/// The cause of an [`AofError`].
 #[derive(Debug)]
-pub enum FaultKind {
-    /// The file ends inside a command.
-    Ended,
-    /// The bytes are no request.
+pub enum AofErrorKind {
+    /// The file ends inside a command or transaction.
+    UnexpectedEof,
+    /// The bytes are not a valid RESP command or annotation.
     Format(&'static str),
-    /// The bytes are not those that were written.
+    /// A checksum annotation does not match the preceding bytes.
     Checksum,
-    /// The file cannot be read.
     Io(io::Error),
 }
 
-impl fmt::Display for FaultKind {
+impl fmt::Display for AofErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            FaultKind::Ended => f.write_str("unexpected end of file"),
-            FaultKind::Format(what) => f.write_str(what),
-            FaultKind::Checksum => f.write_str("the checksum line does not fit the bytes before it"),
-            FaultKind::Io(error) => write!(f, "{error}"),
+            AofErrorKind::UnexpectedEof => f.write_str("unexpected end of file"),
+            AofErrorKind::Format(message) => f.write_str(message),
+            AofErrorKind::Checksum => f.write_str("checksum mismatch"),
+            AofErrorKind::Io(error) => write!(f, "{error}"),
         }
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for AofError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at offset {}", self.kind, self.at)?;
-        if self.offset != self.at {
-            write!(f, " (in what begins at {})", self.offset)?;
+        write!(f, "{} at offset {}", self.kind, self.detected_at)?;
+        if self.valid_up_to != self.detected_at {
+            write!(f, " (valid up to offset {})", self.valid_up_to)?;
         }
         Ok(())
     }
 }
 
-/// Whether checksum lines are looked at.
+/// Whether an [`AofReader`] verifies checksum annotations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verify {
-    /// They have to be right.
-    Checksums,
-    /// They are passed over.
-    Nothing,
+pub enum AofChecksumMode {
+    /// A mismatch is an error.
+    Verify,
+    /// Checksum annotations are accepted without comparison.
+    Skip,
 }
 
-/// Reads a file of commands.
-pub struct Reader<R: Read> {
+/// A buffered parser for one AOF file in RESP format.
+pub struct AofReader<R: Read> {
     source: R,
     buffer: Vec<u8>,
-    /// Next byte of the buffer.
+    /// Index of the next unread byte in `buffer`.
     next: usize,
-    /// Offset in the file of the buffer's first byte.
-    before: u64,
-    /// Bytes of the buffer that are in the checksum.
-    summed: usize,
-    /// The checksum of the file up to `summed`; None when its beginning was not seen.
-    sum: Option<Crc64>,
-    verify: Verify,
-    /// Length of the file: what claims to be longer ends too early.
+    /// File offset of `buffer[0]`.
+    buffer_offset: u64,
+    /// Number of bytes of `buffer` included in `crc`.
+    crc_pos: usize,
+    /// Running checksum of the file. `None` if reading did not start at offset 0.
+    crc: Option<Crc64>,
+    verify: AofChecksumMode,
+    /// File length. An argument that would extend past it is reported as truncated, without allocating for
+    /// it.
     length: u64,
     line: u64,
-    /// Offset of the item that is being read.
-    item: u64,
-    /// Offset and line behind the last checksum line: what is before has been proven.
-    proven: (u64, u64),
+    /// File offset of the item being parsed.
+    item_offset: u64,
+    /// File offset and line number after the last checksum annotation. All earlier bytes are verified.
+    verified: (u64, u64),
 }
 
-impl<R: Read> Reader<R> {
-    /// Reads from the start of a file of `length` bytes.
-    pub fn new(source: R, length: u64, verify: Verify) -> Self {
-        Reader {
+impl<R: Read> AofReader<R> {
+    /// Creates a reader at the start of a file of `length` bytes.
+    pub fn new(source: R, length: u64, verify: AofChecksumMode) -> Self {
+        AofReader {
             source,
             buffer: Vec::new(),
             next: 0,
-            before: 0,
-            summed: 0,
-            sum: Some(Crc64::new()),
+            buffer_offset: 0,
+            crc_pos: 0,
+            crc: Some(Crc64::new()),
             verify,
             length,
             line: 1,
-            item: 0,
-            proven: (0, 1),
+            item_offset: 0,
+            verified: (0, 1),
         }
     }
 
-    /// Reads on behind a snapshot that ended at `offset`: `read` holds the bytes that were already taken
-    /// from the source. The checksum of what came before is not known.
-    pub fn behind(source: R, read: Vec<u8>, offset: u64, length: u64) -> Self {
-        let mut reader = Reader::new(source, length, Verify::Nothing);
-        (reader.buffer, reader.before, reader.item, reader.sum) = (read, offset, offset, None);
-        reader.proven.0 = offset;
+    /// Creates a reader that starts at `offset`, for example after an RDB preamble. `buffered` holds the
+    /// bytes from that offset on that were already read from `source`. Checksums are not verified, because
+    /// the preceding bytes are unknown.
+    pub fn starting_at(source: R, buffered: Vec<u8>, offset: u64, length: u64) -> Self {
+        let mut reader = AofReader::new(source, length, AofChecksumMode::Skip);
+        (reader.buffer, reader.buffer_offset, reader.item_offset, reader.crc) =
+            (buffered, offset, offset, None);
+        reader.verified.0 = offset;
         reader
     }
 
-    /// Offset of the next byte.
+    /// Returns the file offset of the next unread byte.
     pub fn position(&self) -> u64 {
-        self.before + self.next as u64
+        self.buffer_offset + self.next as u64
     }
 
-    /// The number of the line that is being read, from 1.
+    /// Returns the current one-based line number.
     pub fn line(&self) -> u64 {
         self.line
     }
 
-    /// Offset and line of what a repair keeps. Behind damage it is not enough that commands can be read: what
-    /// no checksum has proven may be damaged, too.
-    pub fn whole(&self, fault: &Fault, tail: Tail) -> (u64, u64) {
-        let has_checksums = match fault.kind {
-            FaultKind::Checksum | FaultKind::Ended => true,
-            FaultKind::Format(_) => self.proven.0 > 0,
-            FaultKind::Io(_) => false,
+    /// Returns the file offset and line number at which a repair should truncate. In a corrupt file with
+    /// checksums, that is the last matching checksum: later commands may be corrupt even though they parse.
+    pub fn repair_point(&self, error: &AofError, tail: TailState) -> (u64, u64) {
+        let has_checksums = match error.kind {
+            AofErrorKind::Checksum | AofErrorKind::UnexpectedEof => true,
+            AofErrorKind::Format(_) => self.verified.0 > 0,
+            AofErrorKind::Io(_) => false,
         };
         match tail {
-            Tail::Damaged if self.sum.is_some() && has_checksums => self.proven,
-            _ => (fault.offset, fault.line),
+            TailState::Corrupt if self.crc.is_some() && has_checksums => self.verified,
+            _ => (error.valid_up_to, error.line),
         }
     }
 
-    /// The checksum of the file up to here.
+    /// Returns the checksum of all bytes consumed, or `None` if reading did not start at offset 0.
     pub fn checksum(&mut self) -> Option<u64> {
-        self.sum_up();
-        self.sum.as_ref().map(Crc64::value)
+        self.update_crc();
+        self.crc.as_ref().map(Crc64::value)
     }
 
-    /// The next item. A command's arguments replace what is in `args`.
-    pub fn read(&mut self, args: &mut OwnedArgs) -> Result<Item, Fault> {
-        self.item = self.position();
+    /// Parses the next item. For a command, replaces the contents of `args` with its arguments.
+    pub fn read(&mut self, args: &mut OwnedArgs) -> Result<AofItem, AofError> {
+        self.item_offset = self.position();
         if self.fill(1)? == 0 {
-            return Ok(Item::End);
+            return Ok(AofItem::Eof);
         }
         match self.buffer[self.next] {
-            b'#' => self.remark(),
-            b'*' => self.command(args),
-            _ => Err(self.fault(FaultKind::Format("neither a request nor a remark"))),
+            b'#' => self.read_annotation(),
+            b'*' => self.read_command(args),
+            _ => Err(self.error(AofErrorKind::Format("expected a command or an annotation"))),
         }
     }
 
-    fn command(&mut self, args: &mut OwnedArgs) -> Result<Item, Fault> {
+    fn read_command(&mut self, args: &mut OwnedArgs) -> Result<AofItem, AofError> {
         args.clear();
-        let argc = self.count(b'*', "the number of arguments is expected")?;
+        let argc = self.read_header(b'*', "expected an argument count")?;
         if argc < 1 {
-            return Err(self.fault(FaultKind::Format("a request has at least one argument")));
+            return Err(self.error(AofErrorKind::Format("argument count must be positive")));
         }
         for _ in 0..argc {
-            let length = self.count(b'$', "the length of an argument is expected")?;
+            let length = self.read_header(b'$', "expected an argument length")?;
             if length < 0 {
-                return Err(self.fault(FaultKind::Format("a length is not negative")));
+                return Err(self.error(AofErrorKind::Format("negative argument length")));
             }
             let length = length as u64;
             if length.saturating_add(2) > self.length.saturating_sub(self.position()) {
-                return Err(self.ended());
+                return Err(self.eof_error());
             }
             let length = length as usize;
             if self.fill(length + 2)? < length + 2 {
-                return Err(self.ended());
+                return Err(self.eof_error());
             }
             let from = self.next;
             args.push(&self.buffer[from..from + length]);
             self.next += length;
             if self.buffer[self.next..self.next + 2] != *b"\r\n" {
-                return Err(self.fault(FaultKind::Format("a line end is expected behind an argument")));
+                return Err(self.error(AofErrorKind::Format("expected CRLF after an argument")));
             }
             self.next += 2;
             self.line += 1;
         }
-        Ok(Item::Command)
+        Ok(AofItem::Command)
     }
 
-    /// A line of a letter and a number.
-    fn count(&mut self, letter: u8, expected: &'static str) -> Result<i64, Fault> {
+    /// Parses a RESP header such as `*3` or `$5` and returns the number.
+    fn read_header(&mut self, prefix: u8, expected: &'static str) -> Result<i64, AofError> {
         let start = self.next;
-        let line = self.text_line()?;
+        let line = self.read_line()?;
         let number = match line.split_first() {
-            Some((first, digits)) if *first == letter => num::parse_i64(digits),
+            Some((first, digits)) if *first == prefix => num::parse_i64(digits),
             _ => None,
         };
         number.ok_or_else(|| {
             self.next = start;
-            self.fault(FaultKind::Format(expected))
+            self.error(AofErrorKind::Format(expected))
         })
     }
 
-    fn remark(&mut self) -> Result<Item, Fault> {
-        let sum = if self.verify == Verify::Checksums { self.checksum() } else { None };
+    fn read_annotation(&mut self) -> Result<AofItem, AofError> {
+        let sum = if self.verify == AofChecksumMode::Verify { self.checksum() } else { None };
         let (start, offset) = (self.next, self.position());
-        let line = self.text_line()?;
-        if let Some(seconds) = line.strip_prefix(TIME) {
+        let line = self.read_line()?;
+        if let Some(seconds) = line.strip_prefix(TIMESTAMP_PREFIX) {
             return match num::parse_i64(seconds) {
-                Some(seconds) => Ok(Item::Time(seconds)),
-                None => Ok(Item::Remark),
+                Some(seconds) => Ok(AofItem::Timestamp(seconds)),
+                None => Ok(AofItem::UnknownAnnotation),
             };
         }
-        if let Some(place) = line.strip_prefix(PLACE) {
-            return Ok(Origin::parse(place).map_or(Item::Remark, Item::Place));
+        if let Some(text) = line.strip_prefix(REPL_PREFIX) {
+            return Ok(ReplAnnotation::parse(text).map_or(AofItem::UnknownAnnotation, AofItem::ReplPosition));
         }
-        let Some(mark) = line.strip_prefix(CHECKSUM) else { return Ok(Item::Remark) };
-        match (parse_mark(mark), sum) {
+        let Some(annotation) = line.strip_prefix(CHECKSUM_PREFIX) else {
+            return Ok(AofItem::UnknownAnnotation);
+        };
+        match (parse_checksum(annotation), sum) {
             (Some(found), Some(sum)) if found != (sum, offset) => {
                 self.next = start;
-                Err(Fault { offset: self.proven.0, ..self.fault(FaultKind::Checksum) })
+                Err(AofError { valid_up_to: self.verified.0, ..self.error(AofErrorKind::Checksum) })
             }
             (Some(_), _) => {
-                self.proven = (self.position(), self.line);
-                Ok(Item::Checksum)
+                self.verified = (self.position(), self.line);
+                Ok(AofItem::Checksum)
             }
-            (None, None) => Ok(Item::Remark),
+            (None, None) => Ok(AofItem::UnknownAnnotation),
             (None, Some(_)) => {
                 self.next = start;
-                Err(self.fault(FaultKind::Format("a checksum line has 16 hex digits, @ and its offset")))
+                Err(self.error(AofErrorKind::Format("malformed checksum annotation")))
             }
         }
     }
 
-    /// Takes a line; its end is left out.
-    fn text_line(&mut self) -> Result<&[u8], Fault> {
+    /// Consumes a line and returns it without the line ending.
+    fn read_line(&mut self) -> Result<&[u8], AofError> {
         let mut searched = 0;
         let length = loop {
-            let waiting = &self.buffer[self.next..];
-            if let Some(at) = waiting[searched..].iter().position(|byte| *byte == b'\n') {
+            let unread = &self.buffer[self.next..];
+            if let Some(at) = unread[searched..].iter().position(|byte| *byte == b'\n') {
                 break searched + at;
             }
-            searched = waiting.len();
-            if searched >= LINE_BYTES_MAX {
-                return Err(self.fault(FaultKind::Format("a line is too long")));
+            searched = unread.len();
+            if searched >= MAX_LINE_BYTES {
+                return Err(self.error(AofErrorKind::Format("line too long")));
             }
             if self.fill(searched + 1)? == searched {
-                return Err(self.ended());
+                return Err(self.eof_error());
             }
         };
         let start = self.next;
@@ -315,98 +316,105 @@ impl<R: Read> Reader<R> {
         let line = &self.buffer[start..start + length];
         match line.strip_suffix(b"\r") {
             Some(line) => Ok(line),
-            // Remarks may have been written by hand.
+            // Accept a bare LF after an annotation, which may have been written by hand.
             None if line.first() == Some(&b'#') => Ok(line),
             None => {
                 self.next = start + length;
-                Err(self.fault(FaultKind::Format("a line ends with CR and LF")))
+                Err(self.error(AofErrorKind::Format("expected CRLF at the end of the line")))
             }
         }
     }
 
-    /// Sees that `wanted` bytes wait in the buffer; gives how many there are when the file ends before.
-    fn fill(&mut self, wanted: usize) -> Result<usize, Fault> {
+    /// Reads until `wanted` unread bytes are buffered. Returns `wanted`, or fewer at the end of the file.
+    fn fill(&mut self, wanted: usize) -> Result<usize, AofError> {
         if self.buffer.len() - self.next < wanted && self.next > 0 {
-            self.sum_up();
+            self.update_crc();
             self.buffer.drain(..self.next);
-            self.before += self.next as u64;
-            self.summed -= self.next;
+            self.buffer_offset += self.next as u64;
+            self.crc_pos -= self.next;
             self.next = 0;
         }
         while self.buffer.len() - self.next < wanted {
-            let have = self.buffer.len();
-            let room = CHUNK.max(wanted.saturating_sub(have).min(64 << 20));
-            self.buffer.resize(have + room, 0);
-            let read = self.source.read(&mut self.buffer[have..]);
-            self.buffer.truncate(have + *read.as_ref().unwrap_or(&0));
+            let len = self.buffer.len();
+            let read_size = READ_CHUNK_BYTES.max(wanted.saturating_sub(len).min(64 << 20));
+            self.buffer.resize(len + read_size, 0);
+            let read = self.source.read(&mut self.buffer[len..]);
+            self.buffer.truncate(len + *read.as_ref().unwrap_or(&0));
             match read {
                 Ok(0) => break,
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(self.fault(FaultKind::Io(error))),
+                Err(error) => return Err(self.error(AofErrorKind::Io(error))),
             }
         }
         Ok((self.buffer.len() - self.next).min(wanted))
     }
 
-    fn sum_up(&mut self) {
-        if let Some(sum) = &mut self.sum
-            && self.summed < self.next
+    fn update_crc(&mut self) {
+        if let Some(sum) = &mut self.crc
+            && self.crc_pos < self.next
         {
-            sum.update(&self.buffer[self.summed..self.next]);
+            sum.update(&self.buffer[self.crc_pos..self.next]);
         }
-        self.summed = self.next;
+        self.crc_pos = self.next;
     }
 
-    fn ended(&self) -> Fault {
-        self.fault(FaultKind::Ended)
+    fn eof_error(&self) -> AofError {
+        self.error(AofErrorKind::UnexpectedEof)
     }
 
-    /// A fault of the item that is being read.
-    fn fault(&self, kind: FaultKind) -> Fault {
-        Fault { offset: self.item, at: self.position(), line: self.line, kind }
+    /// Returns an error located at the item being parsed.
+    fn error(&self, kind: AofErrorKind) -> AofError {
+        AofError { valid_up_to: self.item_offset, detected_at: self.position(), line: self.line, kind }
     }
 }
 
-/// The checksum and the offset of a mark, from what stands behind `#CRC:`.
-fn parse_mark(text: &[u8]) -> Option<(u64, u64)> {
+/// Parses the text after `#CRC:` into the checksum and the file offset.
+fn parse_checksum(text: &[u8]) -> Option<(u64, u64)> {
     let (digits, offset) = (text.get(..16)?, text.get(16..)?);
     let digits = std::str::from_utf8(digits).ok().filter(|d| d.bytes().all(|b| b.is_ascii_hexdigit()))?;
     Some((u64::from_str_radix(digits, 16).ok()?, num::parse_u64(offset.strip_prefix(b"@")?)?))
 }
 
-/// What the end of a file is in which reading stopped.
+/// Classifies the part of an AOF file that follows an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tail {
-    /// The last write did not come through: the rest can be cut off.
-    Torn,
-    /// There was more behind it: something in the middle is damaged.
-    Damaged,
+pub enum TailState {
+    /// The last write was incomplete (a torn write), so the tail can be removed safely.
+    Truncated,
+    /// The file is corrupt, and removing the tail may lose completed writes.
+    Corrupt,
 }
 
-/// Tells a torn end from damage. A file that was cut has nothing behind the cut: if a checksum line stands
-/// further on, at the offset it names, the place before it was whole once. A tail of zeros is what some file
-/// systems leave behind after a power failure, and is torn too.
-pub fn examine_tail(mut file: impl Read + Seek, fault: &Fault) -> io::Result<Tail> {
-    match fault.kind {
-        FaultKind::Ended => {
-            file.seek(SeekFrom::Start(fault.offset))?;
-            Ok(if has_mark(file, fault.offset)? { Tail::Damaged } else { Tail::Torn })
+/// Distinguishes a truncated tail from corruption.
+///
+/// An unexpected end of file can also result from a corrupt length. If a checksum annotation follows the
+/// error at the offset that it records, the file was once complete up to there, so it is corrupt. A
+/// zero-filled tail counts as truncated, because some file systems leave one after a power failure.
+pub fn classify_tail(mut file: impl Read + Seek, error: &AofError) -> io::Result<TailState> {
+    match error.kind {
+        AofErrorKind::UnexpectedEof => {
+            file.seek(SeekFrom::Start(error.valid_up_to))?;
+            Ok(if has_later_checksum(file, error.valid_up_to)? {
+                TailState::Corrupt
+            } else {
+                TailState::Truncated
+            })
         }
-        FaultKind::Format(_) => {
-            file.seek(SeekFrom::Start(fault.offset))?;
-            let (zeros, length) = trailing_zeros(file, fault.offset)?;
-            let torn = zeros < length && zeros <= fault.at + LINE_BYTES_MAX as u64;
-            Ok(if torn { Tail::Torn } else { Tail::Damaged })
+        AofErrorKind::Format(_) => {
+            file.seek(SeekFrom::Start(error.valid_up_to))?;
+            let (zeros, length) = trailing_zeros(file, error.valid_up_to)?;
+            let torn = zeros < length && zeros <= error.detected_at + MAX_LINE_BYTES as u64;
+            Ok(if torn { TailState::Truncated } else { TailState::Corrupt })
         }
-        FaultKind::Checksum | FaultKind::Io(_) => Ok(Tail::Damaged),
+        AofErrorKind::Checksum | AofErrorKind::Io(_) => Ok(TailState::Corrupt),
     }
 }
 
-/// Where the zeros at the end of a file begin, and where it ends. `file` stands at `offset`.
+/// Returns the offset at which the trailing zeros start, and the file length. `file` must be positioned at
+/// `offset`.
 fn trailing_zeros(mut file: impl Read, mut offset: u64) -> io::Result<(u64, u64)> {
     let mut zeros = offset;
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; READ_CHUNK_BYTES];
     loop {
         let n = file.read(&mut chunk)?;
         if n == 0 {
@@ -419,33 +427,34 @@ fn trailing_zeros(mut file: impl Read, mut offset: u64) -> io::Result<(u64, u64)
     }
 }
 
-/// Whether a genuine checksum line stands behind the first byte of the rest of a file, which is at `from`.
-fn has_mark(mut file: impl Read, from: u64) -> io::Result<bool> {
-    /// Longest line of its kind: prefix, digits, `@`, a number, line end.
-    const MARK_BYTES_MAX: usize = 5 + 16 + 1 + 20 + 2;
+/// Returns true if a checksum annotation that records its own offset occurs after `from`. `file` must be
+/// positioned at `from`.
+fn has_later_checksum(mut file: impl Read, from: u64) -> io::Result<bool> {
+    /// Maximum length of the annotation: prefix, checksum, `@`, offset and CRLF.
+    const MAX_ANNOTATION_BYTES: usize = 5 + 16 + 1 + 20 + 2;
     let mut window: Vec<u8> = Vec::new();
-    let mut before = from;
+    let mut window_offset = from;
     loop {
-        let have = window.len();
-        window.resize(have + CHUNK, 0);
-        let n = file.read(&mut window[have..])?;
-        window.truncate(have + n);
-        let found = window.windows(CHECKSUM.len()).enumerate().filter(|(_, w)| *w == CHECKSUM);
+        let len = window.len();
+        window.resize(len + READ_CHUNK_BYTES, 0);
+        let n = file.read(&mut window[len..])?;
+        window.truncate(len + n);
+        let found = window.windows(CHECKSUM_PREFIX.len()).enumerate().filter(|(_, w)| *w == CHECKSUM_PREFIX);
         for (at, _) in found {
-            let rest = &window[at + CHECKSUM.len()..];
-            let end = rest.iter().take(MARK_BYTES_MAX).position(|byte| *byte == b'\r');
-            let mark = end.and_then(|end| parse_mark(&rest[..end]));
-            // The line at which reading stopped may itself be what was cut.
-            let here = before + at as u64;
-            if here > from && mark.is_some_and(|(_, offset)| offset == here) {
+            let rest = &window[at + CHECKSUM_PREFIX.len()..];
+            let end = rest.iter().take(MAX_ANNOTATION_BYTES).position(|byte| *byte == b'\r');
+            let annotation = end.and_then(|end| parse_checksum(&rest[..end]));
+            // Ignore a match at `from`: that line may be the truncated one.
+            let here = window_offset + at as u64;
+            if here > from && annotation.is_some_and(|(_, offset)| offset == here) {
                 return Ok(true);
             }
         }
         if n == 0 {
             return Ok(false);
         }
-        let kept = window.len().min(MARK_BYTES_MAX);
-        before += (window.len() - kept) as u64;
+        let kept = window.len().min(MAX_ANNOTATION_BYTES);
+        window_offset += (window.len() - kept) as u64;
         window.drain(..window.len() - kept);
     }
 }

@@ -1,154 +1,170 @@
-//! The stream of effects, read back from the files of a running log: for replicas that lack more than
-//! memory holds. Positions are numbers here; who reads them, and why, is not known.
+//! AOF catch-up: reads the replication stream back from the incr files, for a replica that needs bytes older
+//! than the in-memory backlog. Redis has no equivalent and would start a full resync.
 
-use super::log::LogFile;
-use super::reader::{Item, Reader};
+use super::log::AofWriter;
+use super::reader::{AofItem, AofReader};
 use crate::resp::{OwnedArgs, push_request};
 use std::io::{self, Read};
 use std::sync::Arc;
 
-/// Bytes of the stream between two places that are noted.
-const APART_BYTES: u64 = 4 << 20;
+/// Distance between regular index entries, in stream bytes.
+const INDEX_INTERVAL_BYTES: u64 = 4 << 20;
 
-/// Where a position of the stream lies on disk. What follows is the stream, but for remarks, up to the
-/// next place.
-struct Place {
-    at: u64,
-    offset: u64,
-    file: Arc<LogFile>,
+/// Maps a replication offset to a file offset. From there to the next entry, the file contains exactly the
+/// replication stream plus annotations.
+struct IndexEntry {
+    repl_offset: u64,
+    file_offset: u64,
+    file: Arc<AofWriter>,
 }
 
-/// Where the stream lies on disk, from the first place on without a gap.
+/// A sparse index from replication offsets to AOF file offsets. The stream is on disk without gaps from the
+/// first entry on.
 #[derive(Default)]
-pub struct Places {
-    all: Vec<Place>,
-    /// Those of the file that was loaded, until it is opened: position and offset.
+pub struct AofOffsetIndex {
+    entries: Vec<IndexEntry>,
+    /// (replication offset, file offset) pairs collected while the last incr file was loaded. They become
+    /// entries when that file is opened for appending.
     loaded: Vec<(u64, u64)>,
 }
 
-impl Places {
-    /// The stream goes on at this offset of a file. `new`: what stands right before it is no part of it.
-    pub fn note(&mut self, at: u64, offset: u64, file: &Arc<LogFile>, new: bool) {
-        let far = |last: &Place| at >= last.at + APART_BYTES || !Arc::ptr_eq(&last.file, file);
-        if new || self.all.last().is_none_or(far) {
-            self.all.retain(|place| place.at < at);
-            self.all.push(Place { at, offset, file: Arc::clone(file) });
+impl AofOffsetIndex {
+    /// Records that the stream continues at `file_offset`. An entry is added only for a new file, after
+    /// [`INDEX_INTERVAL_BYTES`], or if `force` is set. The caller sets `force` when the preceding bytes of
+    /// the file are not part of the stream.
+    pub fn record(&mut self, repl_offset: u64, file_offset: u64, file: &Arc<AofWriter>, force: bool) {
+        let needs_entry = |last: &IndexEntry| {
+            repl_offset >= last.repl_offset + INDEX_INTERVAL_BYTES || !Arc::ptr_eq(&last.file, file)
+        };
+        if force || self.entries.last().is_none_or(needs_entry) {
+            self.entries.retain(|entry| entry.repl_offset < repl_offset);
+            self.entries.push(IndexEntry { repl_offset, file_offset, file: Arc::clone(file) });
         }
     }
 
-    /// The file that was loaded is open again: what was learnt from it counts.
-    pub fn open(&mut self, file: &Arc<LogFile>) {
+    /// Builds the index from the offsets collected during loading, now that their file is open.
+    pub fn attach_loaded(&mut self, file: &Arc<AofWriter>) {
         let loaded = std::mem::take(&mut self.loaded);
-        self.all = loaded.into_iter().map(|(at, offset)| Place { at, offset, file: file.clone() }).collect();
+        self.entries = loaded
+            .into_iter()
+            .map(|(repl_offset, file_offset)| IndexEntry { repl_offset, file_offset, file: file.clone() })
+            .collect();
     }
 
-    /// Takes what was learnt while the last file was loaded.
-    pub fn learn(&mut self, loaded: Vec<(u64, u64)>) {
+    /// Stores the offsets collected while the last incr file was loaded.
+    pub fn set_loaded(&mut self, loaded: Vec<(u64, u64)>) {
         self.loaded = loaded;
     }
 
-    /// What comes next does not follow what is known.
+    /// Discards the index. Called when the AOF has a gap in the stream.
     pub fn clear(&mut self) {
-        self.all.clear();
+        self.entries.clear();
     }
 
-    /// Lets go of all files but one.
-    pub fn keep_only(&mut self, file: Option<&Arc<LogFile>>) {
-        self.all.retain(|place| file.is_some_and(|file| Arc::ptr_eq(&place.file, file)));
+    /// Drops the entries of every other file, which releases those files.
+    pub fn retain_file(&mut self, file: Option<&Arc<AofWriter>>) {
+        self.entries.retain(|entry| file.is_some_and(|file| Arc::ptr_eq(&entry.file, file)));
     }
 
-    /// Tells a reader where the next place is by now: the stream may go on in another file.
-    pub fn bound(&self, reread: &mut Reread) {
-        let next = self.all.partition_point(|place| place.at <= reread.begun);
-        reread.until = self.all.get(next).map_or(u64::MAX, |next| next.at);
+    /// Updates the offset at which `catch_up` must seek again. The stream may have moved to another file
+    /// since the reader was created.
+    pub fn update_limit(&self, catch_up: &mut AofCatchUp) {
+        let next = self.entries.partition_point(|entry| entry.repl_offset <= catch_up.entry_offset);
+        catch_up.limit = self.entries.get(next).map_or(u64::MAX, |next| next.repl_offset);
     }
 
-    /// Reads the stream from a position on, if it is there.
-    pub fn reread(&self, from: u64) -> Option<Reread> {
-        let next = self.all.partition_point(|place| place.at <= from);
-        let place = &self.all[next.checked_sub(1)?];
-        let source = Source { file: Arc::clone(&place.file), offset: place.offset };
-        Some(Reread {
+    /// Returns a reader that starts at the replication offset `from`, or `None` if the index starts later.
+    pub fn catch_up_from(&self, from: u64) -> Option<AofCatchUp> {
+        let next = self.entries.partition_point(|entry| entry.repl_offset <= from);
+        let entry = &self.entries[next.checked_sub(1)?];
+        let source = FileCursor { file: Arc::clone(&entry.file), file_offset: entry.file_offset };
+        Some(AofCatchUp {
             from,
-            begun: place.at,
-            at: place.at,
-            until: self.all.get(next).map_or(u64::MAX, |next| next.at),
-            reader: Reader::behind(source, Vec::new(), place.offset, u64::MAX),
+            entry_offset: entry.repl_offset,
+            repl_offset: entry.repl_offset,
+            limit: self.entries.get(next).map_or(u64::MAX, |next| next.repl_offset),
+            reader: AofReader::starting_at(source, Vec::new(), entry.file_offset, u64::MAX),
             args: OwnedArgs::default(),
         })
     }
 }
 
-/// Adds a place to those that are learnt from a file, if the last one is far away.
-pub fn learn_place(places: &mut Vec<(u64, u64)>, at: u64, offset: u64) {
-    if places.last().is_some_and(|(last, _)| at >= last + APART_BYTES) {
-        places.push((at, offset));
+/// Adds a pair to the offsets collected during loading, if the previous pair is at least
+/// [`INDEX_INTERVAL_BYTES`] earlier. Does nothing if there is no previous pair.
+pub fn record_loaded_offset(index: &mut Vec<(u64, u64)>, repl_offset: u64, file_offset: u64) {
+    if index.last().is_some_and(|(last, _)| repl_offset >= last + INDEX_INTERVAL_BYTES) {
+        index.push((repl_offset, file_offset));
     }
 }
 
-struct Source {
-    file: Arc<LogFile>,
-    offset: u64,
+struct FileCursor {
+    file: Arc<AofWriter>,
+    file_offset: u64,
 }
 
-impl Read for Source {
+impl Read for FileCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let n = self.file.read_at(buffer, self.offset)?;
-        self.offset += n as u64;
+        let n = self.file.read_at(buffer, self.file_offset)?;
+        self.file_offset += n as u64;
         Ok(n)
     }
 }
 
-/// The stream as it is being read back.
-pub struct Reread {
-    /// What lies before is passed over.
+/// Reads the replication stream from the AOF, from one index entry up to the next.
+pub struct AofCatchUp {
+    /// The requested replication offset. Earlier bytes are parsed but not returned.
     from: u64,
-    /// The place where it began to read.
-    begun: u64,
-    at: u64,
-    /// What lies from here on has to be looked for anew.
-    until: u64,
-    reader: Reader<Source>,
+    /// Replication offset of the index entry at which reading started.
+    entry_offset: u64,
+    repl_offset: u64,
+    /// Replication offset of the next index entry, where a new reader is needed.
+    limit: u64,
+    reader: AofReader<FileCursor>,
     args: OwnedArgs,
 }
 
-impl std::fmt::Debug for Reread {
+impl std::fmt::Debug for AofCatchUp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Reread({} of {})", self.position(), self.until)
+        write!(f, "AofCatchUp({} of {})", self.offset(), self.limit)
     }
 }
 
-impl Reread {
-    /// The position of the next byte.
-    pub fn position(&self) -> u64 {
-        self.at.max(self.from)
+impl AofCatchUp {
+    /// Returns the replication offset of the next byte to be returned.
+    pub fn offset(&self) -> u64 {
+        self.repl_offset.max(self.from)
     }
 
-    /// Whether the rest has to be looked for anew.
-    pub fn is_over(&self) -> bool {
-        self.at >= self.until
+    /// Returns true if the reader has reached the next index entry and must be replaced.
+    pub fn is_at_limit(&self) -> bool {
+        self.repl_offset >= self.limit
     }
 
-    /// The next commands, about so many bytes, of what is written: the stream up to `written`. An error
-    /// says that the file does not hold the stream.
+    /// Returns the next commands, roughly `max` bytes, without going past the replication offset `written`.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or its contents do not line up with the replication offsets.
     pub fn read(&mut self, written: u64, max: usize) -> Result<Vec<u8>, String> {
-        let (mut out, upto) = (Vec::new(), written.min(self.until));
-        while self.at < upto && out.len() < max {
-            let offset = self.reader.position();
+        let (mut out, upto) = (Vec::new(), written.min(self.limit));
+        while self.repl_offset < upto && out.len() < max {
+            let file_offset = self.reader.position();
             match self.reader.read(&mut self.args) {
-                Ok(Item::Command) => {
-                    let (kept, length) = (out.len(), self.reader.position() - offset);
+                Ok(AofItem::Command) => {
+                    let (start, length) = (out.len(), self.reader.position() - file_offset);
                     push_request(&mut out, self.args.as_args().iter());
-                    if (out.len() - kept) as u64 != length || self.at + length > upto {
-                        return Err(format!("the stream has no command at position {}", self.at));
+                    if (out.len() - start) as u64 != length || self.repl_offset + length > upto {
+                        return Err(format!(
+                            "the AOF does not match the replication stream at offset {}",
+                            self.repl_offset
+                        ));
                     }
-                    let before = self.from.saturating_sub(self.at).min(length) as usize;
-                    out.drain(kept..kept + before);
-                    self.at += length;
+                    let skipped = self.from.saturating_sub(self.repl_offset).min(length) as usize;
+                    out.drain(start..start + skipped);
+                    self.repl_offset += length;
                 }
-                Ok(Item::End) => return Err("the file ends too early".to_owned()),
+                Ok(AofItem::Eof) => return Err("unexpected end of the AOF file".to_owned()),
                 Ok(_) => {}
-                Err(fault) => return Err(fault.to_string()),
+                Err(error) => return Err(error.to_string()),
             }
         }
         Ok(out)
@@ -158,65 +174,71 @@ impl Reread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::aof::log::{Annotator, Batch};
+    use crate::aof::log::{Annotator, AofBuffer};
     use crate::sys::file::exclusive;
 
-    /// Two files with the stream from 1000 on: commands, remarks, and lines at the beginning that are no
-    /// part of it. The places, and the stream.
-    fn files(dir: &std::path::Path) -> (Places, Vec<u8>) {
-        let (mut places, mut stream) = (Places::default(), Vec::new());
+    /// Writes two files that contain the stream from offset 1000 on, with annotations and with a leading
+    /// `SELECT` that is not part of the stream. Returns the index and the stream.
+    fn write_test_files(dir: &std::path::Path) -> (AofOffsetIndex, Vec<u8>) {
+        let (mut index, mut stream) = (AofOffsetIndex::default(), Vec::new());
         for name in ["a", "b"] {
-            let file = Arc::new(LogFile::create(&dir.join(name)).unwrap());
+            let file = Arc::new(AofWriter::create(&dir.join(name)).unwrap());
             let mut annotator = Annotator::new(0, Some(0));
             let mut bytes = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n".to_vec();
-            annotator.note(&bytes);
+            annotator.update(&bytes);
             for i in 0..5000u32 {
-                places.note(1000 + stream.len() as u64, annotator.length, &file, i == 0);
-                let before = bytes.len();
+                index.record(1000 + stream.len() as u64, annotator.length, &file, i == 0);
+                let start = bytes.len();
                 let value = vec![b'v'; (i % 3000) as usize];
                 push_request(&mut bytes, [&b"SET"[..], b"key", &value].into_iter());
-                annotator.note(&bytes[before..]);
-                stream.extend_from_slice(&bytes[before..]);
+                annotator.update(&bytes[start..]);
+                stream.extend_from_slice(&bytes[start..]);
                 if i % 100 == 0 {
-                    bytes.extend(annotator.mark().unwrap());
+                    bytes.extend(annotator.checksum_line().unwrap());
                 }
             }
-            let mut batch = Batch::default();
-            batch.remark(Some(bytes));
-            file.write(&batch).unwrap();
+            let mut buffer = AofBuffer::default();
+            buffer.push_annotation(Some(bytes));
+            file.write(&buffer).unwrap();
         }
-        (places, stream)
+        (index, stream)
     }
 
     #[test]
-    fn the_stream_is_what_was_written() {
-        let _alone = exclusive();
+    fn catch_up_returns_stream_from_any_offset() {
+        let _guard = exclusive();
         let dir = tempfile::tempdir().unwrap();
-        let (places, stream) = files(dir.path());
+        let (index, stream) = write_test_files(dir.path());
         let end = 1000 + stream.len() as u64;
-        assert!(places.all.len() > 3 && places.reread(999).is_none());
-        for begin in (0..stream.len()).step_by(stream.len() / 50) {
+        assert!(index.entries.len() > 3 && index.catch_up_from(999).is_none());
+        for start in (0..stream.len()).step_by(stream.len() / 50) {
             let mut got = Vec::new();
-            while got.len() < stream.len() - begin {
-                let mut reread = places.reread(1000 + (begin + got.len()) as u64).unwrap();
-                while !reread.is_over() && reread.position() < end {
-                    got.extend(reread.read(end, 100_000).unwrap());
+            while got.len() < stream.len() - start {
+                let mut catch_up = index.catch_up_from(1000 + (start + got.len()) as u64).unwrap();
+                while !catch_up.is_at_limit() && catch_up.offset() < end {
+                    got.extend(catch_up.read(end, 100_000).unwrap());
                 }
             }
-            assert!(got == stream[begin..], "from {begin}");
+            assert!(got == stream[start..], "from {start}");
         }
-        assert!(places.reread(1000).unwrap().read(1010, 100).is_err(), "no command ends there");
+        assert!(
+            index.catch_up_from(1000).unwrap().read(1010, 100).is_err(),
+            "offset 1010 is inside a command"
+        );
     }
 
     #[test]
-    fn a_file_that_is_gone_is_let_go_of() {
-        let _alone = exclusive();
+    fn offsets_in_dropped_files_are_unavailable() {
+        let _guard = exclusive();
         let dir = tempfile::tempdir().unwrap();
-        let (mut places, stream) = files(dir.path());
-        let last = Arc::clone(&places.all.last().unwrap().file);
-        places.keep_only(Some(&last));
-        assert!(places.reread(1000).is_none() && places.reread(1000 + stream.len() as u64 - 1).is_some());
-        places.clear();
-        assert!(places.reread(u64::MAX).is_none());
+        let (mut index, stream) = write_test_files(dir.path());
+        let last = Arc::clone(&index.entries.last().unwrap().file);
+        index.retain_file(Some(&last));
+        assert!(
+            index.catch_up_from(1000).is_none()
+                && index.catch_up_from(1000 + stream.len() as u64 - 1).is_some()
+        );
+        index.clear();
+        assert!(index.catch_up_from(u64::MAX).is_none());
     }
 }

@@ -1,69 +1,68 @@
-//! Before a damaged log is cut: what is in the part that stays and in the part that goes, whether a snapshot
-//! holds more, and a copy of what is cut off. Figures for people, not for a repair. Changes no file.
+//! Helpers for the report that `--check-aof` prints before it truncates a file: estimates of the data kept
+//! and lost, and a search for an RDB file with more keys. The estimates inform the operator and do not affect
+//! the repair. Also saves a copy of the removed tail. Existing files are never modified here.
 
-use crate::rdb::format::{MAGIC_LONGEST, is_snapshot};
-use crate::rdb::read::Verify;
-use crate::rdb::{self, Age, Loader, Progress};
+use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
+use crate::rdb::read::ChecksumMode;
+use crate::rdb::{self, AccessInfo, RdbLoadStatus, RdbLoader};
 use crate::sys::file;
-use crate::value::{Entry, Limits};
+use crate::value::{EncodingLimits, Entry};
 use std::collections::HashSet;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-/// Bytes read at once.
-const CHUNK: usize = 256 * 1024;
+const READ_CHUNK_BYTES: usize = 256 * 1024;
 
-/// Which keys were named in what was read.
+/// Estimates the number of distinct keys seen, by storing their hashes.
 #[derive(Default)]
-pub struct Kept {
+pub struct KeyCounter {
     hasher: RandomState,
     keys: HashSet<u64>,
 }
 
-impl Kept {
-    /// Notes a key.
-    pub fn note(&mut self, key: Option<&[u8]>) {
+impl KeyCounter {
+    pub fn record(&mut self, key: Option<&[u8]>) {
         self.keys.extend(key.map(|key| self.hasher.hash_one(key)));
     }
 
-    /// How many there were.
-    pub fn keys(&self) -> usize {
+    /// Returns the number of distinct keys seen.
+    pub fn count(&self) -> usize {
         self.keys.len()
     }
 }
 
-impl rdb::Sink for Kept {
-    fn select(&mut self, _: u64) -> Result<(), String> {
+impl rdb::RdbVisitor for KeyCounter {
+    fn on_select_db(&mut self, _: u64) -> Result<(), String> {
         Ok(())
     }
 
-    fn entry(&mut self, entry: Entry, _: Age) -> Result<(), String> {
-        self.note(Some(entry.key()));
+    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), String> {
+        self.record(Some(entry.key()));
         Ok(())
     }
 
-    fn empty(&mut self, _: &[u8]) {}
+    fn on_empty_key(&mut self, _: &[u8]) {}
 
-    fn library(&mut self, _: &[u8]) -> Result<(), String> {
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), String> {
         Ok(())
     }
 
-    fn module_aux(&mut self, _: &str) -> Result<(), String> {
+    fn on_module_aux(&mut self, _: &str) -> Result<(), String> {
         Ok(())
     }
 
-    fn module_value(&mut self, _: &str, _: &[u8]) -> Result<(), String> {
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// About how many requests begin behind a place: line ends with a `*` behind them.
-pub fn requests_behind(path: &Path, offset: u64) -> io::Result<u64> {
+/// Estimates the number of commands after `offset` by counting the lines that start with `*`.
+pub fn count_commands_after(path: &Path, offset: u64) -> io::Result<u64> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(offset))?;
-    let (mut chunk, mut last, mut count) = (vec![0; CHUNK], b'\n', 0);
+    let (mut chunk, mut last, mut count) = (vec![0; READ_CHUNK_BYTES], b'\n', 0);
     loop {
         let read = file.read(&mut chunk)?;
         if read == 0 {
@@ -76,42 +75,41 @@ pub fn requests_behind(path: &Path, offset: u64) -> io::Result<u64> {
     }
 }
 
-/// A snapshot that could be used instead of the log.
-pub struct Snapshot {
-    /// Where it is.
+/// An RDB file that could be loaded instead of a corrupt AOF.
+pub struct RdbCandidate {
     pub path: PathBuf,
-    /// Keys in it.
+    /// Number of distinct keys in the file.
     pub keys: usize,
 }
 
-/// The whole snapshot with the most keys in the data directory of a log's file: that of the file itself, or
-/// the one above, when the file is in the log's folder.
-pub fn snapshot_beside(log: &Path) -> Option<Snapshot> {
-    let folder = std::fs::canonicalize(file::directory_of(log)).ok()?;
-    let files = [Some(folder.as_path()), folder.parent()].into_iter().flatten();
+/// Returns the valid RDB file with the most keys in the directory of `aof_path` or in its parent. One of the
+/// two is the data directory.
+pub fn find_best_rdb(aof_path: &Path) -> Option<RdbCandidate> {
+    let dir = std::fs::canonicalize(file::directory_of(aof_path)).ok()?;
+    let files = [Some(dir.as_path()), dir.parent()].into_iter().flatten();
     let files = files.filter_map(|directory| std::fs::read_dir(directory).ok()).flatten().flatten();
     let rdb = files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "rdb"));
-    // Bases of the log have that ending, too.
-    let snapshots = rdb.filter(|path| !path.to_string_lossy().contains(".base."));
-    snapshots.filter_map(|path| Some(Snapshot { keys: count_keys(&path)?, path })).max_by_key(|s| s.keys)
+    // Skip AOF base files, which have the same extension.
+    let candidates = rdb.filter(|path| !path.to_string_lossy().contains(".base."));
+    candidates.filter_map(|path| Some(RdbCandidate { keys: count_keys(&path)?, path })).max_by_key(|s| s.keys)
 }
 
-/// Keys of a snapshot; nothing when it is none or damaged.
+/// Counts the keys in an RDB file. Returns `None` if the file is unreadable, corrupt or not an RDB file.
 fn count_keys(path: &Path) -> Option<usize> {
     let mut head = Vec::new();
-    File::open(path).ok()?.take(MAGIC_LONGEST as u64).read_to_end(&mut head).ok()?;
-    if !is_snapshot(&head) {
+    File::open(path).ok()?.take(MAGIC_MAX_LEN as u64).read_to_end(&mut head).ok()?;
+    if !has_rdb_signature(&head) {
         return None;
     }
-    let limits = Limits::from_config(&crate::config::Config::default());
-    let mut loader = Loader::new(File::open(path).ok()?, limits, Verify::Checksum);
-    let mut kept = Kept::default();
-    while loader.step(&mut kept, u64::MAX).ok()? == Progress::More {}
-    Some(kept.keys())
+    let limits = EncodingLimits::from_config(&crate::config::Config::default());
+    let mut loader = RdbLoader::new(File::open(path).ok()?, limits, ChecksumMode::Verify);
+    let mut counter = KeyCounter::default();
+    while loader.step(&mut counter, u64::MAX).ok()? == RdbLoadStatus::More {}
+    Some(counter.count())
 }
 
-/// Copies what stands behind a place to a new file beside it; gives its name.
-pub fn keep_tail(path: &Path, offset: u64) -> io::Result<PathBuf> {
+/// Copies the bytes from `offset` on to a new file `<path>.cut-<n>` and returns its path.
+pub fn save_tail(path: &Path, offset: u64) -> io::Result<PathBuf> {
     let mut source = File::open(path)?;
     source.seek(SeekFrom::Start(offset))?;
     for number in 1.. {
@@ -126,38 +124,38 @@ pub fn keep_tail(path: &Path, offset: u64) -> io::Result<PathBuf> {
             }
         }
     }
-    unreachable!("numbers do not end")
+    unreachable!("the range is unbounded")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::check::{Check, Mode, Verdict};
+    use super::super::check::{AofChecker, CheckMode, CheckResult};
 
-    /// The report of a repair that is confirmed.
-    fn fix(path: &std::path::Path) -> (Verdict, String) {
+    /// Runs `--fix`, confirms the prompt and returns the result and the report.
+    fn fix(path: &std::path::Path) -> (CheckResult, String) {
         let (mut out, mut confirm) = (Vec::new(), || true);
-        let verdict = Check::new(Mode::Fix, &mut out, &mut confirm).run(path).unwrap();
-        (verdict, String::from_utf8(out).unwrap())
+        let result = AofChecker::new(CheckMode::Fix, &mut out, &mut confirm).run(path).unwrap();
+        (result, String::from_utf8(out).unwrap())
     }
 
     #[test]
-    fn a_cut_names_what_is_lost_and_keeps_it() {
-        let _alone = crate::sys::file::exclusive();
+    fn fix_reports_losses_and_saves_removed_tail() {
+        let _guard = crate::sys::file::exclusive();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("appendonly.aof");
         let set = |i: usize| format!("*3\r\n$3\r\nSET\r\n$2\r\n{i}\r\n$1\r\nv\r\n");
-        let whole: String = (10..60).map(set).collect();
-        let at = whole.find(&set(20)).unwrap();
+        let original: String = (10..60).map(set).collect();
+        let at = original.find(&set(20)).unwrap();
         for number in 1..3 {
-            let mut damaged = whole.clone().into_bytes();
-            damaged[at] = b'x';
-            std::fs::write(&path, &damaged).unwrap();
-            let (verdict, report) = fix(&path);
-            assert_eq!(verdict, Verdict::Valid, "{report}");
-            assert!(report.contains("names 10 keys. About 39 commands"), "{report}");
-            assert_eq!(std::fs::read(&path).unwrap(), damaged[..at]);
-            let kept = dir.path().join(format!("appendonly.aof.cut-{number}"));
-            assert_eq!(std::fs::read(kept).unwrap(), damaged[at..]);
+            let mut corrupt = original.clone().into_bytes();
+            corrupt[at] = b'x';
+            std::fs::write(&path, &corrupt).unwrap();
+            let (result, report) = fix(&path);
+            assert_eq!(result, CheckResult::Valid, "{report}");
+            assert!(report.contains("refers to 10 keys. About 39 commands"), "{report}");
+            assert_eq!(std::fs::read(&path).unwrap(), corrupt[..at]);
+            let tail_path = dir.path().join(format!("appendonly.aof.cut-{number}"));
+            assert_eq!(std::fs::read(tail_path).unwrap(), corrupt[at..]);
         }
     }
 }

@@ -1,20 +1,20 @@
-//! The files of a member: its log in pieces, its newest snapshot, its term and vote. The one file of this
-//! folder that does I/O; a thread of its own calls it, so that nobody waits for a disk who has something else
-//! to do.
+//! Persistent state of a cluster node: the node file and, for each Raft member, a write-ahead log (WAL). At
+//! run time only the WAL thread calls [`Wal`], so the Raft thread and the main thread never wait for its I/O.
 //!
 //! ```text
-//! cluster/<group>-<member>/state        kind, term, vote, whether the log lacks what was acknowledged
-//!                         /snapshot     a place, the members there, and the data or the name of their file
-//!                         /log.<n>...   entries behind a place, each behind a line that tells what it is
+//! cluster/<group>-<member>/state                   member kind, term, vote, lost-tail flag
+//!                         /snapshot                log ID, membership, and the data or its RDB path
+//!                         /log.<n>.<index>.<term>  WAL segment n, which follows that log ID
 //! ```
 //!
-//! Entries are only appended. One that took the place of others comes behind them, and counts. A piece goes
-//! when a snapshot has everything in it. Lines begin with `#`, and what a shard's entries hold are requests:
-//! a piece of a shard's log can be read like any append-only log.
+//! Segments are append-only. When a leader overwrites entries, the new entries are appended, and the later
+//! record for an index wins on replay. A segment is deleted once a snapshot covers all of its entries. Each
+//! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
+//! commands, so AOF tools can read a shard's segments.
 
-use super::group::log::Place;
-use super::group::{Kind, Log, Snapshot, Write};
-use super::peer::Found;
+use super::group::log::LogId;
+use super::group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
+use super::peer::RecoveredMember;
 use crate::sys::{file, mapped};
 use crate::util::crc::crc64;
 use bytes::Bytes;
@@ -27,231 +27,263 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The usual folder of a node.
-const FOLDER: &str = "cluster";
-/// The file in it by which other processes see that it is taken.
-const LOCK: &str = "lock";
-/// What stands for the start of the machine while it is not yet noted that something may be missing.
-const LOST: &str = "lost";
-/// The same where the folder is a copy.
-const COPIED: &str = "copied";
-/// The file in the usual folder with the port of its server.
-const PORT: &str = "port";
-/// The file with the port at which the node last listened for others.
-const LINK_PORT: &str = "link-port";
+/// Default node directory, relative to the data directory.
+const DEFAULT_DIR: &str = "cluster";
+/// Lock file that keeps other processes out of the node directory.
+const LOCK_FILE: &str = "lock";
+/// Stored instead of the boot ID until every member has persisted that its unsynced WAL tail may be lost.
+const LOST_MARKER: &str = "lost";
+/// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
+const COPIED_MARKER: &str = "copied";
+/// File in the default directory that holds the client port of the server that owns it.
+const PORT_FILE: &str = "port";
+/// File that holds the cluster port on which the node last listened.
+const CLUSTER_PORT_FILE: &str = "link-port";
 
-/// The folder of a server with this port that was not told where to keep what it knows of its cluster.
-fn folder_of_port(port: u16) -> PathBuf {
-    PathBuf::from(format!("{FOLDER}-{port}"))
+/// Returns the port-specific node directory, used when the server cannot or may not use the default one.
+fn dir_for_port(port: u16) -> PathBuf {
+    PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
 }
 
-/// Whether a server with this port was a node of a cluster when it ended, without having been told to be one.
-pub fn was_node(port: u16) -> bool {
-    folder_of_port(port).join("node").exists()
+/// Returns true if the port-specific directory has a node file. This is how a server that became a cluster
+/// node at run time, without `cluster-enabled yes`, detects that after a restart.
+pub fn has_node_file(port: u16) -> bool {
+    dir_for_port(port).join("node").exists()
 }
 
-/// The server that has taken a folder did not become a node: its next start must not take it for one.
-pub fn is_no_node(dir: &Path) {
-    file::remove_if_there(&dir.join("node"));
+/// Removes the node file after a failed attempt to become a cluster node, so that the next start is
+/// standalone.
+pub fn remove_node_file(dir: &Path) {
+    file::remove_if_exists(&dir.join("node"));
 }
 
-/// Takes a folder for this process alone. Several servers may share a data directory: `told` to be a node by
-/// its configuration, a server takes the usual folder, unless that is another one's.
-pub fn take_folder(port: u16, told: bool) -> io::Result<PathBuf> {
-    let take = |dir: &Path| {
+/// Chooses a node directory, locks it for the life of the process and returns its path.
+///
+/// Several servers may share one data directory. A server with `cluster_enabled` uses the default directory
+/// unless that belongs to another server. In all other cases the server uses the port-specific directory.
+///
+/// # Errors
+/// Fails if another process has locked the port-specific directory.
+pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
+    let try_lock = |dir: &Path| {
         fs::create_dir_all(dir)?;
-        file::lock_for_good(&dir.join(LOCK))
+        file::lock_until_exit(&dir.join(LOCK_FILE))
     };
-    let (own, usual) = (folder_of_port(port), Path::new(FOLDER));
-    if told && !own.exists() && may_be_of(usual, port)? && take(usual)? {
-        fs::write(usual.join(PORT), port.to_string())?;
-        return Ok(usual.to_owned());
+    let (port_dir, default_dir) = (dir_for_port(port), Path::new(DEFAULT_DIR));
+    if cluster_enabled
+        && !port_dir.exists()
+        && can_use_default_dir(default_dir, port)?
+        && try_lock(default_dir)?
+    {
+        fs::write(default_dir.join(PORT_FILE), port.to_string())?;
+        return Ok(default_dir.to_owned());
     }
-    match take(&own)? {
-        true => Ok(own),
-        false => Err(io::Error::other(format!("{} is in use by another server", own.display()))),
+    match try_lock(&port_dir)? {
+        true => Ok(port_dir),
+        false => Err(io::Error::other(format!("{} is in use by another server", port_dir.display()))),
     }
 }
 
-/// Whether the usual folder may be that of a server with this port: it was before, or no other server has
-/// ever had a folder beside it, so that the server may have moved to another port.
-fn may_be_of(usual: &Path, port: u16) -> io::Result<bool> {
-    let last = fs::read_to_string(usual.join(PORT)).unwrap_or_default();
-    if last.is_empty() || last == port.to_string() {
+/// Returns true if the server on `port` may use the default directory: it has no recorded owner, this port
+/// owns it, or no port-specific directory exists. In the last case the only server is assumed to have changed
+/// its port.
+fn can_use_default_dir(default_dir: &Path, port: u16) -> io::Result<bool> {
+    let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
+    if last_port.is_empty() || last_port == port.to_string() {
         return Ok(true);
     }
-    let start = format!("{FOLDER}-");
-    let is_other = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&start);
+    let prefix = format!("{DEFAULT_DIR}-");
+    let is_other = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
     Ok(!fs::read_dir(".")?.flatten().any(is_other))
 }
 
-/// The port at which the node of this folder last listened for others, if that is known.
-pub fn link_port(dir: &Path) -> Option<u16> {
-    fs::read_to_string(dir.join(LINK_PORT)).ok()?.parse().ok()
+/// Returns the cluster port on which this node last listened, or `None` if none is recorded.
+pub fn last_cluster_port(dir: &Path) -> Option<u16> {
+    fs::read_to_string(dir.join(CLUSTER_PORT_FILE)).ok()?.parse().ok()
 }
 
-/// Notes the port at which it listens now.
-pub fn note_link_port(dir: &Path, port: u16) -> io::Result<()> {
-    if link_port(dir) == Some(port) {
+/// Records the cluster port on which this node now listens.
+pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
+    if last_cluster_port(dir) == Some(port) {
         return Ok(());
     }
-    file::write_atomically(&dir.join(LINK_PORT), port.to_string().as_bytes())
+    file::write_atomically(&dir.join(CLUSTER_PORT_FILE), port.to_string().as_bytes())
 }
 
-/// Who this node is, in the file `cluster/node`.
+/// The persistent identity of this node, stored in the node file `cluster/node`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
-    /// Its name: forty hex digits.
-    pub name: String,
-    /// What the nodes of its cluster know and nobody else.
-    pub key: String,
-    /// Tells its starts apart: 1 is the first one, each later one has a greater number.
-    pub boot: u64,
-    /// The start of the machine in which it ran last; empty: it ended in order, with everything on disk.
-    pub machine: String,
+pub struct NodeIdentity {
+    /// 40 hexadecimal digits.
+    pub node_id: String,
+    /// Secret shared by all nodes of the cluster. It authenticates node-to-node connections.
+    pub cluster_secret: String,
+    /// 1 on the first start. Strictly increases with every later start.
+    pub incarnation: u64,
+    /// The kernel's boot ID while the node runs. Empty after a clean shutdown that synced everything.
+    pub boot_id: String,
 }
 
-/// What a folder has for sure of what its node has said.
+/// How much of the node's acknowledged state the node directory is known to contain at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
-    /// Everything.
-    All,
-    /// What was synced: the machine has lost power since.
-    Synced,
-    /// Nothing: it is a copy, made at some time.
-    Copy,
+pub enum DiskIntegrity {
+    /// Everything: the node shut down cleanly, or the page cache survived because the host did not reboot.
+    Intact,
+    /// Only fsynced data: the host rebooted without a clean shutdown, or an fsync failed.
+    PowerLoss,
+    /// No guarantee: the directory is a copy or a restored backup of unknown age.
+    Copied,
 }
 
-impl Identity {
-    /// Reads who this node is, or makes up who it is from now on. `wall_ms`: milliseconds since 1970.
+impl NodeIdentity {
+    /// Reads the node file and advances the incarnation. If the file is missing, creates it with the node ID
+    /// and cluster secret that `generate_ids` returns. `wall_ms` is the Unix time in milliseconds.
     pub fn open(
         dir: &Path,
         wall_ms: i64,
-        new: impl FnOnce() -> (String, String),
-    ) -> io::Result<(Identity, Kept)> {
+        generate_ids: impl FnOnce() -> (String, String),
+    ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
         fs::create_dir_all(dir)?;
         let path = dir.join("node");
-        let machine =
+        let boot_id =
             fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let (name, key) = new();
-                let identity = Identity { name, key, boot: 1, machine };
+                let (node_id, cluster_secret) = generate_ids();
+                let identity = NodeIdentity { node_id, cluster_secret, incarnation: 1, boot_id };
                 identity.write(dir)?;
-                return Ok((identity, Kept::All));
+                return Ok((identity, DiskIntegrity::Intact));
             }
             text => text?,
         };
-        let words: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
-        // Older versions noted no time of birth.
-        let [name, key, boot, old_machine, inode, ref born @ ..] = words[..] else {
-            return Err(damaged(&path, "it does not say who the node is; take it from a backup"));
+        let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
+        // Older versions did not record the birth time.
+        let [node_id, cluster_secret, incarnation, last_boot_id, inode, ref birth @ ..] = fields[..] else {
+            return Err(corruption_error(
+                &path,
+                "invalid node file: fields are missing; restore it from a backup",
+            ));
         };
-        let (Ok(boot), Ok(inode)) = (boot.parse::<u64>(), inode.parse::<u64>()) else {
-            return Err(damaged(&path, "its numbers are damaged; take it from a backup"));
+        let (Ok(incarnation), Ok(inode)) = (incarnation.parse::<u64>(), inode.parse::<u64>()) else {
+            return Err(corruption_error(&path, "invalid node file: bad number; restore it from a backup"));
         };
-        let own_birth = file::birth_ns(&File::open(&path)?)?.to_string();
-        let kept = match old_machine {
-            _ if inode != inode_of(dir)? || born.first().is_some_and(|born| *born != own_birth) => Kept::Copy,
-            COPIED => Kept::Copy,
-            "" => Kept::All,
-            old if old == machine => Kept::All,
-            _ => Kept::Synced,
+        let actual_birth = file::creation_time_ns(&File::open(&path)?)?.to_string();
+        let integrity = match last_boot_id {
+            _ if inode != inode_of(dir)? || birth.first().is_some_and(|birth| *birth != actual_birth) => {
+                DiskIntegrity::Copied
+            }
+            COPIED_MARKER => DiskIntegrity::Copied,
+            "" => DiskIntegrity::Intact,
+            old if old == boot_id => DiskIntegrity::Intact,
+            _ => DiskIntegrity::PowerLoss,
         };
-        // A backup does not know how often the node has started since.
-        let boot = (boot + 1).max(wall_ms.try_into().unwrap_or(0));
-        let mut identity = Identity { name: name.to_owned(), key: key.to_owned(), boot, machine };
-        // That stays until its members have noted it: see [`Identity::write`].
-        let mark = match kept {
-            Kept::All => identity.machine.clone(),
-            Kept::Synced => LOST.to_owned(),
-            Kept::Copy => COPIED.to_owned(),
+        // A restored backup has an old counter. The wall clock keeps the incarnation above those in use
+        // since.
+        let incarnation = (incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
+        let mut identity = NodeIdentity {
+            node_id: node_id.to_owned(),
+            cluster_secret: cluster_secret.to_owned(),
+            incarnation,
+            boot_id,
         };
-        let now = std::mem::replace(&mut identity.machine, mark);
+        // Keep the marker on disk until every member has persisted its lost-tail flag. `NodeIdentity::write`
+        // then replaces it with the boot ID.
+        let marker = match integrity {
+            DiskIntegrity::Intact => identity.boot_id.clone(),
+            DiskIntegrity::PowerLoss => LOST_MARKER.to_owned(),
+            DiskIntegrity::Copied => COPIED_MARKER.to_owned(),
+        };
+        let current_boot_id = std::mem::replace(&mut identity.boot_id, marker);
         identity.write(dir)?;
-        identity.machine = now;
-        Ok((identity, kept))
+        identity.boot_id = current_boot_id;
+        Ok((identity, integrity))
     }
 
-    /// Writes it down. Whoever has started must do so once all files of its members are open.
+    /// Writes the node file. At startup, call this only after the WALs of all members are open, because it
+    /// clears the marker that [`NodeIdentity::open`] may have left.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
-        let Identity { name, key, boot, machine, .. } = self;
-        write_node(dir, [name, key, &boot.to_string(), machine])
+        let NodeIdentity { node_id, cluster_secret, incarnation, boot_id, .. } = self;
+        write_node_file(dir, [node_id, cluster_secret, &incarnation.to_string(), boot_id])
     }
 
-    /// Notes that everything is on disk, and that the process ends.
-    pub fn end(&mut self) {
-        self.machine.clear();
+    /// Marks a clean shutdown, to be persisted by [`NodeIdentity::write`]. All WALs must already be synced.
+    pub fn mark_clean_shutdown(&mut self) {
+        self.boot_id.clear();
     }
 }
 
-/// The number of a folder. A copy has another one, but not always: file systems use them again.
+/// Returns the inode number of a directory. A copy usually has a different one, but file systems reuse inode
+/// numbers, so the birth time of the node file is checked as well.
 fn inode_of(dir: &Path) -> io::Result<u64> {
     use std::os::unix::fs::MetadataExt;
     Ok(fs::metadata(dir)?.ino())
 }
 
-/// What an entry or the end of a write is called in its line.
-const NORMAL: &str = "did";
-const MEMBERS: &str = "members";
-const COMMIT: &str = "commit";
+/// Record types in WAL header lines: a normal entry, a configuration change and a commit index update.
+const RECORD_NORMAL: &str = "did";
+const RECORD_CONF_CHANGE: &str = "members";
+const RECORD_COMMIT: &str = "commit";
 
-/// Bytes of entries whose data the log in memory takes from the file at once. Each time takes one of the
-/// mappings that a process may have.
-const FILED_BYTES: u64 = 8 << 20;
+/// Minimum number of WAL bytes to map at once when offloading entries. Each batch uses one memory mapping,
+/// and the kernel limits their number per process.
+const OFFLOAD_BATCH_BYTES: u64 = 8 << 20;
 
-/// A piece of a log: its first entry comes behind this place.
-struct Piece {
-    number: u64,
-    behind: Place,
+/// One WAL file. `prev` is the last log ID at the time the segment was created.
+struct Segment {
+    seq: u64,
+    prev: LogId,
     path: PathBuf,
 }
 
-/// The files of one member.
-pub struct Files {
-    folder: PathBuf,
-    kind: Kind,
-    pieces: Vec<Piece>,
+/// The write-ahead log of one Raft member, together with its state and snapshot files.
+pub struct Wal {
+    member_dir: PathBuf,
+    kind: MemberKind,
+    segments: Vec<Segment>,
+    /// The active segment.
     file: Arc<File>,
+    /// Valid bytes in the active segment.
     size: u64,
-    /// Whether a failed write has left something behind that.
-    torn: bool,
-    last: Place,
+    /// A failed write left bytes beyond `size`.
+    has_torn_write: bool,
+    last: LogId,
     commit: u64,
+    /// The commit index last recorded in the active segment.
     written_commit: u64,
+    /// Contents of the state file: term, vote and lost-tail flag.
     state: (u64, u64, bool),
-    /// Whether the disk has a state: without one the member is not found again.
-    is_known: bool,
+    /// The state file exists. A member directory without one is ignored at startup.
+    has_state_file: bool,
     unsynced: bool,
-    /// Something was written since somebody else was last given the file to sync it.
-    is_due: bool,
-    /// Entries that are in the file and still in memory: their data begin there, and are so long.
-    unfiled: Vec<(Place, u64, usize)>,
-    /// Those that need not be there any more.
-    filed: Vec<(Place, Bytes)>,
+    /// Data was written since the segment was last submitted for a background fsync.
+    needs_background_sync: bool,
+    /// Written entries whose payloads are still on the heap: log ID, payload offset in the segment, and
+    /// length.
+    pending_offload: Vec<(LogId, u64, usize)>,
+    /// Payloads that are backed by a mapping of the segment and can replace their heap copies.
+    offloaded: Vec<(LogId, Bytes)>,
 }
 
-fn folder_of(dir: &Path, group: u64, member: u64) -> PathBuf {
+fn member_dir_path(dir: &Path, group: u64, member: u64) -> PathBuf {
     dir.join(format!("{group:x}-{member:x}"))
 }
 
-fn damaged(path: &Path, what: &str) -> io::Error {
-    io::Error::other(format!("{}: {what}", path.display()))
+fn corruption_error(path: &Path, reason: &str) -> io::Error {
+    io::Error::other(format!("{}: {reason}", path.display()))
 }
 
-fn kind_name(kind: Kind) -> &'static str {
+fn kind_name(kind: MemberKind) -> &'static str {
     match kind {
-        Kind::Data => "data",
-        Kind::Agreed => "map",
-        Kind::Witness => "witness",
+        MemberKind::Data => "data",
+        MemberKind::Meta => "map",
+        MemberKind::Witness => "witness",
     }
 }
 
-/// Everything that a folder has: the members of this node.
-pub fn find(dir: &Path, kept: Kept) -> io::Result<Vec<Found>> {
-    let mut found = Vec::new();
+/// Loads all Raft members that are stored in the node directory.
+pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<RecoveredMember>> {
+    let mut members = Vec::new();
     let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(members),
         entries => entries?,
     };
     for entry in entries {
@@ -263,85 +295,87 @@ pub fn find(dir: &Path, kept: Kept) -> io::Result<Vec<Found>> {
             continue;
         };
         if entry.path().join("state").exists() {
-            let (kind, log) = read(&entry.path(), kept)?;
-            found.push(Found { group, member, kind, log });
+            let (kind, log) = read_member(&entry.path(), integrity)?;
+            members.push(RecoveredMember { group_id: group, member_id: member, kind, log });
         }
     }
-    Ok(found)
+    Ok(members)
 }
 
-/// Removes files with data that no member goes on from: a kill has left them behind.
-pub fn sweep(dir: &Path, found: &[Found]) -> io::Result<()> {
+/// Removes RDB files that no member's snapshot refers to. A crash can leave such files.
+pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
     let is_needed = |path: &Path| {
         let name = path.as_os_str().as_encoded_bytes();
-        found.iter().any(|own| own.log.snapshot.data[..] == *name)
+        members.iter().any(|member| member.log.snapshot.data[..] == *name)
     };
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if is_data(&path) && !is_needed(&path) {
+        if is_rdb_file(&path) && !is_needed(&path) {
             fs::remove_file(&path)?;
         }
     }
     Ok(())
 }
 
-/// Forgets the cluster, and with `hard` also the name of the node.
-pub fn forget(dir: &Path, hard: bool) -> io::Result<()> {
-    // First the members: what a kill leaves then is no node, and is forgotten at the next start.
+/// Deletes the cluster state (`CLUSTER RESET`). With `hard`, also deletes the node file and thus the node ID.
+pub fn reset_cluster_state(dir: &Path, hard: bool) -> io::Result<()> {
+    // Remove the members first. After a crash, what remains is not a valid node, and the next start finishes
+    // the reset.
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            remove_member(&path)?;
+            remove_member_dir(&path)?;
         }
     }
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        let stays = path.ends_with(LOCK) || path.ends_with(PORT) || (path.ends_with("node") && !hard);
-        if !stays {
+        let keep =
+            path.ends_with(LOCK_FILE) || path.ends_with(PORT_FILE) || (path.ends_with("node") && !hard);
+        if !keep {
             fs::remove_file(&path)?;
         }
     }
     Ok(())
 }
 
-/// Removes what a member kept.
-pub fn remove(dir: &Path, group: u64, member: u64) -> io::Result<()> {
-    let folder = folder_of(dir, group, member);
-    let data = data_of(&folder);
-    remove_member(&folder)?;
-    // Who took its place may go on from the same data.
-    let mut others = fs::read_dir(dir)?.flatten().map(|entry| data_of(&entry.path()));
+/// Removes a member's directory, and its RDB file unless another member refers to it.
+pub fn remove_member_files(dir: &Path, group: u64, member: u64) -> io::Result<()> {
+    let member_dir = member_dir_path(dir, group, member);
+    let data = rdb_path_of(&member_dir);
+    remove_member_dir(&member_dir)?;
+    // After a forced takeover, the new member starts from the same RDB file.
+    let mut others = fs::read_dir(dir)?.flatten().map(|entry| rdb_path_of(&entry.path()));
     if data.is_some() && !others.any(|other| other == data) {
-        data.iter().for_each(|data| remove_data(data));
+        data.iter().for_each(|data| remove_rdb_file(data));
     }
     Ok(())
 }
 
-/// The file with the data of a member, if it has one.
-fn data_of(folder: &Path) -> Option<PathBuf> {
-    let snapshot = read_snapshot(&folder.join("snapshot")).ok()?;
-    Some(beside(folder, &snapshot.data)).filter(|path| is_data(path))
+/// Returns the path of the RDB file that a member's snapshot refers to, if any.
+fn rdb_path_of(member_dir: &Path) -> Option<PathBuf> {
+    let snapshot = read_snapshot(&member_dir.join("snapshot")).ok()?;
+    Some(resolve_rdb_path(member_dir, &snapshot.data)).filter(|path| is_rdb_file(path))
 }
 
-fn is_data(path: &Path) -> bool {
+fn is_rdb_file(path: &Path) -> bool {
     path.extension().is_some_and(|end| end == "rdb")
 }
 
-/// Removes a file with data that nobody needs any more.
-pub fn remove_data(path: &Path) {
+/// Removes an RDB file that is no longer referenced. A failure is only logged.
+pub fn remove_rdb_file(path: &Path) {
     if let Err(error) = file::remove(path) {
-        log::warn!(target: "aikv", "Removing {}: {error}", path.display());
+        log::warn!(target: "aikv", "Failed to remove snapshot file {}: {error}", path.display());
     }
 }
 
-/// The file that a snapshot names as its data.
-pub fn path_of(data: &[u8]) -> PathBuf {
+/// Converts the `data` field of a shard snapshot to the path of its RDB file.
+pub fn snapshot_data_path(data: &[u8]) -> PathBuf {
     PathBuf::from(OsStr::from_bytes(data))
 }
 
-/// Without a state nothing is taken for a member: a kill leaves no half of one.
-fn remove_member(folder: &Path) -> io::Result<()> {
-    for removed in [fs::remove_file(folder.join("state")), fs::remove_dir_all(folder)] {
+/// Removes the state file first, so that a crash cannot leave a partial member that would still be loaded.
+fn remove_member_dir(member_dir: &Path) -> io::Result<()> {
+    for removed in [fs::remove_file(member_dir.join("state")), fs::remove_dir_all(member_dir)] {
         removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
     }
     Ok(())
@@ -349,98 +383,106 @@ fn remove_member(folder: &Path) -> io::Result<()> {
 
 // ---- reading ----
 
-fn read(folder: &Path, kept: Kept) -> io::Result<(Kind, Log)> {
-    let path = folder.join("state");
+fn read_member(member_dir: &Path, integrity: DiskIntegrity) -> io::Result<(MemberKind, MemberLog)> {
+    let path = member_dir.join("state");
     let text = fs::read_to_string(&path)?;
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let number = |at: usize| words.get(at).and_then(|word| word.parse::<u64>().ok());
-    let kind = match words.first() {
-        Some(&"data") => Kind::Data,
-        Some(&"map") => Kind::Agreed,
-        Some(&"witness") => Kind::Witness,
-        _ => return Err(damaged(&path, "it does not say what the member is")),
+    let fields: Vec<&str> = text.split_whitespace().collect();
+    let number = |pos: usize| fields.get(pos).and_then(|field| field.parse::<u64>().ok());
+    let kind = match fields.first() {
+        Some(&"data") => MemberKind::Data,
+        Some(&"map") => MemberKind::Meta,
+        Some(&"witness") => MemberKind::Witness,
+        _ => return Err(corruption_error(&path, "invalid state file: unknown member kind")),
     };
-    let (Some(term), Some(vote), Some(was_lost)) = (number(1), number(2), number(3)) else {
-        return Err(damaged(&path, "term and vote are not there"));
+    let (Some(term), Some(vote), Some(lost_tail)) = (number(1), number(2), number(3)) else {
+        return Err(corruption_error(&path, "invalid state file: term or vote is missing"));
     };
-    let mut log = Log::default();
-    // What the map's group acknowledges is synced.
-    let syncs = kind == Kind::Agreed;
-    log.lost = was_lost != 0 || kept == Kept::Copy || (kept == Kept::Synced && !syncs);
-    (log.state.term, log.state.vote) = (term, vote);
-    let mut snapshot = read_snapshot(&folder.join("snapshot"))?;
-    if kind == Kind::Data && !snapshot.data.is_empty() {
-        // The node's folder may have another name by now.
-        snapshot.data = beside(folder, &snapshot.data).into_os_string().into_encoded_bytes().into();
+    let mut log = MemberLog::default();
+    // The metadata group fsyncs entries before it acknowledges them, so a power loss cannot lose any.
+    let always_syncs = kind == MemberKind::Meta;
+    log.lost_tail = lost_tail != 0
+        || integrity == DiskIntegrity::Copied
+        || (integrity == DiskIntegrity::PowerLoss && !always_syncs);
+    (log.hard_state.term, log.hard_state.vote) = (term, vote);
+    let mut snapshot = read_snapshot(&member_dir.join("snapshot"))?;
+    if kind == MemberKind::Data && !snapshot.data.is_empty() {
+        // The node directory may have been renamed since the snapshot was written.
+        snapshot.data =
+            resolve_rdb_path(member_dir, &snapshot.data).into_os_string().into_encoded_bytes().into();
     }
     log.snapshot = Arc::new(snapshot);
-    let pieces = pieces_of(folder)?;
-    log.base = pieces.first().map_or(log.snapshot.at, |piece| piece.behind);
-    for piece in &pieces {
-        if piece.behind.index > log.last().index.max(log.snapshot.at.index) {
-            log::error!(target: "aikv", "{}: entries before it are missing", piece.path.display());
-            log.lost = true;
-            store_state(folder, kind, (term, vote, true))?;
-            // Behind a gap nothing counts.
-            for beyond in pieces.iter().filter(|beyond| beyond.number >= piece.number) {
-                file::remove(&beyond.path)?;
+    let segments = list_segments(member_dir)?;
+    log.base = segments.first().map_or(log.snapshot.last_included, |segment| segment.prev);
+    for segment in &segments {
+        if segment.prev.index > log.last_id().index.max(log.snapshot.last_included.index) {
+            log::error!(target: "aikv", "Raft WAL has a gap before {}; discarding that segment and all later ones", segment.path.display());
+            log.lost_tail = true;
+            store_state(member_dir, kind, (term, vote, true))?;
+            // Entries after a gap are unusable.
+            for later in segments.iter().filter(|later| later.seq >= segment.seq) {
+                file::remove(&later.path)?;
             }
             break;
         }
-        if piece.behind.index > log.last().index {
-            // A snapshot took the place of what was before; a kill has left that behind.
-            log.install(Arc::clone(&log.snapshot));
-            log.base = piece.behind;
+        if segment.prev.index > log.last_id().index {
+            // An installed snapshot replaced the earlier segments, and a crash prevented their removal.
+            log.install_snapshot(Arc::clone(&log.snapshot));
+            log.base = segment.prev;
         }
-        let is_whole = read_piece(&piece.path, &mut log)?;
-        // Each start begins a new piece, and has noted what was cut off of those before.
-        log.lost |= !is_whole && !syncs && piece.number == pieces.last().map_or(0, |last| last.number);
+        let is_complete = replay_segment(&segment.path, &mut log)?;
+        // Only a truncated last segment is news. Every start opens a new segment, after it has persisted the
+        // lost-tail flag for any earlier truncation.
+        log.lost_tail |=
+            !is_complete && !always_syncs && segment.seq == segments.last().map_or(0, |last| last.seq);
     }
     log.recover(kind);
     Ok((kind, log))
 }
 
-/// The file with the data of a snapshot, by the name that it had when that was noted.
-fn beside(folder: &Path, data: &[u8]) -> PathBuf {
-    let path = path_of(data);
-    match (folder.parent(), path.file_name()) {
+/// Returns the current path of a snapshot's RDB file: the recorded file name, in the node directory.
+fn resolve_rdb_path(member_dir: &Path, data: &[u8]) -> PathBuf {
+    let path = snapshot_data_path(data);
+    match (member_dir.parent(), path.file_name()) {
         (Some(dir), Some(name)) => dir.join(name),
         _ => path,
     }
 }
 
-fn pieces_of(folder: &Path) -> io::Result<Vec<Piece>> {
-    let mut pieces = Vec::new();
-    for entry in fs::read_dir(folder)? {
+fn list_segments(member_dir: &Path) -> io::Result<Vec<Segment>> {
+    let mut segments = Vec::new();
+    for entry in fs::read_dir(member_dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let numbers =
             name.strip_prefix("log.").map(|rest| rest.split('.').map_while(|n| n.parse().ok()).collect());
-        if let Some([number, index, term]) = numbers.as_ref().map(|numbers: &Vec<u64>| &numbers[..]) {
-            pieces.push(Piece { number: *number, behind: Place { term: *term, index: *index }, path });
+        if let Some([seq, index, term]) = numbers.as_ref().map(|numbers: &Vec<u64>| &numbers[..]) {
+            segments.push(Segment { seq: *seq, prev: LogId { term: *term, index: *index }, path });
         }
     }
-    pieces.sort_by_key(|piece| piece.number);
-    Ok(pieces)
+    segments.sort_by_key(|segment| segment.seq);
+    Ok(segments)
 }
 
-fn read_snapshot(path: &Path) -> io::Result<Snapshot> {
+fn read_snapshot(path: &Path) -> io::Result<GroupSnapshot> {
     let bytes = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Snapshot::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(GroupSnapshot::default()),
         bytes => bytes?,
     };
-    let end = bytes.iter().position(|byte| *byte == b'\n').ok_or_else(|| damaged(path, "it is cut off"))?;
+    let end = bytes
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .ok_or_else(|| corruption_error(path, "snapshot file is truncated"))?;
     let (line, data) = (String::from_utf8_lossy(&bytes[..end]).into_owned(), &bytes[end + 1..]);
-    let words: Vec<&str> = line.split(' ').collect();
-    let ids = |word: &str| word.split(',').filter_map(|id| id.parse().ok()).collect::<Vec<u64>>();
-    let [index, term, voters, learners, outgoing, next, auto, crc] = words[..] else {
-        return Err(damaged(path, "its first line is damaged"));
+    let fields: Vec<&str> = line.split(' ').collect();
+    let ids = |field: &str| field.split(',').filter_map(|id| id.parse().ok()).collect::<Vec<u64>>();
+    let [index, term, voters, learners, outgoing, next, auto, crc] = fields[..] else {
+        return Err(corruption_error(path, "invalid snapshot header"));
     };
     if crc.parse() != Ok(crc64(data)) {
-        return Err(damaged(path, "its checksum is wrong"));
+        return Err(corruption_error(path, "snapshot checksum mismatch"));
     }
-    let at = Place { term: term.parse().unwrap_or(0), index: index.parse().unwrap_or(0) };
-    let members = ConfState {
+    let last_included = LogId { term: term.parse().unwrap_or(0), index: index.parse().unwrap_or(0) };
+    let conf_state = ConfState {
         voters: ids(voters),
         learners: ids(learners),
         voters_outgoing: ids(outgoing),
@@ -448,345 +490,369 @@ fn read_snapshot(path: &Path) -> io::Result<Snapshot> {
         auto_leave: auto == "1",
         ..ConfState::default()
     };
-    Ok(Snapshot { at, members, data: data.to_vec().into() })
+    Ok(GroupSnapshot { last_included, conf_state, data: data.to_vec().into() })
 }
 
-/// The bytes of a piece; a long one is not read into memory, but mapped: then true.
-fn bytes_of(path: &Path) -> io::Result<(Bytes, bool)> {
+/// Returns the contents of a segment, and true if the segment was large enough to be memory-mapped.
+fn load_segment_bytes(path: &Path) -> io::Result<(Bytes, bool)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
-    if length >= FILED_BYTES
-        && let Ok(all) = mapped::part(&file, 0, length)
+    if length >= OFFLOAD_BATCH_BYTES
+        && let Ok(mapping) = mapped::map_range(&file, 0, length)
     {
-        return Ok((all, true));
+        return Ok((mapping, true));
     }
     Ok((fs::read(path)?.into(), false))
 }
 
-/// Reads a piece up to its end, or to where it was cut off: then false.
-fn read_piece(path: &Path, log: &mut Log) -> io::Result<bool> {
-    let (bytes, is_mapped) = bytes_of(path)?;
+/// Replays a segment into `log`. Returns false if replay stopped early at a truncated or corrupt record.
+fn replay_segment(path: &Path, log: &mut MemberLog) -> io::Result<bool> {
+    let (bytes, is_mapped) = load_segment_bytes(path)?;
     let mut rest = &bytes[..];
-    while let Some((line, behind)) = rest.iter().position(|b| *b == b'\n').map(|end| rest.split_at(end + 1)) {
+    while let Some((line, body)) = rest.iter().position(|b| *b == b'\n').map(|end| rest.split_at(end + 1)) {
         let line = String::from_utf8_lossy(line);
-        let words: Vec<&str> = line.trim_end().trim_start_matches("#RAFT:").split(' ').collect();
-        let number = |at: usize| words.get(at).and_then(|word| word.parse::<u64>().ok());
+        let fields: Vec<&str> = line.trim_end().trim_start_matches("#RAFT:").split(' ').collect();
+        let number = |pos: usize| fields.get(pos).and_then(|field| field.parse::<u64>().ok());
         let (Some(commit), Some(index), Some(term), Some(length), Some(crc)) =
             (number(1), number(2), number(3), number(4), number(5))
         else {
             break;
         };
         let Some((data, after)) =
-            behind.split_at_checked(length as usize).filter(|(data, _)| crc64(data) == crc)
+            body.split_at_checked(length as usize).filter(|(data, _)| crc64(data) == crc)
         else {
             break;
         };
-        log.state.commit = log.state.commit.max(commit);
-        if words[0] != COMMIT {
+        log.hard_state.commit = log.hard_state.commit.max(commit);
+        if fields[0] != RECORD_COMMIT {
             let data: Bytes = if is_mapped { bytes.slice_ref(data) } else { data.to_vec().into() };
             let mut entry = Entry { index, term, data: data.clone(), ..Entry::default() };
-            if words[0] == MEMBERS {
+            if fields[0] == RECORD_CONF_CHANGE {
                 entry.set_entry_type(EntryType::EntryConfChangeV2);
             }
-            if index > log.last().index + 1 {
-                return Err(damaged(path, &format!("entry {index} follows {}", log.last().index)));
+            if index > log.last_id().index + 1 {
+                return Err(corruption_error(
+                    path,
+                    &format!("WAL entry {index} does not follow entry {}", log.last_id().index),
+                ));
             }
             if index == log.base.index {
-                // The piece began behind an entry that another one took the place of.
+                // This record overwrites the entry that the segment's file name refers to.
                 log.base.term = term;
             }
             log.append(&[entry]);
             if is_mapped {
-                log.take_from_file(vec![(Place { term, index }, data)]);
+                log.offload(vec![(LogId { term, index }, data)]);
             }
         }
         rest = after;
     }
     if !rest.is_empty() {
-        log::warn!(target: "aikv", "{}: the last {} bytes are cut off", path.display(), rest.len());
+        log::warn!(target: "aikv", "Raft WAL segment {}: ignoring {} truncated or corrupt bytes at the end", path.display(), rest.len());
     }
     Ok(rest.is_empty())
 }
 
 // ---- writing ----
 
-impl Files {
-    /// The files of a member, as they are or new. What was found is on disk before anything is said about it.
-    pub fn open(dir: &Path, group: u64, member: u64, kind: Kind, log: &Log) -> io::Result<Files> {
-        let folder = folder_of(dir, group, member);
-        fs::create_dir_all(&folder)?;
-        // A new member is there with its first write; of one that was cut short nothing counts.
-        let is_known = folder.join("state").exists();
-        if !is_known {
-            fs::remove_dir_all(&folder)?;
-            fs::create_dir(&folder)?;
+impl Wal {
+    /// Opens or creates the WAL of a member and starts a new segment. Existing segments are fsynced first, so
+    /// that the member never acknowledges recovered entries that are only in the page cache.
+    pub fn open(dir: &Path, group: u64, member: u64, kind: MemberKind, log: &MemberLog) -> io::Result<Wal> {
+        let member_dir = member_dir_path(dir, group, member);
+        fs::create_dir_all(&member_dir)?;
+        // A member exists once its first batch has written the state file. Discard any partial earlier
+        // attempt.
+        let has_state_file = member_dir.join("state").exists();
+        if !has_state_file {
+            fs::remove_dir_all(&member_dir)?;
+            fs::create_dir(&member_dir)?;
         }
-        let pieces = pieces_of(&folder)?;
-        for piece in &pieces {
-            file::fsync(&File::open(&piece.path)?)?;
+        let segments = list_segments(&member_dir)?;
+        for segment in &segments {
+            file::fsync(&File::open(&segment.path)?)?;
         }
-        let last = log.last();
-        let (state, commit) = ((log.state.term, log.state.vote, log.lost), log.state.commit);
-        if is_known {
-            // A piece that was cut off is not gone on with, and once there is another one that is forgotten.
-            store_state(&folder, kind, state)?;
+        let last = log.last_id();
+        let (state, commit) =
+            ((log.hard_state.term, log.hard_state.vote, log.lost_tail), log.hard_state.commit);
+        if has_state_file {
+            // Persist the lost-tail flag first: once a newer segment exists, replay no longer reports a
+            // truncation in the previous one.
+            store_state(&member_dir, kind, state)?;
         }
-        let (file, piece) = new_piece(&folder, &pieces, last)?;
-        let mut files = Files {
-            folder,
+        let (file, segment) = create_segment(&member_dir, &segments, last)?;
+        let mut wal = Wal {
+            member_dir,
             kind,
-            pieces,
+            segments,
             file: Arc::new(file),
             size: 0,
             last,
             commit,
             written_commit: 0,
             state,
-            is_known,
+            has_state_file,
             unsynced: false,
-            is_due: false,
-            unfiled: Vec::new(),
-            filed: Vec::new(),
-            torn: false,
+            needs_background_sync: false,
+            pending_offload: Vec::new(),
+            offloaded: Vec::new(),
+            has_torn_write: false,
         };
-        files.pieces.push(piece);
-        if log.snapshot.at.index > 0 && !files.folder.join("snapshot").exists() {
-            files.write_snapshot(&log.snapshot)?;
+        wal.segments.push(segment);
+        if log.snapshot.last_included.index > 0 && !wal.member_dir.join("snapshot").exists() {
+            wal.write_snapshot(&log.snapshot)?;
         }
-        file::fsync_dir(&files.folder)?;
-        if log.base == last && log.snapshot.at == last {
-            // A snapshot took the place of what was there, and a kill has left that behind.
-            files.keep_last_piece()?;
+        file::fsync_dir(&wal.member_dir)?;
+        if log.base == last && log.snapshot.last_included == last {
+            // Finish a snapshot installation that a crash may have interrupted.
+            wal.remove_old_segments()?;
         }
-        Ok(files)
+        Ok(wal)
     }
 
-    /// Does what a member wants written. Entries are on disk after the next [`Files::sync`], or at once if
-    /// the write says so.
-    pub fn write(&mut self, write: &Write) -> io::Result<()> {
-        if let Some(snapshot) = &write.install {
+    /// Writes a batch. Term, vote and snapshots are durable on return. Entries are durable on return if the
+    /// batch sets `must_sync`, and otherwise after the next [`Wal::sync`].
+    pub fn write(&mut self, batch: &WalBatch) -> io::Result<()> {
+        if let Some(snapshot) = &batch.install_snapshot {
             self.write_snapshot(snapshot)?;
-            self.begin_piece(snapshot.at)?;
-            self.keep_last_piece()?;
+            self.start_segment(snapshot.last_included)?;
+            self.remove_old_segments()?;
         }
-        if let Some(state) = &write.state {
+        if let Some(state) = &batch.hard_state {
             self.commit = state.commit;
         }
-        self.append(write)?;
-        if write.sync {
+        self.append(batch)?;
+        if batch.must_sync {
             self.sync();
         }
-        let (term, vote) = write.state.as_ref().map_or((self.state.0, self.state.1), |s| (s.term, s.vote));
-        let state = (term, vote, write.lost.unwrap_or(self.state.2));
-        if state != self.state || !self.is_known {
-            if (self.state.2 && !state.2) || !self.is_known {
+        let (term, vote) =
+            batch.hard_state.as_ref().map_or((self.state.0, self.state.1), |s| (s.term, s.vote));
+        let state = (term, vote, batch.lost_tail.unwrap_or(self.state.2));
+        if state != self.state || !self.has_state_file {
+            if (self.state.2 && !state.2) || !self.has_state_file {
                 self.sync();
             }
             self.write_state(state)?;
-            (self.state, self.is_known) = (state, true);
+            (self.state, self.has_state_file) = (state, true);
         }
-        if let Some(snapshot) = &write.snapshot {
+        if let Some(snapshot) = &batch.snapshot {
             self.sync();
             self.write_snapshot(snapshot)?;
-            self.begin_piece(self.last)?;
-            self.drop_pieces(write.forget)?;
+            self.start_segment(self.last)?;
+            self.remove_compacted_segments(batch.compact_index)?;
         }
         Ok(())
     }
 
-    fn append(&mut self, write: &Write) -> io::Result<()> {
+    fn append(&mut self, batch: &WalBatch) -> io::Result<()> {
         let (mut lines, commit) = (Vec::new(), self.commit);
         let mut line = |kind: &str, index: u64, term: u64, data| {
             let (length, crc) = (<[u8]>::len(data), crc64(data));
             lines.push((format!("#RAFT:{kind} {commit} {index} {term} {length} {crc}\r\n"), data));
         };
-        for entry in &write.entries {
+        for entry in &batch.entries {
             let is_normal = entry.get_entry_type() == EntryType::EntryNormal;
-            line(if is_normal { NORMAL } else { MEMBERS }, entry.index, entry.term, &entry.data);
+            line(
+                if is_normal { RECORD_NORMAL } else { RECORD_CONF_CHANGE },
+                entry.index,
+                entry.term,
+                &entry.data,
+            );
         }
-        if write.entries.is_empty() && write.sync && commit > self.written_commit {
-            line(COMMIT, commit, 0, &[]);
+        if batch.entries.is_empty() && batch.must_sync && commit > self.written_commit {
+            line(RECORD_COMMIT, commit, 0, &[]);
         }
         if lines.is_empty() {
             return Ok(());
         }
-        self.cut_torn()?;
+        self.truncate_torn_write()?;
         let parts = lines.iter().flat_map(|(head, data)| [head.as_bytes(), data]);
         let mut slices: Vec<IoSlice<'_>> = parts.map(IoSlice::new).collect();
-        let (written, result) = file::append_all(&self.file, self.size, &mut slices);
+        let (written, result) = file::append_vectored(&self.file, self.size, &mut slices);
         if let Err(error) = result {
-            self.torn |= written > 0;
-            self.cut_torn()?;
+            self.has_torn_write |= written > 0;
+            self.truncate_torn_write()?;
             return Err(error);
         }
-        let mut at = self.size;
-        for ((head, data), entry) in lines.iter().zip(&write.entries) {
-            at += head.len() as u64;
-            self.unfiled.push((Place { term: entry.term, index: entry.index }, at, data.len()));
-            at += data.len() as u64;
+        let mut offset = self.size;
+        for ((head, data), entry) in lines.iter().zip(&batch.entries) {
+            offset += head.len() as u64;
+            self.pending_offload.push((LogId { term: entry.term, index: entry.index }, offset, data.len()));
+            offset += data.len() as u64;
         }
         self.size += written as u64;
-        (self.written_commit, self.unsynced, self.is_due) = (commit, true, true);
-        if let Some(entry) = write.entries.last() {
-            self.last = Place { term: entry.term, index: entry.index };
+        (self.written_commit, self.unsynced, self.needs_background_sync) = (commit, true, true);
+        if let Some(entry) = batch.entries.last() {
+            self.last = LogId { term: entry.term, index: entry.index };
         }
         Ok(())
     }
 
-    /// Removes what a failed write has left: it would be taken for damage, and what follows is not where it
-    /// is looked for.
-    fn cut_torn(&mut self) -> io::Result<()> {
-        if self.torn {
+    /// Truncates the bytes that a failed write left. Replay would stop at them, and the recorded offsets of
+    /// later entries would be wrong.
+    fn truncate_torn_write(&mut self) -> io::Result<()> {
+        if self.has_torn_write {
             file::truncate(&self.file, self.size)?;
-            self.torn = false;
+            self.has_torn_write = false;
         }
         Ok(())
     }
 
-    /// The data of entries that were written, as the file has them: once there are many, memory need not hold
-    /// them as well.
-    pub fn filed(&mut self) -> Vec<(Place, Bytes)> {
-        self.look_into_file(FILED_BYTES);
-        std::mem::take(&mut self.filed)
+    /// Returns memory-mapped payloads of written entries, for `MemberLog::offload`. The result is empty until
+    /// enough bytes have accumulated.
+    pub fn take_offloaded(&mut self) -> Vec<(LogId, Bytes)> {
+        self.map_pending_payloads(OFFLOAD_BATCH_BYTES);
+        std::mem::take(&mut self.offloaded)
     }
 
-    /// Notes where the file has the entries that are still in memory, if they are so long together.
-    fn look_into_file(&mut self, least: u64) {
-        let Some((_, from, _)) = self.unfiled.first().copied() else { return };
-        if self.size < from + least {
+    /// Maps the payloads in `pending_offload` if they span at least `min_bytes` of the active segment.
+    fn map_pending_payloads(&mut self, min_bytes: u64) {
+        let Some((_, from, _)) = self.pending_offload.first().copied() else { return };
+        if self.size < from + min_bytes {
             return;
         }
-        let unfiled = std::mem::take(&mut self.unfiled);
-        // Where a file system cannot do that, they stay in memory.
-        let Ok(part) = mapped::part(&self.file, from, self.size) else { return };
-        let data = |at: u64, length: usize| part.slice((at - from) as usize..(at - from) as usize + length);
-        self.filed.extend(unfiled.into_iter().map(|(place, at, length)| (place, data(at, length))));
+        let pending_offload = std::mem::take(&mut self.pending_offload);
+        // If the file system does not support mmap, the payloads stay on the heap.
+        let Ok(mapping) = mapped::map_range(&self.file, from, self.size) else { return };
+        let data = |offset: u64, length: usize| {
+            mapping.slice((offset - from) as usize..(offset - from) as usize + length)
+        };
+        self.offloaded.extend(
+            pending_offload.into_iter().map(|(log_id, offset, length)| (log_id, data(offset, length))),
+        );
     }
 
-    /// Brings what was written to disk; see [`sync_or_end`].
+    /// Fsyncs the active segment if it has unsynced data. Exits the process on failure; see [`sync_or_exit`].
     pub fn sync(&mut self) {
         if self.unsynced {
-            sync_or_end(&self.file, self.folder.parent().unwrap_or(&self.folder));
-            (self.unsynced, self.is_due) = (false, false);
+            sync_or_exit(&self.file, self.member_dir.parent().unwrap_or(&self.member_dir));
+            (self.unsynced, self.needs_background_sync) = (false, false);
         }
     }
 
-    /// The file, if something was written since it was last handed over: to be synced by somebody else, which
-    /// [`Files::sync`] does not rely on.
-    pub fn due(&self) -> Option<Arc<File>> {
-        self.is_due.then(|| Arc::clone(&self.file))
+    /// Returns the active segment if it needs a background fsync. [`Wal::sync`] does not rely on that fsync.
+    pub fn file_to_sync(&self) -> Option<Arc<File>> {
+        self.needs_background_sync.then(|| Arc::clone(&self.file))
     }
 
-    /// Somebody else syncs what was written so far.
-    pub fn hand_over(&mut self) {
-        self.is_due = false;
+    /// Records that the data written so far was submitted for a background fsync.
+    pub fn mark_sync_submitted(&mut self) {
+        self.needs_background_sync = false;
     }
 
     fn write_state(&self, state: (u64, u64, bool)) -> io::Result<()> {
-        store_state(&self.folder, self.kind, state)
+        store_state(&self.member_dir, self.kind, state)
     }
 
-    /// What was there before it is not part of this log.
-    fn keep_last_piece(&mut self) -> io::Result<()> {
-        let old = self.pieces.len() - 1;
-        self.pieces.drain(..old).try_for_each(|old| file::remove(&old.path))
+    /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
+    fn remove_old_segments(&mut self) -> io::Result<()> {
+        let old = self.segments.len() - 1;
+        self.segments.drain(..old).try_for_each(|old| file::remove(&old.path))
     }
 
-    fn write_snapshot(&self, snapshot: &Snapshot) -> io::Result<()> {
+    fn write_snapshot(&self, snapshot: &GroupSnapshot) -> io::Result<()> {
         let ids = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
-        let Snapshot { at, members, data } = snapshot;
+        let GroupSnapshot { last_included, conf_state, data } = snapshot;
         let mut bytes = Vec::new();
         writeln!(
             bytes,
             "{} {} {} {} {} {} {} {}",
-            at.index,
-            at.term,
-            ids(&members.voters),
-            ids(&members.learners),
-            ids(&members.voters_outgoing),
-            ids(&members.learners_next),
-            u8::from(members.auto_leave),
+            last_included.index,
+            last_included.term,
+            ids(&conf_state.voters),
+            ids(&conf_state.learners),
+            ids(&conf_state.voters_outgoing),
+            ids(&conf_state.learners_next),
+            u8::from(conf_state.auto_leave),
             crc64(data)
         )?;
         bytes.extend_from_slice(data);
-        let path = self.folder.join("snapshot");
+        let path = self.member_dir.join("snapshot");
         let old = read_snapshot(&path).unwrap_or_default();
         file::write_atomically(&path, &bytes)?;
-        if self.kind == Kind::Data && old.data != snapshot.data && !old.data.is_empty() {
-            // It names a file that nobody needs any more.
-            remove_data(&beside(&self.folder, &old.data));
+        if self.kind == MemberKind::Data && old.data != snapshot.data && !old.data.is_empty() {
+            // The previous snapshot's RDB file is no longer referenced.
+            remove_rdb_file(&resolve_rdb_path(&self.member_dir, &old.data));
         }
         Ok(())
     }
 
-    /// What comes next begins a new piece.
-    fn begin_piece(&mut self, behind: Place) -> io::Result<()> {
-        let (file, piece) = new_piece(&self.folder, &self.pieces, behind)?;
-        file::fsync_dir(&self.folder)?;
-        self.look_into_file(FILED_BYTES / 8);
-        self.unfiled.clear();
-        (self.file, self.size, self.last, self.written_commit) = (Arc::new(file), 0, behind, 0);
-        self.torn = false;
-        self.pieces.push(piece);
+    /// Starts a new segment whose first entry follows `prev`.
+    fn start_segment(&mut self, prev: LogId) -> io::Result<()> {
+        let (file, segment) = create_segment(&self.member_dir, &self.segments, prev)?;
+        file::fsync_dir(&self.member_dir)?;
+        self.map_pending_payloads(OFFLOAD_BATCH_BYTES / 8);
+        self.pending_offload.clear();
+        (self.file, self.size, self.last, self.written_commit) = (Arc::new(file), 0, prev, 0);
+        self.has_torn_write = false;
+        self.segments.push(segment);
         Ok(())
     }
 
-    /// Removes pieces whose entries are all forgotten.
-    fn drop_pieces(&mut self, upto: u64) -> io::Result<()> {
-        while self.pieces.len() > 1 && self.pieces[1].behind.index <= upto {
-            file::remove(&self.pieces.remove(0).path)?;
+    /// Deletes the segments that contain no entry after `compact_index`.
+    fn remove_compacted_segments(&mut self, compact_index: u64) -> io::Result<()> {
+        while self.segments.len() > 1 && self.segments[1].prev.index <= compact_index {
+            file::remove(&self.segments.remove(0).path)?;
         }
         Ok(())
     }
 }
 
-/// Brings a log of the node in this folder to disk. If that fails the process ends: the system tells of it
-/// once and may then forget what it could not write, so that another try would prove nothing. The other nodes
-/// go on, and it fetches what it may lack when it starts again.
-pub fn sync_or_end(log: &File, dir: &Path) {
-    if let Err(error) = file::fdatasync(log) {
-        if let Err(error) = note_loss(dir) {
-            log::error!(target: "aikv", "Noting that in {}: {error}", dir.join("node").display());
+/// Fsyncs a WAL segment of the node in `dir`, and exits the process if that fails.
+///
+/// The kernel reports a writeback error only once and may then drop the dirty pages, so a successful retry
+/// would prove nothing. The other nodes continue, and this node recovers the missing entries from them after
+/// a restart.
+pub fn sync_or_exit(segment: &File, dir: &Path) {
+    if let Err(error) = file::fdatasync(segment) {
+        if let Err(error) = mark_possible_loss(dir) {
+            log::error!(target: "aikv", "Failed to record the fsync failure in {}: {error}", dir.join("node").display());
         }
         log::error!(
             target: "aikv",
-            "Syncing the log of a shard: {error}. This node ends: what its disk has is not known"
+            "Failed to fsync the Raft WAL: {error}. Exiting because the on-disk state is unknown"
         );
         std::process::exit(1);
     }
 }
 
-/// Notes that what was not synced may be missing.
-fn note_loss(dir: &Path) -> io::Result<()> {
+/// Marks the node file so that the next start assumes that unsynced data was lost.
+fn mark_possible_loss(dir: &Path) -> io::Result<()> {
     let path = dir.join("node");
     let text = fs::read_to_string(&path)?;
-    let words: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
-    let [name, key, boot, ..] = words[..] else { return Err(damaged(&path, "it is not as it was")) };
-    write_node(dir, [name, key, boot, LOST])
+    let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
+    let [node_id, cluster_secret, incarnation, ..] = fields[..] else {
+        return Err(corruption_error(&path, "invalid node file"));
+    };
+    write_node_file(dir, [node_id, cluster_secret, incarnation, LOST_MARKER])
 }
 
-/// Name, key, number of the start, start of the machine; behind them what a copy does not have: the number of
-/// the folder and the birth of this file.
-fn write_node(dir: &Path, words: [&str; 4]) -> io::Result<()> {
+/// Atomically writes the node file. `fields` are the node ID, cluster secret, incarnation and boot ID. The
+/// inode of the directory and the birth time of the file are appended in order to detect copies.
+fn write_node_file(dir: &Path, fields: [&str; 4]) -> io::Result<()> {
     let inode = inode_of(dir)?;
-    file::replace(&dir.join("node"), |node| {
-        // The key is a secret.
+    file::replace_atomically(&dir.join("node"), |node| {
+        // The file contains the cluster secret.
         node.set_permissions(Permissions::from_mode(0o600))?;
-        let line = format!("{} {inode} {}\n", words.join(" "), file::birth_ns(node)?);
+        let line = format!("{} {inode} {}\n", fields.join(" "), file::creation_time_ns(node)?);
         file::append(node, 0, line.as_bytes()).1
     })
 }
 
-/// Notes term, vote, and whether the log lacks what was acknowledged.
-fn store_state(folder: &Path, kind: Kind, (term, vote, lost): (u64, u64, bool)) -> io::Result<()> {
-    let text = format!("{} {term} {vote} {}\n", kind_name(kind), u8::from(lost));
-    file::write_atomically(&folder.join("state"), text.as_bytes())
+/// Atomically writes a member's state file: kind, term, vote and lost-tail flag.
+fn store_state(
+    member_dir: &Path,
+    kind: MemberKind,
+    (term, vote, lost_tail): (u64, u64, bool),
+) -> io::Result<()> {
+    let text = format!("{} {term} {vote} {}\n", kind_name(kind), u8::from(lost_tail));
+    file::write_atomically(&member_dir.join("state"), text.as_bytes())
 }
 
-fn new_piece(folder: &Path, others: &[Piece], behind: Place) -> io::Result<(File, Piece)> {
-    let number = others.last().map_or(1, |piece| piece.number + 1);
-    let path = folder.join(format!("log.{number}.{}.{}", behind.index, behind.term));
-    Ok((file::open_append(&path)?, Piece { number, behind, path }))
+fn create_segment(member_dir: &Path, existing: &[Segment], prev: LogId) -> io::Result<(File, Segment)> {
+    let seq = existing.last().map_or(1, |segment| segment.seq + 1);
+    let path = member_dir.join(format!("log.{seq}.{}.{}", prev.index, prev.term));
+    Ok((file::open_append(&path)?, Segment { seq, prev, path }))
 }
 
 #[cfg(test)]
@@ -794,192 +860,201 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_lost_stays_lost_until_it_is_noted() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let open = || Identity::open(dir.path(), 0, || ("name".into(), "key".into())).expect("a node");
-        let (mut identity, kept) = open();
-        assert_eq!((kept, open().1), (Kept::All, Kept::All));
-        identity.machine = "earlier".into();
-        identity.write(dir.path()).expect("it is written");
-        assert_eq!(open().1, Kept::Synced);
-        // The process ended before its members had noted it.
-        let (identity, kept) = open();
-        assert_eq!(kept, Kept::Synced);
-        identity.write(dir.path()).expect("it is written");
-        assert_eq!(open().1, Kept::All);
-        // A sync has failed.
-        note_loss(dir.path()).expect("it is noted");
-        assert_eq!(open().1, Kept::Synced);
+    fn power_loss_marker_persists_until_node_file_is_rewritten() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let open =
+            || NodeIdentity::open(dir.path(), 0, || ("name".into(), "key".into())).expect("open node file");
+        let (mut identity, integrity) = open();
+        assert_eq!((integrity, open().1), (DiskIntegrity::Intact, DiskIntegrity::Intact));
+        identity.boot_id = "earlier".into();
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::PowerLoss);
+        // The previous process exited before its members had persisted the loss.
+        let (identity, integrity) = open();
+        assert_eq!(integrity, DiskIntegrity::PowerLoss);
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::Intact);
+        // Simulate a failed fsync.
+        mark_possible_loss(dir.path()).expect("mark node file");
+        assert_eq!(open().1, DiskIntegrity::PowerLoss);
     }
 
-    /// Restored over what is there, the folder is the same one.
+    /// Restoring in place keeps the directory's inode, so only the birth time reveals the copy.
     #[test]
-    fn a_node_that_comes_from_a_backup_is_a_copy() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn restored_node_file_is_detected_as_copy() {
+        let dir = tempfile::tempdir().expect("temp dir");
         let open = |wall_ms: i64| {
             let new = || ("name".into(), "key".into());
-            let (identity, kept) = Identity::open(dir.path(), wall_ms, new).expect("a node");
-            (identity.boot, kept)
+            let (identity, integrity) = NodeIdentity::open(dir.path(), wall_ms, new).expect("open node file");
+            (identity.incarnation, integrity)
         };
         let node = dir.path().join("node");
-        assert_eq!(open(1000), (1, Kept::All));
-        let backup = fs::read(&node).expect("it is there");
-        assert_eq!((open(2000), open(2000)), ((2000, Kept::All), (2001, Kept::All)));
-        fs::write(&node, &backup).expect("it is restored");
-        // It has a new number all the same: the others have heard the old ones.
-        assert_eq!((open(3000), open(0)), ((3000, Kept::Copy), (3001, Kept::Copy)));
-        // An older version has written it.
-        let words = String::from_utf8(backup).expect("text");
-        let old = words.trim_end().rsplit_once(' ').expect("words").0;
-        fs::write(&node, format!("{old}\n")).expect("it is written");
-        assert_eq!(open(0), (2, Kept::All));
+        assert_eq!(open(1000), (1, DiskIntegrity::Intact));
+        let backup = fs::read(&node).expect("read file");
+        assert_eq!((open(2000), open(2000)), ((2000, DiskIntegrity::Intact), (2001, DiskIntegrity::Intact)));
+        fs::write(&node, &backup).expect("restore backup");
+        // The incarnation must still increase, because other nodes have seen the earlier ones.
+        assert_eq!((open(3000), open(0)), ((3000, DiskIntegrity::Copied), (3001, DiskIntegrity::Copied)));
+        // A node file from an older version has no birth time.
+        let text = String::from_utf8(backup).expect("text");
+        let old = text.trim_end().rsplit_once(' ').expect("last field").0;
+        fs::write(&node, format!("{old}\n")).expect("write");
+        assert_eq!(open(0), (2, DiskIntegrity::Intact));
     }
 
     #[test]
-    fn the_data_of_a_member_go_with_the_last_one_who_has_them() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn shared_rdb_file_is_removed_with_last_member() {
+        let dir = tempfile::tempdir().expect("temp dir");
         let file = dir.path().join("saved.rdb");
-        fs::write(&file, "data").expect("it is written");
+        fs::write(&file, "data").expect("write");
         let data = file.as_os_str().as_encoded_bytes().to_vec().into();
-        let mut log = Log::first(&[1]);
-        log.snapshot = Arc::new(Snapshot { data, ..(*log.snapshot).clone() });
+        let mut log = MemberLog::bootstrap(&[1]);
+        log.snapshot = Arc::new(GroupSnapshot { data, ..(*log.snapshot).clone() });
         for member in [1, 2] {
-            Files::open(dir.path(), 7, member, Kind::Data, &log).expect("files");
+            Wal::open(dir.path(), 7, member, MemberKind::Data, &log).expect("open WAL");
         }
-        let is_there_after = |member| {
-            remove(dir.path(), 7, member).expect("it is removed");
+        let exists_after_removing = |member| {
+            remove_member_files(dir.path(), 7, member).expect("remove member");
             file.exists()
         };
-        assert_eq!((is_there_after(1), is_there_after(2)), (true, false));
+        assert_eq!((exists_after_removing(1), exists_after_removing(2)), (true, false));
     }
 
-    fn entries(range: std::ops::Range<u64>) -> Write {
+    fn entries(range: std::ops::Range<u64>) -> WalBatch {
         let entries = range.map(|index| Entry { index, term: 1, ..Entry::default() }).collect();
-        Write { entries, ..Write::default() }
+        WalBatch { entries, ..WalBatch::default() }
     }
 
     #[test]
-    fn a_kill_may_leave_what_a_snapshot_took_the_place_of() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut files = Files::open(dir.path(), 1, 1, Kind::Witness, &Log::first(&[1])).expect("files");
-        files.write(&entries(2..50)).expect("it is written");
-        let old = files.pieces.last().expect("a piece").path.clone();
-        let bytes = fs::read(&old).expect("it is there");
-        let at = Place { term: 1, index: 1000 };
-        let snapshot = Some(Arc::new(Snapshot { at, ..(*Log::first(&[1]).snapshot).clone() }));
-        files.write(&Write { install: snapshot, ..Write::default() }).expect("it is written");
-        fs::write(&old, bytes).expect("it is as the kill left it");
-        files.write(&entries(1001..1003)).expect("it is written");
-        let log = find(dir.path(), Kept::All).expect("it can be read").remove(0).log;
-        assert_eq!((log.base, log.last().index, log.lost), (at, 1002, false));
-        // Of what is cut off something may have counted.
-        let last = files.pieces.last().expect("a piece").path.clone();
-        let bytes = fs::read(&last).expect("it is there");
-        fs::write(&last, &bytes[..bytes.len() - 3]).expect("it is cut");
-        let log = find(dir.path(), Kept::All).expect("it can be read").remove(0).log;
-        assert_eq!((log.last().index, log.lost), (1001, true));
-        // That is noted, and made good later: it is not found again at each start.
-        let mut files = Files::open(dir.path(), 1, 1, Kind::Witness, &log).expect("files");
-        files.write(&entries(1002..1003)).expect("it is written");
-        files.write(&Write { lost: Some(false), ..Write::default() }).expect("it is written");
-        let log = find(dir.path(), Kept::All).expect("it can be read").remove(0).log;
-        assert_eq!((log.last().index, log.lost), (1002, false));
+    fn replay_skips_superseded_segment_and_flags_truncated_tail() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut wal =
+            Wal::open(dir.path(), 1, 1, MemberKind::Witness, &MemberLog::bootstrap(&[1])).expect("open WAL");
+        wal.write(&entries(2..50)).expect("write");
+        let old = wal.segments.last().expect("active segment").path.clone();
+        let bytes = fs::read(&old).expect("read file");
+        let last_included = LogId { term: 1, index: 1000 };
+        let snapshot =
+            Some(Arc::new(GroupSnapshot { last_included, ..(*MemberLog::bootstrap(&[1]).snapshot).clone() }));
+        wal.write(&WalBatch { install_snapshot: snapshot, ..WalBatch::default() }).expect("write");
+        fs::write(&old, bytes).expect("restore old segment");
+        wal.write(&entries(1001..1003)).expect("write");
+        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((log.base, log.last_id().index, log.lost_tail), (last_included, 1002, false));
+        // The truncated record may have been acknowledged.
+        let last = wal.segments.last().expect("active segment").path.clone();
+        let bytes = fs::read(&last).expect("read file");
+        fs::write(&last, &bytes[..bytes.len() - 3]).expect("truncate segment");
+        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((log.last_id().index, log.lost_tail), (1001, true));
+        // Once the member has recovered, the old truncation must not set the flag again.
+        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Witness, &log).expect("open WAL");
+        wal.write(&entries(1002..1003)).expect("write");
+        wal.write(&WalBatch { lost_tail: Some(false), ..WalBatch::default() }).expect("write");
+        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((log.last_id().index, log.lost_tail), (1002, false));
     }
 
-    /// A new leader may shorten a log to before the place behind which its last piece began.
+    /// A new leader may truncate the log to an index before the start of the last segment.
     #[test]
-    fn a_log_that_became_shorter_is_found_as_it_was() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let again = |log: &Log| Files::open(dir.path(), 1, 1, Kind::Data, log).expect("files");
-        let read = || find(dir.path(), Kept::All).expect("it can be read").remove(0).log;
-        again(&Log::first(&[1])).write(&entries(2..101)).expect("it is written");
+    fn replay_restores_log_truncated_across_segments() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let reopen = |log: &MemberLog| Wal::open(dir.path(), 1, 1, MemberKind::Data, log).expect("open WAL");
+        let read = || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        reopen(&MemberLog::bootstrap(&[1])).write(&entries(2..101)).expect("write");
         let later = |range: std::ops::Range<u64>| {
             let entries = range.map(|index| Entry { index, term: 2, ..Entry::default() }).collect();
-            Write { entries, ..Write::default() }
+            WalBatch { entries, ..WalBatch::default() }
         };
-        again(&read()).write(&later(90..96)).expect("it is written");
-        again(&read()).write(&later(96..97)).expect("it is written");
+        reopen(&read()).write(&later(90..96)).expect("write");
+        reopen(&read()).write(&later(96..97)).expect("write");
         let log = read();
         assert_eq!(
-            (log.last(), log.term_of(89), log.term_of(90)),
-            (Place { term: 2, index: 96 }, Some(1), Some(2))
+            (log.last_id(), log.term_of(89), log.term_of(90)),
+            (LogId { term: 2, index: 96 }, Some(1), Some(2))
         );
-        // Then the first piece goes, and with it the entry behind which the next one began.
-        let mut files = again(&log);
-        files.write(&later(97..151)).expect("it is written");
-        let at = Place { term: 2, index: 150 };
-        let snapshot = Some(Arc::new(Snapshot { at, ..(*log.snapshot).clone() }));
-        files.write(&Write { snapshot, forget: 120, ..Write::default() }).expect("it is written");
+        // Compaction deletes the first segment, and with it the entry that the second segment follows.
+        let mut wal = reopen(&log);
+        wal.write(&later(97..151)).expect("write");
+        let last_included = LogId { term: 2, index: 150 };
+        let snapshot = Some(Arc::new(GroupSnapshot { last_included, ..(*log.snapshot).clone() }));
+        wal.write(&WalBatch { snapshot, compact_index: 120, ..WalBatch::default() }).expect("write");
         let log = read();
-        assert_eq!((log.base.term, log.last()), (2, at));
+        assert_eq!((log.base.term, log.last_id()), (2, last_included));
     }
 
     #[test]
-    fn memory_need_not_hold_what_files_have() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut log = Log::first(&[1]);
-        let mut files = Files::open(dir.path(), 1, 1, Kind::Data, &log).expect("files");
+    fn offloaded_entries_use_no_heap_and_stay_readable() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut log = MemberLog::bootstrap(&[1]);
+        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &log).expect("open WAL");
         let data = |index: u64| Bytes::from(vec![index as u8; 1000]);
         let write = |range: std::ops::Range<u64>, term: u64| {
             let entry = |index| Entry { index, term, data: data(index), ..Entry::default() };
-            Write { entries: range.map(entry).collect(), ..Write::default() }
+            WalBatch { entries: range.map(entry).collect(), ..WalBatch::default() }
         };
-        let mut filed = Vec::new();
+        let mut offloaded = Vec::new();
         for first in (2..20_002).step_by(100) {
             let write = write(first..first + 100, 1);
-            log.take(&write);
-            files.write(&write).expect("it is written");
-            filed.extend(files.filed());
+            log.apply_batch(&write);
+            wal.write(&write).expect("write");
+            offloaded.extend(wal.take_offloaded());
         }
-        // What is left of a piece goes when the next one begins.
-        files.begin_piece(log.last()).expect("there is room");
-        filed.extend(files.filed());
-        assert_eq!(filed.last().map(|(place, _)| *place), Some(log.last()));
-        let all = log.bytes();
-        // Another leader has replaced some of them meanwhile.
-        log.take(&write(10_000..20_002, 2));
-        log.take_from_file(filed);
-        assert!(all > 20_000_000 && log.bytes() < 13_000_000, "{} of {all}", log.bytes());
-        let found = find(dir.path(), Kept::All).expect("it can be read").remove(0).log;
-        assert!(found.bytes() < 5_000_000 && found.entry(20_001).is_some_and(|e| e.data == data(20_001)));
-        // What was removed can be read all the same.
-        remove(dir.path(), 1, 1).expect("it is removed");
+        // Starting a new segment offloads the rest of the previous one.
+        wal.start_segment(log.last_id()).expect("write");
+        offloaded.extend(wal.take_offloaded());
+        assert_eq!(offloaded.last().map(|(log_id, _)| *log_id), Some(log.last_id()));
+        let all = log.heap_bytes();
+        // A new leader overwrites some of the entries before they are offloaded.
+        log.apply_batch(&write(10_000..20_002, 2));
+        log.offload(offloaded);
+        assert!(all > 20_000_000 && log.heap_bytes() < 13_000_000, "{} of {all}", log.heap_bytes());
+        let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert!(
+            reloaded.heap_bytes() < 5_000_000
+                && reloaded.entry(20_001).is_some_and(|e| e.data == data(20_001))
+        );
+        // The mappings stay readable after the files are deleted.
+        remove_member_files(dir.path(), 1, 1).expect("remove member");
         assert!((2..20_002).all(|index| log.entry(index).is_some_and(|entry| entry.data == data(index))));
     }
 
-    /// A full disk may not even let a file be cut.
+    /// On a full disk, even the truncation after a failed write can fail.
     #[test]
-    fn what_a_failed_write_has_left_is_cut_off_later() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut files = Files::open(dir.path(), 1, 1, Kind::Data, &Log::first(&[1])).expect("files");
+    fn torn_write_is_truncated_before_next_append() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut wal =
+            Wal::open(dir.path(), 1, 1, MemberKind::Data, &MemberLog::bootstrap(&[1])).expect("open WAL");
         let entry = |index| Entry { index, term: 1, data: vec![index as u8; 9].into(), ..Entry::default() };
-        let write = |index| Write { entries: vec![entry(index)], ..Write::default() };
-        files.write(&write(2)).expect("it is written");
-        (&*files.file).write_all(b"#RAFT:did").expect("there is room");
-        files.torn = true;
-        files.write(&write(3)).expect("it is written");
-        let found = find(dir.path(), Kept::All).expect("it can be read").remove(0).log;
-        assert_eq!((found.last().index, found.lost), (3, false));
+        let write = |index| WalBatch { entries: vec![entry(index)], ..WalBatch::default() };
+        wal.write(&write(2)).expect("write");
+        (&*wal.file).write_all(b"#RAFT:did").expect("write");
+        wal.has_torn_write = true;
+        wal.write(&write(3)).expect("write");
+        let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((reloaded.last_id().index, reloaded.lost_tail), (3, false));
     }
 
-    /// The snapshot is there, and a kill came before the first piece behind it.
+    /// The crash happens after the snapshot file is written and before the next segment is created.
     #[test]
-    fn a_kill_may_come_amid_the_installation_of_a_snapshot() {
-        // The old log is shorter than the snapshot, or goes on behind it in another way.
+    fn crash_during_snapshot_install_is_completed_on_open() {
+        // The old log either ends before the snapshot or conflicts with it.
         for old in [50, 2000] {
-            let dir = tempfile::tempdir().expect("a folder");
-            let first = Log::first(&[1]);
-            let mut files = Files::open(dir.path(), 1, 1, Kind::Data, &first).expect("files");
-            files.write(&entries(2..old)).expect("it is written");
-            let at = Place { term: 2, index: 1000 };
-            files.write_snapshot(&Snapshot { at, ..(*first.snapshot).clone() }).expect("it is written");
-            drop(files);
-            let read = || find(dir.path(), Kept::All).expect("it can be read").remove(0).log;
-            let mut files = Files::open(dir.path(), 1, 1, Kind::Data, &read()).expect("files");
+            let dir = tempfile::tempdir().expect("temp dir");
+            let first = MemberLog::bootstrap(&[1]);
+            let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &first).expect("open WAL");
+            wal.write(&entries(2..old)).expect("write");
+            let last_included = LogId { term: 2, index: 1000 };
+            wal.write_snapshot(&GroupSnapshot { last_included: last_included, ..(*first.snapshot).clone() })
+                .expect("write");
+            drop(wal);
+            let read =
+                || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+            let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &read()).expect("open WAL");
             let entry = Entry { index: 1001, term: 2, ..Entry::default() };
-            files.write(&Write { entries: vec![entry], ..Write::default() }).expect("it is written");
+            wal.write(&WalBatch { entries: vec![entry], ..WalBatch::default() }).expect("write");
             let log = read();
-            assert_eq!((log.base, log.last()), (at, Place { term: 2, index: 1001 }), "{old}");
+            assert_eq!((log.base, log.last_id()), (last_included, LogId { term: 2, index: 1001 }), "{old}");
         }
     }
 }

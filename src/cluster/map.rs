@@ -1,562 +1,618 @@
-//! The map of the cluster: its nodes, which of them make up a shard, and which shard has which slots. All
-//! nodes have the same one, made of the same [`Change`]s in the same order; whoever applies one gets the same
-//! answer. Knows no connection and no key.
+//! The cluster topology: nodes, shards and slot ownership.
+//!
+//! [`Topology`] is the state machine of the metadata Raft group. Every node applies the same
+//! [`TopologyChange`]s in the same order, so applying a change must be deterministic, including its error.
 
-use super::transfer::{Hand, Transfer};
+use super::transfer::{Cutover, SlotMigration};
 use crate::util::crc::SLOTS;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most nodes that vote on changes of the map.
-const VOTERS_MAX: usize = 5;
-/// Names of nodes that were taken out, kept so that they can be taken out twice.
-const FORGOTTEN_MAX: usize = 100;
+/// Maximum number of voters in the metadata group. All other nodes are learners.
+const MAX_META_VOTERS: usize = 5;
+/// Number of forgotten node IDs to remember, so that repeating `CLUSTER FORGET` succeeds.
+const MAX_FORGOTTEN_NODES: usize = 100;
 
-/// The name of a node: forty hex digits.
-pub type Name = String;
+/// A node ID: 40 hexadecimal digits, as in Redis Cluster.
+pub type NodeId = String;
 
-/// Where a node is.
+/// The network addresses that a node announces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Address {
-    /// Its IP address; empty: the one that others see.
+pub struct NodeAddress {
+    /// IP address. Empty until the node learns the address under which other nodes see it.
     pub host: String,
-    /// Its port for clients; 0: none.
+    /// Plaintext client port, or 0 if disabled.
     pub port: u16,
-    /// Its port for clients that come encrypted; 0: none.
+    /// TLS client port, or 0 if disabled.
     pub tls_port: u16,
-    /// Its port for other nodes.
-    pub link_port: u16,
-    /// Its host name, or empty.
+    /// Port for node-to-node connections.
+    pub cluster_port: u16,
+    /// Announced hostname, or empty.
     pub hostname: String,
 }
 
-impl Address {
-    /// The port for a client that comes encrypted, or plain; the other one if there is no such port.
+impl NodeAddress {
+    /// Returns the TLS or the plaintext client port, falling back to the other if that one is disabled.
     pub fn port_for(&self, tls: bool) -> u16 {
-        let (wanted, other) = if tls { (self.tls_port, self.port) } else { (self.port, self.tls_port) };
-        if wanted > 0 { wanted } else { other }
+        let (preferred, other) = if tls { (self.tls_port, self.port) } else { (self.port, self.tls_port) };
+        if preferred > 0 { preferred } else { other }
     }
 }
 
-/// A node.
+/// A node's entry in the topology.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Node {
-    /// Where it is.
-    pub address: Address,
-    /// Its number in the group that decides on the map.
-    pub member: u64,
-    /// Its shard.
-    pub shard: u64,
-    /// Whether nobody hears of it.
+pub struct ClusterNode {
+    pub address: NodeAddress,
+    /// The node's member ID in the metadata group.
+    pub meta_member_id: u64,
+    pub shard_id: u64,
+    /// The metadata leader has had no sign of the node for `cluster-node-timeout` (the `fail` flag).
     pub failed: bool,
-    /// Whether it takes over only when it is told to.
-    pub reluctant: bool,
-    /// When it came, as a number of a change.
-    pub since: u64,
-    /// The last of its requests that was carried out.
-    pub served: u64,
+    /// The node becomes primary only on `CLUSTER FAILOVER` (`cluster-replica-no-failover`).
+    pub no_failover: bool,
+    /// The topology version at which the node joined.
+    pub joined_version: u64,
+    /// Sequence number of the node's last applied proposal, used to ignore retries.
+    pub last_proposal_seq: u64,
 }
 
-/// A shard.
+/// A primary and its replicas. Each shard is one Raft group whose group ID is the shard ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shard {
-    /// Nodes with the data, by their numbers in the shard's group.
-    pub members: BTreeMap<u64, Name>,
-    /// Nodes that only vote and keep the log.
-    pub witnesses: BTreeMap<u64, Name>,
-    /// The member that leads.
+    /// Nodes that hold the shard's data, by member ID.
+    pub members: BTreeMap<u64, NodeId>,
+    /// Nodes that vote and store the Raft log but hold no data, by member ID.
+    pub witnesses: BTreeMap<u64, NodeId>,
+    /// Member ID of the primary.
     pub primary: u64,
-    /// The term in which it leads.
+    /// The Raft term in which the primary was elected.
     pub term: u64,
-    /// The number of the change by which it came to lead: what Redis calls the epoch.
+    /// The topology version at which `primary` or `term` last changed. Reported as the config epoch.
     pub epoch: u64,
-    /// The member of an older shard whose log this one goes on with; 0: it began with nothing.
-    pub heir_of: u64,
-    /// Slots that another shard has with all their keys: what this one still has of them may go. Keys of
-    /// other slots that are not its own stay until an operator moves them.
-    pub copies: BTreeSet<u16>,
+    /// After a forced takeover, the member of the old shard whose log seeded this shard. Otherwise 0.
+    pub seeded_from: u64,
+    /// Slots whose keys all exist on another shard, so that this shard may delete its leftover copies. Keys
+    /// of any other slot that the shard does not own are kept until an operator moves them.
+    pub migrated_slots: BTreeSet<u16>,
 }
 
 impl Shard {
-    /// The node of a member or a witness.
-    pub fn node_of(&self, id: u64) -> Option<&Name> {
+    /// Returns the node that hosts a data member or witness.
+    pub fn node_of(&self, id: u64) -> Option<&NodeId> {
         self.members.get(&id).or_else(|| self.witnesses.get(&id))
     }
 }
 
-/// The map.
+/// The nodes, shards and slot assignments of the cluster, replicated by the metadata Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Map {
-    /// The number of the last change.
-    pub at: u64,
-    /// All nodes.
-    pub nodes: BTreeMap<Name, Node>,
-    /// All shards.
+pub struct Topology {
+    /// Sequence number of the last change that was applied or rejected.
+    pub version: u64,
+    /// All nodes, by node ID.
+    pub nodes: BTreeMap<NodeId, ClusterNode>,
+    /// All shards, by shard ID.
     pub shards: BTreeMap<u64, Shard>,
-    /// The shard of each slot; 0: none.
-    pub owners: Vec<u64>,
-    /// Slots that are on their way to another shard, as its old primary was told.
-    pub migrating: BTreeMap<u16, Name>,
-    /// The same, as its new one was told: who gets it, and from whom.
-    pub importing: BTreeMap<u16, (Name, Name)>,
-    /// Slots that go to other shards as a whole, and some that did.
-    pub transfers: Vec<Transfer>,
-    /// Nodes that were taken out lately.
-    pub forgotten: Vec<Name>,
-    /// All nodes go to another cluster, which has taken them in.
-    pub joins: Option<Joining>,
+    /// The owning shard ID, indexed by slot. 0 means unassigned.
+    pub slot_owners: Vec<u64>,
+    /// Slots in `CLUSTER SETSLOT MIGRATING` state, with the target node.
+    pub migrating: BTreeMap<u16, NodeId>,
+    /// Slots in `CLUSTER SETSLOT IMPORTING` state, with the target node and the source node.
+    pub importing: BTreeMap<u16, (NodeId, NodeId)>,
+    /// Atomic slot migrations that are in progress or have recently finished.
+    pub migrations: Vec<SlotMigration>,
+    /// Recently forgotten nodes, oldest first.
+    pub forgotten: Vec<NodeId>,
+    /// Set once this cluster has committed to merging into another one. The topology is then frozen.
+    pub merging_into: Option<JoinTarget>,
 }
 
-impl Default for Map {
-    fn default() -> Map {
-        Map {
-            at: 0,
+impl Default for Topology {
+    fn default() -> Topology {
+        Topology {
+            version: 0,
             nodes: BTreeMap::new(),
             shards: BTreeMap::new(),
-            owners: vec![0; SLOTS as usize],
+            slot_owners: vec![0; SLOTS as usize],
             migrating: BTreeMap::new(),
             importing: BTreeMap::new(),
-            transfers: Vec::new(),
+            migrations: Vec::new(),
             forgotten: Vec::new(),
-            joins: None,
+            merging_into: None,
         }
     }
 }
 
-/// A cluster that this node joins.
+/// The secret and a contact node of a cluster that this node is about to join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Joining {
-    /// What its nodes know and nobody else.
-    pub key: String,
-    /// One of its nodes.
-    pub node: Name,
-    /// Where that is, and where it listens for others.
+pub struct JoinTarget {
+    /// The shared secret of that cluster.
+    pub cluster_secret: String,
+    /// ID of the contact node.
+    pub node_id: NodeId,
+    /// Host of the contact node.
     pub host: String,
-    /// Its port for other nodes.
-    pub link_port: u16,
+    /// Cluster port of the contact node.
+    pub cluster_port: u16,
 }
 
-/// What a node brings along.
+/// The state that a single node contributes when it joins a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Newcomer {
-    /// Its name.
-    pub name: Name,
-    /// Where it is.
-    pub address: Address,
-    /// Its number in the group that decides on the map.
-    pub member: u64,
-    /// Its own shard, and its number there.
+pub struct JoiningNode {
+    pub node_id: NodeId,
+    pub address: NodeAddress,
+    /// The member ID that the node will have in the metadata group.
+    pub meta_member_id: u64,
+    /// The ID of the node's single-member shard, and its member ID in that shard.
     pub shard: (u64, u64),
-    /// Slots that its shard has, as first and last ones.
+    /// The shard's slots, as inclusive ranges.
     pub slots: Vec<(u16, u16)>,
 }
 
-/// What becomes of a slot (CLUSTER SETSLOT).
+/// The subcommand of `CLUSTER SETSLOT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SlotState {
-    /// It goes to this node, bit by bit.
-    Migrating(Name),
-    /// It comes from this node, bit by bit.
-    Importing(Name),
-    /// It is this node's.
-    Owner(Name),
-    /// It stays where it is.
+    /// `MIGRATING`: the slot moves key by key to the given node.
+    Migrating(NodeId),
+    /// `IMPORTING`: the slot arrives key by key from the given node.
+    Importing(NodeId),
+    /// `NODE`: assigns the slot to the given node's shard.
+    Owner(NodeId),
+    /// `STABLE`: clears the migrating and importing states.
     Stable,
 }
 
-/// A change of the map.
+/// One entry of the metadata Raft log. Slot lists are inclusive ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// A node joins.
-    Join(Newcomer),
-    /// All nodes of another cluster join, with their shards.
-    Unite(Box<Map>),
-    /// All nodes join another cluster, which has taken them in as they were when the map had this sum.
-    Joins(Joining, u64),
-    /// A node is taken out.
-    Forget(Name),
-    /// A shard gets slots, as first and last ones.
-    Add(u64, Vec<(u16, u16)>),
-    /// A shard gives up slots.
-    Remove(u64, Vec<(u16, u16)>),
-    /// The state of a slot changes, for this node.
-    Slot(u16, Name, SlotState),
-    /// A member of a shard leads in a term.
-    Lead(u64, u64, u64),
-    /// A node becomes a member of another's shard, with this number.
-    Follow(Name, Name, u64),
-    /// A node goes on alone with what this shard had: as another shard, with this number there.
-    Alone(Name, u64, (u64, u64)),
-    /// A node becomes witness of a shard, with this number.
-    Witness(u64, Name, u64),
-    /// A witness is not needed any more.
-    Dismiss(u64, u64),
-    /// A member of a shard begins anew, as another one with the second number.
-    Anew(u64, u64, u64),
-    /// Nobody hears of a node any more, or somebody does again.
-    Failed(Name, bool),
-    /// A node is somewhere else.
-    Move(Name, Address),
-    /// A node takes over only when it is told to, or whenever it has to.
-    Reluctant(Name, bool),
-    /// Slots begin to go to other shards as a whole: all of these transfers or none.
-    Carry(Vec<Transfer>),
-    /// The keys of a transfer begin to come: what the new shard has of its slots from now on is a copy.
-    Take(u64),
-    /// The slots of a transfer change hands, at this time (milliseconds since 1970).
-    Hand(u64, Hand, i64),
-    /// Attempts of handing over the slots of a transfer that came before this one do not count any more.
-    Attempt(u64, u64),
-    /// Transfers end, at this time; their slots stay where they are.
-    Cancel(Vec<u64>, i64),
+pub enum TopologyChange {
+    /// Adds a single node with its shard and slots.
+    AddNode(JoiningNode),
+    /// First step of a cluster merge: adds all nodes and shards of the incoming topology.
+    MergeIn(Box<Topology>),
+    /// `(target, checksum)`. Second step of a merge: commits this cluster to joining `target`. Rejected
+    /// unless `checksum` still matches this topology, which proves that the target has an up-to-date copy.
+    JoinCluster(JoinTarget, u64),
+    /// Removes a node (`CLUSTER FORGET`).
+    ForgetNode(NodeId),
+    /// `(shard_id, slots)`: assigns unassigned slots to a shard (`CLUSTER ADDSLOTS`).
+    AddSlots(u64, Vec<(u16, u16)>),
+    /// `(shard_id, slots)`: unassigns slots of a shard (`CLUSTER DELSLOTS`).
+    DelSlots(u64, Vec<(u16, u16)>),
+    /// `(slot, node_id, state)`: `CLUSTER SETSLOT`, as executed on `node_id`.
+    SetSlot(u16, NodeId, SlotState),
+    /// `(shard_id, member_id, term)`: records the primary that a shard elected.
+    SetPrimary(u64, u64, u64),
+    /// `(node_id, primary_node_id, member_id)`: moves a node into the shard of another node, under a new
+    /// member ID (`CLUSTER REPLICATE`).
+    AddReplica(NodeId, NodeId, u64),
+    /// `(node_id, old_shard_id, (new_shard_id, member_id))`: replaces a shard that lost its quorum with a new
+    /// shard, seeded from the log of `node_id` (`CLUSTER FAILOVER TAKEOVER`).
+    ForceNewShard(NodeId, u64, (u64, u64)),
+    /// `(shard_id, node_id, member_id)`: makes a node a witness of a shard.
+    AddWitness(u64, NodeId, u64),
+    /// `(shard_id, member_id)`: removes a witness.
+    RemoveWitness(u64, u64),
+    /// `(shard_id, old_member_id, new_member_id)`: re-adds a replica or witness with a new ID and an empty
+    /// log.
+    ReplaceMember(u64, u64, u64),
+    /// `(node_id, failed)`: sets or clears a node's `fail` flag.
+    SetFailed(NodeId, bool),
+    /// `(node_id, address)`: updates a node's address.
+    SetAddress(NodeId, NodeAddress),
+    /// `(node_id, no_failover)`: updates a node's `cluster-replica-no-failover` setting.
+    SetNoFailover(NodeId, bool),
+    /// Starts atomic slot migrations, either all of them or none.
+    StartMigrations(Vec<SlotMigration>),
+    /// `(migration_id)`: records that the target starts importing. Its keys in these slots are from now on
+    /// copies that may be deleted if the migration fails.
+    BeginImport(u64),
+    /// `(migration_id, cutover, unix_ms)`: switches ownership of the migration's slots to the target.
+    Cutover(u64, Cutover, i64),
+    /// `(migration_id, attempt)`: invalidates all earlier cutover attempts.
+    NewCutoverAttempt(u64, u64),
+    /// `(migration_ids, unix_ms)`: cancels migrations. Their slots stay with the source.
+    CancelMigrations(Vec<u64>, i64),
 }
 
-impl Change {
-    /// Changes nothing. Whoever has its answer has a map that is as new as the question.
-    pub const NONE: Change = Change::Dismiss(0, 0);
+impl TopologyChange {
+    /// A change without effect, used as a read barrier: once its result arrives, the local topology includes
+    /// every change that was committed before it was proposed.
+    pub const NOOP: TopologyChange = TopologyChange::RemoveWitness(0, 0);
 }
 
-/// Why a change was not made: what the client is told.
-pub type Refusal = String;
+/// The reason for rejecting a change, as a RESP error text that starts with the error code.
+pub type TopologyError = String;
 
-impl Map {
-    /// The map of a node that is alone.
-    pub fn alone(newcomer: Newcomer) -> Map {
-        let mut map = Map::default();
-        map.apply(1, &Change::Join(newcomer)).expect("nobody is there to object");
-        map
+impl Topology {
+    /// Creates the topology of a single-node cluster.
+    pub fn single_node(joining: JoiningNode) -> Topology {
+        let mut topology = Topology::default();
+        topology.apply(1, &TopologyChange::AddNode(joining)).expect("an empty topology accepts any node");
+        topology
     }
 
-    // ---- questions ----
+    // ---- queries ----
 
-    /// The shard of a node.
-    pub fn shard_of(&self, name: &str) -> Option<(u64, &Shard)> {
-        let id = self.nodes.get(name)?.shard;
+    /// Returns the ID and the entry of a node's shard.
+    pub fn shard_of(&self, node_id: &str) -> Option<(u64, &Shard)> {
+        let id = self.nodes.get(node_id)?.shard_id;
         Some((id, self.shards.get(&id)?))
     }
 
-    /// The node that leads a shard.
-    pub fn primary_of(&self, shard: u64) -> Option<&Name> {
+    /// Returns the node ID of a shard's primary.
+    pub fn primary_of(&self, shard: u64) -> Option<&NodeId> {
         let shard = self.shards.get(&shard)?;
         shard.members.get(&shard.primary)
     }
 
-    /// Whether a node leads its shard.
-    pub fn is_primary(&self, name: &str) -> bool {
+    /// Returns true if the node is the primary of its shard.
+    pub fn is_primary(&self, node_id: &str) -> bool {
         self.nodes
-            .get(name)
-            .is_some_and(|node| self.primary_of(node.shard).is_some_and(|primary| primary == name))
+            .get(node_id)
+            .is_some_and(|node| self.primary_of(node.shard_id).is_some_and(|primary| primary == node_id))
     }
 
-    /// The slots of a shard, as first and last ones.
-    pub fn ranges_of(&self, shard: u64) -> Vec<(u16, u16)> {
-        ranges((0..SLOTS).filter(|slot| self.owners[usize::from(*slot)] == shard))
+    /// Returns the slots of a shard as inclusive ranges.
+    pub fn slot_ranges(&self, shard: u64) -> Vec<(u16, u16)> {
+        ranges((0..SLOTS).filter(|slot| self.slot_owners[usize::from(*slot)] == shard))
     }
 
-    /// Whether another shard has a slot, and everything that this one may still have of it.
-    pub fn is_copy(&self, slot: u16, shard: u64) -> bool {
-        let has_owner = ![shard, 0].contains(&self.owners[usize::from(slot)]);
-        has_owner && self.shards.get(&shard).is_some_and(|shard| shard.copies.contains(&slot))
+    /// Returns true if a shard may delete its keys in `slot`, because another shard owns the slot and has all
+    /// of those keys.
+    pub fn can_trim_slot(&self, slot: u16, shard: u64) -> bool {
+        let has_owner = ![shard, 0].contains(&self.slot_owners[usize::from(slot)]);
+        has_owner && self.shards.get(&shard).is_some_and(|shard| shard.migrated_slots.contains(&slot))
     }
 
-    /// Whether a slot is on its way to a shard.
-    pub fn is_coming(&self, slot: u16, shard: u64) -> bool {
-        let into = self.importing.get(&slot).and_then(|(into, _)| self.nodes.get(into));
-        into.is_some_and(|node| node.shard == shard)
+    /// Returns true if a shard is importing `slot` key by key (`CLUSTER SETSLOT IMPORTING`).
+    pub fn is_importing(&self, slot: u16, shard: u64) -> bool {
+        let importer = self.importing.get(&slot).and_then(|(importer, _)| self.nodes.get(importer));
+        importer.is_some_and(|node| node.shard_id == shard)
     }
 
-    /// Whether a shard has any slots.
     pub fn has_slots(&self, shard: u64) -> bool {
-        self.owners.contains(&shard)
+        self.slot_owners.contains(&shard)
     }
 
-    /// Whether a shard may have keys: in its slots, or in those that come to it key by key.
-    pub fn has_keys(&self, shard: u64) -> bool {
-        self.has_slots(shard) || self.importing.keys().any(|slot| self.is_coming(*slot, shard))
+    /// Returns true if a shard may hold keys: it owns slots or is importing some key by key.
+    pub fn may_have_keys(&self, shard: u64) -> bool {
+        self.has_slots(shard) || self.importing.keys().any(|slot| self.is_importing(*slot, shard))
     }
 
-    /// Whether a shard may do without its last member: it has no keys and gets none.
+    /// Returns true if a shard can be dissolved: it holds no keys and is not the target of a migration.
     pub fn is_idle(&self, shard: u64) -> bool {
-        !self.has_keys(shard) && self.moving().all(|transfer| transfer.to.0 != shard)
+        !self.may_have_keys(shard) && self.active_migrations().all(|migration| migration.target.0 != shard)
     }
 
-    /// How many slots have a shard whose primary is not there.
-    pub fn failing_slots(&self) -> usize {
-        let is_gone = |shard: &u64| {
-            let primary = self.primary_of(*shard).and_then(|name| self.nodes.get(name));
+    /// Returns the number of slots whose primary is missing or marked as failed.
+    pub fn failed_slot_count(&self) -> usize {
+        let is_down = |shard: &u64| {
+            let primary = self.primary_of(*shard).and_then(|node_id| self.nodes.get(node_id));
             primary.is_none_or(|node| node.failed)
         };
-        let gone: Vec<u64> = self.shards.keys().copied().filter(is_gone).collect();
-        if gone.is_empty() { 0 } else { self.owners.iter().filter(|owner| gone.contains(owner)).count() }
+        let down: Vec<u64> = self.shards.keys().copied().filter(is_down).collect();
+        if down.is_empty() { 0 } else { self.slot_owners.iter().filter(|owner| down.contains(owner)).count() }
     }
 
-    /// The nodes that vote on the map: an odd number, the oldest that are there, one of each host before a
-    /// second one of any. If that can be, no host has a majority.
-    pub fn voters(&self) -> Vec<u64> {
-        let mut nodes: Vec<&Node> = self.nodes.values().collect();
-        nodes.sort_by_key(|node| (node.failed, node.since, node.member));
-        let mut on_host: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut place = |node: &Node, host| {
-            let nth = on_host.entry(host).or_default();
+    /// Returns the member IDs that should vote in the metadata group.
+    ///
+    /// The count is odd and at most [`MAX_META_VOTERS`]. Healthy nodes come first, then one node per host
+    /// before a second node of any host, then the oldest nodes. A smaller count is chosen if that keeps any
+    /// single host from holding a majority.
+    pub fn meta_voters(&self) -> Vec<u64> {
+        let mut nodes: Vec<&ClusterNode> = self.nodes.values().collect();
+        nodes.sort_by_key(|node| (node.failed, node.joined_version, node.meta_member_id));
+        let mut nodes_per_host: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut rank = |node: &ClusterNode, host| {
+            let nth = nodes_per_host.entry(host).or_default();
             *nth += 1;
-            (node.failed, *nth, node.member)
+            (node.failed, *nth, node.meta_member_id)
         };
-        let mut places: Vec<_> = nodes.iter().map(|node| place(node, &node.address.host)).collect();
-        places.sort_by_key(|(failed, nth, _)| (*failed, *nth));
-        let is_spread = |count: &usize| places[..*count].iter().all(|(_, nth, _)| 2 * nth < *count);
-        let mut counts = (1..=places.len().min(VOTERS_MAX)).rev().filter(|count| !count.is_multiple_of(2));
+        let mut ranked: Vec<_> = nodes.iter().map(|node| rank(node, &node.address.host)).collect();
+        ranked.sort_by_key(|(failed, nth, _)| (*failed, *nth));
+        let is_spread = |count: &usize| ranked[..*count].iter().all(|(_, nth, _)| 2 * nth < *count);
+        let mut counts =
+            (1..=ranked.len().min(MAX_META_VOTERS)).rev().filter(|count| !count.is_multiple_of(2));
         let count = counts.clone().find(is_spread).or_else(|| counts.next()).unwrap_or(0);
-        places[..count].iter().map(|(_, _, member)| *member).collect()
+        ranked[..count].iter().map(|(_, _, member)| *member).collect()
     }
 
     // ---- changes ----
 
-    /// Applies a change with its number. The refusal is what the client is told; nothing changes then.
-    pub fn apply(&mut self, at: u64, change: &Change) -> Result<(), Refusal> {
-        let result = if self.joins.is_some() && !is_news(change) {
-            // The other cluster has taken in the nodes as they are: it would not know of this.
-            Err("TRYAGAIN The cluster is just joining another one".to_owned())
+    /// Applies a change and sets the topology version to `version`.
+    ///
+    /// # Errors
+    /// Returns the error for the client if the change is rejected. The version advances even then, but the
+    /// change has no effect.
+    pub fn apply(&mut self, version: u64, change: &TopologyChange) -> Result<(), TopologyError> {
+        let result = if self.merging_into.is_some() && !is_allowed_while_merging(change) {
+            // The target cluster has already copied this topology and would miss the change.
+            Err("TRYAGAIN The cluster is merging into another cluster".to_owned())
         } else {
-            self.change(at, change)
+            self.apply_change(version, change)
         };
-        if !self.transfers.is_empty() {
-            self.review_transfers();
+        if !self.migrations.is_empty() {
+            self.reconcile_migrations();
         }
-        self.at = at;
+        self.version = version;
         result
     }
 
-    fn change(&mut self, at: u64, change: &Change) -> Result<(), Refusal> {
+    fn apply_change(&mut self, version: u64, change: &TopologyChange) -> Result<(), TopologyError> {
         match change {
-            Change::Join(newcomer) => self.join(at, newcomer),
-            Change::Unite(guests) => self.unite(at, guests),
-            Change::Joins(joining, sum) => self.join_other(joining, *sum),
-            Change::Forget(name) => self.forget(name),
-            Change::Add(shard, ranges) => self.add(*shard, ranges),
-            Change::Remove(shard, ranges) => {
-                if let Some(slot) = slots(ranges).find(|slot| self.owners[*slot] != *shard) {
+            TopologyChange::AddNode(joining) => self.add_node(version, joining),
+            TopologyChange::MergeIn(incoming) => self.merge_in(version, incoming),
+            TopologyChange::JoinCluster(target, checksum) => self.join_cluster(target, *checksum),
+            TopologyChange::ForgetNode(node_id) => self.forget_node(node_id),
+            TopologyChange::AddSlots(shard, ranges) => self.add_slots(*shard, ranges),
+            TopologyChange::DelSlots(shard, ranges) => {
+                if let Some(slot) = slots(ranges).find(|slot| self.slot_owners[*slot] != *shard) {
                     return Err(format!("ERR Slot {slot} is already unassigned"));
                 }
-                slots(ranges).for_each(|slot| self.owners[slot] = 0);
-                self.settle_slots(ranges);
+                slots(ranges).for_each(|slot| self.slot_owners[slot] = 0);
+                self.clear_slot_states(ranges);
                 Ok(())
             }
-            Change::Slot(slot, name, state) => self.set_slot(*slot, name, state),
-            Change::Lead(shard, member, term) => {
+            TopologyChange::SetSlot(slot, node_id, state) => self.set_slot(*slot, node_id, state),
+            TopologyChange::SetPrimary(shard, member, term) => {
                 if let Some(shard) = self.shards.get_mut(shard)
-                    // A shard that came from a backup counts on from an older term.
+                    // A shard restored from a backup continues from an older term.
                     && (*term >= shard.term || *member == shard.primary)
                     && shard.members.contains_key(member)
                 {
                     if (shard.primary, shard.term) != (*member, *term) {
-                        shard.epoch = at;
+                        shard.epoch = version;
                     }
                     (shard.primary, shard.term) = (*member, *term);
                 }
                 Ok(())
             }
-            Change::Follow(name, of, member) => self.follow(name, of, *member),
-            Change::Alone(name, of, new) => self.go_on_alone(at, name, *of, *new),
-            Change::Witness(shard, name, member) => {
-                let known = self.nodes.contains_key(name);
+            TopologyChange::AddReplica(node_id, primary_id, member) => {
+                self.add_replica(node_id, primary_id, *member)
+            }
+            TopologyChange::ForceNewShard(node_id, old_shard_id, new) => {
+                self.force_new_shard(version, node_id, *old_shard_id, *new)
+            }
+            TopologyChange::AddWitness(shard, node_id, member) => {
+                let known = self.nodes.contains_key(node_id);
                 let shard = self.shards.get_mut(shard).filter(|_| known).ok_or("ERR Unknown shard")?;
-                shard.witnesses.insert(*member, name.clone());
+                shard.witnesses.insert(*member, node_id.clone());
                 Ok(())
             }
-            Change::Dismiss(shard, member) => {
+            TopologyChange::RemoveWitness(shard, member) => {
                 if let Some(shard) = self.shards.get_mut(shard) {
                     shard.witnesses.remove(member);
                 }
                 Ok(())
             }
-            Change::Anew(shard, old, new) => {
-                self.begin_anew(*shard, *old, *new);
+            TopologyChange::ReplaceMember(shard, old, new) => {
+                self.replace_member(*shard, *old, *new);
                 Ok(())
             }
-            Change::Failed(name, failed) => self.node_mut(name).map(|node| node.failed = *failed),
-            Change::Move(name, address) => {
-                self.node_mut(name)?.address = address.clone();
+            TopologyChange::SetFailed(node_id, failed) => {
+                self.node_mut(node_id).map(|node| node.failed = *failed)
+            }
+            TopologyChange::SetAddress(node_id, address) => {
+                self.node_mut(node_id)?.address = address.clone();
                 Ok(())
             }
-            Change::Reluctant(name, reluctant) => self.node_mut(name).map(|node| node.reluctant = *reluctant),
-            Change::Carry(transfers) => self.begin_transfers(transfers),
-            Change::Take(id) => self.begin_to_take(*id),
-            Change::Hand(id, hand, at_ms) => self.hand_over(*id, *hand, *at_ms),
-            Change::Attempt(id, attempt) => self.begin_attempt(*id, *attempt),
-            Change::Cancel(ids, at_ms) => {
-                self.cancel(ids, *at_ms);
+            TopologyChange::SetNoFailover(node_id, no_failover) => {
+                self.node_mut(node_id).map(|node| node.no_failover = *no_failover)
+            }
+            TopologyChange::StartMigrations(migrations) => self.start_migrations(migrations),
+            TopologyChange::BeginImport(id) => self.begin_import(*id),
+            TopologyChange::Cutover(id, cutover, unix_ms) => self.apply_cutover(*id, *cutover, *unix_ms),
+            TopologyChange::NewCutoverAttempt(id, attempt) => self.start_cutover_attempt(*id, *attempt),
+            TopologyChange::CancelMigrations(ids, unix_ms) => {
+                self.cancel_migrations(ids, *unix_ms);
                 Ok(())
             }
         }
     }
 
-    fn add(&mut self, shard: u64, ranges: &[(u16, u16)]) -> Result<(), Refusal> {
+    fn add_slots(&mut self, shard: u64, ranges: &[(u16, u16)]) -> Result<(), TopologyError> {
         if !self.shards.contains_key(&shard) {
-            return Err("ERR The node has another shard by now".to_owned());
+            return Err("ERR The node has moved to another shard".to_owned());
         }
-        if let Some(slot) = slots(ranges).find(|slot| self.owners[*slot] != 0) {
+        if let Some(slot) = slots(ranges).find(|slot| self.slot_owners[*slot] != 0) {
             return Err(format!("ERR Slot {slot} is already busy"));
         }
-        slots(ranges).for_each(|slot| self.owners[slot] = shard);
-        self.settle_slots(ranges);
-        slots(ranges).for_each(|slot| self.note_copy(slot as u16, shard, false));
+        slots(ranges).for_each(|slot| self.slot_owners[slot] = shard);
+        self.clear_slot_states(ranges);
+        slots(ranges).for_each(|slot| self.set_migrated(slot as u16, shard, false));
         Ok(())
     }
 
-    /// Notes whether all that a shard may have of a slot is at another one, too.
-    pub(super) fn note_copy(&mut self, slot: u16, shard: u64, is_copy: bool) {
+    /// Records whether another shard has all the keys that this shard may hold in `slot`.
+    pub(super) fn set_migrated(&mut self, slot: u16, shard: u64, is_migrated: bool) {
         let Some(shard) = self.shards.get_mut(&shard) else { return };
-        let _known = if is_copy { shard.copies.insert(slot) } else { shard.copies.remove(&slot) };
+        let _known =
+            if is_migrated { shard.migrated_slots.insert(slot) } else { shard.migrated_slots.remove(&slot) };
     }
 
-    /// Whatever was about to become of these slots is over.
-    fn settle_slots(&mut self, ranges: &[(u16, u16)]) {
+    /// Clears the migrating and importing states of the given slots.
+    fn clear_slot_states(&mut self, ranges: &[(u16, u16)]) {
         for slot in slots(ranges) {
             self.importing.remove(&(slot as u16));
             self.migrating.remove(&(slot as u16));
         }
     }
 
-    fn begin_anew(&mut self, shard: u64, old: u64, new: u64) {
+    fn replace_member(&mut self, shard: u64, old: u64, new: u64) {
         let Some(shard) = self.shards.get_mut(&shard).filter(|shard| shard.primary != old) else { return };
         for members in [&mut shard.members, &mut shard.witnesses] {
-            members.remove(&old).into_iter().for_each(|name| drop(members.insert(new, name)));
+            members.remove(&old).into_iter().for_each(|node_id| drop(members.insert(new, node_id)));
         }
     }
 
-    fn node_mut(&mut self, name: &str) -> Result<&mut Node, Refusal> {
-        self.nodes.get_mut(name).ok_or_else(|| unknown(name))
+    fn node_mut(&mut self, node_id: &str) -> Result<&mut ClusterNode, TopologyError> {
+        self.nodes.get_mut(node_id).ok_or_else(|| unknown_node_error(node_id))
     }
 
-    fn join(&mut self, at: u64, newcomer: &Newcomer) -> Result<(), Refusal> {
-        let Newcomer { name, address, member, shard: (shard, own), slots: ranges } = newcomer;
-        if let Some(node) = self.nodes.get_mut(name) {
-            // It was asked twice.
-            (node.member, node.address) = (*member, address.clone());
+    fn add_node(&mut self, version: u64, joining: &JoiningNode) -> Result<(), TopologyError> {
+        let JoiningNode { node_id, address, meta_member_id, shard: (shard, member_id), slots: ranges } =
+            joining;
+        if let Some(node) = self.nodes.get_mut(node_id) {
+            // A repeated join only updates the node.
+            (node.meta_member_id, node.address) = (*meta_member_id, address.clone());
             return Ok(());
         }
-        if let Some(slot) = slots(ranges).find(|slot| self.owners[*slot] != 0) {
-            return Err(format!("ERR Slot {slot} is busy in both nodes: take it from one of them first"));
+        if let Some(slot) = slots(ranges).find(|slot| self.slot_owners[*slot] != 0) {
+            return Err(format!(
+                "ERR Slot {slot} is assigned on both nodes; delete it from one of them first"
+            ));
         }
-        let node =
-            Node { address: address.clone(), member: *member, shard: *shard, since: at, ..Node::default() };
-        self.nodes.insert(name.clone(), node);
-        let members = BTreeMap::from([(*own, name.clone())]);
-        self.shards.insert(*shard, Shard { members, primary: *own, epoch: at, ..Shard::default() });
-        slots(ranges).for_each(|slot| self.owners[slot] = *shard);
-        self.forgotten.retain(|forgotten| forgotten != name);
+        let node = ClusterNode {
+            address: address.clone(),
+            meta_member_id: *meta_member_id,
+            shard_id: *shard,
+            joined_version: version,
+            ..ClusterNode::default()
+        };
+        self.nodes.insert(node_id.clone(), node);
+        let members = BTreeMap::from([(*member_id, node_id.clone())]);
+        self.shards
+            .insert(*shard, Shard { members, primary: *member_id, epoch: version, ..Shard::default() });
+        slots(ranges).for_each(|slot| self.slot_owners[slot] = *shard);
+        self.forgotten.retain(|forgotten| forgotten != node_id);
         Ok(())
     }
 
-    fn forget(&mut self, name: &Name) -> Result<(), Refusal> {
-        if self.forgotten.contains(name) {
+    fn forget_node(&mut self, node_id: &NodeId) -> Result<(), TopologyError> {
+        if self.forgotten.contains(node_id) {
             return Ok(());
         }
-        let (id, shard) = self.shard_of(name).ok_or_else(|| unknown(name))?;
-        if shard.members.len() == 1 && self.has_keys(id) {
-            return Err("ERR The node has slots: move them to others first".to_owned());
+        let (id, shard) = self.shard_of(node_id).ok_or_else(|| unknown_node_error(node_id))?;
+        if shard.members.len() == 1 && self.may_have_keys(id) {
+            return Err("ERR The node still has slots; move them to other nodes first".to_owned());
         }
-        self.leave_shard(name);
+        self.leave_shard(node_id);
         for shard in self.shards.values_mut() {
-            shard.witnesses.retain(|_, witness| witness != name);
+            shard.witnesses.retain(|_, witness| witness != node_id);
         }
-        self.nodes.remove(name);
-        self.migrating.retain(|_, to| to != name);
-        self.importing.retain(|_, (into, from)| into != name && from != name);
-        self.forgotten.push(name.clone());
-        let surplus = self.forgotten.len().saturating_sub(FORGOTTEN_MAX);
+        self.nodes.remove(node_id);
+        self.migrating.retain(|_, to| to != node_id);
+        self.importing.retain(|_, (importer, from)| importer != node_id && from != node_id);
+        self.forgotten.push(node_id.clone());
+        let surplus = self.forgotten.len().saturating_sub(MAX_FORGOTTEN_NODES);
         self.forgotten.drain(..surplus);
         Ok(())
     }
 
-    fn leave_shard(&mut self, name: &str) {
-        let Some(id) = self.nodes.get(name).map(|node| node.shard) else { return };
+    fn leave_shard(&mut self, node_id: &str) {
+        let Some(id) = self.nodes.get(node_id).map(|node| node.shard_id) else { return };
         if let Some(shard) = self.shards.get_mut(&id) {
-            shard.members.retain(|_, member| member != name);
+            shard.members.retain(|_, member| member != node_id);
             if shard.members.is_empty() {
                 self.shards.remove(&id);
             }
         }
     }
 
-    fn follow(&mut self, name: &Name, of: &Name, member: u64) -> Result<(), Refusal> {
-        let (id, shard) = self.shard_of(name).ok_or_else(|| unknown(name))?;
-        let to = self.nodes.get(of).ok_or_else(|| unknown(of))?.shard;
+    fn add_replica(
+        &mut self,
+        node_id: &NodeId,
+        primary_id: &NodeId,
+        member: u64,
+    ) -> Result<(), TopologyError> {
+        let (id, shard) = self.shard_of(node_id).ok_or_else(|| unknown_node_error(node_id))?;
+        let to = self.nodes.get(primary_id).ok_or_else(|| unknown_node_error(primary_id))?.shard_id;
         if id == to {
             return Ok(());
         }
         if shard.members.len() == 1 && !self.is_idle(id) {
             return Err("ERR To set a master the node must be empty and without assigned slots.".to_owned());
         }
-        self.leave_shard(name);
-        self.node_mut(name)?.shard = to;
+        self.leave_shard(node_id);
+        self.node_mut(node_id)?.shard_id = to;
         if let Some(shard) = self.shards.get_mut(&to) {
-            shard.witnesses.retain(|_, witness| witness != name);
-            shard.members.insert(member, name.clone());
+            shard.witnesses.retain(|_, witness| witness != node_id);
+            shard.members.insert(member, node_id.clone());
         }
         Ok(())
     }
 
-    /// The other members of the old shard begin anew in the new one, under new numbers, when they come back.
-    fn go_on_alone(
+    /// Replaces a shard with a new one whose primary is `node_id`. The other data members get new member IDs,
+    /// so they start with an empty log when they return. The witnesses are dropped.
+    fn force_new_shard(
         &mut self,
-        at: u64,
-        name: &Name,
-        of: u64,
+        version: u64,
+        node_id: &NodeId,
+        old_shard_id: u64,
         (id, member): (u64, u64),
-    ) -> Result<(), Refusal> {
-        let is_of = self.nodes.get(name).is_some_and(|node| node.shard == of);
-        let old = self.shards.get(&of).filter(|_| is_of).ok_or("ERR The node has another shard by now")?;
-        let heir_of = old.members.iter().find(|(_, own)| *own == name).map_or(0, |(own, _)| *own);
-        let copies = old.copies.clone();
-        let others = old.members.values().filter(|other| *other != name);
-        let numbers = (1..).map(|at| member.wrapping_add(2 * at));
-        let members = numbers.zip(others.cloned()).chain([(member, name.clone())]).collect();
-        // Its group counts its terms from those that this node has heard of.
-        let new = Shard { members, primary: member, epoch: at, heir_of, copies, ..Shard::default() };
-        self.shards.remove(&of);
-        self.nodes.values_mut().filter(|node| node.shard == of).for_each(|node| node.shard = id);
-        self.owners.iter_mut().filter(|owner| **owner == of).for_each(|owner| *owner = id);
+    ) -> Result<(), TopologyError> {
+        let is_member = self.nodes.get(node_id).is_some_and(|node| node.shard_id == old_shard_id);
+        let old = self
+            .shards
+            .get(&old_shard_id)
+            .filter(|_| is_member)
+            .ok_or("ERR The node has moved to another shard")?;
+        let seeded_from = old
+            .members
+            .iter()
+            .find(|(_, candidate)| *candidate == node_id)
+            .map_or(0, |(candidate, _)| *candidate);
+        let migrated_slots = old.migrated_slots.clone();
+        let others = old.members.values().filter(|other| *other != node_id);
+        let new_ids = (1..).map(|i| member.wrapping_add(2 * i));
+        let members = new_ids.zip(others.cloned()).chain([(member, node_id.clone())]).collect();
+        // Reset the recorded term: the new group continues from this node's term, which may be older.
+        let new = Shard {
+            members,
+            primary: member,
+            epoch: version,
+            seeded_from,
+            migrated_slots,
+            ..Shard::default()
+        };
+        self.shards.remove(&old_shard_id);
+        self.nodes
+            .values_mut()
+            .filter(|node| node.shard_id == old_shard_id)
+            .for_each(|node| node.shard_id = id);
+        self.slot_owners.iter_mut().filter(|owner| **owner == old_shard_id).for_each(|owner| *owner = id);
         self.shards.insert(id, new);
         Ok(())
     }
 
-    fn set_slot(&mut self, slot: u16, name: &Name, state: &SlotState) -> Result<(), Refusal> {
-        let own = self.nodes.get(name).ok_or_else(|| unknown(name))?.shard;
-        let owner = self.owners[slot as usize];
-        let known = |other: &Name| self.nodes.get(other).map(|node| node.shard).ok_or_else(|| unknown(other));
-        let begins = matches!(state, SlotState::Migrating(_) | SlotState::Importing(_));
-        if begins && self.moving().any(|transfer| transfer.has(slot)) {
-            return Err(format!("ERR Slot {slot} is on its way already"));
+    fn set_slot(&mut self, slot: u16, node_id: &NodeId, state: &SlotState) -> Result<(), TopologyError> {
+        let local_shard = self.nodes.get(node_id).ok_or_else(|| unknown_node_error(node_id))?.shard_id;
+        let owner = self.slot_owners[slot as usize];
+        let shard_id_of = |other: &NodeId| {
+            self.nodes.get(other).map(|node| node.shard_id).ok_or_else(|| unknown_node_error(other))
+        };
+        let starts_migration = matches!(state, SlotState::Migrating(_) | SlotState::Importing(_));
+        if starts_migration && self.active_migrations().any(|migration| migration.contains(slot)) {
+            return Err(format!("ERR Slot {slot} is already being migrated"));
         }
         match state {
             SlotState::Migrating(to) => {
-                if owner != own {
+                if owner != local_shard {
                     return Err(format!("ERR I'm not the owner of hash slot {slot}"));
                 }
-                if to == name {
-                    // As Redis takes it, and some tools say it: nothing has to move.
+                if to == node_id {
+                    // Redis accepts a migration to the node itself, and some tools send one. Nothing has to
+                    // move.
                     return Ok(());
                 }
-                if known(to)? == own {
+                if shard_id_of(to)? == local_shard {
                     return Err("ERR Target node is not a master".to_owned());
                 }
                 self.migrating.insert(slot, to.clone());
             }
             SlotState::Importing(from) => {
-                if owner == own {
+                if owner == local_shard {
                     return Err(format!("ERR I'm already the owner of hash slot {slot}"));
                 }
-                known(from)?;
-                self.importing.insert(slot, (name.clone(), from.clone()));
-                // What comes is nowhere else.
-                self.note_copy(slot, own, false);
+                shard_id_of(from)?;
+                self.importing.insert(slot, (node_id.clone(), from.clone()));
+                // The imported keys will exist only on this shard.
+                self.set_migrated(slot, local_shard, false);
             }
             SlotState::Owner(new) => {
-                let new = known(new)?;
-                self.owners[slot as usize] = new;
+                let new = shard_id_of(new)?;
+                self.slot_owners[slot as usize] = new;
                 if owner != new {
-                    self.note_copy(slot, owner, true);
-                    self.note_copy(slot, new, false);
+                    self.set_migrated(slot, owner, true);
+                    self.set_migrated(slot, new, false);
                     self.migrating.remove(&slot);
                     self.importing.remove(&slot);
                 }
@@ -569,88 +625,100 @@ impl Map {
         Ok(())
     }
 
-    /// The next change that nobody asks for, but that keeps the cluster well: two members with the data
-    /// cannot go on without each other, so another node bears witness for them. `number` is for a new member.
-    pub fn upkeep(&self, number: u64) -> Option<Change> {
+    /// Returns the next automatic witness change, if one is needed. A shard with an even number of data
+    /// voters gets one witness, so that it keeps a quorum when half of them fail. `new_member_id` is the ID
+    /// for a new witness.
+    pub fn next_placement_change(&self, new_member_id: u64) -> Option<TopologyChange> {
         for (id, shard) in &self.shards {
-            // Of several the one stays that is there, and on another host than the members.
-            let neighbours = self.neighbours(shard);
-            let rank = |(member, name): (&u64, &Name)| {
-                (self.is_gone(name), self.nodes.get(name).map(&neighbours), *member)
+            // Of several witnesses, keep the one that is healthy and shares its host with the fewest data
+            // members.
+            let colocated = self.colocated_members(shard);
+            let rank = |(member, node_id): (&u64, &NodeId)| {
+                (self.is_failed(node_id), self.nodes.get(node_id).map(&colocated), *member)
             };
             let mut witnesses: Vec<_> = shard.witnesses.iter().map(rank).collect();
             witnesses.sort_unstable();
             if let Some((_, _, member)) = witnesses.get(usize::from(self.needs_witness(shard))) {
-                return Some(Change::Dismiss(*id, *member));
+                return Some(TopologyChange::RemoveWitness(*id, *member));
             }
-            if let Some(name) = self.next_witness(shard) {
-                return Some(Change::Witness(*id, name.clone(), number));
+            if let Some(node_id) = self.next_witness(shard) {
+                return Some(TopologyChange::AddWitness(*id, node_id.clone(), new_member_id));
             }
         }
         None
     }
 
-    /// Whether nobody hears of a node.
-    fn is_gone(&self, name: &str) -> bool {
-        self.nodes.get(name).is_none_or(|node| node.failed)
+    /// Returns true if a node is unknown or marked as failed.
+    fn is_failed(&self, node_id: &str) -> bool {
+        self.nodes.get(node_id).is_none_or(|node| node.failed)
     }
 
-    /// The members with a shard's data that vote: all that are there, and two at least. Who is gone for long
-    /// does not count, so that the others can lose one more.
-    pub fn electorate(&self, shard: &Shard) -> Vec<u64> {
-        let mut members: Vec<_> = shard.members.iter().map(|(id, name)| (self.is_gone(name), *id)).collect();
+    /// Returns the data members of a shard that should vote: all healthy ones, but at least two. Failed
+    /// members become learners, so that the remaining voters can tolerate another failure.
+    pub fn data_voters(&self, shard: &Shard) -> Vec<u64> {
+        let mut members: Vec<_> =
+            shard.members.iter().map(|(id, node_id)| (self.is_failed(node_id), *id)).collect();
         members.sort_unstable();
-        let there = members.iter().filter(|(gone, _)| !gone).count();
-        members.into_iter().take(there.max(2)).map(|(_, id)| id).collect()
+        let healthy = members.iter().filter(|(failed, _)| !failed).count();
+        members.into_iter().take(healthy.max(2)).map(|(_, id)| id).collect()
     }
 
-    /// Whether so many vote that two halves could each stop the other.
+    /// Returns true if the number of data voters is even, so that neither half has a majority.
     fn needs_witness(&self, shard: &Shard) -> bool {
-        self.electorate(shard).len().is_multiple_of(2)
+        self.data_voters(shard).len().is_multiple_of(2)
     }
 
-    /// Tells how many members of a shard would be lost together with a node, as they share its host.
-    fn neighbours(&self, shard: &Shard) -> impl Fn(&Node) -> usize {
-        let members = shard.members.values().filter_map(|name| self.nodes.get(name));
+    /// Returns a function that counts the shard's data members on the same host as a given node.
+    fn colocated_members(&self, shard: &Shard) -> impl Fn(&ClusterNode) -> usize {
+        let members = shard.members.values().filter_map(|node_id| self.nodes.get(node_id));
         let hosts: Vec<&String> = members.map(|node| &node.address.host).collect();
         move |node| hosts.iter().filter(|host| **host == &node.address.host).count()
     }
 
-    /// Who is to bear witness for a shard that needs somebody, and has nobody or one that shares a host with
-    /// more of the members. All shards are looked at four times a second: who has a good one costs little.
-    pub fn next_witness(&self, shard: &Shard) -> Option<&Name> {
+    /// Returns the node to add as witness, if the shard needs one and has none, has a failed one, or has one
+    /// for which a node with fewer colocated data members is available.
+    ///
+    /// This runs for every shard four times per second, so it must be cheap for a shard with a well-placed
+    /// witness.
+    pub fn next_witness(&self, shard: &Shard) -> Option<&NodeId> {
         if !self.needs_witness(shard) {
             return None;
         }
-        let (neighbours, witnesses) = (self.neighbours(shard), || shard.witnesses.values());
-        let is_other = |name: &Name| !shard.members.values().chain(witnesses()).any(|other| other == name);
-        let able = || self.nodes.iter().filter(|(name, node)| !node.failed && is_other(name));
-        let worst = witnesses().filter_map(|name| self.nodes.get(name)).map(&neighbours).max();
-        let is_best = |worst| worst == 0 || !able().any(|(_, node)| neighbours(node) < worst);
-        // A new one learns the log from its beginning only while all members are there.
-        let may_change = !shard.members.values().any(|name| self.is_gone(name));
-        let is_there = !witnesses().any(|name| self.is_gone(name));
-        if is_there && worst.is_some_and(|worst| !may_change || is_best(worst)) {
+        let (colocated, witnesses) = (self.colocated_members(shard), || shard.witnesses.values());
+        let is_other =
+            |node_id: &NodeId| !shard.members.values().chain(witnesses()).any(|other| other == node_id);
+        let candidates = || self.nodes.iter().filter(|(node_id, node)| !node.failed && is_other(node_id));
+        let worst = witnesses().filter_map(|node_id| self.nodes.get(node_id)).map(&colocated).max();
+        let is_best = |worst| worst == 0 || !candidates().any(|(_, node)| colocated(node) < worst);
+        // A new witness can start voting only when all data members are up to date, so do not replace a
+        // working one while a member is down.
+        let can_replace = !shard.members.values().any(|node_id| self.is_failed(node_id));
+        let all_healthy = !witnesses().any(|node_id| self.is_failed(node_id));
+        if all_healthy && worst.is_some_and(|worst| !can_replace || is_best(worst)) {
             return None;
         }
-        let mut duties = BTreeMap::<&Name, usize>::new();
+        let mut witness_counts = BTreeMap::<&NodeId, usize>::new();
         let all = self.shards.values().flat_map(|shard| shard.witnesses.values());
-        all.for_each(|name| *duties.entry(name).or_default() += 1);
-        let best = able().min_by_key(|(name, node)| (neighbours(node), duties.get(name).copied(), *name));
-        best.map(|(name, _)| name)
+        all.for_each(|node_id| *witness_counts.entry(node_id).or_default() += 1);
+        let best = candidates()
+            .min_by_key(|(node_id, node)| (colocated(node), witness_counts.get(node_id).copied(), *node_id));
+        best.map(|(node_id, _)| node_id)
     }
 }
 
-/// Whether a change only tells how things stand.
-fn is_news(change: &Change) -> bool {
-    matches!(change, Change::Joins(..) | Change::Lead(..) | Change::Failed(..))
+/// Returns true for the changes that are still allowed while the topology is frozen for a merge.
+fn is_allowed_while_merging(change: &TopologyChange) -> bool {
+    matches!(
+        change,
+        TopologyChange::JoinCluster(..) | TopologyChange::SetPrimary(..) | TopologyChange::SetFailed(..)
+    )
 }
 
-fn unknown(name: &str) -> Refusal {
-    format!("ERR Unknown node {name}")
+fn unknown_node_error(node_id: &str) -> TopologyError {
+    format!("ERR Unknown node {node_id}")
 }
 
-/// Rising slots as first and last ones.
+/// Groups ascending slots into inclusive ranges.
 pub(super) fn ranges(slots: impl Iterator<Item = u16>) -> Vec<(u16, u16)> {
     let mut ranges: Vec<(u16, u16)> = Vec::new();
     for slot in slots {
@@ -667,11 +735,21 @@ fn slots(ranges: &[(u16, u16)]) -> impl Iterator<Item = usize> + '_ {
 }
 
 #[cfg(test)]
-impl Newcomer {
-    /// A node for tests, with numbers made of one.
-    pub fn example(name: &str, number: u64, slots: Vec<(u16, u16)>) -> Newcomer {
-        let address =
-            Address { host: "10.0.0.1".to_owned(), port: 7000, link_port: 50672, ..Address::default() };
-        Newcomer { name: name.to_owned(), address, member: number, shard: (number * 10, number * 100), slots }
+impl JoiningNode {
+    /// Creates a test node with metadata member ID `n`, shard ID `10 * n` and shard member ID `100 * n`.
+    pub fn example(node_id: &str, n: u64, slots: Vec<(u16, u16)>) -> JoiningNode {
+        let address = NodeAddress {
+            host: "10.0.0.1".to_owned(),
+            port: 7000,
+            cluster_port: 50672,
+            ..NodeAddress::default()
+        };
+        JoiningNode {
+            node_id: node_id.to_owned(),
+            address,
+            meta_member_id: n,
+            shard: (n * 10, n * 100),
+            slots,
+        }
     }
 }

@@ -1,13 +1,15 @@
-//! The cluster as it is decided, without I/O and without threads: groups of members that agree on a log, and
-//! what they agree on. `net` moves their letters, a disk thread writes their logs, the server runs the
-//! commands.
+//! Cluster consensus: the Raft groups of a node and the cluster topology that they replicate.
 //!
-//! - `group`: one member of a Raft group. `map`: nodes, shards and slots, as the group of all nodes has
-//!   decided; `words`: the same as text. `unite`: how two maps become one.
-//! - `peer`: this node among the others: its groups, and what they make of the map. `packet`: what crosses
-//!   the network. `disk`: the files of its groups.
-//! - `transfer`: slots that go to another shard as a whole.
-//! - `seat`: what the server's loop knows of all that.
+//! Apart from the WAL and the node file, this code is a set of deterministic state machines without I/O,
+//! threads or clocks. The server's Raft thread drives them and carries their messages, the WAL thread
+//! persists their logs, and the main thread executes commands. See `docs/design/cluster.md`.
+//!
+//! - `topology`: nodes, shards and slot owners, with slot migration, cluster merge and the text encoding.
+//! - `raft_group`: this node's member of one Raft group.
+//! - `multi_raft`: all Raft groups of this node, reconciled with the topology.
+//! - `message`: the node-to-node wire format.
+//! - `wal`, `node_file`: the persistent state.
+//! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
 
 pub mod disk;
 pub mod group;

@@ -1,114 +1,121 @@
-//! What nodes send each other, as bytes. Knows no connection; whoever sends has proved the cluster's key, and
-//! still nothing that comes is trusted to be whole.
+//! Wire format of node-to-node messages. The transport authenticates the sender and frames each message.
+//! Decoding still treats the bytes as untrusted and rejects malformed input.
 
-use super::group::letter::{Letter, Stand, Word};
-use super::group::log::{ENTRY_BYTES_MAX, Place};
-use super::transfer::{Hand, Piece};
+use super::group::letter::{MessageBody, RaftMessage, SenderStatus};
+use super::group::log::{LogId, MAX_ENTRY_BYTES};
+use super::transfer::{Cutover, MigrationChunk};
 use bytes::Bytes;
 use protobuf::wire_format::WireTypeLengthDelimited;
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
 
-/// Longest packet: an entry can be as long as a unit of the server.
-pub const PACKET_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);
-/// From so many bytes on a value is not copied on its way.
-pub const LONG: usize = 64 * 1024;
-/// The numbers of two fields in the crate's messages: the entries, and the data of an entry.
-const ENTRIES: u32 = 7;
-const DATA: u32 = 4;
+/// Maximum size of an encoded message. One Raft entry holds at least one complete execution unit.
+pub const MAX_MESSAGE_BYTES: usize = MAX_ENTRY_BYTES + (1 << 20);
+/// Payloads of at least this many bytes are shared instead of copied when encoded or decoded.
+pub const ZERO_COPY_MIN_BYTES: usize = 64 * 1024;
+/// Protobuf field numbers of `Message::entries` and `Entry::data` in the `raft` crate.
+const ENTRIES_FIELD: u32 = 7;
+const DATA_FIELD: u32 = 4;
 
-/// The group that decides on the map of a new cluster. A node that goes on without its majority founds
-/// another one, with a greater even number; shards have odd ones.
-pub const MAP: u64 = 0;
+/// Group ID of a new cluster's metadata group. A forced takeover creates a metadata group with a higher even
+/// ID. Shard groups have odd IDs.
+pub const INITIAL_META_GROUP: u64 = 0;
 
-/// The number of a group that takes the place of one which decided on the map. Of two that are founded at the
-/// same time one is greater.
-pub const fn map_after(group: u64, random: u64) -> u64 {
+/// Returns the ID for a metadata group that replaces `group`. The high 32 bits count takeovers. The random
+/// low bits break the tie between two concurrent takeovers.
+pub const fn next_meta_group_id(group: u64, random: u64) -> u64 {
     (((group >> 32) + 1) << 32) | (random & 0xffff_fffe)
 }
 
-/// Whether a group decides on the map of a cluster.
-pub const fn is_map(group: u64) -> bool {
+/// Returns true if the group ID is that of a metadata group.
+pub const fn is_meta_group(group: u64) -> bool {
     group.is_multiple_of(2)
 }
 
-/// What is sent.
+/// A message from one cluster node to another.
 #[derive(Clone, Debug)]
-pub enum Packet {
-    /// To a member of a group.
-    Letter(u64, Letter),
-    /// A change that whoever leads the map's group is asked to make: the name of the asking node, its number
-    /// for the request, and the change, as words.
-    Ask(String),
-    /// The node with this name hears nobody who leads the map's group, which it asks for this change, if for
-    /// any: as in [`Packet::Ask`].
-    Call(String, String),
-    /// The primary of a shard is asked to let this member lead; or asks the member itself, which answers with
-    /// the same if it can.
-    TakeOver(u64, u64),
-    /// The sender is about to go on without a majority: who wants that, too, and has a greater name lets it
-    /// go first.
-    Alone,
-    /// The node that gets it is found at this host, and not where the map has it.
-    At(String),
-    /// A message for the subscribers of a channel, and whether the channel belongs to a slot.
+pub enum ClusterMessage {
+    /// `(group_id, message)`: a message for a member of a Raft group.
+    Raft(u64, RaftMessage),
+    /// A topology proposal, forwarded to the metadata leader. The text is `<node ID> <sequence number>
+    /// <encoded change>` and becomes the log entry.
+    Propose(String),
+    /// `(node_id, proposal)`: a liveness signal from `node_id`, which other nodes relay to the metadata
+    /// leader. `proposal` is the node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.
+    LeaderProbe(String, String),
+    /// `(shard_id, member_id)`. Sent to a shard's leader, requests a leadership transfer to the member. Sent
+    /// to the member itself, invites it to take over; if it is ready, it sends the same message back.
+    TransferLeadership(u64, u64),
+    /// The sender is about to force a takeover. A receiver with the same plan and a higher node ID postpones
+    /// its own takeover.
+    TakeoverIntent,
+    /// The host at which the sender reached the receiver, which differs from the one in the topology.
+    ObservedAddress(String),
+    /// `(channel, message, is_sharded)`: a Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
     Publish(Vec<u8>, Bytes, bool),
-    /// Some of the slots that go to another shard as a whole.
-    Carry(Piece),
-    /// Up to where such a stream has come, by its transfer and its own number; or [`ANEW`], or [`REFUSED`].
-    ///
-    /// [`ANEW`]: super::transfer::ANEW
-    /// [`REFUSED`]: super::transfer::REFUSED
-    Carried(u64, u64, u64),
+    /// Data of an atomic slot migration, from the source primary to the target primary.
+    MigrationChunk(MigrationChunk),
+    /// `(migration_id, stream_id, offset)`: acknowledges migration data up to `offset`, which may instead be
+    /// `ACK_RESTART` or `ACK_REJECTED`.
+    MigrationAck(u64, u64, u64),
 }
 
-/// Entries on their way: the group, who gets them, their term as the leader's, the first and the last one.
-pub type Span = (u64, u64, u64, u64, u64);
+/// Identifies the entries of an append message: group ID, receiving member, leader term, first index and last
+/// index.
+pub type EntrySpan = (u64, u64, u64, u64, u64);
 
-impl Packet {
-    /// Which entries it brings, if any.
-    pub fn span(&self) -> Option<Span> {
-        let Packet::Letter(group, Letter { to, word: Word::Raft(message), .. }) = self else { return None };
+impl ClusterMessage {
+    /// Returns the range of log entries in this message, or `None` if it has no entries.
+    pub fn entry_span(&self) -> Option<EntrySpan> {
+        let ClusterMessage::Raft(group, RaftMessage { to, body: MessageBody::Raft(message), .. }) = self
+        else {
+            return None;
+        };
         let (first, last) = (message.entries.first()?.index, message.entries.last()?.index);
         Some((*group, *to, message.term, first, last))
     }
 
-    /// Whether it may be long. Such packets keep their order among each other; others do not wait for them.
-    pub fn may_be_long(&self) -> bool {
+    /// Returns true if the message may be large. Bulk messages stay in order among themselves and use their
+    /// own connection, so that they do not delay heartbeats.
+    pub fn is_bulk(&self) -> bool {
         match self {
-            Packet::Letter(_, letter) => letter.has_log(),
-            Packet::Publish(..) | Packet::Carry(_) => true,
-            Packet::Ask(_) | Packet::Call(..) | Packet::TakeOver(..) => false,
-            Packet::Alone | Packet::At(_) | Packet::Carried(..) => false,
+            ClusterMessage::Raft(_, envelope) => envelope.has_log_data(),
+            ClusterMessage::Publish(..) | ClusterMessage::MigrationChunk(_) => true,
+            ClusterMessage::Propose(_)
+            | ClusterMessage::LeaderProbe(..)
+            | ClusterMessage::TransferLeadership(..) => false,
+            ClusterMessage::TakeoverIntent
+            | ClusterMessage::ObservedAddress(_)
+            | ClusterMessage::MigrationAck(..) => false,
         }
     }
 }
 
-/// A packet as bytes, without its length.
+/// An encoded [`ClusterMessage`] without its length prefix. Large payloads are referenced instead of copied.
 #[derive(Debug, Default)]
-pub struct Encoded {
-    /// All but long values.
+pub struct EncodedMessage {
+    /// Everything except the large payloads.
     pub bytes: Vec<u8>,
-    /// Each stands before the byte with this number.
-    pub long: Vec<(usize, Bytes)>,
+    /// Large payloads, each with the offset in `bytes` at which it belongs.
+    pub large_payloads: Vec<(usize, Bytes)>,
 }
 
-impl Encoded {
-    /// Everything in one place.
-    pub fn whole(&self) -> Vec<u8> {
-        let (mut whole, mut done) = (Vec::new(), 0);
-        for (at, value) in &self.long {
-            whole.extend_from_slice(&self.bytes[done..*at]);
-            whole.extend_from_slice(value);
-            done = *at;
+impl EncodedMessage {
+    /// Copies the message into one contiguous buffer.
+    pub fn to_vec(&self) -> Vec<u8> {
+        let (mut out, mut copied) = (Vec::new(), 0);
+        for (offset, value) in &self.large_payloads {
+            out.extend_from_slice(&self.bytes[copied..*offset]);
+            out.extend_from_slice(value);
+            copied = *offset;
         }
-        whole.extend_from_slice(&self.bytes[done..]);
-        whole
+        out.extend_from_slice(&self.bytes[copied..]);
+        out
     }
 
-    fn push_value(&mut self, value: &Bytes) {
-        match value.len() >= LONG {
-            true => self.long.push((self.bytes.len(), value.clone())),
+    fn push_payload(&mut self, value: &Bytes) {
+        match value.len() >= ZERO_COPY_MIN_BYTES {
+            true => self.large_payloads.push((self.bytes.len(), value.clone())),
             false => self.bytes.extend_from_slice(value),
         }
     }
@@ -117,143 +124,168 @@ impl Encoded {
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    fn byte(&mut self) -> Option<u8> {
+    fn read_u8(&mut self) -> Option<u8> {
         let (first, rest) = self.0.split_first()?;
         self.0 = rest;
         Some(*first)
     }
 
-    fn number(&mut self) -> Option<u64> {
+    fn read_u64(&mut self) -> Option<u64> {
         let (bytes, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
         Some(u64::from_le_bytes(*bytes))
     }
 
-    fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length = usize::try_from(self.number()?).ok()?;
+    fn read_bytes(&mut self) -> Option<&'a [u8]> {
+        let length = usize::try_from(self.read_u64()?).ok()?;
         let (bytes, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(bytes)
     }
 }
 
-fn text(bytes: &[u8]) -> Option<String> {
+fn to_utf8(bytes: &[u8]) -> Option<String> {
     String::from_utf8(bytes.to_vec()).ok()
 }
 
-fn push(bytes: &mut Vec<u8>, numbers: &[u64]) {
+fn push_u64s(bytes: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|number| bytes.extend(number.to_le_bytes()));
 }
 
-fn push_bytes(bytes: &mut Vec<u8>, more: &[u8]) {
-    push(bytes, &[more.len() as u64]);
-    bytes.extend_from_slice(more);
+fn push_bytes(bytes: &mut Vec<u8>, value: &[u8]) {
+    push_u64s(bytes, &[value.len() as u64]);
+    bytes.extend_from_slice(value);
 }
 
-impl Packet {
-    /// As bytes.
-    pub fn encode(&self) -> Encoded {
-        let mut encoded = Encoded::default();
+impl ClusterMessage {
+    pub fn encode(&self) -> EncodedMessage {
+        let mut encoded = EncodedMessage::default();
         let bytes = &mut encoded.bytes;
         match self {
-            Packet::Letter(group, letter) => {
+            ClusterMessage::Raft(group, envelope) => {
                 bytes.push(b'l');
-                push(bytes, &[*group]);
-                encode_letter(letter, &mut encoded);
+                push_u64s(bytes, &[*group]);
+                encode_envelope(envelope, &mut encoded);
             }
-            Packet::Ask(text) => {
+            ClusterMessage::Propose(text) => {
                 bytes.push(b'a');
                 bytes.extend_from_slice(text.as_bytes());
             }
-            Packet::Call(name, request) => {
+            ClusterMessage::LeaderProbe(node_id, proposal) => {
                 bytes.push(b'h');
-                push_bytes(bytes, name.as_bytes());
-                push_bytes(bytes, request.as_bytes());
+                push_bytes(bytes, node_id.as_bytes());
+                push_bytes(bytes, proposal.as_bytes());
             }
-            Packet::TakeOver(shard, member) => {
+            ClusterMessage::TransferLeadership(shard, member) => {
                 bytes.push(b't');
-                push(bytes, &[*shard, *member]);
+                push_u64s(bytes, &[*shard, *member]);
             }
-            Packet::Alone => bytes.push(b'o'),
-            Packet::At(host) => {
+            ClusterMessage::TakeoverIntent => bytes.push(b'o'),
+            ClusterMessage::ObservedAddress(host) => {
                 bytes.push(b'w');
                 bytes.extend_from_slice(host.as_bytes());
             }
-            Packet::Publish(channel, message, of_slot) => {
-                bytes.extend([b'p', u8::from(*of_slot)]);
+            ClusterMessage::Publish(channel, message, is_sharded) => {
+                bytes.extend([b'p', u8::from(*is_sharded)]);
                 push_bytes(bytes, channel);
-                push(bytes, &[message.len() as u64]);
-                encoded.push_value(message);
+                push_u64s(bytes, &[message.len() as u64]);
+                encoded.push_payload(message);
             }
-            Packet::Carry(Piece { id, run, at, bytes: requests, last }) => {
-                bytes.extend([b'c', u8::from(last.is_some())]);
-                let Hand { attempt, member, term } = last.unwrap_or_default();
-                push(bytes, &[*id, *run, *at, attempt, member, term]);
-                push_bytes(bytes, requests);
+            ClusterMessage::MigrationChunk(MigrationChunk {
+                migration_id,
+                stream_id,
+                offset,
+                bytes: commands,
+                cutover,
+            }) => {
+                bytes.extend([b'c', u8::from(cutover.is_some())]);
+                let Cutover { attempt, member, term } = cutover.unwrap_or_default();
+                push_u64s(bytes, &[*migration_id, *stream_id, *offset, attempt, member, term]);
+                push_bytes(bytes, commands);
             }
-            Packet::Carried(id, run, upto) => {
+            ClusterMessage::MigrationAck(migration_id, stream_id, offset) => {
                 bytes.push(b'd');
-                push(bytes, &[*id, *run, *upto]);
+                push_u64s(bytes, &[*migration_id, *stream_id, *offset]);
             }
         }
         encoded
     }
 
-    /// From bytes.
-    pub fn decode(bytes: &Bytes) -> Option<Packet> {
+    /// Decodes a message. Returns `None` if it is malformed or of an unknown type.
+    pub fn decode(bytes: &Bytes) -> Option<ClusterMessage> {
         let mut reader = Reader(bytes);
-        let packet = match reader.byte()? {
-            b'l' => Packet::Letter(reader.number()?, decode_letter(&mut reader, bytes)?),
-            b'a' => Packet::Ask(text(reader.0)?),
-            b'h' => Packet::Call(text(reader.bytes()?)?, text(reader.bytes()?)?),
-            b't' => Packet::TakeOver(reader.number()?, reader.number()?),
-            b'o' => Packet::Alone,
-            b'w' => Packet::At(text(reader.0)?),
+        let message = match reader.read_u8()? {
+            b'l' => ClusterMessage::Raft(reader.read_u64()?, decode_envelope(&mut reader, bytes)?),
+            b'a' => ClusterMessage::Propose(to_utf8(reader.0)?),
+            b'h' => {
+                ClusterMessage::LeaderProbe(to_utf8(reader.read_bytes()?)?, to_utf8(reader.read_bytes()?)?)
+            }
+            b't' => ClusterMessage::TransferLeadership(reader.read_u64()?, reader.read_u64()?),
+            b'o' => ClusterMessage::TakeoverIntent,
+            b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'p' => {
-                let of_slot = reader.byte()? != 0;
-                Packet::Publish(reader.bytes()?.to_vec(), bytes.slice_ref(reader.bytes()?), of_slot)
+                let is_sharded = reader.read_u8()? != 0;
+                ClusterMessage::Publish(
+                    reader.read_bytes()?.to_vec(),
+                    bytes.slice_ref(reader.read_bytes()?),
+                    is_sharded,
+                )
             }
             b'c' => {
-                let is_last = reader.byte()? != 0;
-                let (id, run, at) = (reader.number()?, reader.number()?, reader.number()?);
-                let hand =
-                    Hand { attempt: reader.number()?, member: reader.number()?, term: reader.number()? };
-                let last = is_last.then_some(hand);
-                Packet::Carry(Piece { id, run, at, bytes: reader.bytes()?.to_vec(), last })
+                let is_last = reader.read_u8()? != 0;
+                let (migration_id, stream_id, offset) =
+                    (reader.read_u64()?, reader.read_u64()?, reader.read_u64()?);
+                let params = Cutover {
+                    attempt: reader.read_u64()?,
+                    member: reader.read_u64()?,
+                    term: reader.read_u64()?,
+                };
+                let cutover = is_last.then_some(params);
+                ClusterMessage::MigrationChunk(MigrationChunk {
+                    migration_id,
+                    stream_id,
+                    offset,
+                    bytes: reader.read_bytes()?.to_vec(),
+                    cutover,
+                })
             }
-            b'd' => Packet::Carried(reader.number()?, reader.number()?, reader.number()?),
+            b'd' => ClusterMessage::MigrationAck(reader.read_u64()?, reader.read_u64()?, reader.read_u64()?),
             _ => return None,
         };
-        Some(packet)
+        Some(message)
     }
 }
 
-fn encode_letter(letter: &Letter, encoded: &mut Encoded) {
+fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
     let bytes = &mut encoded.bytes;
-    let Letter { from, to, stand, word } = letter;
-    let Stand { last, lost, members_at, saved, shared } = *stand;
-    let lost = u64::from(lost);
-    push(bytes, &[*from, *to, last.term, last.index, lost, members_at, saved, shared]);
-    match word {
-        Word::Raft(message) => {
+    let RaftMessage { from, to, status, body } = envelope;
+    let SenderStatus { last_id, lost_tail, conf_index, snapshot_index, min_snapshot_index } = *status;
+    let lost_tail = u64::from(lost_tail);
+    push_u64s(
+        bytes,
+        &[*from, *to, last_id.term, last_id.index, lost_tail, conf_index, snapshot_index, min_snapshot_index],
+    );
+    match body {
+        MessageBody::Raft(message) => {
             bytes.push(b'r');
-            encode_message(message, encoded).expect("a message of the crate is complete");
+            encode_message(message, encoded).expect("a raft message is always encodable");
         }
-        Word::Hello(number) => {
+        MessageBody::RecoveryRequest(request_id) => {
             bytes.push(b'h');
-            push(bytes, &[*number]);
+            push_u64s(bytes, &[*request_id]);
         }
-        Word::Welcome { number, term, last } => {
+        MessageBody::RecoveryResponse { request_id, term, last_index } => {
             bytes.push(b'w');
-            push(bytes, &[*number, *term, *last]);
+            push_u64s(bytes, &[*request_id, *term, *last_index]);
         }
-        Word::Farewell => bytes.push(b'f'),
+        MessageBody::MemberRemoved => bytes.push(b'f'),
     }
 }
 
-/// Long entries come last, and their data last in them: the order of fields is free.
-fn encode_message(message: &Message, encoded: &mut Encoded) -> protobuf::ProtobufResult<()> {
-    if message.entries.iter().all(|entry| entry.data.len() < LONG) {
+/// Encodes a `raft` message without copying large entry payloads. Protobuf allows fields in any order, so the
+/// entries are written last, each with its payload as the last field.
+fn encode_message(message: &Message, encoded: &mut EncodedMessage) -> protobuf::ProtobufResult<()> {
+    if message.entries.iter().all(|entry| entry.data.len() < ZERO_COPY_MIN_BYTES) {
         return message.write_to_vec(&mut encoded.bytes);
     }
     let mut message = message.clone();
@@ -262,48 +294,53 @@ fn encode_message(message: &Message, encoded: &mut Encoded) -> protobuf::Protobu
     for mut entry in entries {
         let data = std::mem::take(&mut entry.data);
         let mut head = entry.write_to_bytes()?;
-        push_field(&mut head, DATA, data.len())?;
-        push_field(&mut encoded.bytes, ENTRIES, head.len() + data.len())?;
+        push_field_header(&mut head, DATA_FIELD, data.len())?;
+        push_field_header(&mut encoded.bytes, ENTRIES_FIELD, head.len() + data.len())?;
         encoded.bytes.append(&mut head);
-        encoded.push_value(&data);
+        encoded.push_payload(&data);
     }
     Ok(())
 }
 
-/// The beginning of a field with so many bytes.
-fn push_field(bytes: &mut Vec<u8>, number: u32, length: usize) -> protobuf::ProtobufResult<()> {
+/// Writes the tag and the length of a length-delimited protobuf field.
+fn push_field_header(bytes: &mut Vec<u8>, number: u32, length: usize) -> protobuf::ProtobufResult<()> {
     let mut stream = CodedOutputStream::vec(bytes);
     stream.write_tag(number, WireTypeLengthDelimited)?;
     stream.write_raw_varint64(length as u64)?;
     stream.flush()
 }
 
-fn decode_letter(reader: &mut Reader<'_>, packet: &Bytes) -> Option<Letter> {
-    let (from, to) = (reader.number()?, reader.number()?);
-    let last = Place { term: reader.number()?, index: reader.number()? };
-    let lost = reader.number()? != 0;
-    let (members_at, saved, shared) = (reader.number()?, reader.number()?, reader.number()?);
-    let stand = Stand { last, lost, members_at, saved, shared };
-    let word = match reader.byte()? {
+fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessage> {
+    let (from, to) = (reader.read_u64()?, reader.read_u64()?);
+    let last = LogId { term: reader.read_u64()?, index: reader.read_u64()? };
+    let lost_tail = reader.read_u64()? != 0;
+    let (conf_index, snapshot_index, min_snapshot_index) =
+        (reader.read_u64()?, reader.read_u64()?, reader.read_u64()?);
+    let status = SenderStatus { last_id: last, lost_tail, conf_index, snapshot_index, min_snapshot_index };
+    let body = match reader.read_u8()? {
         b'r' => {
-            let message = match reader.0.len() >= LONG {
-                // Its entries are parts of the packet, not copies.
-                true => Message::parse_from_carllerche_bytes(&packet.slice_ref(reader.0)),
+            let message = match reader.0.len() >= ZERO_COPY_MIN_BYTES {
+                // The entry payloads share the receive buffer.
+                true => Message::parse_from_carllerche_bytes(&buffer.slice_ref(reader.0)),
                 false => Message::parse_from_bytes(reader.0),
             };
             let message = message.ok()?;
-            // The crate trusts these.
+            // The `raft` crate trusts these IDs, so they must match the envelope.
             if (message.from, message.to) != (from, to) {
                 return None;
             }
-            Word::Raft(Box::new(message))
+            MessageBody::Raft(Box::new(message))
         }
-        b'h' => Word::Hello(reader.number()?),
-        b'w' => Word::Welcome { number: reader.number()?, term: reader.number()?, last: reader.number()? },
-        b'f' => Word::Farewell,
+        b'h' => MessageBody::RecoveryRequest(reader.read_u64()?),
+        b'w' => MessageBody::RecoveryResponse {
+            request_id: reader.read_u64()?,
+            term: reader.read_u64()?,
+            last_index: reader.read_u64()?,
+        },
+        b'f' => MessageBody::MemberRemoved,
         _ => return None,
     };
-    Some(Letter { from, to, stand, word })
+    Some(RaftMessage { from, to, status, body })
 }
 
 #[cfg(test)]
@@ -312,48 +349,71 @@ mod tests {
     use raft::eraftpb::{Entry, MessageType};
 
     #[test]
-    fn packets_come_as_they_were_sent_and_pieces_of_them_do_not() {
-        let stand =
-            Stand { last: Place { term: 4, index: 5 }, lost: true, members_at: 6, saved: 7, shared: 8 };
+    fn messages_round_trip_and_truncated_input_does_not_panic() {
+        let status = SenderStatus {
+            last_id: LogId { term: 4, index: 5 },
+            lost_tail: true,
+            conf_index: 6,
+            snapshot_index: 7,
+            min_snapshot_index: 8,
+        };
         let mut message = Message { from: 1, to: 2, term: 9, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         message.set_entries(
             vec![Entry { index: 6, term: 9, data: b"SET".as_slice().into(), ..Entry::default() }].into(),
         );
-        let mut long = message.clone();
-        long.entries.push(Entry { index: 7, term: 9, data: vec![b'x'; LONG].into(), ..Entry::default() });
-        let words = [
-            Word::Raft(Box::new(message)),
-            Word::Raft(Box::new(long)),
-            Word::Hello(5),
-            Word::Welcome { number: 1, term: 2, last: 3 },
-            Word::Farewell,
+        let mut large = message.clone();
+        large.entries.push(Entry {
+            index: 7,
+            term: 9,
+            data: vec![b'x'; ZERO_COPY_MIN_BYTES].into(),
+            ..Entry::default()
+        });
+        let bodies = [
+            MessageBody::Raft(Box::new(message)),
+            MessageBody::Raft(Box::new(large)),
+            MessageBody::RecoveryRequest(5),
+            MessageBody::RecoveryResponse { request_id: 1, term: 2, last_index: 3 },
+            MessageBody::MemberRemoved,
         ];
-        let letters = words.map(|word| Packet::Letter(77, Letter { from: 1, to: 2, stand, word }));
+        let raft_messages =
+            bodies.map(|body| ClusterMessage::Raft(77, RaftMessage { from: 1, to: 2, status, body }));
         let others = [
-            Packet::Ask("a 1 forget b".to_owned()),
-            Packet::Call("a".to_owned(), "a 1 forget b".to_owned()),
-            Packet::TakeOver(1, 2),
-            Packet::Alone,
-            Packet::Publish(b"c".to_vec(), b"text".as_slice().into(), true),
-            Packet::Publish(b"c".to_vec(), vec![b'x'; LONG].into(), true),
-            Packet::Carry(Piece { id: 1, run: 2, at: 3, bytes: b"DEL".to_vec(), last: None }),
-            Packet::Carried(1, 2, 3),
+            ClusterMessage::Propose("a 1 forget b".to_owned()),
+            ClusterMessage::LeaderProbe("a".to_owned(), "a 1 forget b".to_owned()),
+            ClusterMessage::TransferLeadership(1, 2),
+            ClusterMessage::TakeoverIntent,
+            ClusterMessage::Publish(b"c".to_vec(), b"text".as_slice().into(), true),
+            ClusterMessage::Publish(b"c".to_vec(), vec![b'x'; ZERO_COPY_MIN_BYTES].into(), true),
+            ClusterMessage::MigrationChunk(MigrationChunk {
+                migration_id: 1,
+                stream_id: 2,
+                offset: 3,
+                bytes: b"DEL".to_vec(),
+                cutover: None,
+            }),
+            ClusterMessage::MigrationAck(1, 2, 3),
         ];
-        for packet in letters.into_iter().chain(others) {
-            let encoded = packet.encode();
-            let bytes = Bytes::from(encoded.whole());
-            assert_eq!(encoded.long.is_empty(), bytes.len() < LONG, "what is long is not copied");
-            let again = Packet::decode(&bytes).expect("it is whole");
-            assert_eq!(format!("{again:?}"), format!("{packet:?}"));
-            assert_eq!(again.encode().whole(), bytes);
+        for original in raft_messages.into_iter().chain(others) {
+            let encoded = original.encode();
+            let bytes = Bytes::from(encoded.to_vec());
+            assert_eq!(
+                encoded.large_payloads.is_empty(),
+                bytes.len() < ZERO_COPY_MIN_BYTES,
+                "large payloads must not be copied"
+            );
+            let decoded = ClusterMessage::decode(&bytes).expect("decode");
+            assert_eq!(format!("{decoded:?}"), format!("{original:?}"));
+            assert_eq!(decoded.encode().to_vec(), bytes);
             for length in 0..bytes.len().min(1000) {
-                // A piece may be a shorter packet, but never more than that.
-                let _shorter = Packet::decode(&bytes.slice(..length));
+                // A prefix may decode as a shorter message, but it must not cause a panic.
+                let _shorter = ClusterMessage::decode(&bytes.slice(..length));
             }
         }
         assert!(
-            [&b"x"[..], b""].iter().all(|strange| Packet::decode(&Bytes::from_static(strange)).is_none())
+            [&b"x"[..], b""]
+                .iter()
+                .all(|invalid| ClusterMessage::decode(&Bytes::from_static(invalid)).is_none())
         );
     }
 }

@@ -1,312 +1,350 @@
-//! Slots that go to another shard as a whole: until the last moment their old shard serves them, then the new
-//! one does. Here is what the map knows of it, and what the two primaries send each other; `server/carry.rs`
-//! does it to the data.
+//! Atomic slot migration: its state in the topology and the data that the two primaries exchange.
+//!
+//! The source shard serves the slots until a single topology change, the cutover, assigns them to the target.
+//! The server's `slot_migration` module moves the keys.
 
-use super::map::{Map, Name, Refusal};
+use super::map::{NodeId, Topology, TopologyError};
 
-/// Transfers that have ended and are still told of.
-const ENDED_MAX: usize = 16;
+/// Number of finished migrations that the topology keeps for status queries.
+const MAX_FINISHED_MIGRATIONS: usize = 16;
 
-/// How far a transfer is.
+/// The state of an atomic slot migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
-    /// The old shard has the slots.
-    Moving,
-    /// The new shard has them.
-    Done,
-    /// Somebody wanted it to end.
+pub enum MigrationState {
+    /// The source still owns the slots.
+    InProgress,
+    /// The target owns the slots.
+    Succeeded,
+    /// Canceled on request. The slots stay with the source.
     Cancelled,
-    /// The slots, or one of the two shards, are not what they were.
+    /// Aborted because the source lost one of the slots or the target shard no longer exists.
     Failed,
 }
 
-impl Stage {
-    const ALL: [(Stage, &'static str); 4] = [
-        (Stage::Moving, "moving"),
-        (Stage::Done, "success"),
-        (Stage::Cancelled, "cancelled"),
-        (Stage::Failed, "failed"),
+impl MigrationState {
+    const ALL: [(MigrationState, &'static str); 4] = [
+        (MigrationState::InProgress, "moving"),
+        (MigrationState::Succeeded, "success"),
+        (MigrationState::Cancelled, "cancelled"),
+        (MigrationState::Failed, "failed"),
     ];
 
-    /// As a word.
-    pub fn text(self) -> &'static str {
-        Stage::ALL.iter().find(|(stage, _)| *stage == self).expect("all are there").1
+    /// Returns the name used in the topology encoding and in status replies.
+    pub fn as_str(self) -> &'static str {
+        MigrationState::ALL.iter().find(|(state, _)| *state == self).expect("ALL lists every state").1
     }
 
-    /// From a word.
-    pub fn parse(text: &str) -> Option<Stage> {
-        Stage::ALL.iter().find(|(_, word)| *word == text).map(|(stage, _)| *stage)
+    /// Parses a name that [`MigrationState::as_str`] returned.
+    pub fn parse(text: &str) -> Option<MigrationState> {
+        MigrationState::ALL.iter().find(|(_, name)| *name == text).map(|(state, _)| *state)
     }
 }
 
-/// Slots that go from one shard to another.
+/// An atomic migration of slots from one shard to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transfer {
-    /// Its number.
+pub struct SlotMigration {
     pub id: u64,
-    /// The shard that has the slots, and the node that led it when this began.
-    pub from: (u64, Name),
-    /// The shard that gets them, and its node.
-    pub to: (u64, Name),
-    /// The slots, as first and last ones.
+    /// The source shard ID, and the node that was its primary when the migration started.
+    pub source: (u64, NodeId),
+    /// The target shard ID, and the node that was its primary when the migration started.
+    pub target: (u64, NodeId),
+    /// Inclusive slot ranges.
     pub slots: Vec<(u16, u16)>,
-    /// The last attempt of handing them over that counts; earlier ones were given up.
+    /// The only cutover attempt that may still succeed. Earlier attempts were aborted.
     pub attempt: u64,
-    /// How far it is.
-    pub stage: Stage,
-    /// When it began, in milliseconds since 1970.
-    pub began_ms: i64,
-    /// When it ended, or began.
-    pub ended_ms: i64,
+    pub state: MigrationState,
+    /// Unix time in milliseconds.
+    pub start_ms: i64,
+    /// Unix time in milliseconds of the cutover or cancellation. Otherwise equal to `start_ms`.
+    pub end_ms: i64,
 }
 
-/// The new primary has everything: the slots are its shard's, if whoever gave them still led when it said
-/// that this was all.
+/// The source primary's permission to switch ownership, sent with the last chunk. The topology accepts it
+/// only if the attempt is current and the sender is still recorded as the source shard's primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Hand {
-    /// Which attempt it is.
+pub struct Cutover {
+    /// Must match [`SlotMigration::attempt`].
     pub attempt: u64,
-    /// The old primary's number in its shard.
+    /// Member ID of the source primary.
     pub member: u64,
-    /// Its term.
+    /// Raft term of the source primary.
     pub term: u64,
 }
 
-/// Some of the stream that makes the keys of a transfer in the new shard.
+/// A chunk of the command stream that recreates the migrating keys on the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
-    /// The transfer.
-    pub id: u64,
-    /// The stream: each time it begins anew it is another one.
-    pub run: u64,
-    /// Offset of the first byte.
-    pub at: u64,
-    /// Requests, cut anywhere.
+pub struct MigrationChunk {
+    pub migration_id: u64,
+    /// Identifies the stream. A restarted stream gets a new ID.
+    pub stream_id: u64,
+    /// Offset of the first byte within the stream.
+    pub offset: u64,
+    /// RESP commands, split at arbitrary byte boundaries.
     pub bytes: Vec<u8>,
-    /// Everything is there with this, and nothing is done to the slots any more.
-    pub last: Option<Hand>,
+    /// Set on the last chunk. The source has paused all commands on the slots.
+    pub cutover: Option<Cutover>,
 }
 
-/// Said instead of an offset: the stream has to begin anew.
-pub const ANEW: u64 = u64::MAX;
-/// The same: some of it cannot be done in the new shard, also when it is sent again.
-pub const REFUSED: u64 = u64::MAX - 1;
+/// Sent instead of an offset in an acknowledgment: the source must restart the stream.
+pub const ACK_RESTART: u64 = u64::MAX;
+/// Sent instead of an offset in an acknowledgment: the target cannot apply the stream, and a retry will not
+/// help.
+pub const ACK_REJECTED: u64 = u64::MAX - 1;
 
-/// Whether a slot is in one of these ranges.
-pub fn is_among(ranges: &[(u16, u16)], slot: u16) -> bool {
+/// Returns true if `slot` is in one of the inclusive ranges.
+pub fn ranges_contain(ranges: &[(u16, u16)], slot: u16) -> bool {
     ranges.iter().any(|(first, last)| (*first..=*last).contains(&slot))
 }
 
-impl Transfer {
-    /// Whether a slot is among its slots.
-    pub fn has(&self, slot: u16) -> bool {
-        is_among(&self.slots, slot)
+impl SlotMigration {
+    pub fn contains(&self, slot: u16) -> bool {
+        ranges_contain(&self.slots, slot)
     }
 
-    /// All its slots.
-    pub fn each_slot(&self) -> impl Iterator<Item = u16> + '_ {
+    pub fn iter_slots(&self) -> impl Iterator<Item = u16> + '_ {
         self.slots.iter().flat_map(|(first, last)| *first..=*last)
     }
 }
 
-impl Map {
-    /// The transfers that are under way.
-    pub fn moving(&self) -> impl Iterator<Item = &Transfer> {
-        self.transfers.iter().filter(|transfer| transfer.stage == Stage::Moving)
+impl Topology {
+    /// Returns the migrations that are in progress.
+    pub fn active_migrations(&self) -> impl Iterator<Item = &SlotMigration> {
+        self.migrations.iter().filter(|migration| migration.state == MigrationState::InProgress)
     }
 
-    /// Whether a slot comes to a shard as a whole.
-    pub fn is_carried_to(&self, slot: u16, shard: u64) -> bool {
-        self.moving().any(|transfer| transfer.to.0 == shard && transfer.has(slot))
+    /// Returns true if an atomic migration of `slot` to `shard` is in progress.
+    pub fn is_migrating_to(&self, slot: u16, shard: u64) -> bool {
+        self.active_migrations().any(|migration| migration.target.0 == shard && migration.contains(slot))
     }
 
-    /// Transfers begin, all or none.
-    pub(super) fn begin_transfers(&mut self, new: &[Transfer]) -> Result<(), Refusal> {
-        for (at, transfer) in new.iter().enumerate() {
-            let (from, to) = (transfer.from.0, transfer.to.0);
-            if from == to || !self.shards.contains_key(&to) {
-                return Err("ERR The target has to be a primary of another shard".to_owned());
+    /// Validates and starts migrations. If any of them is invalid, none is started.
+    pub(super) fn start_migrations(&mut self, new: &[SlotMigration]) -> Result<(), TopologyError> {
+        for (i, migration) in new.iter().enumerate() {
+            let (source, target) = (migration.source.0, migration.target.0);
+            if source == target || !self.shards.contains_key(&target) {
+                return Err("ERR The target must be a primary of another shard".to_owned());
             }
-            for slot in transfer.each_slot() {
-                if self.owners[usize::from(slot)] != from {
+            for slot in migration.iter_slots() {
+                if self.slot_owners[usize::from(slot)] != source {
                     return Err(format!("ERR Slot {slot} is not served by this node"));
                 }
-                let others = new[..at].iter().chain(self.moving());
-                let mut others = others.map(|other| other.has(slot));
+                let others = new[..i].iter().chain(self.active_migrations());
+                let mut others = others.map(|other| other.contains(slot));
                 if others.any(|has| has)
                     || self.migrating.contains_key(&slot)
                     || self.importing.contains_key(&slot)
                 {
-                    return Err(format!("ERR Slot {slot} is on its way already"));
+                    return Err(format!("ERR Slot {slot} is already being migrated"));
                 }
             }
         }
-        self.transfers.extend(new.iter().cloned());
+        self.migrations.extend(new.iter().cloned());
         Ok(())
     }
 
-    fn moving_mut(&mut self, id: u64) -> Result<&mut Transfer, Refusal> {
-        let mut moving = self.transfers.iter_mut().filter(|transfer| transfer.stage == Stage::Moving);
-        moving.find(|transfer| transfer.id == id).ok_or_else(|| "ERR No such migration".to_owned())
+    fn active_migration_mut(&mut self, id: u64) -> Result<&mut SlotMigration, TopologyError> {
+        let mut active =
+            self.migrations.iter_mut().filter(|migration| migration.state == MigrationState::InProgress);
+        active.find(|migration| migration.id == id).ok_or_else(|| "ERR No such migration".to_owned())
     }
 
-    /// The new shard has no keys of its own there. What it gets from now on the old one keeps until the end.
-    pub(super) fn begin_to_take(&mut self, id: u64) -> Result<(), Refusal> {
-        let transfer = self.moving_mut(id)?.clone();
-        transfer.each_slot().for_each(|slot| self.note_copy(slot, transfer.to.0, true));
+    /// Marks the target's keys in the migrating slots as copies. The target has verified that it had no keys
+    /// there, and the source keeps all keys until the cutover.
+    pub(super) fn begin_import(&mut self, id: u64) -> Result<(), TopologyError> {
+        let migration = self.active_migration_mut(id)?.clone();
+        migration.iter_slots().for_each(|slot| self.set_migrated(slot, migration.target.0, true));
         Ok(())
     }
 
-    /// The slots change hands.
-    pub(super) fn hand_over(&mut self, id: u64, hand: Hand, at_ms: i64) -> Result<(), Refusal> {
-        let transfer = self.moving_mut(id)?;
-        if transfer.attempt != hand.attempt {
-            return Err("ERR This attempt was given up".to_owned());
+    /// Assigns the slots to the target, unless the attempt was aborted or the source has a newer primary.
+    pub(super) fn apply_cutover(
+        &mut self,
+        id: u64,
+        cutover: Cutover,
+        unix_ms: i64,
+    ) -> Result<(), TopologyError> {
+        let migration = self.active_migration_mut(id)?;
+        if migration.attempt != cutover.attempt {
+            return Err("ERR The cutover attempt was aborted".to_owned());
         }
-        let (from, to, slots) = (transfer.from.0, transfer.to.0, transfer.slots.clone());
-        let leads = self.shards.get(&from).is_some_and(|s| s.primary == hand.member && s.term <= hand.term);
-        if !leads {
-            return Err("ERR Another node leads the old shard".to_owned());
+        let (source, target, slots) = (migration.source.0, migration.target.0, migration.slots.clone());
+        let is_current_primary =
+            self.shards.get(&source).is_some_and(|s| s.primary == cutover.member && s.term <= cutover.term);
+        if !is_current_primary {
+            return Err("ERR The primary of the source shard has changed".to_owned());
         }
         for slot in slots.iter().flat_map(|(first, last)| *first..=*last) {
-            self.owners[usize::from(slot)] = to;
-            self.note_copy(slot, from, true);
-            self.note_copy(slot, to, false);
+            self.slot_owners[usize::from(slot)] = target;
+            self.set_migrated(slot, source, true);
+            self.set_migrated(slot, target, false);
         }
-        let transfer = self.moving_mut(id)?;
-        (transfer.stage, transfer.ended_ms) = (Stage::Done, at_ms);
+        let migration = self.active_migration_mut(id)?;
+        (migration.state, migration.end_ms) = (MigrationState::Succeeded, unix_ms);
         Ok(())
     }
 
-    /// Attempts before this one do not count any more.
-    pub(super) fn begin_attempt(&mut self, id: u64, attempt: u64) -> Result<(), Refusal> {
-        let transfer = self.moving_mut(id)?;
-        transfer.attempt = transfer.attempt.max(attempt);
+    /// Invalidates all cutover attempts before `attempt`.
+    pub(super) fn start_cutover_attempt(&mut self, id: u64, attempt: u64) -> Result<(), TopologyError> {
+        let migration = self.active_migration_mut(id)?;
+        migration.attempt = migration.attempt.max(attempt);
         Ok(())
     }
 
-    /// The slots stay where they are.
-    pub(super) fn cancel(&mut self, ids: &[u64], at_ms: i64) {
-        for transfer in self.transfers.iter_mut().filter(|t| t.stage == Stage::Moving) {
-            if ids.contains(&transfer.id) {
-                (transfer.stage, transfer.ended_ms) = (Stage::Cancelled, at_ms);
+    /// Cancels the listed migrations that are still in progress.
+    pub(super) fn cancel_migrations(&mut self, ids: &[u64], unix_ms: i64) {
+        for migration in self.migrations.iter_mut().filter(|t| t.state == MigrationState::InProgress) {
+            if ids.contains(&migration.id) {
+                (migration.state, migration.end_ms) = (MigrationState::Cancelled, unix_ms);
             }
         }
     }
 
-    /// Ends transfers whose slots or shards are not what they were, and forgets old ones.
-    pub(super) fn review_transfers(&mut self) {
-        let (owners, shards) = (&self.owners, &self.shards);
-        for transfer in self.transfers.iter_mut().filter(|t| t.stage == Stage::Moving) {
-            let is_well = shards.contains_key(&transfer.to.0)
-                && transfer.each_slot().all(|slot| owners[usize::from(slot)] == transfer.from.0);
-            if !is_well {
-                transfer.stage = Stage::Failed;
+    /// Fails migrations whose source lost a slot or whose target shard is gone, and removes the oldest
+    /// finished migrations beyond [`MAX_FINISHED_MIGRATIONS`].
+    pub(super) fn reconcile_migrations(&mut self) {
+        let (owners, shards) = (&self.slot_owners, &self.shards);
+        for migration in self.migrations.iter_mut().filter(|t| t.state == MigrationState::InProgress) {
+            let is_valid = shards.contains_key(&migration.target.0)
+                && migration.iter_slots().all(|slot| owners[usize::from(slot)] == migration.source.0);
+            if !is_valid {
+                migration.state = MigrationState::Failed;
             }
         }
-        let ended = self.transfers.iter().filter(|t| t.stage != Stage::Moving).count();
-        let mut surplus = ended.saturating_sub(ENDED_MAX);
-        self.transfers.retain(|transfer| {
-            let goes = surplus > 0 && transfer.stage != Stage::Moving;
-            surplus -= usize::from(goes);
-            !goes
+        let finished = self.migrations.iter().filter(|t| t.state != MigrationState::InProgress).count();
+        let mut surplus = finished.saturating_sub(MAX_FINISHED_MIGRATIONS);
+        self.migrations.retain(|migration| {
+            let remove = surplus > 0 && migration.state != MigrationState::InProgress;
+            surplus -= usize::from(remove);
+            !remove
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::map::{Change, Newcomer, SlotState};
+    use super::super::map::{JoiningNode, SlotState, TopologyChange};
     use super::*;
 
-    fn map() -> Map {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 100)]));
-        map.apply(2, &Change::Join(Newcomer::example("b", 2, vec![(101, 200)]))).expect("it fits");
-        map
+    fn two_shards() -> Topology {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+        topology
+            .apply(2, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(101, 200)])))
+            .expect("valid change");
+        topology
     }
 
-    fn transfer(id: u64, slots: Vec<(u16, u16)>) -> Transfer {
-        let (from, to) = ((10, "a".to_owned()), (20, "b".to_owned()));
-        Transfer { id, from, to, slots, attempt: 0, stage: Stage::Moving, began_ms: 5, ended_ms: 5 }
-    }
-
-    #[test]
-    fn slots_change_hands_once_and_only_by_who_leads() {
-        let mut map = map();
-        let begin = |slots| Change::Carry(vec![transfer(7, slots)]);
-        assert!(map.apply(3, &begin(vec![(90, 101)])).is_err(), "one of them is not there");
-        assert!(map.apply(3, &begin(vec![(5, 6), (9, 9)])).is_ok());
-        assert!(map.apply(4, &Change::Carry(vec![transfer(8, vec![(6, 6)])])).is_err(), "it is on its way");
-        let by_key = Change::Slot(6, "a".to_owned(), SlotState::Migrating("b".to_owned()));
-        assert!(map.apply(5, &by_key).is_err(), "it cannot go both ways");
-        assert!(map.apply(5, &Change::Lead(10, 100, 4)).is_ok());
-        let hand = |attempt, member, term| Change::Hand(7, Hand { attempt, member, term }, 9);
-        assert!(map.apply(6, &hand(0, 100, 3)).is_err(), "somebody else leads since");
-        assert!(map.apply(7, &Change::Attempt(7, 1)).is_ok());
-        assert!(map.apply(8, &hand(0, 100, 4)).is_err(), "this attempt was given up");
-        assert_eq!(map.ranges_of(20), [(101, 200)]);
-        assert!(map.apply(9, &hand(1, 100, 4)).is_ok());
-        assert_eq!(map.ranges_of(20), [(5, 6), (9, 9), (101, 200)]);
-        assert!(map.apply(10, &hand(1, 100, 4)).is_err(), "it has ended");
-        assert_eq!((map.transfers[0].stage, map.transfers[0].ended_ms), (Stage::Done, 9));
-    }
-
-    #[test]
-    fn only_what_is_elsewhere_too_may_go() {
-        let (mut map, name) = (map(), |name: &str| name.to_owned());
-        let mut at = 2;
-        let mut apply = |map: &mut Map, change: Change| {
-            at += 1;
-            map.apply(at, &change).expect("it fits");
-            assert_eq!(Map::parse(&map.text()).as_ref(), Some(&*map));
-        };
-        // Given up, and then another one's.
-        apply(&mut map, Change::Remove(10, vec![(5, 5)]));
-        apply(&mut map, Change::Add(20, vec![(5, 5)]));
-        assert!(!map.is_copy(5, 10));
-        apply(&mut map, Change::Slot(6, name("a"), SlotState::Owner(name("b"))));
-        assert!(map.is_copy(6, 10) && !map.is_copy(6, 20));
-        apply(&mut map, Change::Carry(vec![transfer(7, vec![(7, 8)])]));
-        assert!(!map.is_copy(7, 10) && !map.is_copy(7, 20), "the new shard may have keys of its own");
-        apply(&mut map, Change::Take(7));
-        assert!(!map.is_copy(7, 10) && map.is_copy(7, 20));
-        apply(&mut map, Change::Lead(10, 100, 4));
-        apply(&mut map, Change::Hand(7, Hand { attempt: 0, member: 100, term: 4 }, 9));
-        assert!(map.is_copy(7, 10) && !map.is_copy(7, 20));
-        apply(&mut map, Change::Carry(vec![transfer(8, vec![(9, 9)])]));
-        apply(&mut map, Change::Take(8));
-        apply(&mut map, Change::Cancel(vec![8], 1));
-        assert!(map.is_copy(9, 20));
-        // Some keys came for good, one by one, before that was ended.
-        apply(&mut map, Change::Slot(9, name("b"), SlotState::Importing(name("a"))));
-        apply(&mut map, Change::Slot(9, name("b"), SlotState::Stable));
-        assert!(!map.is_copy(9, 20));
-    }
-
-    #[test]
-    fn a_transfer_ends_when_its_slots_go_elsewhere() {
-        let mut map = map();
-        assert!(map.apply(3, &Change::Carry(vec![transfer(7, vec![(5, 6)])])).is_ok());
-        assert!(map.apply(4, &Change::Remove(10, vec![(6, 6)])).is_ok());
-        assert_eq!((map.transfers[0].stage, map.moving().count()), (Stage::Failed, 0));
-        for id in 10..40 {
-            assert!(map.apply(id, &Change::Carry(vec![transfer(id, vec![(1, 1)])])).is_ok());
-            assert!(map.apply(id, &Change::Cancel(vec![id], 1)).is_ok());
+    fn migration(id: u64, slots: Vec<(u16, u16)>) -> SlotMigration {
+        let (source, target) = ((10, "a".to_owned()), (20, "b".to_owned()));
+        SlotMigration {
+            id,
+            source,
+            target,
+            slots,
+            attempt: 0,
+            state: MigrationState::InProgress,
+            start_ms: 5,
+            end_ms: 5,
         }
-        assert_eq!((map.transfers.len(), map.transfers[0].id), (ENDED_MAX, 24));
-        assert_eq!(Map::parse(&map.text()), Some(map));
     }
 
     #[test]
-    fn who_gets_slots_stays_what_it_is() {
-        let mut map = map();
-        assert!(map.apply(3, &Change::Remove(20, vec![(101, 200)])).is_ok());
-        assert!(map.is_idle(20));
-        assert!(map.apply(4, &Change::Carry(vec![transfer(7, vec![(5, 6)])])).is_ok());
-        assert!(!map.is_idle(20));
-        let follow = Change::Follow("b".to_owned(), "a".to_owned(), 9);
-        assert!(map.apply(5, &follow).is_err());
-        assert!(map.apply(6, &Change::Cancel(vec![7], 1)).is_ok());
-        assert!(map.apply(7, &follow).is_ok());
+    fn cutover_succeeds_once_and_only_for_current_primary_and_attempt() {
+        let mut topology = two_shards();
+        let start = |slots| TopologyChange::StartMigrations(vec![migration(7, slots)]);
+        assert!(topology.apply(3, &start(vec![(90, 101)])).is_err(), "the source does not own slot 101");
+        assert!(topology.apply(3, &start(vec![(5, 6), (9, 9)])).is_ok());
+        assert!(
+            topology.apply(4, &TopologyChange::StartMigrations(vec![migration(8, vec![(6, 6)])])).is_err(),
+            "slot 6 is already migrating"
+        );
+        let by_key = TopologyChange::SetSlot(6, "a".to_owned(), SlotState::Migrating("b".to_owned()));
+        assert!(topology.apply(5, &by_key).is_err(), "key-by-key migration must be rejected too");
+        assert!(topology.apply(5, &TopologyChange::SetPrimary(10, 100, 4)).is_ok());
+        let cutover =
+            |attempt, member, term| TopologyChange::Cutover(7, Cutover { attempt, member, term }, 9);
+        assert!(topology.apply(6, &cutover(0, 100, 3)).is_err(), "the term is stale");
+        assert!(topology.apply(7, &TopologyChange::NewCutoverAttempt(7, 1)).is_ok());
+        assert!(topology.apply(8, &cutover(0, 100, 4)).is_err(), "the attempt was aborted");
+        assert_eq!(topology.slot_ranges(20), [(101, 200)]);
+        assert!(topology.apply(9, &cutover(1, 100, 4)).is_ok());
+        assert_eq!(topology.slot_ranges(20), [(5, 6), (9, 9), (101, 200)]);
+        assert!(topology.apply(10, &cutover(1, 100, 4)).is_err(), "the migration has finished");
+        assert_eq!(
+            (topology.migrations[0].state, topology.migrations[0].end_ms),
+            (MigrationState::Succeeded, 9)
+        );
+    }
+
+    #[test]
+    fn slot_is_trimmable_only_if_another_shard_has_its_keys() {
+        let (mut topology, name) = (two_shards(), |name: &str| name.to_owned());
+        let mut version = 2;
+        let mut apply = |topology: &mut Topology, change: TopologyChange| {
+            version += 1;
+            topology.apply(version, &change).expect("valid change");
+            assert_eq!(Topology::decode(&topology.encode()).as_ref(), Some(&*topology));
+        };
+        // The slot is unassigned and then assigned to another shard, without moving its keys.
+        apply(&mut topology, TopologyChange::DelSlots(10, vec![(5, 5)]));
+        apply(&mut topology, TopologyChange::AddSlots(20, vec![(5, 5)]));
+        assert!(!topology.can_trim_slot(5, 10));
+        apply(&mut topology, TopologyChange::SetSlot(6, name("a"), SlotState::Owner(name("b"))));
+        assert!(topology.can_trim_slot(6, 10) && !topology.can_trim_slot(6, 20));
+        apply(&mut topology, TopologyChange::StartMigrations(vec![migration(7, vec![(7, 8)])]));
+        assert!(
+            !topology.can_trim_slot(7, 10) && !topology.can_trim_slot(7, 20),
+            "the target may have keys of its own"
+        );
+        apply(&mut topology, TopologyChange::BeginImport(7));
+        assert!(!topology.can_trim_slot(7, 10) && topology.can_trim_slot(7, 20));
+        apply(&mut topology, TopologyChange::SetPrimary(10, 100, 4));
+        apply(&mut topology, TopologyChange::Cutover(7, Cutover { attempt: 0, member: 100, term: 4 }, 9));
+        assert!(topology.can_trim_slot(7, 10) && !topology.can_trim_slot(7, 20));
+        apply(&mut topology, TopologyChange::StartMigrations(vec![migration(8, vec![(9, 9)])]));
+        apply(&mut topology, TopologyChange::BeginImport(8));
+        apply(&mut topology, TopologyChange::CancelMigrations(vec![8], 1));
+        assert!(topology.can_trim_slot(9, 20));
+        // A key-by-key import that was aborted may have moved the only copy of some keys.
+        apply(&mut topology, TopologyChange::SetSlot(9, name("b"), SlotState::Importing(name("a"))));
+        apply(&mut topology, TopologyChange::SetSlot(9, name("b"), SlotState::Stable));
+        assert!(!topology.can_trim_slot(9, 20));
+    }
+
+    #[test]
+    fn migration_fails_when_source_loses_a_slot() {
+        let mut topology = two_shards();
+        assert!(
+            topology.apply(3, &TopologyChange::StartMigrations(vec![migration(7, vec![(5, 6)])])).is_ok()
+        );
+        assert!(topology.apply(4, &TopologyChange::DelSlots(10, vec![(6, 6)])).is_ok());
+        assert_eq!(
+            (topology.migrations[0].state, topology.active_migrations().count()),
+            (MigrationState::Failed, 0)
+        );
+        for id in 10..40 {
+            assert!(
+                topology
+                    .apply(id, &TopologyChange::StartMigrations(vec![migration(id, vec![(1, 1)])]))
+                    .is_ok()
+            );
+            assert!(topology.apply(id, &TopologyChange::CancelMigrations(vec![id], 1)).is_ok());
+        }
+        assert_eq!((topology.migrations.len(), topology.migrations[0].id), (MAX_FINISHED_MIGRATIONS, 24));
+        assert_eq!(Topology::decode(&topology.encode()), Some(topology));
+    }
+
+    #[test]
+    fn migration_target_cannot_become_a_replica() {
+        let mut topology = two_shards();
+        assert!(topology.apply(3, &TopologyChange::DelSlots(20, vec![(101, 200)])).is_ok());
+        assert!(topology.is_idle(20));
+        assert!(
+            topology.apply(4, &TopologyChange::StartMigrations(vec![migration(7, vec![(5, 6)])])).is_ok()
+        );
+        assert!(!topology.is_idle(20));
+        let follow = TopologyChange::AddReplica("b".to_owned(), "a".to_owned(), 9);
+        assert!(topology.apply(5, &follow).is_err());
+        assert!(topology.apply(6, &TopologyChange::CancelMigrations(vec![7], 1)).is_ok());
+        assert!(topology.apply(7, &follow).is_ok());
     }
 }

@@ -1,144 +1,171 @@
-//! Two clusters that become one: what the map of the greater one makes of the other's. Shards stay as they
-//! are, only who decides on the map changes.
+//! Merging two multi-node clusters. The larger cluster adds the nodes and shards of the smaller one to its
+//! topology, and the smaller one then switches to the larger one's metadata group. Shard groups are not
+//! affected.
 
-use super::map::{Change, Joining, Map, Name, Refusal, Shard};
-use super::peer::Told;
-use super::seat::Seat;
+use super::map::{JoinTarget, NodeId, Shard, Topology, TopologyChange, TopologyError};
+use super::peer::ClusterRequest;
+use super::seat::ClusterState;
 use crate::util::crc::crc64;
 use crate::util::rng::Rng;
 use std::collections::BTreeMap;
 
-/// What a node says that is about to join somewhere else: it is asked again.
-pub const BUSY: &str = "TRYAGAIN This node is just joining a cluster";
+/// Error that a node returns to `CLUSTER MEET` while a join is in progress. The requesting node retries.
+pub const JOIN_IN_PROGRESS: &str = "TRYAGAIN This node is just joining a cluster";
 
-impl Seat {
-    /// The answer to an invitation by a node of another cluster with several ones. First the greater cluster
-    /// takes in the nodes of the other; when it has them as they are now, those decide that all go there.
-    /// `joining` leads to who asks, `come` to this node.
-    pub fn unite_with(&mut self, theirs: Map, joining: Joining, come: &str) -> Result<String, Refusal> {
-        if self.map.joins.is_some() || theirs.joins.is_some() {
-            return Err(BUSY.to_owned());
+impl ClusterState {
+    /// Handles a meet request from another multi-node cluster and returns the response.
+    ///
+    /// The requester retries until both steps of the merge are done: the larger cluster copies the smaller
+    /// one's topology, and once that copy is current, the smaller cluster commits to joining. `requester`
+    /// identifies the other cluster, and `come` is the response that directs its nodes to this node.
+    pub fn handle_merge_request(
+        &mut self,
+        theirs: Topology,
+        requester: JoinTarget,
+        come: &str,
+    ) -> Result<String, TopologyError> {
+        if self.topology.merging_into.is_some() || theirs.merging_into.is_some() {
+            return Err(JOIN_IN_PROGRESS.to_owned());
         }
-        if self.map.rank() < theirs.rank() {
-            theirs.refuses(&self.map)?;
-            if !theirs.holds(&self.map) {
-                return Ok(format!("unite {}", self.guests().text().replace('\n', "\t")));
+        if self.topology.merge_rank() < theirs.merge_rank() {
+            theirs.check_merge(&self.topology)?;
+            if !theirs.includes(&self.topology) {
+                return Ok(format!("unite {}", self.topology_for_merge().encode().replace('\n', "\t")));
             }
-            self.tell(Told::Ask(0, Change::Joins(joining, self.map.sum())));
-            return Err(BUSY.to_owned());
+            self.send(ClusterRequest::Propose(
+                0,
+                TopologyChange::JoinCluster(requester, self.topology.checksum()),
+            ));
+            return Err(JOIN_IN_PROGRESS.to_owned());
         }
-        self.map.refuses(&theirs)?;
-        if self.map.holds(&theirs) {
-            return Ok(format!("{come} {}", theirs.sum()));
+        self.topology.check_merge(&theirs)?;
+        if self.topology.includes(&theirs) {
+            return Ok(format!("{come} {}", theirs.checksum()));
         }
-        self.tell(Told::Ask(0, Change::Unite(Box::new(theirs))));
-        Err(BUSY.to_owned())
+        self.send(ClusterRequest::Propose(0, TopologyChange::MergeIn(Box::new(theirs))));
+        Err(JOIN_IN_PROGRESS.to_owned())
     }
 }
 
-impl Map {
-    /// Of two clusters the one where this is greater takes in the other.
-    pub fn rank(&self) -> (usize, Option<&Name>) {
+impl Topology {
+    /// Returns the key that decides the direction of a merge: the cluster with the higher rank absorbs the
+    /// other.
+    pub fn merge_rank(&self) -> (usize, Option<&NodeId>) {
         (self.nodes.len(), self.nodes.keys().next())
     }
 
-    /// This map for a cluster that takes in its nodes: they get new numbers in the group that decides there.
-    pub fn as_guests(&self, rng: &mut Rng) -> Map {
-        let mut map = self.clone();
-        map.nodes.values_mut().for_each(|node| node.member = rng.next_u64() | 1);
-        map
+    /// Returns a copy of this topology in which every node has a new member ID for the absorbing cluster's
+    /// metadata group.
+    pub fn with_new_meta_ids(&self, rng: &mut Rng) -> Topology {
+        let mut topology = self.clone();
+        topology.nodes.values_mut().for_each(|node| node.meta_member_id = rng.next_u64() | 1);
+        topology
     }
 
-    /// Changes with everything that another cluster has to know of this one.
-    pub fn sum(&self) -> u64 {
-        let mut map = Map { at: 0, joins: None, ..self.clone() };
-        for node in map.nodes.values_mut() {
-            (node.member, node.failed, node.served, node.since) = (0, false, 0, 0);
+    /// Returns a checksum of everything that the absorbing cluster must know. Volatile state such as
+    /// primaries and `fail` flags is excluded.
+    pub fn checksum(&self) -> u64 {
+        let mut topology = Topology { version: 0, merging_into: None, ..self.clone() };
+        for node in topology.nodes.values_mut() {
+            (node.meta_member_id, node.failed, node.last_proposal_seq, node.joined_version) =
+                (0, false, 0, 0);
         }
-        for shard in map.shards.values_mut() {
+        for shard in topology.shards.values_mut() {
             (shard.primary, shard.term, shard.epoch) = (0, 0, 0);
-            // Older versions do not know them.
-            shard.copies.clear();
+            // Older versions do not have this field.
+            shard.migrated_slots.clear();
         }
-        crc64(map.text().as_bytes())
+        crc64(topology.encode().as_bytes())
     }
 
-    /// Whether the nodes of another cluster are here already, just as they are now.
-    pub fn holds(&self, guests: &Map) -> bool {
-        // What counts as a copy may be removed: it must not be so here alone.
-        let is_safe = |(id, guest): (&u64, &Shard)| {
-            self.shards.get(id).is_none_or(|own| own.copies.is_subset(&guest.copies))
+    /// Returns true if this topology already includes the current state of `incoming`.
+    pub fn includes(&self, incoming: &Topology) -> bool {
+        // Keys in migrated slots may be deleted, so this copy must not list a slot that `incoming` does not.
+        let is_safe = |(id, incoming_shard): (&u64, &Shard)| {
+            self.shards
+                .get(id)
+                .is_none_or(|local| local.migrated_slots.is_subset(&incoming_shard.migrated_slots))
         };
-        let mut united = self.clone();
-        guests.shards.iter().all(is_safe)
-            && united.unite(self.at, guests).is_ok()
-            && united.sum() == self.sum()
+        let mut merged = self.clone();
+        incoming.shards.iter().all(is_safe)
+            && merged.merge_in(self.version, incoming).is_ok()
+            && merged.checksum() == self.checksum()
     }
 
-    /// The shards that came with the nodes of another cluster, when they were taken in before.
-    fn shards_of(&self, guests: &Map) -> BTreeMap<u64, Shard> {
-        let is_guest = |name: &Name| guests.nodes.contains_key(name);
-        let came = self.shards.iter().filter(|(_, shard)| shard.members.values().all(is_guest));
-        came.map(|(id, shard)| (*id, shard.clone())).collect()
+    /// Returns the shards that an earlier merge step copied from `incoming`.
+    fn previously_merged_shards(&self, incoming: &Topology) -> BTreeMap<u64, Shard> {
+        let is_incoming = |node_id: &NodeId| incoming.nodes.contains_key(node_id);
+        let merged_shards = self.shards.iter().filter(|(_, shard)| shard.members.values().all(is_incoming));
+        merged_shards.map(|(id, shard)| (*id, shard.clone())).collect()
     }
 
-    /// Why the nodes of another cluster cannot be taken in.
-    pub fn refuses(&self, guests: &Map) -> Result<(), Refusal> {
-        if let Some(name) = guests.nodes.iter().find(|(_, node)| node.failed).map(|(name, _)| name) {
-            return Err(format!("ERR Node {name} is not there: all have to be, to join another cluster"));
+    /// Checks that `incoming` can be merged into this topology.
+    ///
+    /// # Errors
+    /// Fails if an incoming node is marked as failed or if both clusters own the same slot.
+    pub fn check_merge(&self, incoming: &Topology) -> Result<(), TopologyError> {
+        if let Some(node_id) = incoming.nodes.iter().find(|(_, node)| node.failed).map(|(node_id, _)| node_id)
+        {
+            return Err(format!(
+                "ERR Node {node_id} is unreachable; all nodes must be online to merge clusters"
+            ));
         }
-        let owners = self.owners.iter().zip(&guests.owners);
-        let came = self.shards_of(guests);
-        let is_busy =
-            |(own, other): (&u64, &u64)| *own != 0 && *other != 0 && own != other && !came.contains_key(own);
-        match owners.enumerate().find(|(_, owners)| is_busy(*owners)) {
+        let owners = self.slot_owners.iter().zip(&incoming.slot_owners);
+        let merged_shards = self.previously_merged_shards(incoming);
+        let is_conflict = |(local, other): (&u64, &u64)| {
+            *local != 0 && *other != 0 && local != other && !merged_shards.contains_key(local)
+        };
+        match owners.enumerate().find(|(_, owners)| is_conflict(*owners)) {
             Some((slot, _)) => {
-                Err(format!("ERR Slot {slot} is busy in both clusters: take it from one of them first"))
+                Err(format!("ERR Slot {slot} is assigned in both clusters; delete it from one of them first"))
             }
             None => Ok(()),
         }
     }
 
-    /// All nodes go to another cluster, if that has taken them in as they are.
-    pub(super) fn join_other(&mut self, joining: &Joining, sum: u64) -> Result<(), Refusal> {
-        if sum != self.sum() {
-            return Err("TRYAGAIN The cluster was just changing".to_owned());
+    /// Commits this cluster to joining `target`, provided that the target's copy of this topology is current.
+    pub(super) fn join_cluster(&mut self, target: &JoinTarget, checksum: u64) -> Result<(), TopologyError> {
+        if checksum != self.checksum() {
+            return Err("TRYAGAIN The cluster topology changed during the merge".to_owned());
         }
-        self.joins = Some(joining.clone());
+        self.merging_into = Some(target.clone());
         Ok(())
     }
 
-    /// Takes in the nodes of another cluster, or what has changed there since they were taken in.
-    pub(super) fn unite(&mut self, at: u64, guests: &Map) -> Result<(), Refusal> {
-        self.refuses(guests)?;
-        let came = self.shards_of(guests);
-        for (name, node) in &guests.nodes {
+    /// Adds the nodes and shards of `incoming`, or updates the copies that an earlier call added.
+    pub(super) fn merge_in(&mut self, version: u64, incoming: &Topology) -> Result<(), TopologyError> {
+        self.check_merge(incoming)?;
+        let merged_shards = self.previously_merged_shards(incoming);
+        for (node_id, node) in &incoming.nodes {
             let mut node = node.clone();
-            // Who was asked twice may have come already.
-            node.member = self.nodes.get(name).map_or(node.member, |known| known.member);
-            node.since = at;
-            self.nodes.insert(name.clone(), node);
+            // On a repeated merge, keep the member ID that the node may already be using.
+            node.meta_member_id =
+                self.nodes.get(node_id).map_or(node.meta_member_id, |known| known.meta_member_id);
+            node.joined_version = version;
+            self.nodes.insert(node_id.clone(), node);
         }
-        self.migrating.retain(|slot, _| !came.contains_key(&self.owners[*slot as usize]));
-        self.migrating.extend(guests.migrating.clone());
-        self.importing.retain(|_, (into, _)| !guests.nodes.contains_key(into));
-        self.importing.extend(guests.importing.clone());
-        self.transfers.retain(|known| guests.transfers.iter().all(|other| other.id != known.id));
-        self.transfers.extend(guests.transfers.clone());
-        let owners = self.owners.iter_mut().zip(&guests.owners);
-        for (own, other) in owners.filter(|(own, other)| **other != 0 || came.contains_key(own)) {
-            *own = *other;
+        self.migrating.retain(|slot, _| !merged_shards.contains_key(&self.slot_owners[*slot as usize]));
+        self.migrating.extend(incoming.migrating.clone());
+        self.importing.retain(|_, (into, _)| !incoming.nodes.contains_key(into));
+        self.importing.extend(incoming.importing.clone());
+        self.migrations.retain(|known| incoming.migrations.iter().all(|other| other.id != known.id));
+        self.migrations.extend(incoming.migrations.clone());
+        let owners = self.slot_owners.iter_mut().zip(&incoming.slot_owners);
+        for (local, other) in
+            owners.filter(|(local, other)| **other != 0 || merged_shards.contains_key(local))
+        {
+            *local = *other;
         }
-        self.shards.retain(|id, _| !came.contains_key(id));
-        let epoch_of = |id: &u64| came.get(id).map_or(at, |shard| shard.epoch);
+        self.shards.retain(|id, _| !merged_shards.contains_key(id));
+        let epoch_of = |id: &u64| merged_shards.get(id).map_or(version, |shard| shard.epoch);
         let with_epoch = |(id, shard): (&u64, &Shard)| (*id, Shard { epoch: epoch_of(id), ..shard.clone() });
-        self.shards.extend(guests.shards.iter().map(with_epoch));
-        for (id, shard) in came {
-            // This cluster may have found them one that they had not.
+        self.shards.extend(incoming.shards.iter().map(with_epoch));
+        for (id, shard) in merged_shards {
+            // Keep a witness that this cluster assigned to a shard that had none.
             let known = self.shards.get_mut(&id).filter(|known| known.witnesses.is_empty());
             known.into_iter().for_each(|known| known.witnesses.clone_from(&shard.witnesses));
         }
-        self.forgotten.retain(|name| !guests.nodes.contains_key(name));
+        self.forgotten.retain(|node_id| !incoming.nodes.contains_key(node_id));
         Ok(())
     }
 }
@@ -146,77 +173,85 @@ impl Map {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::map::{Newcomer, SlotState};
+    use crate::cluster::map::{JoiningNode, SlotState};
 
     #[test]
-    fn two_maps_become_one() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 100)]));
-        let mut other = Map::alone(Newcomer::example("b", 2, vec![(100, 200)]));
-        assert!(map.refuses(&other).is_err_and(|error| error.starts_with("ERR Slot 100 ")));
-        assert!(other.apply(2, &Change::Remove(20, vec![(100, 100)])).is_ok());
-        assert!(other.apply(3, &Change::Join(Newcomer::example("c", 3, vec![]))).is_ok());
-        let sum = other.sum();
-        assert!(other.apply(4, &Change::Lead(20, 200, 7)).is_ok());
-        assert_eq!(other.sum(), sum, "who leads is asked again");
-        let guests = Change::Unite(Box::new(other.as_guests(&mut Rng::from_seed(1))));
-        assert_eq!(Change::parse(&guests.text()).as_ref(), Some(&guests));
-        assert!(!map.holds(&other));
-        assert!(map.apply(2, &guests).is_ok());
-        assert!(map.holds(&other));
-        let united = map.clone();
-        assert!(map.apply(3, &guests).is_ok(), "asked twice");
+    fn merge_adds_incoming_shards_and_is_idempotent() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+        let mut other = Topology::single_node(JoiningNode::example("b", 2, vec![(100, 200)]));
+        assert!(topology.check_merge(&other).is_err_and(|error| error.starts_with("ERR Slot 100 ")));
+        assert!(other.apply(2, &TopologyChange::DelSlots(20, vec![(100, 100)])).is_ok());
+        assert!(other.apply(3, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
+        let checksum = other.checksum();
+        assert!(other.apply(4, &TopologyChange::SetPrimary(20, 200, 7)).is_ok());
+        assert_eq!(other.checksum(), checksum, "the primary does not affect the checksum");
+        let incoming = TopologyChange::MergeIn(Box::new(other.with_new_meta_ids(&mut Rng::from_seed(1))));
+        assert_eq!(TopologyChange::decode(&incoming.encode()).as_ref(), Some(&incoming));
+        assert!(!topology.includes(&other));
+        assert!(topology.apply(2, &incoming).is_ok());
+        assert!(topology.includes(&other));
+        let merged = topology.clone();
+        assert!(topology.apply(3, &incoming).is_ok(), "a repeated merge must succeed");
         assert_eq!(
-            (map.nodes.len(), map.ranges_of(10), map.ranges_of(20)),
+            (topology.nodes.len(), topology.slot_ranges(10), topology.slot_ranges(20)),
             (3, vec![(0, 100)], vec![(101, 200)])
         );
-        assert_eq!((&map.shards, &map.owners), (&united.shards, &united.owners));
-        assert!(other.apply(5, &Change::Forget("c".to_owned())).is_ok());
-        assert_ne!(other.sum(), sum);
+        assert_eq!((&topology.shards, &topology.slot_owners), (&merged.shards, &merged.slot_owners));
+        assert!(other.apply(5, &TopologyChange::ForgetNode("c".to_owned())).is_ok());
+        assert_ne!(other.checksum(), checksum);
     }
 
     #[test]
-    fn who_changed_since_it_was_taken_in_is_taken_in_as_it_is_now() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 100)]));
-        let mut other = Map::alone(Newcomer::example("b", 2, vec![(101, 200)]));
-        assert!(other.apply(2, &Change::Join(Newcomer::example("c", 3, vec![]))).is_ok());
-        assert!(map.apply(2, &Change::Unite(Box::new(other.clone()))).is_ok());
-        assert!(map.apply(3, &Change::Witness(20, "a".to_owned(), 99)).is_ok());
-        assert!(map.holds(&other), "a witness that others give is no change");
-        assert!(other.apply(3, &Change::Follow("c".to_owned(), "b".to_owned(), 77)).is_ok());
-        assert!(other.apply(4, &Change::Remove(20, vec![(150, 200)])).is_ok());
-        assert!(!map.holds(&other));
-        assert!(map.apply(4, &Change::Unite(Box::new(other.clone()))).is_ok());
-        assert!(map.holds(&other));
-        assert_eq!(map.shards.keys().copied().collect::<Vec<_>>(), [10, 20]);
-        assert_eq!(map.ranges_of(20), [(101, 149)]);
-        assert_eq!(map.shards[&20].witnesses.len(), 1);
+    fn repeated_merge_picks_up_incoming_changes() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+        let mut other = Topology::single_node(JoiningNode::example("b", 2, vec![(101, 200)]));
+        assert!(other.apply(2, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
+        assert!(topology.apply(2, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
+        assert!(topology.apply(3, &TopologyChange::AddWitness(20, "a".to_owned(), 99)).is_ok());
+        assert!(topology.includes(&other), "a witness added here does not outdate the copy");
+        assert!(other.apply(3, &TopologyChange::AddReplica("c".to_owned(), "b".to_owned(), 77)).is_ok());
+        assert!(other.apply(4, &TopologyChange::DelSlots(20, vec![(150, 200)])).is_ok());
+        assert!(!topology.includes(&other));
+        assert!(topology.apply(4, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
+        assert!(topology.includes(&other));
+        assert_eq!(topology.shards.keys().copied().collect::<Vec<_>>(), [10, 20]);
+        assert_eq!(topology.slot_ranges(20), [(101, 149)]);
+        assert_eq!(topology.shards[&20].witnesses.len(), 1);
     }
 
     #[test]
-    fn who_is_about_to_join_changes_no_more() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 100)]));
-        let joins = Change::Joins(Joining::default(), map.sum());
-        assert!(map.apply(2, &Change::Add(10, vec![(101, 101)])).is_ok());
-        assert!(map.apply(3, &joins).is_err_and(|error| error.starts_with("TRYAGAIN ")));
-        assert!(map.apply(4, &Change::Joins(Joining::default(), map.sum())).is_ok());
-        assert!(map.apply(5, &Change::Add(10, vec![(102, 102)])).is_err());
-        assert!(map.apply(6, &Change::Lead(10, 100, 3)).is_ok());
+    fn topology_is_frozen_after_committing_to_join() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+        let join = TopologyChange::JoinCluster(JoinTarget::default(), topology.checksum());
+        assert!(topology.apply(2, &TopologyChange::AddSlots(10, vec![(101, 101)])).is_ok());
+        assert!(topology.apply(3, &join).is_err_and(|error| error.starts_with("TRYAGAIN ")));
+        assert!(
+            topology
+                .apply(4, &TopologyChange::JoinCluster(JoinTarget::default(), topology.checksum()))
+                .is_ok()
+        );
+        assert!(topology.apply(5, &TopologyChange::AddSlots(10, vec![(102, 102)])).is_err());
+        assert!(topology.apply(6, &TopologyChange::SetPrimary(10, 100, 3)).is_ok());
     }
 
-    /// A slot came back to its old shard key by key, and not for long.
+    /// A key-by-key import back to the previous owner is started and then aborted.
     #[test]
-    fn keys_that_have_come_back_are_no_copies_in_the_greater_cluster() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 100)]));
-        let mut other = Map::alone(Newcomer::example("b", 2, vec![(101, 200)]));
+    fn merge_updates_migrated_slots_after_aborted_import() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+        let mut other = Topology::single_node(JoiningNode::example("b", 2, vec![(101, 200)]));
         let name = |name: &str| name.to_owned();
-        assert!(other.apply(2, &Change::Join(Newcomer::example("c", 3, vec![]))).is_ok());
-        assert!(other.apply(3, &Change::Slot(150, name("b"), SlotState::Owner(name("c")))).is_ok());
-        assert!(map.apply(2, &Change::Unite(Box::new(other.clone()))).is_ok());
-        assert!(map.holds(&other) && map.is_copy(150, 20));
-        assert!(other.apply(4, &Change::Slot(150, name("b"), SlotState::Importing(name("c")))).is_ok());
-        assert!(other.apply(5, &Change::Slot(150, name("b"), SlotState::Stable)).is_ok());
-        assert!(!map.holds(&other));
-        assert!(map.apply(3, &Change::Unite(Box::new(other.clone()))).is_ok());
-        assert!(map.holds(&other) && !map.is_copy(150, 20));
+        assert!(other.apply(2, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
+        assert!(
+            other.apply(3, &TopologyChange::SetSlot(150, name("b"), SlotState::Owner(name("c")))).is_ok()
+        );
+        assert!(topology.apply(2, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
+        assert!(topology.includes(&other) && topology.can_trim_slot(150, 20));
+        assert!(
+            other.apply(4, &TopologyChange::SetSlot(150, name("b"), SlotState::Importing(name("c")))).is_ok()
+        );
+        assert!(other.apply(5, &TopologyChange::SetSlot(150, name("b"), SlotState::Stable)).is_ok());
+        assert!(!topology.includes(&other));
+        assert!(topology.apply(3, &TopologyChange::MergeIn(Box::new(other.clone()))).is_ok());
+        assert!(topology.includes(&other) && !topology.can_trim_slot(150, 20));
     }
 }

@@ -1,18 +1,23 @@
-//! Changes and maps as words: what stands in the logs of nodes and crosses the network between them.
-//! Readable, and a change that is not understood is an error, never a guess; a map may tell more than this
-//! version knows.
+//! Text encoding of [`Topology`] and [`TopologyChange`], used in the metadata log, in its snapshots and
+//! between nodes. The keywords are persisted and must not change.
+//!
+//! An unknown change is an error. An unknown line in a topology is skipped, so that newer versions can add
+//! fields.
 
-use super::map::{self, Address, Change, Joining, Map, Name, Newcomer, Node, Shard, SlotState};
-use super::transfer::{Hand, Stage, Transfer};
+use super::map::{
+    self, ClusterNode, JoinTarget, JoiningNode, NodeAddress, NodeId, Shard, SlotState, Topology,
+    TopologyChange,
+};
+use super::transfer::{Cutover, MigrationState, SlotMigration};
 use std::fmt::Write;
 
-/// Words read one by one.
-struct Words<'a>(std::str::Split<'a, char>);
+/// Reads space-separated tokens. The token `-` encodes an empty string.
+struct Tokens<'a>(std::str::Split<'a, char>);
 
-impl Words<'_> {
-    fn text(&mut self) -> Option<String> {
-        let word = self.0.next()?;
-        Some(if word == "-" { String::new() } else { word.to_owned() })
+impl Tokens<'_> {
+    fn string(&mut self) -> Option<String> {
+        let token = self.0.next()?;
+        Some(if token == "-" { String::new() } else { token.to_owned() })
     }
 
     fn number<T: std::str::FromStr>(&mut self) -> Option<T> {
@@ -23,15 +28,15 @@ impl Words<'_> {
         self.number().filter(|slot| *slot < crate::util::crc::SLOTS)
     }
 
-    fn address(&mut self) -> Option<Address> {
-        let (host, ports, link_port) = (self.text()?, self.text()?, self.number()?);
+    fn address(&mut self) -> Option<NodeAddress> {
+        let (host, ports, cluster_port) = (self.string()?, self.string()?, self.number()?);
         let (port, tls_port) = ports.split_once('+').unwrap_or((&ports, "0"));
         let (port, tls_port) = (port.parse().ok()?, tls_port.parse().ok()?);
-        Some(Address { host, port, tls_port, link_port, hostname: self.text()? })
+        Some(NodeAddress { host, port, tls_port, cluster_port, hostname: self.string()? })
     }
 
     fn ranges(&mut self) -> Option<Vec<(u16, u16)>> {
-        let text = self.text()?;
+        let text = self.string()?;
         let range = |range: &str| {
             let (first, last) = range.split_once('-')?;
             let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
@@ -40,136 +45,148 @@ impl Words<'_> {
         text.split(',').filter(|range| !range.is_empty()).map(range).collect()
     }
 
-    fn joining(&mut self) -> Option<Joining> {
-        let (key, node) = (self.text()?, self.text()?);
-        Some(Joining { key, node, host: self.text()?, link_port: self.number()? })
+    fn join_target(&mut self) -> Option<JoinTarget> {
+        let (cluster_secret, node_id) = (self.string()?, self.string()?);
+        Some(JoinTarget { cluster_secret, node_id, host: self.string()?, cluster_port: self.number()? })
     }
 
-    fn transfer(&mut self) -> Option<Transfer> {
-        Some(Transfer {
+    fn migration(&mut self) -> Option<SlotMigration> {
+        Some(SlotMigration {
             id: self.number()?,
-            from: (self.number()?, self.text()?),
-            to: (self.number()?, self.text()?),
+            source: (self.number()?, self.string()?),
+            target: (self.number()?, self.string()?),
             slots: self.ranges()?,
             attempt: self.number()?,
-            stage: Stage::parse(&self.text()?)?,
-            began_ms: self.number()?,
-            ended_ms: self.number()?,
+            state: MigrationState::parse(&self.string()?)?,
+            start_ms: self.number()?,
+            end_ms: self.number()?,
         })
     }
 }
 
-fn word(text: &str) -> &str {
+fn encode_token(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
-fn ranges(ranges: &[(u16, u16)]) -> String {
+fn encode_ranges(ranges: &[(u16, u16)]) -> String {
     let ranges: Vec<String> = ranges.iter().map(|(first, last)| format!("{first}-{last}")).collect();
-    word(&ranges.join(",")).to_owned()
+    encode_token(&ranges.join(",")).to_owned()
 }
 
-fn address(address: &Address) -> String {
-    let Address { host, port, tls_port, link_port, hostname } = address;
+fn encode_address(address: &NodeAddress) -> String {
+    let NodeAddress { host, port, tls_port, cluster_port, hostname } = address;
     let tls = if *tls_port > 0 { format!("+{tls_port}") } else { String::new() };
-    format!("{} {port}{tls} {link_port} {}", word(host), word(hostname))
+    format!("{} {port}{tls} {cluster_port} {}", encode_token(host), encode_token(hostname))
 }
 
-fn transfer(transfer: &Transfer) -> String {
-    let Transfer { id, from, to, slots, attempt, stage, began_ms, ended_ms } = transfer;
-    let (slots, stage) = (ranges(slots), stage.text());
-    let (from, to) = (format!("{} {}", from.0, from.1), format!("{} {}", to.0, to.1));
-    format!("{id} {from} {to} {slots} {attempt} {stage} {began_ms} {ended_ms}")
+fn encode_migration(migration: &SlotMigration) -> String {
+    let SlotMigration { id, source, target, slots, attempt, state, start_ms, end_ms } = migration;
+    let (slots, state) = (encode_ranges(slots), state.as_str());
+    let (source, target) = (format!("{} {}", source.0, source.1), format!("{} {}", target.0, target.1));
+    format!("{id} {source} {target} {slots} {attempt} {state} {start_ms} {end_ms}")
 }
 
-impl Joining {
-    fn text(&self) -> String {
-        let Joining { key, node, host, link_port } = self;
-        format!("{key} {node} {} {link_port}", word(host))
+impl JoinTarget {
+    fn encode(&self) -> String {
+        let JoinTarget { cluster_secret, node_id, host, cluster_port } = self;
+        format!("{cluster_secret} {node_id} {} {cluster_port}", encode_token(host))
     }
 }
 
-impl Newcomer {
-    /// As words.
-    pub fn text(&self) -> String {
-        let Newcomer { name, member, shard: (shard, own), .. } = self;
-        format!("{name} {} {member} {shard} {own} {}", address(&self.address), ranges(&self.slots))
+impl JoiningNode {
+    /// Encodes the node as space-separated tokens.
+    pub fn encode(&self) -> String {
+        let JoiningNode { node_id, meta_member_id, shard: (shard, member_id), .. } = self;
+        format!(
+            "{node_id} {} {meta_member_id} {shard} {member_id} {}",
+            encode_address(&self.address),
+            encode_ranges(&self.slots)
+        )
     }
 
-    /// From words.
-    pub fn parse(text: &str) -> Option<Newcomer> {
-        Newcomer::read(&mut Words(text.split(' ')))
+    /// Decodes the output of [`JoiningNode::encode`]. Returns `None` if it is malformed.
+    pub fn decode(text: &str) -> Option<JoiningNode> {
+        JoiningNode::read(&mut Tokens(text.split(' ')))
     }
 
-    fn read(words: &mut Words<'_>) -> Option<Newcomer> {
-        Some(Newcomer {
-            name: words.text()?,
-            address: words.address()?,
-            member: words.number()?,
-            shard: (words.number()?, words.number()?),
-            slots: words.ranges()?,
+    fn read(tokens: &mut Tokens<'_>) -> Option<JoiningNode> {
+        Some(JoiningNode {
+            node_id: tokens.string()?,
+            address: tokens.address()?,
+            meta_member_id: tokens.number()?,
+            shard: (tokens.number()?, tokens.number()?),
+            slots: tokens.ranges()?,
         })
     }
 }
 
-impl Change {
-    /// As words.
-    pub fn text(&self) -> String {
+impl TopologyChange {
+    /// Encodes the change as a keyword followed by its arguments.
+    pub fn encode(&self) -> String {
         match self {
-            Change::Join(newcomer) => format!("join {}", newcomer.text()),
-            Change::Unite(guests) => format!("unite {}", guests.text()),
-            Change::Joins(joining, sum) => format!("joins {} {sum}", joining.text()),
-            Change::Forget(name) => format!("forget {name}"),
-            Change::Add(shard, slots) => format!("add {shard} {}", ranges(slots)),
-            Change::Remove(shard, slots) => format!("remove {shard} {}", ranges(slots)),
-            Change::Slot(slot, name, state) => {
+            TopologyChange::AddNode(joining) => format!("join {}", joining.encode()),
+            TopologyChange::MergeIn(incoming) => format!("unite {}", incoming.encode()),
+            TopologyChange::JoinCluster(target, checksum) => format!("joins {} {checksum}", target.encode()),
+            TopologyChange::ForgetNode(node_id) => format!("forget {node_id}"),
+            TopologyChange::AddSlots(shard, slots) => format!("add {shard} {}", encode_ranges(slots)),
+            TopologyChange::DelSlots(shard, slots) => format!("remove {shard} {}", encode_ranges(slots)),
+            TopologyChange::SetSlot(slot, node_id, state) => {
                 let (state, other) = match state {
                     SlotState::Migrating(to) => ("migrating", &to[..]),
                     SlotState::Importing(from) => ("importing", &from[..]),
                     SlotState::Owner(owner) => ("owner", &owner[..]),
                     SlotState::Stable => ("stable", ""),
                 };
-                format!("slot {slot} {name} {state} {}", word(other))
+                format!("slot {slot} {node_id} {state} {}", encode_token(other))
             }
-            Change::Lead(shard, member, term) => format!("lead {shard} {member} {term}"),
-            Change::Follow(name, of, member) => format!("follow {name} {of} {member}"),
-            Change::Alone(name, of, (id, member)) => format!("alone {name} {of} {id} {member}"),
-            Change::Witness(shard, name, member) => format!("witness {shard} {name} {member}"),
-            Change::Dismiss(shard, member) => format!("dismiss {shard} {member}"),
-            Change::Anew(shard, old, new) => format!("anew {shard} {old} {new}"),
-            Change::Failed(name, failed) => format!("failed {name} {}", u8::from(*failed)),
-            Change::Reluctant(name, reluctant) => format!("reluctant {name} {}", u8::from(*reluctant)),
-            Change::Move(name, to) => format!("move {name} {}", address(to)),
-            Change::Carry(transfers) => {
-                let words: Vec<String> = transfers.iter().map(transfer).collect();
-                format!("carry {} {}", words.len(), words.join(" "))
+            TopologyChange::SetPrimary(shard, member, term) => format!("lead {shard} {member} {term}"),
+            TopologyChange::AddReplica(node_id, primary_id, member) => {
+                format!("follow {node_id} {primary_id} {member}")
             }
-            Change::Take(id) => format!("take {id}"),
-            Change::Hand(id, Hand { attempt, member, term }, at_ms) => {
-                format!("hand {id} {attempt} {member} {term} {at_ms}")
+            TopologyChange::ForceNewShard(node_id, old_shard_id, (id, member)) => {
+                format!("alone {node_id} {old_shard_id} {id} {member}")
             }
-            Change::Attempt(id, attempt) => format!("attempt {id} {attempt}"),
-            Change::Cancel(ids, at_ms) => {
+            TopologyChange::AddWitness(shard, node_id, member) => {
+                format!("witness {shard} {node_id} {member}")
+            }
+            TopologyChange::RemoveWitness(shard, member) => format!("dismiss {shard} {member}"),
+            TopologyChange::ReplaceMember(shard, old, new) => format!("anew {shard} {old} {new}"),
+            TopologyChange::SetFailed(node_id, failed) => format!("failed {node_id} {}", u8::from(*failed)),
+            TopologyChange::SetNoFailover(node_id, no_failover) => {
+                format!("reluctant {node_id} {}", u8::from(*no_failover))
+            }
+            TopologyChange::SetAddress(node_id, to) => format!("move {node_id} {}", encode_address(to)),
+            TopologyChange::StartMigrations(migrations) => {
+                let tokens: Vec<String> = migrations.iter().map(encode_migration).collect();
+                format!("carry {} {}", tokens.len(), tokens.join(" "))
+            }
+            TopologyChange::BeginImport(id) => format!("take {id}"),
+            TopologyChange::Cutover(id, Cutover { attempt, member, term }, unix_ms) => {
+                format!("hand {id} {attempt} {member} {term} {unix_ms}")
+            }
+            TopologyChange::NewCutoverAttempt(id, attempt) => format!("attempt {id} {attempt}"),
+            TopologyChange::CancelMigrations(ids, unix_ms) => {
                 let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
-                format!("cancel {at_ms} {}", word(&ids.join(",")))
+                format!("cancel {unix_ms} {}", encode_token(&ids.join(",")))
             }
         }
     }
 
-    /// From words.
-    pub fn parse(text: &str) -> Option<Change> {
-        if let Some(map) = text.strip_prefix("unite ") {
-            return Map::parse(map).map(|map| Change::Unite(Box::new(map)));
+    /// Decodes the output of [`TopologyChange::encode`]. Returns `None` if it is malformed or unknown.
+    pub fn decode(text: &str) -> Option<TopologyChange> {
+        if let Some(topology) = text.strip_prefix("unite ") {
+            return Topology::decode(topology).map(|topology| TopologyChange::MergeIn(Box::new(topology)));
         }
-        let words = &mut Words(text.split(' '));
-        let change = match &words.text()?[..] {
-            "join" => Change::Join(Newcomer::read(words)?),
-            "joins" => Change::Joins(words.joining()?, words.number()?),
-            "forget" => Change::Forget(words.text()?),
-            "add" => Change::Add(words.number()?, words.ranges()?),
-            "remove" => Change::Remove(words.number()?, words.ranges()?),
+        let tokens = &mut Tokens(text.split(' '));
+        let change = match &tokens.string()?[..] {
+            "join" => TopologyChange::AddNode(JoiningNode::read(tokens)?),
+            "joins" => TopologyChange::JoinCluster(tokens.join_target()?, tokens.number()?),
+            "forget" => TopologyChange::ForgetNode(tokens.string()?),
+            "add" => TopologyChange::AddSlots(tokens.number()?, tokens.ranges()?),
+            "remove" => TopologyChange::DelSlots(tokens.number()?, tokens.ranges()?),
             "slot" => {
-                let (slot, name) = (words.slot()?, words.text()?);
-                let (state, other) = (words.text()?, words.text()?);
+                let (slot, node_id) = (tokens.slot()?, tokens.string()?);
+                let (state, other) = (tokens.string()?, tokens.string()?);
                 let state = match &state[..] {
                     "migrating" => SlotState::Migrating(other),
                     "importing" => SlotState::Importing(other),
@@ -177,32 +194,39 @@ impl Change {
                     "stable" => SlotState::Stable,
                     _ => return None,
                 };
-                Change::Slot(slot, name, state)
+                TopologyChange::SetSlot(slot, node_id, state)
             }
-            "lead" => Change::Lead(words.number()?, words.number()?, words.number()?),
-            "follow" => Change::Follow(words.text()?, words.text()?, words.number()?),
-            "alone" => Change::Alone(words.text()?, words.number()?, (words.number()?, words.number()?)),
-            "witness" => Change::Witness(words.number()?, words.text()?, words.number()?),
-            "dismiss" => Change::Dismiss(words.number()?, words.number()?),
-            "anew" => Change::Anew(words.number()?, words.number()?, words.number()?),
-            "failed" => Change::Failed(words.text()?, words.number::<u8>()? != 0),
-            "reluctant" => Change::Reluctant(words.text()?, words.number::<u8>()? != 0),
-            "move" => Change::Move(words.text()?, words.address()?),
+            "lead" => TopologyChange::SetPrimary(tokens.number()?, tokens.number()?, tokens.number()?),
+            "follow" => TopologyChange::AddReplica(tokens.string()?, tokens.string()?, tokens.number()?),
+            "alone" => TopologyChange::ForceNewShard(
+                tokens.string()?,
+                tokens.number()?,
+                (tokens.number()?, tokens.number()?),
+            ),
+            "witness" => TopologyChange::AddWitness(tokens.number()?, tokens.string()?, tokens.number()?),
+            "dismiss" => TopologyChange::RemoveWitness(tokens.number()?, tokens.number()?),
+            "anew" => TopologyChange::ReplaceMember(tokens.number()?, tokens.number()?, tokens.number()?),
+            "failed" => TopologyChange::SetFailed(tokens.string()?, tokens.number::<u8>()? != 0),
+            "reluctant" => TopologyChange::SetNoFailover(tokens.string()?, tokens.number::<u8>()? != 0),
+            "move" => TopologyChange::SetAddress(tokens.string()?, tokens.address()?),
             "carry" => {
-                let count = words.number::<u16>()?;
-                Change::Carry((0..count).map(|_| words.transfer()).collect::<Option<_>>()?)
+                let count = tokens.number::<u16>()?;
+                TopologyChange::StartMigrations(
+                    (0..count).map(|_| tokens.migration()).collect::<Option<_>>()?,
+                )
             }
-            "take" => Change::Take(words.number()?),
+            "take" => TopologyChange::BeginImport(tokens.number()?),
             "hand" => {
-                let id = words.number()?;
-                let hand = Hand { attempt: words.number()?, member: words.number()?, term: words.number()? };
-                Change::Hand(id, hand, words.number()?)
+                let id = tokens.number()?;
+                let cutover =
+                    Cutover { attempt: tokens.number()?, member: tokens.number()?, term: tokens.number()? };
+                TopologyChange::Cutover(id, cutover, tokens.number()?)
             }
-            "attempt" => Change::Attempt(words.number()?, words.number()?),
+            "attempt" => TopologyChange::NewCutoverAttempt(tokens.number()?, tokens.number()?),
             "cancel" => {
-                let (at_ms, ids) = (words.number()?, words.text()?);
+                let (unix_ms, ids) = (tokens.number()?, tokens.string()?);
                 let ids = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().ok());
-                Change::Cancel(ids.collect::<Option<_>>()?, at_ms)
+                TopologyChange::CancelMigrations(ids.collect::<Option<_>>()?, unix_ms)
             }
             _ => return None,
         };
@@ -210,92 +234,116 @@ impl Change {
     }
 }
 
-impl Map {
-    /// As lines.
-    pub fn text(&self) -> String {
-        let mut text = format!("map {}\n", self.at);
-        let mut line = |line: String| writeln!(text, "{line}").expect("a string takes everything");
-        for (name, node) in &self.nodes {
-            let Node { member, shard, failed, since, served, .. } = node;
-            let place = address(&node.address);
-            line(format!("node {name} {place} {member} {shard} {} {since} {served}", u8::from(*failed)));
+impl Topology {
+    /// Encodes the topology with one record per line.
+    pub fn encode(&self) -> String {
+        let mut text = format!("map {}\n", self.version);
+        let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
+        for (node_id, node) in &self.nodes {
+            let ClusterNode { meta_member_id, shard_id, failed, joined_version, last_proposal_seq, .. } =
+                node;
+            let addr = encode_address(&node.address);
+            line(format!(
+                "node {node_id} {addr} {meta_member_id} {shard_id} {} {joined_version} {last_proposal_seq}",
+                u8::from(*failed)
+            ));
         }
-        let reluctant = self.nodes.iter().filter(|(_, node)| node.reluctant);
-        reluctant.for_each(|(name, _)| line(format!("reluctant {name}")));
+        let no_failover = self.nodes.iter().filter(|(_, node)| node.no_failover);
+        no_failover.for_each(|(node_id, _)| line(format!("reluctant {node_id}")));
         for (id, shard) in &self.shards {
-            line(format!("shard {id} {} {} {}", shard.primary, shard.term, ranges(&self.ranges_of(*id))));
+            line(format!(
+                "shard {id} {} {} {}",
+                shard.primary,
+                shard.term,
+                encode_ranges(&self.slot_ranges(*id))
+            ));
             line(format!("epoch {id} {}", shard.epoch));
-            if shard.heir_of > 0 {
-                line(format!("heir {id} {}", shard.heir_of));
+            if shard.seeded_from > 0 {
+                line(format!("heir {id} {}", shard.seeded_from));
             }
-            if !shard.copies.is_empty() {
-                line(format!("copies {id} {}", ranges(&map::ranges(shard.copies.iter().copied()))));
+            if !shard.migrated_slots.is_empty() {
+                line(format!(
+                    "copies {id} {}",
+                    encode_ranges(&map::ranges(shard.migrated_slots.iter().copied()))
+                ));
             }
-            let of = |kind: &str, (member, name): (&u64, &Name)| format!("{kind} {id} {member} {name}");
-            shard.members.iter().for_each(|member| line(of("member", member)));
-            shard.witnesses.iter().for_each(|witness| line(of("witness", witness)));
+            let member_line =
+                |kind: &str, (member, node_id): (&u64, &NodeId)| format!("{kind} {id} {member} {node_id}");
+            shard.members.iter().for_each(|member| line(member_line("member", member)));
+            shard.witnesses.iter().for_each(|witness| line(member_line("witness", witness)));
         }
         self.migrating.iter().for_each(|(slot, to)| line(format!("migrating {slot} {to}")));
         self.importing
             .iter()
             .for_each(|(slot, (into, from))| line(format!("importing {slot} {into} {from}")));
-        self.transfers.iter().for_each(|carried| line(format!("carry {}", transfer(carried))));
-        self.forgotten.iter().for_each(|name| line(format!("forgotten {name}")));
-        self.joins.iter().for_each(|joining| line(format!("joins {}", joining.text())));
+        self.migrations.iter().for_each(|migration| line(format!("carry {}", encode_migration(migration))));
+        self.forgotten.iter().for_each(|node_id| line(format!("forgotten {node_id}")));
+        self.merging_into.iter().for_each(|target| line(format!("joins {}", target.encode())));
         text
     }
 
-    /// From lines.
-    pub fn parse(text: &str) -> Option<Map> {
-        let mut map = Map::default();
+    /// Decodes the output of [`Topology::encode`]. Returns `None` if a known record is malformed.
+    pub fn decode(text: &str) -> Option<Topology> {
+        let mut topology = Topology::default();
         for line in text.lines() {
-            map.read(&mut Words(line.split(' ')))?;
+            topology.read_record(&mut Tokens(line.split(' ')))?;
         }
-        Some(map)
+        Some(topology)
     }
 
-    fn read(&mut self, words: &mut Words<'_>) -> Option<()> {
-        match &words.text()?[..] {
-            "map" => self.at = words.number()?,
+    fn read_record(&mut self, tokens: &mut Tokens<'_>) -> Option<()> {
+        match &tokens.string()?[..] {
+            "map" => self.version = tokens.number()?,
             "node" => {
-                let (name, address) = (words.text()?, words.address()?);
-                let (member, shard, failed) = (words.number()?, words.number()?, words.number::<u8>()? != 0);
-                let (since, served) = (words.number()?, words.number()?);
-                self.nodes
-                    .insert(name, Node { address, member, shard, failed, reluctant: false, since, served });
+                let (node_id, address) = (tokens.string()?, tokens.address()?);
+                let (member, shard, failed) =
+                    (tokens.number()?, tokens.number()?, tokens.number::<u8>()? != 0);
+                let (joined_version, last_proposal_seq) = (tokens.number()?, tokens.number()?);
+                self.nodes.insert(
+                    node_id,
+                    ClusterNode {
+                        address,
+                        meta_member_id: member,
+                        shard_id: shard,
+                        failed,
+                        no_failover: false,
+                        joined_version,
+                        last_proposal_seq,
+                    },
+                );
             }
-            "reluctant" => self.nodes.get_mut(&words.text()?)?.reluctant = true,
+            "reluctant" => self.nodes.get_mut(&tokens.string()?)?.no_failover = true,
             "shard" => {
-                let (id, primary, term) = (words.number()?, words.number()?, words.number()?);
-                for (first, last) in words.ranges()? {
-                    self.owners[first as usize..=last as usize].fill(id);
+                let (id, primary, term) = (tokens.number()?, tokens.number()?, tokens.number()?);
+                for (first, last) in tokens.ranges()? {
+                    self.slot_owners[first as usize..=last as usize].fill(id);
                 }
                 self.shards.insert(id, Shard { primary, term, ..Shard::default() });
             }
             "epoch" => {
-                let (shard, epoch) = (words.number()?, words.number()?);
+                let (shard, epoch) = (tokens.number()?, tokens.number()?);
                 self.shards.get_mut(&shard)?.epoch = epoch;
             }
             "heir" => {
-                let (shard, member) = (words.number()?, words.number()?);
-                self.shards.get_mut(&shard)?.heir_of = member;
+                let (shard, member) = (tokens.number()?, tokens.number()?);
+                self.shards.get_mut(&shard)?.seeded_from = member;
             }
             "copies" => {
-                let (shard, ranges) = (words.number()?, words.ranges()?);
+                let (shard, ranges) = (tokens.number()?, tokens.ranges()?);
                 let slots = ranges.into_iter().flat_map(|(first, last)| first..=last);
-                self.shards.get_mut(&shard)?.copies = slots.collect();
+                self.shards.get_mut(&shard)?.migrated_slots = slots.collect();
             }
             kind @ ("member" | "witness") => {
-                let shard = self.shards.get_mut(&words.number()?)?;
+                let shard = self.shards.get_mut(&tokens.number()?)?;
                 let list = if kind == "member" { &mut shard.members } else { &mut shard.witnesses };
-                list.insert(words.number()?, words.text()?);
+                list.insert(tokens.number()?, tokens.string()?);
             }
-            "migrating" => drop(self.migrating.insert(words.slot()?, words.text()?)),
-            "importing" => drop(self.importing.insert(words.slot()?, (words.text()?, words.text()?))),
-            "carry" => self.transfers.push(words.transfer()?),
-            "forgotten" => self.forgotten.push(words.text()?),
-            "joins" => self.joins = Some(words.joining()?),
-            // A later version may tell more.
+            "migrating" => drop(self.migrating.insert(tokens.slot()?, tokens.string()?)),
+            "importing" => drop(self.importing.insert(tokens.slot()?, (tokens.string()?, tokens.string()?))),
+            "carry" => self.migrations.push(tokens.migration()?),
+            "forgotten" => self.forgotten.push(tokens.string()?),
+            "joins" => self.merging_into = Some(tokens.join_target()?),
+            // Skip records that a newer version added.
             _ => {}
         }
         Some(())
@@ -308,246 +356,312 @@ mod tests {
     use crate::config::Config;
     use std::collections::BTreeSet;
 
-    fn carried(id: u64, slots: Vec<(u16, u16)>, stage: Stage) -> Transfer {
+    fn migration(id: u64, slots: Vec<(u16, u16)>, state: MigrationState) -> SlotMigration {
         let (from, to) = ((10, "a".to_owned()), (20, "b".to_owned()));
-        Transfer { id, from, to, slots, attempt: 0, stage, began_ms: 5, ended_ms: 5 }
+        SlotMigration { id, source: from, target: to, slots, attempt: 0, state, start_ms: 5, end_ms: 5 }
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn changes_and_topologies_round_trip() {
         let name = || "a".to_owned();
         let changes = [
-            Change::Join(Newcomer::example("b", 2, vec![(0, 5), (7, 7)])),
-            Change::Forget(name()),
-            Change::Add(10, vec![(100, 200)]),
-            Change::Remove(10, vec![]),
-            Change::Slot(16383, name(), SlotState::Migrating("b".to_owned())),
-            Change::Slot(5, name(), SlotState::Importing("b".to_owned())),
-            Change::Slot(5, name(), SlotState::Owner("b".to_owned())),
-            Change::Slot(5, name(), SlotState::Stable),
-            Change::Lead(10, 100, 7),
-            Change::Follow(name(), "b".to_owned(), 9),
-            Change::Alone(name(), 10, (11, 13)),
-            Change::Witness(10, "b".to_owned(), 8),
-            Change::Dismiss(10, 8),
-            Change::Anew(10, 9, 11),
-            Change::Failed(name(), true),
-            Change::Reluctant(name(), true),
-            Change::Move(name(), Address { hostname: "h".to_owned(), tls_port: 7, ..Address::default() }),
-            Change::Carry(vec![
-                carried(1, vec![(0, 1)], Stage::Moving),
-                carried(2, vec![(3, 3), (5, 5)], Stage::Moving),
+            TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(0, 5), (7, 7)])),
+            TopologyChange::ForgetNode(name()),
+            TopologyChange::AddSlots(10, vec![(100, 200)]),
+            TopologyChange::DelSlots(10, vec![]),
+            TopologyChange::SetSlot(16383, name(), SlotState::Migrating("b".to_owned())),
+            TopologyChange::SetSlot(5, name(), SlotState::Importing("b".to_owned())),
+            TopologyChange::SetSlot(5, name(), SlotState::Owner("b".to_owned())),
+            TopologyChange::SetSlot(5, name(), SlotState::Stable),
+            TopologyChange::SetPrimary(10, 100, 7),
+            TopologyChange::AddReplica(name(), "b".to_owned(), 9),
+            TopologyChange::ForceNewShard(name(), 10, (11, 13)),
+            TopologyChange::AddWitness(10, "b".to_owned(), 8),
+            TopologyChange::RemoveWitness(10, 8),
+            TopologyChange::ReplaceMember(10, 9, 11),
+            TopologyChange::SetFailed(name(), true),
+            TopologyChange::SetNoFailover(name(), true),
+            TopologyChange::SetAddress(
+                name(),
+                NodeAddress { hostname: "h".to_owned(), tls_port: 7, ..NodeAddress::default() },
+            ),
+            TopologyChange::StartMigrations(vec![
+                migration(1, vec![(0, 1)], MigrationState::InProgress),
+                migration(2, vec![(3, 3), (5, 5)], MigrationState::InProgress),
             ]),
-            Change::Take(1),
-            Change::Attempt(1, 3),
-            Change::Hand(1, Hand { attempt: 3, member: 100, term: 8 }, -1),
-            Change::Cancel(vec![2, 3], 7),
-            Change::Cancel(vec![], 7),
+            TopologyChange::BeginImport(1),
+            TopologyChange::NewCutoverAttempt(1, 3),
+            TopologyChange::Cutover(1, Cutover { attempt: 3, member: 100, term: 8 }, -1),
+            TopologyChange::CancelMigrations(vec![2, 3], 7),
+            TopologyChange::CancelMigrations(vec![], 7),
         ];
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 5)]));
-        for (at, change) in changes.iter().enumerate() {
-            assert_eq!(Change::parse(&change.text()).as_ref(), Some(change));
-            // Some of them do not fit; the map is whole all the same.
-            let _refused = map.apply(at as u64 + 2, change);
-            assert_eq!(Map::parse(&map.text()).as_ref(), Some(&map), "{}", map.text());
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 5)]));
+        for (i, change) in changes.iter().enumerate() {
+            assert_eq!(TopologyChange::decode(&change.encode()).as_ref(), Some(change));
+            // Some of these changes are rejected. The topology must round-trip either way.
+            let _result = topology.apply(i as u64 + 2, change);
+            assert_eq!(
+                Topology::decode(&topology.encode()).as_ref(),
+                Some(&topology),
+                "{}",
+                topology.encode()
+            );
         }
         for wrong in
             ["", "join", "add x 1-2", "add 1 2-1", "add 1 0-16384", "slot 16384 a stable -", "lead 1 2"]
         {
-            assert_eq!(Change::parse(wrong), None, "{wrong}");
+            assert_eq!(TopologyChange::decode(wrong), None, "{wrong}");
         }
-        // A client may have written it (CLUSTER INVITE).
+        // A client can supply this text through `CLUSTER INVITE`.
         for wrong in ["migrating 16384 a", "importing 60000 a b", "shard 1 2 3 5-16384"] {
-            assert_eq!(Map::parse(wrong), None, "{wrong}");
+            assert_eq!(Topology::decode(wrong), None, "{wrong}");
         }
     }
 
-    /// Else it would be told to the others again and again.
+    /// If the address did not round-trip, the node would propose it again forever.
     #[test]
-    fn what_a_node_may_say_of_itself_is_read_again() {
+    fn every_accepted_announce_address_round_trips() {
         for name in ["", "-", "--", ".", "a.b"] {
             for option in ["cluster-announce-ip", "cluster-announce-hostname"] {
                 let mut config = Config::default();
-                let _refused = config.set(&[(option.as_bytes(), name.as_bytes())]);
+                let _result = config.set(&[(option.as_bytes(), name.as_bytes())]);
                 let (host, hostname) = (config.cluster_announce_ip, config.cluster_announce_hostname);
-                let change = Change::Move("a".to_owned(), Address { host, hostname, ..Address::default() });
-                assert_eq!(Change::parse(&change.text()), Some(change), "{option} {name}");
+                let change = TopologyChange::SetAddress(
+                    "a".to_owned(),
+                    NodeAddress { host, hostname, ..NodeAddress::default() },
+                );
+                assert_eq!(TopologyChange::decode(&change.encode()), Some(change), "{option} {name}");
             }
         }
     }
 
     #[test]
-    fn a_slot_has_one_owner() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 100)]));
-        assert!(map.apply(2, &Change::Join(Newcomer::example("b", 2, vec![(100, 101)]))).is_err());
-        assert!(map.apply(3, &Change::Join(Newcomer::example("b", 2, vec![(101, 200)]))).is_ok());
+    fn slot_cannot_be_assigned_to_two_shards() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+        assert!(
+            topology
+                .apply(2, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(100, 101)])))
+                .is_err()
+        );
+        assert!(
+            topology
+                .apply(3, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(101, 200)])))
+                .is_ok()
+        );
         assert_eq!(
-            map.apply(4, &Change::Add(20, vec![(100, 100)])),
+            topology.apply(4, &TopologyChange::AddSlots(20, vec![(100, 100)])),
             Err("ERR Slot 100 is already busy".to_owned())
         );
-        assert_eq!(map.ranges_of(20), [(101, 200)]);
-        let to_b = Change::Slot(5, "a".to_owned(), SlotState::Owner("b".to_owned()));
-        assert!(map.apply(5, &to_b).is_ok());
+        assert_eq!(topology.slot_ranges(20), [(101, 200)]);
+        let to_b = TopologyChange::SetSlot(5, "a".to_owned(), SlotState::Owner("b".to_owned()));
+        assert!(topology.apply(5, &to_b).is_ok());
         assert_eq!(
-            (map.ranges_of(10), map.ranges_of(20)),
+            (topology.slot_ranges(10), topology.slot_ranges(20)),
             (vec![(0, 4), (6, 100)], vec![(5, 5), (101, 200)])
         );
-        assert!(map.apply(6, &Change::Join(Newcomer::example("c", 3, vec![]))).is_ok());
-        assert!(map.apply(7, &Change::Follow("c".to_owned(), "a".to_owned(), 7)).is_ok());
-        assert!(map.apply(8, &Change::Add(30, vec![(300, 300)])).is_err(), "its shard is gone");
-        assert_eq!(map.owners[300], 0);
+        assert!(topology.apply(6, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
+        assert!(topology.apply(7, &TopologyChange::AddReplica("c".to_owned(), "a".to_owned(), 7)).is_ok());
+        assert!(
+            topology.apply(8, &TopologyChange::AddSlots(30, vec![(300, 300)])).is_err(),
+            "shard 30 no longer exists"
+        );
+        assert_eq!(topology.slot_owners[300], 0);
     }
 
-    /// Who goes on alone may have missed many terms, as may a shard that comes from a backup.
+    /// After a forced takeover or a restore from a backup, the shard's term may be lower than the recorded
+    /// one.
     #[test]
-    fn a_shard_may_begin_to_count_its_terms_anew() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 16383)]));
-        assert!(map.apply(2, &Change::Join(Newcomer::example("b", 2, vec![]))).is_ok());
-        assert!(map.apply(3, &Change::Follow("b".to_owned(), "a".to_owned(), 7)).is_ok());
-        let lead = |map: &mut Map, shard: u64, member: u64, term: u64| {
-            assert!(map.apply(9, &Change::Lead(shard, member, term)).is_ok());
-            let shard = &map.shards[&shard];
+    fn shard_term_may_restart_after_takeover_or_restore() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 16383)]));
+        assert!(topology.apply(2, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![]))).is_ok());
+        assert!(topology.apply(3, &TopologyChange::AddReplica("b".to_owned(), "a".to_owned(), 7)).is_ok());
+        let set_primary = |topology: &mut Topology, shard: u64, member: u64, term: u64| {
+            assert!(topology.apply(9, &TopologyChange::SetPrimary(shard, member, term)).is_ok());
+            let shard = &topology.shards[&shard];
             (shard.primary, shard.term)
         };
-        assert_eq!(lead(&mut map, 10, 100, 8), (100, 8));
-        assert_eq!(lead(&mut map, 10, 7, 7), (100, 8), "it led before");
-        assert_eq!(lead(&mut map, 10, 100, 2), (100, 2), "it comes from a backup");
-        assert_eq!(lead(&mut map, 10, 100, 8), (100, 8));
-        assert!(map.apply(10, &Change::Alone("b".to_owned(), 10, (11, 13))).is_ok());
-        let other = *map.shards[&11].members.keys().find(|member| **member != 13).expect("it comes back");
-        assert_eq!(lead(&mut map, 11, other, 4), (other, 4));
+        assert_eq!(set_primary(&mut topology, 10, 100, 8), (100, 8));
+        assert_eq!(
+            set_primary(&mut topology, 10, 7, 7),
+            (100, 8),
+            "a former primary with an older term is ignored"
+        );
+        assert_eq!(
+            set_primary(&mut topology, 10, 100, 2),
+            (100, 2),
+            "the current primary was restored from a backup"
+        );
+        assert_eq!(set_primary(&mut topology, 10, 100, 8), (100, 8));
+        assert!(topology.apply(10, &TopologyChange::ForceNewShard("b".to_owned(), 10, (11, 13))).is_ok());
+        let other = *topology.shards[&11]
+            .members
+            .keys()
+            .find(|member| **member != 13)
+            .expect("the old primary is still a member");
+        assert_eq!(set_primary(&mut topology, 11, other, 4), (other, 4));
     }
 
     #[test]
-    fn two_members_get_a_witness() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 16383)]));
+    fn two_data_members_get_a_witness() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 16383)]));
         for (number, name) in [(2, "b"), (3, "c"), (4, "d")] {
-            assert!(map.apply(number, &Change::Join(Newcomer::example(name, number, vec![]))).is_ok());
+            assert!(
+                topology
+                    .apply(number, &TopologyChange::AddNode(JoiningNode::example(name, number, vec![])))
+                    .is_ok()
+            );
         }
-        assert_eq!((map.upkeep(9), map.voters().len()), (None, 3));
-        assert!(map.apply(5, &Change::Follow("b".to_owned(), "a".to_owned(), 7)).is_ok());
-        let witness = map.upkeep(9).expect("one is needed");
-        assert_eq!(witness, Change::Witness(10, "c".to_owned(), 9));
-        assert!(map.apply(6, &witness).is_ok() && map.upkeep(9).is_none());
-        assert!(map.apply(7, &Change::Failed("c".to_owned(), true)).is_ok());
+        assert_eq!((topology.next_placement_change(9), topology.meta_voters().len()), (None, 3));
+        assert!(topology.apply(5, &TopologyChange::AddReplica("b".to_owned(), "a".to_owned(), 7)).is_ok());
+        let witness = topology.next_placement_change(9).expect("a witness is needed");
+        assert_eq!(witness, TopologyChange::AddWitness(10, "c".to_owned(), 9));
+        assert!(topology.apply(6, &witness).is_ok() && topology.next_placement_change(9).is_none());
+        assert!(topology.apply(7, &TopologyChange::SetFailed("c".to_owned(), true)).is_ok());
         for number in [8, 12] {
-            let (mut map, witness) = (map.clone(), Change::Witness(10, "d".to_owned(), number));
-            assert_eq!(map.upkeep(number), Some(witness.clone()));
-            assert!(map.apply(8, &witness).is_ok());
-            assert_eq!(map.upkeep(13), Some(Change::Dismiss(10, 9)), "the one that is gone");
+            let (mut topology, witness) =
+                (topology.clone(), TopologyChange::AddWitness(10, "d".to_owned(), number));
+            assert_eq!(topology.next_placement_change(number), Some(witness.clone()));
+            assert!(topology.apply(8, &witness).is_ok());
+            assert_eq!(
+                topology.next_placement_change(13),
+                Some(TopologyChange::RemoveWitness(10, 9)),
+                "the failed witness is removed"
+            );
         }
     }
 
-    /// A map of nodes on these hosts, each alone in its shard. They are named and numbered in their order.
-    fn on_hosts(hosts: &[u64]) -> Map {
+    /// Creates single-node shards `n1`, `n2`, ... on the given hosts.
+    fn on_hosts(hosts: &[u64]) -> Topology {
         let node = |(number, host): (u64, &u64)| {
-            let mut newcomer = Newcomer::example(&format!("n{number}"), number, vec![]);
-            newcomer.address.host = format!("10.0.0.{host}");
-            newcomer
+            let mut joining = JoiningNode::example(&format!("n{number}"), number, vec![]);
+            joining.address.host = format!("10.0.0.{host}");
+            joining
         };
-        let mut map = Map::default();
-        for newcomer in (1..).zip(hosts).map(node) {
-            assert!(map.apply(map.at + 1, &Change::Join(newcomer)).is_ok());
+        let mut topology = Topology::default();
+        for joining in (1..).zip(hosts).map(node) {
+            assert!(topology.apply(topology.version + 1, &TopologyChange::AddNode(joining)).is_ok());
         }
-        map
+        topology
     }
 
     #[test]
-    fn no_host_has_most_of_those_who_vote_on_the_map() {
-        let voters = |hosts: &[u64]| on_hosts(hosts).voters();
+    fn meta_voters_avoid_a_single_host_majority() {
+        let voters = |hosts: &[u64]| on_hosts(hosts).meta_voters();
         assert_eq!(voters(&[1, 1, 1, 2, 2, 2, 3, 3, 3]), [1, 4, 7, 2, 5]);
-        assert_eq!(voters(&[1, 1, 1, 2, 3]), [1, 4, 5], "of five the first host would have three");
-        assert_eq!(voters(&[1, 1, 2, 2]), [1, 3, 2], "there is no better way");
+        assert_eq!(voters(&[1, 1, 1, 2, 3]), [1, 4, 5], "with five voters, host 1 would have three");
+        assert_eq!(voters(&[1, 1, 2, 2]), [1, 3, 2], "two hosts cannot be balanced");
         assert_eq!(voters(&[1, 1, 1, 1, 1, 1]), [1, 2, 3, 4, 5]);
         assert_eq!(voters(&[1, 2, 3, 4, 5, 6]), [1, 2, 3, 4, 5]);
-        let mut map = on_hosts(&[1, 1, 2, 2, 3, 3]);
-        assert!(map.apply(7, &Change::Failed("n5".to_owned(), true)).is_ok());
-        assert_eq!(map.voters(), [1, 3, 6, 2, 4]);
+        let mut topology = on_hosts(&[1, 1, 2, 2, 3, 3]);
+        assert!(topology.apply(7, &TopologyChange::SetFailed("n5".to_owned(), true)).is_ok());
+        assert_eq!(topology.meta_voters(), [1, 3, 6, 2, 4]);
     }
 
     #[test]
-    fn a_witness_is_on_another_host_than_the_members() {
-        let mut map = on_hosts(&[1, 1, 2, 2]);
-        let follow = Change::Follow("n3".to_owned(), "n1".to_owned(), 7);
-        assert!(map.apply(5, &follow).is_ok());
-        let bad = Change::Witness(10, "n2".to_owned(), 9);
-        assert_eq!(map.upkeep(9).as_ref(), Some(&bad), "each host has a member");
-        assert!(map.apply(6, &bad).is_ok() && map.upkeep(11).is_none());
-        let mut newcomer = Newcomer::example("n5", 5, vec![]);
-        newcomer.address.host = "10.0.0.3".to_owned();
-        assert!(map.apply(7, &Change::Join(newcomer)).is_ok());
-        let good = Change::Witness(10, "n5".to_owned(), 11);
-        assert_eq!(map.upkeep(11).as_ref(), Some(&good));
-        let mut without = map.clone();
-        assert!(without.apply(8, &Change::Failed("n3".to_owned(), true)).is_ok());
-        assert_eq!(without.upkeep(11), None, "a new one could not begin");
-        assert!(map.apply(8, &good).is_ok());
-        assert_eq!(map.upkeep(13), Some(Change::Dismiss(10, 9)));
-        assert!(map.apply(9, &Change::Dismiss(10, 9)).is_ok() && map.upkeep(13).is_none());
+    fn witness_is_placed_on_a_host_without_data_members() {
+        let mut topology = on_hosts(&[1, 1, 2, 2]);
+        let follow = TopologyChange::AddReplica("n3".to_owned(), "n1".to_owned(), 7);
+        assert!(topology.apply(5, &follow).is_ok());
+        let bad = TopologyChange::AddWitness(10, "n2".to_owned(), 9);
+        assert_eq!(topology.next_placement_change(9).as_ref(), Some(&bad), "every host has a data member");
+        assert!(topology.apply(6, &bad).is_ok() && topology.next_placement_change(11).is_none());
+        let mut joining = JoiningNode::example("n5", 5, vec![]);
+        joining.address.host = "10.0.0.3".to_owned();
+        assert!(topology.apply(7, &TopologyChange::AddNode(joining)).is_ok());
+        let good = TopologyChange::AddWitness(10, "n5".to_owned(), 11);
+        assert_eq!(topology.next_placement_change(11).as_ref(), Some(&good));
+        let mut without = topology.clone();
+        assert!(without.apply(8, &TopologyChange::SetFailed("n3".to_owned(), true)).is_ok());
+        assert_eq!(
+            without.next_placement_change(11),
+            None,
+            "a new witness could not start while a member is down"
+        );
+        assert!(topology.apply(8, &good).is_ok());
+        assert_eq!(topology.next_placement_change(13), Some(TopologyChange::RemoveWitness(10, 9)));
+        assert!(
+            topology.apply(9, &TopologyChange::RemoveWitness(10, 9)).is_ok()
+                && topology.next_placement_change(13).is_none()
+        );
     }
 
-    /// The thread that does it sends heartbeats, too.
+    /// Placement runs on the Raft thread, which must not delay heartbeats.
     #[test]
-    fn a_big_cluster_is_soon_looked_through() {
-        let mut map = on_hosts(&[1; 600]);
+    fn placement_check_is_fast_with_600_nodes() {
+        let mut topology = on_hosts(&[1; 600]);
         for primary in (1..600).step_by(2) {
             let name = |number: u64| format!("n{}", number % 600 + 1);
-            let follow = Change::Follow(name(primary), name(primary - 1), 10_000 + primary);
-            assert!(map.apply(map.at + 1, &follow).is_ok());
-            let witness = Change::Witness(10 * primary, name(primary + 1), 20_000 + primary);
-            assert!(map.apply(map.at + 1, &witness).is_ok());
+            let follow = TopologyChange::AddReplica(name(primary), name(primary - 1), 10_000 + primary);
+            assert!(topology.apply(topology.version + 1, &follow).is_ok());
+            let witness = TopologyChange::AddWitness(10 * primary, name(primary + 1), 20_000 + primary);
+            assert!(topology.apply(topology.version + 1, &witness).is_ok());
         }
         let used_us = || crate::sys::process::cpu_usage().thread_user_us;
         let before_us = used_us();
-        assert_eq!(map.upkeep(9), None);
+        assert_eq!(topology.next_placement_change(9), None);
         assert!(used_us() - before_us < 500_000);
     }
 
     #[test]
-    fn each_of_three_hosts_may_go() {
-        let mut map = on_hosts(&[1, 1, 2, 2, 3, 3]);
-        let mut change = |change: Change| {
-            assert!(map.apply(map.at + 1, &change).is_ok());
-            while let Some(change) = map.upkeep(1001 + 2 * map.at) {
-                assert!(map.apply(map.at + 1, &change).is_ok() && map.at < 100, "it never ends");
+    fn shards_span_three_hosts_after_each_host_fails() {
+        let mut topology = on_hosts(&[1, 1, 2, 2, 3, 3]);
+        let mut change = |change: TopologyChange| {
+            assert!(topology.apply(topology.version + 1, &change).is_ok());
+            while let Some(change) = topology.next_placement_change(1001 + 2 * topology.version) {
+                assert!(
+                    topology.apply(topology.version + 1, &change).is_ok() && topology.version < 100,
+                    "placement does not converge"
+                );
             }
-            map.clone()
+            topology.clone()
         };
         for (replica, primary) in [("n4", "n1"), ("n6", "n3"), ("n2", "n5")] {
-            change(Change::Follow(replica.to_owned(), primary.to_owned(), 7));
+            change(TopologyChange::AddReplica(replica.to_owned(), primary.to_owned(), 7));
         }
         for host in [["n1", "n2"], ["n3", "n4"], ["n5", "n6"]] {
-            host.iter().for_each(|name| drop(change(Change::Failed((*name).to_owned(), true))));
-            host.iter().for_each(|name| drop(change(Change::Failed((*name).to_owned(), false))));
-            let map = change(Change::NONE);
-            for shard in map.shards.values() {
+            host.iter().for_each(|name| drop(change(TopologyChange::SetFailed((*name).to_owned(), true))));
+            host.iter().for_each(|name| drop(change(TopologyChange::SetFailed((*name).to_owned(), false))));
+            let topology = change(TopologyChange::NOOP);
+            for shard in topology.shards.values() {
                 let names = shard.members.values().chain(shard.witnesses.values());
-                let hosts: BTreeSet<_> = names.map(|name| &map.nodes[name].address.host).collect();
+                let hosts: BTreeSet<_> = names.map(|name| &topology.nodes[name].address.host).collect();
                 assert_eq!((shard.members.len(), shard.witnesses.len(), hosts.len()), (2, 1, 3));
             }
         }
     }
 
     #[test]
-    fn who_is_gone_does_not_vote_if_two_others_are_there() {
-        let mut map = Map::alone(Newcomer::example("a", 1, vec![(0, 16383)]));
+    fn failed_member_stops_voting_if_two_others_are_healthy() {
+        let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 16383)]));
         for (number, name) in [(2, "b"), (3, "c"), (4, "d")] {
-            assert!(map.apply(number, &Change::Join(Newcomer::example(name, number, vec![]))).is_ok());
+            assert!(
+                topology
+                    .apply(number, &TopologyChange::AddNode(JoiningNode::example(name, number, vec![])))
+                    .is_ok()
+            );
         }
         for (number, name) in [(5, "b"), (6, "c")] {
-            assert!(map.apply(number, &Change::Follow(name.to_owned(), "a".to_owned(), number)).is_ok());
+            assert!(
+                topology
+                    .apply(number, &TopologyChange::AddReplica(name.to_owned(), "a".to_owned(), number))
+                    .is_ok()
+            );
         }
-        let voters = |map: &Map| map.electorate(&map.shards[&10]);
-        assert_eq!((voters(&map), map.upkeep(9)), (vec![5, 6, 100], None));
-        assert!(map.apply(7, &Change::Failed("b".to_owned(), true)).is_ok());
-        assert_eq!(voters(&map), [6, 100]);
-        let witness = Change::Witness(10, "d".to_owned(), 9);
-        assert_eq!(map.upkeep(9), Some(witness.clone()));
-        assert!(map.apply(8, &witness).is_ok());
-        assert!(map.apply(9, &Change::Failed("c".to_owned(), true)).is_ok());
-        assert_eq!((voters(&map).len(), map.upkeep(9)), (2, None), "one of those who are gone counts");
-        assert!(map.apply(10, &Change::Failed("b".to_owned(), false)).is_ok());
-        assert!(map.apply(11, &Change::Failed("c".to_owned(), false)).is_ok());
-        assert!(matches!(map.upkeep(9), Some(Change::Dismiss(10, _))));
+        let voters = |topology: &Topology| topology.data_voters(&topology.shards[&10]);
+        assert_eq!((voters(&topology), topology.next_placement_change(9)), (vec![5, 6, 100], None));
+        assert!(topology.apply(7, &TopologyChange::SetFailed("b".to_owned(), true)).is_ok());
+        assert_eq!(voters(&topology), [6, 100]);
+        let witness = TopologyChange::AddWitness(10, "d".to_owned(), 9);
+        assert_eq!(topology.next_placement_change(9), Some(witness.clone()));
+        assert!(topology.apply(8, &witness).is_ok());
+        assert!(topology.apply(9, &TopologyChange::SetFailed("c".to_owned(), true)).is_ok());
+        assert_eq!(
+            (voters(&topology).len(), topology.next_placement_change(9)),
+            (2, None),
+            "one failed member remains a voter"
+        );
+        assert!(topology.apply(10, &TopologyChange::SetFailed("b".to_owned(), false)).is_ok());
+        assert!(topology.apply(11, &TopologyChange::SetFailed("c".to_owned(), false)).is_ok());
+        assert!(matches!(topology.next_placement_change(9), Some(TopologyChange::RemoveWitness(10, _))));
     }
 }

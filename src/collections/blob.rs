@@ -1,37 +1,37 @@
-//! A byte buffer behind one pointer, shared by counting, for values too long to be inline: a command reads
-//! it, a reply keeps it alive while it is written, and the next writer copies it if that is still going on.
-//! It knows nothing of keys or strings as a data type.
+//! A reference-counted, copy-on-write byte buffer for values that are too long to store inline. A reply can
+//! keep the buffer alive while it is being sent; a write during that time copies it first.
 //!
-//! One block holds a header of 16 bytes (references, length, capacity) and the bytes. The size is exact
-//! unless the buffer was grown by appending.
+//! A single allocation holds a 16-byte header (reference count, length, capacity) and the bytes. The capacity
+//! is exact unless the buffer has grown by appending.
 
 use super::{prefetch, size_class};
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, alloc_zeroed, dealloc, handle_alloc_error, realloc};
 use std::fmt;
 use std::mem::{ManuallyDrop, MaybeUninit};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
-const HEAD: usize = size_of::<Head>();
+const HEADER_BYTES: usize = size_of::<Header>();
 const ALIGN: usize = 8;
-/// Appending doubles the capacity below this size and adds this much above: the rule of Redis' strings.
-const GREEDY: usize = 1 << 20;
-/// Lengths have 48 bits.
+/// Appending doubles the capacity below this size and adds this much above it, like `SDS_MAX_PREALLOC` in
+/// Redis.
+const MAX_PREALLOC: usize = 1 << 20;
+/// The header stores lengths in 48 bits.
 const MAX_LEN: usize = (1 << 48) - 1;
-/// More references than this mean that references leak.
+/// A higher reference count indicates a leak.
 const MAX_REFS: u32 = u32::MAX / 2;
 
-/// Memory that nobody has written yet, filled with zeros, for whoever can only read into bytes.
-pub fn zeroed(room: &mut [MaybeUninit<u8>]) -> &mut [u8] {
-    room.fill(MaybeUninit::new(0));
-    // SAFETY: all of it was written just now, and the layout is the same.
-    unsafe { &mut *(std::ptr::from_mut(room) as *mut [u8]) }
+/// Zero-fills uninitialized memory, for readers that require a `&mut [u8]`.
+pub fn zeroed(spare: &mut [MaybeUninit<u8>]) -> &mut [u8] {
+    spare.fill(MaybeUninit::new(0));
+    // SAFETY: every byte was just initialized, and `MaybeUninit<u8>` has the layout of `u8`.
+    unsafe { &mut *(std::ptr::from_mut(spare) as *mut [u8]) }
 }
 
-/// The block's first 16 bytes. Length and capacity have 48 bits each.
+/// The first 16 bytes of the allocation. Length and capacity have 48 bits each.
 #[repr(C)]
-struct Head {
+struct Header {
     refs: AtomicU32,
     len_high: u16,
     capacity_high: u16,
@@ -39,22 +39,23 @@ struct Head {
     capacity_low: u32,
 }
 
-/// The buffer of all empty blobs without capacity; it is never written nor freed.
-static EMPTY: Head =
-    Head { refs: AtomicU32::new(1), len_high: 0, capacity_high: 0, len_low: 0, capacity_low: 0 };
+/// Header shared by all blobs with zero capacity. Never written or freed.
+static EMPTY: Header =
+    Header { refs: AtomicU32::new(1), len_high: 0, capacity_high: 0, len_low: 0, capacity_low: 0 };
 
-/// A thin, counted, growable byte buffer. `clone` shares; writing to a shared one copies first.
+/// A reference-counted, growable byte buffer the size of one pointer. `clone` shares the bytes, and writing
+/// to a shared blob copies them first.
 #[repr(transparent)]
 pub struct Blob {
-    head: NonNull<Head>,
+    header: NonNull<Header>,
 }
 
-// SAFETY: the count is atomic, and the bytes are written only by an owner that is alone.
+// SAFETY: the reference count is atomic, and only a unique owner writes the bytes.
 unsafe impl Send for Blob {}
-// SAFETY: as above; a shared blob only lends its bytes out for reading.
+// SAFETY: the reference count is atomic, and `&Blob` only permits reading the bytes.
 unsafe impl Sync for Blob {}
 
-impl Head {
+impl Header {
     fn len(&self) -> usize {
         (self.len_high as usize) << 32 | self.len_low as usize
     }
@@ -71,136 +72,140 @@ impl Default for Blob {
 }
 
 impl Blob {
-    /// An empty buffer; it allocates nothing.
+    /// Creates an empty blob without allocating.
     pub fn new() -> Self {
-        Blob { head: NonNull::from(&EMPTY) }
+        Blob { header: NonNull::from(&EMPTY) }
     }
 
-    /// An empty buffer with room for exactly `capacity` bytes.
+    /// Creates an empty blob with a capacity of exactly `capacity` bytes.
     pub fn with_capacity(capacity: usize) -> Self {
-        // SAFETY: the layout is not empty.
-        Blob::in_block(capacity, 0, |layout| unsafe { alloc(layout) })
+        // SAFETY: the layout includes the header, so its size is nonzero.
+        Blob::allocate_with(capacity, 0, |layout| unsafe { alloc(layout) })
     }
 
-    /// A buffer of `len` zeros, for instance to be filled from a socket piece by piece. Big ones cost
-    /// nothing before they are touched.
+    /// Creates a blob of `len` zero bytes, for example to fill it from a socket in chunks. The pages of a
+    /// large blob use no memory until they are touched.
     pub fn zeroed(len: usize) -> Self {
-        // SAFETY: the layout is not empty.
-        Blob::in_block(len, len, |layout| unsafe { alloc_zeroed(layout) })
+        // SAFETY: the layout includes the header, so its size is nonzero.
+        Blob::allocate_with(len, len, |layout| unsafe { alloc_zeroed(layout) })
     }
 
-    /// A buffer with a copy of the bytes.
     pub fn from_slice(bytes: &[u8]) -> Self {
         let mut blob = Blob::with_capacity(bytes.len());
         blob.append(bytes);
         blob
     }
 
-    /// The bytes.
     #[inline(always)]
     pub fn as_slice(&self) -> &[u8] {
-        // SAFETY: the first `len` bytes behind the head are initialised, and nobody writes them while they
-        // are lent out: a writer must be alone and borrow exclusively.
+        // SAFETY: the first `len` bytes after the header are initialized. They cannot change during the
+        // borrow, because a write requires unique ownership and `&mut self`.
         unsafe { std::slice::from_raw_parts(self.bytes(), self.len()) }
     }
 
-    /// Brings length and first bytes into the cache.
+    /// Prefetches the header and the first bytes.
     #[inline(always)]
     pub fn prefetch(&self) {
-        prefetch(self.head.as_ptr());
+        prefetch(self.header.as_ptr());
     }
 
-    /// Number of bytes.
     #[inline(always)]
     pub fn len(&self) -> usize {
-        self.head().len()
+        self.header().len()
     }
 
-    /// Whether there are no bytes.
     #[inline(always)]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// How many bytes fit without moving.
+    /// Returns how many bytes the blob can hold without reallocating.
     pub fn capacity(&self) -> usize {
-        self.head().capacity()
+        self.header().capacity()
     }
 
-    /// Whether a write would have to copy.
+    /// Returns true if the bytes have another owner, so that a write would copy them.
     pub fn is_shared(&self) -> bool {
-        !self.is_static() && self.head().refs.load(Ordering::Acquire) != 1
+        !self.is_static() && self.header().refs.load(Ordering::Acquire) != 1
     }
 
-    /// The bytes, to be changed in place; copies them first when they are shared.
+    /// Returns the bytes for modification, copying them first if they are shared.
     pub fn make_mut(&mut self) -> &mut [u8] {
-        self.own(self.len());
-        // SAFETY: the bytes are initialised, and this blob is alone and borrowed exclusively.
+        self.make_unique(self.len());
+        // SAFETY: the bytes are initialized, and the blob is uniquely owned and mutably borrowed.
         unsafe { std::slice::from_raw_parts_mut(self.bytes(), self.len()) }
     }
 
-    /// Appends; grows greedily (doubles below 1 MiB, then adds 1 MiB). `bytes` cannot be part of this buffer.
+    /// Appends `bytes`, growing like [`Blob::reserve`]. `bytes` cannot be part of this blob.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
         self.reserve(bytes.len());
         self.append(bytes);
     }
 
-    /// Appends what `read` puts into `want` bytes of memory that nobody has written yet: it gives back the
-    /// part that it has filled, from the beginning.
+    /// Passes `max_len` bytes of uninitialized spare capacity to `read` and appends the prefix that `read`
+    /// fills and returns. Returns the number of bytes appended.
+    ///
+    /// # Panics
+    /// Panics if `read` returns a non-empty slice that is not a prefix of its argument.
     pub fn append_with<T>(
         &mut self,
-        want: usize,
+        max_len: usize,
         read: impl FnOnce(&mut [MaybeUninit<u8>]) -> Result<&mut [u8], T>,
     ) -> Result<usize, T> {
-        self.reserve(want);
+        self.reserve(max_len);
         let len = self.len();
-        let room = &mut self.spare_mut()[..want];
-        let begin = room.as_ptr().addr();
-        let filled = read(room)?;
+        let spare = &mut self.spare_mut()[..max_len];
+        let start = spare.as_ptr().addr();
+        let filled = read(spare)?;
         let n = filled.len();
-        assert!(n == 0 || (filled.as_ptr().addr() == begin && n <= want), "it is a part of the room");
-        // SAFETY: the bytes behind the old ones are there as a slice of bytes, so they are initialised; they
-        // lie in the capacity, and `spare_mut` has left this blob alone.
+        assert!(
+            n == 0 || (filled.as_ptr().addr() == start && n <= max_len),
+            "read must return a prefix of the spare capacity"
+        );
+        // SAFETY: `filled` is a `&mut [u8]` over the `n` bytes after the current contents, so they are
+        // initialized. They lie within the capacity, and `spare_mut` made the blob uniquely owned.
         unsafe { self.set_len(len + n) }
         Ok(n)
     }
 
-    /// Makes room for `additional` more bytes, greedily.
+    /// Reserves capacity for `additional` more bytes. Growth doubles the required size below 1 MiB and adds 1
+    /// MiB above that.
     pub fn reserve(&mut self, additional: usize) {
-        let wanted = self.len().checked_add(additional).expect("a blob fits the address space");
-        if wanted > self.capacity() || self.is_shared() {
-            let greedy = if wanted < GREEDY { wanted * 2 } else { wanted + GREEDY };
-            self.own(if wanted > self.capacity() { greedy } else { wanted });
+        let required = self.len().checked_add(additional).expect("blob size overflow");
+        if required > self.capacity() || self.is_shared() {
+            let greedy = if required < MAX_PREALLOC { required * 2 } else { required + MAX_PREALLOC };
+            self.make_unique(if required > self.capacity() { greedy } else { required });
         }
     }
 
-    /// Cuts off, or fills up with zeros (greedily, as appending).
+    /// Truncates the blob or extends it with zeros, growing like [`Blob::reserve`].
     pub fn resize(&mut self, len: usize) {
         let old = self.len();
         if len <= old {
             return self.truncate(len);
         }
         self.reserve(len - old);
-        // SAFETY: there is room for `len` bytes, and this blob is alone and borrowed exclusively.
+        // SAFETY: `reserve` provided capacity for `len` bytes and made the blob uniquely owned, and it is
+        // mutably borrowed. The new bytes are initialized before the length is set.
         unsafe {
             self.bytes().add(old).write_bytes(0, len - old);
             self.set_len(len);
         }
     }
 
-    /// Cuts off all bytes from `len` on; the capacity stays.
+    /// Shortens the blob to `len` bytes. An unshared blob keeps its capacity.
     pub fn truncate(&mut self, len: usize) {
         if len < self.len() {
             if self.is_shared() {
                 *self = Blob::from_slice(&self.as_slice()[..len]);
             } else {
-                // SAFETY: these bytes are initialised, and the blob is alone.
+                // SAFETY: the first `len` bytes are initialized, and the blob is not shared.
                 unsafe { self.set_len(len) }
             }
         }
     }
 
-    /// Gives unused capacity back. A shared buffer stays as it is.
+    /// Releases unused capacity. Does nothing if the blob is shared.
     pub fn shrink_to_fit(&mut self) {
         if self.capacity() > self.len() && !self.is_shared() {
             if self.is_empty() {
@@ -211,117 +216,119 @@ impl Blob {
         }
     }
 
-    /// Makes room for `capacity` bytes in all, and for no more than the allocator would round up to anyway:
-    /// for buffers that grow often and by little, and are to stay small.
-    pub fn reserve_block(&mut self, capacity: usize) {
+    /// Reserves `capacity` bytes in total, rounded up only to the allocator's size class. Suits buffers that
+    /// grow often in small steps and must stay compact.
+    pub fn reserve_size_class(&mut self, capacity: usize) {
         if capacity > self.capacity() || self.is_shared() {
-            self.own(size_class(HEAD + capacity.max(self.len())) - HEAD);
+            self.make_unique(size_class(HEADER_BYTES + capacity.max(self.len())) - HEADER_BYTES);
         }
     }
 
-    /// Gives capacity back when half of it is unused.
-    pub fn give_back(&mut self) {
+    /// Shrinks the allocation if more than half of the capacity is unused.
+    pub fn shrink_if_sparse(&mut self) {
         if self.len() < self.capacity() / 2 && !self.is_shared() {
-            let capacity = size_class(HEAD + self.len()) - HEAD;
+            let capacity = size_class(HEADER_BYTES + self.len()) - HEADER_BYTES;
             if !self.is_empty() && capacity < self.capacity() {
                 self.reallocate(capacity);
             }
         }
     }
 
-    /// Moves the block for active defragmentation. A shared one stays: nobody knows the other owners, replies
-    /// that are being written among them.
-    pub fn relocate(&mut self, mover: &mut Mover) {
+    /// Moves the allocation for active defragmentation. A shared blob is skipped because its other owners,
+    /// such as replies being sent, cannot be updated.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
         if self.is_static() || self.is_shared() {
             return;
         }
         let layout = layout_of(self.capacity());
-        // SAFETY: the block has this layout, and this blob is its only owner: only owners count references
-        // up.
-        if let Some(block) = unsafe { mover.moved(self.head.cast(), layout) } {
-            self.head = block.cast();
+        // SAFETY: the block was allocated with this layout, and this blob is its only owner. No new owner can
+        // appear concurrently, because only an owner can increment the reference count.
+        if let Some(block) = unsafe { defragger.maybe_move(self.header.cast(), layout) } {
+            self.header = block.cast();
         }
     }
 
-    /// Bytes the allocator spends on the buffer, whoever shares it.
+    /// Returns the size of the allocation in bytes, whether or not it is shared.
     #[inline]
     pub fn allocated_bytes(&self) -> usize {
         if self.is_static() { 0 } else { size_class(layout_of(self.capacity()).size()) }
     }
 
-    /// The unused capacity, to be written to; then `set_len`. Copies the bytes first when they are shared.
+    /// Returns the spare capacity, copying the bytes first if they are shared. Call [`Blob::set_len`] after
+    /// writing to it.
     pub fn spare_mut(&mut self) -> &mut [MaybeUninit<u8>] {
-        self.own(self.capacity());
+        self.make_unique(self.capacity());
         let (len, capacity) = (self.len(), self.capacity());
-        // SAFETY: these bytes of the block are nobody's value; the blob is alone and borrowed exclusively.
+        // SAFETY: the range lies within the allocation and past the contents, and the blob is uniquely owned
+        // and mutably borrowed.
         unsafe { std::slice::from_raw_parts_mut(self.bytes().add(len).cast(), capacity - len) }
     }
 
     /// Sets the length.
     ///
     /// # Safety
-    /// The first `len` bytes are initialised and within the capacity, and the blob is not shared (as after
-    /// `spare_mut`).
+    /// The first `len` bytes must be initialized and within the capacity, and the blob must not be shared (as
+    /// after `spare_mut`).
     pub unsafe fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity() && !self.is_shared());
         if self.is_static() {
             return;
         }
-        // SAFETY: the block is not the static one and this blob is its only owner, borrowed exclusively.
-        let head = unsafe { self.head.as_mut() };
-        (head.len_high, head.len_low) = ((len >> 32) as u16, len as u32);
+        // SAFETY: the header is not the static one, and this blob is its only owner and mutably borrowed.
+        let header = unsafe { self.header.as_mut() };
+        (header.len_high, header.len_low) = ((len >> 32) as u16, len as u32);
     }
 
-    /// The same bytes, shared, for replies that outlive the borrow of the value.
+    /// Converts the blob to `Bytes` without copying, for replies that outlive the borrow of the value.
     pub fn into_bytes(self) -> bytes::Bytes {
         bytes::Bytes::from_owner(self)
     }
 
-    /// Gives up the handle without counting down, for `from_ptr`.
+    /// Returns the raw pointer without decrementing the reference count. `from_ptr` reverses this.
     #[inline(always)]
     pub(super) fn into_ptr(self) -> NonNull<u8> {
-        ManuallyDrop::new(self).head.cast()
+        ManuallyDrop::new(self).header.cast()
     }
 
     /// # Safety
-    /// `address` came from `into_ptr`, and this is its only use.
+    /// `address` must come from `into_ptr` and must be converted back only once.
     #[inline(always)]
     pub(super) unsafe fn from_ptr(address: NonNull<u8>) -> Blob {
-        Blob { head: address.cast() }
+        Blob { header: address.cast() }
     }
 
-    fn in_block(capacity: usize, len: usize, allocate: impl FnOnce(Layout) -> *mut u8) -> Self {
+    fn allocate_with(capacity: usize, len: usize, allocate: impl FnOnce(Layout) -> *mut u8) -> Self {
         if capacity == 0 {
             return Blob::new();
         }
         let layout = layout_of(capacity);
         let Some(block) = NonNull::new(allocate(layout)) else { handle_alloc_error(layout) };
-        let head = block.cast();
-        // SAFETY: the block has room for a head and is aligned to 8.
-        unsafe { head.write(head_of(len, capacity)) }
-        Blob { head }
+        let header = block.cast();
+        // SAFETY: the block is large enough for a header and is aligned to 8.
+        unsafe { header.write(new_header(len, capacity)) }
+        Blob { header }
     }
 
     #[inline(always)]
-    fn head(&self) -> &Head {
+    fn header(&self) -> &Header {
         // SAFETY: a blob holds one reference, so the block is alive.
-        unsafe { self.head.as_ref() }
+        unsafe { self.header.as_ref() }
     }
 
     #[inline(always)]
     fn is_static(&self) -> bool {
-        std::ptr::eq(self.head.as_ptr(), &EMPTY)
+        std::ptr::eq(self.header.as_ptr(), &EMPTY)
     }
 
-    /// The first byte behind the head.
+    /// Returns a pointer to the first byte after the header.
     #[inline(always)]
     fn bytes(&self) -> *mut u8 {
-        // SAFETY: the head is part of the block, so this is at most one past its end.
-        unsafe { self.head.as_ptr().add(1).cast() }
+        // SAFETY: the header is part of the block, so the result is at most one past the end of the block.
+        unsafe { self.header.as_ptr().add(1).cast() }
     }
 
-    /// Makes this blob the only owner of its bytes, with room for `capacity` or more.
-    fn own(&mut self, capacity: usize) {
+    /// Makes this blob the only owner of its bytes, with a capacity of at least `capacity`.
+    fn make_unique(&mut self, capacity: usize) {
         if self.is_shared() || (self.is_static() && capacity > 0) {
             let mut copy = Blob::with_capacity(capacity.max(self.len()));
             copy.append(self.as_slice());
@@ -331,24 +338,26 @@ impl Blob {
         }
     }
 
-    /// Changes the capacity of a block that is not shared, not static and not to become empty.
+    /// Changes the capacity. The blob must not be shared or static, and `capacity` must be nonzero.
     fn reallocate(&mut self, capacity: usize) {
         debug_assert!(!self.is_static() && !self.is_shared() && capacity >= self.len() && capacity > 0);
         let len = self.len();
         let layout = layout_of(capacity);
         // SAFETY: the block was allocated with the layout of its capacity; this blob is its only owner.
-        let block = unsafe { realloc(self.head.as_ptr().cast(), layout_of(self.capacity()), layout.size()) };
+        let block =
+            unsafe { realloc(self.header.as_ptr().cast(), layout_of(self.capacity()), layout.size()) };
         let Some(block) = NonNull::new(block) else { handle_alloc_error(layout) };
-        self.head = block.cast();
-        // SAFETY: the block still begins with a head, which belongs to this blob alone.
-        unsafe { self.head.write(head_of(len, capacity)) }
+        self.header = block.cast();
+        // SAFETY: the reallocated block still starts with a header, which this blob owns uniquely.
+        unsafe { self.header.write(new_header(len, capacity)) }
     }
 
-    /// Appends where there is room and the blob is alone.
+    /// Appends to a uniquely owned blob that already has enough capacity.
     fn append(&mut self, bytes: &[u8]) {
         let len = self.len();
         assert!(bytes.len() <= self.capacity() - len);
-        // SAFETY: there is room behind the `len` bytes, and a blob in the making or after `own` is alone.
+        // SAFETY: the assertion guarantees enough spare capacity, and callers pass a blob that is uniquely
+        // owned because it is new or has gone through `make_unique`.
         unsafe {
             self.bytes().add(len).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
             self.set_len(len + bytes.len());
@@ -356,8 +365,8 @@ impl Blob {
     }
 }
 
-fn head_of(len: usize, capacity: usize) -> Head {
-    Head {
+fn new_header(len: usize, capacity: usize) -> Header {
+    Header {
         refs: AtomicU32::new(1),
         len_high: (len >> 32) as u16,
         capacity_high: (capacity >> 32) as u16,
@@ -367,33 +376,33 @@ fn head_of(len: usize, capacity: usize) -> Head {
 }
 
 fn layout_of(capacity: usize) -> Layout {
-    assert!(capacity <= MAX_LEN, "a blob has at most 2^48 bytes");
-    Layout::from_size_align(HEAD + capacity, ALIGN).expect("a blob fits the address space")
+    assert!(capacity <= MAX_LEN, "blob capacity exceeds 48 bits");
+    Layout::from_size_align(HEADER_BYTES + capacity, ALIGN).expect("blob size overflow")
 }
 
 impl Clone for Blob {
     fn clone(&self) -> Self {
         if !self.is_static() {
-            let refs = self.head().refs.fetch_add(1, Ordering::Relaxed);
-            assert!(refs < MAX_REFS, "references to a blob leak");
+            let refs = self.header().refs.fetch_add(1, Ordering::Relaxed);
+            assert!(refs < MAX_REFS, "blob reference count overflow");
         }
-        Blob { head: self.head }
+        Blob { header: self.header }
     }
 }
 
 impl Drop for Blob {
     fn drop(&mut self) {
-        // The load spares the only owner an atomic write.
+        // Checking the count first saves a unique owner the atomic write.
         if self.is_static()
-            || (self.head().refs.load(Ordering::Acquire) != 1
-                && self.head().refs.fetch_sub(1, Ordering::Release) != 1)
+            || (self.header().refs.load(Ordering::Acquire) != 1
+                && self.header().refs.fetch_sub(1, Ordering::Release) != 1)
         {
             return;
         }
-        // What other owners did with the bytes comes before their end.
+        // Orders all accesses by other owners before the deallocation.
         fence(Ordering::Acquire);
         // SAFETY: this was the last reference, and the block was allocated with this layout.
-        unsafe { dealloc(self.head.as_ptr().cast(), layout_of(self.capacity())) }
+        unsafe { dealloc(self.header.as_ptr().cast(), layout_of(self.capacity())) }
     }
 }
 
@@ -413,20 +422,20 @@ impl fmt::Debug for Blob {
 mod tests {
     use super::*;
     use crate::collections::testing::Random;
-    use crate::sys::defrag::Select;
+    use crate::sys::defrag::DefragSelection;
 
     #[test]
-    fn agrees_with_vectors() {
+    fn random_operations_match_vec() {
         let mut random = Random::from_env();
         let mut blobs: Vec<(Blob, Vec<u8>)> = vec![(Blob::new(), vec![])];
-        let mut mover = Mover::new(Select::Everything);
+        let mut defragger = Defragger::new(DefragSelection::All);
         for _ in 0..if cfg!(miri) { 300 } else { 20_000 } {
-            let which = random.below(blobs.len() as u64) as usize;
+            let index = random.below(blobs.len() as u64) as usize;
             let len = random.below(300) as usize;
             let bytes: Vec<u8> = (0..len).map(|i| i as u8).collect();
-            let (blob, model) = &mut blobs[which];
+            let (blob, model) = &mut blobs[index];
             match random.below(11) {
-                9 => blob.relocate(&mut mover),
+                9 => blob.defrag(&mut defragger),
                 0 | 1 => {
                     blob.extend_from_slice(&bytes);
                     model.extend_from_slice(&bytes);
@@ -451,12 +460,12 @@ mod tests {
                 }
                 7 => {
                     let copy = (blob.clone(), model.clone());
-                    // The buffer without capacity is everybody's and counts as nobody's.
+                    // The static zero-capacity buffer never counts as shared.
                     assert_eq!(blob.is_shared(), blob.capacity() > 0);
                     blobs.push(copy);
                 }
-                8 if blobs.len() > 1 => drop(blobs.swap_remove(which)),
-                _ => blobs[which] = (Blob::from_slice(&bytes), bytes),
+                8 if blobs.len() > 1 => drop(blobs.swap_remove(index)),
+                _ => blobs[index] = (Blob::from_slice(&bytes), bytes),
             }
             assert!(blobs.len() < 10_000);
             for (blob, model) in &blobs[blobs.len().saturating_sub(20)..] {
@@ -467,8 +476,8 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_exact_until_appending() {
-        assert_eq!((size_of::<Blob>(), HEAD), (8, 16));
+    fn capacity_is_exact_until_append() {
+        assert_eq!((size_of::<Blob>(), HEADER_BYTES), (8, 16));
         let mut blob = Blob::from_slice(&[1; 100]);
         assert_eq!((blob.capacity(), blob.allocated_bytes()), (100, 128));
         blob.extend_from_slice(b"x");
@@ -476,18 +485,18 @@ mod tests {
         blob.shrink_to_fit();
         assert_eq!(blob.capacity(), 101);
         assert_eq!((Blob::new().allocated_bytes(), Blob::zeroed(0).len()), (0, 0));
-        let mut big = Blob::zeroed(GREEDY);
+        let mut big = Blob::zeroed(MAX_PREALLOC);
         assert!(big.as_slice().iter().step_by(4096).all(|&byte| byte == 0));
         big.extend_from_slice(b"x");
-        assert_eq!(big.capacity(), 2 * GREEDY + 1);
-        // A reply keeps the old bytes while a writer goes on.
+        assert_eq!(big.capacity(), 2 * MAX_PREALLOC + 1);
+        // A reply keeps the old bytes when the value is modified.
         let reply = blob.clone().into_bytes();
         blob.make_mut()[0] = 7;
         assert_eq!((reply[0], blob.as_slice()[0], blob.is_shared()), (1, 7, false));
     }
 
     #[test]
-    fn threads_share_a_blob() {
+    fn clones_can_be_modified_on_other_threads() {
         let blob = Blob::from_slice(b"shared");
         let threads: Vec<_> = (0..4u8)
             .map(|id| {

@@ -1,19 +1,17 @@
-//! What the packed encodings (listpack, intset) ask of the memory they lie in: to be bytes in which a gap can
-//! be opened or closed. Implemented for vectors, boxed slices of exact size, shared blobs; the value layer
-//! adds the inline bytes of an entry. Knows nothing of what the bytes mean.
+//! The storage trait behind the compact encodings (listpack and intset): contiguous bytes in which a gap can
+//! be opened or closed. Implemented here for vectors, boxed slices and blobs. The value layer adds an
+//! implementation for the inline bytes of an entry.
 
 use super::blob::Blob;
 
-/// Growable bytes in one piece.
+/// Contiguous, resizable storage for a listpack or an intset.
 pub trait Buffer {
-    /// The bytes.
     fn bytes(&self) -> &[u8];
 
-    /// The bytes, to be changed in place.
     fn bytes_mut(&mut self) -> &mut [u8];
 
-    /// Puts a gap of `inserted` bytes of any content in the place of the `removed` bytes at `at`, and gives
-    /// all bytes.
+    /// Replaces the `removed` bytes at offset `at` with `inserted` bytes of unspecified content. Returns the
+    /// entire buffer.
     fn splice(&mut self, at: usize, removed: usize, inserted: usize) -> &mut [u8];
 }
 
@@ -37,7 +35,7 @@ impl Buffer for Vec<u8> {
     }
 }
 
-/// Always of exact size: every change of length reallocates, which mostly stays in the same block.
+/// Keeps the exact size. Every change of length calls `realloc`, which usually stays in the same size class.
 impl Buffer for Box<[u8]> {
     fn bytes(&self) -> &[u8] {
         self
@@ -69,14 +67,14 @@ impl Buffer for Blob {
         let (old, tail) = (self.len(), at + removed);
         let new = old + inserted - removed;
         if inserted > removed {
-            self.reserve_block(new);
+            self.reserve_size_class(new);
             self.resize(new);
         }
         let bytes = self.make_mut();
         bytes.copy_within(tail..old, at + inserted);
         if inserted < removed {
             self.truncate(new);
-            self.give_back();
+            self.shrink_if_sparse();
         }
         self.make_mut()
     }
@@ -106,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn all_agree_with_splice() {
+    fn all_implementations_match_vec_splice() {
         let mut random = Random::from_env();
         check(Vec::new(), &mut random);
         check(Box::from([]), &mut random);
@@ -114,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_blob_is_copied_first() {
+    fn splice_copies_shared_blob() {
         let mut blob = Blob::from_slice(b"hello");
         let other = blob.clone();
         Buffer::splice(&mut blob, 1, 3, 0);

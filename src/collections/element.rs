@@ -1,48 +1,50 @@
-//! What the tables of big sets and hashes hold: a member, or a field with its value and perhaps its expiry,
-//! each in one block of exact size behind an 8-byte handle. Knows bytes and times, no commands.
-//! Come here for what a member or a field costs: its bytes, 0, 1 or 3 bytes for lengths, 8 for an expiry.
+//! Elements of hash-table-encoded sets and hashes: a set member, or a hash field with its value and optional
+//! expire time. Each is one allocation of exact size behind an 8-byte handle.
+//!
+//! The overhead is one length byte per string (9 bytes from a length of 255), plus a flag byte per field and
+//! 8 bytes for an expire time. Short members whose length is a multiple of 8 need no length byte.
 
-use super::dict::{Ref, Slot};
+use super::dict::{DictElement, DictRef};
 use super::size_class;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fmt;
 use std::mem::ManuallyDrop;
 use std::ptr::NonNull;
 
-/// Alignment of all blocks: tables keep addresses that are multiples of 8.
+/// Alignment of all elements, which leaves the low three bits of an address free.
 const ALIGN: usize = 8;
-/// A length byte that says: eight bytes of length follow.
-const LONG: u8 = 0xff;
+/// Length byte indicating that an 8-byte length follows.
+const LONG_LEN_MARKER: u8 = 0xff;
 
 fn layout_of(size: usize) -> Layout {
-    Layout::from_size_align(size, ALIGN).expect("an element fits the address space")
+    Layout::from_size_align(size, ALIGN).expect("element size overflow")
 }
 
 fn allocate(size: usize) -> NonNull<u8> {
     let layout = layout_of(size);
-    // SAFETY: every element has at least one byte of length.
+    // SAFETY: every element occupies at least one byte, so the size is nonzero.
     let block = unsafe { alloc(layout) };
     NonNull::new(block).unwrap_or_else(|| handle_alloc_error(layout))
 }
 
-/// Bytes that a counted string takes.
-pub(super) const fn counted_size(len: usize) -> usize {
-    len + if len < LONG as usize { 1 } else { 9 }
+/// Returns the encoded size of a length-prefixed string of `len` bytes.
+pub(super) const fn prefixed_size(len: usize) -> usize {
+    len + if len < LONG_LEN_MARKER as usize { 1 } else { 9 }
 }
 
-/// Writes length and bytes.
+/// Writes a length-prefixed string.
 ///
 /// # Safety
-/// There is room for `counted_size` bytes at `at`.
-pub(super) unsafe fn write_counted(at: NonNull<u8>, bytes: &[u8]) {
-    // SAFETY: by contract.
+/// `at` must be valid for writes of `prefixed_size(bytes.len())` bytes.
+pub(super) unsafe fn write_prefixed(at: NonNull<u8>, bytes: &[u8]) {
+    // SAFETY: the caller guarantees enough writable space for the prefix and the bytes.
     unsafe {
         let mut to = at.add(1);
-        if bytes.len() < LONG as usize {
+        if bytes.len() < LONG_LEN_MARKER as usize {
             at.write(bytes.len() as u8);
         } else {
-            at.write(LONG);
+            at.write(LONG_LEN_MARKER);
             to.cast::<[u8; 8]>().write(bytes.len().to_ne_bytes());
             to = to.add(8);
         }
@@ -50,46 +52,47 @@ pub(super) unsafe fn write_counted(at: NonNull<u8>, bytes: &[u8]) {
     }
 }
 
-/// The counted string at an address.
+/// Reads the length-prefixed string at `at`.
 ///
 /// # Safety
-/// `write_counted` wrote one there, and it lives and stays the same for `'a`.
+/// `write_prefixed` must have written a string at `at`, and it must stay alive and unchanged for `'a`.
 #[inline(always)]
-pub(super) unsafe fn read_counted<'a>(at: NonNull<u8>) -> &'a [u8] {
-    // SAFETY: by contract.
+pub(super) unsafe fn read_prefixed<'a>(at: NonNull<u8>) -> &'a [u8] {
+    // SAFETY: the caller guarantees a live, unchanged length-prefixed string at `at`.
     unsafe {
         let (len, bytes) = match at.read() {
-            LONG => (usize::from_ne_bytes(at.add(1).cast::<[u8; 8]>().read()), at.add(9)),
+            LONG_LEN_MARKER => (usize::from_ne_bytes(at.add(1).cast::<[u8; 8]>().read()), at.add(9)),
             len => (usize::from(len), at.add(1)),
         };
         std::slice::from_raw_parts(bytes.as_ptr(), len)
     }
 }
 
-/// Members of a length that fills its block keep the length outside of it, in the low bits of the handle,
-/// which the alignment of blocks leaves free: a length byte would cost them eight bytes.
-const FILLED_MAX: usize = 7 * ALIGN;
+/// Members up to this length that exactly fill their allocation keep the length in the low bits of the
+/// handle, which the alignment leaves free. A length byte would cost them 8 more bytes.
+const MAX_TAGGED_LEN: usize = 7 * ALIGN;
 
-/// The low bits of the handle of a member of this length: the length in eights, or 0 if it stands in the
-/// block.
-const fn low_bits(len: usize) -> usize {
-    if len.is_multiple_of(ALIGN) && len <= FILLED_MAX { len / ALIGN } else { 0 }
+/// Returns the low bits of the handle for a member of `len` bytes: `len / 8`, or 0 if the length is stored in
+/// the allocation.
+const fn length_tag(len: usize) -> usize {
+    if len.is_multiple_of(ALIGN) && len <= MAX_TAGGED_LEN { len / ALIGN } else { 0 }
 }
 
-/// A member of a big set.
+/// A member of a hash-table-encoded set: an owned byte string behind a single pointer.
 #[repr(transparent)]
-pub struct Member {
-    /// The block's address plus [`low_bits`] of the length; that is still inside the block.
+pub struct SetMember {
+    /// Address of the allocation plus [`length_tag`]. The sum still points into the allocation.
     handle: NonNull<u8>,
 }
 
 // SAFETY: a member owns its block, like a box of bytes.
-unsafe impl Send for Member {}
+unsafe impl Send for SetMember {}
 // SAFETY: a shared member is only read.
-unsafe impl Sync for Member {}
+unsafe impl Sync for SetMember {}
 
-// SAFETY: transparent around the pointer, of which a table looks at no bit; the bytes never change.
-unsafe impl Slot for Member {
+// SAFETY: the type is a transparent wrapper around the pointer, the table does not rely on its alignment, and
+// the bytes never change.
+unsafe impl DictElement for SetMember {
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
         ManuallyDrop::new(self).handle
@@ -97,7 +100,7 @@ unsafe impl Slot for Member {
 
     #[inline(always)]
     unsafe fn from_ptr(address: NonNull<u8>) -> Self {
-        Member { handle: address }
+        SetMember { handle: address }
     }
 
     #[inline(always)]
@@ -106,84 +109,83 @@ unsafe impl Slot for Member {
     }
 }
 
-impl Member {
-    /// A member with a copy of these bytes.
+impl SetMember {
     pub fn new(bytes: &[u8]) -> Self {
-        let bits = low_bits(bytes.len());
-        if bits == 0 {
-            let handle = allocate(counted_size(bytes.len()));
-            // SAFETY: the block was made for it.
-            unsafe { write_counted(handle, bytes) }
-            return Member { handle };
+        let tag = length_tag(bytes.len());
+        if tag == 0 {
+            let handle = allocate(prefixed_size(bytes.len()));
+            // SAFETY: the block was allocated with the size of this length-prefixed string.
+            unsafe { write_prefixed(handle, bytes) }
+            return SetMember { handle };
         }
         let block = allocate(bytes.len());
-        // SAFETY: the block is as long as the bytes, which are more than the low bits can say.
+        // SAFETY: the block is exactly as long as `bytes`. The tag is `len / 8`, which is less than the
+        // length, so the handle points into the block.
         unsafe {
             block.as_ptr().copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
-            Member { handle: block.add(bits) }
+            SetMember { handle: block.add(tag) }
         }
     }
 
-    /// The bytes.
     #[inline(always)]
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self` and never changes.
-        unsafe { self.bytes_for() }
+        unsafe { self.bytes_unbounded() }
     }
 
-    /// The bytes for any time.
+    /// Returns the bytes with a lifetime chosen by the caller.
     ///
     /// # Safety
-    /// The member lives and stays the same for `'a`.
+    /// The member must stay alive and unchanged for `'a`.
     #[inline(always)]
-    unsafe fn bytes_for<'a>(&self) -> &'a [u8] {
-        let bits = self.handle.addr().get() % ALIGN;
-        // SAFETY: `new` made a block of this kind, and the handle from it.
+    unsafe fn bytes_unbounded<'a>(&self) -> &'a [u8] {
+        let tag = self.handle.addr().get() % ALIGN;
+        // SAFETY: `new` chose the layout that the tag indicates and added the tag to the block's address.
         unsafe {
-            match bits {
-                0 => read_counted(self.handle),
-                bits => std::slice::from_raw_parts(self.handle.sub(bits).as_ptr(), bits * ALIGN),
+            match tag {
+                0 => read_prefixed(self.handle),
+                tag => std::slice::from_raw_parts(self.handle.sub(tag).as_ptr(), tag * ALIGN),
             }
         }
     }
 
-    /// Moves the block for active defragmentation. The table that keeps the handle learns of it from the
-    /// loan.
-    pub fn relocate(&mut self, mover: &mut Mover) {
-        let bits = self.handle.addr().get() % ALIGN;
-        // SAFETY: the handle is the block's address and some bits, and the only pointer to it; so is the new
-        // one.
+    /// Moves the allocation for active defragmentation. The owning table records the new address when its
+    /// `DictMut` guard is dropped.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
+        let tag = self.handle.addr().get() % ALIGN;
+        // SAFETY: the handle is the block's address plus the tag, and it is the only pointer to the block.
+        // The moved block has the same size, so the same tag is in bounds.
         unsafe {
-            if let Some(block) = mover.moved(self.handle.sub(bits), layout_of(self.size())) {
-                self.handle = block.add(bits);
+            if let Some(block) = defragger.maybe_move(self.handle.sub(tag), layout_of(self.size())) {
+                self.handle = block.add(tag);
             }
         }
     }
 
-    /// Bytes the allocator spends on it.
+    /// Returns the size of the allocation in bytes.
     pub fn allocated_bytes(&self) -> usize {
         size_class(self.size())
     }
 
     fn size(&self) -> usize {
         let len = self.bytes().len();
-        if low_bits(len) == 0 { counted_size(len) } else { len }
+        if length_tag(len) == 0 { prefixed_size(len) } else { len }
     }
 }
 
-impl<'a> Ref<'a, Member> {
-    /// The bytes, for as long as the table is borrowed.
+impl<'a> DictRef<'a, SetMember> {
+    /// Returns the bytes with the lifetime of the table borrow.
     #[inline(always)]
     pub fn into_bytes(self) -> &'a [u8] {
-        // SAFETY: the block lives and stays as it is for `'a`.
-        unsafe { self.bytes_for() }
+        // SAFETY: the table is borrowed for `'a`, so the block stays alive and unchanged.
+        unsafe { self.bytes_unbounded() }
     }
 }
 
-impl Drop for Member {
+impl Drop for SetMember {
     fn drop(&mut self) {
         let size = self.size();
-        // SAFETY: the block was allocated with this layout, and this is the end of its only owner.
+        // SAFETY: the block was allocated with this layout, and its only owner is being dropped.
         unsafe {
             let block = self.handle.sub(self.handle.addr().get() % ALIGN);
             dealloc(block.as_ptr(), layout_of(size));
@@ -191,28 +193,31 @@ impl Drop for Member {
     }
 }
 
-impl fmt::Debug for Member {
+impl fmt::Debug for SetMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Member({})", self.bytes().escape_ascii())
     }
 }
 
-/// A field of a big hash with its value. Layout: one byte that says whether there is an expiry, the expiry if
-/// so, the counted field, the counted value.
+/// A field of a hash-table-encoded hash, with its value and optional expire time.
+///
+/// Layout: a flag byte that is nonzero if there is an expire time, the expire time if present, the
+/// length-prefixed name and the length-prefixed value.
 #[repr(transparent)]
-pub struct Field {
+pub struct HashField {
     block: NonNull<u8>,
 }
 
-const EXPIRY: usize = size_of::<i64>();
+const EXPIRY_BYTES: usize = size_of::<i64>();
 
 // SAFETY: a field owns its block, like a box of bytes.
-unsafe impl Send for Field {}
+unsafe impl Send for HashField {}
 // SAFETY: a shared field is only read.
-unsafe impl Sync for Field {}
+unsafe impl Sync for HashField {}
 
-// SAFETY: transparent around the pointer; blocks are aligned to 8; the field's name never changes.
-unsafe impl Slot for Field {
+// SAFETY: the type is a transparent wrapper around the pointer, blocks are aligned to 8, and the field name
+// never changes.
+unsafe impl DictElement for HashField {
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
         ManuallyDrop::new(self).block
@@ -220,7 +225,7 @@ unsafe impl Slot for Field {
 
     #[inline(always)]
     unsafe fn from_ptr(address: NonNull<u8>) -> Self {
-        Field { block: address }
+        HashField { block: address }
     }
 
     #[inline(always)]
@@ -229,121 +234,119 @@ unsafe impl Slot for Field {
     }
 }
 
-impl Field {
-    /// A field with copies of name and value; `expiry` in milliseconds since 1970.
+impl HashField {
+    /// Creates a field from copies of `name` and `value`. `expiry` is Unix time in ms.
     pub fn new(name: &[u8], value: &[u8], expiry: Option<i64>) -> Self {
-        let head = 1 + expiry.map_or(0, |_| EXPIRY);
-        let block = allocate(head + counted_size(name.len()) + counted_size(value.len()));
-        // SAFETY: the block was made for these parts in this order.
+        let head = 1 + expiry.map_or(0, |_| EXPIRY_BYTES);
+        let block = allocate(head + prefixed_size(name.len()) + prefixed_size(value.len()));
+        // SAFETY: the block was sized for exactly these parts, written in this order.
         unsafe {
             block.write(u8::from(expiry.is_some()));
             if let Some(at) = expiry {
-                block.add(1).cast::<[u8; EXPIRY]>().write(at.to_ne_bytes());
+                block.add(1).cast::<[u8; EXPIRY_BYTES]>().write(at.to_ne_bytes());
             }
-            write_counted(block.add(head), name);
-            write_counted(block.add(head + counted_size(name.len())), value);
+            write_prefixed(block.add(head), name);
+            write_prefixed(block.add(head + prefixed_size(name.len())), value);
         }
-        Field { block }
+        HashField { block }
     }
 
-    /// The name.
     #[inline(always)]
     pub fn name(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self`, and names never change.
-        unsafe { read_counted(self.name_at()) }
+        unsafe { read_prefixed(self.name_ptr()) }
     }
 
-    /// The value.
     #[inline(always)]
     pub fn value(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self`, and values change only through `&mut self`.
-        unsafe { read_counted(self.value_at()) }
+        unsafe { read_prefixed(self.value_ptr()) }
     }
 
-    /// The expiry in milliseconds since 1970, if it has one.
+    /// Returns the expire time as Unix time in ms, or `None` if the field has no TTL.
     #[inline(always)]
     pub fn expiry(&self) -> Option<i64> {
-        // SAFETY: the first byte says whether an expiry follows.
+        // SAFETY: the expire time is read only if the flag byte indicates that one follows.
         unsafe { self.has_expiry().then(|| i64::from_ne_bytes(self.block.add(1).cast().read())) }
     }
 
-    /// Replaces the value; in place when it is as long as the old one.
+    /// Replaces the value, in place if the length is unchanged.
     pub fn set_value(&mut self, value: &[u8]) {
         if value.len() == self.value().len() {
-            // SAFETY: the block has room for a value of this length, and it is ours alone.
-            unsafe { write_counted(self.value_at(), value) }
+            // SAFETY: the block has space for a value of this length and is mutably borrowed.
+            unsafe { write_prefixed(self.value_ptr(), value) }
         } else {
-            *self = Field::new(self.name(), value, self.expiry());
+            *self = HashField::new(self.name(), value, self.expiry());
         }
     }
 
-    /// Sets or removes the expiry.
+    /// Sets or removes the expire time.
     pub fn set_expiry(&mut self, expiry: Option<i64>) {
         match expiry {
-            // SAFETY: the block has an expiry, and it is ours alone.
+            // SAFETY: the block contains an expire time and is mutably borrowed.
             Some(at) if self.has_expiry() => unsafe {
-                self.block.add(1).cast::<[u8; EXPIRY]>().write(at.to_ne_bytes());
+                self.block.add(1).cast::<[u8; EXPIRY_BYTES]>().write(at.to_ne_bytes());
             },
             None if !self.has_expiry() => {}
-            _ => *self = Field::new(self.name(), self.value(), expiry),
+            _ => *self = HashField::new(self.name(), self.value(), expiry),
         }
     }
 
-    /// Moves the block for active defragmentation. The table that keeps the handle learns of it from the
-    /// loan; deadlines are kept by hash.
-    pub fn relocate(&mut self, mover: &mut Mover) {
+    /// Moves the allocation for active defragmentation. The owning table records the new address when its
+    /// `DictMut` guard is dropped. Expire times are indexed by hash, so they need no update.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: the block has this layout, and this handle is the only pointer to it.
-        if let Some(block) = unsafe { mover.moved(self.block, layout_of(self.size())) } {
+        if let Some(block) = unsafe { defragger.maybe_move(self.block, layout_of(self.size())) } {
             self.block = block;
         }
     }
 
-    /// Bytes the allocator spends on it.
+    /// Returns the size of the allocation in bytes.
     pub fn allocated_bytes(&self) -> usize {
         size_class(self.size())
     }
 
     #[inline(always)]
     fn has_expiry(&self) -> bool {
-        // SAFETY: a block begins with this byte.
+        // SAFETY: every block starts with the flag byte.
         unsafe { self.block.read() != 0 }
     }
 
     #[inline(always)]
-    fn name_at(&self) -> NonNull<u8> {
-        // SAFETY: the name lies behind the first byte and the expiry, if there is one.
-        unsafe { self.block.add(1 + if self.has_expiry() { EXPIRY } else { 0 }) }
+    fn name_ptr(&self) -> NonNull<u8> {
+        // SAFETY: the name follows the flag byte and the optional expire time within the block.
+        unsafe { self.block.add(1 + if self.has_expiry() { EXPIRY_BYTES } else { 0 }) }
     }
 
     #[inline(always)]
-    fn value_at(&self) -> NonNull<u8> {
-        // SAFETY: the value lies behind the name.
-        unsafe { self.name_at().add(counted_size(self.name().len())) }
+    fn value_ptr(&self) -> NonNull<u8> {
+        // SAFETY: the value follows the name within the block.
+        unsafe { self.name_ptr().add(prefixed_size(self.name().len())) }
     }
 
     fn size(&self) -> usize {
-        let head = 1 + if self.has_expiry() { EXPIRY } else { 0 };
-        head + counted_size(self.name().len()) + counted_size(self.value().len())
+        let head = 1 + if self.has_expiry() { EXPIRY_BYTES } else { 0 };
+        head + prefixed_size(self.name().len()) + prefixed_size(self.value().len())
     }
 }
 
-impl<'a> Ref<'a, Field> {
-    /// Name and value, for as long as the table is borrowed.
+impl<'a> DictRef<'a, HashField> {
+    /// Returns the name and value with the lifetime of the table borrow.
     #[inline(always)]
     pub fn into_pair(self) -> (&'a [u8], &'a [u8]) {
-        // SAFETY: the block lives and stays as it is for `'a`.
-        unsafe { (read_counted(self.name_at()), read_counted(self.value_at())) }
+        // SAFETY: the table is borrowed for `'a`, so the block stays alive and unchanged.
+        unsafe { (read_prefixed(self.name_ptr()), read_prefixed(self.value_ptr())) }
     }
 }
 
-impl Drop for Field {
+impl Drop for HashField {
     fn drop(&mut self) {
-        // SAFETY: the block was allocated with this layout, and this is the end of its only owner.
+        // SAFETY: the block was allocated with this layout, and its only owner is being dropped.
         unsafe { dealloc(self.block.as_ptr(), layout_of(self.size())) }
     }
 }
 
-impl fmt::Debug for Field {
+impl fmt::Debug for HashField {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Field({}={})", self.name().escape_ascii(), self.value().escape_ascii())
     }
@@ -355,48 +358,48 @@ mod tests {
     use crate::collections::dict::Dict;
     use crate::collections::hash::hash_bytes;
     use crate::collections::testing::Random;
-    use crate::sys::defrag::Select;
+    use crate::sys::defrag::DefragSelection;
 
-    fn some_bytes(random: &mut Random) -> Vec<u8> {
+    fn random_bytes(random: &mut Random) -> Vec<u8> {
         let longest = [10, 253, 254, 255, 256, 70_000][random.below(6) as usize];
         vec![random.next() as u8; [longest, random.below(longest + 1)][random.below(2) as usize] as usize]
     }
 
     #[test]
-    fn fields_agree_with_plain_values() {
-        let (mut random, mut mover) = (Random::from_env(), Mover::new(Select::Everything));
+    fn fields_and_members_match_model() {
+        let (mut random, mut defragger) = (Random::from_env(), Defragger::new(DefragSelection::All));
         for _ in 0..if cfg!(miri) { 20 } else { 500 } {
-            let (name, mut value, mut expiry) = (some_bytes(&mut random), some_bytes(&mut random), None);
-            let mut field = Field::new(&name, &value, expiry);
+            let (name, mut value, mut expiry) = (random_bytes(&mut random), random_bytes(&mut random), None);
+            let mut field = HashField::new(&name, &value, expiry);
             for _ in 0..10 {
                 if random.below(2) == 0 {
-                    value = some_bytes(&mut random);
+                    value = random_bytes(&mut random);
                     field.set_value(&value);
                 } else {
                     expiry = [None, Some(random.next() as i64)][random.below(2) as usize];
                     field.set_expiry(expiry);
                 }
                 assert_eq!((field.name(), field.value(), field.expiry()), (&name[..], &value[..], expiry));
-                field.relocate(&mut mover);
+                field.defrag(&mut defragger);
                 assert_eq!((field.name(), field.value(), field.expiry()), (&name[..], &value[..], expiry));
             }
-            assert_eq!(Member::new(&name).bytes(), name);
+            assert_eq!(SetMember::new(&name).bytes(), name);
         }
         for len in 0..=80 {
             let bytes: Vec<u8> = (0..len).collect();
-            let mut member = Member::new(&bytes);
+            let mut member = SetMember::new(&bytes);
             assert_eq!(member.bytes(), bytes);
-            member.relocate(&mut mover);
+            member.defrag(&mut defragger);
             assert_eq!(member.bytes(), bytes);
         }
     }
 
     #[test]
-    fn members_of_all_lengths_live_in_a_table() {
-        let mut members = Dict::<Member>::new();
+    fn members_of_any_length_work_in_dict() {
+        let mut members = Dict::<SetMember>::new();
         let bytes = |i: usize| vec![i as u8; i];
         for i in 0..200 {
-            members.insert_new(hash_bytes(&bytes(i)), Member::new(&bytes(i)));
+            members.insert_new(hash_bytes(&bytes(i)), SetMember::new(&bytes(i)));
         }
         for i in 0..200 {
             assert_eq!(members.get(hash_bytes(&bytes(i)), &bytes(i)).unwrap().into_bytes(), bytes(i));
@@ -408,20 +411,20 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_as_promised() {
-        assert_eq!(Member::new(&[1; 16]).allocated_bytes(), 16);
-        assert_eq!(Member::new(&[1; 17]).allocated_bytes(), 24);
-        assert_eq!(Member::new(&[1; 23]).allocated_bytes(), 24);
-        assert_eq!(Field::new(&[1; 16], &[2; 13], None).allocated_bytes(), 32);
-        assert_eq!(Field::new(&[1; 16], &[2; 16], Some(5)).allocated_bytes(), 48);
+    fn allocation_sizes_match_layout() {
+        assert_eq!(SetMember::new(&[1; 16]).allocated_bytes(), 16);
+        assert_eq!(SetMember::new(&[1; 17]).allocated_bytes(), 24);
+        assert_eq!(SetMember::new(&[1; 23]).allocated_bytes(), 24);
+        assert_eq!(HashField::new(&[1; 16], &[2; 13], None).allocated_bytes(), 32);
+        assert_eq!(HashField::new(&[1; 16], &[2; 16], Some(5)).allocated_bytes(), 48);
     }
 
     #[test]
-    fn elements_move_inside_a_table() {
-        let mut fields = Dict::<Field>::new();
+    fn dict_tracks_reallocated_field() {
+        let mut fields = Dict::<HashField>::new();
         for i in 0..1000u32 {
             let name = format!("field:{i}");
-            fields.insert_new(hash_bytes(name.as_bytes()), Field::new(name.as_bytes(), b"v", None));
+            fields.insert_new(hash_bytes(name.as_bytes()), HashField::new(name.as_bytes(), b"v", None));
         }
         fields.get_mut(hash_bytes(b"field:7"), b"field:7").unwrap().set_value(b"longer");
         let field = fields.get(hash_bytes(b"field:7"), b"field:7").unwrap();

@@ -1,115 +1,103 @@
-//! The keyspace entry: key, value (or the way to it), expiry, clock and flags in one block of exact size.
-//! It gives meaning to none of them: the kind is the caller's type tag, the clock the caller's LRU or LFU
-//! field, the flags the caller's marks. Come here for what a key costs: 8 bytes of header, 8 if it expires,
-//! 8 for a value that is not inline, the key and the inline value.
+//! The keyspace entry: key, value (or a pointer to it), expire time, access clock and flags in one allocation
+//! of exact size. The caller interprets the metadata: `kind` is its type tag and `clock` its LRU or LFU
+//! field.
 //!
-//! Layout, from the low address, everything aligned to 8 up to the key:
-//! `header | expiry? | payload word? | key length? | key bytes | inline value bytes`
+//! An entry needs 8 bytes for the header, 8 for an expire time, 8 for a value that is not inline, and the
+//! bytes of the key and the inline value. Everything before the key is aligned to 8:
 //!
-//! Header, from the low bit: kind 4, class 2, has-expiry 1, long-key 1, flags 4, clock 24, inline length 12,
-//! key length 16. A key of 65,536 bytes or more has its length in a word of its own.
+//! `header | expire time? | payload word? | key length? | key bytes | inline value bytes`
+//!
+//! Header bits, from the lowest: kind 4, class 2, has-expiry 1, long-key 1, flags 4, clock 24, inline length
+//! 12, key length 16. A key of 65,536 bytes or more stores its length in a separate word.
 
 use super::blob::Blob;
-use super::dict::{Mut, Ref, Slot};
+use super::dict::{DictElement, DictMut, DictRef};
 use super::hash::hash_key;
 use super::size_class;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error, realloc};
 use std::fmt;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
 use std::ptr::NonNull;
 
-/// The longest value an entry holds inline, in bytes.
+/// Maximum length of an inline value, in bytes.
 pub const MAX_INLINE: usize = 4095;
 
 const WORD: usize = 8;
 const ALIGN: usize = 8;
 const LONG_KEY: usize = 1 << 16;
 
-const KIND: Field = Field { shift: 0, bits: 4 };
-const CLASS: Field = Field { shift: 4, bits: 2 };
-const HAS_EXPIRY: Field = Field { shift: 6, bits: 1 };
-const HAS_LONG_KEY: Field = Field { shift: 7, bits: 1 };
-const FLAGS: Field = Field { shift: 8, bits: 4 };
-const CLOCK: Field = Field { shift: 12, bits: 24 };
-const INLINE_LEN: Field = Field { shift: 36, bits: 12 };
-const KEY_LEN: Field = Field { shift: 48, bits: 16 };
+const KIND: BitField = BitField { shift: 0, bits: 4 };
+const CLASS: BitField = BitField { shift: 4, bits: 2 };
+const HAS_EXPIRY: BitField = BitField { shift: 6, bits: 1 };
+const HAS_LONG_KEY: BitField = BitField { shift: 7, bits: 1 };
+const FLAGS: BitField = BitField { shift: 8, bits: 4 };
+const CLOCK: BitField = BitField { shift: 12, bits: 24 };
+const INLINE_LEN: BitField = BitField { shift: 36, bits: 12 };
+const KEY_LEN: BitField = BitField { shift: 48, bits: 16 };
 
-/// Classes of payloads; every one but the inline class has a payload word.
+/// Payload classes. All except `INLINE` have a payload word.
 const INLINE: u64 = 0;
 const INT: u64 = 1;
 const BLOB: u64 = 2;
 const OBJECT: u64 = 3;
 
-/// A mark of the caller on an entry; it survives changes of payload, expiry and name.
+/// One of four caller-defined flag bits of an entry. Flags survive changes of payload, expire time and key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flag {
-    /// First mark; the caller says what it means.
+pub enum EntryFlag {
     A,
-    /// Second mark.
     B,
-    /// Third mark.
     C,
-    /// Fourth mark.
     D,
 }
 
-/// A look at a value.
+/// A shared view of the value of an [`Entry`].
 #[derive(Debug)]
 pub enum Payload<'a, V> {
-    /// Bytes inside the entry.
+    /// Bytes stored in the entry.
     Inline(&'a [u8]),
-    /// An integer inside the entry.
+    /// An integer stored in the entry.
     Int(i64),
-    /// A shared buffer.
     Blob(&'a Blob),
-    /// A boxed object.
     Object(&'a V),
 }
 
-/// A value to be changed in place.
+/// A mutable view of the value of an [`Entry`].
 #[derive(Debug)]
 pub enum PayloadMut<'a, V> {
-    /// Bytes inside the entry; for another length use `set_payload`.
+    /// Bytes stored in the entry. Use [`Entry::set_payload`] to change the length.
     Inline(&'a mut [u8]),
-    /// An integer inside the entry.
+    /// An integer stored in the entry.
     Int(&'a mut i64),
-    /// A shared buffer.
     Blob(&'a mut Blob),
-    /// A boxed object.
     Object(&'a mut V),
 }
 
-/// A value to be stored.
+/// A value to store in an [`Entry`].
 #[derive(Debug)]
 pub enum NewPayload<'a, V> {
-    /// Bytes to be copied into the entry, at most `MAX_INLINE`.
+    /// At most [`MAX_INLINE`] bytes, which are copied into the entry.
     Inline(&'a [u8]),
-    /// An integer.
     Int(i64),
-    /// A shared buffer.
     Blob(Blob),
-    /// A boxed object.
     Object(Box<V>),
 }
 
-/// A value that was taken out.
+/// A value that has been removed from an [`Entry`].
 #[derive(Debug)]
 pub enum OwnedPayload<V> {
     /// A copy of the inline bytes.
     Inline(Vec<u8>),
-    /// An integer.
     Int(i64),
-    /// A shared buffer.
     Blob(Blob),
-    /// A boxed object.
     Object(Box<V>),
 }
 
 impl<V> OwnedPayload<V> {
-    /// The value, to be stored again; inline bytes stay where they are.
-    pub fn as_new(self, inline: &mut Vec<u8>) -> NewPayload<'_, V> {
+    /// Converts the value so that it can be stored again. Inline bytes are moved to `inline` and borrowed
+    /// from there.
+    pub fn into_new_payload(self, inline: &mut Vec<u8>) -> NewPayload<'_, V> {
         match self {
             OwnedPayload::Inline(bytes) => {
                 *inline = bytes;
@@ -122,22 +110,20 @@ impl<V> OwnedPayload<V> {
     }
 }
 
-/// All an entry held, see `Entry::into_parts`.
+/// The owned contents of an entry, returned by [`Entry::into_parts`].
 #[derive(Debug)]
-pub struct Parts<V> {
-    /// The key.
+pub struct EntryParts<V> {
     pub key: Vec<u8>,
     /// The caller's type tag, below 16.
     pub kind: u8,
-    /// The deadline in milliseconds, if it has one.
+    /// Expire time as Unix time in ms.
     pub expiry: Option<i64>,
-    /// The caller's clock, 24 bits.
+    /// The 24-bit LRU or LFU field.
     pub clock: u32,
-    /// The value.
     pub payload: OwnedPayload<V>,
 }
 
-/// One key of a keyspace with its value; an owning handle of 8 bytes.
+/// A key with its value and metadata. This is an 8-byte owning handle, and `V` is the type of boxed values.
 #[repr(transparent)]
 pub struct Entry<V> {
     block: NonNull<u8>,
@@ -146,12 +132,12 @@ pub struct Entry<V> {
 
 // SAFETY: an entry owns its block and the value behind it, like a box.
 unsafe impl<V: Send> Send for Entry<V> {}
-// SAFETY: a shared entry gives out only shared looks at the value.
+// SAFETY: `&Entry` only exposes shared references to the value.
 unsafe impl<V: Sync> Sync for Entry<V> {}
 
-// SAFETY: transparent around the pointer; blocks are aligned to 8; the key changes only in `renamed`, which
-// takes the entry by value.
-unsafe impl<V> Slot for Entry<V> {
+// SAFETY: the type is a transparent wrapper around the pointer, and blocks are aligned to 8. The key changes
+// only in `renamed`, which consumes the entry.
+unsafe impl<V> DictElement for Entry<V> {
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
         ManuallyDrop::new(self).block
@@ -173,35 +159,35 @@ unsafe impl<V> Slot for Entry<V> {
     }
 }
 
-/// A run of bits of the header.
-struct Field {
+/// A bit field of the header.
+struct BitField {
     shift: u32,
     bits: u32,
 }
 
-impl Field {
+impl BitField {
     const fn max(&self) -> u64 {
         (1 << self.bits) - 1
     }
 }
 
-/// The header word, which tells everything about the layout except the length of a long key.
+/// The header word. Determines the entire layout except for the length of a long key.
 #[derive(Clone, Copy)]
 struct Header(u64);
 
 impl Header {
     #[inline(always)]
-    fn get(self, field: Field) -> u64 {
+    fn get(self, field: BitField) -> u64 {
         self.0 >> field.shift & field.max()
     }
 
     #[inline(always)]
-    fn with(self, field: Field, value: u64) -> Header {
+    fn with(self, field: BitField, value: u64) -> Header {
         debug_assert!(value <= field.max());
         Header(self.0 & !(field.max() << field.shift) | value << field.shift)
     }
 
-    /// Offset of the payload word, if there is one.
+    /// Returns the offset of the payload word, if the entry has one.
     #[inline(always)]
     fn word_offset(self) -> usize {
         WORD + WORD * self.get(HAS_EXPIRY) as usize
@@ -218,13 +204,13 @@ impl Header {
     }
 }
 
-/// A payload on its way into a block: what goes where.
-enum Lowered<'a> {
+/// A payload in the form in which it is stored: inline bytes, or a class and a word.
+enum RawPayload<'a> {
     Inline(&'a [u8]),
     Word(u64, Word),
 }
 
-/// The payload word, typed, so that addresses stay addresses.
+/// The payload word. A union is used so that pointers keep their provenance.
 #[derive(Clone, Copy)]
 union Word {
     int: i64,
@@ -233,112 +219,108 @@ union Word {
     object: NonNull<u8>,
 }
 
-impl<'a> Lowered<'a> {
-    fn new<V>(payload: NewPayload<'a, V>) -> Lowered<'a> {
+impl<'a> RawPayload<'a> {
+    fn new<V>(payload: NewPayload<'a, V>) -> RawPayload<'a> {
         match payload {
             NewPayload::Inline(bytes) => {
-                assert!(bytes.len() <= MAX_INLINE, "an inline value is too long");
-                Lowered::Inline(bytes)
+                assert!(bytes.len() <= MAX_INLINE, "inline value is too long");
+                RawPayload::Inline(bytes)
             }
-            NewPayload::Int(int) => Lowered::Word(INT, Word { int }),
-            NewPayload::Blob(blob) => Lowered::Word(BLOB, Word { blob: blob.into_ptr() }),
+            NewPayload::Int(int) => RawPayload::Word(INT, Word { int }),
+            NewPayload::Blob(blob) => RawPayload::Word(BLOB, Word { blob: blob.into_ptr() }),
             NewPayload::Object(object) => {
-                Lowered::Word(OBJECT, Word { object: NonNull::from(Box::leak(object)).cast() })
+                RawPayload::Word(OBJECT, Word { object: NonNull::from(Box::leak(object)).cast() })
             }
         }
     }
 
     fn class(&self) -> u64 {
         match self {
-            Lowered::Inline(_) => INLINE,
-            Lowered::Word(class, _) => *class,
+            RawPayload::Inline(_) => INLINE,
+            RawPayload::Word(class, _) => *class,
         }
     }
 
     fn inline_len(&self) -> u64 {
         match self {
-            Lowered::Inline(bytes) => bytes.len() as u64,
-            Lowered::Word(..) => 0,
+            RawPayload::Inline(bytes) => bytes.len() as u64,
+            RawPayload::Word(..) => 0,
         }
     }
 }
 
 impl<V> Entry<V> {
-    /// A new entry with clock 0 and no flag. `kind` is below 16, `expiry` in milliseconds.
+    /// Creates an entry with clock 0 and no flags. `kind` must be below 16, and `expiry` is Unix time in ms.
     pub fn new(key: &[u8], kind: u8, payload: NewPayload<'_, V>, expiry: Option<i64>) -> Self {
         let header = Header(0).with(KIND, u64::from(kind));
-        Entry::build(header, key, &Lowered::new(payload), expiry)
+        Entry::build(header, key, &RawPayload::new(payload), expiry)
     }
 
-    /// The key.
     #[inline(always)]
     pub fn key(&self) -> &[u8] {
         let header = self.header();
-        // SAFETY: header and long-key word say where the key lies in the block.
+        // SAFETY: the header and the long-key word describe the key's range within the block.
         unsafe {
             std::slice::from_raw_parts(self.block.add(header.key_offset()).as_ptr(), self.key_len(header))
         }
     }
 
-    /// The caller's type tag.
+    /// Returns the caller's type tag.
     #[inline(always)]
     pub fn kind(&self) -> u8 {
         self.header().get(KIND) as u8
     }
 
-    /// The value.
     #[inline(always)]
     pub fn payload(&self) -> Payload<'_, V> {
         // SAFETY: the block is alive and unchanged as long as `self` is borrowed.
-        unsafe { self.payload_for() }
+        unsafe { self.payload_unbounded() }
     }
 
-    /// The value, to be changed in place.
     #[inline(always)]
     pub fn payload_mut(&mut self) -> PayloadMut<'_, V> {
-        // SAFETY: the block is alive and nobody else's as long as `self` is borrowed.
-        unsafe { self.payload_mut_for() }
+        // SAFETY: the block is alive and exclusively accessible as long as `self` is mutably borrowed.
+        unsafe { self.payload_mut_unbounded() }
     }
 
-    /// Stores another value and drops the old one. Key, expiry, clock and flags stay. In place when the
-    /// new one has the same size and is as much inline as the old one.
+    /// Stores a new value and drops the old one, keeping the key, expire time, clock and flags. Avoids
+    /// reallocation if both values use a payload word, or both are inline and of equal length.
     pub fn set_payload(&mut self, kind: u8, payload: NewPayload<'_, V>) {
         drop(self.take_word());
-        self.put(kind, Lowered::new(payload));
+        self.put(kind, RawPayload::new(payload));
     }
 
-    /// Stores another value and gives the old one.
+    /// Stores a new value and returns the old one.
     pub fn replace_payload(&mut self, kind: u8, payload: NewPayload<'_, V>) -> OwnedPayload<V> {
         let old = match self.payload() {
             Payload::Inline(bytes) => OwnedPayload::Inline(bytes.to_vec()),
-            _ => self.take_word().expect("only inline values have no word"),
+            _ => self.take_word().expect("non-inline payload must have a word"),
         };
-        self.put(kind, Lowered::new(payload));
+        self.put(kind, RawPayload::new(payload));
         old
     }
 
-    /// Takes the value out and leaves empty inline bytes of the same kind.
+    /// Removes and returns the value, leaving an empty inline value of the same kind.
     pub fn take_payload(&mut self) -> OwnedPayload<V> {
         self.replace_payload(self.kind(), NewPayload::Inline(b""))
     }
 
-    /// Takes the entry apart.
-    pub fn into_parts(mut self) -> Parts<V> {
+    pub fn into_parts(mut self) -> EntryParts<V> {
         let (kind, expiry, clock) = (self.kind(), self.expiry(), self.clock());
-        Parts { key: self.key().to_vec(), kind, expiry, clock, payload: self.take_payload() }
+        EntryParts { key: self.key().to_vec(), kind, expiry, clock, payload: self.take_payload() }
     }
 
-    /// The deadline in milliseconds, if it has one.
+    /// Returns the expire time as Unix time in ms, or `None` if the key has no TTL.
     #[inline(always)]
     pub fn expiry(&self) -> Option<i64> {
         if self.header().get(HAS_EXPIRY) == 0 {
             return None;
         }
-        // SAFETY: the header says that the second word is the expiry.
+        // SAFETY: `HAS_EXPIRY` is set, so the second word is the expire time.
         Some(unsafe { self.block.add(WORD).cast().read() })
     }
 
-    /// Sets or removes the deadline. Setting the first and removing one moves the entry.
+    /// Sets or removes the expire time. Adding or removing one reallocates the entry.
     pub fn set_expiry(&mut self, expiry: Option<i64>) {
         let header = self.header();
         let had = header.get(HAS_EXPIRY) as usize;
@@ -347,8 +329,8 @@ impl<V> Entry<V> {
             let old = self.layout();
             let new_header = header.with(HAS_EXPIRY, has as u64);
             let block = allocate(old.size() - WORD * had + WORD * has);
-            // SAFETY: everything behind the expiry (payload word, key, bytes) keeps its order and size; the
-            // new block has room for it by construction, and the old one is not used afterwards.
+            // SAFETY: everything after the expire time (payload word, key, inline bytes) keeps its order and
+            // size. The new block was sized to hold it, and the old block is not used after it is freed.
             unsafe {
                 block.cast().write(new_header);
                 let rest = self.block.add(WORD + WORD * had);
@@ -357,81 +339,82 @@ impl<V> Entry<V> {
             }
             self.block = block;
         }
-        if let Some(deadline) = expiry {
-            // SAFETY: the block has an expiry word now.
-            unsafe { self.block.add(WORD).cast().write(deadline) }
+        if let Some(expire_ms) = expiry {
+            // SAFETY: the block now has a word for the expire time.
+            unsafe { self.block.add(WORD).cast().write(expire_ms) }
         }
     }
 
-    /// The caller's clock: 24 bits.
+    /// Returns the 24-bit LRU or LFU field.
     #[inline(always)]
     pub fn clock(&self) -> u32 {
         self.header().get(CLOCK) as u32
     }
 
-    /// Sets the caller's clock to the low 24 bits of `clock`.
+    /// Sets the LRU or LFU field to the low 24 bits of `clock`.
     #[inline(always)]
     pub fn set_clock(&mut self, clock: u32) {
         self.set_header(self.header().with(CLOCK, u64::from(clock) & CLOCK.max()));
     }
 
-    /// Whether a mark is set.
+    /// Returns true if `flag` is set.
     #[inline(always)]
-    pub fn flag(&self, flag: Flag) -> bool {
+    pub fn flag(&self, flag: EntryFlag) -> bool {
         self.header().get(FLAGS) >> flag as u32 & 1 != 0
     }
 
-    /// Sets or clears a mark.
     #[inline(always)]
-    pub fn set_flag(&mut self, flag: Flag, on: bool) {
+    pub fn set_flag(&mut self, flag: EntryFlag, on: bool) {
         let flags = self.header().get(FLAGS) & !(1 << flag as u32) | u64::from(on) << flag as u32;
         self.set_header(self.header().with(FLAGS, flags));
     }
 
-    /// The same entry under another key.
+    /// Returns the entry with its key replaced.
     pub fn renamed(mut self, key: &[u8]) -> Self {
         let header = self.header();
-        let lowered = match self.payload() {
+        let raw = match self.payload() {
             // SAFETY: the bytes stay in the old block, which lives to the end of this function.
-            Payload::Inline(bytes) => Lowered::Inline(unsafe { &*std::ptr::from_ref(bytes) }),
-            _ => Lowered::Word(header.get(CLASS), self.word()),
+            Payload::Inline(bytes) => RawPayload::Inline(unsafe { &*std::ptr::from_ref(bytes) }),
+            _ => RawPayload::Word(header.get(CLASS), self.word()),
         };
-        let new = Entry::build(header, key, &lowered, self.expiry());
-        // The word now belongs to the new block.
-        self.set_class_without_word();
+        let new = Entry::build(header, key, &raw, self.expiry());
+        // The new block now owns the payload word.
+        self.disown_word();
         new
     }
 
-    /// Moves the entry's block, and that of its blob or box, for active defragmentation; what an object holds
-    /// is its own business. Nobody else has a pointer to any of them: tables keep the entry's address and
-    /// learn the new one from the loan ([`Mut`]), wheels and waiters remember hashes and keys.
-    pub fn relocate(&mut self, mover: &mut Mover) {
+    /// Moves the entry and its blob or box for active defragmentation. Allocations inside an object are left
+    /// to the caller.
+    ///
+    /// No other pointers to these allocations exist. The table records the new address when its [`DictMut`]
+    /// guard is dropped, and timing wheels and blocked clients store only hashes and keys.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
         // SAFETY: this handle is the only owner of the block.
-        if let Some(block) = unsafe { mover.moved(self.block, self.layout()) } {
+        if let Some(block) = unsafe { defragger.maybe_move(self.block, self.layout()) } {
             self.block = block;
         }
         if let PayloadMut::Blob(blob) = self.payload_mut() {
-            return blob.relocate(mover);
+            return blob.defrag(defragger);
         }
         if self.header().get(CLASS) == OBJECT && size_of::<V>() > 0 {
             // SAFETY: the word is the address of a box of `V` that the entry owns.
             unsafe {
                 let word = self.block.add(self.header().word_offset()).cast::<Word>();
-                if let Some(object) = mover.moved(word.read().object, Layout::new::<V>()) {
+                if let Some(object) = defragger.maybe_move(word.read().object, Layout::new::<V>()) {
                     word.write(Word { object });
                 }
             }
         }
     }
 
-    /// Bytes the allocator spends on the entry's own block; blobs and objects come on top.
+    /// Returns the size of the entry's allocation in bytes, excluding any blob or object.
     #[inline]
     pub fn allocated_bytes(&self) -> usize {
         size_class(self.layout().size())
     }
 
-    /// Makes a block. Kind, flags and clock are taken from `header`, the rest of it is set.
-    fn build(header: Header, key: &[u8], payload: &Lowered<'_>, expiry: Option<i64>) -> Self {
+    /// Allocates an entry. Takes kind, flags and clock from `header` and computes the other header fields.
+    fn build(header: Header, key: &[u8], payload: &RawPayload<'_>, expiry: Option<i64>) -> Self {
         let long = key.len() >= LONG_KEY;
         let header = header
             .with(CLASS, payload.class())
@@ -442,11 +425,11 @@ impl<V> Entry<V> {
         let key_offset = header.key_offset();
         let size = key_offset + key.len() + payload.inline_len() as usize;
         let block = allocate(size);
-        // SAFETY: the offsets follow from the header, and the block was made for all the parts.
+        // SAFETY: the offsets are derived from the header, and the block was sized for all parts.
         unsafe {
             block.cast().write(header);
-            if let Some(deadline) = expiry {
-                block.add(WORD).cast().write(deadline);
+            if let Some(expire_ms) = expiry {
+                block.add(WORD).cast().write(expire_ms);
             }
             if long {
                 block.add(key_offset - WORD).cast().write(key.len());
@@ -454,66 +437,70 @@ impl<V> Entry<V> {
             let bytes = block.add(key_offset).as_ptr();
             bytes.copy_from_nonoverlapping(key.as_ptr(), key.len());
             match payload {
-                Lowered::Inline(value) => {
+                RawPayload::Inline(value) => {
                     bytes.add(key.len()).copy_from_nonoverlapping(value.as_ptr(), value.len());
                 }
-                Lowered::Word(_, word) => block.add(header.word_offset()).cast().write(*word),
+                RawPayload::Word(_, word) => block.add(header.word_offset()).cast().write(*word),
             }
         }
         Entry { block, value: PhantomData }
     }
 
-    /// Stores a payload where the old one needs no drop any more (see `take_word`).
-    fn put(&mut self, kind: u8, new: Lowered<'_>) {
+    /// Stores a payload. The old payload must not need dropping (see `take_word`).
+    fn put(&mut self, kind: u8, new: RawPayload<'_>) {
         let header = self.header().with(KIND, u64::from(kind));
-        let same_word = header.has_word() == matches!(new, Lowered::Word(..));
+        let same_word = header.has_word() == matches!(new, RawPayload::Word(..));
         match new {
-            Lowered::Word(class, word) if same_word => {
+            RawPayload::Word(class, word) if same_word => {
                 self.set_header(header.with(CLASS, class));
                 // SAFETY: the block has a payload word.
                 unsafe { self.block.add(header.word_offset()).cast().write(word) }
             }
-            Lowered::Inline(bytes) if same_word => self.put_inline(header, bytes),
+            RawPayload::Inline(bytes) if same_word => self.put_inline(header, bytes),
             _ => {
                 let built: Self = Entry::build(header, self.key(), &new, self.expiry());
-                // SAFETY: the old block's payload is gone or inline, so only the block itself is given back.
+                // SAFETY: the old payload has been taken or is inline, so only the block needs freeing. It
+                // was allocated with this layout and is replaced on the next line.
                 unsafe { dealloc(self.block.as_ptr(), self.layout()) }
                 self.block = ManuallyDrop::new(built).block;
             }
         }
     }
 
-    /// Puts inline bytes in the place of inline bytes.
+    /// Replaces an inline value with another inline value.
     fn put_inline(&mut self, header: Header, bytes: &[u8]) {
         let old = self.layout();
         let old_len = header.get(INLINE_LEN) as usize;
         let value_offset = old.size() - old_len;
         if old_len != bytes.len() {
             let size = value_offset + bytes.len();
-            // The value is the last part, so all others stay where they are.
+            // The value comes last, so the offsets of the other parts do not change.
             self.resize_block(old, size);
         }
         self.set_header(header.with(INLINE_LEN, bytes.len() as u64));
-        // SAFETY: the block has room for the bytes behind the key. The bytes are not part of the block:
-        // they are borrowed from elsewhere while `self` is borrowed exclusively.
+        // SAFETY: the block has space for `bytes` after the key. The ranges cannot overlap, because `self` is
+        // mutably borrowed while `bytes` is borrowed.
         unsafe {
             self.block.add(value_offset).as_ptr().copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
         }
     }
 
-    /// Puts a gap of `inserted` bytes of any content in the place of `removed` bytes at `at` of an inline
-    /// value, which must not grow beyond `MAX_INLINE`, and gives the whole value.
+    /// Replaces `removed` bytes at offset `at` of the inline value with `inserted` bytes of unspecified
+    /// content. Returns the entire value.
+    ///
+    /// # Panics
+    /// Panics if the value is not inline, the range is out of bounds, or the result exceeds [`MAX_INLINE`].
     pub fn splice_inline(&mut self, at: usize, removed: usize, inserted: usize) -> &mut [u8] {
         let header = self.header();
-        assert!(!header.has_word(), "the value is inline");
+        assert!(!header.has_word(), "value must be inline");
         let (old, len) = (self.layout(), header.get(INLINE_LEN) as usize);
         let (value, tail) = (old.size() - len, at + removed);
         let new_len = len + inserted - removed;
-        assert!(tail <= len && new_len <= MAX_INLINE, "the value stays inline");
+        assert!(tail <= len && new_len <= MAX_INLINE, "splice is out of bounds or exceeds the inline limit");
         if inserted > removed {
             self.resize_block(old, value + new_len);
-            // SAFETY: the block now ends `new_len` bytes behind `value`; the added bytes are initialised here
-            // and the tail moves to the end, over them.
+            // SAFETY: the block now ends `new_len` bytes after `value`. The added bytes are initialized
+            // first, and then the tail is moved so that it ends at the end of the block.
             unsafe {
                 let bytes = self.block.add(value);
                 bytes.add(len).write_bytes(0, new_len - len);
@@ -530,28 +517,29 @@ impl<V> Entry<V> {
             }
         }
         self.set_header(header.with(INLINE_LEN, new_len as u64));
-        // SAFETY: the last `new_len` bytes of the block are the value, all initialised.
+        // SAFETY: the last `new_len` bytes of the block are the value, and all are initialized.
         unsafe { std::slice::from_raw_parts_mut(self.block.add(value).as_ptr(), new_len) }
     }
 
-    /// Reallocates the block; header and lengths are the caller's business.
+    /// Reallocates the block. The caller must update the lengths in the header.
     fn resize_block(&mut self, old: Layout, size: usize) {
-        // SAFETY: the block was allocated with this layout, and the new size holds the header at least.
+        // SAFETY: the block was allocated with `old`, and the new size includes at least the header.
         let block = unsafe { realloc(self.block.as_ptr(), old, size) };
         let Some(block) = NonNull::new(block) else { handle_alloc_error(layout_of(size)) };
         self.block = block;
     }
 
-    /// Takes the payload out of the word, so that nothing in the block needs a drop; none when inline.
-    /// The block is left with an integer.
+    /// Takes ownership of the payload word and changes the class to `INT`, so that nothing in the block needs
+    /// dropping. Returns `None` for an inline value.
     fn take_word(&mut self) -> Option<OwnedPayload<V>> {
         if !self.header().has_word() {
             return None;
         }
         let word = self.word();
         let class = self.header().get(CLASS);
-        self.set_class_without_word();
-        // SAFETY: the class says which field was written; it says integer from now on, so there is one owner.
+        self.disown_word();
+        // SAFETY: `class` identifies the union field that was written. The header now has class `INT`, so the
+        // result is the only owner.
         Some(unsafe {
             match class {
                 INT => OwnedPayload::Int(word.int),
@@ -561,26 +549,26 @@ impl<V> Entry<V> {
         })
     }
 
-    /// Declares a payload word an integer, which needs no drop.
-    fn set_class_without_word(&mut self) {
+    /// Reclassifies the payload word, if any, as an integer so that it is not dropped.
+    fn disown_word(&mut self) {
         if self.header().has_word() {
             self.set_header(self.header().with(CLASS, INT));
         }
     }
 
-    /// The payload word; the header must say that there is one.
+    /// Returns the payload word. The entry must have one.
     fn word(&self) -> Word {
         debug_assert!(self.header().has_word());
-        // SAFETY: the header says that there is a payload word.
+        // SAFETY: callers have checked that the entry has a payload word.
         unsafe { self.block.add(self.header().word_offset()).cast().read() }
     }
 
     /// # Safety
-    /// The block lives and stays unchanged for `'a`.
+    /// The block must stay alive and unchanged for `'a`.
     #[inline(always)]
-    unsafe fn payload_for<'a>(&self) -> Payload<'a, V> {
+    unsafe fn payload_unbounded<'a>(&self) -> Payload<'a, V> {
         let header = self.header();
-        // SAFETY: the header says what lies where; the caller vouches for the time.
+        // SAFETY: the header describes the layout and the payload class; the caller guarantees the lifetime.
         unsafe {
             let word = self.block.add(header.word_offset());
             match header.get(CLASS) {
@@ -597,11 +585,12 @@ impl<V> Entry<V> {
     }
 
     /// # Safety
-    /// The block lives and belongs to the result alone for `'a`.
+    /// The block must stay alive and be accessed only through the result for `'a`.
     #[inline(always)]
-    unsafe fn payload_mut_for<'a>(&mut self) -> PayloadMut<'a, V> {
+    unsafe fn payload_mut_unbounded<'a>(&mut self) -> PayloadMut<'a, V> {
         let header = self.header();
-        // SAFETY: the header says what lies where; the caller vouches for the time.
+        // SAFETY: the header describes the layout and the payload class; the caller guarantees the lifetime
+        // and exclusive access.
         unsafe {
             let word = self.block.add(header.word_offset());
             match header.get(CLASS) {
@@ -619,13 +608,13 @@ impl<V> Entry<V> {
 
     #[inline(always)]
     fn header(&self) -> Header {
-        // SAFETY: a block begins with its header.
+        // SAFETY: every block starts with its header.
         unsafe { self.block.cast().read() }
     }
 
     #[inline(always)]
     fn set_header(&mut self, header: Header) {
-        // SAFETY: a block begins with its header.
+        // SAFETY: every block starts with its header, and the entry is mutably borrowed.
         unsafe { self.block.cast().write(header) }
     }
 
@@ -638,7 +627,7 @@ impl<V> Entry<V> {
         unsafe { self.block.add(header.key_offset() - WORD).cast().read() }
     }
 
-    /// The layout the block was allocated with.
+    /// Returns the layout that the block was allocated with.
     #[inline(always)]
     fn layout(&self) -> Layout {
         let header = self.header();
@@ -649,7 +638,7 @@ impl<V> Entry<V> {
 impl<V> Drop for Entry<V> {
     fn drop(&mut self) {
         drop(self.take_word());
-        // SAFETY: the payload is gone, and this is the end of the only owner of the block.
+        // SAFETY: the payload has been dropped, the block has this layout, and this is its only owner.
         unsafe { dealloc(self.block.as_ptr(), self.layout()) }
     }
 }
@@ -663,34 +652,34 @@ impl<V: fmt::Debug> fmt::Debug for Entry<V> {
     }
 }
 
-impl<'a, V> Ref<'a, Entry<V>> {
-    /// The key, for as long as the table is borrowed.
+impl<'a, V> DictRef<'a, Entry<V>> {
+    /// Returns the key with the lifetime of the table borrow.
     #[inline(always)]
     pub fn into_key(self) -> &'a [u8] {
         let key: *const [u8] = self.key();
-        // SAFETY: the key lies in the entry's block, which lives and stays as it is for `'a`.
+        // SAFETY: the key is in the entry's block, which stays alive and unchanged for `'a`.
         unsafe { &*key }
     }
 
-    /// The value, for as long as the table is borrowed.
+    /// Returns the value with the lifetime of the table borrow.
     #[inline(always)]
     pub fn into_payload(self) -> Payload<'a, V> {
-        // SAFETY: the block lives and stays as it is for `'a`.
-        unsafe { self.payload_for() }
+        // SAFETY: the table is borrowed for `'a`, so the block stays alive and unchanged.
+        unsafe { self.payload_unbounded() }
     }
 }
 
-impl<'a, V> Mut<'a, Entry<V>> {
-    /// The value, to be changed in place, for as long as the table is borrowed.
+impl<'a, V> DictMut<'a, Entry<V>> {
+    /// Returns the value for modification, with the lifetime of the table borrow.
     #[inline(always)]
     pub fn into_payload_mut(mut self) -> PayloadMut<'a, V> {
-        // SAFETY: the table is borrowed exclusively for `'a`, and this handle ends here.
-        unsafe { self.payload_mut_for() }
+        // SAFETY: the table is mutably borrowed for `'a`, and this guard is consumed.
+        unsafe { self.payload_mut_unbounded() }
     }
 }
 
 fn layout_of(size: usize) -> Layout {
-    Layout::from_size_align(size, ALIGN).expect("an entry fits the address space")
+    Layout::from_size_align(size, ALIGN).expect("entry size overflow")
 }
 
 fn allocate(size: usize) -> NonNull<u8> {
@@ -706,7 +695,7 @@ mod tests {
     use crate::collections::dict::Dict;
     use crate::collections::hash::hash_key;
     use crate::collections::testing::Random;
-    use crate::sys::defrag::Select;
+    use crate::sys::defrag::DefragSelection;
     use std::rc::Rc;
 
     #[derive(Debug, Clone, PartialEq)]
@@ -717,7 +706,7 @@ mod tests {
         Object(u64),
     }
 
-    /// What an entry should hold.
+    /// The expected contents of an entry.
     struct Model {
         key: Vec<u8>,
         kind: u8,
@@ -727,26 +716,26 @@ mod tests {
         flags: [bool; 4],
     }
 
-    /// An object that counts how many of it are alive.
+    /// An object whose `Rc` counts the live instances.
     type Object = (u64, Rc<()>);
 
-    fn some_bytes(random: &mut Random, max: u64) -> Vec<u8> {
+    fn random_bytes(random: &mut Random, max: u64) -> Vec<u8> {
         let len = random.below(max + 1);
         (0..len).map(|_| random.next() as u8).collect()
     }
 
-    fn some_key(random: &mut Random) -> Vec<u8> {
+    fn random_key(random: &mut Random) -> Vec<u8> {
         match random.below(20) {
             0 => vec![7; LONG_KEY - 1 + random.below(3) as usize],
-            _ => some_bytes(random, 40),
+            _ => random_bytes(random, 40),
         }
     }
 
-    fn some_value(random: &mut Random) -> Value {
+    fn random_value(random: &mut Random) -> Value {
         match random.below(4) {
-            0 => Value::Inline(some_bytes(random, MAX_INLINE as u64)),
+            0 => Value::Inline(random_bytes(random, MAX_INLINE as u64)),
             1 => Value::Int(random.next() as i64),
-            2 => Value::Blob(some_bytes(random, 600)),
+            2 => Value::Blob(random_bytes(random, 600)),
             _ => Value::Object(random.next()),
         }
     }
@@ -779,64 +768,64 @@ mod tests {
         assert_eq!(value, model.value);
         assert_eq!(entry.key(), model.key);
         assert_eq!((entry.kind(), entry.expiry(), entry.clock()), (model.kind, model.expiry, model.clock));
-        let flags = [Flag::A, Flag::B, Flag::C, Flag::D].map(|flag| entry.flag(flag));
+        let flags = [EntryFlag::A, EntryFlag::B, EntryFlag::C, EntryFlag::D].map(|flag| entry.flag(flag));
         assert_eq!(flags, model.flags);
     }
 
-    /// Changes an inline, integer, blob or object value in place, in entry and model alike.
+    /// Applies the same in-place modification to the entry and the model.
     fn change_in_place(entry: &mut Entry<Object>, model: &mut Model) {
         match (entry.payload_mut(), &mut model.value) {
-            (PayloadMut::Inline(bytes), Value::Inline(wanted)) => {
-                bytes.iter_mut().chain(wanted).for_each(|byte| *byte ^= 0xff);
+            (PayloadMut::Inline(bytes), Value::Inline(expected)) => {
+                bytes.iter_mut().chain(expected).for_each(|byte| *byte ^= 0xff);
             }
-            (PayloadMut::Int(int), Value::Int(wanted)) => {
+            (PayloadMut::Int(int), Value::Int(expected)) => {
                 *int = int.wrapping_add(1);
-                *wanted = wanted.wrapping_add(1);
+                *expected = expected.wrapping_add(1);
             }
-            (PayloadMut::Blob(blob), Value::Blob(wanted)) => {
+            (PayloadMut::Blob(blob), Value::Blob(expected)) => {
                 blob.extend_from_slice(b"more");
-                wanted.extend_from_slice(b"more");
+                expected.extend_from_slice(b"more");
             }
-            (PayloadMut::Object(object), Value::Object(wanted)) => {
+            (PayloadMut::Object(object), Value::Object(expected)) => {
                 object.0 ^= 1;
-                *wanted ^= 1;
+                *expected ^= 1;
             }
-            (payload, wanted) => panic!("{payload:?} instead of {wanted:?}"),
+            (payload, expected) => panic!("{payload:?} instead of {expected:?}"),
         }
     }
 
     /// Opens or closes a gap in an inline value.
     fn splice_in_place(entry: &mut Entry<Object>, model: &mut Model, random: &mut Random) {
-        let Value::Inline(wanted) = &mut model.value else { return };
-        let at = random.below(wanted.len() as u64 + 1) as usize;
-        let removed = random.below((wanted.len() - at) as u64 + 1) as usize;
-        let inserted = random.below((MAX_INLINE - wanted.len() + removed) as u64 + 1) as usize;
-        wanted.splice(at..at + removed, std::iter::repeat_n(9, inserted));
+        let Value::Inline(expected) = &mut model.value else { return };
+        let at = random.below(expected.len() as u64 + 1) as usize;
+        let removed = random.below((expected.len() - at) as u64 + 1) as usize;
+        let inserted = random.below((MAX_INLINE - expected.len() + removed) as u64 + 1) as usize;
+        expected.splice(at..at + removed, std::iter::repeat_n(9, inserted));
         let bytes = entry.splice_inline(at, removed, inserted);
         bytes[at..at + inserted].fill(9);
-        assert_eq!(bytes, wanted);
+        assert_eq!(bytes, expected);
     }
 
     #[test]
-    fn agrees_with_a_plain_struct() {
+    fn random_operations_match_model() {
         let mut random = Random::from_env();
         let alive = Rc::new(());
-        let key = some_key(&mut random);
-        let value = some_value(&mut random);
+        let key = random_key(&mut random);
+        let value = random_value(&mut random);
         let mut entry = Entry::new(&key, 5, payload(&value, &alive), None);
         let mut model = Model { key, kind: 5, value, expiry: None, clock: 0, flags: [false; 4] };
-        let mut mover = Mover::new(Select::Everything);
+        let mut defragger = Defragger::new(DefragSelection::All);
         for _ in 0..if cfg!(miri) { 300 } else { 30_000 } {
             check(&entry, &model);
             match random.below(11) {
-                9 => entry.relocate(&mut mover),
+                9 => entry.defrag(&mut defragger),
                 8 => splice_in_place(&mut entry, &mut model, &mut random),
                 0 | 1 => {
-                    (model.kind, model.value) = (random.below(16) as u8, some_value(&mut random));
+                    (model.kind, model.value) = (random.below(16) as u8, random_value(&mut random));
                     entry.set_payload(model.kind, payload(&model.value, &alive));
                 }
                 2 => {
-                    let old = std::mem::replace(&mut model.value, some_value(&mut random));
+                    let old = std::mem::replace(&mut model.value, random_value(&mut random));
                     let replaced = entry.replace_payload(model.kind, payload(&model.value, &alive));
                     assert_eq!(value_of(replaced), old);
                 }
@@ -849,12 +838,15 @@ mod tests {
                     entry.set_clock(model.clock);
                 }
                 5 => {
-                    let which = random.below(4) as usize;
-                    model.flags[which] = !model.flags[which];
-                    entry.set_flag([Flag::A, Flag::B, Flag::C, Flag::D][which], model.flags[which]);
+                    let index = random.below(4) as usize;
+                    model.flags[index] = !model.flags[index];
+                    entry.set_flag(
+                        [EntryFlag::A, EntryFlag::B, EntryFlag::C, EntryFlag::D][index],
+                        model.flags[index],
+                    );
                 }
                 6 => {
-                    model.key = some_key(&mut random);
+                    model.key = random_key(&mut random);
                     entry = entry.renamed(&model.key);
                 }
                 7 => change_in_place(&mut entry, &mut model),
@@ -873,7 +865,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_have_no_slack() {
+    fn allocation_has_no_padding() {
         let entry = Entry::<()>::new(&[1; 16], 0, NewPayload::Inline(&[2; 16]), None);
         assert_eq!(entry.allocated_bytes(), 40);
         assert_eq!(Entry::<()>::new(&[1; 16], 0, NewPayload::Int(7), Some(1)).allocated_bytes(), 40);
@@ -882,12 +874,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "too long")]
-    fn long_inline_values_are_refused() {
+    fn oversized_inline_value_panics() {
         Entry::<()>::new(b"k", 0, NewPayload::Inline(&[0; MAX_INLINE + 1]), None);
     }
 
     #[test]
-    fn entries_move_inside_a_table() {
+    fn dict_tracks_reallocated_entry() {
         let mut dict = Dict::<Entry<String>>::new();
         let hash = hash_key(b"key");
         dict.insert_new(hash, Entry::new(b"key", 0, NewPayload::Inline(b"short"), None));

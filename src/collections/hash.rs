@@ -1,10 +1,10 @@
-//! Hashes: 64 bits, the same for the life of the process, unpredictable from outside. It knows bytes only.
-//! Everything that looks up a key of a database, or remembers one by its hash, uses `hash_key`, so a hash is
-//! computed once a request and handed down; `hash_bytes` is for everything else, such as members of a set.
+//! Seeded 64-bit hashes that are stable for the life of the process and unpredictable to clients. Everything
+//! that looks up a database key or refers to one by hash uses [`hash_key`], so that the hash is computed once
+//! per request and passed down. [`hash_bytes`] is for everything else, such as set members.
 //!
-//! In a node of a cluster the hash of a key carries its slot in bits 8 to 21: who holds only the hash, as
-//! the wheel of deadlines does, knows the slot. Tables do not mind, for they mix the bits by a secret of
-//! their own.
+//! In cluster mode, bits 8 to 21 of a key's hash hold its hash slot, so that code with only the hash, such as
+//! the timing wheel, can find the slot's table. This does not skew the tables, because each table remixes
+//! hashes with its own seed.
 
 use crate::util::crc::{SLOTS, key_slot};
 use foldhash::SharedSeed;
@@ -15,54 +15,54 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 struct Seeds {
-    own: u64,
+    per_hasher: u64,
     shared: SharedSeed,
-    /// Whether hashes of keys carry slots.
-    slots: AtomicBool,
+    /// Whether key hashes embed the hash slot.
+    embed_slots: AtomicBool,
 }
 
-/// Lowest of the bits of a hash in which its slot stands.
+/// Position of the hash slot within a key hash.
 const SLOT_SHIFT: u32 = 8;
 const SLOT_MASK: u64 = SLOTS as u64 - 1;
 
 static SEEDS: OnceLock<Seeds> = OnceLock::new();
 
-/// Fixes the seed of all hashes of this process, for simulations that run from a seed. The first call wins,
-/// and so does a `hash_key` that came before: then the call changes nothing.
+/// Sets the process-wide hash seed, for reproducible simulations. Has no effect after an earlier call or once
+/// any hash has been computed.
 pub fn seed_hashes(seed: u64) {
     SEEDS.get_or_init(|| seeds_from(seed));
 }
 
-/// Lets the hashes of keys carry their slots from now on: this process is a node of a cluster. Hashes of
-/// before are worth nothing then, so there must be no keys.
-pub fn carry_slots() {
-    SEEDS.get_or_init(random_seeds).slots.store(true, Ordering::Relaxed);
+/// Embeds the hash slot in all future key hashes, as cluster mode requires. This invalidates earlier hashes,
+/// so the keyspace must be empty.
+pub fn enable_slot_hashes() {
+    SEEDS.get_or_init(random_seeds).embed_slots.store(true, Ordering::Relaxed);
 }
 
-/// Whether hashes of keys carry slots.
-pub fn with_slots() -> bool {
-    SEEDS.get().is_some_and(|seeds| seeds.slots.load(Ordering::Relaxed))
+/// Returns true if key hashes embed the hash slot.
+pub fn hashes_embed_slots() -> bool {
+    SEEDS.get().is_some_and(|seeds| seeds.embed_slots.load(Ordering::Relaxed))
 }
 
-/// The slot in the hash of a key, if hashes carry slots.
+/// Extracts the hash slot from a key hash. Only meaningful after [`enable_slot_hashes`].
 #[inline]
-pub fn slot_in(hash: u64) -> usize {
+pub fn slot_of_hash(hash: u64) -> usize {
     (hash >> SLOT_SHIFT & SLOT_MASK) as usize
 }
 
-/// The hash of a database's key.
+/// Hashes a database key.
 #[inline]
 pub fn hash_key(key: &[u8]) -> u64 {
     let seeds = SEEDS.get_or_init(random_seeds);
     let hash = seeds.hash(key);
-    if seeds.slots.load(Ordering::Relaxed) {
+    if seeds.embed_slots.load(Ordering::Relaxed) {
         hash & !(SLOT_MASK << SLOT_SHIFT) | u64::from(key_slot(key)) << SLOT_SHIFT
     } else {
         hash
     }
 }
 
-/// The hash of any bytes.
+/// Hashes bytes other than a database key.
 #[inline]
 pub fn hash_bytes(bytes: &[u8]) -> u64 {
     SEEDS.get_or_init(random_seeds).hash(bytes)
@@ -71,34 +71,34 @@ pub fn hash_bytes(bytes: &[u8]) -> u64 {
 impl Seeds {
     #[inline]
     fn hash(&self, bytes: &[u8]) -> u64 {
-        let mut hasher = FoldHasher::with_seed(self.own, &self.shared);
+        let mut hasher = FoldHasher::with_seed(self.per_hasher, &self.shared);
         hasher.write(bytes);
         hasher.finish()
     }
 }
 
-thread_local!(static ASKED: Cell<u64> = const { Cell::new(0) });
+thread_local!(static TABLE_SEED_COUNTER: Cell<u64> = const { Cell::new(0) });
 
-/// Changes what this thread's secrets go on from: of two servers in one test, each is to have its own.
+/// Swaps this thread's position in the sequence of table seeds, so that two servers in one test can each have
+/// their own.
 #[cfg(test)]
-pub fn exchange_secrets(asked: &mut u64) {
-    *asked = ASKED.replace(*asked);
+pub fn swap_table_seed_counter(counter: &mut u64) {
+    *counter = TABLE_SEED_COUNTER.replace(*counter);
 }
 
-/// An odd number that nobody can guess, another one each time: what a table, or a part of it, has of its own
-/// to place elements by. They come from the seed in the order in which a thread asks, so that simulations can
-/// be run again.
-pub fn next_secret() -> u64 {
-    ASKED.set(ASKED.get() + 1);
-    hash_bytes(&ASKED.get().to_le_bytes()) | 1
+/// Returns a new unpredictable odd number for seeding a table or salting a segment. The sequence depends only
+/// on the process seed and the number of calls on this thread, so simulations are reproducible.
+pub fn next_table_seed() -> u64 {
+    TABLE_SEED_COUNTER.set(TABLE_SEED_COUNTER.get() + 1);
+    hash_bytes(&TABLE_SEED_COUNTER.get().to_le_bytes()) | 1
 }
 
 fn seeds_from(seed: u64) -> Seeds {
-    // Two different streams from one seed: the constant only has to differ from zero.
+    // Derive two different seeds from one. Any nonzero constant works.
     Seeds {
-        own: seed ^ 0x5851_f42d_4c95_7f2d,
+        per_hasher: seed ^ 0x5851_f42d_4c95_7f2d,
         shared: SharedSeed::from_u64(seed),
-        slots: AtomicBool::new(false),
+        embed_slots: AtomicBool::new(false),
     }
 }
 
@@ -113,11 +113,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_seed_wins_and_bits_are_spread() {
+    fn first_seed_wins_and_bits_are_balanced() {
         let first = hash_key(b"key:1");
         seed_hashes(7);
         assert_eq!(first, hash_key(b"key:1"));
-        // Every bit is set in about half of the hashes of very regular keys.
+        // Each bit must be set in about half of the hashes, even for very regular keys.
         let mut ones = [0u32; 64];
         let keys = if cfg!(miri) { 256 } else { 4096 };
         for i in 0..keys {

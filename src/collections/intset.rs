@@ -1,47 +1,47 @@
-//! The intset: a sorted set of integers in one run of bytes, as Redis writes it in RDB files: width of an
-//! integer (u32: 2, 4 or 8), their number (u32), the integers, all little endian. The width is that of the
-//! widest integer there ever was. Knows no set commands and no limits.
+//! The intset: a sorted array of integers in the format that Redis writes to RDB files.
+//!
+//! Layout, all little endian: integer width in bytes (`u32`: 2, 4 or 8), count (`u32`), the integers. The
+//! width grows to fit the widest integer ever inserted and never shrinks.
 
 use super::buffer::Buffer;
 
-/// An intset of nothing.
+/// An empty intset.
 pub const EMPTY: [u8; 8] = [2, 0, 0, 0, 0, 0, 0, 0];
 
-const HEAD: usize = 8;
+const HEADER_BYTES: usize = 8;
 
-/// Whether these bytes, of an intset or a listpack, are an intset: a listpack begins with its size, which
-/// is 7 or 9 and more.
+/// Distinguishes an intset from a listpack. A listpack starts with its total size, which is 7 or at least 9
+/// and therefore never a valid width.
 #[inline]
 pub fn is_intset(bytes: &[u8]) -> bool {
     matches!(bytes[..4], [2 | 4 | 8, 0, 0, 0])
 }
 
-/// Number of integers.
 #[inline]
 pub fn len(set: &[u8]) -> usize {
-    (set.len() - HEAD) / width(set)
+    (set.len() - HEADER_BYTES) / width(set)
 }
 
-/// The integer of this index; the order is ascending.
+/// Returns the integer at `index` in ascending order.
 #[inline]
 pub fn get(set: &[u8], index: usize) -> i64 {
-    let item = |width: usize| &set[HEAD + index * width..];
+    let item = |width: usize| &set[HEADER_BYTES + index * width..];
     match width(set) {
-        2 => i64::from(i16::from_le_bytes(head_of(item(2)))),
-        4 => i64::from(i32::from_le_bytes(head_of(item(4)))),
-        _ => i64::from_le_bytes(head_of(item(8))),
+        2 => i64::from(i16::from_le_bytes(first_bytes(item(2)))),
+        4 => i64::from(i32::from_le_bytes(first_bytes(item(4)))),
+        _ => i64::from_le_bytes(first_bytes(item(8))),
     }
 }
 
-/// The integers in ascending order.
+/// Iterates in ascending order.
 pub fn iter(set: &[u8]) -> impl DoubleEndedIterator<Item = i64> + ExactSizeIterator {
     (0..len(set)).map(|index| get(set, index))
 }
 
-/// The index of an integer, or the one it would have.
+/// Binary-searches for `value`. Returns its index, or `Err` with the index at which to insert it.
 pub fn search(set: &[u8], value: i64) -> Result<usize, usize> {
     let (mut low, mut high) = (0, len(set));
-    // Ascending insertions end here at once.
+    // Fast path for ascending insertions.
     if high > 0 && get(set, high - 1) < value {
         return Err(high);
     }
@@ -56,41 +56,40 @@ pub fn search(set: &[u8], value: i64) -> Result<usize, usize> {
     Err(low)
 }
 
-/// Whether the integer is there.
 pub fn contains(set: &[u8], value: i64) -> bool {
     search(set, value).is_ok()
 }
 
-/// Adds an integer; false if it was there.
+/// Inserts `value`. Returns false if it was already present.
 pub fn insert(set: &mut impl Buffer, value: i64) -> bool {
     let Err(index) = search(set.bytes(), value) else { return false };
-    let wanted = width_of(value);
-    if wanted > width(set.bytes()) {
-        widen(set, wanted);
+    let required_width = width_of(value);
+    if required_width > width(set.bytes()) {
+        widen(set, required_width);
     }
     let width = width(set.bytes());
-    let at = HEAD + index * width;
+    let at = HEADER_BYTES + index * width;
     let bytes = set.splice(at, 0, width);
     bytes[at..at + width].copy_from_slice(&value.to_le_bytes()[..width]);
     set_len(bytes, width);
     true
 }
 
-/// Removes an integer; false if it was not there.
+/// Removes `value`. Returns false if it was not present.
 pub fn remove(set: &mut impl Buffer, value: i64) -> bool {
     let Ok(index) = search(set.bytes(), value) else { return false };
     let width = width(set.bytes());
-    set_len(set.splice(HEAD + index * width, width, 0), width);
+    set_len(set.splice(HEADER_BYTES + index * width, width, 0), width);
     true
 }
 
-/// Whether foreign bytes are an intset: widths and length fit, and the integers ascend.
+/// Validates untrusted bytes: the width is valid, the length matches, and the integers strictly ascend.
 pub fn is_valid(set: &[u8]) -> bool {
-    if set.len() < HEAD || !is_intset(set) {
+    if set.len() < HEADER_BYTES || !is_intset(set) {
         return false;
     }
-    let count = u32::from_le_bytes(head_of(&set[4..])) as u64;
-    set.len() as u64 == HEAD as u64 + count * width(set) as u64
+    let count = u32::from_le_bytes(first_bytes(&set[4..])) as u64;
+    set.len() as u64 == HEADER_BYTES as u64 + count * width(set) as u64
         && (1..len(set)).all(|index| get(set, index - 1) < get(set, index))
 }
 
@@ -106,24 +105,24 @@ fn width_of(value: i64) -> usize {
     }
 }
 
-fn head_of<const N: usize>(bytes: &[u8]) -> [u8; N] {
-    *bytes.first_chunk().expect("an intset has whole integers")
+fn first_bytes<const N: usize>(bytes: &[u8]) -> [u8; N] {
+    *bytes.first_chunk().expect("truncated intset")
 }
 
-/// Writes all integers wider.
+/// Re-encodes all integers with a larger width.
 fn widen(set: &mut impl Buffer, width: usize) {
     let values: Vec<i64> = iter(set.bytes()).collect();
     let old = set.bytes().len();
-    let bytes = set.splice(HEAD, old - HEAD, values.len() * width);
-    for (to, value) in bytes[HEAD..].chunks_exact_mut(width).zip(&values) {
+    let bytes = set.splice(HEADER_BYTES, old - HEADER_BYTES, values.len() * width);
+    for (to, value) in bytes[HEADER_BYTES..].chunks_exact_mut(width).zip(&values) {
         to.copy_from_slice(&value.to_le_bytes()[..width]);
     }
     bytes[0] = width as u8;
 }
 
 fn set_len(set: &mut [u8], width: usize) {
-    let count = u32::try_from((set.len() - HEAD) / width).expect("an intset has less than 2^32 integers");
-    set[4..HEAD].copy_from_slice(&count.to_le_bytes());
+    let count = u32::try_from((set.len() - HEADER_BYTES) / width).expect("intset length exceeds u32");
+    set[4..HEADER_BYTES].copy_from_slice(&count.to_le_bytes());
 }
 
 #[cfg(test)]
@@ -133,7 +132,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn bytes_are_those_of_redis() {
+    fn encoding_matches_redis() {
         let mut set = EMPTY.to_vec();
         for value in [3, 1, 2] {
             assert!(insert(&mut set, value));
@@ -147,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn agrees_with_a_set() {
+    fn random_operations_match_btree_set() {
         let mut random = Random::from_env();
         let (mut set, mut model) = (EMPTY.to_vec(), BTreeSet::new());
         for round in 0..if cfg!(miri) { 200 } else { 20_000u64 } {
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_found() {
+    fn is_valid_rejects_corrupt_intsets() {
         for bad in [
             &[2, 0, 0, 0, 1, 0, 0][..],
             &[2, 0, 0, 0, 1, 0, 0, 0],

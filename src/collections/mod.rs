@@ -1,12 +1,10 @@
-//! Data structures of the server: the hash table, the keyspace entry, the shared byte buffer, the timing
-//! wheel, and what collections are made of. They know bytes, hashes and times; they know no commands, no
-//! clock and no socket. Come here for memory layout and for the cost of an operation: speed and bytes a key
-//! are decided here.
+//! Core data structures: the hash table, keyspace entry, shared byte buffer, timing wheel and the encodings
+//! of collections. They determine the memory used per key and the cost of each operation.
 //!
-//! Reading order: `hash`, `dict`, `entry`, `blob`, `wheel`; then the packed encodings `buffer`, `listpack`,
-//! `intset`; the big ones `element` (of sets and hashes), `sorted`, `quicklist`.
+//! Suggested reading order: `hash`, `dict`, `entry`, `blob` and `timing_wheel`; then the compact encodings
+//! (`buffer`, `listpack`, `intset`); then the large ones (`element`, `sorted_set`, `quicklist`).
 
-// The one floor (beside `sys`) where unsafe code is allowed; every block says why it is sound.
+// These containers use unsafe code behind a safe API. Every unsafe block has a SAFETY comment.
 #![allow(unsafe_code)]
 
 pub mod blob;
@@ -27,8 +25,8 @@ pub mod wheel;
 
 pub(crate) use crate::sys::cache::{prefetch, prefetch_bytes};
 
-/// The size of the block an allocation of `bytes` really takes: the size classes of jemalloc with a quantum
-/// of 8 bytes, four classes to every doubling. Zero bytes take no block.
+/// Returns the number of bytes that jemalloc reserves for an allocation of `bytes`. Size classes have a
+/// quantum of 8 bytes, with four classes per doubling. Zero bytes need no allocation.
 pub const fn size_class(bytes: usize) -> usize {
     if bytes <= 64 {
         return bytes.next_multiple_of(8);
@@ -37,10 +35,10 @@ pub const fn size_class(bytes: usize) -> usize {
     bytes.next_multiple_of(step)
 }
 
-/// Whether two keys are equal. Those of 8 to 32 bytes are compared in two words that may overlap, which saves
-/// the call of `memcmp`.
+/// Compares two keys for equality. Keys of 8 to 32 bytes are compared as two possibly overlapping words,
+/// which avoids a call to `memcmp`.
 #[inline(always)]
-pub(crate) fn same_key(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn keys_equal(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
     }
@@ -51,24 +49,22 @@ pub(crate) fn same_key(a: &[u8], b: &[u8]) -> bool {
     }
 }
 
-/// Helpers of the tests of this floor.
+/// Helpers shared by the unit tests of the collections.
 #[cfg(test)]
 pub(crate) mod testing {
-    /// A small seeded generator (splitmix64), so that a failing run can be repeated.
+    /// A small seeded generator (splitmix64) that makes failing runs reproducible.
     pub struct Random(u64);
 
     impl Random {
-        /// A generator whose seed can be given with `AIKV_SEED`.
+        /// Creates a generator whose seed can be set with `AIKV_SEED`.
         pub fn from_env() -> Self {
             Random(crate::util::rng::test_seed())
         }
 
-        /// A generator with a fixed seed.
         pub fn new(seed: u64) -> Self {
             Random(seed)
         }
 
-        /// The next 64 bits.
         pub fn next(&mut self) -> u64 {
             self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
             let mut x = self.0;
@@ -77,7 +73,7 @@ pub(crate) mod testing {
             x ^ (x >> 31)
         }
 
-        /// A number below `bound`.
+        /// Returns a number in `0..bound`.
         pub fn below(&mut self, bound: u64) -> u64 {
             self.next() % bound
         }
@@ -86,23 +82,23 @@ pub(crate) mod testing {
 
 #[cfg(test)]
 mod tests {
-    use super::{same_key, size_class};
+    use super::{keys_equal, size_class};
 
     #[test]
-    fn keys_are_the_same_if_every_byte_is() {
+    fn keys_equal_detects_any_differing_byte() {
         for len in 0..70 {
             let key: Vec<u8> = (0..len).collect();
-            assert!(same_key(&key, &key.clone()) && !same_key(&key, &[&key[..], b"x"].concat()));
+            assert!(keys_equal(&key, &key.clone()) && !keys_equal(&key, &[&key[..], b"x"].concat()));
             for at in 0..key.len() {
                 let mut other = key.clone();
                 other[at] ^= 0x80;
-                assert!(!same_key(&key, &other), "{len} bytes, at {at}");
+                assert!(!keys_equal(&key, &other), "{len} bytes, at {at}");
             }
         }
     }
 
     #[test]
-    fn size_classes_are_those_of_jemalloc() {
+    fn size_classes_match_jemalloc() {
         let classes = [
             (0, 0),
             (1, 8),

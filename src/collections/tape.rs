@@ -1,6 +1,6 @@
-//! A block of bytes that its one writer appends to while others, in other threads too, read what is before.
-//! Nothing is copied, and nobody waits: a byte is written once, before there is a view of it, and never
-//! changed while there is one. Knows no meaning of the bytes.
+//! An append-only block of bytes with one writer and any number of readers, which may be on other threads.
+//! Reading needs no copy and no lock: each byte is written before a view covers it and never changes while a
+//! view exists.
 
 use std::cell::UnsafeCell;
 use std::fmt;
@@ -12,82 +12,81 @@ struct Block {
     bytes: Box<[MaybeUninit<UnsafeCell<u8>>]>,
 }
 
-// SAFETY: a byte is written by the only `Writer` of its block while no `View` covers it, and is read only
-// through views; the view's way to another thread orders the write before the reads.
+// SAFETY: a byte is written only by the block's single `AppendBlock` while no `BlockView` covers it, and is
+// read only through views. Sending a view to another thread orders the write before the reads.
 unsafe impl Sync for Block {}
 
 impl Block {
-    fn at(&self, offset: usize) -> *mut u8 {
+    fn ptr_at(&self, offset: usize) -> *mut u8 {
         UnsafeCell::raw_get(self.bytes[offset..].as_ptr().cast())
     }
 }
 
-/// Appends to a block.
-pub struct Writer {
+/// A fixed-capacity, append-only buffer whose written bytes can be shared as [`BlockView`]s.
+pub struct AppendBlock {
     block: Arc<Block>,
     len: usize,
 }
 
-impl Writer {
-    /// An empty block that takes so many bytes.
-    pub fn new(capacity: usize) -> Writer {
-        Writer { block: Arc::new(Block { bytes: Box::new_uninit_slice(capacity) }), len: 0 }
+impl AppendBlock {
+    /// Creates an empty block with a fixed capacity in bytes.
+    pub fn new(capacity: usize) -> AppendBlock {
+        AppendBlock { block: Arc::new(Block { bytes: Box::new_uninit_slice(capacity) }), len: 0 }
     }
 
-    /// Bytes in the block.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Bytes that the block takes at most.
     pub fn capacity(&self) -> usize {
         self.block.bytes.len()
     }
 
-    /// Appends as much as there is room for; gives the rest.
+    /// Appends as much of `bytes` as fits and returns the remainder.
     #[inline]
     pub fn append<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let (taken, rest) = bytes.split_at(bytes.len().min(self.capacity() - self.len));
         if !taken.is_empty() {
-            // SAFETY: there is room for `taken` behind `len`, and no view reaches behind `len`.
-            unsafe { std::ptr::copy_nonoverlapping(taken.as_ptr(), self.block.at(self.len), taken.len()) };
+            // SAFETY: `taken` fits in the capacity after `len`, and no view extends past `len`.
+            unsafe {
+                std::ptr::copy_nonoverlapping(taken.as_ptr(), self.block.ptr_at(self.len), taken.len())
+            };
         }
         self.len += taken.len();
         rest
     }
 
-    /// Bytes that were appended.
+    /// Returns a shared view of bytes that have already been appended.
     ///
     /// # Panics
-    /// When the range ends behind them.
-    pub fn view(&self, range: Range<usize>) -> View {
-        assert!(range.start <= range.end && range.end <= self.len, "only what was written can be read");
-        View { block: Arc::clone(&self.block), range }
+    /// Panics if the range extends past the appended bytes.
+    pub fn view(&self, range: Range<usize>) -> BlockView {
+        assert!(range.start <= range.end && range.end <= self.len, "view range exceeds the written bytes");
+        BlockView { block: Arc::clone(&self.block), range }
     }
 
-    /// Empties the block to be used again, unless somebody has a view of it.
+    /// Empties the block for reuse. Returns false and does nothing if a view of it still exists.
     pub fn clear(&mut self) -> bool {
-        let free = Arc::get_mut(&mut self.block).is_some();
-        if free {
+        let is_unique = Arc::get_mut(&mut self.block).is_some();
+        if is_unique {
             self.len = 0;
         }
-        free
+        is_unique
     }
 }
 
-/// Bytes of a block that will not change.
+/// An immutable range of an [`AppendBlock`]. Keeps the block alive.
 #[derive(Clone)]
-pub struct View {
+pub struct BlockView {
     block: Arc<Block>,
     range: Range<usize>,
 }
 
-impl Deref for View {
+impl Deref for BlockView {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -95,17 +94,17 @@ impl Deref for View {
             return &[];
         }
         // SAFETY: the range was written before this view was made, and is not written while it lives.
-        unsafe { std::slice::from_raw_parts(self.block.at(self.range.start), self.range.len()) }
+        unsafe { std::slice::from_raw_parts(self.block.ptr_at(self.range.start), self.range.len()) }
     }
 }
 
-impl AsRef<[u8]> for View {
+impl AsRef<[u8]> for BlockView {
     fn as_ref(&self) -> &[u8] {
         self
     }
 }
 
-impl fmt::Debug for View {
+impl fmt::Debug for BlockView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "View({:?})", String::from_utf8_lossy(self))
     }
@@ -116,8 +115,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn views_stay_while_the_block_grows() {
-        let mut writer = Writer::new(10);
+    fn views_stay_valid_during_append() {
+        let mut writer = AppendBlock::new(10);
         assert_eq!(writer.append(b"abcd"), b"");
         let first = writer.view(1..4);
         let reader = std::thread::spawn(move || first.to_vec());
@@ -133,8 +132,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "only what was written")]
-    fn nothing_unwritten_is_read() {
-        let _ = Writer::new(10).view(0..1);
+    #[should_panic(expected = "exceeds the written bytes")]
+    fn view_of_unwritten_bytes_panics() {
+        let _ = AppendBlock::new(10).view(0..1);
     }
 }

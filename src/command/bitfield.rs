@@ -1,19 +1,17 @@
-//! BITFIELD and BITFIELD_RO: integers of any width at any bit of a string, with a choice of what happens
-//! when they would overflow.
+//! BITFIELD and BITFIELD_RO: integers of arbitrary width at arbitrary bit offsets in a string.
 
-use super::args::{Cursor, is};
-use super::bitmap::{BITMAP, READS_KEY, SETBIT_EVENT, bytes_to, offset};
+use super::args::{ArgCursor, is_keyword};
+use super::bitmap::{BITMAP, READS_KEY, SETBIT_EVENT, len_for_bit, parse_bit_offset};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Flags, KeySpec, Spec, access, key};
-use super::string_range::{Length, change};
-use super::{Ctx, DataFn, Outcome, of_kind};
+use super::string_range::{LengthChange, modify_padded};
+use super::{Ctx, DataFn, Outcome, check_type};
 use crate::resp::{Args, Reply};
 use crate::util::bits;
 use crate::util::num::parse_i64;
-use crate::value::Kind;
+use crate::value::ValueType;
 use crate::value::string::{self, Digits};
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -62,14 +60,14 @@ enum Access {
     ReadWrite,
 }
 
-/// What happens to a result that does not fit.
+/// The OVERFLOW mode: how to handle a result that does not fit in the field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Overflow {
-    /// Its low bits are kept.
+    /// Keep the low bits.
     Wrap,
-    /// The nearest value that fits is taken.
+    /// Clamp to the range of the field.
     Saturate,
-    /// Nothing is changed and null is answered.
+    /// Leave the field unchanged and reply with null.
     Fail,
 }
 
@@ -78,7 +76,7 @@ const OVERFLOWS: &[(&str, Overflow)] =
 
 /// An integer type: `i1` to `i64`, `u1` to `u63`.
 #[derive(Clone, Copy, Debug)]
-struct Field {
+struct FieldType {
     signed: bool,
     width: u32,
 }
@@ -92,22 +90,22 @@ enum Action {
 
 struct Op {
     action: Action,
-    field: Field,
+    field: FieldType,
     at: u64,
     overflow: Overflow,
 }
 
-impl Field {
-    fn parse(text: &[u8]) -> Result<Field, CmdError> {
+impl FieldType {
+    fn parse(text: &[u8]) -> Result<FieldType, CmdError> {
         let (signed, digits) = match text {
             [b'i', digits @ ..] => (true, digits),
             [b'u', digits @ ..] => (false, digits),
             _ => return Err(BAD_TYPE),
         };
-        // The protocol has no unsigned integers of 64 bits.
+        // RESP integers are signed, so a `u64` could not be returned.
         let width_max = if signed { 64 } else { 63 };
         match parse_i64(digits) {
-            Some(width) if (1..=width_max).contains(&width) => Ok(Field { signed, width: width as u32 }),
+            Some(width) if (1..=width_max).contains(&width) => Ok(FieldType { signed, width: width as u32 }),
             _ => Err(BAD_TYPE),
         }
     }
@@ -120,9 +118,9 @@ impl Field {
         (1 << (self.width - u32::from(self.signed))) - 1
     }
 
-    /// The number that bits mean.
+    /// Interprets raw bits as a value of this type, extending the sign if needed.
     fn value_of(self, bits: u64) -> i64 {
-        let unused = bits::WIDTH_MAX - self.width;
+        let unused = bits::MAX_WIDTH - self.width;
         if self.signed { (bits << unused) as i64 >> unused } else { bits as i64 }
     }
 
@@ -130,14 +128,14 @@ impl Field {
         self.value_of(bits::get(bytes, at, self.width))
     }
 
-    /// What is stored for `value`; none if it overflows and must not.
+    /// Returns the number to store for `value`, or `None` if it overflows in FAIL mode.
     fn fit(self, value: i128, overflow: Overflow) -> Option<i64> {
         if (self.min()..=self.max()).contains(&value) {
             return Some(value as i64);
         }
         match overflow {
             Overflow::Wrap => {
-                Some(self.value_of(value as u64 & (u64::MAX >> (bits::WIDTH_MAX - self.width))))
+                Some(self.value_of(value as u64 & (u64::MAX >> (bits::MAX_WIDTH - self.width))))
             }
             Overflow::Saturate => Some(value.clamp(self.min(), self.max()) as i64),
             Overflow::Fail => None,
@@ -145,28 +143,28 @@ impl Field {
     }
 }
 
-/// The operations, and the last bit that is written, if any.
+/// Parses the operations. Also returns the offset of the highest bit written, or `None` if all are GETs.
 fn parse(ctx: &Ctx<'_>) -> Result<(Vec<Op>, Option<u64>), CmdError> {
     let (mut ops, mut last) = (Vec::new(), None);
     let mut overflow = Overflow::Wrap;
-    let mut cursor = Cursor::new(ctx.args, 2);
+    let mut cursor = ArgCursor::new(ctx.args, 2);
     while !cursor.is_done() {
-        let word = cursor.take()?;
-        let operands = cursor.left();
-        let write = match word {
-            word if is(word, "get") && operands >= 2 => None,
-            word if is(word, "set") && operands >= 3 => Some(Action::Set as fn(i64) -> Action),
-            word if is(word, "incrby") && operands >= 3 => Some(Action::IncrBy as fn(i64) -> Action),
-            word if is(word, "overflow") && operands >= 1 => {
+        let arg = cursor.take()?;
+        let operands = cursor.remaining();
+        let write = match arg {
+            arg if is_keyword(arg, "get") && operands >= 2 => None,
+            arg if is_keyword(arg, "set") && operands >= 3 => Some(Action::Set as fn(i64) -> Action),
+            arg if is_keyword(arg, "incrby") && operands >= 3 => Some(Action::IncrBy as fn(i64) -> Action),
+            arg if is_keyword(arg, "overflow") && operands >= 1 => {
                 let name = cursor.take()?;
-                let found = OVERFLOWS.iter().find(|(word, _)| is(name, word));
+                let found = OVERFLOWS.iter().find(|(arg, _)| is_keyword(name, arg));
                 overflow = found.ok_or(BAD_OVERFLOW)?.1;
                 continue;
             }
             _ => return Err(error::SYNTAX),
         };
-        let field = Field::parse(cursor.take()?)?;
-        let at = parse_offset(cursor.take()?, field, ctx.value_bytes_max())?;
+        let field = FieldType::parse(cursor.take()?)?;
+        let at = parse_offset(cursor.take()?, field, ctx.max_value_bytes())?;
         let action = match write {
             Some(action) => {
                 last = last.max(Some(at + u64::from(field.width) - 1));
@@ -179,11 +177,11 @@ fn parse(ctx: &Ctx<'_>) -> Result<(Vec<Op>, Option<u64>), CmdError> {
     Ok((ops, last))
 }
 
-/// An offset in bits, or with `#` in widths of the type.
-fn parse_offset(text: &[u8], field: Field, len_max: usize) -> Result<u64, CmdError> {
+/// Parses an offset in bits or, with a `#` prefix, in multiples of the field width.
+fn parse_offset(text: &[u8], field: FieldType, len_max: usize) -> Result<u64, CmdError> {
     match text.strip_prefix(b"#") {
-        Some(digits) => offset(digits, i64::from(field.width), len_max),
-        None => offset(text, 1, len_max),
+        Some(digits) => parse_bit_offset(digits, i64::from(field.width), len_max),
+        None => parse_bit_offset(text, 1, len_max),
     }
 }
 
@@ -191,7 +189,7 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
     let (ops, last) = parse(ctx)?;
     let key = ctx.key(1);
     let Some(last) = last else {
-        let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::String)?;
+        let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::String)?;
         let mut digits = Digits::default();
         let bytes = entry.as_ref().map_or(&b""[..], |entry| string::bytes(entry, &mut digits));
         ctx.reply.array(ops.len());
@@ -202,21 +200,21 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
         return Err(ONLY_GET);
     }
     let reply = &mut *ctx.reply;
-    let changes = change(ctx.ks, ctx.db, key, bytes_to(last), |bytes, length| {
+    let changes = modify_padded(ctx.ks, ctx.db, key, len_for_bit(last), |bytes, length| {
         reply.array(ops.len());
         let changed = ops.iter().filter(|op| op.run(bytes, reply) == Change::Written);
-        // A string that only grew has changed as well, and has to reach the log.
-        let grown = u64::from(length == Length::Grown);
+        // Growing the string is a change too, and must be propagated.
+        let grown = u64::from(length == LengthChange::Grown);
         (changed.count() as u64).max(grown)
     })?;
     if changes > 0 {
-        ctx.ks.changed(ctx.db, key.bytes, SETBIT_EVENT);
+        ctx.ks.record_write(ctx.db, key.bytes, SETBIT_EVENT);
         ctx.ks.changes.dirty += changes - 1;
     }
     Ok(Outcome::Done)
 }
 
-/// Whether an operation gave a field another value.
+/// Whether an operation changed the value of its field.
 #[derive(PartialEq, Eq)]
 enum Change {
     None,
@@ -224,20 +222,20 @@ enum Change {
 }
 
 impl Op {
-    /// Runs the operation and answers it.
+    /// Executes the operation and writes its reply.
     fn run(&self, bytes: &mut [u8], reply: &mut Reply) -> Change {
         let old = self.field.read(bytes, self.at);
-        let wanted = match self.action {
+        let requested = match self.action {
             Action::Get => {
                 reply.int(old);
                 return Change::None;
             }
-            // An unsigned field takes a negative number as the huge one with the same bits.
+            // For an unsigned field, a negative argument is reinterpreted as a `u64`, as in Redis.
             Action::Set(value) if !self.field.signed => i128::from(value as u64),
             Action::Set(value) => i128::from(value),
             Action::IncrBy(delta) => i128::from(old) + i128::from(delta),
         };
-        let Some(new) = self.field.fit(wanted, self.overflow) else {
+        let Some(new) = self.field.fit(requested, self.overflow) else {
             reply.null();
             return Change::None;
         };
@@ -247,18 +245,18 @@ impl Op {
     }
 }
 
-/// The key of BITFIELD: it is only read when there are but GETs.
+/// Finds the key of BITFIELD. Access is read-only if there are only GET and OVERFLOW operations.
 fn bitfield_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
-    let mut cursor = Cursor::new(*args, 2);
+    let mut cursor = ArgCursor::new(*args, 2);
     let mut reads_only = true;
-    while let (true, Ok(word)) = (reads_only, cursor.take()) {
-        let skip = match word {
-            word if is(word, "get") => 2,
-            word if is(word, "overflow") => 1,
+    while let (true, Ok(arg)) = (reads_only, cursor.take()) {
+        let skip = match arg {
+            arg if is_keyword(arg, "get") => 2,
+            arg if is_keyword(arg, "overflow") => 1,
             _ => usize::MAX,
         };
-        reads_only = skip <= cursor.left();
-        (0..skip.min(cursor.left())).for_each(|_| drop(cursor.take()));
+        reads_only = skip <= cursor.remaining();
+        (0..skip.min(cursor.remaining())).for_each(|_| drop(cursor.take()));
     }
     let flags = if reads_only { access::RO } else { access::RW | access::UPDATE };
     out.push((1, flags | access::ACCESS));
@@ -270,10 +268,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_that_do_not_fit() {
-        let u8 = Field { signed: false, width: 8 };
-        let i8 = Field { signed: true, width: 8 };
-        let i64 = Field { signed: true, width: 64 };
+    fn overflow_wraps_saturates_or_fails() {
+        let u8 = FieldType { signed: false, width: 8 };
+        let i8 = FieldType { signed: true, width: 8 };
+        let i64 = FieldType { signed: true, width: 64 };
         for (field, value, want) in [
             (u8, 256, [Some(0), Some(255), None]),
             (u8, -1, [Some(255), Some(0), None]),
@@ -289,12 +287,12 @@ mod tests {
     }
 
     #[test]
-    fn types() {
+    fn field_type_parser_enforces_width_limits() {
         for good in ["i1", "u1", "i64", "u63"] {
-            assert!(Field::parse(good.as_bytes()).is_ok(), "{good}");
+            assert!(FieldType::parse(good.as_bytes()).is_ok(), "{good}");
         }
         for bad in ["i0", "u0", "i65", "u64", "x8", "i", "u-1", "i 8", ""] {
-            assert!(Field::parse(bad.as_bytes()).is_err(), "{bad}");
+            assert!(FieldType::parse(bad.as_bytes()).is_err(), "{bad}");
         }
     }
 }

@@ -1,71 +1,68 @@
-//! What a data command sees: keyspace, arguments, reply, configuration. It cannot name a client or a
-//! socket, and it cannot reach the log: it reports changes to the keyspace and says how they propagate.
+//! [`Ctx`], the execution context of a data command.
+//!
+//! A handler has no access to clients, sockets or the AOF. The handler reports its changes to the keyspace
+//! and sets [`Propagate`] to control what the AOF and replicas receive.
 
 use super::error::CmdError;
-use crate::collections::dict::LOOKUPS_AHEAD;
+use crate::collections::dict::PREFETCH_BATCH_SIZE;
 use crate::collections::hash::hash_key;
 use crate::config::Config;
-use crate::keyspace::change::listener;
-use crate::keyspace::{Key, Keyspace};
+use crate::keyspace::change::subscriber;
+use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::value::list;
 use std::ops::Range;
 
-/// How the effect of a command is written to the log and to replicas.
+/// How a command is propagated to the AOF and to replicas.
 #[derive(Default)]
 pub enum Propagate {
-    /// The command as it came, if it changed anything.
+    /// Propagate the original command if it changed the dataset.
     #[default]
     Verbatim,
-    /// The command as it came, even if it found nothing to change (FLUSHALL).
+    /// Propagate the original command even if it changed nothing (FLUSHALL).
     Always,
-    /// These commands instead (in order), if it changed anything.
+    /// Propagate these commands instead, in order, if the command changed the dataset.
     As(Vec<OwnedArgs>),
-    /// Not at all.
+    /// Do not propagate.
     Never,
 }
 
-/// Everything a data command may touch.
+/// The execution context of a data command: everything that its handler may access.
 pub struct Ctx<'a> {
-    /// All databases.
     pub ks: &'a mut Keyspace,
-    /// Number of the selected database.
+    /// Index of the selected database.
     pub db: usize,
-    /// The arguments, name first.
+    /// The arguments, including the command name at index 0.
     pub args: Args<'a>,
-    /// Where the reply goes.
     pub reply: &'a mut Reply,
-    /// Options: limits and encodings.
     pub config: &'a Config,
-    /// The row's name, for error texts.
+    /// The command name from the spec, for error messages.
     pub name: &'static str,
-    /// How the effect propagates.
     pub propagate: Propagate,
-    /// Whether the caller may be made to wait (not inside MULTI and scripts).
+    /// Unused and always false.
     pub may_block: bool,
-    /// Whether a script runs it: what has no order of its own is given one.
+    /// True if a script called the command. Unordered results must then be made deterministic.
     pub in_script: bool,
-    /// Whether the user may read every key (SORT looks at keys that are not among its arguments).
+    /// True if the ACL user may read every key. The BY and GET options of SORT require this.
     pub reads_all_keys: bool,
-    /// Whether the command comes from the log or the primary, where it was checked before it was written.
-    pub from_log: bool,
-    /// Bytes of output at which the client will be closed.
-    pub output_max: usize,
-    /// The hash of the argument that was looked up ahead.
-    hashed: Hashed,
+    /// True if the command comes from the AOF or the primary. Such a command was already validated when it
+    /// first ran.
+    pub is_applying: bool,
+    /// Output buffer size in bytes at which the client is disconnected.
+    pub max_output_bytes: usize,
+    /// The key hash computed during prefetching.
+    hash_hint: KeyHashHint,
 }
 
-/// The hash of one argument, computed before the command ran (for prefetching).
+/// The hash of one key argument, computed during prefetching so that the command need not compute it again.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Hashed {
-    /// Index of the argument; 0 means none.
+pub struct KeyHashHint {
+    /// Index of the argument, or 0 if no hash was computed.
     pub index: u32,
-    /// Its hash.
     pub hash: u64,
 }
 
 impl<'a> Ctx<'a> {
-    /// A context for one run of a command.
     pub fn new(
         ks: &'a mut Keyspace,
         db: usize,
@@ -73,7 +70,7 @@ impl<'a> Ctx<'a> {
         reply: &'a mut Reply,
         config: &'a Config,
         name: &'static str,
-        hashed: Hashed,
+        hash_hint: KeyHashHint,
     ) -> Self {
         let propagate = Propagate::Verbatim;
         Ctx {
@@ -87,112 +84,118 @@ impl<'a> Ctx<'a> {
             may_block: false,
             in_script: false,
             reads_all_keys: true,
-            from_log: false,
-            output_max: usize::MAX,
-            hashed,
+            is_applying: false,
+            max_output_bytes: usize::MAX,
+            hash_hint,
         }
     }
 
-    /// Argument `i` as a key; the hash made while prefetching is used again.
+    /// Returns argument `i` as a key, reusing the hash from prefetching if there is one.
     #[inline(always)]
-    pub fn key(&self, i: usize) -> Key<'a> {
-        /// Out of line, so that what every command repeats is short.
+    pub fn key(&self, i: usize) -> HashedKey<'a> {
+        /// Not inlined, to keep the code that is inlined into every handler small.
         #[inline(never)]
         fn hash_now(bytes: &[u8]) -> u64 {
             hash_key(bytes)
         }
         let bytes = self.args.get(i);
-        Key { bytes, hash: if i == self.hashed.index as usize { self.hashed.hash } else { hash_now(bytes) } }
+        HashedKey {
+            bytes,
+            hash: if i == self.hash_hint.index as usize { self.hash_hint.hash } else { hash_now(bytes) },
+        }
     }
 
-    /// Pending bytes from which on a reply need not be finished: a client with so much is cut off.
-    pub fn reply_bytes_max(&self) -> usize {
-        if self.in_script { usize::MAX } else { self.output_max }
+    /// Returns the number of pending output bytes beyond which a handler may abandon its reply, because the
+    /// client will be disconnected anyway.
+    pub fn max_reply_bytes(&self) -> usize {
+        if self.in_script { usize::MAX } else { self.max_output_bytes }
     }
 
-    /// Argument `i` as an integer.
+    /// Parses argument `i` as an integer.
     pub fn int(&self, i: usize) -> Result<i64, CmdError> {
         super::args::int(self.args.get(i))
     }
 
-    /// Bytes that a value may become long. What comes from the log or the primary was within the limit there.
-    pub fn value_bytes_max(&self) -> usize {
-        if self.from_log { usize::MAX } else { self.config.proto_max_bulk_len }
+    /// Returns the maximum length of a value in bytes. Commands from the AOF or the primary have no limit,
+    /// because they passed the check when they first ran.
+    pub fn max_value_bytes(&self) -> usize {
+        if self.is_applying { usize::MAX } else { self.config.proto_max_bulk_len }
     }
 
-    /// Milliseconds since 1970 of this unit.
+    /// Returns the Unix time in ms, which is constant during an execution unit.
     pub fn now_ms(&self) -> i64 {
         self.ks.now_ms()
     }
 
-    /// What has a deadline up to this time is over, see [`Keyspace::over_ms`].
+    /// Returns the Unix time in ms at or before which keys and fields count as expired. See
+    /// [`Keyspace::expiry_cutoff_ms`].
     #[inline]
-    pub fn over_ms(&self) -> i64 {
-        self.ks.over_ms()
+    pub fn expiry_cutoff_ms(&self) -> i64 {
+        self.ks.expiry_cutoff_ms()
     }
 
-    /// How lists are kept.
+    /// Returns the encoding limits for lists.
     #[inline]
-    pub fn list_limits(&self) -> list::Limits {
-        list::Limits {
+    pub fn list_limits(&self) -> list::QuicklistLimits {
+        list::QuicklistLimits {
             fill: self.config.list_max_listpack_size,
             compress_depth: self.config.list_compress_depth,
-            plain_from: self.ks.list_plain_from,
+            plain_threshold: self.ks.list_plain_threshold,
         }
     }
 
-    /// Whether anybody takes effects: else nothing has to be said about them.
-    pub fn propagating(&self) -> bool {
-        self.ks.changes.listening & listener::PROPAGATION != 0
+    /// Returns true if propagated commands have a consumer. Otherwise a handler can skip building them.
+    pub fn is_propagating(&self) -> bool {
+        self.ks.changes.subscriptions & subscriber::PROPAGATION != 0
     }
 
-    /// Says that the command propagates as another one. Costs nothing when nobody takes effects.
+    /// Propagates `argv` instead of the original command. Does not allocate if propagation has no consumer.
     pub fn propagate_as(&mut self, argv: &[&[u8]]) {
-        if self.propagating() {
+        if self.is_propagating() {
             self.propagate = Propagate::As(vec![OwnedArgs::from_slices(argv)]);
         }
     }
 
-    /// Runs `run` for every `step`th argument from `first` on as a key. Keys are hashed and their memory is
-    /// fetched some ahead, so that the cache misses of a command with many keys overlap.
-    pub fn each_key(
+    /// Calls `run` with the index and key of every `step`th argument, starting at `first`. Keys are hashed
+    /// and prefetched in batches, so that their cache misses overlap.
+    pub fn for_each_key(
         &mut self,
         first: usize,
         step: usize,
-        run: impl FnMut(&mut Self, usize, Key<'a>) -> Result<(), CmdError>,
+        run: impl FnMut(&mut Self, usize, HashedKey<'a>) -> Result<(), CmdError>,
     ) -> Result<(), CmdError> {
-        self.each_key_in(first..self.args.len(), step, run)
+        self.for_each_key_in(first..self.args.len(), step, run)
     }
 
-    /// The same for the arguments in a range.
+    /// Like [`Ctx::for_each_key`], but limited to a range of argument indexes.
     #[inline]
-    pub fn each_key_in(
+    pub fn for_each_key_in(
         &mut self,
         Range { start: first, end: argc }: Range<usize>,
         step: usize,
-        mut run: impl FnMut(&mut Self, usize, Key<'a>) -> Result<(), CmdError>,
+        mut run: impl FnMut(&mut Self, usize, HashedKey<'a>) -> Result<(), CmdError>,
     ) -> Result<(), CmdError> {
         if first + step >= argc {
             return run(self, first, self.key(first));
         }
-        let mut hashes = [0u64; LOOKUPS_AHEAD];
+        let mut hashes = [0u64; PREFETCH_BATCH_SIZE];
         let mut at = first;
         while at < argc {
-            let chunk = (argc - at).div_ceil(step).min(LOOKUPS_AHEAD);
+            let chunk = (argc - at).div_ceil(step).min(PREFETCH_BATCH_SIZE);
             for (i, hash) in hashes[..chunk].iter_mut().enumerate() {
                 *hash = hash_key(self.args.get(at + i * step));
             }
             self.prefetch(&hashes[..chunk]);
             for (i, hash) in hashes[..chunk].iter().enumerate() {
                 let index = at + i * step;
-                run(self, index, Key { bytes: self.args.get(index), hash: *hash })?;
+                run(self, index, HashedKey { bytes: self.args.get(index), hash: *hash })?;
             }
             at += chunk * step;
         }
         Ok(())
     }
 
-    /// One copy of it for all commands.
+    /// Not inlined, so that all handlers share one copy of the code.
     #[inline(never)]
     fn prefetch(&self, hashes: &[u64]) {
         self.ks.prefetch(hashes.iter().map(|hash| (self.db, *hash)));

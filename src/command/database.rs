@@ -1,4 +1,4 @@
-//! Commands on whole databases: DBSIZE, SWAPDB, FLUSHDB, FLUSHALL.
+//! Commands on entire databases: DBSIZE, SWAPDB, FLUSHDB and FLUSHALL.
 
 use super::args::{self, db_index};
 use super::error::{self, CmdError, CmdResult};
@@ -11,7 +11,7 @@ const FLUSH: Spec = Spec {
     flags: Flags::WRITE,
     acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
     group: "server",
-    complexity: "O(N) for N keys, in another thread except inside a transaction.",
+    complexity: "O(N) where N is the number of keys. Runs in a background thread, except in MULTI.",
     usage: "[ASYNC | SYNC]",
     tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
     history: &[
@@ -21,7 +21,6 @@ const FLUSH: Spec = Spec {
     ..SPEC
 };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -44,29 +43,27 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
             group: "server",
             since: "4.0.0",
-            summary: "Exchanges the contents of two databases.",
-            complexity: "O(N) for N clients that watch or wait for keys of them.",
+            summary: "Swaps the contents of two databases.",
+            complexity: "O(N) where N is the number of clients watching or blocked on their keys.",
             usage: "index1 index2",
             ..SPEC
         },
         swapdb,
     ),
-    (Spec { name: "flushdb", summary: "Removes all keys of the database.", ..FLUSH }, flushdb),
-    (Spec { name: "flushall", summary: "Removes all keys of all databases.", ..FLUSH }, flushall),
+    (Spec { name: "flushdb", summary: "Deletes all keys in the current database.", ..FLUSH }, flushdb),
+    (Spec { name: "flushall", summary: "Deletes all keys in all databases.", ..FLUSH }, flushall),
 ];
 
-/// SWAPDB's first number is none.
 const FIRST_INDEX: CmdError = CmdError::new("ERR invalid first DB index");
-/// SWAPDB's second number is none.
 const SECOND_INDEX: CmdError = CmdError::new("ERR invalid second DB index");
 
 fn dbsize(ctx: &mut Ctx<'_>) -> CmdResult {
-    ctx.reply.len_int(ctx.ks.shown(ctx.db));
+    ctx.reply.len_int(ctx.ks.visible_len(ctx.db));
     Ok(Outcome::Done)
 }
 
 fn swapdb(ctx: &mut Ctx<'_>) -> CmdResult {
-    // That one is no number is found before that the other is out of range.
+    // As in Redis, check that both arguments are integers before checking either range.
     args::int32(ctx.args.get(1)).map_err(|_| FIRST_INDEX)?;
     args::int32(ctx.args.get(2)).map_err(|_| SECOND_INDEX)?;
     let a = db_index(ctx.args.get(1), ctx.ks.databases())?;
@@ -87,12 +84,12 @@ fn flushall(ctx: &mut Ctx<'_>) -> CmdResult {
     flush(ctx, None)
 }
 
-/// Who waits for the memory of a flush.
+/// Whether a flush replies before or after the memory is freed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FlushMode {
-    /// The client.
+    /// Reply after the memory is freed.
     Sync,
-    /// Nobody.
+    /// Reply immediately.
     Async,
 }
 
@@ -100,19 +97,22 @@ fn flush(ctx: &mut Ctx<'_>, db: Option<usize>) -> CmdResult {
     let mode = match ctx.args.try_get(1) {
         None if ctx.config.lazyfree_lazy_user_flush => FlushMode::Async,
         None => FlushMode::Sync,
-        Some(word) if ctx.args.len() == 2 && args::is(word, "sync") => FlushMode::Sync,
-        Some(word) if ctx.args.len() == 2 && args::is(word, "async") => FlushMode::Async,
+        Some(arg) if ctx.args.len() == 2 && args::is_keyword(arg, "sync") => FlushMode::Sync,
+        Some(arg) if ctx.args.len() == 2 && args::is_keyword(arg, "async") => FlushMode::Async,
         Some(_) => return Err(error::SYNTAX),
     };
     let flushed = ctx.ks.flush(db);
-    let weight = flushed.iter().map(Db::len).sum();
-    ctx.ks.changes.dirty += weight as u64;
+    let key_count = flushed.iter().map(Db::len).sum();
+    ctx.ks.changes.dirty += key_count as u64;
     ctx.propagate = Propagate::Always;
-    if mode == FlushMode::Sync && weight > 0 {
-        return Ok(Outcome::Free(Box::new(Garbage { value: Box::new(flushed), weight })));
+    if mode == FlushMode::Sync && key_count > 0 {
+        return Ok(Outcome::FreeThenReply(Box::new(Garbage {
+            value: Box::new(flushed),
+            free_effort: key_count,
+        })));
     }
-    if weight > 0 {
-        ctx.ks.drop_later(Box::new(flushed), weight);
+    if key_count > 0 {
+        ctx.ks.drop_later(Box::new(flushed), key_count);
     }
     ctx.reply.ok();
     Ok(Outcome::Done)

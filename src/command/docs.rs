@@ -1,42 +1,44 @@
-//! docs/commands.md, made from the command rows. `tests/docs.rs` keeps it fresh.
+//! Generates `docs/commands.md` from the command specs. A test checks that the file is up to date.
 
 use super::spec::{ACL_NAMES, FLAG_NAMES, Spec, origin};
 use std::collections::{BTreeMap, BTreeSet};
 
-const HEAD: &str = "\
+const INTRO: &str = "\
 # Commands
 
-What AiKv answers to, family by family. *Since* is the version that brought a command, of Redis if no other
-server is named. In the usage lines words in capitals are said as they stand, `[a]` may be left out, `a | b`
-is a choice, `<...>` holds choices together, and `a [a ...]` may come more than once. `COMMAND DOCS` and
-`COMMAND INFO` tell a client the same. This page is generated from the rows beside the commands' functions.
+This page lists every command that AiKv supports, by group. Clients get the same information from
+`COMMAND DOCS` and `COMMAND INFO`. The page is generated from the command specs in the source code.
+
+*Since* is the version that introduced a command: a Redis version, unless another server is named. In a syntax
+line, uppercase words are literal, `[a]` is optional, `a | b` is a choice, `<...>` groups a required choice,
+and `a [a ...]` can be repeated.
 ";
 
-/// The text of docs/commands.md for these rows.
-pub fn commands_markdown<'a>(rows: impl Iterator<Item = &'a Spec>) -> String {
+/// Returns the contents of `docs/commands.md` for the given specs.
+pub fn commands_markdown<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
     let mut groups: BTreeMap<&str, BTreeMap<&str, &Spec>> = BTreeMap::new();
-    for spec in rows {
+    for spec in specs {
         groups.entry(spec.group).or_default().insert(spec.name, spec);
     }
-    let mut out = HEAD.to_owned();
-    out.push_str(&newer(groups.values().flat_map(|specs| specs.values().copied())));
-    out.push_str(&missing());
+    let mut out = INTRO.to_owned();
+    out.push_str(&newer_features_table(groups.values().flat_map(|specs| specs.values().copied())));
+    out.push_str(&unsupported_table());
     for (group, specs) in groups {
         out.push_str(&format!("\n## {group}\n"));
-        specs.values().for_each(|spec| out.push_str(&section(spec)));
+        specs.values().for_each(|spec| out.push_str(&command_section(spec)));
     }
     out
 }
 
-/// The first version that is newer than the Redis that AiKv says it is.
-const NEWER_FROM: u32 = 8;
+/// The first major version of Redis that is newer than the version AiKv reports.
+const FIRST_NEWER_MAJOR: u32 = 8;
 
-/// What came with later versions: commands and options, by whom and when.
-fn newer<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
+/// Renders the table of commands and options that come from Valkey or from a Redis version after 7.4.
+fn newer_features_table<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
     let is_newer = |since: &'static str| {
         let (server, version) = origin(since);
         let major = version.split('.').next().and_then(|major| major.parse().ok());
-        server != "Redis" || major.is_some_and(|major: u32| major >= NEWER_FROM)
+        server != "Redis" || major.is_some_and(|major: u32| major >= FIRST_NEWER_MAJOR)
     };
     let mut rows = BTreeSet::new();
     for spec in specs {
@@ -49,52 +51,53 @@ fn newer<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
         rows.extend(options.map(|(since, change)| (name.clone(), *since, *change)));
     }
     let mut out =
-        "\n## Newer than Redis 7.4\n\n| Command | Server | Since | What |\n|---|---|---|---|\n".to_owned();
-    for (name, since, what) in rows {
+        "\n## Newer than Redis 7.4\n\n| Command | Server | Since | Summary |\n|---|---|---|---|\n".to_owned();
+    for (name, since, description) in rows {
         let (server, version) = origin(since);
-        out.push_str(&format!("| {name} | {server} | {version} | {what} |\n"));
+        out.push_str(&format!("| {name} | {server} | {version} | {description} |\n"));
     }
     out
 }
 
-/// What Redis 8.12 and Valkey 9.2 have and AiKv has not, and why.
-const MISSING: &[(&str, &str)] = &[
-    ("AR* (arrays; Redis 8.8)", "A data type of its own, which Redis calls a preview: later."),
-    ("V* (vector sets; Redis 8.0)", "A data type of its own: later."),
-    ("FT.*, TS.*, BF.*, CF.*, CMS.*, TOPK.*, TDIGEST.*", "Of Redis' modules only JSON is here."),
-    ("PH* (path hashes; Valkey 9.2)", "A data type of its own."),
+/// Features of Redis 8.12 and Valkey 9.2 that AiKv does not support, each with a reason or an alternative.
+const UNSUPPORTED: &[(&str, &str)] = &[
+    ("AR* (arrays; Redis 8.8)", "A separate data type, in preview in Redis. Not implemented yet."),
+    ("V* (vector sets; Redis 8.0)", "A separate data type. Not implemented yet."),
+    ("FT.*, TS.*, BF.*, CF.*, CMS.*, TOPK.*, TDIGEST.*", "JSON is the only Redis module that is built in."),
+    ("PH* (path hashes; Valkey 9.2)", "A separate data type."),
     (
         "CLUSTER SYNCSLOTS (Redis 8.4, Valkey 9.0)",
-        "Internal to how their nodes move slots; here the shards' logs do that.",
+        "Internal to their slot migration. AiKv migrates slots through the Raft logs of the shards.",
     ),
-    ("CLUSTERSCAN (Valkey 9.1)", "SCAN on each primary finds the same keys."),
+    ("CLUSTERSCAN (Valkey 9.1)", "Run SCAN on each primary instead."),
     (
-        "SEXPIRE, STTL, SPERSIST, SADDEX and their like (Redis 8.12)",
-        "Members of sets have no deadlines; fields of hashes have.",
+        "SEXPIRE, STTL, SPERSIST, SADDEX and related commands (Redis 8.12)",
+        "Set members cannot have a TTL. Hash fields can.",
     ),
     (
         "BLESS (Redis 8.12)",
-        "Keys cannot be kept from eviction one by one; keys without a deadline can, by `volatile-*`.",
+        "Eviction cannot be disabled per key. The `volatile-*` policies keep keys without a TTL.",
     ),
     (
-        "ACL SETROLE, GETROLE, DELROLE, ROLES; permissions for databases (Valkey 9)",
-        "Users have rules of their own only.",
+        "ACL SETROLE, GETROLE, DELROLE, ROLES; per-database permissions (Valkey 9)",
+        "ACL rules are assigned to users directly.",
     ),
-    ("HOTKEYS GET as in Valkey 9.2", "The command has another reply in Redis, which came first."),
-    ("INCREX NX and XX (Valkey 9.2)", "Redis' form is here, with bounds and ENX."),
-    ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "It has the server look at every command."),
-    ("CLUSTER SLOT-STATS memory-bytes (Redis 8.4)", "Memory is not counted by slot."),
-    ("The eighth element of SLOWLOG GET (Redis 8.12)", "Time of the processor is not measured apart."),
-    ("`preload-file` (Redis 8.10)", "A backup is restored by copying its files, see backup.md."),
+    ("HOTKEYS GET as in Valkey 9.2", "AiKv uses the reply format of Redis, which came first."),
+    ("INCREX NX and XX (Valkey 9.2)", "AiKv implements the Redis syntax, with bounds and ENX."),
+    ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "Would add overhead to every command."),
+    ("CLUSTER SLOT-STATS memory-bytes (Redis 8.4)", "Memory usage is not tracked per slot."),
+    ("The eighth element of SLOWLOG GET (Redis 8.12)", "CPU time is not measured separately."),
+    ("`preload-file` (Redis 8.10)", "Restore a backup by copying its files; see backup.md."),
 ];
 
-fn missing() -> String {
-    let rows = MISSING.iter().map(|(what, why)| format!("| {what} | {why} |\n"));
-    let head = "\n## Not here\n\nWhat Redis 8.12 and Valkey 9.2 have besides.\n\n| What | Why |\n|---|---|\n";
+fn unsupported_table() -> String {
+    let rows = UNSUPPORTED.iter().map(|(description, reason)| format!("| {description} | {reason} |\n"));
+    let head = "\n## Not supported\n\nAiKv does not have these features of Redis 8.12 and Valkey 9.2.\n\n\
+                | Feature | Notes |\n|---|---|\n";
     head.to_owned() + &rows.collect::<String>()
 }
 
-fn section(spec: &Spec) -> String {
+fn command_section(spec: &Spec) -> String {
     let name = spec.name.to_uppercase().replace('|', " ");
     let usage = format!("{name} {}", spec.usage);
     let mut out = format!("\n### {name}\n\n`{}`\n\n{}\n\n", usage.trim_end(), spec.summary);
@@ -111,8 +114,8 @@ fn section(spec: &Spec) -> String {
     out.push_str(&format!("- Categories: {}\n", names(categories.map(|(_, name)| *name).collect())));
     out.push_str(&format!("- Since: {}\n", spec.since));
     if let Some(deprecated) = &spec.deprecated {
-        let (since, instead) = (deprecated.since, deprecated.replaced_by);
-        out.push_str(&format!("- Deprecated since {since}; use instead: {instead}\n"));
+        let (since, replacement) = (deprecated.since, deprecated.replaced_by);
+        out.push_str(&format!("- Deprecated since {since}; use instead: {replacement}\n"));
     }
     for (version, change) in spec.history {
         out.push_str(&format!("- {version}: {change}\n"));

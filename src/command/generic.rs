@@ -1,26 +1,24 @@
-//! Commands on keys of any type: DEL, EXISTS, RENAME, COPY, MOVE and their like. What they say about
-//! expiry is in `expire`, walking over keys in `scan`, whole databases in `database`.
+//! Commands on keys of any type: DEL, UNLINK, EXISTS, TOUCH, TYPE, RENAME, COPY and MOVE.
 
-use super::args::{Cursor, db_index, is};
+use super::args::{ArgCursor, db_index, is_keyword};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, SPEC, Spec, access, key, range};
 use super::{Ctx, DataFn, Outcome, Propagate};
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key};
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::OwnedArgs;
-use crate::value::kind;
+use crate::value::entry_type;
 
-const RENAME_FROM: Event = Event::new(class::GENERIC, "rename_from");
-const RENAME_TO: Event = Event::new(class::GENERIC, "rename_to");
-const MOVE_FROM: Event = Event::new(class::GENERIC, "move_from");
-const MOVE_TO: Event = Event::new(class::GENERIC, "move_to");
-const COPY_TO: Event = Event::new(class::GENERIC, "copy_to");
+const RENAME_FROM: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "rename_from");
+const RENAME_TO: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "rename_to");
+const MOVE_FROM: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "move_from");
+const MOVE_TO: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "move_to");
+const COPY_TO: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "copy_to");
 
-/// A count over the keys of several shards is the sum of the shards' replies.
-const SUMMED: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
+/// Command tips: a cluster client splits the keys by shard and sums the replies.
+const SUM_OVER_SHARDS: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
 const READ_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -30,9 +28,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RM | access::DELETE)],
             summary: "Deletes one or more keys.",
-            complexity: "O(N) for N keys; a key with M elements counts as M.",
+            complexity: "O(N) where N is the number of keys. A key with M elements counts as M.",
             usage: "key [key ...]",
-            tips: SUMMED,
+            tips: SUM_OVER_SHARDS,
             ..SPEC
         },
         del,
@@ -45,10 +43,10 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RM | access::DELETE)],
             since: "4.0.0",
-            summary: "Deletes one or more keys; big values are freed by another thread.",
-            complexity: "O(1) for each key, and O(M) in another thread for a value of M elements.",
+            summary: "Deletes one or more keys and frees large values in a background thread.",
+            complexity: "O(1) per key, plus O(M) in a background thread for a value with M elements.",
             usage: "key [key ...]",
-            tips: SUMMED,
+            tips: SUM_OVER_SHARDS,
             ..SPEC
         },
         unlink,
@@ -63,7 +61,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Counts how many of the keys exist.",
             complexity: "O(N) for N keys.",
             usage: "key [key ...]",
-            tips: SUMMED,
+            tips: SUM_OVER_SHARDS,
             history: &[("3.0.3", "Accepts multiple `key` arguments.")],
             ..SPEC
         },
@@ -77,10 +75,10 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RO)],
             since: "3.2.1",
-            summary: "Counts how many of the keys exist and makes their last access now.",
+            summary: "Updates the last access time of keys and returns how many of them exist.",
             complexity: "O(N) for N keys.",
             usage: "key [key ...]",
-            tips: SUMMED,
+            tips: SUM_OVER_SHARDS,
             ..SPEC
         },
         touch,
@@ -108,7 +106,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
                 key(1, access::RW | access::ACCESS | access::DELETE),
                 key(2, access::OW | access::UPDATE),
             ],
-            summary: "Gives a key another name, replacing what had it.",
+            summary: "Renames a key, overwriting the destination if it exists.",
             usage: "key newkey",
             ..SPEC
         },
@@ -124,9 +122,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
                 key(1, access::RW | access::ACCESS | access::DELETE),
                 key(2, access::OW | access::INSERT),
             ],
-            summary: "Gives a key another name unless that is taken.",
+            summary: "Renames a key only if the destination does not exist.",
             usage: "key newkey",
-            history: &[("3.2.0", "Equal names are no error any more.")],
+            history: &[("3.2.0", "Renaming a key to itself is no longer an error.")],
             ..SPEC
         },
         renamenx,
@@ -139,7 +137,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RO | access::ACCESS), key(2, access::OW | access::UPDATE)],
             since: "6.2.0",
-            summary: "Copies value and expiry of a key to another key.",
+            summary: "Copies the value and TTL of a key to another key.",
             complexity: "O(N) for a value of N elements, O(1) for strings.",
             usage: "source destination [DB destination-db] [REPLACE]",
             ..SPEC
@@ -163,18 +161,18 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 fn del(ctx: &mut Ctx<'_>) -> CmdResult {
-    remove_keys(ctx, Free::User)
+    remove_keys(ctx, DeleteReason::User)
 }
 
 fn unlink(ctx: &mut Ctx<'_>) -> CmdResult {
-    remove_keys(ctx, Free::Lazy)
+    remove_keys(ctx, DeleteReason::Unlink)
 }
 
-fn remove_keys(ctx: &mut Ctx<'_>, free: Free) -> CmdResult {
+fn remove_keys(ctx: &mut Ctx<'_>, free: DeleteReason) -> CmdResult {
     let mut removed = 0;
-    ctx.each_key(1, 1, |ctx, _, key| {
+    ctx.for_each_key(1, 1, |ctx, _, key| {
         if ctx.ks.remove(ctx.db, key, free) {
-            ctx.ks.changed(ctx.db, key.bytes, event::DEL);
+            ctx.ks.record_write(ctx.db, key.bytes, event::DEL);
             removed += 1;
         }
         Ok(())
@@ -185,7 +183,7 @@ fn remove_keys(ctx: &mut Ctx<'_>, free: Free) -> CmdResult {
 
 fn exists(ctx: &mut Ctx<'_>) -> CmdResult {
     let mut found = 0;
-    ctx.each_key(1, 1, |ctx, _, key| {
+    ctx.for_each_key(1, 1, |ctx, _, key| {
         found += i64::from(ctx.ks.read_untouched(ctx.db, key).is_some());
         Ok(())
     })?;
@@ -194,65 +192,65 @@ fn exists(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn touch(ctx: &mut Ctx<'_>) -> CmdResult {
-    // A client that asked not to touch keys (CLIENT NO-TOUCH) does so with this command.
-    let touching = std::mem::replace(&mut ctx.ks.touching, true);
+    // TOUCH updates access times even under CLIENT NO-TOUCH.
+    let touching = std::mem::replace(&mut ctx.ks.touch_on_access, true);
     let mut found = 0;
-    ctx.each_key(1, 1, |ctx, _, key| {
+    ctx.for_each_key(1, 1, |ctx, _, key| {
         found += i64::from(ctx.ks.read(ctx.db, key).is_some());
         Ok(())
     })?;
-    ctx.ks.touching = touching;
+    ctx.ks.touch_on_access = touching;
     ctx.reply.int(found);
     Ok(Outcome::Done)
 }
 
 fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
-    let name = ctx.ks.read_untouched(ctx.db, key).map_or("none", |entry| kind(&entry).name());
+    let name = ctx.ks.read_untouched(ctx.db, key).map_or("none", |entry| entry_type(&entry).name());
     ctx.reply.simple(name);
     Ok(Outcome::Done)
 }
 
-/// What RENAME does where the new name is taken.
+/// How a rename treats an existing destination key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Taken {
+enum IfExists {
     Replace,
-    Leave,
+    Skip,
 }
 
 fn rename(ctx: &mut Ctx<'_>) -> CmdResult {
-    give_name(ctx, Taken::Replace)?;
+    rename_key(ctx, IfExists::Replace)?;
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn renamenx(ctx: &mut Ctx<'_>) -> CmdResult {
-    let renamed = give_name(ctx, Taken::Leave)?;
+    let renamed = rename_key(ctx, IfExists::Skip)?;
     ctx.reply.int(i64::from(renamed));
     Ok(Outcome::Done)
 }
 
-fn give_name(ctx: &mut Ctx<'_>, taken: Taken) -> Result<bool, CmdError> {
+fn rename_key(ctx: &mut Ctx<'_>, if_exists: IfExists) -> Result<bool, CmdError> {
     let (db, from, to) = (ctx.db, ctx.key(1), ctx.key(2));
     if ctx.ks.write(db, from).is_none() {
         return Err(error::NO_SUCH_KEY);
     }
-    if from.bytes == to.bytes || (taken == Taken::Leave && ctx.ks.exists(db, to)) {
+    if from.bytes == to.bytes || (if_exists == IfExists::Skip && ctx.ks.exists(db, to)) {
         return Ok(false);
     }
-    ctx.ks.transfer((db, from), (db, to));
-    ctx.ks.changed(db, from.bytes, RENAME_FROM);
-    ctx.ks.changed_too(db, to.bytes, RENAME_TO);
+    ctx.ks.move_key((db, from), (db, to));
+    ctx.ks.record_write(db, from.bytes, RENAME_FROM);
+    ctx.ks.record_related_write(db, to.bytes, RENAME_TO);
     Ok(true)
 }
 
 fn copy(ctx: &mut Ctx<'_>) -> CmdResult {
     let (mut to_db, mut replace) = (ctx.db, false);
-    let mut cursor = Cursor::new(ctx.args, 3);
+    let mut cursor = ArgCursor::new(ctx.args, 3);
     while !cursor.is_done() {
-        if cursor.word("replace") {
+        if cursor.take_keyword("replace") {
             replace = true;
-        } else if cursor.left() >= 2 && cursor.word("db") {
+        } else if cursor.remaining() >= 2 && cursor.take_keyword("db") {
             to_db = db_index(cursor.take()?, ctx.ks.databases())?;
         } else {
             return Err(error::SYNTAX);
@@ -267,7 +265,12 @@ fn copy(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn copy_key(ctx: &mut Ctx<'_>, from: Key<'_>, (to_db, to): (usize, Key<'_>), replace: bool) -> bool {
+fn copy_key(
+    ctx: &mut Ctx<'_>,
+    from: HashedKey<'_>,
+    (to_db, to): (usize, HashedKey<'_>),
+    replace: bool,
+) -> bool {
     if ctx.ks.read(ctx.db, from).is_none() {
         return false;
     }
@@ -275,17 +278,17 @@ fn copy_key(ctx: &mut Ctx<'_>, from: Key<'_>, (to_db, to): (usize, Key<'_>), rep
         if !replace {
             return false;
         }
-        ctx.ks.remove(to_db, to, Free::Server);
+        ctx.ks.remove(to_db, to, DeleteReason::Server);
     }
     ctx.ks.copy((ctx.db, from), (to_db, to));
-    ctx.ks.changed(to_db, to.bytes, COPY_TO);
+    ctx.ks.record_write(to_db, to.bytes, COPY_TO);
     true
 }
 
 fn move_to_db(ctx: &mut Ctx<'_>) -> CmdResult {
     let replace = match ctx.args.len() {
         3 => false,
-        4 if is(ctx.args.get(3), "replace") => true,
+        4 if is_keyword(ctx.args.get(3), "replace") => true,
         _ => return Err(error::SYNTAX),
     };
     let (db, key) = (ctx.db, ctx.key(1));
@@ -293,12 +296,12 @@ fn move_to_db(ctx: &mut Ctx<'_>) -> CmdResult {
     if to_db == db {
         return Err(error::SAME_OBJECT);
     }
-    let is_taken = ctx.ks.exists(to_db, key);
-    let moves = ctx.ks.write(db, key).is_some() && (replace || !is_taken);
-    if moves && replace {
-        // Redis and Valkey have no such option.
+    let dest_exists = ctx.ks.exists(to_db, key);
+    let should_move = ctx.ks.write(db, key).is_some() && (replace || !dest_exists);
+    if should_move && replace {
+        // Propagate without REPLACE, which Redis and older Valkey versions do not support.
         let (name, to) = (key.bytes, ctx.args.get(2));
-        ctx.propagate = Propagate::As(match is_taken {
+        ctx.propagate = Propagate::As(match dest_exists {
             false => vec![OwnedArgs::from_slices(&[b"MOVE", name, to])],
             true => vec![
                 OwnedArgs::from_slices(&[b"COPY", name, name, b"DB", to, b"REPLACE"]),
@@ -306,11 +309,11 @@ fn move_to_db(ctx: &mut Ctx<'_>) -> CmdResult {
             ],
         });
     }
-    if moves {
-        ctx.ks.transfer((db, key), (to_db, key));
-        ctx.ks.changed(db, key.bytes, MOVE_FROM);
-        ctx.ks.changed_too(to_db, key.bytes, MOVE_TO);
+    if should_move {
+        ctx.ks.move_key((db, key), (to_db, key));
+        ctx.ks.record_write(db, key.bytes, MOVE_FROM);
+        ctx.ks.record_related_write(to_db, key.bytes, MOVE_TO);
     }
-    ctx.reply.int(i64::from(moves));
+    ctx.reply.int(i64::from(should_move));
     Ok(Outcome::Done)
 }

@@ -1,22 +1,22 @@
-//! Places in sorted sets: GEOADD, GEODIST, GEOHASH, GEOPOS, and what the geo commands share. Searching is in
-//! `geo_search`, the arithmetic in `util::geohash`.
+//! GEOADD, GEODIST, GEOHASH, GEOPOS and helpers shared by the geo commands. A geospatial index is a sorted
+//! set whose scores are geohashes.
 
-use super::args::{float, is};
+use super::args::{float, is_keyword};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, SPEC, Spec, access, key};
-use super::string::{ADDS, READS_KEY};
-use super::zset::{Adding, add};
-use super::{Ctx, DataFn, Outcome, Propagate, of_kind};
+use super::string::{READS_KEY, WRITE_DENYOOM};
+use super::zset::{ZaddOptions, add};
+use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::resp::reply::Proto;
 use crate::resp::{OwnedArgs, Reply};
 use crate::util::geohash::{self, LATITUDE_MAX, LONGITUDE_MAX, Point};
 use crate::util::num;
-use crate::value::{Kind, zset};
+use crate::value::{ValueType, zset};
 
-/// What all geo commands share.
+/// Spec defaults for geo commands.
 pub(super) const GEO: Spec = Spec { group: "geo", acl: Acl::GEO, since: "3.2.0", ..SPEC };
 
-const PER_MEMBER: &str = "O(1) for each member asked for.";
+const PER_MEMBER: &str = "O(1) for each requested member.";
 const READ: Spec = Spec {
     arity: -2,
     flags: Flags::READONLY,
@@ -26,16 +26,15 @@ const READ: Spec = Spec {
     ..GEO
 };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "geoadd",
             arity: -5,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[key(1, access::RW | access::UPDATE)],
-            summary: "Adds members with their places on Earth to a sorted set.",
-            complexity: "O(log(N)) for each member added to a sorted set of N.",
+            summary: "Adds members with their coordinates to a geospatial index.",
+            complexity: "O(log(N)) for each added member, where N is the size of the sorted set.",
             usage: "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]",
             history: &[("6.2.0", "Added the `CH`, `NX` and `XX` options.")],
             ..GEO
@@ -53,23 +52,23 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         },
         geodist,
     ),
-    (Spec { name: "geohash", summary: "Returns the places of members as geohash strings.", ..READ }, geohash),
-    (Spec { name: "geopos", summary: "Returns longitude and latitude of members.", ..READ }, geopos),
+    (Spec { name: "geohash", summary: "Returns the geohash strings of members.", ..READ }, geohash),
+    (Spec { name: "geopos", summary: "Returns the longitude and latitude of members.", ..READ }, geopos),
 ];
 
 const BAD_UNIT: CmdError = CmdError::new("ERR unsupported unit provided. please use M, KM, FT, MI");
-/// Units and their lengths in metres.
+/// Unit names and their lengths in meters.
 const UNITS: [(&str, f64); 4] = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
-/// Digits behind the point of distances in replies.
+/// Number of decimal digits of distances in replies.
 const DISTANCE_DECIMALS: u32 = 4;
 
-/// Metres in a unit.
-pub(super) fn unit(word: &[u8]) -> Result<f64, CmdError> {
-    UNITS.iter().find(|(name, _)| is(word, name)).map(|(_, metres)| *metres).ok_or(BAD_UNIT)
+/// Parses a unit name and returns its length in meters.
+pub(super) fn parse_unit(keyword: &[u8]) -> Result<f64, CmdError> {
+    UNITS.iter().find(|(name, _)| is_keyword(keyword, name)).map(|(_, meters)| *meters).ok_or(BAD_UNIT)
 }
 
-/// A place from its two arguments.
-pub(super) fn place(longitude: &[u8], latitude: &[u8]) -> Result<Point, CmdError> {
+/// Parses a longitude and a latitude and checks their ranges.
+pub(super) fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CmdError> {
     let (longitude, latitude) = (float(longitude)?, float(latitude)?);
     if longitude.abs() > LONGITUDE_MAX || latitude.abs() > LATITUDE_MAX {
         let text = format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
@@ -78,17 +77,16 @@ pub(super) fn place(longitude: &[u8], latitude: &[u8]) -> Result<Point, CmdError
     Ok(Point { longitude, latitude })
 }
 
-/// Writes a distance.
 pub(super) fn reply_distance(reply: &mut Reply, distance: f64) {
     let mut text = Vec::new();
     num::push_fixed(&mut text, distance, DISTANCE_DECIMALS);
     reply.bulk(&text);
 }
 
-/// Writes a place as longitude and latitude.
-pub(super) fn reply_place(reply: &mut Reply, place: Point) {
+/// Writes a point as an array of longitude and latitude.
+pub(super) fn reply_point(reply: &mut Reply, point: Point) {
     reply.array(2);
-    for degrees in [place.longitude, place.latitude] {
+    for degrees in [point.longitude, point.latitude] {
         let mut text = Vec::new();
         num::push_human(&mut text, degrees);
         match reply.proto {
@@ -104,26 +102,28 @@ pub(super) fn reply_place(reply: &mut Reply, place: Point) {
 
 fn geoadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let args = ctx.args;
-    let words = ["nx", "xx", "ch"];
-    let mut given = Vec::new();
-    while let Some(word) = args.try_get(2 + given.len()).and_then(|arg| words.iter().find(|w| is(arg, w))) {
-        given.push(*word);
+    let keywords = ["nx", "xx", "ch"];
+    let mut options = Vec::new();
+    while let Some(keyword) =
+        args.try_get(2 + options.len()).and_then(|arg| keywords.iter().find(|w| is_keyword(arg, w)))
+    {
+        options.push(*keyword);
     }
-    let first = 2 + given.len();
-    let left = args.len() - first;
-    if !left.is_multiple_of(3) || (given.contains(&"nx") && given.contains(&"xx")) {
+    let first = 2 + options.len();
+    let remaining = args.len() - first;
+    if !remaining.is_multiple_of(3) || (options.contains(&"nx") && options.contains(&"xx")) {
         return Err(error::SYNTAX);
     }
-    let scores = (0..left / 3).map(|i| {
+    let scores = (0..remaining / 3).map(|i| {
         let at = first + 3 * i;
-        Ok(geohash::score(place(args.get(at), args.get(at + 1))?))
+        Ok(geohash::score(parse_point(args.get(at), args.get(at + 1))?))
     });
     let scores: Vec<f64> = scores.collect::<Result<_, CmdError>>()?;
     if scores.is_empty() {
         return Err(error::SYNTAX);
     }
-    if ctx.propagating() {
-        // Places propagate as the scores they became.
+    if ctx.is_propagating() {
+        // Propagate as ZADD with the computed scores.
         let mut zadd = OwnedArgs::from_slices(&[b"zadd"]);
         (1..first).for_each(|i| zadd.push(args.get(i)));
         for (i, score) in scores.iter().enumerate() {
@@ -134,49 +134,50 @@ fn geoadd(ctx: &mut Ctx<'_>) -> CmdResult {
         }
         ctx.propagate = Propagate::As(vec![zadd]);
     }
-    add(ctx, Adding::of_words(&given), &scores, |i| args.get(first + 3 * i + 2))
+    add(ctx, ZaddOptions::from_keywords(&options), &scores, |i| args.get(first + 3 * i + 2))
 }
 
-/// Shows each member asked for with its place, if it is there.
-fn each_place(ctx: &mut Ctx<'_>, show: impl Fn(&mut Reply, Option<Point>)) -> CmdResult {
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)?;
+/// Replies with an array that has one element per requested member. The closure writes each element and
+/// receives `None` for a missing member.
+fn reply_per_member(ctx: &mut Ctx<'_>, write: impl Fn(&mut Reply, Option<Point>)) -> CmdResult {
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)?;
     let view = entry.as_ref().map(|entry| zset::view(entry));
     ctx.reply.array(ctx.args.len() - 2);
     for i in 2..ctx.args.len() {
         let score = view.and_then(|view| view.score(ctx.args.get(i)));
-        show(ctx.reply, score.map(geohash::point));
+        write(ctx.reply, score.map(geohash::point));
     }
     Ok(Outcome::Done)
 }
 
 fn geohash(ctx: &mut Ctx<'_>) -> CmdResult {
-    each_place(ctx, |reply, place| match place {
-        Some(place) => reply.bulk(&geohash::text(place)),
+    reply_per_member(ctx, |reply, point| match point {
+        Some(point) => reply.bulk(&geohash::text(point)),
         None => reply.null(),
     })
 }
 
 fn geopos(ctx: &mut Ctx<'_>) -> CmdResult {
-    each_place(ctx, |reply, place| match place {
-        Some(place) => reply_place(reply, place),
+    reply_per_member(ctx, |reply, point| match point {
+        Some(point) => reply_point(reply, point),
         None => reply.null_array(),
     })
 }
 
 fn geodist(ctx: &mut Ctx<'_>) -> CmdResult {
-    let metres = match ctx.args.len() {
+    let meters = match ctx.args.len() {
         4 => 1.0,
-        5 => unit(ctx.args.get(4))?,
+        5 => parse_unit(ctx.args.get(4))?,
         _ => return Err(error::SYNTAX),
     };
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)?;
-    let places = entry.and_then(|entry| {
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)?;
+    let points = entry.and_then(|entry| {
         let view = zset::view(&entry);
-        let place = |i| view.score(ctx.args.get(i)).map(geohash::point);
-        Some((place(2)?, place(3)?))
+        let point_of = |i| view.score(ctx.args.get(i)).map(geohash::point);
+        Some((point_of(2)?, point_of(3)?))
     });
-    match places {
-        Some((from, to)) => reply_distance(ctx.reply, geohash::distance(from, to) / metres),
+    match points {
+        Some((from, to)) => reply_distance(ctx.reply, geohash::distance(from, to) / meters),
         None => ctx.reply.null(),
     }
     Ok(Outcome::Done)

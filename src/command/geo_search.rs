@@ -1,28 +1,28 @@
-//! Searching places around a place: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS forms.
+//! Geospatial queries: GEOSEARCH, GEOSEARCHSTORE and the deprecated GEORADIUS variants.
 
-use super::args::{Cursor, float, int_in, is};
+use super::args::{ArgCursor, float, int_in, is_keyword};
 use super::error::{self, CmdError, CmdResult};
-use super::geo::{GEO, place, reply_distance, reply_place, unit};
-use super::keys::FoundKey;
-use super::spec::{Begin, Deprecated, Find, Flags, KeySpec, Spec, access, key};
-use super::string::{ADDS, READS_KEY};
+use super::geo::{GEO, parse_point, parse_unit, reply_distance, reply_point};
+use super::keys::KeyRef;
+use super::spec::{BeginSearch, Deprecated, FindKeys, Flags, KeySpec, Spec, access, key};
+use super::string::{READS_KEY, WRITE_DENYOOM};
 use super::zset::{limits, propagate_stored, store};
-use super::zset_range::STORES_OTHER;
-use super::{Ctx, DataFn, Outcome, of_kind};
-use crate::keyspace::Key;
-use crate::keyspace::change::{Event, class};
+use super::zset_range::DEST_AND_SOURCE_KEYS;
+use super::{Ctx, DataFn, Outcome, check_type};
+use crate::keyspace::HashedKey;
+use crate::keyspace::change::{KeyspaceEvent, class};
 use crate::resp::{Args, Reply};
 use crate::util::geohash::{self, Point, Shape};
-use crate::util::polygon::{CORNERS_MAX, Polygon};
-use crate::value::zset::{Cut, Side};
-use crate::value::{Direction, Kind, draft, zset};
+use crate::util::polygon::{MAX_VERTICES, Polygon};
+use crate::value::zset::{BoundSide, SortedBound};
+use crate::value::{Direction, ValueType, empty_entry, zset};
 
-const SEARCH_COST: &str = "O(N+log(M)) for N members in the cells around the area and M in the sorted set.";
+const SEARCH_COST: &str = "O(N+log(M)) for N members in the cells covering the area and M members in total.";
 
-const fn store_keyword(word: &'static str, from: i32) -> KeySpec {
+const fn store_keyword(keyword: &'static str, from: i32) -> KeySpec {
     KeySpec {
-        begin: Begin::Keyword(word, from),
-        find: Find::Range { last: 0, step: 1, limit: 0 },
+        begin: BeginSearch::Keyword(keyword, from),
+        find: FindKeys::Range { last: 0, step: 1, limit: 0 },
         access: STORED,
         notes: "",
     }
@@ -32,12 +32,12 @@ const fn since_6_2(replaced_by: &'static str) -> Option<Deprecated> {
     Some(Deprecated { since: "6.2.0", replaced_by })
 }
 
-/// The set of places, and what stands behind each STORE and STOREDIST that is no other's argument.
-fn find_keys(args: &Args<'_>, out: &mut Vec<FoundKey>) -> bool {
+/// Finds the source key and the key after each STORE or STOREDIST keyword.
+fn find_keys(args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
     out.push((1, access::RO | access::ACCESS));
     let mut at = 5;
     while at + 1 < args.len() {
-        let stores = ["store", "storedist"].iter().any(|word| is(args.get(at), word));
+        let stores = ["store", "storedist"].iter().any(|keyword| is_keyword(args.get(at), keyword));
         if stores {
             out.push((at + 1, STORED));
         }
@@ -64,25 +64,24 @@ const SEARCH: Spec = Spec {
         ("7.0.0", "Added support for uppercase unit names."),
         (
             "valkey 9.0.0",
-            "Added `BYPOLYGON numvertices longitude latitude ...` in the place of a middle and an area.",
+            "Added `BYPOLYGON numvertices longitude latitude ...` as an alternative to a center and shape.",
         ),
     ],
     ..GEO
 };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "georadius",
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[
                 key(1, access::RO | access::ACCESS),
                 store_keyword("STORE", 6),
                 store_keyword("STOREDIST", 6),
             ],
             get_keys: Some(find_keys),
-            summary: "Finds members within a distance of a place, and can store them.",
+            summary: "Finds members within a radius of a point and optionally stores them.",
             usage: "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] \
                     [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
             deprecated: since_6_2("`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument"),
@@ -96,7 +95,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: READS_KEY,
             since: "3.2.10",
-            summary: "Finds members within a distance of a place.",
+            summary: "Finds members within a radius of a point.",
             usage: "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] \
                     [COUNT count [ANY]] [ASC | DESC]",
             deprecated: since_6_2("`GEOSEARCH` with the `BYRADIUS` argument"),
@@ -108,14 +107,14 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "georadiusbymember",
             arity: -5,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[
                 key(1, access::RO | access::ACCESS),
                 store_keyword("STORE", 5),
                 store_keyword("STOREDIST", 5),
             ],
             get_keys: Some(find_keys),
-            summary: "Finds members within a distance of another, and can store them.",
+            summary: "Finds members within a radius of another member and optionally stores them.",
             usage: "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] \
                     [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]",
             deprecated: since_6_2(
@@ -132,7 +131,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: READS_KEY,
             since: "3.2.10",
-            summary: "Finds members within a distance of another.",
+            summary: "Finds members within a radius of another member.",
             usage: "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] \
                     [COUNT count [ANY]] [ASC | DESC]",
             deprecated: since_6_2("`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments"),
@@ -158,8 +157,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "geosearchstore",
             arity: -8,
-            flags: ADDS,
-            keys: STORES_OTHER,
+            flags: WRITE_DENYOOM,
+            keys: DEST_AND_SOURCE_KEYS,
             summary: "Finds members inside a circle or rectangle and stores them in a key.",
             usage: "destination source <FROMMEMBER member | FROMLONLAT longitude latitude> \
                     <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI>> \
@@ -172,103 +171,108 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
 
 const NO_MEMBER: CmdError = CmdError::new("ERR could not decode requested zset member");
 const BAD_COUNT: CmdError = CmdError::new("ERR COUNT must be > 0");
-const ANY_ALONE: CmdError = CmdError::new("ERR the ANY argument requires COUNT argument");
+const ANY_WITHOUT_COUNT: CmdError = CmdError::new("ERR the ANY argument requires COUNT argument");
 const BAD_RADIUS: CmdError = CmdError::new("ERR need numeric radius");
 const NEGATIVE_RADIUS: CmdError = CmdError::new("ERR radius cannot be negative");
 const BAD_WIDTH: CmdError = CmdError::new("ERR need numeric width");
 const BAD_HEIGHT: CmdError = CmdError::new("ERR need numeric height");
-const BAD_CORNERS: CmdError = CmdError::new("ERR invalid number of vertices");
-const FEW_CORNERS: CmdError = CmdError::new("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices");
-const MANY_CORNERS: CmdError = CmdError::new("ERR GEOSEARCH BYPOLYGON must have at most 10000 vertices");
+const BAD_VERTEX_COUNT: CmdError = CmdError::new("ERR invalid number of vertices");
+const TOO_FEW_VERTICES: CmdError = CmdError::new("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices");
+const TOO_MANY_VERTICES: CmdError = CmdError::new("ERR GEOSEARCH BYPOLYGON must have at most 10000 vertices");
 const NEGATIVE_SIDE: CmdError = CmdError::new("ERR height or width cannot be negative");
 
-/// How a command names the middle of its search.
+/// How a command specifies the center of its search.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Around {
-    /// Two arguments behind the key.
-    Place,
-    /// One argument behind the key.
+enum CenterSyntax {
+    /// Longitude and latitude follow the key.
+    Coordinates,
+    /// A member name follows the key.
     Member,
-    /// By options.
+    /// The FROMMEMBER, FROMLONLAT or BYPOLYGON option.
     Options,
 }
 
-/// What a command can do with what it found.
+/// Where a command puts its result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Target {
     Replied,
-    /// Stored where an option says so.
+    /// In a key if STORE or STOREDIST is given, otherwise in the reply.
     MayBeStored,
-    /// Stored in its first key.
+    /// In the first key argument.
     Stored,
 }
 
-/// A form of the search.
-struct Form {
-    around: Around,
+/// Describes one of the search commands.
+struct SearchVariant {
+    center_syntax: CenterSyntax,
     target: Target,
-    /// What storing reports.
-    event: Event,
-    /// What refuses the WITH options when the result is stored.
-    refusal: CmdError,
+    /// The keyspace event for storing the result.
+    event: KeyspaceEvent,
+    /// The error for combining a WITH option with storing.
+    with_option_error: CmdError,
 }
 
-const RADIUS_EVENT: Event = Event::new(class::ZSET, "georadiusstore");
-const SEARCH_EVENT: Event = Event::new(class::ZSET, "geosearchstore");
-const RADIUS_REFUSAL: CmdError = CmdError::new(
+const RADIUS_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "georadiusstore");
+const SEARCH_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "geosearchstore");
+const RADIUS_STORE_CONFLICT: CmdError = CmdError::new(
     "ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options",
 );
-const SEARCH_REFUSAL: CmdError =
+const SEARCH_STORE_CONFLICT: CmdError =
     CmdError::new("ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options");
 
-const fn radius_form(around: Around, target: Target) -> Form {
-    Form { around, target, event: RADIUS_EVENT, refusal: RADIUS_REFUSAL }
+const fn radius_variant(center_syntax: CenterSyntax, target: Target) -> SearchVariant {
+    SearchVariant { center_syntax, target, event: RADIUS_EVENT, with_option_error: RADIUS_STORE_CONFLICT }
 }
-const fn search_form(target: Target) -> Form {
-    Form { around: Around::Options, target, event: SEARCH_EVENT, refusal: SEARCH_REFUSAL }
+const fn search_variant(target: Target) -> SearchVariant {
+    SearchVariant {
+        center_syntax: CenterSyntax::Options,
+        target,
+        event: SEARCH_EVENT,
+        with_option_error: SEARCH_STORE_CONFLICT,
+    }
 }
-const GEORADIUS: Form = radius_form(Around::Place, Target::MayBeStored);
-const GEORADIUS_RO: Form = radius_form(Around::Place, Target::Replied);
-const GEORADIUSBYMEMBER: Form = radius_form(Around::Member, Target::MayBeStored);
-const GEORADIUSBYMEMBER_RO: Form = radius_form(Around::Member, Target::Replied);
-const GEOSEARCH: Form = search_form(Target::Replied);
-const GEOSEARCHSTORE: Form = search_form(Target::Stored);
+const GEORADIUS: SearchVariant = radius_variant(CenterSyntax::Coordinates, Target::MayBeStored);
+const GEORADIUS_RO: SearchVariant = radius_variant(CenterSyntax::Coordinates, Target::Replied);
+const GEORADIUSBYMEMBER: SearchVariant = radius_variant(CenterSyntax::Member, Target::MayBeStored);
+const GEORADIUSBYMEMBER_RO: SearchVariant = radius_variant(CenterSyntax::Member, Target::Replied);
+const GEOSEARCH: SearchVariant = search_variant(Target::Replied);
+const GEOSEARCHSTORE: SearchVariant = search_variant(Target::Stored);
 
-/// The order of the result.
+/// The sort order of the result, by distance from the center.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
     Nearest,
     Farthest,
 }
 
-/// The arguments of a search.
+/// The parsed arguments of a search.
 struct Query<'a> {
-    /// Missing when the key is.
+    /// `None` if the center is a member and the key does not exist.
     center: Option<Point>,
     shape: Option<Shape>,
-    /// The area, if it is one: then the shape only holds it.
+    /// The BYPOLYGON area. If this is set, `shape` is only a bounding shape.
     polygon: Option<Polygon>,
-    /// Metres in the unit of distances.
+    /// Length of the distance unit in meters.
     unit: f64,
     with_distance: bool,
     with_score: bool,
-    with_place: bool,
+    with_coord: bool,
     order: Option<Order>,
-    /// Most members; 0 means all.
+    /// Maximum number of results, or 0 for no limit.
     count: usize,
-    /// Any members will do, not just the nearest.
+    /// The ANY option: stop at the first `count` matches instead of finding the nearest.
     any: bool,
-    /// Where the result is stored.
-    to: Option<Key<'a>>,
-    /// Distances are stored as scores.
+    /// The destination key, if the result is stored.
+    to: Option<HashedKey<'a>>,
+    /// The STOREDIST option: store distances as scores instead of geohashes.
     store_distances: bool,
 }
 
-/// The source as far as the arguments are concerned.
-type Lookup<'v> = Option<zset::View<'v>>;
+/// The source sorted set, or `None` if the key does not exist. The parser needs it to resolve member names.
+type SourceSet<'v> = Option<zset::ZsetView<'v>>;
 
 impl<'a> Query<'a> {
-    fn parse(args: Args<'a>, form: &Form, source: Lookup<'_>) -> Result<Query<'a>, CmdError> {
+    fn parse(args: Args<'a>, variant: &SearchVariant, source: SourceSet<'_>) -> Result<Query<'a>, CmdError> {
         let mut query = Query {
             center: None,
             shape: None,
@@ -276,41 +280,41 @@ impl<'a> Query<'a> {
             unit: 1.0,
             with_distance: false,
             with_score: false,
-            with_place: false,
+            with_coord: false,
             order: None,
             count: 0,
             any: false,
-            to: (form.target == Target::Stored).then(|| Key::new(args.get(1))),
+            to: (variant.target == Target::Stored).then(|| HashedKey::new(args.get(1))),
             store_distances: false,
         };
-        let options = match form.around {
-            Around::Place => {
-                query.center = Some(place(args.get(2), args.get(3))?);
+        let options = match variant.center_syntax {
+            CenterSyntax::Coordinates => {
+                query.center = Some(parse_point(args.get(2), args.get(3))?);
                 query.take_radius(args.get(4), args.get(5))?;
                 6
             }
-            Around::Member => {
-                // Without a key only the options are read: they say which reply there is.
+            CenterSyntax::Member => {
+                // For a missing key, parse only the options, which determine the type of the empty reply.
                 if source.is_some() {
-                    query.center = member_place(source, args.get(2))?;
+                    query.center = member_point(source, args.get(2))?;
                     query.take_radius(args.get(3), args.get(4))?;
                 }
                 5
             }
-            Around::Options if form.target == Target::Stored => 3,
-            Around::Options => 2,
+            CenterSyntax::Options if variant.target == Target::Stored => 3,
+            CenterSyntax::Options => 2,
         };
         let mut from_member = false;
-        let mut cursor = Cursor::new(args, options);
+        let mut cursor = ArgCursor::new(args, options);
         while !cursor.is_done() {
             if !query.common_option(&mut cursor)?
-                && !query.store_option(&mut cursor, form)?
-                && !query.area_option(&mut cursor, form, source, &mut from_member)?
+                && !query.store_option(&mut cursor, variant)?
+                && !query.area_option(&mut cursor, variant, source, &mut from_member)?
             {
                 return Err(error::SYNTAX);
             }
         }
-        query.check(args, form, from_member)?;
+        query.check(args, variant, from_member)?;
         Ok(query)
     }
 
@@ -319,53 +323,54 @@ impl<'a> Query<'a> {
         if radius < 0.0 {
             return Err(NEGATIVE_RADIUS);
         }
-        self.unit = unit(unit_name)?;
+        self.unit = parse_unit(unit_name)?;
         self.shape = Some(Shape::Circle { radius: radius * self.unit });
         Ok(())
     }
 
-    fn take_box(&mut self, cursor: &mut Cursor<'_>) -> Result<(), CmdError> {
+    fn take_box(&mut self, cursor: &mut ArgCursor<'_>) -> Result<(), CmdError> {
         let width = float(cursor.take()?).map_err(|_| BAD_WIDTH)?;
         let height = float(cursor.take()?).map_err(|_| BAD_HEIGHT)?;
         if width < 0.0 || height < 0.0 {
             return Err(NEGATIVE_SIDE);
         }
-        self.unit = unit(cursor.take()?)?;
+        self.unit = parse_unit(cursor.take()?)?;
         self.shape = Some(Shape::Rectangle { width: width * self.unit, height: height * self.unit });
         Ok(())
     }
 
-    fn take_polygon(&mut self, cursor: &mut Cursor<'_>) -> Result<(), CmdError> {
-        let count =
-            int_in(cursor.take()?, 0, i64::from(i32::MAX), BAD_CORNERS).map_err(|_| BAD_CORNERS)? as usize;
-        if count < 3 || cursor.left() < 2 * count {
-            return Err(FEW_CORNERS);
+    fn take_polygon(&mut self, cursor: &mut ArgCursor<'_>) -> Result<(), CmdError> {
+        let count = int_in(cursor.take()?, 0, i64::from(i32::MAX), BAD_VERTEX_COUNT)
+            .map_err(|_| BAD_VERTEX_COUNT)? as usize;
+        if count < 3 || cursor.remaining() < 2 * count {
+            return Err(TOO_FEW_VERTICES);
         }
-        if count > CORNERS_MAX {
-            return Err(MANY_CORNERS);
+        if count > MAX_VERTICES {
+            return Err(TOO_MANY_VERTICES);
         }
-        let corners = (0..count).map(|_| place(cursor.take()?, cursor.take()?)).collect::<Result<_, _>>()?;
-        let polygon = Polygon::new(corners);
-        (self.center, self.shape) = (Some(polygon.center), Some(polygon.around().0));
+        let vertices =
+            (0..count).map(|_| parse_point(cursor.take()?, cursor.take()?)).collect::<Result<_, _>>()?;
+        let polygon = Polygon::new(vertices);
+        (self.center, self.shape) = (Some(polygon.center), Some(polygon.bounding_circle().0));
         self.polygon = Some(polygon);
         Ok(())
     }
 
-    /// Takes an option that all forms have. False if the next argument is none.
-    fn common_option(&mut self, cursor: &mut Cursor<'_>) -> Result<bool, CmdError> {
-        if cursor.word("withdist") {
+    /// Consumes an option that all search commands accept. Returns false if the next argument is not one.
+    fn common_option(&mut self, cursor: &mut ArgCursor<'_>) -> Result<bool, CmdError> {
+        if cursor.take_keyword("withdist") {
             self.with_distance = true;
-        } else if cursor.word("withhash") {
+        } else if cursor.take_keyword("withhash") {
             self.with_score = true;
-        } else if cursor.word("withcoord") {
-            self.with_place = true;
-        } else if cursor.word("any") {
+        } else if cursor.take_keyword("withcoord") {
+            self.with_coord = true;
+        } else if cursor.take_keyword("any") {
             self.any = true;
-        } else if cursor.word("asc") {
+        } else if cursor.take_keyword("asc") {
             self.order = Some(Order::Nearest);
-        } else if cursor.word("desc") {
+        } else if cursor.take_keyword("desc") {
             self.order = Some(Order::Farthest);
-        } else if cursor.left() >= 2 && cursor.word("count") {
+        } else if cursor.remaining() >= 2 && cursor.take_keyword("count") {
             self.count = match cursor.int()? {
                 n @ 1.. => n as usize,
                 _ => return Err(BAD_COUNT),
@@ -376,18 +381,22 @@ impl<'a> Query<'a> {
         Ok(true)
     }
 
-    fn store_option(&mut self, cursor: &mut Cursor<'a>, form: &Form) -> Result<bool, CmdError> {
-        match form.target {
-            Target::MayBeStored if cursor.left() >= 2 => {
+    fn store_option(
+        &mut self,
+        cursor: &mut ArgCursor<'a>,
+        variant: &SearchVariant,
+    ) -> Result<bool, CmdError> {
+        match variant.target {
+            Target::MayBeStored if cursor.remaining() >= 2 => {
                 self.store_distances = match () {
-                    () if cursor.word("store") => false,
-                    () if cursor.word("storedist") => true,
+                    () if cursor.take_keyword("store") => false,
+                    () if cursor.take_keyword("storedist") => true,
                     () => return Ok(false),
                 };
-                self.to = Some(Key::new(cursor.take()?));
+                self.to = Some(HashedKey::new(cursor.take()?));
                 Ok(true)
             }
-            Target::Stored if cursor.word("storedist") => {
+            Target::Stored if cursor.take_keyword("storedist") => {
                 self.store_distances = true;
                 Ok(true)
             }
@@ -395,36 +404,38 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Takes an option of GEOSEARCH that says where is searched.
+    /// Consumes a GEOSEARCH option that defines the search area. Returns false if the next argument is not
+    /// one.
     fn area_option(
         &mut self,
-        cursor: &mut Cursor<'_>,
-        form: &Form,
-        source: Lookup<'_>,
+        cursor: &mut ArgCursor<'_>,
+        variant: &SearchVariant,
+        source: SourceSet<'_>,
         from_member: &mut bool,
     ) -> Result<bool, CmdError> {
-        if form.around != Around::Options {
+        if variant.center_syntax != CenterSyntax::Options {
             return Ok(false);
         }
         if self.polygon.is_some() {
             return Ok(false);
         }
-        if self.center.is_none() && !*from_member && self.shape.is_none() && cursor.word("bypolygon") {
+        if self.center.is_none() && !*from_member && self.shape.is_none() && cursor.take_keyword("bypolygon")
+        {
             return self.take_polygon(cursor).map(|()| true);
         }
-        let from_place = self.center.is_some() && !*from_member;
+        let from_lonlat = self.center.is_some() && !*from_member;
         let (is_circle, is_box) = (
             matches!(self.shape, Some(Shape::Circle { .. })),
             matches!(self.shape, Some(Shape::Rectangle { .. })),
         );
-        if !from_place && cursor.left() >= 2 && cursor.word("frommember") {
+        if !from_lonlat && cursor.remaining() >= 2 && cursor.take_keyword("frommember") {
             *from_member = true;
-            self.center = member_place(source, cursor.take()?)?;
-        } else if !*from_member && cursor.left() >= 3 && cursor.word("fromlonlat") {
-            self.center = Some(place(cursor.take()?, cursor.take()?)?);
-        } else if !is_box && cursor.left() >= 3 && cursor.word("byradius") {
+            self.center = member_point(source, cursor.take()?)?;
+        } else if !*from_member && cursor.remaining() >= 3 && cursor.take_keyword("fromlonlat") {
+            self.center = Some(parse_point(cursor.take()?, cursor.take()?)?);
+        } else if !is_box && cursor.remaining() >= 3 && cursor.take_keyword("byradius") {
             self.take_radius(cursor.take()?, cursor.take()?)?;
-        } else if !is_circle && cursor.left() >= 4 && cursor.word("bybox") {
+        } else if !is_circle && cursor.remaining() >= 4 && cursor.take_keyword("bybox") {
             self.take_box(cursor)?;
         } else {
             return Ok(false);
@@ -432,26 +443,26 @@ impl<'a> Query<'a> {
         Ok(true)
     }
 
-    /// Refuses options that do not go together.
-    fn check(&mut self, args: Args<'_>, form: &Form, from_member: bool) -> Result<(), CmdError> {
-        if self.to.is_some() && (self.with_distance || self.with_score || self.with_place) {
-            return Err(form.refusal.clone());
+    /// Rejects incompatible options and applies the default order.
+    fn check(&mut self, args: Args<'_>, variant: &SearchVariant, from_member: bool) -> Result<(), CmdError> {
+        if self.to.is_some() && (self.with_distance || self.with_score || self.with_coord) {
+            return Err(variant.with_option_error.clone());
         }
         let exactly_one = |of: &str| {
             let mut text = format!("ERR exactly one of {of} can be specified for ").into_bytes();
             text.extend_from_slice(args.get(0));
             Err(CmdError::text(text))
         };
-        if form.around == Around::Options && self.center.is_none() && !from_member {
+        if variant.center_syntax == CenterSyntax::Options && self.center.is_none() && !from_member {
             return exactly_one("FROMMEMBER or FROMLONLAT");
         }
-        if form.around == Around::Options && self.shape.is_none() {
+        if variant.center_syntax == CenterSyntax::Options && self.shape.is_none() {
             return exactly_one("BYRADIUS and BYBOX");
         }
         if self.any && self.count == 0 {
-            return Err(ANY_ALONE);
+            return Err(ANY_WITHOUT_COUNT);
         }
-        // The first members are of use only in an order.
+        // COUNT without ANY means the nearest members, so it implies ASC.
         if self.count > 0 && self.order.is_none() && !self.any {
             self.order = Some(Order::Nearest);
         }
@@ -459,39 +470,40 @@ impl<'a> Query<'a> {
     }
 }
 
-/// The place of a member, which must be there if the key is.
-fn member_place(source: Lookup<'_>, member: &[u8]) -> Result<Option<Point>, CmdError> {
+/// Returns the position of a member, or `None` if the key does not exist. A missing member is an error.
+fn member_point(source: SourceSet<'_>, member: &[u8]) -> Result<Option<Point>, CmdError> {
     let Some(view) = source else { return Ok(None) };
     view.score(member).map(|score| Some(geohash::point(score))).ok_or(NO_MEMBER)
 }
 
-/// A member that was found.
+/// A member inside the search area.
 struct Hit {
     member: Vec<u8>,
     score: f64,
-    place: Point,
-    /// From the center, in metres.
+    point: Point,
+    /// Distance from the center in meters.
     distance: f64,
 }
 
-/// The members inside the area of a query, in its order.
-fn find(query: &Query<'_>, view: zset::View<'_>) -> Vec<Hit> {
+/// Returns the members inside the search area, sorted and limited as the query requests.
+fn find(query: &Query<'_>, view: zset::ZsetView<'_>) -> Vec<Hit> {
     let (Some(center), Some(shape)) = (query.center, query.shape) else { return Vec::new() };
-    let enough = if query.any { query.count } else { usize::MAX };
+    let max_hits = if query.any { query.count } else { usize::MAX };
     let mut hits = Vec::new();
-    let middle = query.polygon.as_ref().map_or(center, |polygon| polygon.around().1);
-    let inside = |place: Point| match &query.polygon {
-        Some(polygon) => polygon.contains(place).then(|| geohash::distance(center, place)),
-        None => shape.distance_inside(center, place),
+    let bounds_center = query.polygon.as_ref().map_or(center, |polygon| polygon.bounding_circle().1);
+    let inside = |point: Point| match &query.polygon {
+        Some(polygon) => polygon.contains(point).then(|| geohash::distance(center, point)),
+        None => shape.distance_inside(center, point),
     };
-    'cells: for cell in geohash::cells(shape, middle) {
+    'cells: for cell in geohash::cells(shape, bounds_center) {
         let (from, to) = cell.scores();
-        let ranks = view.ranks(Cut::Score(from, Side::Before), Cut::Score(to, Side::Before));
+        let ranks = view
+            .ranks(SortedBound::Score(from, BoundSide::Before), SortedBound::Score(to, BoundSide::Before));
         for (member, score) in view.range(ranks, Direction::Forward) {
-            let place = geohash::point(score);
-            if let Some(distance) = inside(place) {
-                hits.push(Hit { member: member.to_vec(), score, place, distance });
-                if hits.len() >= enough {
+            let point = geohash::point(score);
+            if let Some(distance) = inside(point) {
+                hits.push(Hit { member: member.to_vec(), score, point, distance });
+                if hits.len() >= max_hits {
                     break 'cells;
                 }
             }
@@ -508,17 +520,17 @@ fn find(query: &Query<'_>, view: zset::View<'_>) -> Vec<Hit> {
     hits
 }
 
-fn search(ctx: &mut Ctx<'_>, form: &Form) -> CmdResult {
-    let source = ctx.key(if form.target == Target::Stored { 2 } else { 1 });
-    let entry = of_kind(ctx.ks.read(ctx.db, source), Kind::Zset)?;
+fn search(ctx: &mut Ctx<'_>, variant: &SearchVariant) -> CmdResult {
+    let source = ctx.key(if variant.target == Target::Stored { 2 } else { 1 });
+    let entry = check_type(ctx.ks.read(ctx.db, source), ValueType::Zset)?;
     let view = entry.as_ref().map(|entry| zset::view(entry));
-    let query = Query::parse(ctx.args, form, view)?;
+    let query = Query::parse(ctx.args, variant, view)?;
     let hits = view.map_or(Vec::new(), |view| find(&query, view));
     drop(entry);
     match query.to {
         None => reply_hits(ctx.reply, &query, &hits),
         Some(to) => {
-            store_hits(ctx, to, form.event, &query, &hits);
+            store_hits(ctx, to, variant.event, &query, &hits);
             if query.polygon.is_some() {
                 propagate_stored(ctx, to);
             }
@@ -528,7 +540,7 @@ fn search(ctx: &mut Ctx<'_>, form: &Form) -> CmdResult {
 }
 
 fn reply_hits(reply: &mut Reply, query: &Query<'_>, hits: &[Hit]) {
-    let extras = [query.with_distance, query.with_score, query.with_place];
+    let extras = [query.with_distance, query.with_score, query.with_coord];
     let extras = extras.into_iter().filter(|wanted| *wanted).count();
     reply.array(hits.len());
     for hit in hits {
@@ -542,15 +554,15 @@ fn reply_hits(reply: &mut Reply, query: &Query<'_>, hits: &[Hit]) {
         if query.with_score {
             reply.int(hit.score as i64);
         }
-        if query.with_place {
-            reply_place(reply, hit.place);
+        if query.with_coord {
+            reply_point(reply, hit.point);
         }
     }
 }
 
-fn store_hits(ctx: &mut Ctx<'_>, to: Key<'_>, event: Event, query: &Query<'_>, hits: &[Hit]) {
+fn store_hits(ctx: &mut Ctx<'_>, to: HashedKey<'_>, event: KeyspaceEvent, query: &Query<'_>, hits: &[Hit]) {
     let limits = limits(ctx.config);
-    let mut built = draft(Kind::Zset);
+    let mut built = empty_entry(ValueType::Zset);
     zset::prepare(&mut built, &limits, hits.len(), 0);
     for hit in hits {
         let score = if query.store_distances { hit.distance / query.unit } else { hit.score };

@@ -1,48 +1,45 @@
-//! The hash commands that set, get and remove fields. Deadlines of fields are set in `hash_ttl`; numbers and
-//! walks are in `hash_more`. A field whose time is over is removed by whoever comes upon it by name; what
-//! lists a whole hash passes it over, and only HLEN counts it.
+//! Hash commands that set, get and delete fields.
+//!
+//! An expired field is deleted lazily when a command accesses it by name. Commands that list the entire hash
+//! skip expired fields, and only HLEN still counts them.
 
 use super::error::{CmdError, CmdResult, wrong_arity};
 use super::spec::{Acl, Deprecated, Flags, KeySpec, SPEC, Spec, access, key};
-use super::{Ctx, DataFn, Outcome, of_kind};
-use crate::keyspace::change::{Event, class, event, listener};
-use crate::keyspace::{Free, Key};
+use super::{Ctx, DataFn, Outcome, check_type};
+use crate::keyspace::change::{KeyspaceEvent, class, event, subscriber};
+use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::Reply;
 use crate::value::hash::{self, FieldTtl};
-use crate::value::{self, Entry, Kind, Limits, Value, next_part_expiry};
+use crate::value::{self, EncodingLimits, Entry, ListpackValue, ValueType, next_field_expiry};
 
-/// What all hash commands share.
+/// Spec defaults for hash commands.
 pub(super) const HASH: Spec = Spec { group: "hash", acl: Acl::HASH, since: "2.0.0", ..SPEC };
-/// Key specs of a command that returns data of its hash.
+/// Key specs of a command that returns fields or values.
 pub(super) const READS: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
-/// Key specs of a command that returns only figures about its hash.
-pub(super) const ASKS: &[KeySpec] = &[key(1, access::RO)];
-/// Key specs of a command that changes its hash.
+/// Key specs of a command that returns only metadata, such as a length.
+pub(super) const READS_METADATA: &[KeySpec] = &[key(1, access::RO)];
+/// Key specs of a command that modifies its hash.
 pub(super) const UPDATES: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
-/// Flags of a quick command that adds data.
-pub(super) const ADDS: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
-/// Flags of a quick command that reads.
+/// Flags of a fast command that may allocate memory.
+pub(super) const WRITE_DENYOOM_FAST: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
 pub(super) const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 
-/// A field was set.
-pub(super) const HSET: Event = Event::new(class::HASH, "hset");
-/// A field was removed by a command.
-pub(super) const HDEL: Event = Event::new(class::HASH, "hdel");
+pub(super) const HSET: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hset");
+pub(super) const HDEL: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hdel");
 
 const PER_FIELD: &str = "O(N) for N fields.";
-const WHOLE: &str = "O(N) for N fields in the hash.";
+const PER_HASH_FIELD: &str = "O(N) for N fields in the hash.";
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "hset",
             member: 2,
             arity: -4,
-            flags: ADDS,
+            flags: WRITE_DENYOOM_FAST,
             keys: UPDATES,
-            summary: "Sets fields of a hash; tells how many are new.",
+            summary: "Sets fields of a hash and returns the number of new fields.",
             complexity: PER_FIELD,
             usage: "key field value [field value ...]",
             history: &[("4.0.0", "Accepts multiple `field` and `value` arguments.")],
@@ -59,7 +56,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hmset",
             member: 2,
             arity: -4,
-            flags: ADDS,
+            flags: WRITE_DENYOOM_FAST,
             keys: UPDATES,
             summary: "Sets fields of a hash.",
             complexity: PER_FIELD,
@@ -81,9 +78,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hsetnx",
             member: 2,
             arity: 4,
-            flags: ADDS,
+            flags: WRITE_DENYOOM_FAST,
             keys: &[key(1, access::RW | access::INSERT)],
-            summary: "Sets a field of a hash only if it is not there.",
+            summary: "Sets a field of a hash only if the field does not exist.",
             usage: "key field value",
             ..HASH
         },
@@ -113,8 +110,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             member: 2,
             arity: 3,
             flags: READS_FAST,
-            keys: ASKS,
-            summary: "Tells whether a field is there.",
+            keys: READS_METADATA,
+            summary: "Checks whether a field exists in a hash.",
             usage: "key field",
             ..HASH
         },
@@ -126,13 +123,13 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             member: 2,
             arity: 3,
             flags: READS_FAST,
-            keys: ASKS,
+            keys: READS_METADATA,
             since: "3.2.0",
             summary: "Returns the length of a field's value.",
             usage: "key field",
             ..HASH
         },
-        |ctx| with_field(ctx, |value, reply| reply.len_int(value.map_or(0, Value::len))),
+        |ctx| with_field(ctx, |value, reply| reply.len_int(value.map_or(0, ListpackValue::len))),
     ),
     (
         Spec {
@@ -141,7 +138,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: READS_FAST,
             keys: READS,
-            summary: "Returns the values of some fields.",
+            summary: "Returns the values of one or more fields.",
             complexity: PER_FIELD,
             usage: "key field [field ...]",
             ..HASH
@@ -155,7 +152,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: Flags::WRITE.with(Flags::FAST),
             keys: &[key(1, access::RW | access::DELETE)],
-            summary: "Removes fields, and the hash with its last one.",
+            summary: "Deletes fields from a hash. Deletes the hash if no fields remain.",
             complexity: PER_FIELD,
             usage: "key field [field ...]",
             history: &[("2.4.0", "Accepts multiple `field` arguments.")],
@@ -168,7 +165,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hlen",
             arity: 2,
             flags: READS_FAST,
-            keys: ASKS,
+            keys: READS_METADATA,
             summary: "Returns the number of fields.",
             usage: "key",
             ..HASH
@@ -182,7 +179,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: READS,
             summary: "Returns all fields with their values.",
-            complexity: WHOLE,
+            complexity: PER_HASH_FIELD,
             usage: "key",
             tips: UNORDERED,
             ..HASH
@@ -196,12 +193,12 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: READS,
             summary: "Returns all fields.",
-            complexity: WHOLE,
+            complexity: PER_HASH_FIELD,
             usage: "key",
             tips: UNORDERED,
             ..HASH
         },
-        |ctx| list(ctx, |item| item.field),
+        |ctx| reply_all(ctx, |item| item.field),
     ),
     (
         Spec {
@@ -210,66 +207,70 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: READS,
             summary: "Returns the values of all fields.",
-            complexity: WHOLE,
+            complexity: PER_HASH_FIELD,
             usage: "key",
             tips: UNORDERED,
             ..HASH
         },
-        |ctx| list(ctx, |item| item.value),
+        |ctx| reply_all(ctx, |item| item.value),
     ),
 ];
 
-// ---- changing ----
+// ---- writing ----
 
-/// Lets `change` work on the hash of a key, which is made if it is not there, and keeps account of the
-/// deadlines of its fields. WRONGTYPE comes before anything is changed.
+/// Calls the closure with the hash at `key`, creating the hash if needed. If the earliest field expire time
+/// changes, reschedules the key for field expiration.
+///
+/// # Errors
+/// Returns WRONGTYPE before making any change.
 #[inline]
-pub(super) fn change_or_create<R>(
+pub(super) fn modify_or_create<R>(
     ctx: &mut Ctx<'_>,
-    key: Key<'_>,
-    change: impl FnOnce(&mut Entry, &hash::Limits) -> R,
+    key: HashedKey<'_>,
+    modify: impl FnOnce(&mut Entry, &hash::HashLimits) -> R,
 ) -> Result<R, CmdError> {
-    let limits = Limits::from_config(ctx.config).hash;
+    let limits = EncodingLimits::from_config(ctx.config).hash;
     let (result, old, new);
-    if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Hash)? {
-        old = next_part_expiry(&entry);
-        result = change(&mut entry, &limits);
-        new = next_part_expiry(&entry);
+    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)? {
+        old = next_field_expiry(&entry);
+        result = modify(&mut entry, &limits);
+        new = next_field_expiry(&entry);
     } else {
-        let mut entry = ctx.ks.insert(ctx.db, key, Kind::Hash, hash::empty(), None);
+        let mut entry = ctx.ks.insert(ctx.db, key, ValueType::Hash, hash::empty(), None);
         old = None;
-        result = change(&mut entry, &limits);
-        new = next_part_expiry(&entry);
+        result = modify(&mut entry, &limits);
+        new = next_field_expiry(&entry);
     }
     if old != new {
-        ctx.ks.parts_changed(ctx.db, key, old, new);
+        ctx.ks.update_field_expiry(ctx.db, key, old, new);
     }
     Ok(result)
 }
 
-/// The same for a hash that is there; `change` also says how many fields it removed or changed. A hash that
-/// has become empty is removed; then the last value is true.
-pub(super) fn change_existing<R>(
+/// Like [`modify_or_create`], but returns `None` if the key does not exist. Deletes the key if the hash
+/// becomes empty; the returned `bool` is true in that case.
+pub(super) fn modify_existing<R>(
     ctx: &mut Ctx<'_>,
-    key: Key<'_>,
-    change: impl FnOnce(&mut Entry, &hash::Limits) -> R,
+    key: HashedKey<'_>,
+    modify: impl FnOnce(&mut Entry, &hash::HashLimits) -> R,
 ) -> Result<Option<(R, bool)>, CmdError> {
-    let limits = Limits::from_config(ctx.config).hash;
-    let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Hash)? else { return Ok(None) };
-    let old = next_part_expiry(&entry);
-    let result = change(&mut entry, &limits);
-    let (new, empty) = (next_part_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
+    let limits = EncodingLimits::from_config(ctx.config).hash;
+    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)? else { return Ok(None) };
+    let old = next_field_expiry(&entry);
+    let result = modify(&mut entry, &limits);
+    let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
     drop(entry);
     if old != new {
-        ctx.ks.parts_changed(ctx.db, key, old, new);
+        ctx.ks.update_field_expiry(ctx.db, key, old, new);
     }
     if empty {
-        ctx.ks.remove(ctx.db, key, Free::Server);
+        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
     }
     Ok(Some((result, empty)))
 }
 
-/// HSET and HMSET: sets all pairs from argument 2 on and says how many fields are new.
+/// Implements HSET and HMSET. Sets the field-value pairs from argument 2 on and returns the number of new
+/// fields.
 pub fn set_fields(ctx: &mut Ctx<'_>) -> Result<usize, CmdError> {
     let args = ctx.args;
     let (pairs, rest) = ((args.len() - 2) / 2, args.len() % 2);
@@ -277,38 +278,41 @@ pub fn set_fields(ctx: &mut Ctx<'_>) -> Result<usize, CmdError> {
         return Err(wrong_arity(ctx.name));
     }
     let key = ctx.key(1);
-    let created = change_or_create(ctx, key, |entry, limits| hash::set_all(entry, limits, args.skip(2)))?;
-    ctx.ks.changed_by(ctx.db, key.bytes, HSET, pairs);
-    ctx.ks.fields_changed(ctx.db, key.bytes, HSET, args.iter().skip(2).step_by(2));
+    let created = modify_or_create(ctx, key, |entry, limits| hash::set_all(entry, limits, args.skip(2)))?;
+    ctx.ks.record_writes(ctx.db, key.bytes, HSET, pairs);
+    ctx.ks.record_field_event(ctx.db, key.bytes, HSET, args.iter().skip(2).step_by(2));
     Ok(created)
 }
 
 fn hsetnx(ctx: &mut Ctx<'_>) -> CmdResult {
     let (key, field, value) = (ctx.key(1), ctx.args.get(2), ctx.args.get(3));
-    if find_for_change(ctx, key, field, |value| value.is_some())? {
+    if get_field_for_write(ctx, key, field, |value| value.is_some())? {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     }
-    change_or_create(ctx, key, |entry, limits| hash::set(entry, limits, field, value, FieldTtl::Clear))?;
-    ctx.ks.changed(ctx.db, key.bytes, HSET);
-    ctx.ks.fields_changed(ctx.db, key.bytes, HSET, [field]);
+    modify_or_create(ctx, key, |entry, limits| hash::set(entry, limits, field, value, FieldTtl::Clear))?;
+    ctx.ks.record_write(ctx.db, key.bytes, HSET);
+    ctx.ks.record_field_event(ctx.db, key.bytes, HSET, [field]);
     ctx.reply.int(1);
     Ok(Outcome::Done)
 }
 
-/// Looks at the value of a field that is about to be changed; one whose time is over is removed.
-pub(super) fn find_for_change<R>(
+/// Passes the current value of a field to the closure before a write. An expired field is passed as `None`
+/// and deleted.
+pub(super) fn get_field_for_write<R>(
     ctx: &mut Ctx<'_>,
-    key: Key<'_>,
+    key: HashedKey<'_>,
     field: &[u8],
-    look: impl FnOnce(Option<Value<'_>>) -> R,
+    inspect: impl FnOnce(Option<ListpackValue<'_>>) -> R,
 ) -> Result<R, CmdError> {
-    let over_ms = ctx.over_ms();
-    let Some(entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Hash)? else { return Ok(look(None)) };
-    let hash = hash::view(&entry, over_ms);
-    let (result, has_due) = (look(hash.get(field)), hash.has_due());
+    let cutoff_ms = ctx.expiry_cutoff_ms();
+    let Some(entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)? else {
+        return Ok(inspect(None));
+    };
+    let hash = hash::view(&entry, cutoff_ms);
+    let (result, has_expired) = (inspect(hash.get(field)), hash.has_expired_fields());
     drop(entry);
-    if has_due {
+    if has_expired {
         ctx.ks.expire_fields(ctx.db, key, [field]);
     }
     Ok(result)
@@ -316,14 +320,15 @@ pub(super) fn find_for_change<R>(
 
 fn hdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    let (tells, mut told) = (ctx.ks.changes.listening & listener::FIELDS != 0, Vec::new());
-    let found = change_existing(ctx, key, |entry, _| {
+    let (track_fields, mut removed_fields) =
+        (ctx.ks.changes.subscriptions & subscriber::FIELDS != 0, Vec::new());
+    let found = modify_existing(ctx, key, |entry, _| {
         let mut removed = 0;
         for field in args.iter().skip(2) {
             let found = hash::remove(entry, field);
             removed += usize::from(found);
-            if found && tells {
-                told.push(field);
+            if found && track_fields {
+                removed_fields.push(field);
             }
             if removed > 0 && hash::view(entry, i64::MIN).is_empty() {
                 break;
@@ -333,10 +338,10 @@ fn hdel(ctx: &mut Ctx<'_>) -> CmdResult {
     })?;
     let (removed, empty) = found.unwrap_or((0, false));
     if removed > 0 {
-        ctx.ks.changed_by(ctx.db, key.bytes, HDEL, removed);
-        ctx.ks.fields_changed(ctx.db, key.bytes, HDEL, told);
+        ctx.ks.record_writes(ctx.db, key.bytes, HDEL, removed);
+        ctx.ks.record_field_event(ctx.db, key.bytes, HDEL, removed_fields);
         if empty {
-            ctx.ks.also(ctx.db, key.bytes, event::DEL);
+            ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
         }
     }
     ctx.reply.len_int(removed);
@@ -345,29 +350,33 @@ fn hdel(ctx: &mut Ctx<'_>) -> CmdResult {
 
 // ---- reading ----
 
-/// Answers about the field of argument 2; one whose time is over is not there, and is removed.
+/// Calls the closure to reply about the field in argument 2. An expired field is passed as `None` and
+/// deleted.
 #[inline]
-fn with_field(ctx: &mut Ctx<'_>, answer: impl FnOnce(Option<Value<'_>>, &mut Reply)) -> CmdResult {
-    let (over_ms, key, field) = (ctx.over_ms(), ctx.key(1), ctx.args.get(2));
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, key), Kind::Hash)? else {
-        answer(None, ctx.reply);
+fn with_field(
+    ctx: &mut Ctx<'_>,
+    write_reply: impl FnOnce(Option<ListpackValue<'_>>, &mut Reply),
+) -> CmdResult {
+    let (cutoff_ms, key, field) = (ctx.expiry_cutoff_ms(), ctx.key(1), ctx.args.get(2));
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)? else {
+        write_reply(None, ctx.reply);
         return Ok(Outcome::Done);
     };
-    let hash = hash::view(&entry, over_ms);
+    let hash = hash::view(&entry, cutoff_ms);
     let value = hash.get(field);
-    let due = value.is_none() && hash.has_due();
-    answer(value, ctx.reply);
+    let maybe_expired = value.is_none() && hash.has_expired_fields();
+    write_reply(value, ctx.reply);
     drop(entry);
-    if due {
+    if maybe_expired {
         ctx.ks.expire_fields(ctx.db, key, [field]);
     }
     Ok(Outcome::Done)
 }
 
 fn hmget(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (args, over_ms, key) = (ctx.args, ctx.over_ms(), ctx.key(1));
-    let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Hash)?;
-    let hash = entry.as_ref().map(|entry| hash::view(entry, over_ms));
+    let (args, cutoff_ms, key) = (ctx.args, ctx.expiry_cutoff_ms(), ctx.key(1));
+    let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)?;
+    let hash = entry.as_ref().map(|entry| hash::view(entry, cutoff_ms));
     ctx.reply.array(args.len() - 2);
     for field in args.iter().skip(2) {
         match hash.and_then(|hash| hash.get(field)) {
@@ -375,9 +384,9 @@ fn hmget(ctx: &mut Ctx<'_>) -> CmdResult {
             None => ctx.reply.null(),
         }
     }
-    let has_due = hash.is_some_and(|hash| hash.has_due());
+    let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
     drop(entry);
-    if has_due {
+    if has_expired {
         ctx.ks.expire_fields(ctx.db, key, args.iter().skip(2));
     }
     Ok(Outcome::Done)
@@ -385,18 +394,18 @@ fn hmget(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn hlen(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
-    let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Hash)?;
+    let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)?;
     ctx.reply.len_int(entry.map_or(0, |entry| hash::view(&entry, i64::MIN).len()));
     Ok(Outcome::Done)
 }
 
 fn hgetall(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (over_ms, key) = (ctx.over_ms(), ctx.key(1));
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, key), Kind::Hash)? else {
+    let (cutoff_ms, key) = (ctx.expiry_cutoff_ms(), ctx.key(1));
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)? else {
         ctx.reply.map(0);
         return Ok(Outcome::Done);
     };
-    let hash = hash::view(&entry, over_ms);
+    let hash = hash::view(&entry, cutoff_ms);
     ctx.reply.map(hash.live_len());
     for item in hash.iter() {
         value::reply(item.field, ctx.reply);
@@ -405,15 +414,15 @@ fn hgetall(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// HKEYS and HVALS.
-fn list(ctx: &mut Ctx<'_>, part: impl Fn(hash::Item<'_>) -> Value<'_>) -> CmdResult {
-    let (over_ms, key) = (ctx.over_ms(), ctx.key(1));
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, key), Kind::Hash)? else {
+/// Implements HKEYS and HVALS.
+fn reply_all(ctx: &mut Ctx<'_>, select: impl Fn(hash::FieldEntry<'_>) -> ListpackValue<'_>) -> CmdResult {
+    let (cutoff_ms, key) = (ctx.expiry_cutoff_ms(), ctx.key(1));
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)? else {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
-    let hash = hash::view(&entry, over_ms);
+    let hash = hash::view(&entry, cutoff_ms);
     ctx.reply.array(hash.live_len());
-    hash.iter().for_each(|item| value::reply(part(item), ctx.reply));
+    hash.iter().for_each(|item| value::reply(select(item), ctx.reply));
     Ok(Outcome::Done)
 }

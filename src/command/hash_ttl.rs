@@ -1,71 +1,73 @@
-//! Deadlines of fields: HEXPIRE and its like, HTTL and its like, HPERSIST, and the commands of Redis 8 that
-//! get or set fields together with their deadlines. Relative times propagate as absolute ones, only for the
-//! fields that were changed; a deadline that has passed removes the field, which propagates as HDEL.
+//! Hash field expiration: HEXPIRE, HTTL and their variants, HPERSIST, HGETEX, HGETDEL and HSETEX.
+//!
+//! Relative times are propagated as absolute times, and only for the fields that changed. An expire time in
+//! the past deletes the field and is propagated as HDEL.
 
 use std::collections::BTreeMap;
 
-use super::args::{Cursor, int, is};
+use super::args::{ArgCursor, int, is_keyword};
 use super::error::{CmdError, CmdResult, invalid_expire, wrong_arity};
-use super::hash::{ADDS, HASH, HDEL, HSET, READS, READS_FAST, UPDATES, change_existing, change_or_create};
+use super::hash::{
+    HASH, HDEL, HSET, READS, READS_FAST, UPDATES, WRITE_DENYOOM_FAST, modify_existing, modify_or_create,
+};
 use super::spec::{Flags, KeySpec, Spec, access, key};
-use super::{Ctx, DataFn, Outcome, Propagate, of_kind};
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key};
+use super::{Ctx, DataFn, Outcome, Propagate, check_type};
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::{Args, OwnedArgs};
 use crate::value::hash::{self, FieldTtl};
-use crate::value::{self, Entry, Kind};
+use crate::value::{self, Entry, ValueType};
 
-const HEXPIRE: Event = Event::new(class::HASH, "hexpire");
-const HPERSIST: Event = Event::new(class::HASH, "hpersist");
+const HEXPIRE: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hexpire");
+const HPERSIST: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hpersist");
 
-/// The latest deadline of a field, in milliseconds since 1970: 46 bits are kept in files.
-const DEADLINE_MAX_MS: i64 = (1 << 46) - 1;
+/// The latest allowed expire time of a field, as Unix time in ms. Files store it in 46 bits.
+const MAX_EXPIRE_TIME_MS: i64 = (1 << 46) - 1;
 
-/// There is no such field.
+/// Per-field reply: the field does not exist.
 const NO_FIELD: i64 = -2;
-/// The field has no deadline.
-const NO_DEADLINE: i64 = -1;
-/// The condition does not hold.
+/// Per-field reply: the field has no TTL.
+const NO_TTL: i64 = -1;
+/// Per-field reply: the NX, XX, GT or LT condition was not met.
 const NOT_MET: i64 = 0;
-/// The deadline was set (or removed).
+/// Per-field reply: the TTL was set or removed.
 const DONE: i64 = 1;
-/// The deadline has passed, and the field was removed.
+/// Per-field reply: the expire time is in the past, so the field was deleted.
 const REMOVED: i64 = 2;
 
-const SETS: Spec = Spec {
+const SET_TTL: Spec = Spec {
     arity: -6,
-    flags: ADDS,
+    flags: WRITE_DENYOOM_FAST,
     keys: UPDATES,
     since: "7.4.0",
-    complexity: "O(N) for N fields named.",
+    complexity: "O(N) for N specified fields.",
     ..HASH
 };
-const TELLS: Spec = Spec {
+const GET_TTL: Spec = Spec {
     arity: -5,
     flags: READS_FAST,
     keys: READS,
     since: "7.4.0",
-    complexity: "O(N) for N fields named.",
+    complexity: "O(N) for N specified fields.",
     usage: "key FIELDS numfields field [field ...]",
     ..HASH
 };
-const GETS: Spec = Spec {
+const GET_AND_MODIFY: Spec = Spec {
     arity: -5,
     flags: Flags::WRITE.with(Flags::FAST),
     since: "8.0.0",
-    complexity: "O(N) for N fields named.",
+    complexity: "O(N) for N specified fields.",
     ..HASH
 };
 const GETEX_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "hexpire",
             summary: "Sets the time to live of fields in seconds.",
             usage: "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
-            ..SETS
+            ..SET_TTL
         },
         |ctx| expire(ctx, SECONDS_FROM_NOW),
     ),
@@ -74,7 +76,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hpexpire",
             summary: "Sets the time to live of fields in milliseconds.",
             usage: "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
-            ..SETS
+            ..SET_TTL
         },
         |ctx| expire(ctx, MILLISECONDS_FROM_NOW),
     ),
@@ -83,7 +85,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hexpireat",
             summary: "Sets the Unix time in seconds at which fields expire.",
             usage: "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
-            ..SETS
+            ..SET_TTL
         },
         |ctx| expire(ctx, UNIX_SECONDS),
     ),
@@ -92,40 +94,40 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "hpexpireat",
             summary: "Sets the Unix time in milliseconds at which fields expire.",
             usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]",
-            ..SETS
+            ..SET_TTL
         },
         |ctx| expire(ctx, UNIX_MILLISECONDS),
     ),
-    (Spec { name: "httl", summary: "Returns the time to live of fields in seconds.", ..TELLS }, |ctx| {
-        tell(ctx, SECONDS_FROM_NOW)
+    (Spec { name: "httl", summary: "Returns the time to live of fields in seconds.", ..GET_TTL }, |ctx| {
+        reply_ttls(ctx, SECONDS_FROM_NOW)
     }),
     (
-        Spec { name: "hpttl", summary: "Returns the time to live of fields in milliseconds.", ..TELLS },
-        |ctx| tell(ctx, MILLISECONDS_FROM_NOW),
+        Spec { name: "hpttl", summary: "Returns the time to live of fields in milliseconds.", ..GET_TTL },
+        |ctx| reply_ttls(ctx, MILLISECONDS_FROM_NOW),
     ),
     (
         Spec {
             name: "hexpiretime",
             summary: "Returns the Unix time in seconds at which fields expire.",
-            ..TELLS
+            ..GET_TTL
         },
-        |ctx| tell(ctx, UNIX_SECONDS),
+        |ctx| reply_ttls(ctx, UNIX_SECONDS),
     ),
     (
         Spec {
             name: "hpexpiretime",
             summary: "Returns the Unix time in milliseconds at which fields expire.",
-            ..TELLS
+            ..GET_TTL
         },
-        |ctx| tell(ctx, UNIX_MILLISECONDS),
+        |ctx| reply_ttls(ctx, UNIX_MILLISECONDS),
     ),
     (
         Spec {
             name: "hpersist",
             flags: Flags::WRITE.with(Flags::FAST),
             keys: UPDATES,
-            summary: "Removes the deadlines of fields.",
-            ..TELLS
+            summary: "Removes the time to live of fields.",
+            ..GET_TTL
         },
         hpersist,
     ),
@@ -133,10 +135,10 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "hgetex",
             keys: GETEX_KEY,
-            summary: "Returns the values of fields and sets or removes their deadlines.",
+            summary: "Returns the values of fields and sets or removes their time to live.",
             usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
                     PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field [field ...]",
-            ..GETS
+            ..GET_AND_MODIFY
         },
         hgetex,
     ),
@@ -144,9 +146,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "hgetdel",
             keys: &[key(1, access::RW | access::ACCESS | access::DELETE)],
-            summary: "Returns the values of fields and removes them, and the hash with its last one.",
+            summary: "Returns the values of fields and deletes them. Deletes the hash if no fields remain.",
             usage: "key FIELDS numfields field [field ...]",
-            ..GETS
+            ..GET_AND_MODIFY
         },
         hgetdel,
     ),
@@ -154,12 +156,12 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "hsetex",
             arity: -6,
-            flags: ADDS,
+            flags: WRITE_DENYOOM_FAST,
             keys: UPDATES,
-            summary: "Sets fields together with their deadlines.",
+            summary: "Sets the values of fields and optionally their time to live.",
             usage: "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
                     PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]",
-            ..GETS
+            ..GET_AND_MODIFY
         },
         hsetex,
     ),
@@ -167,20 +169,20 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
 
 // ---- arguments ----
 
-/// How a time is given: milliseconds of its unit, and whether it counts from now.
+/// The format of a time argument: its unit, and whether it is relative to now.
 #[derive(Clone, Copy)]
-struct Clock {
+struct TimeFormat {
     unit_ms: i64,
     from_now: bool,
 }
 
-const SECONDS_FROM_NOW: Clock = Clock { unit_ms: 1000, from_now: true };
-const MILLISECONDS_FROM_NOW: Clock = Clock { unit_ms: 1, from_now: true };
-const UNIX_SECONDS: Clock = Clock { unit_ms: 1000, from_now: false };
-const UNIX_MILLISECONDS: Clock = Clock { unit_ms: 1, from_now: false };
+const SECONDS_FROM_NOW: TimeFormat = TimeFormat { unit_ms: 1000, from_now: true };
+const MILLISECONDS_FROM_NOW: TimeFormat = TimeFormat { unit_ms: 1, from_now: true };
+const UNIX_SECONDS: TimeFormat = TimeFormat { unit_ms: 1000, from_now: false };
+const UNIX_MILLISECONDS: TimeFormat = TimeFormat { unit_ms: 1, from_now: false };
 
-/// The words of HGETEX and HSETEX.
-const CLOCKS: &[(&str, Clock)] = &[
+/// The expiration options of HGETEX and HSETEX.
+const TIME_OPTIONS: &[(&str, TimeFormat)] = &[
     ("ex", SECONDS_FROM_NOW),
     ("px", MILLISECONDS_FROM_NOW),
     ("exat", UNIX_SECONDS),
@@ -192,29 +194,30 @@ const FIELDS_MISSING: CmdError =
     CmdError::new("ERR Mandatory argument FIELDS is missing or not at the right position");
 const COUNT_MISMATCH: CmdError =
     CmdError::new("ERR The `numfields` parameter must match the number of arguments");
-const COUNT_TO_EXPIRE: CmdError = CmdError::new("ERR Parameter `numFields` should be greater than 0");
-const COUNT_TO_TELL: CmdError = CmdError::new("ERR Number of fields must be a positive integer");
+const BAD_EXPIRE_NUMFIELDS: CmdError = CmdError::new("ERR Parameter `numFields` should be greater than 0");
+const BAD_NUMFIELDS: CmdError = CmdError::new("ERR Number of fields must be a positive integer");
 
-impl Clock {
+impl TimeFormat {
     fn base_ms(self, ctx: &Ctx<'_>) -> i64 {
         if self.from_now { ctx.now_ms() } else { 0 }
     }
 
-    /// The deadline that an argument names.
-    fn deadline_ms(self, ctx: &Ctx<'_>, argument: &[u8]) -> Result<i64, CmdError> {
-        let given = int(argument)?;
-        if given < 0 {
+    /// Parses a time argument and returns the expire time as Unix time in ms.
+    fn parse_expire_time(self, ctx: &Ctx<'_>, argument: &[u8]) -> Result<i64, CmdError> {
+        let time = int(argument)?;
+        if time < 0 {
             return Err(NEGATIVE_TIME);
         }
-        let ms = given.checked_mul(self.unit_ms).filter(|ms| *ms <= DEADLINE_MAX_MS - self.base_ms(ctx));
-        // 0 says of a field that it has no deadline.
+        let ms = time.checked_mul(self.unit_ms).filter(|ms| *ms <= MAX_EXPIRE_TIME_MS - self.base_ms(ctx));
+        // 0 is reserved for fields without a TTL.
         Ok((ms.ok_or_else(|| invalid_expire(ctx.name))? + self.base_ms(ctx)).max(1))
     }
 }
 
-/// `FIELDS numfields field ...` from argument `at` on to the end: the index of the first field.
+/// Validates `FIELDS numfields field ...`, which must run from argument `at` to the end. Returns the index of
+/// the first field.
 fn parse_fields(args: Args<'_>, at: usize, bad_count: CmdError) -> Result<usize, CmdError> {
-    if !args.try_get(at).is_some_and(|word| is(word, "fields")) {
+    if !args.try_get(at).is_some_and(|keyword| is_keyword(keyword, "fields")) {
         return Err(FIELDS_MISSING);
     }
     let count = int(args.try_get(at + 1).unwrap_or(b"")).ok().filter(|count| *count > 0).ok_or(bad_count)?;
@@ -224,28 +227,31 @@ fn parse_fields(args: Args<'_>, at: usize, bad_count: CmdError) -> Result<usize,
     Ok(at + 2)
 }
 
-/// When HEXPIRE may set a deadline.
+/// The NX, XX, GT or LT option of HEXPIRE.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Condition {
     Always,
-    /// There is none.
+    /// The field has no TTL.
     Nx,
-    /// There is one.
+    /// The field has a TTL.
     Xx,
-    /// There is an earlier one.
+    /// The field has a TTL, and the new expire time is later.
     Gt,
-    /// There is a later one, or none.
+    /// The field has no TTL, or the new expire time is earlier.
     Lt,
 }
 
 impl Condition {
-    fn parse(word: &[u8]) -> Condition {
-        let words =
+    fn parse(keyword: &[u8]) -> Condition {
+        let keywords =
             [("nx", Condition::Nx), ("xx", Condition::Xx), ("gt", Condition::Gt), ("lt", Condition::Lt)];
-        words.iter().find(|(name, _)| is(word, name)).map_or(Condition::Always, |(_, condition)| *condition)
+        keywords
+            .iter()
+            .find(|(name, _)| is_keyword(keyword, name))
+            .map_or(Condition::Always, |(_, condition)| *condition)
     }
 
-    fn holds(self, old: Option<i64>, new: i64) -> bool {
+    fn is_met(self, old: Option<i64>, new: i64) -> bool {
         match self {
             Condition::Always => true,
             Condition::Nx => old.is_none(),
@@ -256,29 +262,30 @@ impl Condition {
     }
 }
 
-// ---- setting deadlines ----
+// ---- setting TTLs ----
 
-/// The hash of a key must be one, whatever is wrong with the other arguments.
-fn check_kind(ctx: &mut Ctx<'_>, key: Key<'_>) -> Result<bool, CmdError> {
-    Ok(of_kind(ctx.ks.write(ctx.db, key), Kind::Hash)?.is_some())
+/// Returns whether the key exists. Runs before argument parsing, because WRONGTYPE takes precedence over
+/// argument errors.
+fn check_hash_type(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<bool, CmdError> {
+    Ok(check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)?.is_some())
 }
 
-/// What becomes of fields whose deadline is being set.
-struct Setting {
+/// A new expire time to apply to fields.
+struct ExpireUpdate {
     at: i64,
-    /// The deadline has passed: fields are removed.
-    over: bool,
+    /// True if the time is in the past, so that the fields are deleted instead.
+    is_past: bool,
 }
 
-impl Setting {
-    /// A time that has passed removes fields, unless expiry is somebody else's to decide.
-    fn new(ctx: &Ctx<'_>, at: i64) -> Setting {
-        Setting { at, over: ctx.ks.is_past(at) }
+impl ExpireUpdate {
+    /// A time in the past deletes fields, except during AOF loading and on a replica.
+    fn new(ctx: &Ctx<'_>, at: i64) -> ExpireUpdate {
+        ExpireUpdate { at, is_past: ctx.ks.should_expire_now(at) }
     }
 
-    /// Sets a field's deadline or removes the field.
+    /// Sets the expire time of a field or deletes the field. Returns the per-field reply.
     fn apply(&self, entry: &mut Entry, field: &[u8]) -> i64 {
-        if self.over {
+        if self.is_past {
             hash::remove(entry, field);
             REMOVED
         } else {
@@ -287,23 +294,23 @@ impl Setting {
         }
     }
 
-    /// Reports fields that [`Setting::apply`] was used on and says how that propagates.
+    /// Records the changes made by [`ExpireUpdate::apply`] and sets the commands to propagate.
     fn report(&self, ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], condition: Option<&[u8]>) {
         if fields.is_empty() {
             return;
         }
-        if self.over {
-            ctx.ks.stats.expired_parts += fields.len() as u64;
-            ctx.ks.changed_by(ctx.db, key, HDEL, fields.len());
-            ctx.ks.fields_changed(ctx.db, key, HDEL, fields.iter().copied());
+        if self.is_past {
+            ctx.ks.stats.expired_fields += fields.len() as u64;
+            ctx.ks.record_writes(ctx.db, key, HDEL, fields.len());
+            ctx.ks.record_field_event(ctx.db, key, HDEL, fields.iter().copied());
         } else {
-            ctx.ks.changed_by(ctx.db, key, HEXPIRE, fields.len());
-            ctx.ks.fields_changed(ctx.db, key, HEXPIRE, fields.iter().copied());
+            ctx.ks.record_writes(ctx.db, key, HEXPIRE, fields.len());
+            ctx.ks.record_field_event(ctx.db, key, HEXPIRE, fields.iter().copied());
         }
-        if !ctx.propagating() {
+        if !ctx.is_propagating() {
             return;
         }
-        if self.over {
+        if self.is_past {
             let removals = fields.iter().map(|field| OwnedArgs::from_slices(&[b"HDEL", key, field]));
             ctx.propagate = Propagate::As(removals.collect());
         } else {
@@ -317,49 +324,49 @@ impl Setting {
     }
 }
 
-fn expire(ctx: &mut Ctx<'_>, clock: Clock) -> CmdResult {
+fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    check_kind(ctx, key)?;
-    let at = clock.deadline_ms(ctx, args.get(2))?;
+    check_hash_type(ctx, key)?;
+    let at = format.parse_expire_time(ctx, args.get(2))?;
     let condition = Condition::parse(args.get(3));
-    let given = (condition != Condition::Always).then(|| args.get(3));
-    let first = parse_fields(args, if given.is_some() { 4 } else { 3 }, COUNT_TO_EXPIRE)?;
-    let (setting, over_ms) = (Setting::new(ctx, at), ctx.over_ms());
-    let mut answers = Vec::with_capacity(args.len() - first);
+    let condition_arg = (condition != Condition::Always).then(|| args.get(3));
+    let first = parse_fields(args, if condition_arg.is_some() { 4 } else { 3 }, BAD_EXPIRE_NUMFIELDS)?;
+    let (update, cutoff_ms) = (ExpireUpdate::new(ctx, at), ctx.expiry_cutoff_ms());
+    let mut results = Vec::with_capacity(args.len() - first);
     let mut changed: Vec<&[u8]> = Vec::new();
-    let found = change_existing(ctx, key, |entry, _| {
+    let found = modify_existing(ctx, key, |entry, _| {
         for field in args.iter().skip(first) {
-            answers.push(match hash::view(entry, over_ms).item(field) {
+            results.push(match hash::view(entry, cutoff_ms).item(field) {
                 None => NO_FIELD,
-                Some(item) if !condition.holds(item.expiry, at) => NOT_MET,
+                Some(item) if !condition.is_met(item.expiry, at) => NOT_MET,
                 Some(_) => {
                     changed.push(field);
-                    setting.apply(entry, field)
+                    update.apply(entry, field)
                 }
             });
         }
     })?;
-    answers.resize(args.len() - first, NO_FIELD);
-    ctx.reply.array(answers.len());
-    answers.iter().for_each(|answer| ctx.reply.int(*answer));
-    setting.report(ctx, key.bytes, &changed, given);
+    results.resize(args.len() - first, NO_FIELD);
+    ctx.reply.array(results.len());
+    results.iter().for_each(|result| ctx.reply.int(*result));
+    update.report(ctx, key.bytes, &changed, condition_arg);
     if found.is_some_and(|((), empty)| empty) {
-        ctx.ks.also(ctx.db, key.bytes, event::DEL);
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     Ok(Outcome::Done)
 }
 
 fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (args, key, over_ms) = (ctx.args, ctx.key(1), ctx.over_ms());
-    check_kind(ctx, key)?;
-    let first = parse_fields(args, 2, COUNT_TO_TELL)?;
-    let mut answers = Vec::with_capacity(args.len() - first);
+    let (args, key, cutoff_ms) = (ctx.args, ctx.key(1), ctx.expiry_cutoff_ms());
+    check_hash_type(ctx, key)?;
+    let first = parse_fields(args, 2, BAD_NUMFIELDS)?;
+    let mut results = Vec::with_capacity(args.len() - first);
     let mut changed: Vec<&[u8]> = Vec::new();
-    change_existing(ctx, key, |entry, _| {
+    modify_existing(ctx, key, |entry, _| {
         for field in args.iter().skip(first) {
-            answers.push(match hash::view(entry, over_ms).item(field).map(|item| item.expiry) {
+            results.push(match hash::view(entry, cutoff_ms).item(field).map(|item| item.expiry) {
                 None => NO_FIELD,
-                Some(None) => NO_DEADLINE,
+                Some(None) => NO_TTL,
                 Some(Some(_)) => {
                     hash::set_expiry(entry, field, None);
                     changed.push(field);
@@ -368,63 +375,63 @@ fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
             });
         }
     })?;
-    answers.resize(args.len() - first, NO_FIELD);
-    ctx.reply.array(answers.len());
-    answers.iter().for_each(|answer| ctx.reply.int(*answer));
+    results.resize(args.len() - first, NO_FIELD);
+    ctx.reply.array(results.len());
+    results.iter().for_each(|result| ctx.reply.int(*result));
     if !changed.is_empty() {
-        if changed.len() < args.len() - first && ctx.propagating() {
-            // Others may still have fields that are over here.
+        if changed.len() < args.len() - first && ctx.is_propagating() {
+            // Propagate only the changed fields: a field that has expired here may still exist on a replica.
             let mut count = itoa::Buffer::new();
             let head: [&[u8]; 4] =
                 [b"HPERSIST", key.bytes, b"FIELDS", count.format(changed.len()).as_bytes()];
-            let words: Vec<&[u8]> = head.into_iter().chain(changed.iter().copied()).collect();
-            ctx.propagate = Propagate::As(vec![OwnedArgs::from_slices(&words)]);
+            let argv: Vec<&[u8]> = head.into_iter().chain(changed.iter().copied()).collect();
+            ctx.propagate = Propagate::As(vec![OwnedArgs::from_slices(&argv)]);
         }
-        ctx.ks.changed_by(ctx.db, key.bytes, HPERSIST, changed.len());
-        ctx.ks.fields_changed(ctx.db, key.bytes, HPERSIST, changed);
+        ctx.ks.record_writes(ctx.db, key.bytes, HPERSIST, changed.len());
+        ctx.ks.record_field_event(ctx.db, key.bytes, HPERSIST, changed);
     }
     Ok(Outcome::Done)
 }
 
-// ---- telling deadlines ----
+// ---- reading TTLs ----
 
-/// HTTL and HEXPIRETIME in both units; seconds are rounded up.
-fn tell(ctx: &mut Ctx<'_>, clock: Clock) -> CmdResult {
-    let (args, key, over_ms) = (ctx.args, ctx.key(1), ctx.over_ms());
-    let base_ms = clock.base_ms(ctx);
-    let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Hash)?;
-    let first = parse_fields(args, 2, COUNT_TO_TELL)?;
+/// Implements HTTL, HPTTL, HEXPIRETIME and HPEXPIRETIME. Seconds are rounded up.
+fn reply_ttls(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
+    let (args, key, cutoff_ms) = (ctx.args, ctx.key(1), ctx.expiry_cutoff_ms());
+    let base_ms = format.base_ms(ctx);
+    let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)?;
+    let first = parse_fields(args, 2, BAD_NUMFIELDS)?;
     ctx.reply.array(args.len() - first);
     for field in args.iter().skip(first) {
-        let item = entry.as_ref().and_then(|entry| hash::view(entry, over_ms).item(field));
+        let item = entry.as_ref().and_then(|entry| hash::view(entry, cutoff_ms).item(field));
         ctx.reply.int(match item.map(|item| item.expiry) {
             None => NO_FIELD,
-            Some(None) => NO_DEADLINE,
-            Some(Some(at)) => (at - base_ms + clock.unit_ms - 1) / clock.unit_ms,
+            Some(None) => NO_TTL,
+            Some(Some(at)) => (at - base_ms + format.unit_ms - 1) / format.unit_ms,
         });
     }
     Ok(Outcome::Done)
 }
 
-// ---- getting with an effect ----
+// ---- HGETDEL and HGETEX ----
 
-/// Answers the values of fields from argument `first` on and lets `change` do its work on each that is
-/// there. Fields whose time was over are removed. Gives the fields that `change` says it changed, and whether
-/// the hash is gone.
-fn get_and<'a>(
+/// Replies with the values of the fields from argument `first` on and calls `change` for each field that
+/// exists. Deletes expired fields. Returns the fields for which `change` returned true, and whether the hash
+/// became empty and was deleted.
+fn get_and_modify<'a>(
     ctx: &mut Ctx<'a>,
-    key: Key<'_>,
+    key: HashedKey<'_>,
     first: usize,
     mut change: impl FnMut(&mut Entry, &[u8]) -> bool,
 ) -> Result<(Vec<&'a [u8]>, bool), CmdError> {
-    let (args, over_ms) = (ctx.args, ctx.over_ms());
+    let (args, cutoff_ms) = (ctx.args, ctx.expiry_cutoff_ms());
     ctx.reply.array(args.len() - first);
     let mut reply = std::mem::take(ctx.reply);
-    let (mut changed, mut has_due) = (Vec::new(), false);
-    let found = change_existing(ctx, key, |entry, _| {
-        has_due = hash::view(entry, over_ms).has_due();
+    let (mut changed, mut has_expired) = (Vec::new(), false);
+    let found = modify_existing(ctx, key, |entry, _| {
+        has_expired = hash::view(entry, cutoff_ms).has_expired_fields();
         for field in args.iter().skip(first) {
-            match hash::view(entry, over_ms).get(field) {
+            match hash::view(entry, cutoff_ms).get(field) {
                 None => {
                     reply.null();
                     continue;
@@ -441,7 +448,7 @@ fn get_and<'a>(
         (first..args.len()).for_each(|_| ctx.reply.null());
         return Ok((changed, false));
     };
-    if has_due && !empty {
+    if has_expired && !empty {
         ctx.ks.expire_fields(ctx.db, key, args.iter().skip(first));
     }
     Ok((changed, empty))
@@ -449,16 +456,16 @@ fn get_and<'a>(
 
 fn hgetdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
-    check_kind(ctx, key)?;
-    let first = parse_fields(ctx.args, 2, COUNT_TO_TELL)?;
-    let (removed, empty) = get_and(ctx, key, first, hash::remove)?;
+    check_hash_type(ctx, key)?;
+    let first = parse_fields(ctx.args, 2, BAD_NUMFIELDS)?;
+    let (removed, empty) = get_and_modify(ctx, key, first, hash::remove)?;
     if removed.is_empty() {
         return Ok(Outcome::Done);
     }
-    ctx.ks.changed_by(ctx.db, key.bytes, HDEL, removed.len());
-    ctx.ks.fields_changed(ctx.db, key.bytes, HDEL, removed.iter().copied());
+    ctx.ks.record_writes(ctx.db, key.bytes, HDEL, removed.len());
+    ctx.ks.record_field_event(ctx.db, key.bytes, HDEL, removed.iter().copied());
     if empty {
-        ctx.ks.also(ctx.db, key.bytes, event::DEL);
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     let mut argv: Vec<&[u8]> = vec![b"HDEL", key.bytes];
     argv.extend(removed);
@@ -468,18 +475,18 @@ fn hgetdel(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    check_kind(ctx, key)?;
-    let clock = CLOCKS.iter().find(|(word, _)| is(args.get(2), word));
-    let persist = is(args.get(2), "persist");
-    let setting = match clock {
-        Some((_, clock)) => Some(Setting::new(ctx, clock.deadline_ms(ctx, args.get(3))?)),
+    check_hash_type(ctx, key)?;
+    let format = TIME_OPTIONS.iter().find(|(keyword, _)| is_keyword(args.get(2), keyword));
+    let persist = is_keyword(args.get(2), "persist");
+    let update = match format {
+        Some((_, format)) => Some(ExpireUpdate::new(ctx, format.parse_expire_time(ctx, args.get(3))?)),
         None => None,
     };
-    let at = 2 + 2 * usize::from(setting.is_some()) + usize::from(persist);
-    let first = parse_fields(args, at, COUNT_TO_TELL)?;
-    let (changed, empty) = get_and(ctx, key, first, |entry, field| match &setting {
-        Some(setting) => {
-            setting.apply(entry, field);
+    let at = 2 + 2 * usize::from(update.is_some()) + usize::from(persist);
+    let first = parse_fields(args, at, BAD_NUMFIELDS)?;
+    let (changed, empty) = get_and_modify(ctx, key, first, |entry, field| match &update {
+        Some(update) => {
+            update.apply(entry, field);
             true
         }
         None => {
@@ -487,38 +494,38 @@ fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
             persist && volatile && hash::set_expiry(entry, field, None)
         }
     })?;
-    if let Some(setting) = &setting {
-        setting.report(ctx, key.bytes, &changed, None);
+    if let Some(update) = &update {
+        update.report(ctx, key.bytes, &changed, None);
     } else if !changed.is_empty() {
-        ctx.ks.changed_by(ctx.db, key.bytes, HPERSIST, changed.len());
-        ctx.ks.fields_changed(ctx.db, key.bytes, HPERSIST, changed.iter().copied());
+        ctx.ks.record_writes(ctx.db, key.bytes, HPERSIST, changed.len());
+        ctx.ks.record_field_event(ctx.db, key.bytes, HPERSIST, changed.iter().copied());
         let count = changed.len().to_string();
         let mut argv: Vec<&[u8]> = vec![b"HPERSIST", key.bytes, b"FIELDS", count.as_bytes()];
         argv.extend(changed);
         ctx.propagate_as(&argv);
     }
     if empty {
-        ctx.ks.also(ctx.db, key.bytes, event::DEL);
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     Ok(Outcome::Done)
 }
 
 // ---- HSETEX ----
 
-/// When HSETEX sets its fields.
+/// The FNX or FXX option of HSETEX.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Exist {
-    /// FNX: when none of them is there.
+enum FieldCondition {
+    /// FNX: none of the fields may exist.
     None,
-    /// FXX: when all of them are.
+    /// FXX: all of the fields must exist.
     All,
 }
 
-/// The arguments of HSETEX.
-struct SetEx {
-    condition: Option<Exist>,
-    keep: bool,
-    deadline: Option<i64>,
+/// The parsed arguments of HSETEX.
+struct SetExArgs {
+    condition: Option<FieldCondition>,
+    keep_ttl: bool,
+    expire_at: Option<i64>,
     /// Index of the first field.
     first: usize,
 }
@@ -529,52 +536,52 @@ const ONE_TIME: CmdError =
 const NO_TIME: CmdError = CmdError::new("ERR missing expire time");
 const BAD_COUNT: CmdError = CmdError::new("ERR invalid number of fields");
 
-impl SetEx {
-    fn parse(ctx: &Ctx<'_>) -> Result<SetEx, CmdError> {
-        let mut set = SetEx { condition: None, keep: false, deadline: None, first: 0 };
-        let mut cursor = Cursor::new(ctx.args, 2);
-        while let Some(word) = cursor.peek() {
-            if cursor.word("fields") {
-                set.first = SetEx::parse_pairs(ctx, &mut cursor)?;
+impl SetExArgs {
+    fn parse(ctx: &Ctx<'_>) -> Result<SetExArgs, CmdError> {
+        let mut set = SetExArgs { condition: None, keep_ttl: false, expire_at: None, first: 0 };
+        let mut cursor = ArgCursor::new(ctx.args, 2);
+        while let Some(keyword) = cursor.peek() {
+            if cursor.take_keyword("fields") {
+                set.first = SetExArgs::parse_pairs(ctx, &mut cursor)?;
                 return Ok(set);
             }
-            let exist = [("fnx", Exist::None), ("fxx", Exist::All)];
-            if let Some((_, condition)) = exist.into_iter().find(|(name, _)| is(word, name)) {
+            let exist = [("fnx", FieldCondition::None), ("fxx", FieldCondition::All)];
+            if let Some((_, condition)) = exist.into_iter().find(|(name, _)| is_keyword(keyword, name)) {
                 if set.condition.replace(condition).is_some() {
                     return Err(ONE_CONDITION);
                 }
                 cursor.take()?;
                 continue;
             }
-            let clock = CLOCKS.iter().find(|(name, _)| is(word, name));
-            if clock.is_none() && !is(word, "keepttl") {
+            let format = TIME_OPTIONS.iter().find(|(name, _)| is_keyword(keyword, name));
+            if format.is_none() && !is_keyword(keyword, "keepttl") {
                 let mut text = b"ERR unknown argument: ".to_vec();
-                text.extend_from_slice(word);
+                text.extend_from_slice(keyword);
                 return Err(CmdError::text(text));
             }
-            if set.keep || set.deadline.is_some() {
+            if set.keep_ttl || set.expire_at.is_some() {
                 return Err(ONE_TIME);
             }
             cursor.take()?;
-            match clock {
-                Some((_, clock)) => {
+            match format {
+                Some((_, format)) => {
                     let time = cursor.take().map_err(|_| NO_TIME)?;
-                    set.deadline = Some(clock.deadline_ms(ctx, time)?);
+                    set.expire_at = Some(format.parse_expire_time(ctx, time)?);
                 }
-                None => set.keep = true,
+                None => set.keep_ttl = true,
             }
         }
         Err(wrong_arity(ctx.name))
     }
 
-    /// The count and the pairs behind FIELDS: the index of the first field.
-    fn parse_pairs(ctx: &Ctx<'_>, cursor: &mut Cursor<'_>) -> Result<usize, CmdError> {
-        if cursor.left() < 3 {
+    /// Validates the count and the field-value pairs after FIELDS. Returns the index of the first field.
+    fn parse_pairs(ctx: &Ctx<'_>, cursor: &mut ArgCursor<'_>) -> Result<usize, CmdError> {
+        if cursor.remaining() < 3 {
             return Err(wrong_arity(ctx.name));
         }
         let count = int(cursor.take()?).ok().and_then(|count| i32::try_from(count).ok());
         let count = count.filter(|count| *count > 0).ok_or(BAD_COUNT)?;
-        if cursor.left() != 2 * count as usize {
+        if cursor.remaining() != 2 * count as usize {
             return Err(wrong_arity(ctx.name));
         }
         Ok(cursor.index())
@@ -582,86 +589,93 @@ impl SetEx {
 }
 
 fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (args, key, over_ms) = (ctx.args, ctx.key(1), ctx.over_ms());
-    let set = SetEx::parse(ctx)?;
+    let (args, key, cutoff_ms) = (ctx.args, ctx.key(1), ctx.expiry_cutoff_ms());
+    let set = SetExArgs::parse(ctx)?;
     let fields: Vec<&[u8]> = args.iter().skip(set.first).step_by(2).collect();
-    let entry = of_kind(ctx.ks.write(ctx.db, key), Kind::Hash)?;
-    let hash = entry.as_ref().map(|entry| hash::view(entry, over_ms));
-    let is_there = |field: &&[u8]| hash.is_some_and(|hash| hash.item(field).is_some());
-    let holds = match set.condition {
+    let entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)?;
+    let hash = entry.as_ref().map(|entry| hash::view(entry, cutoff_ms));
+    let exists = |field: &&[u8]| hash.is_some_and(|hash| hash.item(field).is_some());
+    let condition_met = match set.condition {
         None => true,
-        Some(Exist::None) => !fields.iter().any(is_there),
-        Some(Exist::All) => fields.iter().all(is_there),
+        Some(FieldCondition::None) => !fields.iter().any(exists),
+        Some(FieldCondition::All) => fields.iter().all(exists),
     };
-    let has_due = hash.is_some_and(|hash| hash.has_due());
+    let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
     drop(entry);
-    if has_due {
+    if has_expired {
         ctx.ks.expire_fields(ctx.db, key, fields.iter().copied());
     }
-    ctx.reply.int(i64::from(holds));
-    if !holds {
+    ctx.reply.int(i64::from(condition_met));
+    if !condition_met {
         return Ok(Outcome::Done);
     }
-    let setting = set.deadline.map(|at| Setting::new(ctx, at));
-    let ttl = match &setting {
-        _ if set.keep => FieldTtl::Keep,
-        Some(Setting { at, over: false }) => FieldTtl::At(*at),
+    let update = set.expire_at.map(|at| ExpireUpdate::new(ctx, at));
+    let ttl = match &update {
+        _ if set.keep_ttl => FieldTtl::Keep,
+        Some(ExpireUpdate { at, is_past: false }) => FieldTtl::At(*at),
         _ => FieldTtl::Clear,
     };
-    let empty = change_or_create(ctx, key, |entry, limits| {
+    let empty = modify_or_create(ctx, key, |entry, limits| {
         hash::prepare(entry, limits, fields.len(), args.iter().skip(set.first));
         for (i, field) in fields.iter().enumerate() {
             hash::set(entry, limits, field, args.get(set.first + 2 * i + 1), ttl);
-            if let Some(setting @ Setting { over: true, .. }) = &setting {
-                setting.apply(entry, field);
+            if let Some(update @ ExpireUpdate { is_past: true, .. }) = &update {
+                update.apply(entry, field);
             }
         }
         hash::view(entry, i64::MIN).is_empty()
     })?;
-    ctx.ks.changed_by(ctx.db, key.bytes, HSET, fields.len());
-    ctx.ks.fields_changed(ctx.db, key.bytes, HSET, fields.iter().copied());
-    report_set(ctx, key, &set, &setting, &fields);
+    ctx.ks.record_writes(ctx.db, key.bytes, HSET, fields.len());
+    ctx.ks.record_field_event(ctx.db, key.bytes, HSET, fields.iter().copied());
+    report_set(ctx, key, &set, &update, &fields);
     if empty {
-        ctx.ks.remove(ctx.db, key, Free::Server);
-        ctx.ks.also(ctx.db, key.bytes, event::DEL);
+        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     Ok(Outcome::Done)
 }
 
-/// The further event of HSETEX, and how it propagates: as what older servers have, with absolute times.
-fn report_set(ctx: &mut Ctx<'_>, key: Key<'_>, set: &SetEx, setting: &Option<Setting>, fields: &[&[u8]]) {
-    if let Some(setting) = setting {
-        let event = if setting.over { HDEL } else { HEXPIRE };
-        ctx.ks.also(ctx.db, key.bytes, event);
-        ctx.ks.fields_changed(ctx.db, key.bytes, event, fields.iter().copied());
-        if setting.over {
-            ctx.ks.stats.expired_parts += fields.len() as u64;
+/// Emits the expiration event of HSETEX and propagates the command as HSET and HPEXPIREAT (or HDEL), which
+/// older servers support.
+fn report_set(
+    ctx: &mut Ctx<'_>,
+    key: HashedKey<'_>,
+    set: &SetExArgs,
+    update: &Option<ExpireUpdate>,
+    fields: &[&[u8]],
+) {
+    if let Some(update) = update {
+        let event = if update.is_past { HDEL } else { HEXPIRE };
+        ctx.ks.record_event(ctx.db, key.bytes, event);
+        ctx.ks.record_field_event(ctx.db, key.bytes, event, fields.iter().copied());
+        if update.is_past {
+            ctx.ks.stats.expired_fields += fields.len() as u64;
             let removals = fields.iter().map(|field| OwnedArgs::from_slices(&[b"HDEL", key.bytes, field]));
             ctx.propagate = Propagate::As(removals.collect());
             return;
         }
     }
-    if !ctx.propagating() {
+    if !ctx.is_propagating() {
         return;
     }
     let mut argv: Vec<&[u8]> = vec![b"HSET", key.bytes];
     argv.extend(ctx.args.iter().skip(set.first));
     let mut commands = vec![OwnedArgs::from_slices(&argv)];
-    // HSET takes the deadlines from the fields.
-    let mut deadlines: BTreeMap<i64, Vec<&[u8]>> = BTreeMap::new();
-    if let Some(setting) = setting {
-        deadlines.insert(setting.at, fields.to_vec());
-    } else if set.keep
+    // HSET clears the TTLs of its fields, so set them again.
+    let mut fields_by_expire_time: BTreeMap<i64, Vec<&[u8]>> = BTreeMap::new();
+    if let Some(update) = update {
+        fields_by_expire_time.insert(update.at, fields.to_vec());
+    } else if set.keep_ttl
         && let Some(entry) = ctx.ks.peek(ctx.db, key)
     {
         let hash = hash::view(&entry, i64::MIN);
         for field in fields {
             if let Some(at) = hash.item(field).and_then(|item| item.expiry) {
-                deadlines.entry(at).or_default().push(field);
+                fields_by_expire_time.entry(at).or_default().push(field);
             }
         }
     }
-    for (at, fields) in deadlines {
+    for (at, fields) in fields_by_expire_time {
         let (at, count) = (at.to_string(), fields.len().to_string());
         let mut argv: Vec<&[u8]> = vec![b"HPEXPIREAT", key.bytes, at.as_bytes(), b"FIELDS", count.as_bytes()];
         argv.extend(fields);

@@ -1,26 +1,25 @@
-//! HyperLogLogs: PFADD, PFCOUNT, PFMERGE, and PFDEBUG and PFSELFTEST, which look inside. The layout is in
+//! HyperLogLog commands: PFADD, PFCOUNT, PFMERGE, PFDEBUG and PFSELFTEST. The encodings are implemented in
 //! `value::hyperloglog`.
 
-use super::args::is;
+use super::args::is_keyword;
 use super::error::{CmdError, CmdResult};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key, range};
-use super::string::ADDS;
-use super::{Ctx, DataFn, Outcome, of_kind};
-use crate::keyspace::change::{Event, class};
+use super::string::WRITE_DENYOOM;
+use super::{Ctx, DataFn, Outcome, check_type};
+use crate::keyspace::change::{KeyspaceEvent, class};
 use crate::util::rng::Rng;
-use crate::value::hyperloglog::{self as hll, Corrupt, Encoding, REGISTERS, Registers, Run};
+use crate::value::hyperloglog::{self as hll, CorruptHll, HllEncoding, REGISTERS, Registers, SparseRun};
 use crate::value::string::{self, Digits};
-use crate::value::{Entry, Kind};
+use crate::value::{Entry, ValueType};
 
 const HLL: Spec = Spec { group: "hyperloglog", acl: Acl::HYPERLOGLOG, since: "2.8.9", ..SPEC };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "pfadd",
             arity: -2,
-            flags: ADDS.with(Flags::FAST),
+            flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: &[key(1, access::RW | access::INSERT)],
             summary: "Adds elements to a HyperLogLog; creates the key if needed.",
             complexity: "O(1) for each element.",
@@ -39,7 +38,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
                         replicas",
                 ..range(1, -1, 1, access::RW | access::ACCESS)
             }],
-            summary: "Estimates how many different elements were added to HyperLogLogs.",
+            summary: "Estimates the number of distinct elements in one or more HyperLogLogs.",
             complexity: "O(1) for one key, O(N) with a much higher constant for N keys.",
             usage: "key [key ...]",
             ..HLL
@@ -50,7 +49,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "pfmerge",
             arity: -2,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[
                 key(1, access::RW | access::ACCESS | access::INSERT),
                 range(2, -1, 1, access::RO | access::ACCESS),
@@ -66,9 +65,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "pfdebug",
             arity: 3,
-            flags: ADDS.with(Flags::ADMIN),
+            flags: WRITE_DENYOOM.with(Flags::ADMIN),
             keys: &[key(2, access::RW | access::ACCESS)],
-            summary: "Shows the inside of a HyperLogLog.",
+            summary: "Inspects the internal representation of a HyperLogLog.",
             complexity: "N/A",
             usage: "subcommand key",
             ..HLL
@@ -80,7 +79,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "pfselftest",
             arity: 1,
             flags: Flags::ADMIN,
-            summary: "Tests registers and estimates of HyperLogLogs.",
+            summary: "Runs a self-test of the HyperLogLog implementation.",
             complexity: "N/A",
             ..HLL
         },
@@ -88,41 +87,40 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-const PFADD_EVENT: Event = Event::new(class::STRING, "pfadd");
+const PFADD_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "pfadd");
 
 const NOT_HLL: CmdError = CmdError::new("WRONGTYPE Key is not a valid HyperLogLog string value.");
 const CORRUPT: CmdError = CmdError::new("INVALIDOBJ Corrupted HLL object detected");
 const NO_KEY: CmdError = CmdError::new("ERR The specified key does not exist");
 const NOT_SPARSE: CmdError = CmdError::new("ERR HLL encoding is not sparse");
 
-impl From<Corrupt> for CmdError {
-    fn from(_: Corrupt) -> CmdError {
+impl From<CorruptHll> for CmdError {
+    fn from(_: CorruptHll) -> CmdError {
         CORRUPT
     }
 }
 
-/// The encoding of a string that has to be a HyperLogLog.
-fn encoding(entry: &Entry) -> Result<Encoding, CmdError> {
+/// Returns the encoding of a HyperLogLog, or an error if the string is not a valid one.
+fn encoding(entry: &Entry) -> Result<HllEncoding, CmdError> {
     hll::encoding(string::bytes(entry, &mut Digits::default())).ok_or(NOT_HLL)
 }
 
-/// A copy of the bytes, to be changed.
 fn copy_of(entry: &Entry) -> Vec<u8> {
     string::bytes(entry, &mut Digits::default()).to_vec()
 }
 
 fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let (db, key, args) = (ctx.db, ctx.key(1), ctx.args);
-    let elements = || (2..args.len()).map(|i| hll::place(args.get(i)));
+    let elements = || (2..args.len()).map(|i| hll::index_and_rank(args.get(i)));
     let max = ctx.config.hll_sparse_max_bytes;
     let add = |bytes: &mut Vec<u8>| {
         elements().try_fold(0, |changed, (index, value)| {
-            Ok::<u64, Corrupt>(changed + u64::from(hll::raise(bytes, max, index, value)?))
+            Ok::<u64, CorruptHll>(changed + u64::from(hll::raise(bytes, max, index, value)?))
         })
     };
-    let changed = if let Some(mut entry) = of_kind(ctx.ks.write(db, key), Kind::String)? {
+    let changed = if let Some(mut entry) = check_type(ctx.ks.write(db, key), ValueType::String)? {
         match encoding(&entry)? {
-            Encoding::Dense => string::change(&mut entry, hll::DENSE_BYTES, |bytes| {
+            HllEncoding::Dense => string::change(&mut entry, hll::DENSE_BYTES, |bytes| {
                 let raised = elements().filter(|(index, value)| hll::raise_dense(bytes, *index, *value));
                 let changed = raised.count() as u64;
                 if changed > 0 {
@@ -130,13 +128,13 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
                 }
                 changed
             }),
-            // Changed apart from the entry: damage may be found on the way.
-            Encoding::Sparse => {
+            // Modify a copy, so that the value stays unchanged if it turns out to be corrupt.
+            HllEncoding::Sparse => {
                 let mut bytes = copy_of(&entry);
                 let changed = add(&mut bytes)?;
                 if changed > 0 {
                     hll::invalidate(&mut bytes);
-                    string::replace_changed(&mut entry, &bytes);
+                    string::replace_raw(&mut entry, &bytes);
                 }
                 changed
             }
@@ -145,24 +143,24 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
         let mut bytes = hll::empty();
         let changed = add(&mut bytes)?;
         hll::invalidate(&mut bytes);
-        let mut entry = ctx.ks.insert(db, key, Kind::String, string::text_payload(b""), None);
-        string::replace_changed(&mut entry, &bytes);
+        let mut entry = ctx.ks.insert(db, key, ValueType::String, string::text_payload(b""), None);
+        string::replace_raw(&mut entry, &bytes);
         changed + 1
     };
     if changed > 0 {
-        ctx.ks.changed(db, key.bytes, PFADD_EVENT);
+        ctx.ks.record_write(db, key.bytes, PFADD_EVENT);
         ctx.ks.changes.dirty += changed - 1;
     }
     ctx.reply.int(i64::from(changed > 0));
     Ok(Outcome::Done)
 }
 
-/// Merges the keys from argument `first` on. Says whether one of them is dense.
+/// Merges the keys from argument `first` on into the registers. Returns true if any of them is dense.
 fn merge_keys(ctx: &mut Ctx<'_>, first: usize, into: &mut Registers) -> Result<bool, CmdError> {
     let mut any_dense = false;
     for i in first..ctx.args.len() {
-        let Some(entry) = of_kind(ctx.ks.read(ctx.db, ctx.key(i)), Kind::String)? else { continue };
-        any_dense |= encoding(&entry)? == Encoding::Dense;
+        let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(i)), ValueType::String)? else { continue };
+        any_dense |= encoding(&entry)? == HllEncoding::Dense;
         hll::merge(string::bytes(&entry, &mut Digits::default()), into)?;
     }
     Ok(any_dense)
@@ -176,7 +174,7 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     let (db, key) = (ctx.db, ctx.key(1));
-    let Some(mut entry) = of_kind(ctx.ks.read(db, key), Kind::String)? else {
+    let Some(mut entry) = check_type(ctx.ks.read(db, key), ValueType::String)? else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     };
@@ -188,8 +186,8 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
             let count = hll::estimate(string::bytes(&entry, &mut Digits::default()))?;
             string::change(&mut entry, 0, |bytes| hll::set_cached(bytes, count));
             drop(entry);
-            // The value is another now, for those who watch it and for those who keep a copy.
-            ctx.ks.modified(db, key.bytes);
+            // Caching the estimate modifies the string, so WATCH and client-side caches must be invalidated.
+            ctx.ks.record_silent_write(db, key.bytes);
             ctx.ks.changes.dirty += 1;
             count
         }
@@ -213,46 +211,46 @@ fn pfmerge(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     hll::invalidate(&mut bytes);
     if let Some(mut entry) = ctx.ks.write(db, key) {
-        string::replace_changed(&mut entry, &bytes);
+        string::replace_raw(&mut entry, &bytes);
     } else {
-        let mut entry = ctx.ks.insert(db, key, Kind::String, string::text_payload(b""), None);
-        string::replace_changed(&mut entry, &bytes);
+        let mut entry = ctx.ks.insert(db, key, ValueType::String, string::text_payload(b""), None);
+        string::replace_raw(&mut entry, &bytes);
     }
-    ctx.ks.changed(db, key.bytes, PFADD_EVENT);
+    ctx.ks.record_write(db, key.bytes, PFADD_EVENT);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
 
-// ---- looking inside ----
+// ---- PFDEBUG and PFSELFTEST ----
 
 fn pfdebug(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (db, key, word) = (ctx.db, ctx.key(2), ctx.args.get(1));
-    let Some(entry) = of_kind(ctx.ks.write(db, key), Kind::String)? else { return Err(NO_KEY) };
+    let (db, key, subcommand) = (ctx.db, ctx.key(2), ctx.args.get(1));
+    let Some(entry) = check_type(ctx.ks.write(db, key), ValueType::String)? else { return Err(NO_KEY) };
     let (encoding, bytes) = (encoding(&entry)?, copy_of(&entry));
     drop(entry);
-    match word {
-        word if is(word, "getreg") => {
+    match subcommand {
+        subcommand if is_keyword(subcommand, "getreg") => {
             let (bytes, _) = to_dense(ctx, encoding, bytes)?;
             ctx.reply.array(REGISTERS);
             (0..REGISTERS).for_each(|i| ctx.reply.int(i64::from(hll::dense_register(&bytes, i))));
         }
-        word if is(word, "decode") => {
-            if encoding == Encoding::Dense {
+        subcommand if is_keyword(subcommand, "decode") => {
+            if encoding == HllEncoding::Dense {
                 return Err(NOT_SPARSE);
             }
-            let runs: Vec<String> = hll::runs(&bytes).map(show_run).collect();
+            let runs: Vec<String> = hll::runs(&bytes).map(format_run).collect();
             ctx.reply.bulk_str(&runs.join(" "));
         }
-        word if is(word, "encoding") => {
-            ctx.reply.simple(if encoding == Encoding::Dense { "dense" } else { "sparse" });
+        subcommand if is_keyword(subcommand, "encoding") => {
+            ctx.reply.simple(if encoding == HllEncoding::Dense { "dense" } else { "sparse" });
         }
-        word if is(word, "todense") => {
+        subcommand if is_keyword(subcommand, "todense") => {
             let (_, converted) = to_dense(ctx, encoding, bytes)?;
             ctx.reply.int(converted);
         }
         _ => {
             let mut text = b"ERR Unknown PFDEBUG subcommand '".to_vec();
-            text.extend_from_slice(word);
+            text.extend_from_slice(subcommand);
             text.push(b'\'');
             return Err(CmdError::text(text));
         }
@@ -260,31 +258,36 @@ fn pfdebug(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn show_run((run, is_long): (Run, bool)) -> String {
+fn format_run((run, is_long): (SparseRun, bool)) -> String {
     match run {
-        Run::Zeros(len) => format!("{}:{len}", if is_long { 'Z' } else { 'z' }),
-        Run::Of(value, len) => format!("v:{value},{len}"),
+        SparseRun::Zeros(len) => format!("{}:{len}", if is_long { 'Z' } else { 'z' }),
+        SparseRun::Repeated(value, len) => format!("v:{value},{len}"),
     }
 }
 
-/// Makes the value of argument 2 dense. Gives its bytes and how many values were changed.
-fn to_dense(ctx: &mut Ctx<'_>, encoding: Encoding, mut bytes: Vec<u8>) -> Result<(Vec<u8>, i64), CmdError> {
-    if encoding == Encoding::Dense {
+/// Converts the value at argument 2 to the dense encoding. Returns its bytes, and 1 if it was converted or 0
+/// if it was already dense.
+fn to_dense(
+    ctx: &mut Ctx<'_>,
+    encoding: HllEncoding,
+    mut bytes: Vec<u8>,
+) -> Result<(Vec<u8>, i64), CmdError> {
+    if encoding == HllEncoding::Dense {
         return Ok((bytes, 0));
     }
     hll::make_dense(&mut bytes)?;
     let (db, key) = (ctx.db, ctx.key(2));
     let mut entry = ctx.ks.write(db, key).expect("the key was just read");
-    string::replace_changed(&mut entry, &bytes);
+    string::replace_raw(&mut entry, &bytes);
     drop(entry);
-    ctx.ks.modified(db, key.bytes);
+    ctx.ks.record_silent_write(db, key.bytes);
     ctx.ks.changes.dirty += 1;
     Ok((bytes, 1))
 }
 
-/// Times that all registers are written and read.
+/// Number of times the self-test writes and reads all registers.
 const REGISTER_ROUNDS: usize = 50;
-/// Elements that are added; a power of ten.
+/// Number of elements that the self-test adds. Must be a power of ten.
 const ELEMENTS: u64 = 1_000_000;
 
 fn pfselftest(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -294,11 +297,11 @@ fn pfselftest(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn test_failed(what: &str) -> CmdError {
-    CmdError::text(format!("ERR TESTFAILED {what}"))
+fn test_failed(reason: &str) -> CmdError {
+    CmdError::text(format!("ERR TESTFAILED {reason}"))
 }
 
-/// Registers hold what is written to them and leave their neighbours alone.
+/// Checks that each register keeps its value and does not overwrite adjacent registers.
 fn test_registers(rng: &mut Rng) -> Result<(), CmdError> {
     let mut bytes = vec![0; hll::DENSE_BYTES];
     for _ in 0..REGISTER_ROUNDS {
@@ -316,22 +319,22 @@ fn test_registers(rng: &mut Rng) -> Result<(), CmdError> {
     Ok(())
 }
 
-/// Estimates are within six times the standard error, and do not depend on the encoding.
+/// Checks that estimates are within six standard errors and equal for both encodings.
 fn test_estimates(rng: &mut Rng, sparse_max: usize) -> Result<(), CmdError> {
-    /// Of an estimate: 1.04 / sqrt(registers).
+    /// The standard error of an estimate: 1.04 / sqrt(number of registers).
     const STANDARD_ERROR: f64 = 1.04 / 128.0;
     let (mut dense, mut grown) = (hll::empty(), hll::empty());
     hll::make_dense(&mut dense)?;
     let seed = rng.next_u64();
     let mut checkpoint = 1;
     for n in 1..=ELEMENTS {
-        let (index, value) = hll::place(&(n ^ seed).to_le_bytes());
+        let (index, value) = hll::index_and_rank(&(n ^ seed).to_le_bytes());
         hll::raise_dense(&mut dense, index, value);
         hll::raise(&mut grown, sparse_max, index, value)?;
         if n != checkpoint {
             continue;
         }
-        if (n as usize) < sparse_max / 2 && hll::encoding(&grown) != Some(Encoding::Sparse) {
+        if (n as usize) < sparse_max / 2 && hll::encoding(&grown) != Some(HllEncoding::Sparse) {
             return Err(test_failed("sparse encoding not used"));
         }
         let estimate = hll::estimate(&dense)?;
@@ -339,7 +342,7 @@ fn test_estimates(rng: &mut Rng, sparse_max: usize) -> Result<(), CmdError> {
             return Err(test_failed("dense/sparse disagree"));
         }
         let off = estimate.abs_diff(n);
-        // Few elements may share a register now and then.
+        // With few elements, a single register collision would exceed the bound.
         let allowed = if n == 10 { 1 } else { (STANDARD_ERROR * 6.0 * n as f64).ceil() as u64 };
         if off > allowed {
             return Err(test_failed(&format!("Too big error. card:{n} abserr:{off}")));

@@ -1,58 +1,59 @@
-//! Finds the keys of an argv by the key specs of its row. Used by COMMAND GETKEYS, ACL, tracking and
-//! cluster routing; knows none of them.
+//! Finds the keys in a command's arguments from its key specs. Used by COMMAND GETKEYS, ACL checks, client
+//! tracking and cluster routing.
 
-use super::spec::{Begin, Find, KeySpec, Spec};
+use super::spec::{BeginSearch, FindKeys, KeySpec, Spec};
 use crate::resp::Args;
 use crate::util::num;
 
-/// A key among the arguments: its index and the [`super::spec::access`] flags of its spec.
-pub type FoundKey = (usize, u32);
+/// The index of a key argument and its [`super::spec::access`] flags.
+pub type KeyRef = (usize, u32);
 
-/// Appends the keys of `args` to `out`. False when the arguments do not fit the specs (a count of keys
-/// that is no number or points past the end).
-pub fn find_keys(spec: &Spec, args: &Args<'_>, out: &mut Vec<FoundKey>) -> bool {
+/// Appends the keys in `args` to `out`. Returns false if the arguments do not match the specs, for example if
+/// `numkeys` is not a number or exceeds the number of arguments.
+pub fn find_keys(spec: &Spec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
     if let Some(get_keys) = spec.get_keys {
         return get_keys(args, out);
     }
     spec.keys.iter().all(|key_spec| find_by_spec(key_spec, args, out))
 }
 
-/// Where the key of a command stands that has one and no more.
-pub fn only_key(spec: &Spec) -> Option<usize> {
+/// Returns the index of the key argument if the command always has exactly one key.
+pub fn single_key_index(spec: &Spec) -> Option<usize> {
     match (spec.keys, spec.get_keys) {
-        ([KeySpec { begin: Begin::Index(index), find: Find::Range { last: 0, .. }, .. }], None) => {
+        ([KeySpec { begin: BeginSearch::Index(index), find: FindKeys::Range { last: 0, .. }, .. }], None) => {
             usize::try_from(*index).ok()
         }
         _ => None,
     }
 }
 
-/// Index of the first key when it is at a fixed place, else 0 (for prefetching).
+/// Returns the index of the first key if it is fixed, or 0 otherwise. Used for prefetching.
 pub fn fixed_first_key(spec: &Spec) -> usize {
     match spec.keys.first() {
-        Some(KeySpec { begin: Begin::Index(i), find: Find::Range { .. }, .. }) => *i as usize,
+        Some(KeySpec { begin: BeginSearch::Index(i), find: FindKeys::Range { .. }, .. }) => *i as usize,
         _ => 0,
     }
 }
 
-/// The key specs as far as one range says it: what COMMAND INFO had before there were key specs.
+/// The first key, last key and step that COMMAND INFO reported before Redis 7.0 introduced key specs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LegacyRange {
-    /// First key; 0 if there is none.
+    /// Index of the first key, or 0 if there is none.
     pub first: i32,
-    /// Last key; negative: counted from the end.
+    /// Index of the last key. A negative index counts from the end.
     pub last: i32,
-    /// Distance of keys.
+    /// Distance between consecutive keys.
     pub step: i32,
-    /// Whether the range does not say everything (flag `movablekeys`).
+    /// True if the range does not cover all keys (the `movablekeys` flag).
     pub movable: bool,
 }
 
-/// The range over all key specs, made the way Redis makes it: specs that follow each other are joined.
+/// Computes the legacy range by merging adjacent key specs, like `populateCommandLegacyRangeSpec` in Redis.
 pub fn legacy_range(spec: &Spec) -> LegacyRange {
     let incomplete = |key_spec: &KeySpec| key_spec.access & super::spec::access::INCOMPLETE != 0;
     if let [only] = spec.keys
-        && let KeySpec { begin: Begin::Index(first), find: Find::Range { last, step, .. }, .. } = *only
+        && let KeySpec { begin: BeginSearch::Index(first), find: FindKeys::Range { last, step, .. }, .. } =
+            *only
     {
         let last = if last >= 0 { first + last } else { last };
         return LegacyRange { first, last, step, movable: incomplete(only) };
@@ -61,7 +62,7 @@ pub fn legacy_range(spec: &Spec) -> LegacyRange {
     for key_spec in spec.keys {
         range.movable |= incomplete(key_spec);
         match (key_spec.begin, key_spec.find) {
-            (Begin::Index(index), Find::Range { last, step: 1, .. })
+            (BeginSearch::Index(index), FindKeys::Range { last, step: 1, .. })
                 if range.last == 0 || range.last == index - 1 =>
             {
                 range.first = if range.first == 0 { index } else { range.first.min(index) };
@@ -74,22 +75,22 @@ pub fn legacy_range(spec: &Spec) -> LegacyRange {
     range
 }
 
-fn find_by_spec(spec: &KeySpec, args: &Args<'_>, out: &mut Vec<FoundKey>) -> bool {
+fn find_by_spec(spec: &KeySpec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
     let argc = args.len() as i64;
     let start = match spec.begin {
-        Begin::Index(i) => i64::from(i),
-        Begin::Keyword(word, from @ 0..) if matches!(spec.find, Find::Range { last: 0, .. }) => {
-            find_after_each(word, from as usize, args, spec.access, out);
+        BeginSearch::Index(i) => i64::from(i),
+        BeginSearch::Keyword(keyword, from @ 0..) if matches!(spec.find, FindKeys::Range { last: 0, .. }) => {
+            find_after_each(keyword, from as usize, args, spec.access, out);
             return true;
         }
-        Begin::Keyword(word, from) => match find_keyword(word, from, args) {
+        BeginSearch::Keyword(keyword, from) => match find_keyword(keyword, from, args) {
             Some(start) => start,
             None => return true,
         },
-        Begin::Unknown => return true,
+        BeginSearch::Unknown => return true,
     };
     let (first, last, step) = match spec.find {
-        Find::Range { last, step, limit } => {
+        FindKeys::Range { last, step, limit } => {
             let last = match (last, limit) {
                 (0.., _) => start + i64::from(last),
                 (-1, 2..) => start + (argc - start) / i64::from(limit) - 1,
@@ -97,7 +98,7 @@ fn find_by_spec(spec: &KeySpec, args: &Args<'_>, out: &mut Vec<FoundKey>) -> boo
             };
             (start, last, i64::from(step))
         }
-        Find::KeyNum { at, first, step } => {
+        FindKeys::KeyNum { at, first, step } => {
             let Some(count) = args.try_get((start + i64::from(at)) as usize).and_then(num::parse_i64) else {
                 return false;
             };
@@ -107,9 +108,9 @@ fn find_by_spec(spec: &KeySpec, args: &Args<'_>, out: &mut Vec<FoundKey>) -> boo
             let first = start + i64::from(first);
             (first, first + (count - 1) * i64::from(step), i64::from(step))
         }
-        Find::Unknown => return true,
+        FindKeys::Unknown => return true,
     };
-    if last >= argc || (first > last && !matches!(spec.find, Find::KeyNum { .. })) {
+    if last >= argc || (first > last && !matches!(spec.find, FindKeys::KeyNum { .. })) {
         return spec.access & super::spec::access::INCOMPLETE != 0;
     }
     let mut i = first;
@@ -120,11 +121,12 @@ fn find_by_spec(spec: &KeySpec, args: &Args<'_>, out: &mut Vec<FoundKey>) -> boo
     true
 }
 
-/// The argument after each `word`: options may be repeated, and the command takes one of them.
-fn find_after_each(word: &str, from: usize, args: &Args<'_>, access: u32, out: &mut Vec<FoundKey>) {
+/// Appends the argument after every occurrence of the keyword. An option may be repeated, and the command
+/// could use any occurrence.
+fn find_after_each(keyword: &str, from: usize, args: &Args<'_>, access: u32, out: &mut Vec<KeyRef>) {
     let mut i = from;
     while i + 1 < args.len() {
-        let hit = super::args::is(args.get(i), word);
+        let hit = super::args::is_keyword(args.get(i), keyword);
         if hit {
             out.push((i + 1, access));
         }
@@ -132,10 +134,10 @@ fn find_after_each(word: &str, from: usize, args: &Args<'_>, access: u32, out: &
     }
 }
 
-/// The argument after `word`; a negative `from` searches backwards from the end.
-fn find_keyword(word: &str, from: i32, args: &Args<'_>) -> Option<i64> {
+/// Returns the index of the argument after the keyword. A negative `from` searches backward from the end.
+fn find_keyword(keyword: &str, from: i32, args: &Args<'_>) -> Option<i64> {
     let argc = args.len() as i64;
-    let hit = |i: &i64| super::args::is(args.get(*i as usize), word);
+    let hit = |i: &i64| super::args::is_keyword(args.get(*i as usize), keyword);
     if from >= 0 {
         (i64::from(from)..argc - 1).find(hit).map(|i| i + 1)
     } else {

@@ -1,17 +1,16 @@
-//! LCS: the longest common subsequence of two strings, by the classic table of lengths. The path that is
-//! taken back through the table, and so which of several subsequences is answered, is that of Redis.
+//! LCS: the longest common subsequence of two strings, computed by dynamic programming. Backtracking breaks
+//! ties as Redis does, so both return the same subsequence.
 
-use super::args::Cursor;
+use super::args::ArgCursor;
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Flags, Spec, access, range};
 use super::string::STRING;
 use super::{Ctx, DataFn, Outcome};
 use crate::resp::{Args, Reply};
 use crate::value::string::{self, Digits};
-use crate::value::{Kind, kind};
+use crate::value::{ValueType, entry_type};
 use std::ops::Range;
 
-/// The row.
 pub const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "lcs",
@@ -36,16 +35,16 @@ const TOO_MUCH_MEMORY: CmdError =
 const NO_MEMORY: CmdError =
     CmdError::new("ERR Insufficient memory, failed allocating transient memory for LCS");
 
-/// What is answered.
+/// The reply format, selected by the LEN and IDX options.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+enum ReplyFormat {
     Text,
     Length,
     Matches,
 }
 
-struct Options {
-    wanted: Wanted,
+struct LcsOptions {
+    format: ReplyFormat,
     min_match_len: i64,
     with_match_len: bool,
 }
@@ -58,54 +57,55 @@ fn lcs(ctx: &mut Ctx<'_>) -> CmdResult {
     if table_bytes > ctx.config.proto_max_bulk_len as u64 {
         return Err(TOO_MUCH_MEMORY);
     }
-    if options.wanted == Wanted::Length {
+    if options.format == ReplyFormat::Length {
         ctx.reply.int(i64::from(length(&a, &b)));
         return Ok(Outcome::Done);
     }
     let table = Table::new(&a, &b)?;
-    let path = table.walk_back(&a, &b);
-    match options.wanted {
-        Wanted::Matches => reply_matches(ctx.reply, &path, &options),
-        Wanted::Text | Wanted::Length => ctx.reply.bulk(&path.text),
+    let path = table.backtrack(&a, &b);
+    match options.format {
+        ReplyFormat::Matches => reply_matches(ctx.reply, &path, &options),
+        ReplyFormat::Text | ReplyFormat::Length => ctx.reply.bulk(&path.text),
     }
     Ok(Outcome::Done)
 }
 
-/// A copy of a string, empty for a missing key; none for another type.
+/// Returns a copy of the string at argument `i`, or `None` if the key has another type. A missing key counts
+/// as an empty string.
 fn operand(ctx: &mut Ctx<'_>, i: usize) -> Option<Vec<u8>> {
     match ctx.ks.read(ctx.db, ctx.key(i)) {
-        Some(entry) if kind(&entry) != Kind::String => None,
+        Some(entry) if entry_type(&entry) != ValueType::String => None,
         Some(entry) => Some(string::bytes(&entry, &mut Digits::default()).to_vec()),
         None => Some(Vec::new()),
     }
 }
 
-fn parse(args: Args<'_>) -> Result<Options, CmdError> {
+fn parse(args: Args<'_>) -> Result<LcsOptions, CmdError> {
     let (mut len, mut idx, mut with_match_len, mut min_match_len) = (false, false, false, 0);
-    let mut cursor = Cursor::new(args, 3);
+    let mut cursor = ArgCursor::new(args, 3);
     while !cursor.is_done() {
-        if cursor.word("idx") {
+        if cursor.take_keyword("idx") {
             idx = true;
-        } else if cursor.word("len") {
+        } else if cursor.take_keyword("len") {
             len = true;
-        } else if cursor.word("withmatchlen") {
+        } else if cursor.take_keyword("withmatchlen") {
             with_match_len = true;
-        } else if cursor.word("minmatchlen") {
+        } else if cursor.take_keyword("minmatchlen") {
             min_match_len = cursor.int()?;
         } else {
             return Err(error::SYNTAX);
         }
     }
-    let wanted = match (len, idx) {
+    let format = match (len, idx) {
         (true, true) => return Err(LEN_AND_IDX),
-        (true, false) => Wanted::Length,
-        (false, true) => Wanted::Matches,
-        (false, false) => Wanted::Text,
+        (true, false) => ReplyFormat::Length,
+        (false, true) => ReplyFormat::Matches,
+        (false, false) => ReplyFormat::Text,
     };
-    Ok(Options { wanted, min_match_len, with_match_len })
+    Ok(LcsOptions { format, min_match_len, with_match_len })
 }
 
-/// Bytes of the table for strings of these lengths.
+/// Returns the size in bytes of the table for strings of lengths `a` and `b`.
 fn table_bytes(a: usize, b: usize) -> Result<u64, CmdError> {
     if a.max(b) >= u32::MAX as usize - 1 {
         return Err(TOO_LONG);
@@ -114,7 +114,7 @@ fn table_bytes(a: usize, b: usize) -> Result<u64, CmdError> {
     cells.checked_mul(size_of::<u32>() as u64).ok_or(NO_MEMORY)
 }
 
-/// The next row of the table from the one above: `row[j]` is the length for `a[..i]` and `b[..j]`.
+/// Computes row `i` of the table from the previous row. `row[j]` is the LCS length of `a[..i]` and `b[..j]`.
 fn fill_row(above: &[u32], row: &mut [u32], a: u8, b: &[u8]) {
     row[0] = 0;
     let mut left = 0;
@@ -124,7 +124,7 @@ fn fill_row(above: &[u32], row: &mut [u32], a: u8, b: &[u8]) {
     }
 }
 
-/// The length alone, which needs two rows of the table only.
+/// Computes only the length, which needs just two rows of the table.
 fn length(a: &[u8], b: &[u8]) -> u32 {
     let (mut above, mut row) = (vec![0; b.len() + 1], vec![0; b.len() + 1]);
     for byte in a {
@@ -140,13 +140,13 @@ struct Table {
     width: usize,
 }
 
-/// Equally long ranges of both strings with the same bytes.
+/// A pair of ranges, one in each string, that contain the same bytes.
 struct Match {
     a: Range<usize>,
     b: Range<usize>,
 }
 
-/// The subsequence, and the ranges it consists of, last first.
+/// The subsequence and the matches that form it, last match first.
 struct Path {
     text: Vec<u8>,
     matches: Vec<Match>,
@@ -170,7 +170,7 @@ impl Table {
         self.cells[i * self.width + j]
     }
 
-    fn walk_back(&self, a: &[u8], b: &[u8]) -> Path {
+    fn backtrack(&self, a: &[u8], b: &[u8]) -> Path {
         let (mut i, mut j) = (a.len(), b.len());
         let mut path = Path { text: Vec::new(), matches: Vec::new() };
         while i > 0 && j > 0 {
@@ -190,7 +190,8 @@ impl Table {
 }
 
 impl Path {
-    /// Adds one equal byte in front of the last range if it touches it, else as a range of its own.
+    /// Adds one matching byte. Extends the most recent match if the byte is adjacent to it, and starts a new
+    /// match otherwise.
     fn prepend(&mut self, i: usize, j: usize) {
         match self.matches.last_mut() {
             Some(last) if last.a.start == i + 1 && last.b.start == j + 1 => {
@@ -201,13 +202,13 @@ impl Path {
     }
 }
 
-fn reply_matches(reply: &mut Reply, path: &Path, options: &Options) {
-    let shown: Vec<&Match> =
+fn reply_matches(reply: &mut Reply, path: &Path, options: &LcsOptions) {
+    let matches: Vec<&Match> =
         path.matches.iter().filter(|found| found.a.len() as i64 >= options.min_match_len).collect();
     reply.map(2);
     reply.bulk_str("matches");
-    reply.array(shown.len());
-    for found in shown {
+    reply.array(matches.len());
+    for found in matches {
         reply.array(if options.with_match_len { 3 } else { 2 });
         for range in [&found.a, &found.b] {
             reply.array(2);

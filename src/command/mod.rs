@@ -1,5 +1,7 @@
-//! Command rows and the data commands. A data command is `fn(&mut Ctx) -> CmdResult` beside its const
-//! [`spec::Spec`] row; it sees the keyspace, its arguments and its reply, and knows no client.
+//! The command framework and the data commands.
+//!
+//! A data command is a `fn(&mut Ctx) -> CmdResult` declared next to its [`Spec`]. Through [`Ctx`], the
+//! handler can reach the keyspace, its arguments, its reply and the configuration, but no client.
 
 pub mod args;
 pub mod bitfield;
@@ -52,55 +54,54 @@ pub mod zset_move;
 pub mod zset_pop;
 pub mod zset_range;
 
-pub use ctx::{Ctx, Hashed, Propagate};
+pub use ctx::{Ctx, KeyHashHint, Propagate};
 pub use error::{CmdError, CmdResult};
 pub use spec::Spec;
 
 use crate::resp::OwnedArgs;
-use crate::value::{Entry, Kind, kind};
+use crate::value::{Entry, ValueType, entry_type};
 
-/// A command on data.
+/// The handler of a data command.
 pub type DataFn = fn(&mut Ctx<'_>) -> CmdResult;
 
-/// What a command that did not fail came to.
+/// The result of a command that did not fail.
 pub enum Outcome {
-    /// It ran; its reply is written.
+    /// The command finished and wrote its reply.
     Done,
-    /// It has to wait; nothing is written. It is run again when a key is ready.
+    /// The client must block. No reply was written, and the command runs again when one of its keys is ready.
     Block(Box<BlockOn>),
-    /// It is a script, or a transaction with one, that has run for long: it goes on later, while other
-    /// clients are told that the server is busy.
-    Park,
-    /// It ran, and is to be answered with OK when this is dropped: by another thread while the client
-    /// waits, or at once where nobody may wait.
-    Free(Box<Garbage>),
+    /// A script, possibly inside a transaction, exceeded `busy-reply-threshold`. The script resumes later,
+    /// and other clients get `-BUSY` until it finishes.
+    Suspend,
+    /// The command finished, and the server replies `+OK` once the value is freed. A background thread frees
+    /// it while the client blocks. Inside MULTI and scripts, the main thread frees it.
+    FreeThenReply(Box<Garbage>),
 }
 
-/// Something whose dropping takes long.
+/// A value that is expensive to drop, such as a flushed database.
 pub struct Garbage {
-    /// It.
     pub value: Box<dyn std::any::Any + Send>,
-    /// Its number of parts.
-    pub weight: usize,
+    /// Number of elements in the value, as an estimate of the cost of freeing it.
+    pub free_effort: usize,
 }
 
-/// What a blocked command waits for.
+/// The keys and the timeout on which a command blocks.
 #[derive(Clone)]
 pub struct BlockOn {
-    /// Keys, in the order in which they were named.
+    /// The keys, in argument order.
     pub keys: Vec<Vec<u8>>,
-    /// Kind of value that wakes it (see `value::Kind`), or any kind of write to the key.
-    pub kind: Option<Kind>,
-    /// Milliseconds to wait at most; 0 means for ever.
+    /// The value type that wakes the client. With `None`, any write to a key wakes it.
+    pub kind: Option<ValueType>,
+    /// Timeout in milliseconds. 0 blocks indefinitely.
     pub timeout_ms: i64,
-    /// The arguments to run it with again, where its own would mean something else by then (XREAD's `$`).
+    /// Replacement arguments for the retry, if the original ones would change their meaning (`$` in XREAD).
     pub args: Option<Box<OwnedArgs>>,
-    /// Milliseconds after which it is run again even if nothing happens to the keys.
-    pub look_again_ms: Option<i64>,
+    /// Delay in milliseconds after which the command runs again even if no key has changed.
+    pub retry_after_ms: Option<i64>,
 }
 
-/// The rows of all data commands, family by family.
-pub const FAMILIES: &[&[(Spec, DataFn)]] = &[
+/// The specs and handlers of all data commands, by command group.
+pub const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     generic::COMMANDS,
     expire::COMMANDS,
     scan::COMMANDS,
@@ -141,24 +142,27 @@ pub const FAMILIES: &[&[(Spec, DataFn)]] = &[
     json::COMMANDS,
 ];
 
-/// An entry that was looked up, if it is of this type; WRONGTYPE if it is of another.
+/// Checks the type of an entry that was looked up. A missing entry passes the check.
+///
+/// # Errors
+/// Returns WRONGTYPE if the entry has another type.
 #[inline]
-pub fn of_kind<E: std::ops::Deref<Target = Entry>>(
+pub fn check_type<E: std::ops::Deref<Target = Entry>>(
     entry: Option<E>,
-    wanted: Kind,
+    expected: ValueType,
 ) -> Result<Option<E>, CmdError> {
     match entry {
-        Some(entry) if kind(&entry) != wanted => Err(error::WRONG_TYPE),
+        Some(entry) if entry_type(&entry) != expected => Err(error::WRONG_TYPE),
         entry => Ok(entry),
     }
 }
 
-/// Stands in the row of a container (OBJECT): only its subcommands run.
+/// Placeholder handler for a container command such as OBJECT. Only subcommands are executed.
 pub fn container(_: &mut Ctx<'_>) -> CmdResult {
-    unreachable!("containers are refused before they run")
+    unreachable!("container commands are rejected before execution")
 }
 
-/// Writes the lines of a HELP subcommand the way Redis' containers do.
+/// Writes the reply to a HELP subcommand, like `addReplyHelp` in Redis.
 pub fn help(reply: &mut crate::resp::Reply, container: &str, lines: &[&str]) {
     reply.array(lines.len() + 3);
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));

@@ -1,14 +1,15 @@
-//! OBJECT: how a value is kept, and how long ago and how often it was used. Looking leaves no trace.
+//! OBJECT: the encoding, reference count, idle time and access frequency of a key. These lookups do not count
+//! as accesses.
 
 use super::error::{CmdError, CmdResult};
 use super::spec::{Acl, Flags, SPEC, Spec, access, key};
 use super::{Ctx, DataFn, Outcome};
 use crate::collections::entry::Payload;
 use crate::config::MaxmemoryPolicy;
-use crate::keyspace::access::Policy;
+use crate::keyspace::access::AccessPolicy;
 use crate::value::{Entry, encoding};
 
-const LOOK: Spec = Spec {
+const INSPECT: Spec = Spec {
     arity: 3,
     flags: Flags::READONLY,
     acl: Acl::KEYSPACE,
@@ -19,7 +20,6 @@ const LOOK: Spec = Spec {
     ..SPEC
 };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -27,30 +27,30 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -2,
             flags: Flags::CONTAINER,
             since: "2.2.3",
-            summary: "Looks at how values are kept.",
+            summary: "A container for commands that inspect the internals of a value.",
             complexity: "Depends on subcommand.",
             ..SPEC
         },
         super::container,
     ),
     (
-        Spec { name: "object|encoding", summary: "Returns the name of a value's encoding.", ..LOOK },
+        Spec { name: "object|encoding", summary: "Returns the name of a value's encoding.", ..INSPECT },
         object_encoding,
     ),
     (
-        Spec { name: "object|refcount", summary: "Returns the number of references to a value.", ..LOOK },
+        Spec { name: "object|refcount", summary: "Returns the number of references to a value.", ..INSPECT },
         object_refcount,
     ),
     (
-        Spec { name: "object|idletime", summary: "Returns the seconds since a key was last used.", ..LOOK },
+        Spec { name: "object|idletime", summary: "Returns the idle time of a key in seconds.", ..INSPECT },
         object_idletime,
     ),
     (
         Spec {
             name: "object|freq",
             since: "4.0.0",
-            summary: "Returns the logarithmic counter of a key's uses.",
-            ..LOOK
+            summary: "Returns the logarithmic access frequency counter of a key.",
+            ..INSPECT
         },
         object_freq,
     ),
@@ -61,28 +61,26 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::LOADING.with(Flags::STALE),
             acl: Acl::KEYSPACE,
             since: "6.2.0",
-            summary: "Describes the subcommands.",
+            summary: "Returns help text for the subcommands.",
             ..SPEC
         },
         object_help,
     ),
 ];
 
-/// IDLETIME while entries count uses.
 const NO_IDLE_TIME: CmdError = CmdError::new(
     "ERR An LFU maxmemory policy is selected, idle time not tracked. Please note that when switching between \
      policies at runtime LRU and LFU data will take some time to adjust.",
 );
-/// FREQ while entries hold the time of their last use.
 const NO_FREQUENCY: CmdError = CmdError::new(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
      switching between policies at runtime LRU and LFU data will take some time to adjust.",
 );
 
-/// Answers with what `look` finds out, or null.
-fn look<T>(ctx: &mut Ctx<'_>, look: impl FnOnce(&Entry) -> T) -> Option<T> {
+/// Applies the closure to the entry at argument 2. For a missing key, replies with null and returns `None`.
+fn inspect<T>(ctx: &mut Ctx<'_>, inspect: impl FnOnce(&Entry) -> T) -> Option<T> {
     let key = ctx.key(2);
-    let found = ctx.ks.inspect(ctx.db, key).map(|entry| look(&entry));
+    let found = ctx.ks.inspect(ctx.db, key).map(|entry| inspect(&entry));
     if found.is_none() {
         ctx.reply.null();
     }
@@ -90,33 +88,34 @@ fn look<T>(ctx: &mut Ctx<'_>, look: impl FnOnce(&Entry) -> T) -> Option<T> {
 }
 
 fn object_encoding(ctx: &mut Ctx<'_>) -> CmdResult {
-    if let Some(name) = look(ctx, encoding) {
+    if let Some(name) = inspect(ctx, encoding) {
         ctx.reply.bulk_str(name);
     }
     Ok(Outcome::Done)
 }
 
-/// The reference count of a value that is shared by all keys that have it.
-const SHARED: i64 = i32::MAX as i64;
-/// Integers below this are shared, in Redis' terms: there as here they cost no memory of their own.
+/// The reference count that Redis reports for shared objects.
+const SHARED_REFCOUNT: i64 = i32::MAX as i64;
+/// Redis shares integers below this value (`OBJ_SHARED_INTEGERS`). In AiKv they need no allocation either.
 const SHARED_INTEGERS: i64 = 10_000;
 
 fn object_refcount(ctx: &mut Ctx<'_>) -> CmdResult {
     use MaxmemoryPolicy::{AllkeysLfu, AllkeysLru, VolatileLfu, VolatileLru};
     let is_small =
         |entry: &Entry| matches!(entry.payload(), Payload::Int(n) if (0..SHARED_INTEGERS).contains(&n));
-    // What is shared has no age of its own, so nothing is where ages decide what is evicted.
-    let ages = matches!(ctx.config.maxmemory_policy, AllkeysLfu | AllkeysLru | VolatileLfu | VolatileLru);
-    let shared = ctx.config.maxmemory == 0 || !ages;
-    if let Some(count) = look(ctx, |entry| if shared && is_small(entry) { SHARED } else { 1 }) {
+    // A shared object has no access time of its own, so Redis shares nothing when it evicts by LRU or LFU.
+    let is_lru_or_lfu =
+        matches!(ctx.config.maxmemory_policy, AllkeysLfu | AllkeysLru | VolatileLfu | VolatileLru);
+    let shared = ctx.config.maxmemory == 0 || !is_lru_or_lfu;
+    if let Some(count) = inspect(ctx, |entry| if shared && is_small(entry) { SHARED_REFCOUNT } else { 1 }) {
         ctx.reply.int(count);
     }
     Ok(Outcome::Done)
 }
 
 fn object_idletime(ctx: &mut Ctx<'_>) -> CmdResult {
-    if let Some(clock) = look(ctx, Entry::clock) {
-        if matches!(ctx.ks.access.policy, Policy::Lfu { .. }) {
+    if let Some(clock) = inspect(ctx, Entry::clock) {
+        if matches!(ctx.ks.access.policy, AccessPolicy::Lfu { .. }) {
             return Err(NO_IDLE_TIME);
         }
         ctx.reply.int(i64::from(ctx.ks.access.idle_seconds(clock)));
@@ -125,8 +124,8 @@ fn object_idletime(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn object_freq(ctx: &mut Ctx<'_>) -> CmdResult {
-    if let Some(clock) = look(ctx, Entry::clock) {
-        if !matches!(ctx.ks.access.policy, Policy::Lfu { .. }) {
+    if let Some(clock) = inspect(ctx, Entry::clock) {
+        if !matches!(ctx.ks.access.policy, AccessPolicy::Lfu { .. }) {
             return Err(NO_FREQUENCY);
         }
         ctx.reply.int(i64::from(ctx.ks.access.frequency(clock)));
@@ -140,13 +139,13 @@ fn object_help(ctx: &mut Ctx<'_>) -> CmdResult {
         "OBJECT",
         &[
             "ENCODING <key>",
-            "    Name the form in which the value of <key> is kept in memory.",
+            "    Return the internal encoding of the value at <key>.",
             "FREQ <key>",
-            "    Tell the use counter of <key>, which grows with the logarithm of its uses.",
+            "    Return the access frequency counter of <key>. The counter is logarithmic.",
             "IDLETIME <key>",
-            "    Tell how many seconds ago <key> was used last.",
+            "    Return the number of seconds since <key> was last accessed.",
             "REFCOUNT <key>",
-            "    Tell how many references there are to the value of <key>.",
+            "    Return the reference count of the value at <key>.",
         ],
     );
     Ok(Outcome::Done)

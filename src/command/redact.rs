@@ -1,42 +1,43 @@
-//! The arguments of a command as they may be shown to others (slow log, MONITOR): without secrets.
+//! Removes secrets from command arguments before they appear in the slow log or in MONITOR.
 
 use super::spec::Flags;
 use super::table::Command;
 use crate::resp::Args;
 
-/// Stands for a secret.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// The arguments as they may be shown: secrets are cut. Of a command whose usage has words like `AUTH`
-/// (HELLO, MIGRATE) only what follows such a word is a secret, of others all arguments are.
+/// Returns a copy of the arguments with secrets replaced by `(redacted)`.
+///
+/// If the usage of a sensitive command contains an `AUTH` option (HELLO, MIGRATE), only the arguments of that
+/// option are redacted. For other sensitive commands, all arguments are.
 pub fn redact(command: &Command, args: Args<'_>) -> Vec<Vec<u8>> {
-    let mut shown: Vec<Vec<u8>> = args.iter().map(<[u8]>::to_vec).collect();
-    if command.is(Flags::SENSITIVE_OPTIONS) {
-        for pair in shown[2.min(args.len())..].chunks_mut(2) {
+    let mut redacted: Vec<Vec<u8>> = args.iter().map(<[u8]>::to_vec).collect();
+    if command.has_flag(Flags::SENSITIVE_OPTIONS) {
+        for pair in redacted[2.min(args.len())..].chunks_mut(2) {
             if crate::config::lookup(&pair[0]).is_some_and(|option| option.has(crate::config::SENSITIVE)) {
                 pair.iter_mut().skip(1).for_each(|value| *value = REDACTED.to_vec());
             }
         }
     }
-    if !command.is(Flags::SENSITIVE) {
-        return shown;
+    if !command.has_flag(Flags::SENSITIVE) {
+        return redacted;
     }
     let usage = command.spec.usage;
-    let secrets_behind = |arg: &[u8]| {
+    let secrets_after = |arg: &[u8]| {
         let word = ["AUTH2", "AUTH"].into_iter().find(|word| arg.eq_ignore_ascii_case(word.as_bytes()))?;
-        let (_, behind) = usage.split_once(&format!("{word} "))?;
-        // The words up to the end of the bracket or alternative.
-        Some(behind.split([']', '|']).next()?.split_whitespace().count())
+        let (_, rest) = usage.split_once(&format!("{word} "))?;
+        // Count the tokens up to the end of the optional block or alternative.
+        Some(rest.split([']', '|']).next()?.split_whitespace().count())
     };
     let first = 1 + usize::from(command.spec.container().is_some());
-    let mut hide = if usage.contains("AUTH ") { 0 } else { usize::MAX };
-    for arg in shown.iter_mut().skip(first) {
-        if hide > 0 {
+    let mut to_hide = if usage.contains("AUTH ") { 0 } else { usize::MAX };
+    for arg in redacted.iter_mut().skip(first) {
+        if to_hide > 0 {
             *arg = REDACTED.to_vec();
-            hide -= 1;
+            to_hide -= 1;
         } else {
-            hide = secrets_behind(arg).unwrap_or(0);
+            to_hide = secrets_after(arg).unwrap_or(0);
         }
     }
-    shown
+    redacted
 }

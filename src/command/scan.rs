@@ -1,17 +1,15 @@
-//! Walking over the keys of a database: SCAN, KEYS, RANDOMKEY, and the options that SCAN shares with
-//! SSCAN, HSCAN and ZSCAN.
+//! SCAN, KEYS and RANDOMKEY, and the options that SCAN shares with SSCAN, HSCAN and ZSCAN.
 
-use super::args::Cursor;
+use super::args::ArgCursor;
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Acl, Flags, SPEC, Spec};
 use super::{Ctx, DataFn, Outcome};
-use crate::keyspace::Key;
+use crate::keyspace::HashedKey;
 use crate::resp::Reply;
 use crate::util::glob::{self, Case};
 use crate::util::num;
-use crate::value::{Kind, kind};
+use crate::value::{ValueType, entry_type};
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -20,8 +18,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY.with(Flags::TOUCHES_ARBITRARY_KEYS),
             acl: Acl::KEYSPACE,
             since: "2.8.0",
-            summary: "Walks over the keys of the database, some at a time.",
-            complexity: "O(1) a call; O(N) for the whole walk over N keys.",
+            summary: "Iterates incrementally over the keys in the database.",
+            complexity: "O(1) per call; O(N) for a full iteration over N keys.",
             usage: "cursor [MATCH pattern] [COUNT count] [TYPE type]",
             tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
             history: &[("6.0.0", "Added the `TYPE` subcommand.")],
@@ -49,7 +47,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: 1,
             flags: Flags::READONLY.with(Flags::TOUCHES_ARBITRARY_KEYS),
             acl: Acl::KEYSPACE,
-            summary: "Returns a random key of the database.",
+            summary: "Returns a random key from the database.",
             tips: &["request_policy:all_shards", "response_policy:special", "nondeterministic_output"],
             ..SPEC
         },
@@ -57,57 +55,56 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-/// Elements of a call without COUNT.
 const DEFAULT_COUNT: usize = 10;
 
-/// Which of the SCAN commands parses its options.
+/// The command of the SCAN family whose options are parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scanned {
-    /// SCAN: takes TYPE.
+pub enum ScanTarget {
+    /// SCAN, which accepts TYPE.
     Keys,
     /// SSCAN.
-    Elements,
-    /// ZSCAN: takes NOSCORES.
-    Scored,
-    /// HSCAN: takes NOVALUES.
-    Fields,
+    SetMembers,
+    /// ZSCAN, which accepts NOSCORES.
+    ZsetMembers,
+    /// HSCAN, which accepts NOVALUES.
+    HashFields,
 }
 
-/// The options of a SCAN command.
+/// The options of SCAN, SSCAN, HSCAN or ZSCAN.
 #[derive(Clone, Copy, Debug)]
 pub struct ScanOptions<'a> {
-    /// COUNT: about how many elements to look at.
+    /// COUNT: the approximate number of elements to visit.
     pub count: usize,
-    /// MATCH, if it excludes anything.
+    /// The MATCH pattern. `None` if the option is absent or is `*`.
     pattern: Option<&'a [u8]>,
-    /// TYPE; `Some(None)` is a type that does not exist.
-    kind: Option<Option<Kind>>,
-    /// NOVALUES, or NOSCORES.
+    /// The TYPE filter. `Some(None)` is an unknown type name, which matches nothing.
+    kind: Option<Option<ValueType>>,
+    /// NOVALUES or NOSCORES.
     pub no_values: bool,
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Reads options from argument `from` on.
-    pub fn parse(args: crate::resp::Args<'a>, from: usize, scanned: Scanned) -> Result<Self, CmdError> {
+    /// Parses the options, starting at argument `from`.
+    pub fn parse(args: crate::resp::Args<'a>, from: usize, target: ScanTarget) -> Result<Self, CmdError> {
         let mut options = ScanOptions { count: DEFAULT_COUNT, pattern: None, kind: None, no_values: false };
-        let mut cursor = Cursor::new(args, from);
+        let mut cursor = ArgCursor::new(args, from);
         while !cursor.is_done() {
-            if cursor.left() >= 2 && cursor.word("count") {
+            if cursor.remaining() >= 2 && cursor.take_keyword("count") {
                 options.count = match cursor.int()? {
                     n @ 1.. => n as usize,
                     _ => return Err(error::SYNTAX),
                 };
-            } else if cursor.left() >= 2 && cursor.word("match") {
+            } else if cursor.remaining() >= 2 && cursor.take_keyword("match") {
                 options.pattern = Some(cursor.take()?).filter(|pattern| *pattern != b"*");
-            } else if scanned == Scanned::Keys && cursor.left() >= 2 && cursor.word("type") {
-                options.kind = Some(Kind::from_name(cursor.take()?));
-            } else if cursor.word("novalues") {
-                if scanned != Scanned::Fields {
+            } else if target == ScanTarget::Keys && cursor.remaining() >= 2 && cursor.take_keyword("type") {
+                options.kind = Some(ValueType::from_name(cursor.take()?));
+            } else if cursor.take_keyword("novalues") {
+                if target != ScanTarget::HashFields {
                     return Err(NOVALUES_ELSEWHERE);
                 }
                 options.no_values = true;
-            } else if cursor.word("noscores") {
-                if scanned != Scanned::Scored {
+            } else if cursor.take_keyword("noscores") {
+                if target != ScanTarget::ZsetMembers {
                     return Err(NOSCORES_ELSEWHERE);
                 }
                 options.no_values = true;
@@ -118,37 +115,35 @@ impl<'a> ScanOptions<'a> {
         Ok(options)
     }
 
-    /// Whether an element is wanted by its name.
+    /// Returns true if `name` passes the MATCH filter.
     #[inline]
-    pub fn wants(&self, name: &[u8]) -> bool {
+    pub fn is_match(&self, name: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, name, Case::Sensitive))
     }
 }
 
-/// NOVALUES is an option of HSCAN.
 const NOVALUES_ELSEWHERE: CmdError = CmdError::new("ERR NOVALUES option can only be used in HSCAN");
 
-/// NOSCORES is an option of ZSCAN.
 const NOSCORES_ELSEWHERE: CmdError = CmdError::new("ERR NOSCORES option can only be used in ZSCAN");
 
-/// The cursor argument of a SCAN command.
+/// Parses the cursor argument.
 pub fn parse_cursor(bytes: &[u8]) -> Result<u64, CmdError> {
     num::parse_u64_lax(bytes).ok_or(error::INVALID_CURSOR)
 }
 
-/// The reply of SSCAN and its like for a key that is not there.
-pub(super) fn empty_scan(reply: &mut Reply) {
+/// Writes the reply of SSCAN, HSCAN or ZSCAN for a missing key.
+pub(super) fn reply_empty_scan(reply: &mut Reply) {
     reply.array(2);
     reply.bulk_str("0");
     reply.array(0);
 }
 
-/// Writes the reply of a SCAN command: the next cursor, then what `walk` writes. It gives the next cursor and
-/// the number of elements written.
-pub(super) fn reply_scan(reply: &mut Reply, walk: impl FnOnce(&mut Reply) -> (u64, usize)) {
+/// Writes a SCAN reply. The closure writes the elements and returns the next cursor and the element count.
+/// The header is then inserted before the elements.
+pub(super) fn reply_scan(reply: &mut Reply, write_elements: impl FnOnce(&mut Reply) -> (u64, usize)) {
     let mark = reply.mark();
-    let (next, found) = walk(reply);
-    reply.insert_head(mark, |head| {
+    let (next, found) = write_elements(reply);
+    reply.insert_header(mark, |head| {
         head.array(2);
         head.bulk_int(next as i64);
         head.array(found);
@@ -157,13 +152,13 @@ pub(super) fn reply_scan(reply: &mut Reply, walk: impl FnOnce(&mut Reply) -> (u6
 
 fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(1))?;
-    let options = ScanOptions::parse(ctx.args, 2, Scanned::Keys)?;
+    let options = ScanOptions::parse(ctx.args, 2, ScanTarget::Keys)?;
     let (ks, db) = (&mut *ctx.ks, ctx.db);
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
         let next = ks.scan(db, cursor, options.count, &mut |entry| {
-            let right_kind = options.kind.is_none_or(|wanted| wanted == Some(kind(entry)));
-            if right_kind && options.wants(entry.key()) {
+            let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry_type(entry)));
+            if type_matches && options.is_match(entry.key()) {
                 reply.bulk(entry.key());
                 found += 1;
             }
@@ -174,12 +169,12 @@ fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (pattern, bytes_max) = (ctx.args.get(1), ctx.reply_bytes_max());
+    let (pattern, bytes_max) = (ctx.args.get(1), ctx.max_reply_bytes());
     let mark = ctx.reply.mark();
     let mut found = 0;
     if !pattern.iter().any(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\')) {
-        // A pattern without wildcards names one key.
-        if ctx.ks.peek(ctx.db, Key::new(pattern)).is_some() {
+        // A pattern without wildcards needs only one lookup.
+        if ctx.ks.peek(ctx.db, HashedKey::new(pattern)).is_some() {
             ctx.reply.bulk(pattern);
             found = 1;
         }
@@ -195,7 +190,7 @@ fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
             }
         }
     }
-    ctx.reply.insert_head(mark, |head| head.array(found));
+    ctx.reply.insert_header(mark, |head| head.array(found));
     Ok(Outcome::Done)
 }
 

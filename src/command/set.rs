@@ -1,31 +1,30 @@
-//! The set commands on members of one set, and SMOVE. Sets with each other are in `set_algebra`.
+//! Commands on the members of a single set, and SMOVE.
 
-use super::args::{Cursor, int, is};
+use super::args::{ArgCursor, int, is_keyword};
 use super::error::{self, CmdError, CmdResult};
-use super::hash_more::{random_count, repeated_count};
-use super::scan::{ScanOptions, Scanned, empty_scan, parse_cursor, reply_scan};
+use super::hash_more::{parse_random_count, repeated_count};
+use super::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
-use super::{Ctx, DataFn, Outcome, Propagate, of_kind};
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key};
+use super::{Ctx, DataFn, Outcome, Propagate, check_type};
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::OwnedArgs;
 use crate::value::set::{self, Probe};
-use crate::value::{self, Digits, Entry, Kind, Limits, Value};
+use crate::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, ValueType};
 
-/// What all set commands share.
+/// Spec defaults for set commands.
 pub(super) const SET: Spec = Spec { group: "set", acl: Acl::SET, ..SPEC };
 
-const SADD: Event = Event::new(class::SET, "sadd");
-const SREM: Event = Event::new(class::SET, "srem");
-const SPOP: Event = Event::new(class::SET, "spop");
+const SADD: KeyspaceEvent = KeyspaceEvent::new(class::SET, "sadd");
+const SREM: KeyspaceEvent = KeyspaceEvent::new(class::SET, "srem");
+const SPOP: KeyspaceEvent = KeyspaceEvent::new(class::SET, "spop");
 
 const READS: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
-const ASKS: &[KeySpec] = &[key(1, access::RO)];
+const READS_METADATA: &[KeySpec] = &[key(1, access::RO)];
 const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 const WRITES_FAST: Flags = Flags::WRITE.with(Flags::FAST);
-const PER_MEMBER: &str = "O(N) for N members named.";
+const PER_MEMBER: &str = "O(N) for N specified members.";
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -34,7 +33,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: WRITES_FAST.with(Flags::DENYOOM),
             keys: &[key(1, access::RW | access::INSERT)],
-            summary: "Adds members to a set; tells how many are new.",
+            summary: "Adds members to a set and returns the number of new members.",
             complexity: PER_MEMBER,
             usage: "key member [member ...]",
             history: &[("2.4.0", "Accepts multiple `member` arguments.")],
@@ -49,7 +48,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: WRITES_FAST,
             keys: &[key(1, access::RW | access::DELETE)],
-            summary: "Removes members, and the set with its last one.",
+            summary: "Removes members from a set. Deletes the set if no members remain.",
             complexity: PER_MEMBER,
             usage: "key member [member ...]",
             history: &[("2.4.0", "Accepts multiple `member` arguments.")],
@@ -78,20 +77,20 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             member: 2,
             arity: -3,
             flags: READS_FAST,
-            keys: ASKS,
-            summary: "Tells whether something is a member.",
+            keys: READS_METADATA,
+            summary: "Checks whether a member belongs to a set.",
             usage: "key member [XX]",
-            history: &[("valkey 9.2.0", "Added the `XX` option: -1 where there is no such key.")],
+            history: &[("valkey 9.2.0", "Added the `XX` option, which returns -1 for a missing key.")],
             ..SET
         },
         |ctx| {
             let missing = match ctx.args.len() {
                 3 => 0,
-                4 if is(ctx.args.get(3), "xx") => -1,
+                4 if is_keyword(ctx.args.get(3), "xx") => -1,
                 _ => return Err(error::SYNTAX),
             };
             let (key, member) = (ctx.key(1), Probe::new(ctx.args.get(2)));
-            let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Set)?;
+            let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
             ctx.reply.int(entry.map_or(missing, |entry| i64::from(set::view(&entry).contains(&member))));
             Ok(Outcome::Done)
         },
@@ -104,7 +103,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: READS_FAST,
             keys: READS,
             since: "6.2.0",
-            summary: "Tells of each of some things whether it is a member.",
+            summary: "Checks whether each of the given members belongs to a set.",
             complexity: PER_MEMBER,
             usage: "key member [member ...]",
             ..SET
@@ -116,14 +115,14 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "scard",
             arity: 2,
             flags: READS_FAST,
-            keys: ASKS,
+            keys: READS_METADATA,
             summary: "Returns the number of members.",
             usage: "key",
             ..SET
         },
         |ctx| {
             let key = ctx.key(1);
-            let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Set)?;
+            let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
             ctx.reply.len_int(entry.map_or(0, |entry| set::view(&entry).len()));
             Ok(Outcome::Done)
         },
@@ -163,8 +162,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -2,
             flags: WRITES_FAST,
             keys: &[key(1, access::RW | access::ACCESS | access::DELETE)],
-            summary: "Takes random members out of a set.",
-            complexity: "O(N) for N members taken.",
+            summary: "Removes and returns random members from a set.",
+            complexity: "O(N) for N members removed.",
             usage: "key [count]",
             tips: &["nondeterministic_output"],
             history: &[("3.2.0", "Added the `count` argument.")],
@@ -179,8 +178,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: READS,
             since: "2.8.0",
-            summary: "Walks over the members of a set, some at a time.",
-            complexity: "O(1) a call; O(N) for the whole walk over N members.",
+            summary: "Iterates incrementally over the members of a set.",
+            complexity: "O(1) per call; O(N) for a full iteration over N members.",
             usage: "key cursor [MATCH pattern] [COUNT count]",
             tips: &["nondeterministic_output"],
             ..SET
@@ -189,25 +188,26 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-// ---- changing ----
+// ---- writing ----
 
-/// Lets `change` work on the set of a key, which is made if it is not there.
+/// Calls the closure with the set at `key`, creating the set if needed. The `bool` argument is true for a new
+/// set.
 #[inline]
-fn change_or_create<R>(
+fn modify_or_create<R>(
     ctx: &mut Ctx<'_>,
-    key: Key<'_>,
-    change: impl FnOnce(&mut Entry, bool) -> R,
+    key: HashedKey<'_>,
+    modify: impl FnOnce(&mut Entry, bool) -> R,
 ) -> Result<R, CmdError> {
-    if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Set)? {
-        return Ok(change(&mut entry, false));
+    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)? {
+        return Ok(modify(&mut entry, false));
     }
-    let mut entry = ctx.ks.insert(ctx.db, key, Kind::Set, set::empty(), None);
-    Ok(change(&mut entry, true))
+    let mut entry = ctx.ks.insert(ctx.db, key, ValueType::Set, set::empty(), None);
+    Ok(modify(&mut entry, true))
 }
 
 fn sadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    let limits = Limits::from_config(ctx.config).set;
+    let limits = EncodingLimits::from_config(ctx.config).set;
     let add_all = |entry: &mut Entry, is_new: bool| {
         if is_new || args.len() > 3 {
             set::prepare(entry, &limits, args.get(2), args.len() - 2);
@@ -215,9 +215,9 @@ fn sadd(ctx: &mut Ctx<'_>) -> CmdResult {
         let add = |member: &&[u8]| set::add(entry, &limits, &Probe::new(member));
         args.iter().skip(2).filter(add).count()
     };
-    let added = change_or_create(ctx, key, add_all)?;
+    let added = modify_or_create(ctx, key, add_all)?;
     if added > 0 {
-        ctx.ks.changed_by(ctx.db, key.bytes, SADD, added);
+        ctx.ks.record_writes(ctx.db, key.bytes, SADD, added);
     }
     ctx.reply.len_int(added);
     Ok(Outcome::Done)
@@ -225,7 +225,7 @@ fn sadd(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn srem(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Set)? else {
+    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)? else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     };
@@ -241,58 +241,58 @@ fn srem(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     drop(entry);
     if removed > 0 {
-        ctx.ks.changed_by(ctx.db, key.bytes, SREM, removed);
+        ctx.ks.record_writes(ctx.db, key.bytes, SREM, removed);
         remove_if_empty(ctx, key, empty);
     }
     ctx.reply.len_int(removed);
     Ok(Outcome::Done)
 }
 
-/// Removes a set of nothing; its change is reported already.
-fn remove_if_empty(ctx: &mut Ctx<'_>, key: Key<'_>, empty: bool) {
+/// Deletes the key if the set is empty. The caller has already recorded the removal of its members.
+fn remove_if_empty(ctx: &mut Ctx<'_>, key: HashedKey<'_>, empty: bool) {
     if empty {
-        ctx.ks.remove(ctx.db, key, Free::Server);
-        ctx.ks.also(ctx.db, key.bytes, event::DEL);
+        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
 }
 
 fn smove(ctx: &mut Ctx<'_>) -> CmdResult {
     let (from, to) = (ctx.key(1), ctx.key(2));
     let member = Probe::new(ctx.args.get(3));
-    let limits = Limits::from_config(ctx.config).set;
-    let moved = match of_kind(ctx.ks.write(ctx.db, from), Kind::Set)? {
+    let limits = EncodingLimits::from_config(ctx.config).set;
+    let moved = match check_type(ctx.ks.write(ctx.db, from), ValueType::Set)? {
         None => false,
         Some(entry) => set::view(&entry).contains(&member),
     };
     let found = ctx.ks.exists(ctx.db, from);
     if found {
-        of_kind(ctx.ks.write(ctx.db, to), Kind::Set)?;
+        check_type(ctx.ks.write(ctx.db, to), ValueType::Set)?;
     }
     ctx.reply.int(i64::from(moved));
     if !moved || from.bytes == to.bytes {
         return Ok(Outcome::Done);
     }
-    let mut entry = ctx.ks.write(ctx.db, from).expect("the source was just seen");
+    let mut entry = ctx.ks.write(ctx.db, from).expect("the source key exists");
     set::remove(&mut entry, &member);
     let empty = set::view(&entry).is_empty();
     drop(entry);
-    ctx.ks.changed(ctx.db, from.bytes, SREM);
+    ctx.ks.record_write(ctx.db, from.bytes, SREM);
     remove_if_empty(ctx, from, empty);
-    let added = change_or_create(ctx, to, |entry, is_new| {
+    let added = modify_or_create(ctx, to, |entry, is_new| {
         if is_new {
             set::prepare(entry, &limits, member.bytes(), 1);
         }
         set::add(entry, &limits, &member)
     })?;
     if added {
-        ctx.ks.changed(ctx.db, to.bytes, SADD);
+        ctx.ks.record_write(ctx.db, to.bytes, SADD);
     }
     Ok(Outcome::Done)
 }
 
-// ---- taking out ----
+// ---- SPOP ----
 
-/// Members that one propagated SREM names at most.
+/// Maximum number of members in one propagated SREM.
 const SREM_BATCH: usize = 1024;
 
 fn spop(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -301,7 +301,7 @@ fn spop(ctx: &mut Ctx<'_>) -> CmdResult {
         return spop_many(ctx, key);
     }
     let mut rng = ctx.ks.rng.clone();
-    let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Set)? else {
+    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)? else {
         ctx.reply.null();
         return Ok(Outcome::Done);
     };
@@ -313,20 +313,20 @@ fn spop(ctx: &mut Ctx<'_>) -> CmdResult {
     let empty = set::view(&entry).is_empty();
     drop(entry);
     ctx.ks.rng = rng;
-    ctx.ks.changed(ctx.db, key.bytes, SPOP);
+    ctx.ks.record_write(ctx.db, key.bytes, SPOP);
     remove_if_empty(ctx, key, empty);
     ctx.propagate_as(&[b"SREM", key.bytes, &popped]);
     Ok(Outcome::Done)
 }
 
-fn spop_many(ctx: &mut Ctx<'_>, key: Key<'_>) -> CmdResult {
+fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
     if ctx.args.len() > 3 {
         return Err(error::SYNTAX);
     }
     let count = int(ctx.args.get(2)).ok().and_then(|count| usize::try_from(count).ok());
     let count = count.ok_or(error::OUT_OF_RANGE_POSITIVE)?;
     let mut rng = ctx.ks.rng.clone();
-    let found = of_kind(ctx.ks.write(ctx.db, key), Kind::Set)?;
+    let found = check_type(ctx.ks.write(ctx.db, key), ValueType::Set)?;
     let Some(mut entry) = found.filter(|_| count > 0) else {
         ctx.reply.set(0);
         return Ok(Outcome::Done);
@@ -336,7 +336,7 @@ fn spop_many(ctx: &mut Ctx<'_>, key: Key<'_>) -> CmdResult {
         ctx.reply.set(len);
         set::view(&entry).iter().for_each(|member| value::reply(member, ctx.reply));
         drop(entry);
-        ctx.ks.changed_by(ctx.db, key.bytes, SPOP, len);
+        ctx.ks.record_writes(ctx.db, key.bytes, SPOP, len);
         remove_if_empty(ctx, key, true);
         let command: &[u8] = if ctx.ks.lazy_free.server_del { b"UNLINK" } else { b"DEL" };
         ctx.propagate_as(&[command, key.bytes]);
@@ -353,8 +353,8 @@ fn spop_many(ctx: &mut Ctx<'_>, key: Key<'_>) -> CmdResult {
     }
     drop(entry);
     ctx.ks.rng = rng;
-    ctx.ks.changed_by(ctx.db, key.bytes, SPOP, count);
-    if ctx.propagating() {
+    ctx.ks.record_writes(ctx.db, key.bytes, SPOP, count);
+    if ctx.is_propagating() {
         let removals = popped.chunks(SREM_BATCH).map(|members| {
             let mut args = OwnedArgs::from_slices(&[b"SREM", key.bytes]);
             members.iter().for_each(|member| args.push(member));
@@ -369,7 +369,7 @@ fn spop_many(ctx: &mut Ctx<'_>, key: Key<'_>) -> CmdResult {
 
 fn smismember(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Set)?;
+    let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
     let set = entry.as_ref().map(|entry| set::view(entry));
     ctx.reply.array(args.len() - 2);
     for member in args.iter().skip(2) {
@@ -381,7 +381,7 @@ fn smismember(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn smembers(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, key), Kind::Set)? else {
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
         ctx.reply.set(0);
         return Ok(Outcome::Done);
     };
@@ -391,20 +391,20 @@ fn smembers(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn parse_count(ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {
-    let mut cursor = Cursor::new(ctx.args, 2);
+    let mut cursor = ArgCursor::new(ctx.args, 2);
     if cursor.is_done() {
         return Ok(None);
     }
-    if cursor.left() > 1 {
+    if cursor.remaining() > 1 {
         return Err(error::SYNTAX);
     }
-    random_count(cursor.take()?).map(Some)
+    parse_random_count(cursor.take()?).map(Some)
 }
 
 fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
     let (count, key) = (parse_count(ctx)?, ctx.key(1));
-    let (mut rng, bytes_max) = (ctx.ks.rng.clone(), ctx.reply_bytes_max());
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, key), Kind::Set)? else {
+    let (mut rng, bytes_max) = (ctx.ks.rng.clone(), ctx.max_reply_bytes());
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
         match count {
             None => ctx.reply.null(),
             Some(_) => ctx.reply.array(0),
@@ -412,7 +412,7 @@ fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     };
     let set = set::view(&entry);
-    let one = |rng: &mut _| set.random(rng).expect("a set is not empty");
+    let one = |rng: &mut _| set.random(rng).expect("a stored set is never empty");
     match count {
         None => value::reply(one(&mut rng), ctx.reply),
         Some(count @ 0..) => {
@@ -438,16 +438,17 @@ fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn sscan(ctx: &mut Ctx<'_>) -> CmdResult {
     let (cursor, key) = (parse_cursor(ctx.args.get(2))?, ctx.key(1));
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, key), Kind::Set)? else {
-        empty_scan(ctx.reply);
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
+        reply_empty_scan(ctx.reply);
         return Ok(Outcome::Done);
     };
-    let options = ScanOptions::parse(ctx.args, 3, Scanned::Elements)?;
+    let options = ScanOptions::parse(ctx.args, 3, ScanTarget::SetMembers)?;
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
-        let wants = |member: Value<'_>| options.wants(member.bytes(&mut Digits::default()));
+        let is_match =
+            |member: ListpackValue<'_>| options.is_match(member.bytes(&mut DigitBuffer::default()));
         let next = set::view(&entry).scan(cursor, options.count, &mut |member| {
-            if wants(member) {
+            if is_match(member) {
                 value::reply(member, reply);
                 found += 1;
             }

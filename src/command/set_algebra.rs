@@ -1,24 +1,26 @@
-//! Sets with each other: intersection, union, difference. The cheap order is chosen: an intersection walks
-//! the smallest set, a difference walks the first set or all the others, whichever is less work.
+//! Set operations: intersection, union and difference.
+//!
+//! An intersection iterates over the smallest set. A difference iterates over either the first set or all the
+//! others, whichever is estimated to be cheaper.
 
-use super::args::{self, Cursor};
+use super::args::{self, ArgCursor};
 use super::error::{self, CmdError, CmdResult};
 use super::set::SET;
 use super::spec::{Flags, KeySpec, Spec, access, key, keynum, range};
-use super::{Ctx, DataFn, Outcome, of_kind};
-use crate::collections::dict::Ref;
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key, Keyspace, Ttl};
+use super::{Ctx, DataFn, Outcome, check_type};
+use crate::collections::dict::DictRef;
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use crate::resp::Args;
 use crate::value::hyperloglog;
-use crate::value::set::{self, Probe, View};
-use crate::value::{self, Digits, Entry, Kind, Limits, Value, draft};
+use crate::value::set::{self, Probe, SetView};
+use crate::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, ValueType, empty_entry};
 
 const READ_ALL: &[KeySpec] = &[range(1, -1, 1, access::RO | access::ACCESS)];
 const STORES: &[KeySpec] =
     &[key(1, access::OW | access::UPDATE), range(2, -1, 1, access::RO | access::ACCESS)];
 const ALL_MEMBERS: &str = "O(N) for N members of all sets.";
-const SMALLEST: &str = "O(N*M) for N members of the smallest of M sets.";
+const SMALLEST: &str = "O(N*M) where N is the size of the smallest set and M is the number of sets.";
 
 const READING: Spec = Spec {
     arity: -2,
@@ -47,25 +49,24 @@ const COUNTING: Spec = Spec {
     ..SET
 };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "sinter",
-            summary: "Returns the members that all of some sets share.",
+            summary: "Returns the intersection of sets.",
             complexity: SMALLEST,
             ..READING
         },
-        |ctx| answer(ctx, Op::Intersection),
+        |ctx| reply_result(ctx, SetOp::Intersection),
     ),
     (
         Spec {
             name: "sinterstore",
-            summary: "Stores the members that all of some sets share under a key.",
+            summary: "Stores the intersection of sets in a key.",
             complexity: SMALLEST,
             ..STORING
         },
-        |ctx| store(ctx, Op::Intersection),
+        |ctx| store(ctx, SetOp::Intersection),
     ),
     (
         Spec {
@@ -74,108 +75,103 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: &[keynum(1, access::RO | access::ACCESS)],
             since: "7.0.0",
-            summary: "Counts the members that all of some sets share.",
+            summary: "Returns the number of members in the intersection of sets.",
             complexity: SMALLEST,
             usage: "numkeys key [key ...] [LIMIT limit]",
             ..SET
         },
-        |ctx| cardinality(ctx, Op::Intersection),
+        |ctx| cardinality(ctx, SetOp::Intersection),
     ),
     (
         Spec {
             name: "sunioncard",
-            summary: "Counts the members of all of some sets.",
+            summary: "Returns the number of members in the union of sets.",
             usage: "numkeys key [key ...] [APPROX] [LIMIT limit]",
             ..COUNTING
         },
-        |ctx| cardinality(ctx, Op::Union),
+        |ctx| cardinality(ctx, SetOp::Union),
     ),
     (
         Spec {
             name: "sdiffcard",
-            summary: "Counts the members of a set that are in none of the others.",
+            summary: "Returns the number of members of the first set that are in none of the others.",
             usage: "numkeys key [key ...] [LIMIT limit]",
             ..COUNTING
         },
-        |ctx| cardinality(ctx, Op::Difference),
+        |ctx| cardinality(ctx, SetOp::Difference),
     ),
-    (Spec { name: "sunion", summary: "Returns the members of all of some sets.", ..READING }, |ctx| {
-        answer(ctx, Op::Union)
+    (Spec { name: "sunion", summary: "Returns the union of sets.", ..READING }, |ctx| {
+        reply_result(ctx, SetOp::Union)
+    }),
+    (Spec { name: "sunionstore", summary: "Stores the union of sets in a key.", ..STORING }, |ctx| {
+        store(ctx, SetOp::Union)
     }),
     (
         Spec {
-            name: "sunionstore",
-            summary: "Stores the members of all of some sets under a key.",
-            ..STORING
-        },
-        |ctx| store(ctx, Op::Union),
-    ),
-    (
-        Spec {
             name: "sdiff",
-            summary: "Returns the members of a set that are in none of the others.",
+            summary: "Returns the difference between the first set and the other sets.",
             ..READING
         },
-        |ctx| answer(ctx, Op::Difference),
+        |ctx| reply_result(ctx, SetOp::Difference),
     ),
     (
         Spec {
             name: "sdiffstore",
-            summary: "Stores the members of a set that are in none of the others under a key.",
+            summary: "Stores the difference between the first set and the other sets in a key.",
             ..STORING
         },
-        |ctx| store(ctx, Op::Difference),
+        |ctx| store(ctx, SetOp::Difference),
     ),
 ];
 
-/// What is made of sets.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Op {
+enum SetOp {
     Intersection,
     Union,
     Difference,
 }
 
-impl Op {
-    /// The event of the command that stores the result.
-    const fn stored(self) -> Event {
+impl SetOp {
+    /// Returns the keyspace event of the STORE variant.
+    const fn store_event(self) -> KeyspaceEvent {
         let name = match self {
-            Op::Intersection => "sinterstore",
-            Op::Union => "sunionstore",
-            Op::Difference => "sdiffstore",
+            SetOp::Intersection => "sinterstore",
+            SetOp::Union => "sunionstore",
+            SetOp::Difference => "sdiffstore",
         };
-        Event::new(class::SET, name)
+        KeyspaceEvent::new(class::SET, name)
     }
 }
 
-/// Looks the keys up once for what reading leaves behind: all of them must be sets or absent.
+/// Looks up each key once to check its type and to apply the side effects of a read: lazy expiration, access
+/// time and hit statistics.
 fn touch(ctx: &mut Ctx<'_>, keys: std::ops::Range<usize>) -> Result<(), CmdError> {
     for i in keys {
         let key = ctx.key(i);
-        of_kind(ctx.ks.read(ctx.db, key), Kind::Set)?;
+        check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;
     }
     Ok(())
 }
 
-/// The entries of these keys, to be read together.
+/// Returns the entries without side effects, so that all of them can be borrowed at once.
 fn entries<'k>(
     ks: &'k Keyspace,
     db: usize,
     args: &Args<'_>,
     keys: std::ops::Range<usize>,
-) -> Vec<Option<Ref<'k, Entry>>> {
-    keys.map(|i| ks.peek(db, Key::new(args.get(i)))).collect()
+) -> Vec<Option<DictRef<'k, Entry>>> {
+    keys.map(|i| ks.peek(db, HashedKey::new(args.get(i)))).collect()
 }
 
-fn views<'e>(entries: &'e [Option<Ref<'_, Entry>>]) -> Vec<Option<View<'e>>> {
+fn views<'e>(entries: &'e [Option<DictRef<'_, Entry>>]) -> Vec<Option<SetView<'e>>> {
     entries.iter().map(|entry| entry.as_ref().map(|entry| set::view(entry))).collect()
 }
 
-fn answer(ctx: &mut Ctx<'_>, op: Op) -> CmdResult {
+fn reply_result(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let keys = 1..ctx.args.len();
     touch(ctx, keys.clone())?;
     let entries = entries(ctx.ks, ctx.db, &ctx.args, keys);
-    let limits = Limits::from_config(ctx.config).set;
+    let limits = EncodingLimits::from_config(ctx.config).set;
     let (reply, mut found) = (&mut *ctx.reply, 0);
     let mark = reply.mark();
     compute(op, &views(&entries), &limits, &mut |member| {
@@ -183,21 +179,21 @@ fn answer(ctx: &mut Ctx<'_>, op: Op) -> CmdResult {
         found += 1;
         true
     });
-    reply.insert_head(mark, |head| head.set(found));
+    reply.insert_header(mark, |head| head.set(found));
     Ok(Outcome::Done)
 }
 
-fn store(ctx: &mut Ctx<'_>, op: Op) -> CmdResult {
+fn store(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let keys = 2..ctx.args.len();
     touch(ctx, keys.clone())?;
     let entries = entries(ctx.ks, ctx.db, &ctx.args, keys);
-    let limits = Limits::from_config(ctx.config).set;
+    let limits = EncodingLimits::from_config(ctx.config).set;
     let mut result = match op {
-        Op::Union => unite(&views(&entries), &limits, usize::MAX),
-        Op::Intersection | Op::Difference => {
-            let mut result = draft(Kind::Set);
+        SetOp::Union => build_union(&views(&entries), &limits, usize::MAX),
+        SetOp::Intersection | SetOp::Difference => {
+            let mut result = empty_entry(ValueType::Set);
             compute(op, &views(&entries), &limits, &mut |member| {
-                set::add(&mut result, &limits, &Probe::of(member, &mut Digits::default()));
+                set::add(&mut result, &limits, &Probe::from_value(member, &mut DigitBuffer::default()));
                 true
             });
             result
@@ -207,11 +203,11 @@ fn store(ctx: &mut Ctx<'_>, op: Op) -> CmdResult {
     let (len, key) = (set::view(&result).len(), ctx.key(1));
     if len > 0 {
         let mut inline = Vec::new();
-        let payload = result.take_payload().as_new(&mut inline);
-        ctx.ks.set(ctx.db, key, Kind::Set, payload, Ttl::Clear);
-        ctx.ks.changed(ctx.db, key.bytes, op.stored());
-    } else if ctx.ks.remove(ctx.db, key, Free::Server) {
-        ctx.ks.changed(ctx.db, key.bytes, event::DEL);
+        let payload = result.take_payload().into_new_payload(&mut inline);
+        ctx.ks.set(ctx.db, key, ValueType::Set, payload, TtlUpdate::Clear);
+        ctx.ks.record_write(ctx.db, key.bytes, op.store_event());
+    } else if ctx.ks.remove(ctx.db, key, DeleteReason::Server) {
+        ctx.ks.record_write(ctx.db, key.bytes, event::DEL);
     }
     ctx.reply.len_int(len);
     Ok(Outcome::Done)
@@ -221,38 +217,38 @@ const NO_KEYS: CmdError = CmdError::new("ERR numkeys should be greater than 0");
 const TOO_MANY_KEYS: CmdError = CmdError::new("ERR Number of keys can't be greater than number of args");
 const NEGATIVE_LIMIT: CmdError = CmdError::new("ERR LIMIT can't be negative");
 
-/// SINTERCARD, SUNIONCARD and SDIFFCARD.
-fn cardinality(ctx: &mut Ctx<'_>, op: Op) -> CmdResult {
+/// Implements SINTERCARD, SUNIONCARD and SDIFFCARD.
+fn cardinality(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let positive = |n: &i64| *n > 0;
     let count = args::int(ctx.args.get(1)).ok().filter(positive).ok_or(NO_KEYS)?;
     if count > ctx.args.len() as i64 - 2 {
         return Err(TOO_MANY_KEYS);
     }
     let keys = 2..2 + count as usize;
-    let mut cursor = Cursor::new(ctx.args, keys.end);
+    let mut cursor = ArgCursor::new(ctx.args, keys.end);
     let (mut limit, mut approx) = (usize::MAX, false);
     while !cursor.is_done() {
-        if op == Op::Union && cursor.word("approx") {
+        if op == SetOp::Union && cursor.take_keyword("approx") {
             approx = true;
             continue;
         }
-        if cursor.left() < 2 || !cursor.word("limit") {
+        if cursor.remaining() < 2 || !cursor.take_keyword("limit") {
             return Err(error::SYNTAX);
         }
-        let given = args::int(cursor.take()?).ok().and_then(|n| usize::try_from(n).ok());
-        limit = match given.ok_or(NEGATIVE_LIMIT)? {
+        let parsed = args::int(cursor.take()?).ok().and_then(|n| usize::try_from(n).ok());
+        limit = match parsed.ok_or(NEGATIVE_LIMIT)? {
             0 => usize::MAX,
             limit => limit,
         };
     }
     touch(ctx, keys.clone())?;
     let entries = entries(ctx.ks, ctx.db, &ctx.args, keys);
-    let (sets, limits) = (views(&entries), Limits::from_config(ctx.config).set);
+    let (sets, limits) = (views(&entries), EncodingLimits::from_config(ctx.config).set);
     let mut found = 0;
     match op {
-        Op::Union if approx => found = estimate_union(&sets).min(limit),
-        Op::Union => found = count_union(&sets, &limits, limit),
-        Op::Intersection | Op::Difference => compute(op, &sets, &limits, &mut |_| {
+        SetOp::Union if approx => found = estimate_union(&sets).min(limit),
+        SetOp::Union => found = count_union(&sets, &limits, limit),
+        SetOp::Intersection | SetOp::Difference => compute(op, &sets, &limits, &mut |_| {
             found += 1;
             found < limit
         }),
@@ -261,67 +257,67 @@ fn cardinality(ctx: &mut Ctx<'_>, op: Op) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Counts the members of all sets, up to `max`.
-fn count_union(sets: &[Option<View<'_>>], limits: &set::Limits, max: usize) -> usize {
+/// Returns the size of the union, capped at `max`.
+fn count_union(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, max: usize) -> usize {
     let lengths = || sets.iter().flatten().map(|set| set.len());
     let longest = lengths().max().unwrap_or(0);
     if longest >= max || longest == lengths().sum::<usize>() {
         return longest.min(max);
     }
-    set::view(&unite(sets, limits, max)).len()
+    set::view(&build_union(sets, limits, max)).len()
 }
 
-/// Estimates how many members all sets have, in memory that does not grow with them.
-fn estimate_union(sets: &[Option<View<'_>>]) -> usize {
+/// Estimates the size of the union with a HyperLogLog, in constant memory.
+fn estimate_union(sets: &[Option<SetView<'_>>]) -> usize {
     let mut registers = Box::new([0; hyperloglog::REGISTERS]);
     for member in sets.iter().flatten().flat_map(|set| set.iter()) {
-        let (index, value) = hyperloglog::place(member.bytes(&mut Digits::default()));
+        let (index, value) = hyperloglog::index_and_rank(member.bytes(&mut DigitBuffer::default()));
         registers[index] = registers[index].max(value);
     }
     hyperloglog::estimate_registers(&registers) as usize
 }
 
-// ---- the algebra ----
+// ---- algorithms ----
 
-/// Takes a member; false ends the walk.
-type Each<'e> = &'e mut dyn FnMut(Value<'_>) -> bool;
+/// Receives each member of a result. Returning false stops the iteration.
+type Visitor<'e> = &'e mut dyn FnMut(ListpackValue<'_>) -> bool;
 
-/// Shows the members of the result, each once. Absent sets are empty.
-fn compute(op: Op, sets: &[Option<View<'_>>], limits: &set::Limits, each: Each<'_>) {
+/// Visits each member of the result exactly once. Missing keys count as empty sets.
+fn compute(op: SetOp, sets: &[Option<SetView<'_>>], limits: &set::SetLimits, visit: Visitor<'_>) {
     match op {
-        Op::Intersection => intersect(sets, each),
-        Op::Union => show(&unite(sets, limits, usize::MAX), each),
-        Op::Difference => subtract(sets, limits, each),
+        SetOp::Intersection => intersect(sets, visit),
+        SetOp::Union => visit_all(&build_union(sets, limits, usize::MAX), visit),
+        SetOp::Difference => subtract(sets, limits, visit),
     }
 }
 
-fn show(result: &Entry, each: Each<'_>) {
-    set::view(result).iter().all(each);
+fn visit_all(result: &Entry, visit: Visitor<'_>) {
+    set::view(result).iter().all(visit);
 }
 
-fn intersect(sets: &[Option<View<'_>>], each: Each<'_>) {
-    let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<View<'_>>>>() else { return };
+fn intersect(sets: &[Option<SetView<'_>>], visit: Visitor<'_>) {
+    let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<SetView<'_>>>>() else { return };
     sets.sort_by_key(|set| set.len());
     let (smallest, others) = sets.split_first().expect("there is at least one key");
     for member in smallest.iter() {
-        let mut digits = Digits::default();
-        let probe = Probe::of(member, &mut digits);
-        if others.iter().all(|set| set.contains(&probe)) && !each(member) {
+        let mut digits = DigitBuffer::default();
+        let probe = Probe::from_value(member, &mut digits);
+        if others.iter().all(|set| set.contains(&probe)) && !visit(member) {
             return;
         }
     }
 }
 
-/// Joins sets, up to `max` members.
-fn unite(sets: &[Option<View<'_>>], limits: &set::Limits, max: usize) -> Entry {
-    let mut result = draft(Kind::Set);
-    // The longest set first decides about the encoding.
-    let mut sets: Vec<View<'_>> = sets.iter().copied().flatten().collect();
+/// Builds the union, stopping at `max` members.
+fn build_union(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, max: usize) -> Entry {
+    let mut result = empty_entry(ValueType::Set);
+    // Start with the largest set, which determines the encoding.
+    let mut sets: Vec<SetView<'_>> = sets.iter().copied().flatten().collect();
     sets.sort_by_key(|set| std::cmp::Reverse(set.len()));
     for (i, set) in sets.iter().enumerate() {
         for member in set.iter() {
-            let mut digits = Digits::default();
-            let probe = Probe::of(member, &mut digits);
+            let mut digits = DigitBuffer::default();
+            let probe = Probe::from_value(member, &mut digits);
             if i == 0 && set::view(&result).is_empty() {
                 set::prepare(&mut result, limits, probe.bytes(), set.len());
             }
@@ -334,30 +330,30 @@ fn unite(sets: &[Option<View<'_>>], limits: &set::Limits, max: usize) -> Entry {
     result
 }
 
-fn subtract(sets: &[Option<View<'_>>], limits: &set::Limits, each: Each<'_>) {
+fn subtract(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, visit: Visitor<'_>) {
     let Some((Some(first), others)) = sets.split_first() else { return };
-    let mut others: Vec<View<'_>> = others.iter().copied().flatten().collect();
-    let looking = first.len() * (others.len() + 1) / 2;
-    let walking = first.len() + others.iter().map(|set| set.len()).sum::<usize>();
-    if looking <= walking {
-        // The biggest first: it most likely has the member.
+    let mut others: Vec<SetView<'_>> = others.iter().copied().flatten().collect();
+    let probe_cost = first.len() * (others.len() + 1) / 2;
+    let removal_cost = first.len() + others.iter().map(|set| set.len()).sum::<usize>();
+    if probe_cost <= removal_cost {
+        // Probe the largest set first, because it most likely contains the member.
         others.sort_by_key(|set| std::cmp::Reverse(set.len()));
         for member in first.iter() {
-            let mut digits = Digits::default();
-            let probe = Probe::of(member, &mut digits);
-            if !others.iter().any(|set| set.contains(&probe)) && !each(member) {
+            let mut digits = DigitBuffer::default();
+            let probe = Probe::from_value(member, &mut digits);
+            if !others.iter().any(|set| set.contains(&probe)) && !visit(member) {
                 return;
             }
         }
         return;
     }
-    let mut result = unite(&[Some(*first)], limits, usize::MAX);
+    let mut result = build_union(&[Some(*first)], limits, usize::MAX);
     for member in others.iter().flat_map(|set| set.iter()) {
-        let mut digits = Digits::default();
-        set::remove(&mut result, &Probe::of(member, &mut digits));
+        let mut digits = DigitBuffer::default();
+        set::remove(&mut result, &Probe::from_value(member, &mut digits));
         if set::view(&result).is_empty() {
             return;
         }
     }
-    show(&result, each);
+    visit_all(&result, visit);
 }

@@ -1,43 +1,46 @@
-//! SORT and SORT_RO: the elements of a list, set or sorted set in the order of numbers, of texts, or of what
-//! other keys hold for them. Options are read into a `Plan`; elements are copied into one buffer, so that
-//! other keys can be looked at meanwhile; the result is replied or stored as a list.
+//! SORT and SORT_RO, for lists, sets and sorted sets.
+//!
+//! The options are parsed into a `Plan`. The elements are copied into one buffer, so that BY and GET can look
+//! up other keys without borrowing the source. The result is written to the reply or stored as a list.
 
-use super::args::Cursor;
+use super::args::ArgCursor;
 use super::error::{self, CmdError, CmdResult};
-use super::spec::{Acl, Begin, Find, Flags, KeySpec, SPEC, Spec, access, key};
+use super::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use super::{Ctx, DataFn, Outcome, Propagate};
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key, Keyspace, Ttl};
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use crate::resp::{Args, OwnedArgs};
 use crate::sys::locale::Collation;
 use crate::util::crc::key_slot;
 use crate::util::num;
-use crate::value::list::{self, End};
-use crate::value::{Digits, Direction, Entry, Kind, Value, draft, hash, kind, reply, set, string, zset};
+use crate::value::list::{self, ListEnd};
+use crate::value::{
+    DigitBuffer, Direction, Entry, ListpackValue, ValueType, empty_entry, entry_type, hash, reply, set,
+    string, zset,
+};
 use std::cmp::Ordering;
 use std::ops::Range;
 
-const SORTSTORE: Event = Event::new(class::LIST, "sortstore");
+const SORTSTORE: KeyspaceEvent = KeyspaceEvent::new(class::LIST, "sortstore");
 const SORTED: Acl = Acl::SET.with(Acl::SORTEDSET).with(Acl::LIST).with(Acl::DANGEROUS);
 const COMPLEXITY: &str = "O(N+M*log(M)) for N elements of which M are returned; O(N) without sorting.";
 
 const SOURCE: KeySpec = key(1, access::RO | access::ACCESS);
 const PATTERNS: KeySpec = KeySpec {
-    begin: Begin::Unknown,
-    find: Find::Unknown,
+    begin: BeginSearch::Unknown,
+    find: FindKeys::Unknown,
     access: access::RO | access::ACCESS,
     notes: "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the \
             content of the key we sort",
 };
 const STORED: KeySpec = KeySpec {
-    begin: Begin::Unknown,
-    find: Find::Unknown,
+    begin: BeginSearch::Unknown,
+    find: FindKeys::Unknown,
     access: access::OW | access::UPDATE,
     notes: "For the optional STORE keyword. It is marked 'unknown' because the keyword can appear anywhere \
             in the argument array",
 };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -46,7 +49,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE.with(Flags::DENYOOM).with(Flags::READS_OTHER_KEYS),
             acl: SORTED,
             keys: &[SOURCE, PATTERNS, STORED],
-            summary: "Sorts the elements of a list, a set or a sorted set, and may store the result.",
+            summary: "Sorts the elements of a list, a set or a sorted set and optionally stores the result.",
             complexity: COMPLEXITY,
             usage: "key [BY by-pattern] [LIMIT offset count] [GET get-pattern [GET get-pattern ...]] \
                     [ASC | DESC] [ALPHA] [STORE destination]",
@@ -79,21 +82,21 @@ fn find_source(_: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     true
 }
 
-/// The source, and what stands behind the last STORE that is no other option's argument.
+/// Finds the source key and the key after the last STORE keyword, skipping the arguments of other options.
 fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     out.push((1, SOURCE.access));
-    let mut cursor = Cursor::new(*args, 2);
+    let mut cursor = ArgCursor::new(*args, 2);
     let mut stored = None;
-    while let Some(word) = cursor.peek() {
-        let passed = match word {
-            _ if super::args::is(word, "limit") => 3,
-            _ if ["get", "by", "store"].iter().any(|with| super::args::is(word, with)) => 2,
+    while let Some(arg) = cursor.peek() {
+        let skip = match arg {
+            _ if super::args::is_keyword(arg, "limit") => 3,
+            _ if ["get", "by", "store"].iter().any(|with| super::args::is_keyword(arg, with)) => 2,
             _ => 1,
         };
-        if super::args::is(word, "store") && cursor.left() > 1 {
+        if super::args::is_keyword(arg, "store") && cursor.remaining() > 1 {
             stored = Some(cursor.index() + 1);
         }
-        (0..passed).for_each(|_| drop(cursor.take()));
+        (0..skip).for_each(|_| drop(cursor.take()));
     }
     out.extend(stored.map(|at| (at, STORED.access)));
     true
@@ -101,14 +104,15 @@ fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
 
 // ---- options ----
 
-/// A pattern of BY or GET: says what is looked up for an element.
+/// A BY or GET pattern, which defines the lookup for each element.
 #[derive(Clone, Copy)]
 enum Pattern<'a> {
     /// `#`: the element itself.
     Element,
-    /// No `*`: nothing.
+    /// A pattern without `*`, which never finds a value.
     Nothing,
-    /// A key around the element; a field of the hash there, or the string there.
+    /// The key is `prefix + element + suffix`. The value is the hash field `field`, or else the string at
+    /// that key.
     Key { prefix: &'a [u8], suffix: &'a [u8], field: Option<&'a [u8]> },
 }
 
@@ -126,23 +130,23 @@ impl<'a> Pattern<'a> {
     }
 }
 
-/// What SORT is asked for.
+/// The parsed options of SORT.
 struct Plan<'a> {
     by: Option<Pattern<'a>>,
     get: Vec<Pattern<'a>>,
     offset: i64,
-    /// Negative: all.
+    /// The LIMIT count. A negative count means all elements.
     count: i64,
     direction: Direction,
     alpha: bool,
     store: Option<&'a [u8]>,
 }
 
-/// Whether a command may store its result.
+/// Whether the command accepts the STORE option.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Store {
     Allowed,
-    Refused,
+    Rejected,
 }
 
 const BY_SLOTS: CmdError = CmdError::new(
@@ -168,31 +172,31 @@ fn parse<'a>(ctx: &Ctx<'a>, store: Store) -> Result<Plan<'a>, CmdError> {
         alpha: false,
         store: None,
     };
-    let mut cursor = Cursor::new(ctx.args, 2);
+    let mut cursor = ArgCursor::new(ctx.args, 2);
     while !cursor.is_done() {
-        let left = cursor.left() - 1;
-        if cursor.word("asc") {
+        let remaining = cursor.remaining() - 1;
+        if cursor.take_keyword("asc") {
             plan.direction = Direction::Forward;
-        } else if cursor.word("desc") {
+        } else if cursor.take_keyword("desc") {
             plan.direction = Direction::Backward;
-        } else if cursor.word("alpha") {
+        } else if cursor.take_keyword("alpha") {
             plan.alpha = true;
-        } else if left >= 2 && cursor.word("limit") {
+        } else if remaining >= 2 && cursor.take_keyword("limit") {
             (plan.offset, plan.count) = (cursor.int()?, cursor.int()?);
-        } else if store == Store::Allowed && left >= 1 && cursor.word("store") {
+        } else if store == Store::Allowed && remaining >= 1 && cursor.take_keyword("store") {
             plan.store = Some(cursor.take()?);
-        } else if left >= 1 && cursor.word("by") {
+        } else if remaining >= 1 && cursor.take_keyword("by") {
             let text = cursor.take()?;
-            // One that says not to sort counts, whatever comes after it.
+            // A BY pattern that disables sorting takes precedence over later BY options.
             if !matches!(plan.by, Some(Pattern::Nothing | Pattern::Element)) {
                 plan.by = Some(Pattern::parse(text));
             }
             if text.contains(&b'*') {
-                may_look_up(ctx, text, BY_SLOTS, BY_DENIED)?;
+                check_pattern_access(ctx, text, BY_SLOTS, BY_DENIED)?;
             }
-        } else if left >= 1 && cursor.word("get") {
+        } else if remaining >= 1 && cursor.take_keyword("get") {
             let text = cursor.take()?;
-            may_look_up(ctx, text, GET_SLOTS, GET_DENIED)?;
+            check_pattern_access(ctx, text, GET_SLOTS, GET_DENIED)?;
             plan.get.push(Pattern::parse(text));
         } else {
             return Err(error::SYNTAX);
@@ -201,8 +205,13 @@ fn parse<'a>(ctx: &Ctx<'a>, store: Store) -> Result<Plan<'a>, CmdError> {
     Ok(plan)
 }
 
-/// Refuses a pattern whose keys may be elsewhere, or that the user may not read.
-fn may_look_up(ctx: &Ctx<'_>, pattern: &[u8], slots: CmdError, denied: CmdError) -> Result<(), CmdError> {
+/// Rejects a pattern if its keys may hash to another slot, or if the user may not read all keys.
+fn check_pattern_access(
+    ctx: &Ctx<'_>,
+    pattern: &[u8],
+    slots: CmdError,
+    denied: CmdError,
+) -> Result<(), CmdError> {
     let is_element = pattern == b"#";
     if ctx.config.cluster_enabled && !is_element && pattern_slot(pattern) != Some(key_slot(ctx.args.get(1))) {
         return Err(slots);
@@ -210,7 +219,8 @@ fn may_look_up(ctx: &Ctx<'_>, pattern: &[u8], slots: CmdError, denied: CmdError)
     if ctx.reads_all_keys { Ok(()) } else { Err(denied) }
 }
 
-/// The one slot in which all keys of a pattern are, if there is one: it has a hash tag before any wildcard.
+/// Returns the slot of all keys that match the pattern, or `None` if they can differ. A pattern with
+/// wildcards needs a hash tag before the first wildcard.
 fn pattern_slot(pattern: &[u8]) -> Option<u16> {
     let wild = pattern.iter().position(|b| matches!(b, b'*' | b'?' | b'[' | b'\\'));
     let Some(wild) = wild else { return Some(key_slot(pattern)) };
@@ -222,20 +232,20 @@ fn pattern_slot(pattern: &[u8]) -> Option<u16> {
 
 // ---- elements ----
 
-/// A run of bytes in the buffer of [`Elements`].
+/// A byte range in the buffer of [`Elements`].
 type Span = Range<usize>;
 
-/// An element and what it is sorted by.
+/// An element and its sort key.
 #[derive(Clone)]
 struct Item {
     element: Span,
-    /// Numbers: its weight.
+    /// The sort key for numeric sorting.
     score: f64,
-    /// Texts: what is compared; none comes before all others.
+    /// The sort key for ALPHA sorting. `None` sorts first.
     text: Option<Span>,
 }
 
-/// Copies of the elements.
+/// The elements to sort, copied into one buffer.
 #[derive(Default)]
 struct Elements {
     bytes: Vec<u8>,
@@ -249,8 +259,8 @@ impl Elements {
         start..self.bytes.len()
     }
 
-    fn push(&mut self, value: Value<'_>) {
-        let element = self.add(value.bytes(&mut Digits::default()));
+    fn push(&mut self, value: ListpackValue<'_>) {
+        let element = self.add(value.bytes(&mut DigitBuffer::default()));
         self.items.push(Item { element, score: 0.0, text: None });
     }
 
@@ -258,10 +268,10 @@ impl Elements {
         &self.bytes[span.clone()]
     }
 
-    /// Copies those of an entry that are needed: all to be sorted, or only a range of what has an order.
+    /// Copies the elements in `range` from a list, set or sorted set.
     fn load(&mut self, entry: &Entry, range: Range<usize>, direction: Direction) {
-        match kind(entry) {
-            Kind::List => {
+        match entry_type(entry) {
+            ValueType::List => {
                 let view = list::view(entry);
                 let first = match direction {
                     Direction::Forward => range.start,
@@ -269,7 +279,7 @@ impl Elements {
                 };
                 view.range(first, range.len(), direction, &mut |value| self.push(value));
             }
-            Kind::Set => {
+            ValueType::Set => {
                 set::view(entry).iter().skip(range.start).take(range.len()).for_each(|v| self.push(v));
             }
             _ => {
@@ -284,53 +294,55 @@ impl Elements {
     }
 }
 
-/// Shows what a pattern finds for an element. `name` is room for the key.
+/// Resolves a pattern for one element and passes the value to the callback. `name` is a scratch buffer for
+/// the key.
 fn look_up(
     (ks, db): (&mut Keyspace, usize),
     pattern: Pattern<'_>,
     element: &[u8],
     name: &mut Vec<u8>,
-    each: &mut dyn FnMut(Option<Value<'_>>),
+    visit: &mut dyn FnMut(Option<ListpackValue<'_>>),
 ) {
     let (prefix, suffix, field) = match pattern {
-        Pattern::Element => return each(Some(Value::Str(element))),
-        Pattern::Nothing => return each(None),
+        Pattern::Element => return visit(Some(ListpackValue::Str(element))),
+        Pattern::Nothing => return visit(None),
         Pattern::Key { prefix, suffix, field } => (prefix, suffix, field),
     };
     name.clear();
     [prefix, element, suffix].iter().for_each(|part| name.extend_from_slice(part));
-    let over_ms = ks.over_ms();
-    let entry = ks.read(db, Key::new(name));
+    let cutoff_ms = ks.expiry_cutoff_ms();
+    let entry = ks.read(db, HashedKey::new(name));
     match (entry.as_deref(), field) {
-        (Some(entry), Some(field)) if kind(entry) == Kind::Hash => {
-            each(hash::view(entry, over_ms).get(field))
+        (Some(entry), Some(field)) if entry_type(entry) == ValueType::Hash => {
+            visit(hash::view(entry, cutoff_ms).get(field))
         }
-        (Some(entry), None) if kind(entry) == Kind::String => {
-            each(Some(Value::Str(string::bytes(entry, &mut string::Digits::default()))));
+        (Some(entry), None) if entry_type(entry) == ValueType::String => {
+            visit(Some(ListpackValue::Str(string::bytes(entry, &mut string::Digits::default()))));
         }
-        _ => each(None),
+        _ => visit(None),
     }
 }
 
 // ---- sorting ----
 
-/// An element, or what is looked up for it, is no number.
-const NO_NUMBER: CmdError = CmdError::new("ERR One or more scores can't be converted into double");
+/// A sort key is not a number.
+const NOT_A_NUMBER: CmdError = CmdError::new("ERR One or more scores can't be converted into double");
 
-/// A number as C's `strtod` reads a whole text: it ends at a zero byte, empty is zero, white space may lead.
+/// Parses a sort key like `strtod` in Redis: the text ends at a NUL, may have leading whitespace, and is 0 if
+/// empty.
 fn score(text: &[u8]) -> Result<f64, CmdError> {
     let text = &text[..text.iter().position(|b| *b == 0).unwrap_or(text.len())];
     let digits = text.iter().position(|b| !num::is_space(*b));
     match digits {
         None if text.is_empty() => Ok(0.0),
-        None => Err(NO_NUMBER),
-        Some(at) => num::parse_f64(&text[at..]).ok_or(NO_NUMBER),
+        None => Err(NOT_A_NUMBER),
+        Some(at) => num::parse_f64(&text[at..]).ok_or(NOT_A_NUMBER),
     }
 }
 
-/// Finds what each element is sorted by.
-fn weigh(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements) -> Result<(), CmdError> {
-    // What is stored has to be the same on every server, whatever its locale.
+/// Computes the sort key of each element.
+fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements) -> Result<(), CmdError> {
+    // A stored result must be identical on every server, so STORE ignores the locale.
     let collation = if plan.alpha && plan.store.is_none() {
         Collation::named(&ctx.config.locale_collate).filter(|collation| !collation.is_bytewise())
     } else {
@@ -340,24 +352,24 @@ fn weigh(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements) -> Result<
     let (mut name, mut found) = (Vec::new(), Vec::new());
     for i in 0..elements.items.len() {
         let element = elements.items[i].element.clone();
-        let (mut is_there, mut weight) = (false, Ok(0.0));
+        let (mut exists, mut weight) = (false, Ok(0.0));
         look_up((ctx.ks, ctx.db), by, elements.of(&element), &mut name, &mut |value| {
             let Some(value) = value else { return };
-            is_there = true;
+            exists = true;
             match value {
-                Value::Int(n) if !plan.alpha => weight = Ok(n as f64),
+                ListpackValue::Int(n) if !plan.alpha => weight = Ok(n as f64),
                 value => {
                     found.clear();
-                    found.extend_from_slice(value.bytes(&mut Digits::default()));
+                    found.extend_from_slice(value.bytes(&mut DigitBuffer::default()));
                 }
             }
-            if !plan.alpha && !matches!(value, Value::Int(_)) {
+            if !plan.alpha && !matches!(value, ListpackValue::Int(_)) {
                 weight = score(&found);
             }
         });
         let text = match (&collation, plan.by) {
-            _ if !plan.alpha || !is_there => None,
-            (Some(collation), _) => Some(elements.add(&collation.key(&found))),
+            _ if !plan.alpha || !exists => None,
+            (Some(collation), _) => Some(elements.add(&collation.sort_key(&found))),
             (None, None) => Some(element),
             (None, Some(_)) => Some(elements.add(&found)),
         };
@@ -367,20 +379,20 @@ fn weigh(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements) -> Result<
     Ok(())
 }
 
-/// Sorts and keeps what is in the range.
-fn order(elements: &mut Elements, plan: &Plan<'_>, range: Range<usize>) {
+/// Sorts the elements and keeps only those in `range`.
+fn sort_elements(elements: &mut Elements, plan: &Plan<'_>, range: Range<usize>) {
     let bytes = std::mem::take(&mut elements.bytes);
     let compare = |a: &Item, b: &Item| {
-        let order = if plan.alpha {
+        let ordering = if plan.alpha {
             let text = |item: &Item| item.text.clone().map(|span| &bytes[span]);
             text(a).cmp(&text(b))
         } else {
             let by_bytes = || bytes[a.element.clone()].cmp(&bytes[b.element.clone()]);
             a.score.partial_cmp(&b.score).unwrap_or(Ordering::Equal).then_with(by_bytes)
         };
-        let order = if plan.direction == Direction::Backward { order.reverse() } else { order };
-        // What is equal stays in the order in which it was found.
-        order.then_with(|| a.element.start.cmp(&b.element.start))
+        let ordering = if plan.direction == Direction::Backward { ordering.reverse() } else { ordering };
+        // Break ties by the original order, which makes the sort stable.
+        ordering.then_with(|| a.element.start.cmp(&b.element.start))
     };
     let items = &mut elements.items;
     if range.end < items.len() && range.end > 0 {
@@ -393,7 +405,7 @@ fn order(elements: &mut Elements, plan: &Plan<'_>, range: Range<usize>) {
     elements.bytes = bytes;
 }
 
-/// The elements that LIMIT asks for.
+/// Returns the index range that LIMIT selects.
 fn limit(plan: &Plan<'_>, len: usize) -> Range<usize> {
     let start = plan.offset.clamp(0, len as i64) as usize;
     let count = if plan.count < 0 { len } else { plan.count.min(len as i64) as usize };
@@ -407,15 +419,15 @@ fn sort(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn sort_ro(ctx: &mut Ctx<'_>) -> CmdResult {
-    run(ctx, Store::Refused)
+    run(ctx, Store::Rejected)
 }
 
 fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
     let mut plan = parse(ctx, store)?;
     let mut elements = Elements::default();
-    if let Some(range) = gather(ctx, &mut plan, &mut elements)? {
-        weigh(ctx, &plan, &mut elements)?;
-        order(&mut elements, &plan, range);
+    if let Some(range) = load_elements(ctx, &mut plan, &mut elements)? {
+        compute_sort_keys(ctx, &plan, &mut elements)?;
+        sort_elements(&mut elements, &plan, range);
     }
     match plan.store {
         Some(destination) => store_result(ctx, &plan, &elements, destination),
@@ -424,27 +436,28 @@ fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Copies the elements. Gives the range that is wanted of them if they are to be sorted; else it has only
-/// copied those.
-fn gather(
+/// Copies the elements of the source. If they need sorting, copies all of them and returns the LIMIT range.
+/// Otherwise copies only that range and returns `None`.
+fn load_elements(
     ctx: &mut Ctx<'_>,
     plan: &mut Plan<'_>,
     elements: &mut Elements,
 ) -> Result<Option<Range<usize>>, CmdError> {
     let key = ctx.key(1);
     let Some(entry) = ctx.ks.read(ctx.db, key) else { return Ok(None) };
-    let kind = kind(&entry);
-    if !matches!(kind, Kind::List | Kind::Set | Kind::Zset) {
+    let kind = entry_type(&entry);
+    if !matches!(kind, ValueType::List | ValueType::Set | ValueType::Zset) {
         return Err(error::WRONG_TYPE);
     }
-    let mut sorts = !matches!(plan.by, Some(Pattern::Nothing | Pattern::Element));
-    // A set has no order of its own that other servers and runs would share.
-    if !sorts && kind == Kind::Set && (plan.store.is_some() || ctx.in_script) {
-        (sorts, plan.alpha, plan.by) = (true, true, None);
+    let mut needs_sort = !matches!(plan.by, Some(Pattern::Nothing | Pattern::Element));
+    // The iteration order of a set differs between servers and restarts, so sort to get a deterministic
+    // result.
+    if !needs_sort && kind == ValueType::Set && (plan.store.is_some() || ctx.in_script) {
+        (needs_sort, plan.alpha, plan.by) = (true, true, None);
     }
     let len = crate::value::len(&entry);
     let range = limit(plan, len);
-    if sorts {
+    if needs_sort {
         elements.load(&entry, 0..len, Direction::Forward);
         return Ok(Some(range));
     }
@@ -470,9 +483,9 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) {
 }
 
 fn store_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements, destination: &[u8]) {
-    let (limits, destination) = (ctx.list_limits(), Key::new(destination));
-    let (mut result, mut name) = (draft(Kind::List), Vec::new());
-    let mut add = |bytes: &[u8]| list::push(&mut result, &limits, End::Back, std::iter::once(bytes));
+    let (limits, destination) = (ctx.list_limits(), HashedKey::new(destination));
+    let (mut result, mut name) = (empty_entry(ValueType::List), Vec::new());
+    let mut add = |bytes: &[u8]| list::push(&mut result, &limits, ListEnd::Back, std::iter::once(bytes));
     for item in &elements.items {
         let element = elements.of(&item.element);
         if plan.get.is_empty() {
@@ -480,38 +493,45 @@ fn store_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements, destina
         }
         for pattern in &plan.get {
             look_up((ctx.ks, ctx.db), *pattern, element, &mut name, &mut |value| match value {
-                Some(value) => add(value.bytes(&mut Digits::default())),
+                Some(value) => add(value.bytes(&mut DigitBuffer::default())),
                 None => add(b""),
             });
         }
     }
-    list::fit(&mut result, &limits);
+    list::finish_load(&mut result, &limits);
     let len = list::view(&result).len();
     ctx.reply.len_int(len);
     if len > 0 {
         let (payload, mut inline) = (result.take_payload(), Vec::new());
-        ctx.ks.set(ctx.db, destination, Kind::List, payload.as_new(&mut inline), Ttl::Clear);
-        ctx.ks.changed_by(ctx.db, destination.bytes, SORTSTORE, len);
-    } else if ctx.ks.remove(ctx.db, destination, Free::Server) {
-        ctx.ks.changed(ctx.db, destination.bytes, event::DEL);
+        ctx.ks.set(
+            ctx.db,
+            destination,
+            ValueType::List,
+            payload.into_new_payload(&mut inline),
+            TtlUpdate::Clear,
+        );
+        ctx.ks.record_writes(ctx.db, destination.bytes, SORTSTORE, len);
+    } else if ctx.ks.remove(ctx.db, destination, DeleteReason::Server) {
+        ctx.ks.record_write(ctx.db, destination.bytes, event::DEL);
     }
     propagate_stored(ctx, destination);
 }
 
-/// Sets have another order elsewhere, and what is over may still be there: others get what was stored.
-fn propagate_stored(ctx: &mut Ctx<'_>, key: Key<'_>) {
-    if !ctx.propagating() {
+/// Propagates the stored list as DEL and RPUSH. Running SORT on a replica could produce another result,
+/// because set order differs and expired keys may still exist there.
+fn propagate_stored(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
+    if !ctx.is_propagating() {
         return;
     }
-    let mut effects = vec![OwnedArgs::from_slices(&[b"DEL", key.bytes])];
+    let mut commands = vec![OwnedArgs::from_slices(&[b"DEL", key.bytes])];
     if let Some(entry) = ctx.ks.peek(ctx.db, key) {
         let (view, mut argv) = (list::view(&entry), OwnedArgs::from_slices(&[b"RPUSH", key.bytes]));
         view.range(0, view.len(), Direction::Forward, &mut |value| {
-            argv.push(value.bytes(&mut Digits::default()));
+            argv.push(value.bytes(&mut DigitBuffer::default()));
         });
-        effects.push(argv);
+        commands.push(argv);
     }
-    ctx.propagate = Propagate::As(effects);
+    ctx.propagate = Propagate::As(commands);
 }
 
 #[cfg(test)]
@@ -538,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_tag_before_the_wildcard_fixes_the_slot() {
+    fn pattern_has_slot_only_with_tag_before_wildcard() {
         assert_eq!(pattern_slot(b"{a}by*"), Some(key_slot(b"{a}mylist")));
         assert_eq!(pattern_slot(b"by*"), None);
         assert_eq!(pattern_slot(b"*{a}"), None);
@@ -547,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_read_as_strtod_reads_them() {
+    fn sort_keys_are_parsed_like_strtod() {
         assert_eq!(score(b""), Ok(0.0));
         assert_eq!(score(b" \t1.5"), Ok(1.5));
         assert_eq!(score(b"7\0x"), Ok(7.0));

@@ -1,48 +1,47 @@
-//! What a command declares about itself: one const [`Spec`] row beside its function. COMMAND, COMMAND
-//! DOCS, ACL, cluster routing and docs/commands.md derive from the row; nobody compares a command's name.
-//! Names and meanings of flags, categories and key specs are those of Redis' COMMAND INFO.
+//! Command metadata. Each command declares one constant [`Spec`] next to its handler.
+//!
+//! COMMAND, COMMAND DOCS, ACL checks, cluster routing and `docs/commands.md` all derive from the spec, so no
+//! code needs to compare command names. Flags, ACL categories and key specs have the same names and meanings
+//! as in the COMMAND INFO reply of Redis.
 
-/// Everything that is known of a command without running it. Subcommands are rows named `config|get`.
+/// The static metadata of a command. Each subcommand has its own spec, with a name like `config|get`.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
-    /// Lower-case name; `container|sub` for subcommands.
+    /// Lowercase name, or `container|subcommand`.
     pub name: &'static str,
-    /// Number of arguments with the name; negative: at least that many.
+    /// Number of arguments, including the name. A negative value `-n` means at least `n`.
     pub arity: i32,
-    /// What the core asks about the command.
     pub flags: Flags,
-    /// ACL categories beyond those that follow from the flags.
+    /// ACL categories in addition to those implied by the flags.
     pub acl: Acl,
-    /// Where its keys are.
     pub keys: &'static [KeySpec],
-    /// Index of the first argument that is a member of the collection at the first key (a field of a hash),
-    /// so that its memory can be fetched ahead; 0: none.
+    /// Index of the first argument that names a member of the collection at the first key, such as a hash
+    /// field. Used for prefetching. 0 if there is none.
     pub member: usize,
-    /// Which arguments are channels (ACL).
-    pub channels: Channels,
-    /// The family it is documented under.
+    /// The arguments that are channel names, for ACL checks.
+    pub channels: ChannelArgs,
+    /// The command group in COMMAND DOCS.
     pub group: &'static str,
-    /// Version of Redis that brought it; `valkey 9.0.0` where it is Valkey's.
+    /// The Redis version that introduced the command, or a Valkey version in the form `valkey 9.0.0`.
     pub since: &'static str,
-    /// One sentence.
+    /// A one-sentence description.
     pub summary: &'static str,
-    /// Time complexity.
     pub complexity: &'static str,
-    /// Arguments in Redis' notation: `key [NX | XX] [EX seconds]`; the COMMAND DOCS tree is read from it.
+    /// The syntax in Redis notation, such as `key [NX | XX] [EX seconds]`. The argument tree of COMMAND DOCS
+    /// is parsed from it.
     pub usage: &'static str,
-    /// Hints for clients and proxies (COMMAND INFO's tips).
+    /// Command tips for clients and proxies, as reported by COMMAND INFO.
     pub tips: &'static [&'static str],
-    /// Set for deprecated commands.
     pub deprecated: Option<Deprecated>,
-    /// Later changes: version and what changed.
+    /// Later changes, as pairs of version and description.
     pub history: &'static [(&'static str, &'static str)],
-    /// What a blocked call of it answers at its deadline, or at once inside MULTI and scripts.
+    /// The reply of a blocking command on timeout, and inside MULTI or a script, where it cannot block.
     pub on_timeout: OnTimeout,
-    /// Finds the keys where the key specs cannot (SORT's STORE, EVAL-like forms are within the specs).
+    /// Finds the keys if the key specs cannot describe them, as for the STORE option of SORT.
     pub get_keys: Option<GetKeys>,
 }
 
-/// A row to take the rest from: `Spec { name: .., ..SPEC }`.
+/// Default values for struct update syntax: `Spec { name: "get", ..SPEC }`.
 pub const SPEC: Spec = Spec {
     name: "",
     arity: 0,
@@ -50,7 +49,7 @@ pub const SPEC: Spec = Spec {
     acl: Acl(0),
     keys: &[],
     member: 0,
-    channels: Channels::None,
+    channels: ChannelArgs::None,
     group: "generic",
     since: "1.0.0",
     summary: "",
@@ -63,40 +62,40 @@ pub const SPEC: Spec = Spec {
     get_keys: None,
 };
 
-/// The arguments of a command that are channels.
+/// The arguments of a command that ACL checks treat as channel names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Channels {
-    /// None, or ones for which nobody needs a permission (UNSUBSCRIBE).
+pub enum ChannelArgs {
+    /// The command has no channels, or needs no permission for them (UNSUBSCRIBE).
     None,
     /// The first argument.
     First,
     /// All arguments.
     All,
-    /// All arguments are patterns: a permission must name them literally.
+    /// All arguments are patterns, which an ACL rule must match literally.
     Patterns,
 }
 
-/// Since when and by what a command is superseded.
+/// The deprecation notice of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Deprecated {
-    /// Version of Redis.
+    /// The Redis version that deprecated the command.
     pub since: &'static str,
-    /// What to use instead.
+    /// The recommended replacement.
     pub replaced_by: &'static str,
 }
 
-/// The reply of a blocking command whose time is over, or that may not wait.
+/// The reply of a blocking command that times out or is not allowed to block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnTimeout {
-    /// Null.
+    /// A null bulk string.
     Null,
-    /// Null array.
     NullArray,
-    /// Null array at the deadline, null where it may not wait at all (BLMOVE).
+    /// A null array on timeout, but a null bulk string if the command is not allowed to block (BLMOVE).
     NullArrayOrNull,
 }
 
-/// Finds keys in an argv: pushes (argument index, access flags).
+/// A custom key finder, like `getkeys_proc` in Redis. Pushes the index and access flags of each key, and
+/// returns false if the arguments are malformed.
 pub type GetKeys = fn(&crate::resp::Args<'_>, &mut Vec<(usize, u32)>) -> bool;
 
 /// A set of command flags.
@@ -112,19 +111,19 @@ macro_rules! bits {
         impl $type {
             $($(#[$meta])* pub const $name: $type = $type(1 << $bit);)*
 
-            /// Whether all bits of `other` are set.
+            /// Returns true if all bits of `other` are set.
             #[inline]
             pub const fn has(self, other: $type) -> bool {
                 self.0 & other.0 == other.0
             }
 
-            /// Whether any bit of `other` is set.
+            /// Returns true if any bit of `other` is set.
             #[inline]
             pub const fn any(self, other: $type) -> bool {
                 self.0 & other.0 != 0
             }
 
-            /// Both sets together (const).
+            /// Returns the union of both sets. Unlike `|`, this works in constants.
             pub const fn with(self, other: $type) -> $type {
                 $type(self.0 | other.0)
             }
@@ -142,132 +141,113 @@ macro_rules! bits {
     };
 }
 
-bits! { Flags, FLAG_NAMES, "Flags with their names in COMMAND INFO; an empty name is internal.";
-    /// May change the data set.
+bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal flags have no name.";
+    /// May modify the dataset.
     WRITE = 0, "write";
-    /// Only reads keys.
+    /// Reads keys without modifying them.
     READONLY = 1, "readonly";
-    /// Refused when out of memory.
+    /// Rejected when used memory exceeds `maxmemory`.
     DENYOOM = 2, "denyoom";
-    /// An operator's command.
+    /// An administrative command.
     ADMIN = 3, "admin";
-    /// Part of publish/subscribe.
+    /// A Pub/Sub command.
     PUBSUB = 4, "pubsub";
-    /// Not for scripts.
+    /// Not allowed in scripts.
     NOSCRIPT = 5, "noscript";
-    /// May block its client.
+    /// May block the client.
     BLOCKING = 6, "blocking";
-    /// Works while data is loaded.
+    /// Allowed while the dataset is loading.
     LOADING = 7, "loading";
-    /// Works on a replica with stale data.
+    /// Allowed on a replica with stale data.
     STALE = 8, "stale";
     /// Not shown to MONITOR.
     SKIP_MONITOR = 9, "skip_monitor";
     /// Not recorded in the slow log.
     SKIP_SLOWLOG = 10, "skip_slowlog";
-    /// Implies ASKING in a cluster.
+    /// Implies ASKING in cluster mode.
     ASKING = 11, "asking";
-    /// Constant or logarithmic time.
+    /// Runs in constant or logarithmic time.
     FAST = 12, "fast";
-    /// Works before authentication.
+    /// Allowed before authentication.
     NO_AUTH = 13, "no_auth";
-    /// May be replicated though it is no write.
+    /// May be propagated although it is not a write command.
     MAY_REPLICATE = 14, "";
-    /// May come without keys although it has key specs.
+    /// Has key specs, but may be called without keys.
     NO_MANDATORY_KEYS = 15, "no_mandatory_keys";
-    /// Protected by an enable-...-command option.
+    /// Must be enabled by an `enable-*-command` option.
     PROTECTED = 16, "";
-    /// Works while a script is busy.
+    /// Allowed while a script is busy.
     ALLOW_BUSY = 17, "allow_busy";
-    /// Not while data is loaded in the background.
+    /// Not allowed during async loading.
     NO_ASYNC_LOADING = 18, "no_async_loading";
-    /// Not inside MULTI.
+    /// Not allowed inside MULTI.
     NO_MULTI = 19, "no_multi";
-    /// Key specs do not find all keys (COMMAND INFO finds this out itself, see `keys::legacy_range`).
+    /// The legacy key range does not cover all keys. COMMAND INFO derives this flag with `legacy_range`.
     MOVABLEKEYS = 20, "movablekeys";
-    /// Touches keys that are not among its arguments.
+    /// Accesses keys that are not among its arguments.
     TOUCHES_ARBITRARY_KEYS = 21, "";
-    /// Runs at once inside MULTI instead of being queued.
+    /// Executes immediately inside MULTI instead of being queued.
     IMMEDIATE_IN_MULTI = 22, "";
-    /// Allowed to a RESP2 client in subscribed state.
+    /// Allowed for a RESP2 client in subscribed mode.
     PUBSUB_OK = 23, "";
-    /// Has subcommands only; the row itself never runs.
+    /// Only groups subcommands and is never executed itself.
     CONTAINER = 24, "";
-    /// Runs scripts (its own writes come from inner commands).
+    /// Runs a script. Any writes come from the commands that the script calls.
     SCRIPT_RUNNER = 25, "";
-    /// Not delayed by CLIENT PAUSE although it is no plain read.
+    /// Not delayed by CLIENT PAUSE ALL.
     PAUSE_OK = 26, "";
-    /// Its arguments hold secrets: they are cut from MONITOR, the slow log and crash notes.
+    /// The arguments contain secrets, which are redacted in MONITOR, the slow log and crash reports.
     SENSITIVE = 27, "";
-    /// A container row that also runs with arguments that name no subcommand.
+    /// A container that also executes if its first argument is not a known subcommand.
     OPEN_CONTAINER = 28, "";
-    /// Runs the queue of MULTI.
+    /// Executes the commands queued by MULTI.
     EXEC = 29, "";
-    /// Its replies are pushes (SUBSCRIBE): CLIENT REPLY does not silence them.
+    /// Replies with push messages, which CLIENT REPLY does not suppress (SUBSCRIBE).
     PUSH_REPLY = 40, "";
-    /// Says itself what becomes of CLIENT CACHING.
+    /// Does not reset the client's CLIENT CACHING state, which otherwise lasts for one command.
     KEEPS_CACHING = 41, "";
-    /// May read keys that are not among its arguments: its user must be allowed to read all (SORT's BY).
+    /// May read keys that are not among its arguments, which requires read access to all keys (SORT BY).
     READS_OTHER_KEYS = 42, "";
-    /// Its arguments are pairs of option and value: values of sensitive options are cut as secrets are.
+    /// The arguments are option-value pairs. The values of sensitive options are redacted.
     SENSITIVE_OPTIONS = 43, "";
-    /// Asks whether the server is well: while the disk takes no writes, it is told so.
-    ASKS_HEALTH = 44, "";
-    /// Moves keys of a slot that is on its way to another node: it runs where it is sent.
+    /// Serves as a health check, and therefore returns an error while writes to disk are failing.
+    HEALTH_CHECK = 44, "";
+    /// Moves keys of a migrating slot, and therefore runs locally instead of being redirected.
     MOVES_KEYS = 46, "";
-    /// A module brings it in Redis, so that it is neither fast nor slow.
+    /// Provided by a module in Redis, and therefore in neither `@fast` nor `@slow`.
     MODULE = 45, "module";
 }
 
-bits! { Acl, ACL_NAMES, "ACL categories with their names, in the order of ACL CAT.";
-    /// Keyspace commands.
+bits! { Acl, ACL_NAMES, "The ACL categories and their names, in the order of ACL CAT.";
     KEYSPACE = 0, "keyspace";
-    /// Reading.
     READ = 1, "read";
-    /// Writing.
     WRITE = 2, "write";
-    /// Sets.
     SET = 3, "set";
-    /// Sorted sets.
     SORTEDSET = 4, "sortedset";
-    /// Lists.
     LIST = 5, "list";
-    /// Hashes.
     HASH = 6, "hash";
-    /// Strings.
     STRING = 7, "string";
-    /// Bitmaps.
     BITMAP = 8, "bitmap";
-    /// HyperLogLog.
     HYPERLOGLOG = 9, "hyperloglog";
-    /// Geo.
     GEO = 10, "geo";
-    /// Streams.
     STREAM = 11, "stream";
-    /// Publish/subscribe.
     PUBSUB = 12, "pubsub";
-    /// Operators' commands.
     ADMIN = 13, "admin";
-    /// Fast commands.
     FAST = 14, "fast";
-    /// All others.
+    /// Every command that is not fast, except module commands.
     SLOW = 15, "slow";
-    /// Blocking commands.
     BLOCKING = 16, "blocking";
-    /// Risky commands.
+    /// Potentially dangerous commands.
     DANGEROUS = 17, "dangerous";
-    /// Connection commands.
     CONNECTION = 18, "connection";
-    /// Transactions.
     TRANSACTION = 19, "transaction";
     /// Scripts and functions.
     SCRIPTING = 20, "scripting";
-    /// JSON documents.
     JSON = 21, "json";
 }
 
 impl Spec {
-    /// All ACL categories: the row's own and those that follow from its flags.
+    /// Returns the declared ACL categories plus those implied by the flags.
     pub const fn acl_categories(&self) -> Acl {
         let mut acl = self.acl;
         let f = self.flags;
@@ -293,58 +273,58 @@ impl Spec {
         }
     }
 
-    /// Whether `argc` arguments, the name included, are right.
+    /// Returns true if the command accepts `argc` arguments, including its name.
     #[inline]
-    pub const fn arity_ok(&self, argc: usize) -> bool {
+    pub const fn accepts_argc(&self, argc: usize) -> bool {
         if self.arity >= 0 { argc == self.arity as usize } else { argc >= (-self.arity) as usize }
     }
 
-    /// Whose command it is, and the version of that server that brought it.
+    /// Returns the server (Redis or Valkey) and the version that introduced the command.
     pub fn origin(&self) -> (&'static str, &'static str) {
         origin(self.since)
     }
 
-    /// Name of the container of a subcommand row.
+    /// Returns the name of the container if this is a subcommand.
     pub fn container(&self) -> Option<&'static str> {
         self.name.split_once('|').map(|(container, _)| container)
     }
 
-    /// The last part of the name.
+    /// Returns the name without the container prefix.
     pub fn short_name(&self) -> &'static str {
         self.name.split_once('|').map_or(self.name, |(_, sub)| sub)
     }
 }
 
-/// Whose version this is, and its number.
+/// Splits a `since` string into the server name and the version.
 pub fn origin(since: &'static str) -> (&'static str, &'static str) {
     since.strip_prefix("valkey ").map_or(("Redis", since), |version| ("Valkey", version))
 }
 
-/// Access flags of a key.
+/// The access flags of key specs, as defined by Redis.
 pub mod access {
-    /// Read only.
+    /// The value is only read.
     pub const RO: u32 = 1 << 0;
-    /// Read and written.
+    /// The value is read and modified.
     pub const RW: u32 = 1 << 1;
-    /// Overwritten.
+    /// The value is overwritten.
     pub const OW: u32 = 1 << 2;
-    /// Removed.
+    /// The key is deleted.
     pub const RM: u32 = 1 << 3;
-    /// The value reaches the user.
+    /// The command returns, copies or uses user data from the value.
     pub const ACCESS: u32 = 1 << 4;
-    /// The value is changed depending on itself.
+    /// The command updates data, possibly based on the old value.
     pub const UPDATE: u32 = 1 << 5;
-    /// Data is added.
+    /// The command only adds data.
     pub const INSERT: u32 = 1 << 6;
-    /// Data is removed.
+    /// The command deletes data.
     pub const DELETE: u32 = 1 << 7;
-    /// Not a key at all (a channel, a shard argument).
+    /// The argument is not a key but is routed like one, such as a shard channel.
     pub const NOT_KEY: u32 = 1 << 8;
     /// The spec may miss keys.
     pub const INCOMPLETE: u32 = 1 << 9;
     /// The flags depend on the arguments.
     pub const VARIABLE_FLAGS: u32 = 1 << 10;
-    /// Names as COMMAND INFO prints them, in its order.
+    /// The flag names, in the order that COMMAND INFO uses.
     pub const NAMES: &[(u32, &str)] = &[
         (RO, "RO"),
         (RW, "RW"),
@@ -360,76 +340,89 @@ pub mod access {
     ];
 }
 
-/// Where some of a command's keys are.
+/// Describes where one group of keys appears among the arguments. See "Key specifications" in the Redis
+/// documentation.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpec {
-    /// How the first key is found.
-    pub begin: Begin,
-    /// How the others are found from there.
-    pub find: Find,
+    /// Locates the first key.
+    pub begin: BeginSearch,
+    /// Locates the remaining keys, relative to the first.
+    pub find: FindKeys,
     /// [`access`] flags.
     pub access: u32,
-    /// Remark shown by COMMAND INFO, empty for none.
+    /// The `notes` field in COMMAND INFO, or an empty string.
     pub notes: &'static str,
 }
 
-/// The argument at which a key spec starts.
+/// The `begin_search` step of a key spec: where the keys start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Begin {
-    /// This argument.
+pub enum BeginSearch {
+    /// At a fixed argument index.
     Index(i32),
-    /// The argument after this word, searched from an index (negative: from the end, backwards).
+    /// After a keyword, which is searched from the given index. A negative index searches backward from the
+    /// end.
     Keyword(&'static str, i32),
-    /// Cannot be said.
+    /// The position cannot be described by a key spec.
     Unknown,
 }
 
-/// The keys from the start on.
+/// The `find_keys` step of a key spec: which arguments are keys, given the start position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Find {
-    /// Up to `last` (relative to the start; negative: from the end of the argv), every `step`th; `limit`
-    /// 2 means: only the first half of the rest, 3 the first third, and so on.
+pub enum FindKeys {
+    /// Every `step`th argument from the start position to `last`.
     Range {
-        /// Last key, relative to the first.
+        /// Index of the last key, relative to the first. A negative index counts from the end of the
+        /// arguments.
         last: i32,
-        /// Distance of keys.
+        /// Distance between consecutive keys.
         step: i32,
-        /// Divisor of the rest when `last` is -1.
+        /// If `last` is -1, only the first `1/limit` of the remaining arguments are keys. 0 and 1 mean all.
         limit: i32,
     },
-    /// A count of keys stands at `at`, the first key at `first`, both relative to the start.
+    /// An argument holds the number of keys. Both indexes are relative to the start position.
     KeyNum {
-        /// Index of the count.
+        /// Index of the key count.
         at: i32,
         /// Index of the first key.
         first: i32,
-        /// Distance of keys.
+        /// Distance between consecutive keys.
         step: i32,
     },
-    /// Cannot be said.
+    /// The keys cannot be described by a key spec.
     Unknown,
 }
 
-/// One key at argument `index`.
+/// Returns a key spec for a single key at argument `index`.
 pub const fn key(index: i32, access: u32) -> KeySpec {
     range(index, 0, 1, access)
 }
 
-/// Keys from argument `first`, up to `last` relative to it, every `step`th.
+/// Returns a key spec for every `step`th argument from `first` to `last`. `last` is relative to `first` or,
+/// if negative, to the end.
 pub const fn range(first: i32, last: i32, step: i32, access: u32) -> KeySpec {
-    KeySpec { begin: Begin::Index(first), find: Find::Range { last, step, limit: 0 }, access, notes: "" }
-}
-
-/// A number of keys at argument `index`, the keys behind it.
-pub const fn keynum(index: i32, access: u32) -> KeySpec {
-    KeySpec { begin: Begin::Index(index), find: Find::KeyNum { at: 0, first: 1, step: 1 }, access, notes: "" }
-}
-
-/// One key after a keyword.
-pub const fn keyword(word: &'static str, from: i32, access: u32) -> KeySpec {
     KeySpec {
-        begin: Begin::Keyword(word, from),
-        find: Find::Range { last: 0, step: 1, limit: 0 },
+        begin: BeginSearch::Index(first),
+        find: FindKeys::Range { last, step, limit: 0 },
+        access,
+        notes: "",
+    }
+}
+
+/// Returns a key spec for a key count at argument `index`, followed by the keys.
+pub const fn keynum(index: i32, access: u32) -> KeySpec {
+    KeySpec {
+        begin: BeginSearch::Index(index),
+        find: FindKeys::KeyNum { at: 0, first: 1, step: 1 },
+        access,
+        notes: "",
+    }
+}
+
+/// Returns a key spec for a single key after a keyword.
+pub const fn keyword(token: &'static str, from: i32, access: u32) -> KeySpec {
+    KeySpec {
+        begin: BeginSearch::Keyword(token, from),
+        find: FindKeys::Range { last: 0, step: 1, limit: 0 },
         access,
         notes: "",
     }

@@ -1,33 +1,31 @@
-//! The stream commands on entries: XADD, XTRIM, XDEL, XLEN, XRANGE, XREVRANGE, XSETID. XREAD is in
-//! `stream_read`, groups are in `stream_group` and `stream_claim`, XINFO in `stream_info`. XADD is a hot
-//! path: it appends to the last node in place.
+//! XADD, XTRIM, XDEL, XLEN, XRANGE, XREVRANGE, XSETID and helpers shared by the stream commands. XADD is on
+//! the hot path and appends to the last node in place.
 
-use super::args::{Cursor, int, is};
+use super::args::{ArgCursor, int, is_keyword};
 use super::error::{self, CmdError, CmdResult, wrong_arity};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
-use super::stream_idmp::{self, ID_GIVEN, Message};
-use super::{Ctx, DataFn, Outcome, Propagate, of_kind, stream_id, stream_refs};
+use super::stream_idmp::{self, ID_GIVEN, IdmpOption};
+use super::{Ctx, DataFn, Outcome, Propagate, check_type, stream_id, stream_refs};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
-use crate::keyspace::change::{Event, class};
+use crate::keyspace::change::{KeyspaceEvent, class};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::value::stream::{
-    self, ENTRY_BYTES_MAX, Id, Item, Keep, Limits, NewId, Precision, Refs, Removed, Stream,
+    self, ENTRY_BYTES_MAX, IdSpec, RefPolicy, RemovedIds, Stream, StreamEntry, StreamId, StreamLimits,
+    TrimPrecision, TrimStrategy,
 };
-use crate::value::{self, Direction, Kind};
+use crate::value::{self, Direction, ValueType};
 
-const XADD: Event = Event::new(class::STREAM, "xadd");
-const XTRIM: Event = Event::new(class::STREAM, "xtrim");
-/// Entries were deleted.
-pub(super) const XDEL: Event = Event::new(class::STREAM, "xdel");
-const XSETID: Event = Event::new(class::STREAM, "xsetid");
+const XADD: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xadd");
+const XTRIM: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xtrim");
+pub(super) const XDEL: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xdel");
+const XSETID: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xsetid");
 
-/// What all stream commands share.
+/// Spec defaults for stream commands.
 pub(super) const STREAM: Spec = Spec { group: "stream", acl: Acl::STREAM, since: "5.0.0", ..SPEC };
-/// Flags of a quick command that changes data.
 pub(super) const WRITES_FAST: Flags = Flags::WRITE.with(Flags::FAST);
-/// Tips of a command whose reply depends on more than data and arguments.
-pub(super) const VARYING: &[&str] = &["nondeterministic_output"];
+/// Command tips for a reply that is not determined by the dataset and the arguments alone.
+pub(super) const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 const PER_RETURNED: &str = "O(N) with N being the number of entries returned.";
 const ADDED_EXCLUSIVE: &[(&str, &str)] = &[("6.2.0", "Added exclusive ranges.")];
@@ -35,7 +33,6 @@ const DELETES: &[KeySpec] = &[key(1, access::RW | access::DELETE)];
 const UPDATES: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
 const READS: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -51,7 +48,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO producer-id | \
                     IDMP producer-id idempotent-id] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] \
                     <* | id> field value [field value ...]",
-            tips: VARYING,
+            tips: NONDETERMINISTIC,
             history: &[
                 ("6.2.0", "Added the `NOMKSTREAM` option, `MINID` trimming strategy and the `LIMIT` option."),
                 ("7.0.0", "Added support for the `<ms>-*` explicit ID form."),
@@ -68,10 +65,10 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -4,
             flags: Flags::WRITE,
             keys: DELETES,
-            summary: "Deletes entries from the beginning of a stream.",
-            complexity: "O(N) for N entries deleted; whole nodes are deleted at once.",
+            summary: "Deletes the oldest entries of a stream.",
+            complexity: "O(N) for N entries deleted. Entire nodes are deleted at once.",
             usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]",
-            tips: VARYING,
+            tips: NONDETERMINISTIC,
             history: &[("6.2.0", "Added the `MINID` trimming strategy and the `LIMIT` option.")],
             ..STREAM
         },
@@ -83,8 +80,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: WRITES_FAST,
             keys: DELETES,
-            summary: "Deletes entries from a stream and returns how many there were.",
-            complexity: "O(1) for each entry, whatever the length of the stream.",
+            summary: "Deletes entries from a stream and returns the number deleted.",
+            complexity: "O(1) for each entry, regardless of the length of the stream.",
             usage: "key id [id ...]",
             ..STREAM
         },
@@ -96,7 +93,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: 2,
             flags: Flags::READONLY.with(Flags::FAST),
             keys: &[key(1, access::RO)],
-            summary: "Returns the number of entries of a stream.",
+            summary: "Returns the number of entries in a stream.",
             usage: "key",
             ..STREAM
         },
@@ -122,7 +119,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -4,
             flags: Flags::READONLY,
             keys: READS,
-            summary: "Returns the entries of a stream within a range of IDs, the last one first.",
+            summary: "Returns the entries of a stream within a range of IDs, in reverse order.",
             complexity: PER_RETURNED,
             usage: "key end start [COUNT count]",
             history: ADDED_EXCLUSIVE,
@@ -136,7 +133,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST),
             keys: UPDATES,
-            summary: "Sets the last ID of a stream; an internal command of replication.",
+            summary: "Sets the last ID of a stream. Used internally for replication.",
             usage: "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
             history: &[("7.0.0", "Added the `entries_added` and `max_deleted_entry_id` arguments.")],
             ..STREAM
@@ -145,17 +142,17 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-// ---- what the stream commands share ----
+// ---- shared helpers ----
 
-/// Writes an entry: its ID, and its fields and values as one array.
+/// Writes an entry as its ID followed by a flat array of fields and values.
 #[inline]
-pub(super) fn reply_entry(reply: &mut Reply, item: &Item<'_>) {
+pub(super) fn reply_entry(reply: &mut Reply, item: &StreamEntry<'_>) {
     reply.array(2);
     reply_item(reply, item);
 }
 
-/// The same with how long ago, and how often, it was delivered before.
-pub(super) fn reply_claimed(reply: &mut Reply, item: &Item<'_>, idle_ms: i64, deliveries: i64) {
+/// Writes an entry followed by its idle time and its previous delivery count, for XREADGROUP CLAIM.
+pub(super) fn reply_claimed(reply: &mut Reply, item: &StreamEntry<'_>, idle_ms: i64, deliveries: i64) {
     reply.array(4);
     reply_item(reply, item);
     reply.int(idle_ms);
@@ -163,7 +160,7 @@ pub(super) fn reply_claimed(reply: &mut Reply, item: &Item<'_>, idle_ms: i64, de
 }
 
 #[inline]
-fn reply_item(reply: &mut Reply, item: &Item<'_>) {
+fn reply_item(reply: &mut Reply, item: &StreamEntry<'_>) {
     stream_id::reply(reply, item.id);
     let fields = item.fields();
     reply.array(2 * fields.len());
@@ -173,10 +170,11 @@ fn reply_item(reply: &mut Reply, item: &Item<'_>) {
     }
 }
 
-/// Reports a change that the watchers of the key do not see, as Redis has it for groups and counters.
-pub(super) fn noted(ks: &mut Keyspace, db: usize, key: &[u8], event: Event) {
-    ks.changed_aside(db, key, 1);
-    ks.also(db, key, event);
+/// Records a change to consumer groups or stream metadata. As in Redis, this emits a keyspace event but does
+/// not affect WATCH.
+pub(super) fn record_metadata_change(ks: &mut Keyspace, db: usize, key: &[u8], event: KeyspaceEvent) {
+    ks.record_metadata_writes(db, key, 1);
+    ks.record_event(db, key, event);
 }
 
 // ---- XADD and XTRIM ----
@@ -198,96 +196,106 @@ const NOT_HIGHER: CmdError =
     CmdError::new("ERR The ID specified in XADD is equal or smaller than the target stream top item");
 const TOO_LARGE: CmdError = CmdError::new("ERR Elements are too large to be stored");
 
-/// Nodes that a trim with `~` may go through unless LIMIT says otherwise.
+/// Default LIMIT of an approximate (`~`) trim, in full nodes.
 const NODES_PER_TRIM: i64 = 100;
-/// Entries that it may delete when a node has no limit.
+/// Default LIMIT in entries if `stream-node-max-entries` is 0.
 const ENTRIES_PER_TRIM: i64 = 10_000;
-/// Entries that it may delete at most.
+/// Upper bound of the default LIMIT, in entries.
 const ENTRIES_PER_TRIM_MAX: i64 = 1_000_000;
 
-/// Whose options are read.
+/// The command whose options are parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum TrimCommand {
     Xadd,
     Xtrim,
 }
 
-/// What the options depend on besides the arguments.
-struct Source<'a> {
+/// The context that option parsing depends on.
+struct ParseCtx<'a> {
     config: &'a Config,
-    /// See [`Ctx::from_log`].
-    from_log: bool,
+    /// See [`Ctx::is_applying`].
+    is_applying: bool,
 }
 
-impl<'a> Source<'a> {
+impl<'a> ParseCtx<'a> {
     fn of(ctx: &Ctx<'a>) -> Self {
-        Source { config: ctx.config, from_log: ctx.from_log }
+        ParseCtx { config: ctx.config, is_applying: ctx.is_applying }
     }
 }
 
-/// How to trim.
+/// The trimming options of XADD and XTRIM.
 #[derive(Clone, Copy)]
 struct Trim {
-    keep: Keep,
-    precision: Precision,
-    refs: Refs,
-    /// Index of the threshold.
+    keep: TrimStrategy,
+    precision: TrimPrecision,
+    refs: RefPolicy,
+    /// Index of the threshold argument.
     at: usize,
 }
 
 /// The options of XADD and XTRIM.
-struct Options<'a> {
+struct AddTrimOptions<'a> {
     trim: Option<Trim>,
-    /// What happens to references was said, in words that older servers do not know.
-    says_refs: bool,
-    message: Option<Message<'a>>,
+    /// True if KEEPREF, DELREF or ACKED was given. Older servers reject these, so they are not propagated.
+    has_refs_option: bool,
+    message: Option<IdmpOption<'a>>,
     no_mkstream: bool,
-    id: NewId,
-    /// Index of the ID; past the end if there is none.
+    id: IdSpec,
+    /// Index of the ID argument, or the argument count if there is no ID.
     id_at: usize,
 }
 
-impl<'a> Options<'a> {
-    fn parse(args: Args<'a>, form: Form, source: &Source<'_>) -> Result<Options<'a>, CmdError> {
-        let (id, id_at) = (NewId::Auto, args.len());
-        let mut options =
-            Options { trim: None, says_refs: false, message: None, no_mkstream: false, id, id_at };
+impl<'a> AddTrimOptions<'a> {
+    fn parse(
+        args: Args<'a>,
+        command: TrimCommand,
+        parse_ctx: &ParseCtx<'_>,
+    ) -> Result<AddTrimOptions<'a>, CmdError> {
+        let (id, id_at) = (IdSpec::Auto, args.len());
+        let mut options = AddTrimOptions {
+            trim: None,
+            has_refs_option: false,
+            message: None,
+            no_mkstream: false,
+            id,
+            id_at,
+        };
         let (mut limit, mut refs) = (None, None);
         let mut at = 2;
         while at < args.len() {
-            let (word, more) = (args.get(at), args.len() - 1 - at);
-            if form == Form::Xadd && word == b"*" {
+            let (arg, remaining) = (args.get(at), args.len() - 1 - at);
+            if command == TrimCommand::Xadd && arg == b"*" {
                 options.id_at = at;
                 break;
             }
-            if more > 0 && (is(word, "MAXLEN") || is(word, "MINID")) {
+            if remaining > 0 && (is_keyword(arg, "MAXLEN") || is_keyword(arg, "MINID")) {
                 if options.trim.is_some() {
                     return Err(TWO_STRATEGIES);
                 }
                 let trim = parse_trim(args, at)?;
                 at = trim.at;
                 options.trim = Some(trim);
-            } else if more > 0 && is(word, "LIMIT") {
+            } else if remaining > 0 && is_keyword(arg, "LIMIT") {
                 at += 1;
-                let given = int(args.get(at))?;
-                if given < 0 {
+                let value = int(args.get(at))?;
+                if value < 0 {
                     return Err(NEGATIVE_LIMIT);
                 }
-                limit = Some(given);
-            } else if refs.is_none() && stream_refs::refs(word).is_some() {
-                refs = stream_refs::refs(word);
-                options.says_refs = true;
-            } else if form == Form::Xadd && is(word, "NOMKSTREAM") {
+                limit = Some(value);
+            } else if refs.is_none() && stream_refs::parse_refs(arg).is_some() {
+                refs = stream_refs::parse_refs(arg);
+                options.has_refs_option = true;
+            } else if command == TrimCommand::Xadd && is_keyword(arg, "NOMKSTREAM") {
                 options.no_mkstream = true;
-            } else if form == Form::Xadd {
-                let mut cursor = Cursor::new(args, at);
-                if let Some(message) = Message::take(&mut cursor, options.message)? {
+            } else if command == TrimCommand::Xadd {
+                let mut cursor = ArgCursor::new(args, at);
+                if let Some(message) = IdmpOption::take(&mut cursor, options.message)? {
                     options.message = Some(message);
                     at = cursor.index();
                     continue;
                 }
-                options.id = stream_id::new(word)?;
-                if options.message.is_some() && options.id != NewId::Auto && !source.from_log {
+                options.id = stream_id::new(arg)?;
+                if options.message.is_some() && options.id != IdSpec::Auto && !parse_ctx.is_applying {
                     return Err(ID_GIVEN);
                 }
                 options.id_at = at;
@@ -297,93 +305,104 @@ impl<'a> Options<'a> {
             }
             at += 1;
         }
-        options.settle(form, limit, source)?;
+        options.finalize(command, limit, parse_ctx)?;
         if let Some(trim) = &mut options.trim {
             trim.refs = refs.unwrap_or_default();
         }
         Ok(options)
     }
 
-    /// Checks what only the whole can show, and finds the limit in force.
-    fn settle(&mut self, form: Form, limit: Option<i64>, source: &Source<'_>) -> Result<(), CmdError> {
+    /// Validates the combination of options and determines the effective LIMIT.
+    fn finalize(
+        &mut self,
+        command: TrimCommand,
+        limit: Option<i64>,
+        parse_ctx: &ParseCtx<'_>,
+    ) -> Result<(), CmdError> {
         let Some(trim) = &mut self.trim else {
-            return match form {
+            return match command {
                 _ if limit.is_some_and(|limit| limit != 0) => Err(LIMIT_WITHOUT_STRATEGY),
-                Form::Xtrim => Err(NO_STRATEGY),
-                Form::Xadd if limit.is_some() && !source.from_log => Err(LIMIT_WITHOUT_TILDE),
-                Form::Xadd => Ok(()),
+                TrimCommand::Xtrim => Err(NO_STRATEGY),
+                TrimCommand::Xadd if limit.is_some() && !parse_ctx.is_applying => Err(LIMIT_WITHOUT_TILDE),
+                TrimCommand::Xadd => Ok(()),
             };
         };
         match (trim.precision, limit) {
-            // Redis writes LIMIT to its logs and replicas even where it has made the trim an exact one.
-            (Precision::Exact, _) if source.from_log => {}
-            (Precision::Nodes(_), _) if source.from_log => trim.precision = Precision::Nodes(0),
-            (Precision::Exact, Some(_)) => return Err(LIMIT_WITHOUT_TILDE),
-            (Precision::Exact, None) => {}
-            (Precision::Nodes(_), Some(limit)) => trim.precision = Precision::Nodes(limit as u64),
-            (Precision::Nodes(_), None) => {
-                let entries = NODES_PER_TRIM.saturating_mul(source.config.stream_node_max_entries as i64);
+            // Redis propagates LIMIT even after it has rewritten the trim to an exact one.
+            (TrimPrecision::Exact, _) if parse_ctx.is_applying => {}
+            (TrimPrecision::Approximate(_), _) if parse_ctx.is_applying => {
+                trim.precision = TrimPrecision::Approximate(0)
+            }
+            (TrimPrecision::Exact, Some(_)) => return Err(LIMIT_WITHOUT_TILDE),
+            (TrimPrecision::Exact, None) => {}
+            (TrimPrecision::Approximate(_), Some(limit)) => {
+                trim.precision = TrimPrecision::Approximate(limit as u64)
+            }
+            (TrimPrecision::Approximate(_), None) => {
+                let entries = NODES_PER_TRIM.saturating_mul(parse_ctx.config.stream_node_max_entries as i64);
                 let entries = if entries <= 0 { ENTRIES_PER_TRIM } else { entries };
-                trim.precision = Precision::Nodes(entries.min(ENTRIES_PER_TRIM_MAX) as u64);
+                trim.precision = TrimPrecision::Approximate(entries.min(ENTRIES_PER_TRIM_MAX) as u64);
             }
         }
         Ok(())
     }
 }
 
-/// Reads the strategy at `at` up to its threshold.
+/// Parses a MAXLEN or MINID clause that starts at argument `at`.
 fn parse_trim(args: Args<'_>, at: usize) -> Result<Trim, CmdError> {
     let sign = (args.len() - 1 - at >= 2).then(|| args.get(at + 1));
     let (precision, threshold_at) = match sign {
-        Some(b"~") => (Precision::Nodes(0), at + 2),
-        Some(b"=") => (Precision::Exact, at + 2),
-        _ => (Precision::Exact, at + 1),
+        Some(b"~") => (TrimPrecision::Approximate(0), at + 2),
+        Some(b"=") => (TrimPrecision::Exact, at + 2),
+        _ => (TrimPrecision::Exact, at + 1),
     };
     let threshold = args.get(threshold_at);
-    let keep = if is(args.get(at), "MINID") {
-        Keep::From(stream_id::strict(threshold, 0)?)
+    let keep = if is_keyword(args.get(at), "MINID") {
+        TrimStrategy::MinId(stream_id::strict(threshold, 0)?)
     } else {
-        Keep::Len(u64::try_from(int(threshold)?).map_err(|_| NEGATIVE_MAXLEN)?)
+        TrimStrategy::MaxLen(u64::try_from(int(threshold)?).map_err(|_| NEGATIVE_MAXLEN)?)
     };
-    Ok(Trim { keep, precision, refs: Refs::Keep, at: threshold_at })
+    Ok(Trim { keep, precision, refs: RefPolicy::Keep, at: threshold_at })
 }
 
-/// What a trim did.
-enum Trimmed {
-    /// So many entries went, and no references.
-    Plain(u64),
-    /// Or these things.
-    Referred(Removed),
+/// The result of a trim.
+enum TrimResult {
+    /// The number of entries deleted. Pending entries lists were not touched.
+    Count(u64),
+    /// The entries and references that DELREF or ACKED removed.
+    WithRefs(RemovedIds),
 }
 
-impl Trimmed {
+impl TrimResult {
     fn len(&self) -> u64 {
         match self {
-            Trimmed::Plain(len) => *len,
-            Trimmed::Referred(removed) => removed.entries.len() as u64,
+            TrimResult::Count(len) => *len,
+            TrimResult::WithRefs(removed) => removed.entries.len() as u64,
         }
     }
 }
 
 impl Trim {
-    fn run(&self, stream: &mut Stream) -> Trimmed {
+    fn run(&self, stream: &mut Stream) -> TrimResult {
         match self.refs {
-            Refs::Keep => Trimmed::Plain(stream.trim(self.keep, self.precision)),
-            refs => Trimmed::Referred(stream.trim_by(self.keep, self.precision, refs)),
+            RefPolicy::Keep => TrimResult::Count(stream.trim(self.keep, self.precision)),
+            refs => TrimResult::WithRefs(stream.trim_with_policy(self.keep, self.precision, refs)),
         }
     }
 
-    /// The threshold that makes an exact trim do what this one did; none when it was exact.
+    /// Returns the threshold with which an exact trim has the same result, or `None` if this trim was exact.
     fn exact_threshold(&self, stream: &Stream) -> Option<Vec<u8>> {
         match (self.precision, self.keep) {
-            (Precision::Exact, _) => None,
-            (_, Keep::Len(_)) => Some(stream.len().to_string().into_bytes()),
-            (_, Keep::From(_)) => Some(stream.first_kept_id().unwrap_or(Id::MAX).text().to_vec()),
+            (TrimPrecision::Exact, _) => None,
+            (_, TrimStrategy::MaxLen(_)) => Some(stream.len().to_string().into_bytes()),
+            (_, TrimStrategy::MinId(_)) => {
+                Some(stream.first_stored_id().unwrap_or(StreamId::MAX).text().to_vec())
+            }
         }
     }
 
-    /// The arguments with which an exact trim does what this one did: the sign becomes `=`, LIMIT goes.
-    fn rewritten(&self, args: Args<'_>, threshold: &[u8], id: Option<(usize, Id)>) -> OwnedArgs {
+    /// Rewrites the command as an exact trim with the same result: replaces `~` with `=` and drops LIMIT.
+    fn rewritten(&self, args: Args<'_>, threshold: &[u8], id: Option<(usize, StreamId)>) -> OwnedArgs {
         let mut out = OwnedArgs::default();
         let end = id.map_or(args.len(), |(at, _)| at);
         let mut at = 0;
@@ -392,7 +411,7 @@ impl Trim {
                 out.push(b"=");
             } else if at == self.at {
                 out.push(threshold);
-            } else if at >= 2 && at < end && is(args.get(at), "LIMIT") {
+            } else if at >= 2 && at < end && is_keyword(args.get(at), "LIMIT") {
                 at += 1;
             } else {
                 push_arg(&mut out, args, at, id);
@@ -402,67 +421,68 @@ impl Trim {
         out
     }
 
-    /// The words of an exact trim that every server knows.
-    fn push_plain(&self, out: &mut OwnedArgs, args: Args<'_>, threshold: Option<&[u8]>) {
-        out.push(if matches!(self.keep, Keep::Len(_)) { b"MAXLEN" } else { b"MINID" });
+    /// Appends the arguments of an equivalent exact trim, in a syntax that older servers support.
+    fn push_exact_trim(&self, out: &mut OwnedArgs, args: Args<'_>, threshold: Option<&[u8]>) {
+        out.push(if matches!(self.keep, TrimStrategy::MaxLen(_)) { b"MAXLEN" } else { b"MINID" });
         out.push(b"=");
         out.push(threshold.unwrap_or_else(|| args.get(self.at)));
     }
 }
 
-/// Adds argument `at`, or the ID in its place.
-fn push_arg(out: &mut OwnedArgs, args: Args<'_>, at: usize, id: Option<(usize, Id)>) {
+/// Appends argument `at`, replacing the ID argument with the generated ID.
+fn push_arg(out: &mut OwnedArgs, args: Args<'_>, at: usize, id: Option<(usize, StreamId)>) {
     match id {
         Some((id_at, id)) if id_at == at => out.push(&id.text()),
         _ => out.push_from(&args, at),
     }
 }
 
-/// The commands by which every server removes what a trim with regard to references removed. The entries that
-/// went are known by the length that is left, but where others stay between them.
-fn removal_effects(key: &[u8], stream: &Stream, removed: Removed) -> Vec<OwnedArgs> {
+/// Builds the commands that replicate a DELREF or ACKED trim on any server version. If the deleted entries
+/// form a prefix of the stream, XTRIM MAXLEN removes them. Otherwise XDEL lists them.
+fn removal_commands(key: &[u8], stream: &Stream, removed: RemovedIds) -> Vec<OwnedArgs> {
     if removed.has_holes || removed.entries.is_empty() {
-        return stream_refs::effects(key, stream, &removed);
+        return stream_refs::removal_commands(key, stream, &removed);
     }
-    let pending = Removed { entries: Vec::new(), ..removed };
-    let mut effects = stream_refs::effects(key, stream, &pending);
+    let pending = RemovedIds { entries: Vec::new(), ..removed };
+    let mut commands = stream_refs::removal_commands(key, stream, &pending);
     let len = stream.len().to_string();
-    effects.push(OwnedArgs::from_slices(&[b"XTRIM", key, b"MAXLEN", b"=", len.as_bytes()]));
-    effects
+    commands.push(OwnedArgs::from_slices(&[b"XTRIM", key, b"MAXLEN", b"=", len.as_bytes()]));
+    commands
 }
 
-/// What XADD did.
-struct Added {
-    id: Id,
+/// The result of adding an entry.
+struct AddResult {
+    id: StreamId,
     trimmed: bool,
     threshold: Option<Vec<u8>>,
-    /// Effects beside the entry itself; where there are some, its trim is among them.
-    beside: Option<Vec<OwnedArgs>>,
+    /// Commands to propagate after the XADD. They include the trim if it used DELREF or ACKED.
+    extra_commands: Option<Vec<OwnedArgs>>,
 }
 
 fn xadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let args = ctx.args;
-    let options = Options::parse(args, Form::Xadd, &Source::of(ctx))?;
+    let options = AddTrimOptions::parse(args, TrimCommand::Xadd, &ParseCtx::of(ctx))?;
     let first = options.id_at + 1;
     if args.len() < first + 2 || (args.len() - first) % 2 == 1 {
         return Err(wrong_arity(ctx.name));
     }
-    if options.id == NewId::Given(Id::MIN) {
+    if options.id == IdSpec::Explicit(StreamId::MIN) {
         return Err(LOWEST_ID);
     }
     if let Some(message) = options.message {
-        return xadd_once(ctx, &options, message);
+        return xadd_idempotent(ctx, &options, message);
     }
     let added = add_entry(ctx, &options)?;
     finish_add(ctx, &options, added)
 }
 
-/// XADD for a producer: a message that was added before is not added again.
-fn xadd_once(ctx: &mut Ctx<'_>, options: &Options<'_>, message: Message<'_>) -> CmdResult {
+/// Implements XADD with IDMP or IDMPAUTO. For a duplicate message, replies with the ID of the original entry
+/// and adds nothing.
+fn xadd_idempotent(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, message: IdmpOption<'_>) -> CmdResult {
     let (key, config, now_ms) = (ctx.key(1), ctx.config, ctx.now_ms());
-    let name = message.name(ctx.args, options.id_at + 1);
+    let name = message.idempotent_id(ctx.args, options.id_at + 1);
     let mut is_first = true;
-    if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)? {
+    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)? {
         let stream = stream::view_mut(&mut entry);
         is_first = stream.idmp.is_none();
         let idmp = stream_idmp::idmp(stream, config);
@@ -476,22 +496,22 @@ fn xadd_once(ctx: &mut Ctx<'_>, options: &Options<'_>, message: Message<'_>) -> 
     let Some(mut added) = add_entry(ctx, options)? else { return finish_add(ctx, options, None) };
     let mut entry = ctx.ks.write(ctx.db, key).expect("an entry was just added");
     let idmp = stream_idmp::idmp(stream::view_mut(&mut entry), config);
-    idmp.remember(message.producer, &name, added.id);
+    idmp.record(message.producer, &name, added.id);
     idmp.added += 1;
-    let memory = idmp.memory;
+    let retention = idmp.retention;
     drop(entry);
-    let beside = added.beside.get_or_insert_default();
-    beside.extend(is_first.then(|| stream_idmp::memory_effect(key.bytes, memory)));
-    beside.push(stream_idmp::record_effect(key.bytes, message.producer, &name, added.id));
+    let extra_commands = added.extra_commands.get_or_insert_default();
+    extra_commands.extend(is_first.then(|| stream_idmp::retention_command(key.bytes, retention)));
+    extra_commands.push(stream_idmp::record_command(key.bytes, message.producer, &name, added.id));
     finish_add(ctx, options, Some(added))
 }
 
-/// Adds the entry that the arguments name; nothing if there is no stream and none is to be made.
-fn add_entry(ctx: &mut Ctx<'_>, options: &Options<'_>) -> Result<Option<Added>, CmdError> {
+/// Appends the entry and trims the stream. Returns `None` if the key is missing and NOMKSTREAM was given.
+fn add_entry(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>) -> Result<Option<AddResult>, CmdError> {
     let (args, first) = (ctx.args, options.id_at + 1);
-    let (key, limits, now_ms) = (ctx.key(1), Limits::from_config(ctx.config), ctx.now_ms());
-    let add = |stream: &mut Stream, limits: &Limits, now_ms: i64| {
-        if stream.meta().last_id == Id::MAX {
+    let (key, limits, now_ms) = (ctx.key(1), StreamLimits::from_config(ctx.config), ctx.now_ms());
+    let add = |stream: &mut Stream, limits: &StreamLimits, now_ms: i64| {
+        if stream.meta().last_id == StreamId::MAX {
             return Err(EXHAUSTED);
         }
         let id = stream.next_id(options.id, now_ms).ok_or(NOT_HIGHER)?;
@@ -501,17 +521,17 @@ fn add_entry(ctx: &mut Ctx<'_>, options: &Options<'_>) -> Result<Option<Added>, 
         }
         stream.append(limits, id, pairs);
         let Some(trim) = options.trim else {
-            return Ok(Added { id, trimmed: false, threshold: None, beside: None });
+            return Ok(AddResult { id, trimmed: false, threshold: None, extra_commands: None });
         };
         let trimmed = trim.run(stream);
         let (len, threshold) = (trimmed.len(), trim.exact_threshold(stream));
-        let beside = match trimmed {
-            Trimmed::Plain(_) => None,
-            Trimmed::Referred(removed) => Some(removal_effects(key.bytes, stream, removed)),
+        let extra_commands = match trimmed {
+            TrimResult::Count(_) => None,
+            TrimResult::WithRefs(removed) => Some(removal_commands(key.bytes, stream, removed)),
         };
-        Ok(Added { id, trimmed: len > 0, threshold, beside })
+        Ok(AddResult { id, trimmed: len > 0, threshold, extra_commands })
     };
-    if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)? {
+    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)? {
         return add(stream::view_mut(&mut entry), &limits, now_ms).map(Some);
     }
     if options.no_mkstream {
@@ -519,43 +539,44 @@ fn add_entry(ctx: &mut Ctx<'_>, options: &Options<'_>) -> Result<Option<Added>, 
     }
     let mut stream = Stream::default();
     let added = add(&mut stream, &limits, now_ms)?;
-    ctx.ks.insert(ctx.db, key, Kind::Stream, stream::payload(stream), None);
+    ctx.ks.insert(ctx.db, key, ValueType::Stream, stream::payload(stream), None);
     Ok(Some(added))
 }
 
-/// Answers an XADD and reports it.
-fn finish_add(ctx: &mut Ctx<'_>, options: &Options<'_>, added: Option<Added>) -> CmdResult {
+/// Writes the reply of XADD, records the change and sets the commands to propagate.
+fn finish_add(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, added: Option<AddResult>) -> CmdResult {
     let Some(added) = added else {
         ctx.reply.null();
         return Ok(Outcome::Done);
     };
     let key = ctx.key(1);
     stream_id::reply(ctx.reply, added.id);
-    ctx.ks.changed(ctx.db, key.bytes, XADD);
+    ctx.ks.record_write(ctx.db, key.bytes, XADD);
     if added.trimmed {
-        ctx.ks.also(ctx.db, key.bytes, XTRIM);
+        ctx.ks.record_event(ctx.db, key.bytes, XTRIM);
     }
-    if ctx.propagating() {
+    if ctx.is_propagating() {
         propagate_xadd(ctx, options, added);
     }
     Ok(Outcome::Done)
 }
 
-/// An entry propagates with the ID it got, and a trim that was not exact as an exact one.
-fn propagate_xadd(ctx: &mut Ctx<'_>, options: &Options<'_>, added: Added) {
-    if let Some(mut beside) = added.beside.or_else(|| options.says_refs.then(Vec::new)) {
-        let mut plain = OwnedArgs::from_slices(&[b"XADD", ctx.args.get(1)]);
-        // A trim that regards references is among the effects beside it.
-        if let Some(trim) = options.trim.filter(|trim| trim.refs == Refs::Keep) {
-            trim.push_plain(&mut plain, ctx.args, added.threshold.as_deref());
+/// Propagates XADD with the generated ID, and with an exact trim instead of an approximate one.
+fn propagate_xadd(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, added: AddResult) {
+    if let Some(mut extra_commands) = added.extra_commands.or_else(|| options.has_refs_option.then(Vec::new))
+    {
+        let mut argv = OwnedArgs::from_slices(&[b"XADD", ctx.args.get(1)]);
+        // A DELREF or ACKED trim is already among the extra commands.
+        if let Some(trim) = options.trim.filter(|trim| trim.refs == RefPolicy::Keep) {
+            trim.push_exact_trim(&mut argv, ctx.args, added.threshold.as_deref());
         }
-        plain.push(&added.id.text());
-        (options.id_at + 1..ctx.args.len()).for_each(|at| plain.push_from(&ctx.args, at));
-        beside.insert(0, plain);
-        ctx.propagate = Propagate::As(beside);
+        argv.push(&added.id.text());
+        (options.id_at + 1..ctx.args.len()).for_each(|at| argv.push_from(&ctx.args, at));
+        extra_commands.insert(0, argv);
+        ctx.propagate = Propagate::As(extra_commands);
         return;
     }
-    let id = (!matches!(options.id, NewId::Given(_))).then_some((options.id_at, added.id));
+    let id = (!matches!(options.id, IdSpec::Explicit(_))).then_some((options.id_at, added.id));
     let rewritten = match (&options.trim, &added.threshold) {
         (Some(trim), Some(threshold)) => trim.rewritten(ctx.args, threshold, Some((options.id_at, added.id))),
         _ if id.is_some() => {
@@ -569,43 +590,43 @@ fn propagate_xadd(ctx: &mut Ctx<'_>, options: &Options<'_>, added: Added) {
 }
 
 fn xtrim(ctx: &mut Ctx<'_>) -> CmdResult {
-    let options = Options::parse(ctx.args, Form::Xtrim, &Source::of(ctx))?;
+    let options = AddTrimOptions::parse(ctx.args, TrimCommand::Xtrim, &ParseCtx::of(ctx))?;
     let trim = options.trim.ok_or(NO_STRATEGY)?;
     let key = ctx.key(1);
-    let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)? else {
+    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)? else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     };
     let stream = stream::view_mut(&mut entry);
     let trimmed = trim.run(stream);
     let (deleted, threshold) = (trimmed.len(), trim.exact_threshold(stream));
-    let effects = match trimmed {
-        Trimmed::Referred(removed) => Some(removal_effects(key.bytes, stream, removed)),
-        Trimmed::Plain(_) if options.says_refs => {
-            let mut plain = OwnedArgs::from_slices(&[b"XTRIM", key.bytes]);
-            trim.push_plain(&mut plain, ctx.args, threshold.as_deref());
-            Some(vec![plain])
+    let commands = match trimmed {
+        TrimResult::WithRefs(removed) => Some(removal_commands(key.bytes, stream, removed)),
+        TrimResult::Count(_) if options.has_refs_option => {
+            let mut argv = OwnedArgs::from_slices(&[b"XTRIM", key.bytes]);
+            trim.push_exact_trim(&mut argv, ctx.args, threshold.as_deref());
+            Some(vec![argv])
         }
-        Trimmed::Plain(_) => threshold.map(|threshold| vec![trim.rewritten(ctx.args, &threshold, None)]),
+        TrimResult::Count(_) => threshold.map(|threshold| vec![trim.rewritten(ctx.args, &threshold, None)]),
     };
     drop(entry);
     if deleted > 0 {
-        ctx.ks.changed(ctx.db, key.bytes, XTRIM);
+        ctx.ks.record_write(ctx.db, key.bytes, XTRIM);
         ctx.ks.changes.dirty += deleted - 1;
-        if let Some(effects) = effects.filter(|_| ctx.propagating()) {
-            ctx.propagate = Propagate::As(effects);
+        if let Some(commands) = commands.filter(|_| ctx.is_propagating()) {
+            ctx.propagate = Propagate::As(commands);
         }
     }
     ctx.reply.int(deleted as i64);
     Ok(Outcome::Done)
 }
 
-// ---- the others ----
+// ---- XDEL, XLEN, XRANGE and XSETID ----
 
 fn xdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
     let args = ctx.args;
-    let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)? else {
+    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)? else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     };
@@ -613,11 +634,11 @@ fn xdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let stream = stream::view_mut(&mut entry);
     let deleted = ids.into_iter().filter(|id| stream.delete(*id)).count() as u64;
     if deleted > 0 {
-        stream.settle();
+        stream.update_first_id();
     }
     drop(entry);
     if deleted > 0 {
-        ctx.ks.changed(ctx.db, key.bytes, XDEL);
+        ctx.ks.record_write(ctx.db, key.bytes, XDEL);
         ctx.ks.changes.dirty += deleted - 1;
     }
     ctx.reply.int(deleted as i64);
@@ -625,7 +646,7 @@ fn xdel(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn xlen(ctx: &mut Ctx<'_>) -> CmdResult {
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Stream)?;
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Stream)?;
     ctx.reply.int(entry.map_or(0, |entry| stream::view(&entry).len() as i64));
     Ok(Outcome::Done)
 }
@@ -637,14 +658,14 @@ fn xrange(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
     };
     let (start, end) = (stream_id::start(ctx.args.get(start_at))?, stream_id::end(ctx.args.get(end_at))?);
     let mut count = None;
-    let mut options = Cursor::new(ctx.args, 4);
+    let mut options = ArgCursor::new(ctx.args, 4);
     while !options.is_done() {
-        if options.left() < 2 || !options.word("COUNT") {
+        if options.remaining() < 2 || !options.take_keyword("COUNT") {
             return Err(error::SYNTAX);
         }
         count = Some(options.int()?.max(0) as usize);
     }
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Stream)? else {
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Stream)? else {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
@@ -658,7 +679,7 @@ fn xrange(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
         reply_entry(ctx.reply, &item);
         found += 1;
     }
-    ctx.reply.insert_head(mark, |reply| reply.array(found));
+    ctx.reply.insert_header(mark, |reply| reply.array(found));
     Ok(Outcome::Done)
 }
 
@@ -674,15 +695,15 @@ const ADDED_BELOW_LEN: CmdError =
 
 fn xsetid(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = stream_id::strict(ctx.args.get(2), 0)?;
-    let (mut added, mut max_deleted) = (None, Id::MIN);
-    let mut options = Cursor::new(ctx.args, 3);
+    let (mut added, mut max_deleted) = (None, StreamId::MIN);
+    let mut options = ArgCursor::new(ctx.args, 3);
     while !options.is_done() {
-        if options.left() < 2 {
+        if options.remaining() < 2 {
             return Err(error::SYNTAX);
         }
-        if options.word("ENTRIESADDED") {
+        if options.take_keyword("ENTRIESADDED") {
             added = Some(u64::try_from(options.int()?).map_err(|_| NEGATIVE_ADDED)?);
-        } else if options.word("MAXDELETEDID") {
+        } else if options.take_keyword("MAXDELETEDID") {
             max_deleted = stream_id::strict(options.take()?, 0)?;
             if id < max_deleted {
                 return Err(BELOW_GIVEN_DELETED);
@@ -692,21 +713,21 @@ fn xsetid(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     }
     let key = ctx.key(1);
-    let mut entry = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)?.ok_or(error::NO_SUCH_KEY)?;
+    let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?.ok_or(error::NO_SUCH_KEY)?;
     let stream = stream::view_mut(&mut entry);
     if id < stream.meta().max_deleted_id {
         return Err(BELOW_DELETED);
     }
-    if stream.last_kept_id().is_some_and(|last| id < last) {
+    if stream.last_stored_id().is_some_and(|last| id < last) {
         return Err(BELOW_LAST);
     }
     if added.is_some_and(|added| stream.len() > added) {
         return Err(ADDED_BELOW_LEN);
     }
-    stream.set_id(id, added, Some(max_deleted).filter(|id| *id != Id::MIN));
+    stream.set_id(id, added, Some(max_deleted).filter(|id| *id != StreamId::MIN));
     drop(entry);
     ctx.reply.ok();
-    noted(ctx.ks, ctx.db, key.bytes, XSETID);
+    record_metadata_change(ctx.ks, ctx.db, key.bytes, XSETID);
     Ok(Outcome::Done)
 }
 
@@ -715,19 +736,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_redis_writes_to_its_log_is_taken_from_there() {
+    fn replayed_trim_ignores_limit() {
         let config = Config::default();
-        let precision = |words: &[&[u8]], from_log| {
-            let args = OwnedArgs::from_slices(words);
-            let options = Options::parse(args.as_args(), Form::Xtrim, &Source { config: &config, from_log });
+        let precision = |argv: &[&[u8]], is_applying| {
+            let args = OwnedArgs::from_slices(argv);
+            let options = AddTrimOptions::parse(
+                args.as_args(),
+                TrimCommand::Xtrim,
+                &ParseCtx { config: &config, is_applying },
+            );
             options.map(|options| options.trim.map(|trim| trim.precision))
         };
         let exact: [&[u8]; 7] = [b"XTRIM", b"s", b"MAXLEN", b"=", b"5", b"LIMIT", b"3"];
         assert_eq!(precision(&exact, false), Err(LIMIT_WITHOUT_TILDE));
-        assert_eq!(precision(&exact, true), Ok(Some(Precision::Exact)));
+        assert_eq!(precision(&exact, true), Ok(Some(TrimPrecision::Exact)));
         let nodes: [&[u8]; 7] = [b"XTRIM", b"s", b"MAXLEN", b"~", b"5", b"LIMIT", b"3"];
-        assert_eq!(precision(&nodes, false), Ok(Some(Precision::Nodes(3))));
-        assert_eq!(precision(&nodes, true), Ok(Some(Precision::Nodes(0))));
-        assert_eq!(precision(&nodes[..5], false), Ok(Some(Precision::Nodes(10_000))));
+        assert_eq!(precision(&nodes, false), Ok(Some(TrimPrecision::Approximate(3))));
+        assert_eq!(precision(&nodes, true), Ok(Some(TrimPrecision::Approximate(0))));
+        assert_eq!(precision(&nodes[..5], false), Ok(Some(TrimPrecision::Approximate(10_000))));
     }
 }

@@ -1,23 +1,21 @@
 //! Consumer groups: XGROUP, XACK and XPENDING.
 
-use super::args::{Cursor, int, is};
+use super::args::{ArgCursor, int, is_keyword};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Flags, SPEC, Spec, access, key};
-use super::stream::{STREAM, VARYING, WRITES_FAST, noted};
-use super::{Ctx, DataFn, Outcome, of_kind, stream_id};
-use crate::keyspace::change::{Event, class};
+use super::stream::{NONDETERMINISTIC, STREAM, WRITES_FAST, record_metadata_change};
+use super::{Ctx, DataFn, Outcome, check_type, stream_id};
+use crate::keyspace::change::{KeyspaceEvent, class};
 use crate::resp::{OwnedArgs, Reply};
-use crate::value::Kind;
-use crate::value::stream::{self, Group, Id, Meta, Pending, Stream};
+use crate::value::ValueType;
+use crate::value::stream::{self, ConsumerGroup, PendingEntry, Stream, StreamId, StreamMeta};
 
-const CREATE: Event = Event::new(class::STREAM, "xgroup-create");
-const SETID: Event = Event::new(class::STREAM, "xgroup-setid");
-const DESTROY: Event = Event::new(class::STREAM, "xgroup-destroy");
-const DELETE_CONSUMER: Event = Event::new(class::STREAM, "xgroup-delconsumer");
-/// A consumer is new.
-pub(super) const CREATE_CONSUMER: Event = Event::new(class::STREAM, "xgroup-createconsumer");
+const CREATE: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-create");
+const SETID: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-setid");
+const DESTROY: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-destroy");
+const DELETE_CONSUMER: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-delconsumer");
+pub(super) const CREATE_CONSUMER: KeyspaceEvent = KeyspaceEvent::new(class::STREAM, "xgroup-createconsumer");
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -101,7 +99,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xgroup|help",
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
-            summary: "Describes the subcommands.",
+            summary: "Returns help text for the subcommands.",
             ..STREAM
         },
         help,
@@ -112,7 +110,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -4,
             flags: WRITES_FAST,
             keys: &[key(1, access::RW | access::UPDATE)],
-            summary: "Takes entries off the pending ones of a group and returns how many there were.",
+            summary: "Acknowledges pending entries and returns the number acknowledged.",
             complexity: "O(1) for each ID.",
             usage: "key group id [id ...]",
             ..STREAM
@@ -125,11 +123,11 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: Flags::READONLY,
             keys: &[key(1, access::RO | access::ACCESS)],
-            summary: "Returns figures or entries of a group's pending entries list.",
-            complexity: "O(N) for N entries returned, O(M) for M entries looked at with IDLE; of figures \
-                         only, O(N) for N consumers.",
+            summary: "Returns a summary or the entries of a group's pending entries list.",
+            complexity: "O(N) for N entries returned, or O(M) for M entries scanned with IDLE. The summary \
+                form is O(N) for N consumers.",
             usage: "key group [[IDLE min-idle-time] start end count [consumer]]",
-            tips: VARYING,
+            tips: NONDETERMINISTIC,
             history: &[("6.2.0", "Added the `IDLE` option and exclusive range intervals.")],
             ..STREAM
         },
@@ -137,20 +135,20 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-// ---- what the group commands share ----
+// ---- shared helpers ----
 
-/// The error when a key or a group of it is not there.
+/// Returns the error for a missing key or group.
 pub(super) fn no_group(key: &[u8], group: &[u8]) -> CmdError {
     CmdError::text([b"NOGROUP No such key '", key, b"' or consumer group '", group, b"'"].concat())
 }
 
-/// The same where the key is known to be there.
+/// Returns the error for a missing group in an existing key.
 pub(super) fn no_such_group(key: &[u8], group: &[u8]) -> CmdError {
     CmdError::text([b"NOGROUP No such consumer group '", group, b"' for key name '", key, b"'"].concat())
 }
 
-/// What repeats how far a group has come.
-pub(super) fn set_id_effect(key: &[u8], group: &Group) -> OwnedArgs {
+/// Builds the XGROUP SETID that replicates the last delivered ID and the read counter of a group.
+pub(super) fn set_id_command(key: &[u8], group: &ConsumerGroup) -> OwnedArgs {
     let mut digits = itoa::Buffer::new();
     let read = group.entries_read.map_or(-1, |read| read as i64);
     OwnedArgs::from_slices(&[
@@ -173,40 +171,40 @@ const NO_KEY: CmdError = CmdError::new(
 const BUSY_GROUP: CmdError = CmdError::new("BUSYGROUP Consumer Group name already exists");
 const NEGATIVE_READ: CmdError = CmdError::new("ERR value for ENTRIESREAD must be positive or -1");
 
-/// Runs `act` on the group that the arguments name.
+/// Calls the closure with the group that the arguments of an XGROUP subcommand name.
 fn with_group<T>(
     ctx: &mut Ctx<'_>,
-    act: impl FnOnce(&mut Group, Meta) -> Result<T, CmdError>,
+    f: impl FnOnce(&mut ConsumerGroup, StreamMeta) -> Result<T, CmdError>,
 ) -> Result<T, CmdError> {
     let (key, name) = (ctx.key(2), ctx.args.get(3));
-    let mut entry = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)?.ok_or(NO_KEY)?;
+    let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?.ok_or(NO_KEY)?;
     let stream = stream::view_mut(&mut entry);
     let meta = stream.meta();
     let group = stream.group_mut(name).ok_or_else(|| no_such_group(key.bytes, name))?;
-    act(group, meta)
+    f(group, meta)
 }
 
-/// Which options there may be; the number is that of all arguments at most.
+/// The options that a subcommand accepts. The discriminant is the maximum number of arguments.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Allowed {
-    /// ENTRIESREAD.
-    OnlyCounter = 7,
-    /// MKSTREAM, too.
+enum AllowedOptions {
+    /// ENTRIESREAD only.
+    EntriesRead = 7,
+    /// ENTRIESREAD and MKSTREAM.
     Mkstream = 8,
 }
 
-/// Reads the options of CREATE and SETID: whether there is MKSTREAM, and ENTRIESREAD. No group can have read
-/// more entries than were added: the callers see to that, as Redis does since 8.2.2.
-fn create_options(ctx: &Ctx<'_>, allowed: Allowed) -> Result<(bool, Option<u64>), CmdError> {
+/// Parses the options of CREATE and SETID. Returns whether MKSTREAM was given, and the ENTRIESREAD value.
+/// Callers clamp that value to the number of entries added, as Redis does since 8.2.2.
+fn create_options(ctx: &Ctx<'_>, allowed: AllowedOptions) -> Result<(bool, Option<u64>), CmdError> {
     let (mut mkstream, mut entries_read) = (false, None);
     if ctx.args.len() > allowed as usize {
         return Err(error::wrong_subcommand(&ctx.args));
     }
-    let mut options = Cursor::new(ctx.args, 5);
+    let mut options = ArgCursor::new(ctx.args, 5);
     while !options.is_done() {
-        if allowed == Allowed::Mkstream && options.word("MKSTREAM") {
+        if allowed == AllowedOptions::Mkstream && options.take_keyword("MKSTREAM") {
             mkstream = true;
-        } else if options.left() > 1 && options.word("ENTRIESREAD") {
+        } else if options.remaining() > 1 && options.take_keyword("ENTRIESREAD") {
             entries_read = match options.int()? {
                 -1 => None,
                 read => Some(u64::try_from(read).map_err(|_| NEGATIVE_READ)?),
@@ -219,29 +217,29 @@ fn create_options(ctx: &Ctx<'_>, allowed: Allowed) -> Result<(bool, Option<u64>)
 }
 
 fn create(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (mkstream, entries_read) = create_options(ctx, Allowed::Mkstream)?;
+    let (mkstream, entries_read) = create_options(ctx, AllowedOptions::Mkstream)?;
     let (key, name, id) = (ctx.key(2), ctx.args.get(3), ctx.args.get(4));
     let parse = |last_id| if id == b"$" { Ok(last_id) } else { stream_id::strict(id, 0) };
-    if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)? {
+    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)? {
         let stream = stream::view_mut(&mut entry);
         let id = parse(stream.meta().last_id)?;
         let read = entries_read.map(|read| read.min(stream.meta().entries_added));
         stream.create_group(name, id, read).ok_or(BUSY_GROUP)?;
     } else if mkstream {
         let mut stream = Stream::default();
-        stream.create_group(name, parse(Id::MIN)?, entries_read.map(|_| 0));
-        ctx.ks.insert(ctx.db, key, Kind::Stream, stream::payload(stream), None);
-        ctx.ks.modified(ctx.db, key.bytes);
+        stream.create_group(name, parse(StreamId::MIN)?, entries_read.map(|_| 0));
+        ctx.ks.insert(ctx.db, key, ValueType::Stream, stream::payload(stream), None);
+        ctx.ks.record_silent_write(ctx.db, key.bytes);
     } else {
         return Err(NO_KEY);
     }
     ctx.reply.ok();
-    noted(ctx.ks, ctx.db, key.bytes, CREATE);
+    record_metadata_change(ctx.ks, ctx.db, key.bytes, CREATE);
     Ok(Outcome::Done)
 }
 
 fn set_id(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (_, entries_read) = create_options(ctx, Allowed::OnlyCounter)?;
+    let (_, entries_read) = create_options(ctx, AllowedOptions::EntriesRead)?;
     let id = ctx.args.get(4);
     with_group(ctx, |group, meta| {
         group.last_id = if id == b"$" { meta.last_id } else { stream_id::any(id, 0)? };
@@ -249,19 +247,20 @@ fn set_id(ctx: &mut Ctx<'_>) -> CmdResult {
         Ok(())
     })?;
     ctx.reply.ok();
-    noted(ctx.ks, ctx.db, ctx.args.get(2), SETID);
+    record_metadata_change(ctx.ks, ctx.db, ctx.args.get(2), SETID);
     Ok(Outcome::Done)
 }
 
 fn destroy(ctx: &mut Ctx<'_>) -> CmdResult {
     let (key, name) = (ctx.key(2), ctx.args.get(3));
-    let mut entry = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)?.ok_or(NO_KEY)?;
+    let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?.ok_or(NO_KEY)?;
     let removed = stream::view_mut(&mut entry).remove_group(name);
     drop(entry);
     ctx.reply.int(i64::from(removed.is_some()));
     if removed.is_some() {
-        // Who waits to read for the group has to look again: so this is a change of the key.
-        ctx.ks.changed(ctx.db, key.bytes, DESTROY);
+        // Signal the key as modified, so that clients blocked in XREADGROUP wake up and find the group
+        // deleted.
+        ctx.ks.record_write(ctx.db, key.bytes, DESTROY);
     }
     Ok(Outcome::Done)
 }
@@ -271,7 +270,7 @@ fn create_consumer(ctx: &mut Ctx<'_>) -> CmdResult {
     let created = with_group(ctx, |group, _| Ok(group.create_consumer(name, now_ms).is_some()))?;
     ctx.reply.int(i64::from(created));
     if created {
-        noted(ctx.ks, ctx.db, ctx.args.get(2), CREATE_CONSUMER);
+        record_metadata_change(ctx.ks, ctx.db, ctx.args.get(2), CREATE_CONSUMER);
     }
     Ok(Outcome::Done)
 }
@@ -284,7 +283,7 @@ fn delete_consumer(ctx: &mut Ctx<'_>) -> CmdResult {
     })?;
     ctx.reply.len_int(removed.unwrap_or(0));
     if removed.is_some() {
-        noted(ctx.ks, ctx.db, ctx.args.get(2), DELETE_CONSUMER);
+        record_metadata_change(ctx.ks, ctx.db, ctx.args.get(2), DELETE_CONSUMER);
     }
     Ok(Outcome::Done)
 }
@@ -295,19 +294,19 @@ fn help(ctx: &mut Ctx<'_>) -> CmdResult {
         "XGROUP",
         &[
             "CREATE <key> <groupname> <id|$> [option]",
-            "    Create a group that begins behind an ID, or behind the last one ($). Options:",
+            "    Create a group that starts after the given ID, or after the last entry ($). Options:",
             "    * MKSTREAM",
-            "      Create the stream, empty, if there is none.",
+            "      Create an empty stream if the key does not exist.",
             "    * ENTRIESREAD entries_read",
             "      The number of entries the group has read (internal use).",
             "CREATECONSUMER <key> <groupname> <consumer>",
             "    Create a consumer in a group.",
             "DELCONSUMER <key> <groupname> <consumer>",
-            "    Remove a consumer with what is pending for it.",
+            "    Remove a consumer and its pending entries.",
             "DESTROY <key> <groupname>",
             "    Remove a group.",
             "SETID <key> <groupname> <id|$> [ENTRIESREAD entries_read]",
-            "    Set the ID behind which a group goes on, and its number of entries read.",
+            "    Set the last delivered ID of a group and, optionally, its entries-read counter.",
         ],
     );
     Ok(Outcome::Done)
@@ -317,39 +316,39 @@ fn help(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn xack(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
-    let mut entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Stream)?;
+    let mut entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Stream)?;
     let group = entry.as_deref_mut().and_then(|entry| stream::view_mut(entry).group_mut(args.get(2)));
     let Some(group) = group else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     };
     let ids = (3..args.len()).map(|i| stream_id::strict(args.get(i), 0)).collect::<Result<Vec<_>, _>>()?;
-    let taken = ids.into_iter().filter(|id| group.acknowledge(*id).is_some()).count();
+    let acked = ids.into_iter().filter(|id| group.acknowledge(*id).is_some()).count();
     drop(entry);
-    ctx.ks.changed_aside(ctx.db, key.bytes, taken);
-    ctx.reply.len_int(taken);
+    ctx.ks.record_metadata_writes(ctx.db, key.bytes, acked);
+    ctx.reply.len_int(acked);
     Ok(Outcome::Done)
 }
 
 // ---- XPENDING ----
 
-/// Which pending entries are asked for.
-struct Selection<'a> {
+/// The arguments of the extended form of XPENDING.
+struct PendingQuery<'a> {
     min_idle_ms: i64,
-    start: Id,
-    end: Id,
+    start: StreamId,
+    end: StreamId,
     count: usize,
     consumer: Option<&'a [u8]>,
 }
 
-impl<'a> Selection<'a> {
-    fn parse(ctx: &Ctx<'a>) -> Result<Selection<'a>, CmdError> {
+impl<'a> PendingQuery<'a> {
+    fn parse(ctx: &Ctx<'a>) -> Result<PendingQuery<'a>, CmdError> {
         let args = ctx.args;
         if !(6..=9).contains(&args.len()) {
             return Err(error::SYNTAX);
         }
         let (mut at, mut min_idle_ms) = (3, 0);
-        if is(args.get(3), "IDLE") {
+        if is_keyword(args.get(3), "IDLE") {
             min_idle_ms = int(args.get(4))?;
             if args.len() < 8 {
                 return Err(error::SYNTAX);
@@ -358,21 +357,21 @@ impl<'a> Selection<'a> {
         }
         let count = int(args.get(at + 2))?.max(0) as usize;
         let (start, end) = (stream_id::start(args.get(at))?, stream_id::end(args.get(at + 1))?);
-        Ok(Selection { min_idle_ms, start, end, count, consumer: args.try_get(at + 3) })
+        Ok(PendingQuery { min_idle_ms, start, end, count, consumer: args.try_get(at + 3) })
     }
 }
 
 fn xpending(ctx: &mut Ctx<'_>) -> CmdResult {
-    let selection = match ctx.args.len() {
+    let query = match ctx.args.len() {
         3 => None,
-        _ => Some(Selection::parse(ctx)?),
+        _ => Some(PendingQuery::parse(ctx)?),
     };
     let (key, name, now_ms) = (ctx.key(1), ctx.args.get(2), ctx.now_ms());
-    let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Stream)?;
+    let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Stream)?;
     let group = entry.as_deref().and_then(|entry| stream::view(entry).group(name));
     let group = group.ok_or_else(|| no_group(key.bytes, name))?;
     let reply = &mut *ctx.reply;
-    let Some(selection) = selection else {
+    let Some(query) = query else {
         reply.array(4);
         reply.len_int(group.pending_len());
         let Some((first, last)) = group.pending_bounds() else {
@@ -383,50 +382,51 @@ fn xpending(ctx: &mut Ctx<'_>) -> CmdResult {
         };
         stream_id::reply(reply, first);
         stream_id::reply(reply, last);
-        let busy = || group.consumers().filter(|consumer| consumer.pending_len() > 0);
-        reply.array(busy().count());
-        for consumer in busy() {
+        let with_pending = || group.consumers().filter(|consumer| consumer.pending_len() > 0);
+        reply.array(with_pending().count());
+        for consumer in with_pending() {
             reply.array(2);
             reply.bulk(consumer.name());
             reply.bulk_int(consumer.pending_len() as i64);
         }
         return Ok(Outcome::Done);
     };
-    reply_selection(reply, group, &selection, now_ms);
+    reply_selection(reply, group, &query, now_ms);
     Ok(Outcome::Done)
 }
 
-fn reply_selection(reply: &mut Reply, group: &Group, selection: &Selection<'_>, now_ms: i64) {
-    let told = |pending: &Pending, idle: i64| if pending.consumer().is_some() { idle.max(0) } else { -1 };
-    let chosen = |(id, pending): (Id, &Pending)| {
+fn reply_selection(reply: &mut Reply, group: &ConsumerGroup, query: &PendingQuery<'_>, now_ms: i64) {
+    let reported_idle =
+        |pending: &PendingEntry, idle: i64| if pending.consumer().is_some() { idle.max(0) } else { -1 };
+    let select = |(id, pending): (StreamId, &PendingEntry)| {
         let idle = pending.idle_ms(now_ms);
-        (selection.min_idle_ms == 0 || idle >= selection.min_idle_ms).then_some((
+        (query.min_idle_ms == 0 || idle >= query.min_idle_ms).then_some((
             id,
             *pending,
-            told(pending, idle),
+            reported_idle(pending, idle),
         ))
     };
-    let consumer = match selection.consumer.map(|name| group.find_consumer(name)) {
+    let consumer = match query.consumer.map(|name| group.find_consumer(name)) {
         None => None,
         Some(Some(consumer)) => Some(group.consumer(consumer)),
         Some(None) => return reply.array(0),
     };
-    let rows: Vec<_> = match consumer {
+    let entries: Vec<_> = match consumer {
         None => group
-            .pending(selection.start)
-            .take_while(|(id, _)| *id <= selection.end)
-            .filter_map(chosen)
-            .take(selection.count)
+            .pending(query.start)
+            .take_while(|(id, _)| *id <= query.end)
+            .filter_map(select)
+            .take(query.count)
             .collect(),
         Some(consumer) => consumer
-            .pending(selection.start)
-            .take_while(|id| *id <= selection.end)
-            .filter_map(|id| chosen((id, group.get_pending(id)?)))
-            .take(selection.count)
+            .pending(query.start)
+            .take_while(|id| *id <= query.end)
+            .filter_map(|id| select((id, group.get_pending(id)?)))
+            .take(query.count)
             .collect(),
     };
-    reply.array(rows.len());
-    for (id, pending, idle_ms) in rows {
+    reply.array(entries.len());
+    for (id, pending, idle_ms) in entries {
         reply.array(4);
         stream_id::reply(reply, id);
         reply.bulk(group.owner(&pending));

@@ -1,20 +1,20 @@
-//! Messages that producers may send again (IDMP): XCFGSET, XIDMPRECORD, and what XADD asks. An entry that was
-//! added for a producer propagates as a plain XADD, and an XIDMPRECORD beside it: a server that does not know
-//! the latter has the entry all the same.
+//! Idempotent message production (IDMP): XCFGSET, XIDMPRECORD and the IDMP options of XADD.
+//!
+//! An idempotent XADD is propagated as an ordinary XADD followed by XIDMPRECORD, so a server that does not
+//! support IDMP still receives the entry.
 
-use super::args::{Cursor, int};
+use super::args::{ArgCursor, int};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Flags, Spec, access, key};
 use super::stream::{STREAM, WRITES_FAST};
-use super::{Ctx, DataFn, Outcome, of_kind, stream_id};
+use super::{Ctx, DataFn, Outcome, check_type, stream_id};
 use crate::config::Config;
 use crate::resp::{Args, OwnedArgs};
-use crate::value::Kind;
-use crate::value::stream::{self, Id, Idmp, Memory, Stream};
+use crate::value::ValueType;
+use crate::value::stream::{self, IdmpRetention, IdmpState, Stream, StreamId};
 use std::borrow::Cow;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -23,8 +23,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITES_FAST,
             keys: &[key(1, access::RW | access::UPDATE)],
             since: "8.6.0",
-            summary: "Sets for how long, and how many of, the messages of its producers a stream remembers.",
-            complexity: "O(N) for N messages that are forgotten.",
+            summary: "Sets how long and how many idempotent IDs a stream retains per producer.",
+            complexity: "O(N) for N idempotent IDs discarded.",
             usage: "key [IDMP-DURATION seconds] [IDMP-MAXSIZE count]",
             ..STREAM
         },
@@ -37,7 +37,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITES_FAST.with(Flags::DENYOOM),
             keys: &[key(1, access::RW | access::UPDATE)],
             since: "8.6.2",
-            summary: "Remembers which entry a producer's message became; an internal command of replication.",
+            summary: "Records the entry ID for an idempotent ID. Used internally for replication.",
             usage: "key producer-id idempotent-id stream-id",
             ..STREAM
         },
@@ -48,52 +48,56 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
 const SECONDS_MAX: i64 = 86_400;
 const MESSAGES_MAX: i64 = 10_000;
 
-// ---- what XADD asks ----
+// ---- XADD options ----
 
-const TWICE: CmdError = CmdError::new("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
+const DUPLICATE_OPTION: CmdError = CmdError::new("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
 const NO_PRODUCER: CmdError = CmdError::new("ERR syntax error, IDMP requires a non-empty producer ID");
 const NO_AUTO_PRODUCER: CmdError =
     CmdError::new("ERR syntax error, IDMPAUTO requires a non-empty producer ID");
 const NO_MESSAGE: CmdError = CmdError::new("ERR syntax error, IDMP requires a non-empty idempotent ID");
-/// Producers cannot choose the IDs of their entries.
+/// IDMP requires an auto-generated entry ID.
 pub(super) const ID_GIVEN: CmdError =
     CmdError::new("ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs");
 
-/// The producer of a message, and its name for the message.
+/// The IDMP or IDMPAUTO option of XADD: a producer ID and an idempotent ID.
 #[derive(Clone, Copy)]
-pub(super) struct Message<'a> {
+pub(super) struct IdmpOption<'a> {
     pub producer: &'a [u8],
-    /// None: it is told by its content.
-    name: Option<&'a [u8]>,
+    /// The idempotent ID. `None` for IDMPAUTO, which derives the ID from the entry's content.
+    iid: Option<&'a [u8]>,
 }
 
-impl<'a> Message<'a> {
-    /// Takes `IDMP producer message` or `IDMPAUTO producer`, if that is what comes. `old` is one that came
-    /// before.
-    pub fn take(cursor: &mut Cursor<'a>, old: Option<Message<'a>>) -> Result<Option<Message<'a>>, CmdError> {
-        let auto = cursor.left() > 1 && cursor.word("IDMPAUTO");
-        if !(auto || cursor.left() > 2 && cursor.word("IDMP")) {
+impl<'a> IdmpOption<'a> {
+    /// Consumes `IDMP producer-id idempotent-id` or `IDMPAUTO producer-id`. Returns `None` if the next
+    /// argument is neither. `old` is the option parsed earlier, if any, and makes a second one an error.
+    pub fn take(
+        cursor: &mut ArgCursor<'a>,
+        old: Option<IdmpOption<'a>>,
+    ) -> Result<Option<IdmpOption<'a>>, CmdError> {
+        let auto = cursor.remaining() > 1 && cursor.take_keyword("IDMPAUTO");
+        if !(auto || cursor.remaining() > 2 && cursor.take_keyword("IDMP")) {
             return Ok(None);
         }
         if old.is_some() {
-            return Err(TWICE);
+            return Err(DUPLICATE_OPTION);
         }
         let producer = cursor.take()?;
         if producer.is_empty() {
             return Err(if auto { NO_AUTO_PRODUCER } else { NO_PRODUCER });
         }
-        let name = if auto { None } else { Some(cursor.take()?) };
-        if name.is_some_and(<[u8]>::is_empty) {
+        let iid = if auto { None } else { Some(cursor.take()?) };
+        if iid.is_some_and(<[u8]>::is_empty) {
             Err(NO_MESSAGE)
         } else {
-            Ok(Some(Message { producer, name }))
+            Ok(Some(IdmpOption { producer, iid }))
         }
     }
 
-    /// The message's name: the given one, or a hash of fields and values in any order, as Redis makes it.
-    pub fn name(&self, args: Args<'_>, first: usize) -> Cow<'a, [u8]> {
-        if let Some(name) = self.name {
-            return Cow::Borrowed(name);
+    /// Returns the idempotent ID. For IDMPAUTO, this is an order-independent hash of the field-value pairs
+    /// from argument `first` on, computed as in Redis.
+    pub fn idempotent_id(&self, args: Args<'_>, first: usize) -> Cow<'a, [u8]> {
+        if let Some(iid) = self.iid {
+            return Cow::Borrowed(iid);
         }
         let (mut sums, mut mixes) = ([0u64; 2], [0u64; 2]);
         let mut pair = Vec::new();
@@ -113,38 +117,38 @@ impl<'a> Message<'a> {
     }
 }
 
-/// What a new stream remembers of its producers.
-pub(super) fn memory(config: &Config) -> Memory {
-    Memory { seconds: config.stream_idmp_duration, messages: config.stream_idmp_maxsize }
+/// Returns the configured default retention of idempotent IDs.
+pub(super) fn default_retention(config: &Config) -> IdmpRetention {
+    IdmpRetention { seconds: config.stream_idmp_duration, messages: config.stream_idmp_maxsize }
 }
 
-/// What a stream remembers, made if it has had no producers.
-pub(super) fn idmp<'a>(stream: &'a mut Stream, config: &Config) -> &'a mut Idmp {
-    stream.idmp.get_or_insert_with(|| Box::new(Idmp::new(memory(config))))
+/// Returns the IDMP state of a stream, creating it on first use.
+pub(super) fn idmp<'a>(stream: &'a mut Stream, config: &Config) -> &'a mut IdmpState {
+    stream.idmp.get_or_insert_with(|| Box::new(IdmpState::new(default_retention(config))))
 }
 
-/// How a stream remembers, or would.
-pub(super) fn memory_of(stream: &Stream, config: &Config) -> Memory {
-    stream.idmp.as_ref().map_or_else(|| memory(config), |idmp| idmp.memory)
+/// Returns the retention of a stream, or the default if it has no IDMP state yet.
+pub(super) fn retention_of(stream: &Stream, config: &Config) -> IdmpRetention {
+    stream.idmp.as_ref().map_or_else(|| default_retention(config), |idmp| idmp.retention)
 }
 
-/// What gives a stream elsewhere the same memory.
-pub(super) fn memory_effect(key: &[u8], memory: Memory) -> OwnedArgs {
+/// Builds the XCFGSET that replicates the retention settings.
+pub(super) fn retention_command(key: &[u8], retention: IdmpRetention) -> OwnedArgs {
     let (mut seconds, mut messages) = (itoa::Buffer::new(), itoa::Buffer::new());
-    let (seconds, messages) = (seconds.format(memory.seconds), messages.format(memory.messages));
-    let words: [&[u8]; 6] =
+    let (seconds, messages) = (seconds.format(retention.seconds), messages.format(retention.messages));
+    let argv: [&[u8]; 6] =
         [b"XCFGSET", key, b"IDMP-DURATION", seconds.as_bytes(), b"IDMP-MAXSIZE", messages.as_bytes()];
-    OwnedArgs::from_slices(&words)
+    OwnedArgs::from_slices(&argv)
 }
 
-/// What repeats that a message was remembered.
-pub(super) fn record_effect(key: &[u8], producer: &[u8], message: &[u8], id: Id) -> OwnedArgs {
+/// Builds the XIDMPRECORD that replicates one idempotent ID.
+pub(super) fn record_command(key: &[u8], producer: &[u8], message: &[u8], id: StreamId) -> OwnedArgs {
     OwnedArgs::from_slices(&[b"XIDMPRECORD", key, producer, message, &id.text()])
 }
 
 // ---- XCFGSET ----
 
-const NOTHING: CmdError = CmdError::new("ERR At least one parameter must be specified");
+const NO_PARAMETER: CmdError = CmdError::new("ERR At least one parameter must be specified");
 const SECONDS_TWICE: CmdError = CmdError::new("ERR IDMP-DURATION specified multiple times");
 const MESSAGES_TWICE: CmdError = CmdError::new("ERR IDMP-MAXSIZE specified multiple times");
 const BAD_SECONDS: CmdError = CmdError::new("ERR IDMP-DURATION must be between 1 and 86400 seconds");
@@ -152,44 +156,44 @@ const BAD_MESSAGES: CmdError = CmdError::new("ERR IDMP-MAXSIZE must be between 1
 
 fn xcfgset(ctx: &mut Ctx<'_>) -> CmdResult {
     let (key, config) = (ctx.key(1), ctx.config);
-    let mut entry = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)?.ok_or(error::NO_SUCH_KEY)?;
+    let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?.ok_or(error::NO_SUCH_KEY)?;
     let stream = stream::view_mut(&mut entry);
     let (mut seconds, mut messages) = (None, None);
-    let mut cursor = Cursor::new(ctx.args, 2);
+    let mut cursor = ArgCursor::new(ctx.args, 2);
     while !cursor.is_done() {
-        let more = cursor.left() > 1;
-        let (place, max, twice, bad) = if more && cursor.word("IDMP-DURATION") {
+        let has_value = cursor.remaining() > 1;
+        let (target, max, twice, bad) = if has_value && cursor.take_keyword("IDMP-DURATION") {
             (&mut seconds, SECONDS_MAX, SECONDS_TWICE, BAD_SECONDS)
-        } else if more && cursor.word("IDMP-MAXSIZE") {
+        } else if has_value && cursor.take_keyword("IDMP-MAXSIZE") {
             (&mut messages, MESSAGES_MAX, MESSAGES_TWICE, BAD_MESSAGES)
         } else {
             return Err(error::SYNTAX);
         };
-        if place.is_some() {
+        if target.is_some() {
             return Err(twice);
         }
-        *place = Some(int(cursor.take()?)?).filter(|n| (1..=max).contains(n));
-        if place.is_none() {
+        *target = Some(int(cursor.take()?)?).filter(|n| (1..=max).contains(n));
+        if target.is_none() {
             return Err(bad);
         }
     }
     if seconds.is_none() && messages.is_none() {
-        return Err(NOTHING);
+        return Err(NO_PARAMETER);
     }
-    let old = memory_of(stream, config);
-    let new = Memory {
+    let old = retention_of(stream, config);
+    let new = IdmpRetention {
         seconds: seconds.map_or(old.seconds, |n| n as u64),
         messages: messages.map_or(old.messages, |n| n as u64),
     };
-    // Others may remember otherwise by themselves.
+    // Propagate even if the values equal our defaults, because a replica may have other defaults.
     let changes = new != old || stream.idmp.is_none();
     if changes {
         let idmp = idmp(stream, config);
-        idmp.memory = new;
+        idmp.retention = new;
         idmp.clear();
     }
     drop(entry);
-    ctx.ks.changed_aside(ctx.db, ctx.args.get(1), usize::from(changes));
+    ctx.ks.record_metadata_writes(ctx.db, ctx.args.get(1), usize::from(changes));
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
@@ -203,7 +207,7 @@ const OTHER_ENTRY: CmdError =
     CmdError::new("ERR IID already exists for this producer with a different stream ID");
 
 fn xidmprecord(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (key, config, now_ms, from_log) = (ctx.key(1), ctx.config, ctx.now_ms(), ctx.from_log);
+    let (key, config, now_ms, is_applying) = (ctx.key(1), ctx.config, ctx.now_ms(), ctx.is_applying);
     let (producer, message) = (ctx.args.get(2), ctx.args.get(3));
     let id = stream_id::strict(ctx.args.get(4), 0)?;
     if producer.is_empty() {
@@ -212,26 +216,26 @@ fn xidmprecord(ctx: &mut Ctx<'_>) -> CmdResult {
     if message.is_empty() {
         return Err(EMPTY_MESSAGE);
     }
-    let mut entry = of_kind(ctx.ks.write(ctx.db, key), Kind::Stream)?.ok_or(error::NO_SUCH_KEY)?;
+    let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?.ok_or(error::NO_SUCH_KEY)?;
     let stream = stream::view_mut(&mut entry);
-    // An entry may have been trimmed away as soon as it was added.
-    if !from_log && stream.get(id).is_none() {
+    // When applying, the entry may be missing because the XADD that added it also trimmed it.
+    if !is_applying && stream.get(id).is_none() {
         return Err(NO_ENTRY);
     }
     let idmp = idmp(stream, config);
-    if !from_log {
+    if !is_applying {
         idmp.expire(now_ms);
     }
     let old = idmp.find(producer, message);
-    if old.is_some_and(|old| old != id) && !from_log {
+    if old.is_some_and(|old| old != id) && !is_applying {
         return Err(OTHER_ENTRY);
     }
     if old != Some(id) {
-        idmp.remember(producer, message, id);
+        idmp.record(producer, message, id);
         idmp.added += 1;
     }
     drop(entry);
-    ctx.ks.changed_aside(ctx.db, key.bytes, usize::from(old != Some(id)));
+    ctx.ks.record_metadata_writes(ctx.db, key.bytes, usize::from(old != Some(id)));
     ctx.reply.ok();
     Ok(Outcome::Done)
 }

@@ -1,19 +1,18 @@
-//! XINFO: what streams, groups and consumers are like, field by field as Redis 7.4 has them.
+//! XINFO STREAM, GROUPS and CONSUMERS. The reply fields match Redis 7.4.
 
-use super::args::{int, is};
+use super::args::{int, is_keyword};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Flags, KeySpec, SPEC, Spec, access, key};
-use super::stream::{STREAM, VARYING, reply_entry};
+use super::stream::{NONDETERMINISTIC, STREAM, reply_entry};
 use super::stream_group::no_such_group;
-use super::{Ctx, DataFn, Outcome, of_kind, stream_id, stream_idmp};
-use crate::keyspace::Key;
+use super::{Ctx, DataFn, Outcome, check_type, stream_id, stream_idmp};
+use crate::keyspace::HashedKey;
 use crate::resp::Reply;
-use crate::value::stream::{self, Consumer, Group, Id, Idmp, Pending, Stream};
-use crate::value::{Direction, Kind};
+use crate::value::stream::{self, Consumer, ConsumerGroup, IdmpState, PendingEntry, Stream, StreamId};
+use crate::value::{Direction, ValueType};
 
-const LOOKS: &[KeySpec] = &[key(2, access::RO | access::ACCESS)];
+const READS_KEY: &[KeySpec] = &[key(2, access::RO | access::ACCESS)];
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -22,7 +21,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::CONTAINER,
             group: "stream",
             since: "5.0.0",
-            summary: "Looks at streams and consumer groups.",
+            summary: "A container for commands that inspect streams and consumer groups.",
             complexity: "Depends on subcommand.",
             ..SPEC
         },
@@ -33,7 +32,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|stream",
             arity: -3,
             flags: Flags::READONLY,
-            keys: LOOKS,
+            keys: READS_KEY,
             summary: "Returns information about a stream.",
             usage: "key [FULL [COUNT count]]",
             history: &[
@@ -54,7 +53,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|groups",
             arity: 3,
             flags: Flags::READONLY,
-            keys: LOOKS,
+            keys: READS_KEY,
             summary: "Returns the consumer groups of a stream.",
             usage: "key",
             history: &[("7.0.0", "Added the `entries-read` and `lag` fields")],
@@ -67,10 +66,10 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|consumers",
             arity: 4,
             flags: Flags::READONLY,
-            keys: LOOKS,
+            keys: READS_KEY,
             summary: "Returns the consumers of a consumer group.",
             usage: "key group",
-            tips: VARYING,
+            tips: NONDETERMINISTIC,
             history: &[("7.2.0", "Added the `inactive` field, and changed the meaning of `idle`.")],
             ..STREAM
         },
@@ -81,51 +80,54 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|help",
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
-            summary: "Describes the subcommands.",
+            summary: "Returns help text for the subcommands.",
             ..STREAM
         },
         help,
     ),
 ];
 
-/// Entries and pending entries shown by FULL unless COUNT is given.
-const COUNT: usize = 10;
+/// Default number of entries and pending entries in the FULL reply.
+const DEFAULT_FULL_COUNT: usize = 10;
 
-/// Runs `show` on the stream that argument 2 names.
+/// Calls the closure with the stream at argument 2.
 fn with_stream(
     ctx: &mut Ctx<'_>,
-    show: impl FnOnce(&mut Reply, &Stream, Key<'_>) -> Result<(), CmdError>,
+    write_reply: impl FnOnce(&mut Reply, &Stream, HashedKey<'_>) -> Result<(), CmdError>,
 ) -> CmdResult {
     let key = ctx.key(2);
-    let entry = of_kind(ctx.ks.read(ctx.db, key), Kind::Stream)?.ok_or(error::NO_SUCH_KEY)?;
-    show(ctx.reply, stream::view(&entry), key)?;
+    let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Stream)?.ok_or(error::NO_SUCH_KEY)?;
+    write_reply(ctx.reply, stream::view(&entry), key)?;
     Ok(Outcome::Done)
 }
 
 fn stream_info(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, now_ms) = (ctx.args, ctx.now_ms());
-    let unused = ctx.config.tells_version(8, 6).then(|| Idmp::new(stream_idmp::memory(ctx.config)));
-    let form = error::wrong_subcommand(&ctx.args);
+    let default_idmp = ctx
+        .config
+        .is_announced_at_least(8, 6)
+        .then(|| IdmpState::new(stream_idmp::default_retention(ctx.config)));
+    let syntax_error = error::wrong_subcommand(&ctx.args);
     with_stream(ctx, |reply, stream, _| {
-        let idmp = stream.idmp.as_deref().or(unused.as_ref()).map(|idmp| (idmp, now_ms));
+        let idmp = stream.idmp.as_deref().or(default_idmp.as_ref()).map(|idmp| (idmp, now_ms));
         let full = match args.len() {
             3 => None,
-            4 if is(args.get(3), "FULL") => Some(COUNT),
-            6 if is(args.get(3), "FULL") && is(args.get(4), "COUNT") => {
-                Some(usize::try_from(int(args.get(5))?).unwrap_or(COUNT))
+            4 if is_keyword(args.get(3), "FULL") => Some(DEFAULT_FULL_COUNT),
+            6 if is_keyword(args.get(3), "FULL") && is_keyword(args.get(4), "COUNT") => {
+                Some(usize::try_from(int(args.get(5))?).unwrap_or(DEFAULT_FULL_COUNT))
             }
-            _ => return Err(form),
+            _ => return Err(syntax_error),
         };
         match full {
-            None => summary(reply, stream, idmp),
-            Some(0) => everything(reply, stream, usize::MAX, idmp),
-            Some(count) => everything(reply, stream, count, idmp),
+            None => reply_summary(reply, stream, idmp),
+            Some(0) => reply_full(reply, stream, usize::MAX, idmp),
+            Some(count) => reply_full(reply, stream, count, idmp),
         }
         Ok(())
     })
 }
 
-fn field_id(reply: &mut Reply, name: &str, id: Id) {
+fn field_id(reply: &mut Reply, name: &str, id: StreamId) {
     reply.bulk_str(name);
     stream_id::reply(reply, id);
 }
@@ -143,18 +145,19 @@ fn field_int_if(reply: &mut Reply, name: &str, n: Option<i64>) {
     }
 }
 
-/// What a stream knows of its producers, and the time. Nothing: it has had none, and older clients do not
-/// expect the fields.
-type Producers<'a> = Option<(&'a Idmp, i64)>;
+/// The IDMP state of a stream and the current Unix time in ms. `None` omits the IDMP fields, which older
+/// clients do not expect.
+type IdmpInfo<'a> = Option<(&'a IdmpState, i64)>;
 
-/// What both forms begin with; `others` fields follow.
-fn common(reply: &mut Reply, stream: &Stream, others: usize, idmp: Producers<'_>) {
+/// Writes the map header and the fields common to both forms of XINFO STREAM. The caller writes `others` more
+/// fields.
+fn reply_common_fields(reply: &mut Reply, stream: &Stream, others: usize, idmp: IdmpInfo<'_>) {
     reply.map(others + if idmp.is_some() { 13 } else { 7 });
     let meta = stream.meta();
     let nodes = stream.nodes_len() as i64;
     field_int(reply, "length", meta.len as i64);
     field_int(reply, "radix-tree-keys", nodes);
-    // There is no radix tree here; one has a node for each key and a root at least.
+    // AiKv has no radix tree. Report the minimum size of one: a node per key plus the root.
     field_int(reply, "radix-tree-nodes", nodes + 1);
     field_id(reply, "last-generated-id", meta.last_id);
     field_id(reply, "max-deleted-entry-id", meta.max_deleted_id);
@@ -162,8 +165,8 @@ fn common(reply: &mut Reply, stream: &Stream, others: usize, idmp: Producers<'_>
     field_id(reply, "recorded-first-entry-id", meta.first_id);
     if let Some((idmp, now_ms)) = idmp {
         let (producers, messages) = idmp.counts(now_ms);
-        field_int(reply, "idmp-duration", idmp.memory.seconds as i64);
-        field_int(reply, "idmp-maxsize", idmp.memory.messages as i64);
+        field_int(reply, "idmp-duration", idmp.retention.seconds as i64);
+        field_int(reply, "idmp-maxsize", idmp.retention.messages as i64);
         field_int(reply, "pids-tracked", producers as i64);
         field_int(reply, "iids-tracked", messages as i64);
         field_int(reply, "iids-added", idmp.added as i64);
@@ -171,64 +174,64 @@ fn common(reply: &mut Reply, stream: &Stream, others: usize, idmp: Producers<'_>
     }
 }
 
-fn summary(reply: &mut Reply, stream: &Stream, idmp: Producers<'_>) {
-    common(reply, stream, 3, idmp);
+fn reply_summary(reply: &mut Reply, stream: &Stream, idmp: IdmpInfo<'_>) {
+    reply_common_fields(reply, stream, 3, idmp);
     field_int(reply, "groups", stream.groups().len() as i64);
     for (name, direction) in [("first-entry", Direction::Forward), ("last-entry", Direction::Backward)] {
         reply.bulk_str(name);
-        match stream.range(Id::MIN, Id::MAX, direction).next() {
+        match stream.range(StreamId::MIN, StreamId::MAX, direction).next() {
             Some(item) => reply_entry(reply, &item),
             None => reply.null(),
         }
     }
 }
 
-fn everything(reply: &mut Reply, stream: &Stream, count: usize, idmp: Producers<'_>) {
-    common(reply, stream, 2, idmp);
+fn reply_full(reply: &mut Reply, stream: &Stream, count: usize, idmp: IdmpInfo<'_>) {
+    reply_common_fields(reply, stream, 2, idmp);
     reply.bulk_str("entries");
     reply.array(count.min(stream.len() as usize));
-    for item in stream.range(Id::MIN, Id::MAX, Direction::Forward).take(count) {
+    for item in stream.range(StreamId::MIN, StreamId::MAX, Direction::Forward).take(count) {
         reply_entry(reply, &item);
     }
     reply.bulk_str("groups");
     reply.array(stream.groups().len());
     for group in stream.groups() {
-        let given_back = group.given_back().len();
-        reply.map(7 + usize::from(given_back > 0));
+        let nacked = group.nacked_ids().len();
+        reply.map(7 + usize::from(nacked > 0));
         reply.bulk_str("name");
         reply.bulk(group.name());
-        progress(reply, stream, group);
+        reply_progress(reply, stream, group);
         field_int(reply, "pel-count", group.pending_len() as i64);
-        if given_back > 0 {
-            field_int(reply, "nacked-count", given_back as i64);
+        if nacked > 0 {
+            field_int(reply, "nacked-count", nacked as i64);
         }
         reply.bulk_str("pending");
         reply.array(count.min(group.pending_len()));
-        for (id, pending) in group.pending(Id::MIN).take(count) {
+        for (id, pending) in group.pending(StreamId::MIN).take(count) {
             reply.array(4);
             stream_id::reply(reply, id);
             reply.bulk(group.owner(pending));
-            delivery(reply, pending);
+            reply_delivery(reply, pending);
         }
         reply.bulk_str("consumers");
         reply.array(group.consumers_len());
-        group.consumers().for_each(|consumer| full_consumer(reply, group, consumer, count));
+        group.consumers().for_each(|consumer| reply_full_consumer(reply, group, consumer, count));
     }
 }
 
-/// How far a group has come: three fields.
-fn progress(reply: &mut Reply, stream: &Stream, group: &Group) {
+/// Writes the three fields that describe the progress of a group.
+fn reply_progress(reply: &mut Reply, stream: &Stream, group: &ConsumerGroup) {
     field_id(reply, "last-delivered-id", group.last_id);
     field_int_if(reply, "entries-read", group.entries_read.map(|read| read as i64));
     field_int_if(reply, "lag", stream.meta().lag(group));
 }
 
-fn delivery(reply: &mut Reply, pending: &Pending) {
+fn reply_delivery(reply: &mut Reply, pending: &PendingEntry) {
     reply.int(pending.delivered_ms());
     reply.int(pending.deliveries as i64);
 }
 
-fn full_consumer(reply: &mut Reply, group: &Group, consumer: &Consumer, count: usize) {
+fn reply_full_consumer(reply: &mut Reply, group: &ConsumerGroup, consumer: &Consumer, count: usize) {
     reply.map(5);
     reply.bulk_str("name");
     reply.bulk(consumer.name());
@@ -237,11 +240,11 @@ fn full_consumer(reply: &mut Reply, group: &Group, consumer: &Consumer, count: u
     field_int(reply, "pel-count", consumer.pending_len() as i64);
     reply.bulk_str("pending");
     reply.array(count.min(consumer.pending_len()));
-    for id in consumer.pending(Id::MIN).take(count) {
-        let pending = group.get_pending(id).expect("what is pending for a consumer is so for its group");
+    for id in consumer.pending(StreamId::MIN).take(count) {
+        let pending = group.get_pending(id).expect("a consumer's pending entry is also in its group");
         reply.array(3);
         stream_id::reply(reply, id);
-        delivery(reply, pending);
+        reply_delivery(reply, pending);
     }
 }
 
@@ -254,7 +257,7 @@ fn groups(ctx: &mut Ctx<'_>) -> CmdResult {
             reply.bulk(group.name());
             field_int(reply, "consumers", group.consumers_len() as i64);
             field_int(reply, "pending", group.pending_len() as i64);
-            progress(reply, stream, group);
+            reply_progress(reply, stream, group);
         }
         Ok(())
     })
@@ -287,7 +290,7 @@ fn help(ctx: &mut Ctx<'_>) -> CmdResult {
             "GROUPS <key>",
             "    Show the groups of a stream.",
             "STREAM <key> [FULL [COUNT <count>]]",
-            "    Show a stream: figures, or with FULL all about its entries and groups.",
+            "    Show a summary of a stream or, with FULL, its entries and groups.",
         ],
     );
     Ok(Outcome::Done)

@@ -1,31 +1,32 @@
-//! XREAD and XREADGROUP, which may wait. A read for a group moves the group on and makes what it delivers
-//! pending; it propagates as the claims that have the same effect.
+//! XREAD and XREADGROUP, with optional blocking.
+//!
+//! XREADGROUP advances the group and adds the delivered entries to the pending entries list. The command is
+//! propagated as equivalent XCLAIM and XGROUP commands.
 
-use super::args::{int, is};
+use super::args::{int, is_keyword};
 use super::error::{self, CmdError, CmdResult};
-use super::spec::{Begin, Find, Flags, KeySpec, OnTimeout, Spec, access};
-use super::stream::{STREAM, noted, reply_claimed, reply_entry};
-use super::stream_group::{CREATE_CONSUMER, set_id_effect};
-use super::{BlockOn, Ctx, DataFn, Outcome, Propagate, of_kind, stream_claim, stream_id};
-use crate::keyspace::Key;
-use crate::resp::reply::Mark;
+use super::spec::{BeginSearch, FindKeys, Flags, KeySpec, OnTimeout, Spec, access};
+use super::stream::{STREAM, record_metadata_change, reply_claimed, reply_entry};
+use super::stream_group::{CREATE_CONSUMER, set_id_command};
+use super::{BlockOn, Ctx, DataFn, Outcome, Propagate, check_type, stream_claim, stream_id};
+use crate::keyspace::HashedKey;
+use crate::resp::reply::ReplyMark;
 use crate::resp::{Args, OwnedArgs, Proto, Reply};
-use crate::value::stream::{self, ConsumerId, Deliveries, Id, Stream};
-use crate::value::{Direction, Kind};
+use crate::value::stream::{self, ConsumerId, DeliveryCountUpdate, Stream, StreamId};
+use crate::value::{Direction, ValueType};
 
-/// Keys: the first half of what follows STREAMS.
+/// Returns the key spec for the first half of the arguments after STREAMS.
 const fn after_streams(from: i32) -> KeySpec {
     KeySpec {
-        begin: Begin::Keyword("STREAMS", from),
-        find: Find::Range { last: -1, step: 1, limit: 2 },
+        begin: BeginSearch::Keyword("STREAMS", from),
+        find: FindKeys::Range { last: -1, step: 1, limit: 2 },
         access: access::RO | access::ACCESS,
         notes: "",
     }
 }
 
-const CAPS: (&str, &str) = ("8.10.0", "Added the `MAXCOUNT` and `MAXSIZE` options.");
+const LIMITS_HISTORY: (&str, &str) = ("8.10.0", "Added the `MAXCOUNT` and `MAXSIZE` options.");
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -33,18 +34,18 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -4,
             flags: Flags::READONLY.with(Flags::BLOCKING),
             keys: &[after_streams(1)],
-            summary: "Returns the entries of several streams with IDs greater than the ones given. Waits \
-                      until there are some if asked to.",
+            summary: "Returns entries with IDs greater than the given ones from one or more streams. \
+                Optionally blocks until an entry is available.",
             complexity: "O(N) with N being the number of entries returned.",
             usage: "[COUNT count] [MAXCOUNT count] [MAXSIZE bytes] [BLOCK milliseconds] STREAMS \
                     key [key ...] id [id ...]",
-            history: &[CAPS],
+            history: &[LIMITS_HISTORY],
             on_timeout: OnTimeout::NullArray,
             get_keys: Some(keys),
             ..STREAM
         },
         |ctx| {
-            let read = Read::parse(ctx.args, ctx.name, Reader::Anyone)?;
+            let read = ReadArgs::parse(ctx.args, ctx.name, ReadCommand::Xread)?;
             xread(ctx, &read)
         },
     ),
@@ -54,18 +55,18 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -7,
             flags: Flags::WRITE.with(Flags::BLOCKING),
             keys: &[after_streams(4)],
-            summary: "Returns new or pending entries of several streams for a consumer of a group. Waits \
-                      until there are some if asked to.",
+            summary: "Returns new or pending entries from one or more streams for a consumer in a group. \
+                Optionally blocks until an entry is available.",
             complexity: "O(N) with N being the number of entries returned.",
             usage: "GROUP group consumer [COUNT count] [MAXCOUNT count] [MAXSIZE bytes] [BLOCK milliseconds] \
                     [CLAIM min-idle-time] [NOACK] STREAMS key [key ...] id [id ...]",
-            history: &[("8.4.0", "Added the `CLAIM` option."), CAPS],
+            history: &[("8.4.0", "Added the `CLAIM` option."), LIMITS_HISTORY],
             on_timeout: OnTimeout::NullArray,
             get_keys: Some(keys),
             ..STREAM
         },
         |ctx| {
-            let read = Read::parse(ctx.args, ctx.name, Reader::Group)?;
+            let read = ReadArgs::parse(ctx.args, ctx.name, ReadCommand::Xreadgroup)?;
             xreadgroup(ctx, &read)
         },
     ),
@@ -98,37 +99,35 @@ const GREATER_IN_XREAD: CmdError = CmdError::new(
     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
 );
 
-/// Which of the two commands it is.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reader {
-    Anyone,
-    Group,
+enum ReadCommand {
+    Xread,
+    Xreadgroup,
 }
 
-/// The options of both commands.
-struct Read<'a> {
-    /// Group and consumer.
+/// The parsed arguments of XREAD and XREADGROUP.
+struct ReadArgs<'a> {
+    /// The group name and the consumer name.
     group: Option<(&'a [u8], &'a [u8])>,
-    /// Entries per stream at most; 0: all.
+    /// Maximum number of entries per stream, or 0 for no limit.
     count: usize,
-    /// Entries, and bytes of the reply, of all streams at most.
-    max: Max,
-    /// How long entries must have been pending that are claimed.
+    max: ReplyLimits,
+    /// The CLAIM option: minimum idle time of the pending entries to claim.
     claim_ms: Option<i64>,
     block_ms: Option<i64>,
     noack: bool,
     /// Index of the first key.
     first: usize,
-    /// Number of keys, and of IDs behind them.
+    /// Number of keys, which equals the number of IDs after them.
     streams: usize,
 }
 
-impl<'a> Read<'a> {
-    fn parse(args: Args<'a>, name: &str, reader: Reader) -> Result<Read<'a>, CmdError> {
-        let mut read = Read {
+impl<'a> ReadArgs<'a> {
+    fn parse(args: Args<'a>, name: &str, command: ReadCommand) -> Result<ReadArgs<'a>, CmdError> {
+        let mut read = ReadArgs {
             group: None,
             count: 0,
-            max: Max::default(),
+            max: ReplyLimits::default(),
             claim_ms: None,
             block_ms: None,
             noack: false,
@@ -137,37 +136,37 @@ impl<'a> Read<'a> {
         };
         let mut at = 1;
         while at < args.len() {
-            let (word, more) = (args.get(at), args.len() - 1 - at);
-            if is(word, "BLOCK") && more >= 1 {
+            let (arg, remaining) = (args.get(at), args.len() - 1 - at);
+            if is_keyword(arg, "BLOCK") && remaining >= 1 {
                 at += 1;
                 read.block_ms = Some(block_ms(args.get(at))?);
-            } else if is(word, "COUNT") && more >= 1 {
+            } else if is_keyword(arg, "COUNT") && remaining >= 1 {
                 at += 1;
                 read.count = int(args.get(at))?.max(0) as usize;
-            } else if is(word, "MAXCOUNT") && more >= 1 {
+            } else if is_keyword(arg, "MAXCOUNT") && remaining >= 1 {
                 at += 1;
                 read.max.entries = Some(positive(args.get(at), BAD_MAXCOUNT)?);
-            } else if is(word, "MAXSIZE") && more >= 1 {
+            } else if is_keyword(arg, "MAXSIZE") && remaining >= 1 {
                 at += 1;
                 read.max.bytes = Some(positive(args.get(at), BAD_MAXSIZE)?);
-            } else if is(word, "CLAIM") && more >= 1 {
+            } else if is_keyword(arg, "CLAIM") && remaining >= 1 {
                 at += 1;
-                read.claim_ms = Some(claim_ms(args.get(at), reader)?);
-            } else if is(word, "STREAMS") && more >= 1 {
+                read.claim_ms = Some(claim_ms(args.get(at), command)?);
+            } else if is_keyword(arg, "STREAMS") && remaining >= 1 {
                 read.first = at + 1;
-                if more % 2 != 0 {
-                    return Err(unbalanced(name, reader));
+                if remaining % 2 != 0 {
+                    return Err(unbalanced(name, command));
                 }
-                read.streams = more / 2;
+                read.streams = remaining / 2;
                 break;
-            } else if is(word, "GROUP") && more >= 2 {
-                if reader == Reader::Anyone {
+            } else if is_keyword(arg, "GROUP") && remaining >= 2 {
+                if command == ReadCommand::Xread {
                     return Err(GROUP_IN_XREAD);
                 }
                 read.group = Some((args.get(at + 1), args.get(at + 2)));
                 at += 2;
-            } else if is(word, "NOACK") {
-                if reader == Reader::Anyone {
+            } else if is_keyword(arg, "NOACK") {
+                if command == ReadCommand::Xread {
                     return Err(NOACK_IN_XREAD);
                 }
                 read.noack = true;
@@ -178,13 +177,13 @@ impl<'a> Read<'a> {
         }
         match read.first {
             0 => Err(error::SYNTAX),
-            _ if reader == Reader::Group && read.group.is_none() => Err(NO_GROUP_OPTION),
+            _ if command == ReadCommand::Xreadgroup && read.group.is_none() => Err(NO_GROUP_OPTION),
             _ if read.max.entries.is_some_and(|max| max < read.count) => Err(MAXCOUNT_BELOW),
             _ => Ok(read),
         }
     }
 
-    /// Index of the ID of the key at `at`.
+    /// Returns the index of the ID that belongs to the key at index `at`.
     fn id_at(&self, at: usize) -> usize {
         at + self.streams
     }
@@ -193,51 +192,53 @@ impl<'a> Read<'a> {
         self.first..self.first + self.streams
     }
 
-    /// Waits for the keys, or answers that there is nothing. `args` are those to run it with again.
-    fn wait(
+    /// Blocks on the keys or, without the BLOCK option, replies with a null array. `args` replaces the
+    /// arguments when the command is retried.
+    fn block_or_reply_null(
         &self,
         ctx: &mut Ctx<'_>,
-        wakes: Option<Kind>,
+        wake_type: Option<ValueType>,
         args: Option<Box<OwnedArgs>>,
-        look_again_ms: Option<i64>,
+        retry_after_ms: Option<i64>,
     ) -> CmdResult {
         let Some(timeout_ms) = self.block_ms else {
             ctx.reply.null_array();
             return Ok(Outcome::Done);
         };
         let keys = self.keys().map(|at| ctx.args.get(at).to_vec()).collect();
-        Ok(Outcome::Block(Box::new(BlockOn { keys, kind: wakes, timeout_ms, args, look_again_ms })))
+        Ok(Outcome::Block(Box::new(BlockOn { keys, kind: wake_type, timeout_ms, args, retry_after_ms })))
     }
 }
 
-/// What a reply may hold of all streams together.
+/// The MAXCOUNT and MAXSIZE options, which limit the reply across all streams.
 #[derive(Clone, Copy, Default)]
-struct Max {
+struct ReplyLimits {
     entries: Option<usize>,
     bytes: Option<usize>,
 }
 
-/// How full a reply is.
+/// Tracks the size of a reply against its limits.
 struct Budget {
-    max: Max,
-    start: Mark,
+    max: ReplyLimits,
+    start: ReplyMark,
     entries: usize,
 }
 
 impl Budget {
-    /// Whether no further entry fits. One always does.
+    /// Returns true if a limit has been reached. The first entry is always allowed.
     fn is_full(&self, reply: &Reply) -> bool {
         self.entries > 0
             && (self.max.entries.is_some_and(|max| self.entries >= max)
                 || self.max.bytes.is_some_and(|max| reply.bytes_since(self.start) >= max))
     }
 
-    /// Entries that may come at once, where `count` (0: all) are wanted of a stream that has given `given`.
-    fn room(&self, count: usize, given: usize) -> usize {
-        let wanted = if count == 0 { usize::MAX } else { count - given };
+    /// Returns how many entries to read in the next batch from a stream with the limit `count` (0 for none),
+    /// given the number already returned from it.
+    fn next_batch_size(&self, count: usize, returned: usize) -> usize {
+        let requested = if count == 0 { usize::MAX } else { count - returned };
         let left = self.max.entries.map_or(usize::MAX, |max| max - self.entries);
-        // Bytes are known only when they are written.
-        if self.max.bytes.is_some() { 1 } else { wanted.min(left) }
+        // The size of an entry is known only after writing it, so MAXSIZE reads one entry at a time.
+        if self.max.bytes.is_some() { 1 } else { requested.min(left) }
     }
 }
 
@@ -245,8 +246,8 @@ fn positive(bytes: &[u8], error: CmdError) -> Result<usize, CmdError> {
     usize::try_from(int(bytes)?).ok().filter(|n| *n > 0).ok_or(error)
 }
 
-fn claim_ms(bytes: &[u8], reader: Reader) -> Result<i64, CmdError> {
-    if reader == Reader::Anyone {
+fn claim_ms(bytes: &[u8], command: ReadCommand) -> Result<i64, CmdError> {
+    if command == ReadCommand::Xread {
         return Err(CLAIM_IN_XREAD);
     }
     int(bytes).map_err(|_| IDLE_NOT_INTEGER).and_then(|ms| if ms < 0 { Err(IDLE_NEGATIVE) } else { Ok(ms) })
@@ -261,17 +262,17 @@ fn block_ms(bytes: &[u8]) -> Result<i64, CmdError> {
     }
 }
 
-fn unbalanced(name: &str, reader: Reader) -> CmdError {
-    let sign = if reader == Reader::Group { '>' } else { '$' };
+fn unbalanced(name: &str, command: ReadCommand) -> CmdError {
+    let sign = if command == ReadCommand::Xreadgroup { '>' } else { '$' };
     CmdError::text(format!(
         "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{sign}' must be specified."
     ))
 }
 
-/// The keys, found as the commands find them: a group may be called `STREAMS`.
+/// Finds the keys by parsing the arguments. A keyword search would fail for a group named `STREAMS`.
 fn keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
-    let read = Read::parse(*args, "", Reader::Group).or_else(|error| match error {
-        error if error == NO_GROUP_OPTION => Read::parse(*args, "", Reader::Anyone),
+    let read = ReadArgs::parse(*args, "", ReadCommand::Xreadgroup).or_else(|error| match error {
+        error if error == NO_GROUP_OPTION => ReadArgs::parse(*args, "", ReadCommand::Xread),
         error => Err(error),
     });
     let Ok(read) = read else { return false };
@@ -279,7 +280,7 @@ fn keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     true
 }
 
-/// Writes the head of the whole reply.
+/// Writes the top-level header of the reply.
 fn reply_streams(reply: &mut Reply, streams: usize) {
     match reply.proto {
         Proto::Resp2 => reply.array(streams),
@@ -287,7 +288,7 @@ fn reply_streams(reply: &mut Reply, streams: usize) {
     }
 }
 
-/// Writes the key in front of a stream's entries.
+/// Writes the key that precedes the entries of a stream.
 fn reply_key(reply: &mut Reply, key: &[u8]) {
     if reply.proto == Proto::Resp2 {
         reply.array(2);
@@ -297,16 +298,16 @@ fn reply_key(reply: &mut Reply, key: &[u8]) {
 
 // ---- XREAD ----
 
-fn xread(ctx: &mut Ctx<'_>, read: &Read<'_>) -> CmdResult {
-    let mut afters = Vec::with_capacity(read.streams);
+fn xread(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
+    let mut last_seen_ids = Vec::with_capacity(read.streams);
     for at in read.keys() {
-        let found = of_kind(ctx.ks.read(ctx.db, ctx.key(at)), Kind::Stream)?;
+        let found = check_type(ctx.ks.read(ctx.db, ctx.key(at)), ValueType::Stream)?;
         let last = found.as_ref().map(|entry| stream::view(entry).meta().last_id);
-        afters.push(match ctx.args.get(read.id_at(at)) {
-            b"$" => last.unwrap_or(Id::MIN),
+        last_seen_ids.push(match ctx.args.get(read.id_at(at)) {
+            b"$" => last.unwrap_or(StreamId::MIN),
             b"+" => match found.as_ref().and_then(|entry| stream::view(entry).last_entry_id()) {
-                Some(newest) => newest.prev().unwrap_or(Id::MIN),
-                None => last.unwrap_or(Id::MIN),
+                Some(newest) => newest.prev().unwrap_or(StreamId::MIN),
+                None => last.unwrap_or(StreamId::MIN),
             },
             b">" => return Err(GREATER_IN_XREAD),
             id => stream_id::strict(id, 0)?,
@@ -315,7 +316,7 @@ fn xread(ctx: &mut Ctx<'_>, read: &Read<'_>) -> CmdResult {
     let mark = ctx.reply.mark();
     let mut served = 0;
     let mut budget = Budget { max: read.max, start: mark, entries: 0 };
-    for (at, after) in read.keys().zip(&afters) {
+    for (at, after) in read.keys().zip(&last_seen_ids) {
         if budget.is_full(ctx.reply) {
             break;
         }
@@ -330,10 +331,10 @@ fn xread(ctx: &mut Ctx<'_>, read: &Read<'_>) -> CmdResult {
         reply_key(ctx.reply, key.bytes);
         let inner = ctx.reply.mark();
         let mut found = 0;
-        let mut items = stream.range(start, Id::MAX, Direction::Forward);
+        let mut items = stream.range(start, StreamId::MAX, Direction::Forward);
         while !budget.is_full(ctx.reply) {
             let before = found;
-            for item in items.by_ref().take(budget.room(read.count, found)) {
+            for item in items.by_ref().take(budget.next_batch_size(read.count, found)) {
                 reply_entry(ctx.reply, &item);
                 found += 1;
             }
@@ -342,18 +343,19 @@ fn xread(ctx: &mut Ctx<'_>, read: &Read<'_>) -> CmdResult {
                 break;
             }
         }
-        ctx.reply.insert_head(inner, |reply| reply.array(found));
+        ctx.reply.insert_header(inner, |reply| reply.array(found));
     }
     if served > 0 {
-        ctx.reply.insert_head(mark, |reply| reply_streams(reply, served));
+        ctx.reply.insert_header(mark, |reply| reply_streams(reply, served));
         return Ok(Outcome::Done);
     }
-    let kept = kept_args(ctx.args, read, &afters);
-    read.wait(ctx, Some(Kind::Stream), kept, None)
+    let retry_argv = retry_args(ctx.args, read, &last_seen_ids);
+    read.block_or_reply_null(ctx, Some(ValueType::Stream), retry_argv, None)
 }
 
-/// The arguments with `$` replaced by the ID it stood for: run again, it would stand for a later one.
-fn kept_args(args: Args<'_>, read: &Read<'_>, afters: &[Id]) -> Option<Box<OwnedArgs>> {
+/// Returns the arguments for retrying a blocked XREAD, with each `$` replaced by the current last ID. On
+/// retry, `$` would resolve to a later ID and miss the new entries.
+fn retry_args(args: Args<'_>, read: &ReadArgs<'_>, last_seen_ids: &[StreamId]) -> Option<Box<OwnedArgs>> {
     let ids = read.first + read.streams;
     if read.block_ms.is_none() || !(ids..args.len()).any(|at| args.get(at) == b"$") {
         return None;
@@ -361,7 +363,7 @@ fn kept_args(args: Args<'_>, read: &Read<'_>, afters: &[Id]) -> Option<Box<Owned
     let mut out = OwnedArgs::default();
     for at in 0..args.len() {
         match at.checked_sub(ids) {
-            Some(i) if args.get(at) == b"$" => out.push(&afters[i].text()),
+            Some(i) if args.get(at) == b"$" => out.push(&last_seen_ids[i].text()),
             _ => out.push_from(&args, at),
         }
     }
@@ -370,13 +372,13 @@ fn kept_args(args: Args<'_>, read: &Read<'_>, afters: &[Id]) -> Option<Box<Owned
 
 // ---- XREADGROUP ----
 
-/// What a consumer asks of a stream.
+/// The entries that XREADGROUP requests from one stream.
 #[derive(Clone, Copy)]
-enum Wanted {
-    /// Entries that the group has not read yet.
+enum ReadFrom {
+    /// Entries not yet delivered to the group (`>`).
     New,
-    /// What is pending for the consumer after this ID.
-    After(Id),
+    /// The consumer's pending entries after this ID.
+    After(StreamId),
 }
 
 fn no_group(key: &[u8], group: &[u8]) -> CmdError {
@@ -384,120 +386,121 @@ fn no_group(key: &[u8], group: &[u8]) -> CmdError {
     CmdError::text([text.as_bytes(), b" in XREADGROUP with GROUP option"].concat())
 }
 
-fn xreadgroup(ctx: &mut Ctx<'_>, read: &Read<'_>) -> CmdResult {
+fn xreadgroup(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
     let (group, consumer) = read.group.ok_or(NO_GROUP_OPTION)?;
-    let mut wanted = Vec::with_capacity(read.streams);
+    let mut read_from = Vec::with_capacity(read.streams);
     for at in read.keys() {
         let key = ctx.key(at);
-        let found = of_kind(ctx.ks.read(ctx.db, key), Kind::Stream)?;
+        let found = check_type(ctx.ks.read(ctx.db, key), ValueType::Stream)?;
         if found.is_none_or(|entry| stream::view(&entry).group(group).is_none()) {
             return Err(no_group(key.bytes, group));
         }
-        wanted.push(match ctx.args.get(read.id_at(at)) {
+        read_from.push(match ctx.args.get(read.id_at(at)) {
             b"$" => return Err(DOLLAR_IN_GROUP),
             b"+" => return Err(PLUS_IN_GROUP),
-            b">" => Wanted::New,
+            b">" => ReadFrom::New,
             id => match stream_id::strict(id, 0)? {
-                Id::MAX => Wanted::New,
-                id => Wanted::After(id),
+                StreamId::MAX => ReadFrom::New,
+                id => ReadFrom::After(id),
             },
         });
     }
     let mark = ctx.reply.mark();
     let mut served = 0;
-    let mut reading = Reading {
+    let mut group_read = GroupRead {
         read,
         group,
         consumer,
         budget: Budget { max: read.max, start: mark, entries: 0 },
-        effects: ctx.propagating().then(Vec::new),
-        look_again_ms: None,
+        commands: ctx.is_propagating().then(Vec::new),
+        retry_after_ms: None,
     };
-    for (at, wanted) in read.keys().zip(wanted) {
-        if reading.budget.is_full(ctx.reply) {
+    for (at, read_from) in read.keys().zip(read_from) {
+        if group_read.budget.is_full(ctx.reply) {
             break;
         }
         let key = ctx.key(at);
-        served += usize::from(reading.stream(ctx, key, wanted));
+        served += usize::from(group_read.read_stream(ctx, key, read_from));
     }
-    // Whatever is propagated of it is in the effects.
-    ctx.propagate = Propagate::As(reading.effects.unwrap_or_default());
+    // Propagate only the collected commands, never XREADGROUP itself.
+    ctx.propagate = Propagate::As(group_read.commands.unwrap_or_default());
     if served > 0 {
-        ctx.reply.insert_head(mark, |reply| reply_streams(reply, served));
+        ctx.reply.insert_header(mark, |reply| reply_streams(reply, served));
         return Ok(Outcome::Done);
     }
-    // The group may go with its key, whatever comes in its place.
-    read.wait(ctx, None, None, reading.look_again_ms)
+    // Wake on any write: replacing the key with a value of another type also deletes the group.
+    read.block_or_reply_null(ctx, None, None, group_read.retry_after_ms)
 }
 
-/// Others may read for the group meanwhile, and what they leave is to be claimed: it is looked for so often
-/// at least.
-const LOOK_AGAIN_MS: i64 = 100;
+/// Minimum delay before a blocked XREADGROUP with CLAIM checks for idle entries again. It has to poll,
+/// because entries delivered to other consumers become claimable without any write to the key.
+const MIN_CLAIM_RETRY_MS: i64 = 100;
 
-/// A read for a group.
-struct Reading<'a> {
-    read: &'a Read<'a>,
+/// The state of one XREADGROUP call.
+struct GroupRead<'a> {
+    read: &'a ReadArgs<'a>,
     group: &'a [u8],
     consumer: &'a [u8],
     budget: Budget,
-    /// What repeats it, if anybody takes effects.
-    effects: Option<Vec<OwnedArgs>>,
-    /// Milliseconds until there is something to claim, if there may be.
-    look_again_ms: Option<i64>,
+    /// The commands to propagate, or `None` if propagation has no consumer.
+    commands: Option<Vec<OwnedArgs>>,
+    /// Milliseconds until an entry may become claimable. `None` without the CLAIM option.
+    retry_after_ms: Option<i64>,
 }
 
-impl Reading<'_> {
-    /// Reads one stream. True if there is a reply.
-    fn stream(&mut self, ctx: &mut Ctx<'_>, key: Key<'_>, wanted: Wanted) -> bool {
+impl GroupRead<'_> {
+    /// Reads from one stream. Returns true if the stream was added to the reply.
+    fn read_stream(&mut self, ctx: &mut Ctx<'_>, key: HashedKey<'_>, read_from: ReadFrom) -> bool {
         let now_ms = ctx.now_ms();
-        let mut entry = ctx.ks.write(ctx.db, key).expect("the key was just there");
+        let mut entry = ctx.ks.write(ctx.db, key).expect("the key was checked above");
         let stream = stream::view_mut(&mut entry);
         let last = stream.last_entry_id();
-        let group = stream.group_mut(self.group).expect("the group was just there");
-        let is_behind = last.is_some_and(|last| last > group.last_id);
-        let (consumer, is_new) = stream_claim::consumer_now(group, self.consumer, now_ms);
-        if let Some(effects) = self.effects.as_mut().filter(|_| is_new && self.read.noack) {
-            let words: [&[u8]; 5] = [b"XGROUP", b"CREATECONSUMER", key.bytes, self.group, self.consumer];
-            effects.push(OwnedArgs::from_slices(&words));
+        let group = stream.group_mut(self.group).expect("the group was checked above");
+        let has_new_entries = last.is_some_and(|last| last > group.last_id);
+        let (consumer, is_new) = stream_claim::touch_consumer(group, self.consumer, now_ms);
+        if let Some(commands) = self.commands.as_mut().filter(|_| is_new && self.read.noack) {
+            let argv: [&[u8]; 5] = [b"XGROUP", b"CREATECONSUMER", key.bytes, self.group, self.consumer];
+            commands.push(OwnedArgs::from_slices(&argv));
         }
         let (mut claimed, mut delivered) = (0, 0);
         let mark = ctx.reply.mark();
-        let served = match wanted {
-            Wanted::New => {
+        let served = match read_from {
+            ReadFrom::New => {
                 reply_key(ctx.reply, key.bytes);
                 let inner = ctx.reply.mark();
                 claimed = self.claim(ctx.reply, stream, key.bytes, consumer, now_ms);
-                if is_behind {
+                if has_new_entries {
                     delivered = self.deliver(ctx.reply, stream, key.bytes, (consumer, claimed), now_ms);
                 }
                 let found = claimed + delivered;
                 match found {
                     0 => ctx.reply.rewind(mark),
-                    _ => ctx.reply.insert_head(inner, |reply| reply.array(found)),
+                    _ => ctx.reply.insert_header(inner, |reply| reply.array(found)),
                 }
                 found > 0
             }
-            Wanted::After(after) => {
+            ReadFrom::After(after) => {
                 reply_key(ctx.reply, key.bytes);
-                let start = after.next().expect("the highest ID asks for new entries");
-                self.show_pending(ctx.reply, stream, consumer, start, now_ms);
+                let start = after.next().expect("the maximum ID was mapped to a read of new entries");
+                self.reply_pending(ctx.reply, stream, consumer, start, now_ms);
                 true
             }
         };
-        if let Some(effects) = self.effects.as_mut().filter(|_| delivered > 0) {
-            let group = stream.group(self.group).expect("the group was just there");
-            effects.push(set_id_effect(key.bytes, group));
+        if let Some(commands) = self.commands.as_mut().filter(|_| delivered > 0) {
+            let group = stream.group(self.group).expect("the group was checked above");
+            commands.push(set_id_command(key.bytes, group));
         }
         drop(entry);
         if is_new {
-            noted(ctx.ks, ctx.db, key.bytes, CREATE_CONSUMER);
+            record_metadata_change(ctx.ks, ctx.db, key.bytes, CREATE_CONSUMER);
         }
-        // What a consumer reads again is not counted as a change.
-        ctx.ks.changed_aside(ctx.db, key.bytes, usize::from(claimed + delivered > 0));
+        // Rereading pending entries does not count as a change.
+        ctx.ks.record_metadata_writes(ctx.db, key.bytes, usize::from(claimed + delivered > 0));
         served
     }
 
-    /// Gives the consumer what has been pending for long, if that is wanted; says how much it was.
+    /// Implements the CLAIM option: transfers idle pending entries to the consumer. Returns how many were
+    /// claimed.
     fn claim(
         &mut self,
         reply: &mut Reply,
@@ -507,26 +510,27 @@ impl Reading<'_> {
         now_ms: i64,
     ) -> usize {
         let Some(min_ms) = self.read.claim_ms else { return 0 };
-        let room = match self.read.count {
+        let batch_size = match self.read.count {
             0 => usize::MAX,
             count => count,
         };
-        let room = room.min(self.budget.max.entries.map_or(usize::MAX, |max| max - self.budget.entries));
-        let (idle, left_ms) = stream.idle(self.group, min_ms, now_ms, room);
-        let left_ms = left_ms.unwrap_or(min_ms).max(LOOK_AGAIN_MS);
-        self.look_again_ms = Some(self.look_again_ms.map_or(left_ms, |old| old.min(left_ms)));
+        let batch_size =
+            batch_size.min(self.budget.max.entries.map_or(usize::MAX, |max| max - self.budget.entries));
+        let (idle, left_ms) = stream.idle_pending_ids(self.group, min_ms, now_ms, batch_size);
+        let left_ms = left_ms.unwrap_or(min_ms).max(MIN_CLAIM_RETRY_MS);
+        self.retry_after_ms = Some(self.retry_after_ms.map_or(left_ms, |old| old.min(left_ms)));
         let mut claimed = 0;
         for id in idle {
             if self.budget.is_full(reply) {
                 break;
             }
-            let group = stream.group_mut(self.group).expect("the group was just there");
-            let old = *group.get_pending(id).expect("it was just found");
-            let new = group.claim(id, consumer, now_ms, Deliveries::Count, now_ms);
-            if let Some(effects) = &mut self.effects {
-                effects.push(stream_claim::claim_effect(key, group, &id.text(), &new));
+            let group = stream.group_mut(self.group).expect("the group was checked above");
+            let old = *group.get_pending(id).expect("an idle entry is pending");
+            let new = group.claim(id, consumer, now_ms, DeliveryCountUpdate::Increment, now_ms);
+            if let Some(commands) = &mut self.commands {
+                commands.push(stream_claim::claim_command(key, group, &id.text(), &new));
             }
-            let item = stream.get(id).expect("it was just found");
+            let item = stream.get(id).expect("an idle entry is in the stream");
             let idle_ms = now_ms.saturating_sub(old.delivered_ms());
             reply_claimed(reply, &item, idle_ms, old.deliveries as i64);
             self.budget.entries += 1;
@@ -535,7 +539,7 @@ impl Reading<'_> {
         claimed
     }
 
-    /// Delivers new entries, beside `claimed` old ones; says how many.
+    /// Delivers new entries and returns how many. The `claimed` entries count toward COUNT.
     fn deliver(
         &mut self,
         reply: &mut Reply,
@@ -547,10 +551,10 @@ impl Reading<'_> {
         let (noack, claims) = (self.read.noack, self.read.claim_ms.is_some());
         let owner = (!noack).then_some(consumer);
         let mut delivered = 0;
-        let effects = &mut self.effects;
+        let commands = &mut self.commands;
         while !self.budget.is_full(reply) && (self.read.count == 0 || claimed + delivered < self.read.count) {
-            let room = self.budget.room(self.read.count, claimed + delivered);
-            let (before, count) = (delivered, if room == usize::MAX { 0 } else { room });
+            let batch_size = self.budget.next_batch_size(self.read.count, claimed + delivered);
+            let (before, count) = (delivered, if batch_size == usize::MAX { 0 } else { batch_size });
             stream.deliver(self.group, owner, count, now_ms, &mut |item, group| {
                 if claims {
                     reply_claimed(reply, item, 0, 0);
@@ -558,10 +562,10 @@ impl Reading<'_> {
                     reply_entry(reply, item);
                 }
                 delivered += 1;
-                if let (Some(effects), false) = (&mut *effects, noack)
+                if let (Some(commands), false) = (&mut *commands, noack)
                     && let Some(pending) = group.get_pending(item.id)
                 {
-                    effects.push(stream_claim::claim_effect(key, group, &item.id.text(), pending));
+                    commands.push(stream_claim::claim_command(key, group, &item.id.text(), pending));
                 }
             });
             self.budget.entries += delivered - before;
@@ -572,22 +576,22 @@ impl Reading<'_> {
         delivered
     }
 
-    /// Writes what is pending for the consumer from `start` on; what is no longer in the stream has null for
-    /// an entry.
-    fn show_pending(
+    /// Writes the consumer's pending entries from `start` on. An entry that was deleted from the stream has
+    /// null instead of its fields.
+    fn reply_pending(
         &mut self,
         reply: &mut Reply,
         stream: &mut Stream,
         consumer: ConsumerId,
-        start: Id,
+        start: StreamId,
         now_ms: i64,
     ) {
         let mark = reply.mark();
         let (mut found, mut from) = (0, Some(start));
         while let Some(start) = from.take().filter(|_| !self.budget.is_full(reply)) {
-            let room = self.budget.room(self.read.count, found);
-            let (before, count) = (found, if room == usize::MAX { 0 } else { room });
-            stream.deliver_again(self.group, consumer, start, count, now_ms, &mut |id, item| {
+            let batch_size = self.budget.next_batch_size(self.read.count, found);
+            let (before, count) = (found, if batch_size == usize::MAX { 0 } else { batch_size });
+            stream.redeliver(self.group, consumer, start, count, now_ms, &mut |id, item| {
                 found += 1;
                 from = id.next();
                 match item {
@@ -604,6 +608,6 @@ impl Reading<'_> {
                 break;
             }
         }
-        reply.insert_head(mark, |reply| reply.array(found));
+        reply.insert_header(mark, |reply| reply.array(found));
     }
 }

@@ -1,33 +1,33 @@
-//! The string commands that set and get whole values. Parts of values are in `string_range`, numbers in
-//! `string_number`. GET and SET are the hot path: no allocation besides what is stored, one lookup.
+//! String commands that get and set entire values. GET and SET are the hot path: each does one lookup and
+//! allocates only the stored value.
 
-use super::args::{int_in, is};
+use super::args::{int_in, is_keyword};
 use super::error::{CmdError, CmdResult, wrong_arity};
-use super::spec::{Acl, Begin, Deprecated, Find, Flags, KeySpec, SPEC, Spec, access, key, range};
-use super::string_compare::Compare;
+use super::spec::{Acl, BeginSearch, Deprecated, FindKeys, Flags, KeySpec, SPEC, Spec, access, key, range};
+use super::string_compare::ValueCondition;
 use super::string_options::{
-    Condition, Form, MILLISECONDS, Options, SECONDS, Time, Unit, propagate_set, set_effect,
+    ExpireArg, MILLISECONDS, SECONDS, SetCommand, SetCondition, SetOptions, TimeUnit, propagate_set,
+    set_command,
 };
-use super::{Ctx, DataFn, Outcome, Propagate, of_kind};
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key, Ttl};
+use super::{Ctx, DataFn, Outcome, Propagate, check_type};
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::resp::{Args, OwnedArgs};
-use crate::value::{Kind, kind, string};
+use crate::value::{ValueType, entry_type, string};
 use std::ops::Range;
 
-const SET_EVENT: Event = Event::new(class::STRING, "set");
-const EXPIRE_EVENT: Event = Event::new(class::GENERIC, "expire");
-const PERSIST_EVENT: Event = Event::new(class::GENERIC, "persist");
+const SET_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "set");
+const EXPIRE_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "expire");
+const PERSIST_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "persist");
 
-/// What all string commands share.
+/// Spec defaults for string commands.
 pub(super) const STRING: Spec = Spec { group: "string", acl: Acl::STRING, ..SPEC };
-/// Key specs of a command that reads its one key.
+/// Key specs of a command that reads a single key.
 pub(super) const READS_KEY: &[KeySpec] = &[key(1, access::RO | access::ACCESS)];
-/// Key specs of a command that reads and changes its one key.
+/// Key specs of a command that reads and modifies a single key.
 pub(super) const UPDATES_KEY: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
-/// Flags of a command that adds data.
-pub(super) const ADDS: Flags = Flags::WRITE.with(Flags::DENYOOM);
-/// Flags of a quick command that reads.
+/// Flags of a write command that may allocate memory.
+pub(super) const WRITE_DENYOOM: Flags = Flags::WRITE.with(Flags::DENYOOM);
 pub(super) const READS_FAST: Flags = Flags::READONLY.with(Flags::FAST);
 
 const OVERWRITES_KEY: &[KeySpec] = &[key(1, access::OW | access::UPDATE)];
@@ -38,7 +38,6 @@ const fn since_2_6_12(replaced_by: &'static str) -> Option<Deprecated> {
     Some(Deprecated { since: "2.6.12", replaced_by })
 }
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -56,7 +55,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "set",
             arity: -3,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[KeySpec {
                 notes: "RW and ACCESS due to the optional `GET` argument",
                 ..key(1, access::RW | access::ACCESS | access::UPDATE | access::VARIABLE_FLAGS)
@@ -82,7 +81,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "setnx",
             arity: 3,
-            flags: ADDS.with(Flags::FAST),
+            flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: &[key(1, access::OW | access::INSERT)],
             summary: "Set the string value of a key only when the key doesn't exist.",
             usage: "key value",
@@ -95,7 +94,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "setex",
             arity: 4,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: OVERWRITES_KEY,
             since: "2.0.0",
             summary: "Sets the string value and expiration time of a key. Creates the key if it doesn't \
@@ -110,7 +109,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "psetex",
             arity: 4,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: OVERWRITES_KEY,
             since: "2.6.0",
             summary: "Sets both string value and expiration time in milliseconds of a key. The key is \
@@ -126,7 +125,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "getset",
             arity: 3,
-            flags: ADDS.with(Flags::FAST),
+            flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: UPDATES_KEY,
             summary: "Returns the previous string value of a key after setting it to a new value.",
             usage: "key value",
@@ -183,7 +182,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "mset",
             arity: -3,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[range(1, -1, 2, access::OW | access::UPDATE)],
             since: "1.0.1",
             summary: "Atomically creates or modifies the string values of one or more keys.",
@@ -198,7 +197,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "msetnx",
             arity: -3,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[range(1, -1, 2, access::OW | access::INSERT)],
             since: "1.0.1",
             summary: "Atomically modifies the string values of one or more keys only when all keys don't \
@@ -213,15 +212,15 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "msetex",
             arity: -4,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[KeySpec {
-                begin: Begin::Index(1),
-                find: Find::KeyNum { at: 0, first: 1, step: 2 },
+                begin: BeginSearch::Index(1),
+                find: FindKeys::KeyNum { at: 0, first: 1, step: 2 },
                 access: access::OW | access::UPDATE,
                 notes: "",
             }],
             since: "8.4.0",
-            summary: "Sets several keys, all or none of them, with one time to live.",
+            summary: "Atomically sets multiple keys with a shared time to live.",
             complexity: PER_KEY_SET,
             usage: "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | \
                     EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
@@ -239,10 +238,10 @@ fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Answers the value of a key, or null. Says whether the key is there.
+/// Replies with the value of a key, or null. Returns true if the key exists.
 #[inline]
-fn reply_value(ctx: &mut Ctx<'_>, key: Key<'_>) -> Result<bool, CmdError> {
-    match of_kind(ctx.ks.read(ctx.db, key), Kind::String)? {
+fn reply_value(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<bool, CmdError> {
+    match check_type(ctx.ks.read(ctx.db, key), ValueType::String)? {
         Some(entry) => {
             string::reply(&entry, ctx.reply);
             Ok(true)
@@ -256,8 +255,8 @@ fn reply_value(ctx: &mut Ctx<'_>, key: Key<'_>) -> Result<bool, CmdError> {
 
 fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.reply.array(ctx.args.len() - 1);
-    ctx.each_key(1, 1, |ctx, _, key| {
-        match ctx.ks.read(ctx.db, key).filter(|entry| kind(entry) == Kind::String) {
+    ctx.for_each_key(1, 1, |ctx, _, key| {
+        match ctx.ks.read(ctx.db, key).filter(|entry| entry_type(entry) == ValueType::String) {
             Some(entry) => string::reply(&entry, ctx.reply),
             None => ctx.reply.null(),
         }
@@ -269,7 +268,7 @@ fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
 fn getset(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
     reply_value(ctx, key)?;
-    store(ctx, key, 2, Ttl::Clear);
+    store(ctx, key, 2, TtlUpdate::Clear);
     ctx.propagate_as(&[b"SET", key.bytes, ctx.args.get(2)]);
     Ok(Outcome::Done)
 }
@@ -277,39 +276,39 @@ fn getset(ctx: &mut Ctx<'_>) -> CmdResult {
 fn getdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
     if reply_value(ctx, key)? {
-        ctx.ks.remove(ctx.db, key, Free::Server);
-        ctx.ks.changed(ctx.db, key.bytes, event::DEL);
+        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+        ctx.ks.record_write(ctx.db, key.bytes, event::DEL);
         ctx.propagate_as(&[b"DEL", key.bytes]);
     }
     Ok(Outcome::Done)
 }
 
 fn getex(ctx: &mut Ctx<'_>) -> CmdResult {
-    let options = Options::parse(ctx.args, 2, Form::Getex)?;
+    let options = SetOptions::parse(ctx.args, 2, SetCommand::Getex)?;
     let key = ctx.key(1);
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, key), Kind::String)? else {
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::String)? else {
         ctx.reply.null();
         return Ok(Outcome::Done);
     };
     let had_expiry = entry.expiry().is_some();
     string::reply(&entry, ctx.reply);
     drop(entry);
-    let at = options.deadline_ms(ctx)?;
+    let at = options.expire_time_ms(ctx)?;
     match at {
-        Some(at) if ctx.ks.is_past(at) => {
-            ctx.ks.remove(ctx.db, key, Free::Expired);
-            ctx.ks.changed(ctx.db, key.bytes, event::DEL);
+        Some(at) if ctx.ks.should_expire_now(at) => {
+            ctx.ks.remove(ctx.db, key, DeleteReason::Expired);
+            ctx.ks.record_write(ctx.db, key.bytes, event::DEL);
             let lazy = ctx.ks.lazy_free.expire;
             ctx.propagate_as(&[if lazy { b"UNLINK" } else { b"DEL" }, key.bytes]);
         }
         Some(at) => {
             ctx.ks.set_expiry(ctx.db, key, Some(at));
-            ctx.ks.changed(ctx.db, key.bytes, EXPIRE_EVENT);
+            ctx.ks.record_write(ctx.db, key.bytes, EXPIRE_EVENT);
             ctx.propagate_as(&[b"PEXPIREAT", key.bytes, itoa::Buffer::new().format(at).as_bytes()]);
         }
         None if options.persist && had_expiry => {
             ctx.ks.set_expiry(ctx.db, key, None);
-            ctx.ks.changed(ctx.db, key.bytes, PERSIST_EVENT);
+            ctx.ks.record_write(ctx.db, key.bytes, PERSIST_EVENT);
             ctx.propagate_as(&[b"PERSIST", key.bytes]);
         }
         None => {}
@@ -323,45 +322,45 @@ fn set(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() > 3 {
         return set_with_options(ctx);
     }
-    store(ctx, ctx.key(1), 2, Ttl::Clear);
+    store(ctx, ctx.key(1), 2, TtlUpdate::Clear);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
 
-/// Stores argument `value` under a key and reports it.
+/// Stores the argument at index `value` under `key` and records the change.
 #[inline]
-fn store(ctx: &mut Ctx<'_>, key: Key<'_>, value: usize, ttl: Ttl) {
+fn store(ctx: &mut Ctx<'_>, key: HashedKey<'_>, value: usize, ttl: TtlUpdate) {
     let payload = string::payload(ctx.args.get(value), ctx.args.blob(value));
-    ctx.ks.set(ctx.db, key, Kind::String, payload, ttl);
-    ctx.ks.changed(ctx.db, key.bytes, SET_EVENT);
+    ctx.ks.set(ctx.db, key, ValueType::String, payload, ttl);
+    ctx.ks.record_write(ctx.db, key.bytes, SET_EVENT);
 }
 
-/// Stores argument `value` under a key that is known to be absent and reports it.
-fn store_new(ctx: &mut Ctx<'_>, key: Key<'_>, value: usize, ttl: Ttl) {
+/// Like [`store`], for a key that is known not to exist.
+fn store_new(ctx: &mut Ctx<'_>, key: HashedKey<'_>, value: usize, ttl: TtlUpdate) {
     let payload = string::payload(ctx.args.get(value), ctx.args.blob(value));
-    let expiry = if let Ttl::At(at) = ttl { Some(at) } else { None };
-    ctx.ks.insert(ctx.db, key, Kind::String, payload, expiry);
-    ctx.ks.changed(ctx.db, key.bytes, SET_EVENT);
+    let expiry = if let TtlUpdate::At(at) = ttl { Some(at) } else { None };
+    ctx.ks.insert(ctx.db, key, ValueType::String, payload, expiry);
+    ctx.ks.record_write(ctx.db, key.bytes, SET_EVENT);
 }
 
 fn set_with_options(ctx: &mut Ctx<'_>) -> CmdResult {
-    let options = Options::parse(ctx.args, 3, Form::Set)?;
+    let options = SetOptions::parse(ctx.args, 3, SetCommand::Set)?;
     let ttl = options.ttl(ctx)?;
     let key = ctx.key(1);
     let mut found = if options.get { Some(reply_value(ctx, key)?) } else { None };
-    let holds = match options.condition {
-        Condition::Always => true,
-        Condition::If(compare) => {
-            let entry = of_kind(ctx.ks.write(ctx.db, key), Kind::String)?;
+    let condition_met = match options.condition {
+        SetCondition::Always => true,
+        SetCondition::If(compare) => {
+            let entry = check_type(ctx.ks.write(ctx.db, key), ValueType::String)?;
             found = Some(entry.is_some());
-            entry.map_or(Ok(compare.allows_missing()), |entry| compare.holds(&entry))?
+            entry.map_or(Ok(compare.allows_missing()), |entry| compare.is_met(&entry))?
         }
         condition => {
             let found = *found.get_or_insert_with(|| ctx.ks.write(ctx.db, key).is_some());
-            found == (condition == Condition::IfPresent)
+            found == (condition == SetCondition::IfPresent)
         }
     };
-    if !holds {
+    if !condition_met {
         if !options.get {
             ctx.reply.null();
         }
@@ -371,12 +370,12 @@ fn set_with_options(ctx: &mut Ctx<'_>) -> CmdResult {
         Some(false) => store_new(ctx, key, 2, ttl),
         _ => store(ctx, key, 2, ttl),
     }
-    if let Ttl::At(_) = ttl {
-        ctx.ks.also(ctx.db, key.bytes, EXPIRE_EVENT);
-        if options.get || options.is_new() || options.time.is_some_and(|time| !time.is_exact()) {
+    if let TtlUpdate::At(_) = ttl {
+        ctx.ks.record_event(ctx.db, key.bytes, EXPIRE_EVENT);
+        if options.get || options.needs_redis_8() || options.time.is_some_and(|time| !time.is_pxat()) {
             propagate_set(ctx, key.bytes, 2, ttl);
         }
-    } else if options.is_new() {
+    } else if options.needs_redis_8() {
         propagate_set(ctx, key.bytes, 2, ttl);
     } else if options.get {
         propagate_without_get(ctx);
@@ -391,34 +390,35 @@ fn setnx(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
     let found = ctx.ks.write(ctx.db, key).is_some();
     if !found {
-        store_new(ctx, key, 2, Ttl::Clear);
+        store_new(ctx, key, 2, TtlUpdate::Clear);
     }
     ctx.reply.int(i64::from(!found));
     Ok(Outcome::Done)
 }
 
-/// SETEX and PSETEX.
-fn set_with_time(ctx: &mut Ctx<'_>, unit: Unit) -> CmdResult {
-    let ttl = Ttl::At(Time::from_now(ctx.args.get(2), unit).deadline_ms(ctx.now_ms(), ctx.name)?);
+/// Implements SETEX and PSETEX.
+fn set_with_time(ctx: &mut Ctx<'_>, unit: TimeUnit) -> CmdResult {
+    let ttl =
+        TtlUpdate::At(ExpireArg::from_now(ctx.args.get(2), unit).expire_time_ms(ctx.now_ms(), ctx.name)?);
     let key = ctx.key(1);
     store(ctx, key, 3, ttl);
-    ctx.ks.also(ctx.db, key.bytes, EXPIRE_EVENT);
+    ctx.ks.record_event(ctx.db, key.bytes, EXPIRE_EVENT);
     propagate_set(ctx, key.bytes, 3, ttl);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
-    expect_pairs(ctx)?;
+    check_pairs(ctx)?;
     store_pairs(ctx)?;
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn msetnx(ctx: &mut Ctx<'_>) -> CmdResult {
-    expect_pairs(ctx)?;
+    check_pairs(ctx)?;
     let mut found = false;
-    ctx.each_key(1, 2, |ctx, _, key| {
+    ctx.for_each_key(1, 2, |ctx, _, key| {
         found = found || ctx.ks.write(ctx.db, key).is_some();
         Ok(())
     })?;
@@ -429,13 +429,13 @@ fn msetnx(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn expect_pairs(ctx: &Ctx<'_>) -> Result<(), CmdError> {
+fn check_pairs(ctx: &Ctx<'_>) -> Result<(), CmdError> {
     if ctx.args.len() % 2 == 1 { Ok(()) } else { Err(wrong_arity(ctx.name)) }
 }
 
 fn store_pairs(ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
-    ctx.each_key(1, 2, |ctx, at, key| {
-        store(ctx, key, at + 1, Ttl::Clear);
+    ctx.for_each_key(1, 2, |ctx, at, key| {
+        store(ctx, key, at + 1, TtlUpdate::Clear);
         Ok(())
     })
 }
@@ -449,23 +449,23 @@ fn msetex(ctx: &mut Ctx<'_>) -> CmdResult {
     if end > ctx.args.len() {
         return Err(PAIRS);
     }
-    let options = Options::parse(ctx.args, end, Form::Msetex)?;
+    let options = SetOptions::parse(ctx.args, end, SetCommand::Msetex)?;
     let ttl = options.ttl(ctx)?;
-    let mut holds = true;
-    if options.condition != Condition::Always {
-        let wanted = options.condition == Condition::IfPresent;
-        ctx.each_key_in(2..end, 2, |ctx, _, key| {
-            holds = holds && ctx.ks.write(ctx.db, key).is_some() == wanted;
+    let mut condition_met = true;
+    if options.condition != SetCondition::Always {
+        let must_exist = options.condition == SetCondition::IfPresent;
+        ctx.for_each_key_in(2..end, 2, |ctx, _, key| {
+            condition_met = condition_met && ctx.ks.write(ctx.db, key).is_some() == must_exist;
             Ok(())
         })?;
     }
-    ctx.reply.int(i64::from(holds));
-    if !holds {
+    ctx.reply.int(i64::from(condition_met));
+    if !condition_met {
         return Ok(Outcome::Done);
     }
-    ctx.each_key_in(2..end, 2, |ctx, at, key| {
-        if let Ttl::At(_) = ttl {
-            ctx.ks.also(ctx.db, key.bytes, EXPIRE_EVENT);
+    ctx.for_each_key_in(2..end, 2, |ctx, at, key| {
+        if let TtlUpdate::At(_) = ttl {
+            ctx.ks.record_event(ctx.db, key.bytes, EXPIRE_EVENT);
         }
         store(ctx, key, at + 1, ttl);
         Ok(())
@@ -474,38 +474,38 @@ fn msetex(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-// ---- how it propagates ----
+// ---- propagation ----
 
-/// Pairs that were set propagate as what every server knows.
-fn propagate_pairs(ctx: &mut Ctx<'_>, pairs: Range<usize>, ttl: Ttl) {
-    if !ctx.propagating() {
+/// Propagates MSETEX as MSET, or as one SET per key, which older servers support.
+fn propagate_pairs(ctx: &mut Ctx<'_>, pairs: Range<usize>, ttl: TtlUpdate) {
+    if !ctx.is_propagating() {
         return;
     }
-    let effects = if ttl == Ttl::Clear {
+    let commands = if ttl == TtlUpdate::Clear {
         let mut argv = OwnedArgs::from_slices(&[b"MSET"]);
         pairs.for_each(|at| argv.push_from(&ctx.args, at));
         vec![argv]
     } else {
-        let effect = |at| set_effect(ctx.args.get(at), |argv| argv.push_from(&ctx.args, at + 1), ttl);
-        pairs.step_by(2).map(effect).collect()
+        let command = |at| set_command(ctx.args.get(at), |argv| argv.push_from(&ctx.args, at + 1), ttl);
+        pairs.step_by(2).map(command).collect()
     };
-    ctx.propagate = Propagate::As(effects);
+    ctx.propagate = Propagate::As(commands);
 }
 
-/// Nobody reads the old value when the command is replayed.
+/// Propagates SET without the GET option, because the old value is not needed on replay.
 fn propagate_without_get(ctx: &mut Ctx<'_>) {
-    if !ctx.propagating() {
+    if !ctx.is_propagating() {
         return;
     }
     let mut argv = OwnedArgs::default();
-    let keep = |i: &usize| *i < 3 || !is(ctx.args.get(*i), "get");
+    let keep = |i: &usize| *i < 3 || !is_keyword(ctx.args.get(*i), "get");
     (0..ctx.args.len()).filter(keep).for_each(|i| argv.push_from(&ctx.args, i));
     ctx.propagate = Propagate::As(vec![argv]);
 }
 
-/// The key of SET: it is read only for GET and for conditions on its value.
+/// Finds the key of SET. Read access is required only with GET or a condition on the value.
 fn set_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
-    let reads = |i| is(args.get(i), "get") || Compare::is_word(args.get(i));
+    let reads = |i| is_keyword(args.get(i), "get") || ValueCondition::is_condition_keyword(args.get(i));
     let flags = if (3..args.len()).any(reads) { access::RW | access::ACCESS } else { access::OW };
     out.push((1, flags | access::UPDATE));
     true

@@ -1,23 +1,22 @@
-//! Commands that count in strings: INCR, DECR and INCRBYFLOAT.
+//! INCR, DECR, INCRBY, DECRBY and INCRBYFLOAT.
 
 use super::args::int;
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Flags, Spec};
-use super::string::{ADDS, STRING, UPDATES_KEY};
-use super::{Ctx, DataFn, Outcome, of_kind};
+use super::string::{STRING, UPDATES_KEY, WRITE_DENYOOM};
+use super::{Ctx, DataFn, Outcome, check_type};
 use crate::collections::entry::NewPayload;
-use crate::keyspace::change::{Event, class};
+use crate::keyspace::change::{KeyspaceEvent, class};
 use crate::util::num::LongDouble;
 use crate::value::string::{self, Digits};
-use crate::value::{Entry, Kind};
+use crate::value::{Entry, ValueType};
 
-pub(super) const INCRBY_EVENT: Event = Event::new(class::STRING, "incrby");
-pub(super) const INCRBYFLOAT_EVENT: Event = Event::new(class::STRING, "incrbyfloat");
+pub(super) const INCRBY_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "incrby");
+pub(super) const INCRBYFLOAT_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "incrbyfloat");
 
-/// What all of them share.
-const COUNTER: Spec = Spec { flags: ADDS.with(Flags::FAST), keys: UPDATES_KEY, ..STRING };
+/// Spec defaults for the commands in this file.
+const COUNTER: Spec = Spec { flags: WRITE_DENYOOM.with(Flags::FAST), keys: UPDATES_KEY, ..STRING };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -89,37 +88,37 @@ fn decrby(ctx: &mut Ctx<'_>) -> CmdResult {
     add(ctx, delta)
 }
 
-/// Adds to an integer, in place.
+/// Adds `delta` to the integer at argument 1, in place.
 fn add(ctx: &mut Ctx<'_>, delta: i64) -> CmdResult {
     let key = ctx.key(1);
-    let sum = if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::String)? {
+    let sum = if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::String)? {
         let old = string::as_int(&entry).ok_or(error::NOT_INTEGER)?;
         let sum = old.checked_add(delta).ok_or(error::OVERFLOW)?;
         string::set_int(&mut entry, sum);
         sum
     } else {
-        ctx.ks.insert(ctx.db, key, Kind::String, NewPayload::Int(delta), None);
+        ctx.ks.insert(ctx.db, key, ValueType::String, NewPayload::Int(delta), None);
         delta
     };
-    ctx.ks.changed(ctx.db, key.bytes, INCRBY_EVENT);
+    ctx.ks.record_write(ctx.db, key.bytes, INCRBY_EVENT);
     ctx.reply.int(sum);
     Ok(Outcome::Done)
 }
 
-/// Adds to a number with 80 bits of precision. It propagates as its result: other machines may round
-/// another way.
+/// Adds in `long double` precision. Propagates the result as SET, because other platforms may round
+/// differently.
 fn incrbyfloat(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
     let delta = ctx.args.get(2);
     let text;
-    if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::String)? {
+    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::String)? {
         text = sum_of(&entry, delta)?;
         string::set(&mut entry, string::text_payload(&text));
     } else {
-        text = finite(parse(delta)?)?;
-        ctx.ks.insert(ctx.db, key, Kind::String, string::text_payload(&text), None);
+        text = format_finite(parse(delta)?)?;
+        ctx.ks.insert(ctx.db, key, ValueType::String, string::text_payload(&text), None);
     }
-    ctx.ks.changed(ctx.db, key.bytes, INCRBYFLOAT_EVENT);
+    ctx.ks.record_write(ctx.db, key.bytes, INCRBYFLOAT_EVENT);
     ctx.reply.bulk(&text);
     ctx.propagate_as(&[b"SET", key.bytes, &text, b"KEEPTTL"]);
     Ok(Outcome::Done)
@@ -128,14 +127,14 @@ fn incrbyfloat(ctx: &mut Ctx<'_>) -> CmdResult {
 fn sum_of(entry: &Entry, delta: &[u8]) -> Result<Vec<u8>, CmdError> {
     let mut digits = Digits::default();
     let old = parse(string::bytes(entry, &mut digits))?;
-    finite(old.add(parse(delta)?))
+    format_finite(old.add(parse(delta)?))
 }
 
 fn parse(text: &[u8]) -> Result<LongDouble, CmdError> {
     LongDouble::parse(text).ok_or(error::NOT_FLOAT)
 }
 
-/// The text of a result that is a number.
-fn finite(value: LongDouble) -> Result<Vec<u8>, CmdError> {
+/// Formats a result, or returns an error if it is NaN or infinite.
+fn format_finite(value: LongDouble) -> Result<Vec<u8>, CmdError> {
     if value.is_nan_or_inf() { Err(error::NAN_OR_INFINITY) } else { Ok(value.to_string_human()) }
 }

@@ -1,125 +1,137 @@
-//! The options of SET, GETEX, MSETEX and INCREX: conditions and deadlines; and the SET that repeats on
-//! other servers, old ones too, what such a command came to. Knows no key.
+//! The condition and expiration options of SET, GETEX, MSETEX and INCREX. Also builds the SET as which these
+//! commands are propagated, in a form that older servers support.
 
-use super::args::{Cursor, int, is};
+use super::args::{ArgCursor, int, is_keyword};
 use super::error::{self, CmdError, invalid_expire};
-use super::string_compare::Compare;
+use super::string_compare::ValueCondition;
 use super::{Ctx, Propagate};
-use crate::keyspace::Ttl;
+use crate::keyspace::TtlUpdate;
 use crate::resp::{Args, OwnedArgs};
 
-/// Which command's options are read.
+/// The command whose options are parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum SetCommand {
     Set,
     Getex,
     Msetex,
 }
 
-/// When SET may set.
+/// The condition under which SET writes the key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Condition<'a> {
+pub(super) enum SetCondition<'a> {
     Always,
     IfAbsent,
     IfPresent,
-    /// When this holds for the value.
-    If(Compare<'a>),
+    /// IFEQ, IFNE, IFDEQ or IFDNE.
+    If(ValueCondition<'a>),
 }
 
-/// The options.
-pub(super) struct Options<'a> {
-    pub condition: Condition<'a>,
+/// The parsed options of SET, GETEX or MSETEX.
+pub(super) struct SetOptions<'a> {
+    pub condition: SetCondition<'a>,
     pub get: bool,
     pub keep_ttl: bool,
     pub persist: bool,
-    pub time: Option<Time<'a>>,
+    pub time: Option<ExpireArg<'a>>,
 }
 
-/// Milliseconds of a unit of time.
-pub(super) type Unit = i64;
-pub(super) const SECONDS: Unit = 1000;
-pub(super) const MILLISECONDS: Unit = 1;
+/// A time unit, as its length in milliseconds.
+pub(super) type TimeUnit = i64;
+pub(super) const SECONDS: TimeUnit = 1000;
+pub(super) const MILLISECONDS: TimeUnit = 1;
 
-/// Where a time is counted from.
+/// Whether a time is relative to now or to the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum From {
+enum TimeBase {
     Now,
     Epoch,
 }
 
-/// A time that is not yet read: errors in it come after those of the syntax.
+/// An EX, PX, EXAT or PXAT option. The number is parsed later, because syntax errors take precedence over
+/// invalid times.
 #[derive(Clone, Copy)]
-pub(super) struct Time<'a> {
+pub(super) struct ExpireArg<'a> {
     text: &'a [u8],
-    unit: Unit,
-    from: From,
+    unit: TimeUnit,
+    base: TimeBase,
 }
 
-/// Words that take a time.
-const TIME_WORDS: &[(&str, Unit, From)] = &[
-    ("ex", SECONDS, From::Now),
-    ("px", MILLISECONDS, From::Now),
-    ("exat", SECONDS, From::Epoch),
-    ("pxat", MILLISECONDS, From::Epoch),
+/// The options that take a time argument.
+const TIME_OPTIONS: &[(&str, TimeUnit, TimeBase)] = &[
+    ("ex", SECONDS, TimeBase::Now),
+    ("px", MILLISECONDS, TimeBase::Now),
+    ("exat", SECONDS, TimeBase::Epoch),
+    ("pxat", MILLISECONDS, TimeBase::Epoch),
 ];
 
-impl<'a> Time<'a> {
-    /// So many units from now on.
-    pub fn from_now(text: &'a [u8], unit: Unit) -> Time<'a> {
-        Time { text, unit, from: From::Now }
+impl<'a> ExpireArg<'a> {
+    /// Creates a time relative to now.
+    pub fn from_now(text: &'a [u8], unit: TimeUnit) -> ExpireArg<'a> {
+        ExpireArg { text, unit, base: TimeBase::Now }
     }
 
-    /// Takes a time and its word, where `old` is the one that was read before: another word is an error.
-    pub fn take(cursor: &mut Cursor<'a>, old: Option<Time<'a>>) -> Result<Time<'a>, CmdError> {
-        let word = cursor.take()?;
-        let found = TIME_WORDS.iter().find(|(name, ..)| is(word, name));
-        let &(_, unit, from) = found.ok_or(error::SYNTAX)?;
-        if old.is_some_and(|time| time.unit != unit || time.from != from) {
+    /// Consumes an expiration option and its argument. `old` is the option parsed earlier, if any. Repeating
+    /// the same option is allowed, but a different one is a syntax error.
+    pub fn take(cursor: &mut ArgCursor<'a>, old: Option<ExpireArg<'a>>) -> Result<ExpireArg<'a>, CmdError> {
+        let arg = cursor.take()?;
+        let found = TIME_OPTIONS.iter().find(|(name, ..)| is_keyword(arg, name));
+        let &(_, unit, base) = found.ok_or(error::SYNTAX)?;
+        if old.is_some_and(|time| time.unit != unit || time.base != base) {
             return Err(error::SYNTAX);
         }
-        Ok(Time { text: cursor.take()?, unit, from })
+        Ok(ExpireArg { text: cursor.take()?, unit, base })
     }
 
-    /// Whether it is told as others are to be told it.
-    pub fn is_exact(&self) -> bool {
-        self.unit == MILLISECONDS && self.from == From::Epoch
+    /// Returns true for PXAT, which can be propagated unchanged.
+    pub fn is_pxat(&self) -> bool {
+        self.unit == MILLISECONDS && self.base == TimeBase::Epoch
     }
 
-    /// Milliseconds since 1970; `name` is the command's, for the error.
-    pub fn deadline_ms(&self, now_ms: i64, name: &str) -> Result<i64, CmdError> {
+    /// Returns the expire time as Unix time in ms. `name` is the command name for the error message.
+    pub fn expire_time_ms(&self, now_ms: i64, name: &str) -> Result<i64, CmdError> {
         let n = int(self.text)?;
-        let base_ms = if self.from == From::Now { now_ms } else { 0 };
+        let base_ms = if self.base == TimeBase::Now { now_ms } else { 0 };
         let at = n.checked_mul(self.unit).and_then(|ms| ms.checked_add(base_ms)).filter(|_| n > 0);
         at.ok_or_else(|| invalid_expire(name))
     }
 }
 
-impl<'a> Options<'a> {
-    /// Reads the options from argument `first` on. A word may come twice; words that contradict each other
-    /// are a syntax error.
-    pub fn parse(args: Args<'a>, first: usize, form: Form) -> Result<Options<'a>, CmdError> {
-        let mut options =
-            Options { condition: Condition::Always, get: false, keep_ttl: false, persist: false, time: None };
-        let sets = form != Form::Getex;
-        let mut cursor = Cursor::new(args, first);
+impl<'a> SetOptions<'a> {
+    /// Parses the options from argument `first` on. An option may be repeated, but conflicting options are a
+    /// syntax error.
+    pub fn parse(args: Args<'a>, first: usize, command: SetCommand) -> Result<SetOptions<'a>, CmdError> {
+        let mut options = SetOptions {
+            condition: SetCondition::Always,
+            get: false,
+            keep_ttl: false,
+            persist: false,
+            time: None,
+        };
+        let is_set = command != SetCommand::Getex;
+        let mut cursor = ArgCursor::new(args, first);
         while !cursor.is_done() {
-            if sets && options.may_be(Condition::IfAbsent) && cursor.word("nx") {
-                options.condition = Condition::IfAbsent;
-            } else if sets && options.may_be(Condition::IfPresent) && cursor.word("xx") {
-                options.condition = Condition::IfPresent;
-            } else if form == Form::Set && cursor.word("get") {
+            if is_set && options.accepts_condition(SetCondition::IfAbsent) && cursor.take_keyword("nx") {
+                options.condition = SetCondition::IfAbsent;
+            } else if is_set
+                && options.accepts_condition(SetCondition::IfPresent)
+                && cursor.take_keyword("xx")
+            {
+                options.condition = SetCondition::IfPresent;
+            } else if command == SetCommand::Set && cursor.take_keyword("get") {
                 options.get = true;
-            } else if sets && options.time.is_none() && cursor.word("keepttl") {
+            } else if is_set && options.time.is_none() && cursor.take_keyword("keepttl") {
                 options.keep_ttl = true;
-            } else if !sets && options.time.is_none() && cursor.word("persist") {
+            } else if !is_set && options.time.is_none() && cursor.take_keyword("persist") {
                 options.persist = true;
-            } else if form == Form::Set && cursor.peek().is_some_and(Compare::is_word) {
-                if options.condition != Condition::Always {
+            } else if command == SetCommand::Set
+                && cursor.peek().is_some_and(ValueCondition::is_condition_keyword)
+            {
+                if options.condition != SetCondition::Always {
                     return Err(error::SYNTAX);
                 }
-                options.condition = Condition::If(Compare::take(&mut cursor)?);
+                options.condition = SetCondition::If(ValueCondition::take(&mut cursor)?);
             } else {
-                let time = Time::take(&mut cursor, options.time)?;
+                let time = ExpireArg::take(&mut cursor, options.time)?;
                 if options.keep_ttl || options.persist {
                     return Err(error::SYNTAX);
                 }
@@ -129,41 +141,41 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    fn may_be(&self, condition: Condition<'_>) -> bool {
-        self.condition == Condition::Always || self.condition == condition
+    fn accepts_condition(&self, condition: SetCondition<'_>) -> bool {
+        self.condition == SetCondition::Always || self.condition == condition
     }
 
-    /// Whether it has words that servers before Redis 8 do not know.
-    pub fn is_new(&self) -> bool {
-        matches!(self.condition, Condition::If(_))
+    /// Returns true if an option is present that Redis does not support before version 8.
+    pub fn needs_redis_8(&self) -> bool {
+        matches!(self.condition, SetCondition::If(_))
     }
 
-    /// The deadline that is asked for.
-    pub fn deadline_ms(&self, ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {
-        self.time.map(|time| time.deadline_ms(ctx.now_ms(), ctx.name)).transpose()
+    /// Returns the requested expire time as Unix time in ms.
+    pub fn expire_time_ms(&self, ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {
+        self.time.map(|time| time.expire_time_ms(ctx.now_ms(), ctx.name)).transpose()
     }
 
-    /// What becomes of the key's expiry.
-    pub fn ttl(&self, ctx: &Ctx<'_>) -> Result<Ttl, CmdError> {
-        Ok(match self.deadline_ms(ctx)? {
-            Some(at) => Ttl::At(at),
-            None if self.keep_ttl => Ttl::Keep,
-            None => Ttl::Clear,
+    /// Returns how the command changes the TTL of the key.
+    pub fn ttl(&self, ctx: &Ctx<'_>) -> Result<TtlUpdate, CmdError> {
+        Ok(match self.expire_time_ms(ctx)? {
+            Some(at) => TtlUpdate::At(at),
+            None if self.keep_ttl => TtlUpdate::Keep,
+            None => TtlUpdate::Clear,
         })
     }
 }
 
-// ---- how it propagates ----
+// ---- propagation ----
 
-/// The SET of a value that `push_value` adds. Times are absolute: a relative one would mean another time when
-/// it is replayed.
-pub(super) fn set_effect(key: &[u8], push_value: impl FnOnce(&mut OwnedArgs), ttl: Ttl) -> OwnedArgs {
+/// Builds a SET whose value is appended by `push_value`. The expire time is absolute, because a relative one
+/// would shift on replay.
+pub(super) fn set_command(key: &[u8], push_value: impl FnOnce(&mut OwnedArgs), ttl: TtlUpdate) -> OwnedArgs {
     let mut argv = OwnedArgs::from_slices(&[b"SET", key]);
     push_value(&mut argv);
     match ttl {
-        Ttl::Clear => {}
-        Ttl::Keep => argv.push(b"KEEPTTL"),
-        Ttl::At(at_ms) => {
+        TtlUpdate::Clear => {}
+        TtlUpdate::Keep => argv.push(b"KEEPTTL"),
+        TtlUpdate::At(at_ms) => {
             argv.push(b"PXAT");
             argv.push(itoa::Buffer::new().format(at_ms).as_bytes());
         }
@@ -171,10 +183,10 @@ pub(super) fn set_effect(key: &[u8], push_value: impl FnOnce(&mut OwnedArgs), tt
     argv
 }
 
-/// Has the command propagate as the SET of one of its arguments.
-pub(super) fn propagate_set(ctx: &mut Ctx<'_>, key: &[u8], value: usize, ttl: Ttl) {
-    if ctx.propagating() {
-        let effect = set_effect(key, |argv| argv.push_from(&ctx.args, value), ttl);
-        ctx.propagate = Propagate::As(vec![effect]);
+/// Propagates the command as a SET of the argument at index `value`.
+pub(super) fn propagate_set(ctx: &mut Ctx<'_>, key: &[u8], value: usize, ttl: TtlUpdate) {
+    if ctx.is_propagating() {
+        let command = set_command(key, |argv| argv.push_from(&ctx.args, value), ttl);
+        ctx.propagate = Propagate::As(vec![command]);
     }
 }

@@ -1,20 +1,20 @@
-//! Commands on parts of strings: APPEND, STRLEN, SETRANGE, GETRANGE.
+//! Commands on parts of a string: APPEND, STRLEN, SETRANGE and GETRANGE.
 
 use super::args::int;
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Deprecated, Flags, Spec, access, key};
-use super::string::{ADDS, READS_FAST, READS_KEY, STRING};
-use super::{Ctx, DataFn, Outcome, of_kind};
+use super::string::{READS_FAST, READS_KEY, STRING, WRITE_DENYOOM};
+use super::{Ctx, DataFn, Outcome, check_type};
 use crate::collections::entry::NewPayload;
-use crate::keyspace::change::{Event, class};
-use crate::keyspace::{Key, Keyspace};
-use crate::value::{Kind, string};
+use crate::keyspace::change::{KeyspaceEvent, class};
+use crate::keyspace::{HashedKey, Keyspace};
+use crate::value::{ValueType, string};
 use std::ops::Range;
 
-const APPEND_EVENT: Event = Event::new(class::STRING, "append");
-const SETRANGE_EVENT: Event = Event::new(class::STRING, "setrange");
+const APPEND_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "append");
+const SETRANGE_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::STRING, "setrange");
 
-/// What GETRANGE and its old name share.
+/// Spec defaults for GETRANGE and its deprecated alias SUBSTR.
 const GETRANGE: Spec = Spec {
     arity: 4,
     flags: Flags::READONLY,
@@ -24,17 +24,16 @@ const GETRANGE: Spec = Spec {
     ..STRING
 };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "append",
             arity: 3,
-            flags: ADDS.with(Flags::FAST),
+            flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: &[key(1, access::RW | access::INSERT)],
             since: "2.0.0",
             summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.",
-            complexity: "O(1) amortized: room is made ahead, in proportion to the length.",
+            complexity: "O(1) amortized, because spare capacity grows in proportion to the length.",
             usage: "key value",
             ..STRING
         },
@@ -57,13 +56,13 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "setrange",
             arity: 4,
-            flags: ADDS,
+            flags: WRITE_DENYOOM,
             keys: &[key(1, access::RW | access::UPDATE)],
             since: "2.2.0",
             summary: "Overwrites a part of a string value with another by an offset. Creates the key if it \
                       doesn't exist.",
-            complexity: "O(M) where M is the length of the value, besides the time to move a string that \
-                         has to grow.",
+            complexity: "O(M) where M is the length of the value argument, plus the time to copy a string \
+                that has to grow.",
             usage: "key offset value",
             ..STRING
         },
@@ -90,22 +89,22 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 fn append(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (key, tail, most) = (ctx.key(1), ctx.args.get(2), ctx.value_bytes_max());
-    let len = if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::String)? {
-        check_len(string::len(&entry), tail.len(), most)?;
+    let (key, tail, max_len) = (ctx.key(1), ctx.args.get(2), ctx.max_value_bytes());
+    let len = if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::String)? {
+        check_len(string::len(&entry), tail.len(), max_len)?;
         string::append(&mut entry, tail)
     } else {
         let payload = string::payload(tail, ctx.args.blob(2));
-        ctx.ks.insert(ctx.db, key, Kind::String, payload, None);
+        ctx.ks.insert(ctx.db, key, ValueType::String, payload, None);
         tail.len()
     };
-    ctx.ks.changed(ctx.db, key.bytes, APPEND_EVENT);
+    ctx.ks.record_write(ctx.db, key.bytes, APPEND_EVENT);
     ctx.reply.len_int(len);
     Ok(Outcome::Done)
 }
 
 fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::String)?;
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::String)?;
     ctx.reply.len_int(entry.map_or(0, |entry| string::len(&entry)));
     Ok(Outcome::Done)
 }
@@ -113,51 +112,51 @@ fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
 fn setrange(ctx: &mut Ctx<'_>) -> CmdResult {
     let offset = usize::try_from(ctx.int(2)?).map_err(|_| error::OFFSET_OUT_OF_RANGE)?;
     let (key, part) = (ctx.key(1), ctx.args.get(3));
-    let fits = check_len(offset, part.len(), ctx.value_bytes_max());
+    let fits = check_len(offset, part.len(), ctx.max_value_bytes());
     if part.is_empty() || fits.is_err() {
-        let found = of_kind(ctx.ks.write(ctx.db, key), Kind::String)?;
+        let found = check_type(ctx.ks.write(ctx.db, key), ValueType::String)?;
         if !part.is_empty() {
             fits?;
         }
-        // Nothing changes, and no key is made.
+        // An empty value changes nothing and does not create the key.
         ctx.reply.len_int(found.map_or(0, |entry| string::len(&entry)));
         return Ok(Outcome::Done);
     }
-    let len = change(ctx.ks, ctx.db, key, offset + part.len(), |bytes, _| {
+    let len = modify_padded(ctx.ks, ctx.db, key, offset + part.len(), |bytes, _| {
         bytes[offset..offset + part.len()].copy_from_slice(part);
         bytes.len()
     })?;
-    ctx.ks.changed(ctx.db, key.bytes, SETRANGE_EVENT);
+    ctx.ks.record_write(ctx.db, key.bytes, SETRANGE_EVENT);
     ctx.reply.len_int(len);
     Ok(Outcome::Done)
 }
 
-/// Whether a string was long enough for what is written to it.
+/// Whether a write had to extend the string.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Length {
-    /// It was.
-    Kept,
-    /// It was filled up with zeros, or created.
+pub(super) enum LengthChange {
+    Unchanged,
+    /// The string was created or padded with zeros.
     Grown,
 }
 
-/// Lets `write` write to a string that is made at least `len` bytes long. The caller reports the change.
-pub(super) fn change<R>(
+/// Calls `write` with the bytes of the string, after creating it or padding it with zeros to at least `len`
+/// bytes. The caller must record the change.
+pub(super) fn modify_padded<R>(
     ks: &mut Keyspace,
     db: usize,
-    key: Key<'_>,
+    key: HashedKey<'_>,
     len: usize,
-    write: impl FnOnce(&mut [u8], Length) -> R,
+    write: impl FnOnce(&mut [u8], LengthChange) -> R,
 ) -> Result<R, CmdError> {
-    if let Some(mut entry) = of_kind(ks.write(db, key), Kind::String)? {
-        let length = if string::len(&entry) < len { Length::Grown } else { Length::Kept };
+    if let Some(mut entry) = check_type(ks.write(db, key), ValueType::String)? {
+        let length = if string::len(&entry) < len { LengthChange::Grown } else { LengthChange::Unchanged };
         return Ok(string::change(&mut entry, len, |bytes| write(bytes, length)));
     }
-    let mut entry = ks.insert(db, key, Kind::String, NewPayload::Inline(b""), None);
-    Ok(string::change(&mut entry, len, |bytes| write(bytes, Length::Grown)))
+    let mut entry = ks.insert(db, key, ValueType::String, NewPayload::Inline(b""), None);
+    Ok(string::change(&mut entry, len, |bytes| write(bytes, LengthChange::Grown)))
 }
 
-/// No string becomes longer than what a client could send.
+/// Returns an error if the new length would exceed `max`, the largest string that a client can send.
 fn check_len(len: usize, more: usize, max: usize) -> Result<(), CmdError> {
     match len.checked_add(more) {
         Some(total) if total <= max => Ok(()),
@@ -167,7 +166,7 @@ fn check_len(len: usize, more: usize, max: usize) -> Result<(), CmdError> {
 
 fn getrange(ctx: &mut Ctx<'_>) -> CmdResult {
     let (start, end) = (int(ctx.args.get(2))?, int(ctx.args.get(3))?);
-    match of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::String)? {
+    match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::String)? {
         Some(entry) => {
             let range = resolve_range(start, end, string::len(&entry)).unwrap_or(0..0);
             string::reply_range(&entry, range, ctx.reply);
@@ -177,13 +176,14 @@ fn getrange(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The elements that `start` and `end` (inclusive, from the end where negative) mean among `len`, if any.
+/// Resolves an inclusive range in a string of `len` bytes. Negative indexes count from the end. Returns
+/// `None` if the range is empty.
 fn resolve_range(start: i64, end: i64, len: usize) -> Option<Range<usize>> {
     let len = len as i64;
     if start < 0 && end < 0 && start > end {
         return None;
     }
-    let place = |i: i64| if i < 0 { (len + i).max(0) } else { i };
-    let (start, end) = (place(start), place(end).min(len - 1));
+    let normalize = |i: i64| if i < 0 { (len + i).max(0) } else { i };
+    let (start, end) = (normalize(start), normalize(end).min(len - 1));
     if start > end { None } else { Some(start as usize..end as usize + 1) }
 }

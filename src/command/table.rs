@@ -1,7 +1,8 @@
-//! All command rows joined, and the lookup by name. Built once at start; rows are immutable afterwards and
-//! live as long as the process, so a running command may hold its row while it changes the server. Of
-//! commands on the server the table knows a number only: which function it stands for is the server's
-//! business.
+//! The command table and the lookup of commands by name.
+//!
+//! The table is built once at startup. Its entries are immutable and `'static`, so a running command can hold
+//! its entry while it mutates the server. For a server command, the table stores only an index, which the
+//! server maps to the handler.
 
 use crate::command::DataFn;
 use crate::command::keys::fixed_first_key;
@@ -11,107 +12,108 @@ use crate::util::text::lowercase;
 use std::collections::HashMap;
 use std::sync::OnceLock;
 
-/// How argument 1 names a script.
+/// How the first argument of a scripting command identifies the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScriptSource {
-    /// It is the script.
+    /// The source code (EVAL).
     Body,
-    /// It is its digest.
+    /// The SHA-1 digest (EVALSHA).
     Sha,
-    /// It is the name of a function.
+    /// A function name (FCALL).
     Function,
 }
 
-/// What runs a command.
+/// The implementation of a command.
 #[derive(Clone, Copy)]
 pub enum Handler {
-    /// A data command.
     Data(DataFn),
-    /// A server command: the number of its function.
+    /// A server command, identified by the index of its handler.
     Server(u16),
-    /// A server command that runs a script: what the script declares counts instead of the row's flags.
+    /// A server command that runs a script. The flags that the script declares override those in the spec.
     Script(u16, ScriptSource),
-    /// Only subcommands run.
+    /// A container, which only groups subcommands.
     Container,
 }
 
-/// A row of the table.
+/// An entry in the command table: a spec, its handler and precomputed data.
 pub struct Command {
-    /// Its number: index of its counters.
+    /// Index in the table and in the per-command statistics.
     pub id: usize,
-    /// What it declares.
     pub spec: &'static Spec,
-    /// What runs it.
     pub handler: Handler,
-    /// All its ACL categories.
+    /// All ACL categories, including those implied by the flags.
     pub acl: Acl,
-    /// Argument of the first key, for fetching its memory ahead; 0: it is not at a fixed place.
+    /// Index of the first key argument, for prefetching. 0 if the position is not fixed.
     pub first_key: usize,
-    /// Its subcommands, by lower-case short name.
+    /// The subcommands, with their lowercase short names.
     pub subcommands: Vec<(&'static str, &'static Command)>,
-    /// Of a command that runs scripts: the same with the flags that scripts can declare.
+    /// For a scripting command, one copy per combination of script flags, indexed by
+    /// [`ScriptFlags::variant`].
     pub variants: Vec<&'static Command>,
 }
 
 impl Command {
-    /// Whether only its subcommands run.
+    /// Returns true if the command only groups subcommands.
     pub fn is_container(&self) -> bool {
         matches!(self.handler, Handler::Container)
     }
 
-    /// Whether the row has a flag.
+    /// Returns true if the spec has the flag.
     #[inline]
-    pub fn is(&self, flag: Flags) -> bool {
+    pub fn has_flag(&self, flag: Flags) -> bool {
         self.spec.flags.has(flag)
     }
 }
 
-/// Longest name that the fast lookup takes.
-const FOLDED_MAX: usize = 16;
-/// Slots of the fast lookup: a power of two, sparse enough for short probes.
+/// Maximum length of a name in the fast lookup table.
+const MAX_FOLDED_LEN: usize = 16;
+/// Size of the fast lookup table: a power of two, large enough to keep probe sequences short.
 const SLOTS: usize = 2048;
 
-/// The command table.
-pub struct Table {
+/// All commands, with case-insensitive lookup by name.
+pub struct CommandTable {
     commands: Vec<&'static Command>,
-    /// Open addressing over folded names.
+    /// An open-addressing hash table, keyed by the result of `fold`.
     slots: Box<[Option<(u128, &'static Command)>; SLOTS]>,
     long: HashMap<String, &'static Command>,
-    /// By the names of the rows.
+    /// The commands by their original names, before `rename-command`.
     originals: HashMap<&'static str, &'static Command>,
 }
 
-/// A name that cannot be renamed or is already taken.
+/// The reason why a `rename-command` directive is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RenameError {
-    /// There is no such command.
+    /// The command does not exist.
     Unknown,
-    /// The new name is taken.
+    /// Another command already has the new name.
     Taken,
 }
 
-impl Table {
-    /// Joins the data families with the rows of `server`. `renames` are the rename-command directives; an
-    /// empty new name removes the command. The error names the directive at fault.
+impl CommandTable {
+    /// Builds the table from the data commands and the `server` commands, and applies the `rename-command`
+    /// directives. An empty new name removes the command.
+    ///
+    /// # Errors
+    /// Returns the offending name and the reason if a directive is invalid.
     pub fn new(
         server: impl Iterator<Item = (&'static Spec, Handler)>,
         renames: &[(String, String)],
-    ) -> Result<Table, (String, RenameError)> {
-        let data = crate::command::FAMILIES.iter().copied().flatten();
-        let mut rows: Vec<(&'static Spec, Handler)> = Vec::new();
+    ) -> Result<CommandTable, (String, RenameError)> {
+        let data = crate::command::COMMAND_GROUPS.iter().copied().flatten();
+        let mut specs: Vec<(&'static Spec, Handler)> = Vec::new();
         let handler = |spec: &Spec, run: DataFn| match spec.flags.has(Flags::CONTAINER) {
             true => Handler::Container,
             false => Handler::Data(run),
         };
-        rows.extend(data.map(|(spec, f)| (spec, handler(spec, *f))));
-        rows.extend(server);
-        // They are the same for every server of this process.
-        static ROWS: OnceLock<Vec<&'static Command>> = OnceLock::new();
-        let commands = ROWS.get_or_init(|| join(rows)).clone();
+        specs.extend(data.map(|(spec, f)| (spec, handler(spec, *f))));
+        specs.extend(server);
+        // The entries are leaked, so build them once and share them among all servers in the process.
+        static COMMANDS: OnceLock<Vec<&'static Command>> = OnceLock::new();
+        let commands = COMMANDS.get_or_init(|| build_commands(specs)).clone();
         let mut names: HashMap<String, &'static Command> = HashMap::new();
         for command in commands.iter().filter(|c| c.spec.container().is_none()) {
-            let twice = names.insert(command.spec.name.to_string(), command);
-            assert!(twice.is_none(), "command {} is declared once", command.spec.name);
+            let previous = names.insert(command.spec.name.to_string(), command);
+            assert!(previous.is_none(), "command {} is declared twice", command.spec.name);
         }
         for (old, new) in renames {
             let command = names.remove(&old.to_lowercase()).ok_or((old.clone(), RenameError::Unknown))?;
@@ -121,7 +123,7 @@ impl Table {
         }
         let originals = commands.iter().map(|command| (command.spec.name, *command)).collect();
         let (slots, long) = (Box::new([None; SLOTS]), HashMap::new());
-        let mut table = Table { commands, slots, long, originals };
+        let mut table = CommandTable { commands, slots, long, originals };
         names.into_iter().for_each(|(name, command)| table.add(name, command));
         Ok(table)
     }
@@ -138,7 +140,7 @@ impl Table {
         self.slots[slot] = Some((folded, command));
     }
 
-    /// The command of this name, in any case. No allocation for names of usual length.
+    /// Looks up a command by name, ignoring case. Does not allocate for names of up to 16 bytes.
     #[inline]
     pub fn get(&self, name: &[u8]) -> Option<&'static Command> {
         let Some(folded) = fold(name) else { return self.get_long(name) };
@@ -157,7 +159,8 @@ impl Table {
         self.long.get(&lowercase(name)).copied()
     }
 
-    /// The row that runs for these arguments: the command, or its subcommand.
+    /// Returns the command to execute for `args`: the subcommand if one matches, otherwise the top-level
+    /// command.
     #[inline]
     pub fn resolve(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
         let command = self.get(args.get(0))?;
@@ -168,19 +171,20 @@ impl Table {
         Some(subcommand(command, sub).unwrap_or(command))
     }
 
-    /// The same by the names of the rows, whatever they were renamed to (logs have both).
-    pub fn original(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
+    /// Like [`CommandTable::resolve`], but ignores `rename-command`. An AOF can contain both original and new
+    /// names.
+    pub fn resolve_original(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
         let command = *self.originals.get(lowercase(args.get(0)).as_str())?;
         let sub = args.try_get(1).and_then(|sub| subcommand(command, sub));
         Some(sub.unwrap_or(command))
     }
 
-    /// All rows; a row's index is its id.
-    pub fn rows(&self) -> &[&'static Command] {
+    /// Returns all commands and subcommands, indexed by [`Command::id`].
+    pub fn commands(&self) -> &[&'static Command] {
         &self.commands
     }
 
-    /// Rows that are reachable under a name, without subcommands, by name.
+    /// Returns the top-level commands with their current names, sorted by name. Omits removed commands.
     pub fn named(&self) -> Vec<(String, &'static Command)> {
         let mut named: Vec<_> = self.long.iter().map(|(name, c)| (name.clone(), *c)).collect();
         named.extend(self.slots.iter().flatten().map(|(folded, c)| (unfold(*folded), *c)));
@@ -189,27 +193,27 @@ impl Table {
     }
 }
 
-/// The subcommand of a container by its short name, in any case.
+/// Looks up a subcommand by its short name, ignoring case.
 pub fn subcommand(command: &'static Command, name: &[u8]) -> Option<&'static Command> {
     command.subcommands.iter().find(|(sub, _)| name.eq_ignore_ascii_case(sub.as_bytes())).map(|(_, c)| *c)
 }
 
-/// Turns rows into commands, hanging subcommands below their containers.
-fn join(rows: Vec<(&'static Spec, Handler)>) -> Vec<&'static Command> {
-    let mut commands: Vec<&'static Command> = Vec::with_capacity(rows.len());
-    let (subs, tops): (Vec<_>, Vec<_>) = rows.into_iter().partition(|(spec, _)| spec.container().is_some());
-    let mut below: HashMap<&str, Vec<(&'static str, &'static Command)>> = HashMap::new();
+/// Builds the table entries and attaches subcommands to their containers.
+fn build_commands(specs: Vec<(&'static Spec, Handler)>) -> Vec<&'static Command> {
+    let mut commands: Vec<&'static Command> = Vec::with_capacity(specs.len());
+    let (subs, tops): (Vec<_>, Vec<_>) = specs.into_iter().partition(|(spec, _)| spec.container().is_some());
+    let mut by_container: HashMap<&str, Vec<(&'static str, &'static Command)>> = HashMap::new();
     for (spec, handler) in subs {
         let command = leak(commands.len(), spec, handler, Vec::new());
-        let container = spec.container().expect("it is a subcommand");
-        below.entry(container).or_default().push((spec.short_name(), command));
+        let container = spec.container().expect("a subcommand has a container");
+        by_container.entry(container).or_default().push((spec.short_name(), command));
         commands.push(command);
     }
     for (spec, handler) in tops {
-        let subcommands = below.remove(spec.name).unwrap_or_default();
+        let subcommands = by_container.remove(spec.name).unwrap_or_default();
         commands.push(leak(commands.len(), spec, handler, subcommands));
     }
-    assert!(below.is_empty(), "each subcommand has a container row");
+    assert!(by_container.is_empty(), "a subcommand has no container spec");
     commands
 }
 
@@ -219,10 +223,10 @@ fn leak(
     handler: Handler,
     subcommands: Vec<(&'static str, &'static Command)>,
 ) -> &'static Command {
-    let row = |spec: &'static Spec, variants| {
+    let new_command = |spec: &'static Spec, variants| {
         let acl = spec.acl_categories();
         let first_key = match handler {
-            // Behind the count of keys, if there are any: memory is fetched ahead for nothing at worst.
+            // The first key follows `numkeys`. If there are no keys, the prefetch is useless but harmless.
             Handler::Script(..) => 3,
             _ => fixed_first_key(spec),
         };
@@ -232,24 +236,24 @@ fn leak(
     let variant = |flags: ScriptFlags| -> &'static Command {
         let flags = flags.command_flags(spec.flags);
         let spec: &'static Spec = Box::leak(Box::new(Spec { flags, ..*spec }));
-        row(spec, Vec::new())
+        new_command(spec, Vec::new())
     };
     let variants = match handler {
-        Handler::Script(..) => ScriptFlags::all_that_count().map(variant).collect(),
+        Handler::Script(..) => ScriptFlags::all_variants().map(variant).collect(),
         _ => Vec::new(),
     };
-    row(spec, variants)
+    new_command(spec, variants)
 }
 
-/// A name of at most 16 bytes as a number, letters lowered. A zero byte at its end could not be told from
-/// the room behind a name.
+/// Packs a name of up to 16 bytes into an integer and lowercases it. Returns `None` if the name is empty, too
+/// long, or ends with a NUL, which would be indistinguishable from padding.
 #[inline]
 fn fold(name: &[u8]) -> Option<u128> {
-    if name.len() > FOLDED_MAX || name.last().is_none_or(|last| *last == 0) {
+    if name.len() > MAX_FOLDED_LEN || name.last().is_none_or(|last| *last == 0) {
         return None;
     }
-    let word = word_of(name);
-    // Bit 7 of each byte is set where it is in A..=Z, then moved to the case bit.
+    let word = load_le(name);
+    // Set bit 7 of each byte in `A..=Z`, then shift it to the ASCII case bit.
     const ONES: u128 = u128::MAX / 255;
     let low = word & (ONES * 0x7f);
     let above_at = low + ONES * (0x7f - 0x40);
@@ -258,10 +262,10 @@ fn fold(name: &[u8]) -> Option<u128> {
     Some(word | (upper >> 2))
 }
 
-/// The bytes of a name of 1 to 16 bytes, the first one lowest. Two loads that may overlap: copying so few
-/// bytes to where they are loaded again would cost more than the search.
+/// Loads a name of 1 to 16 bytes as a little-endian integer. Uses overlapping loads, because copying the name
+/// to a buffer and reloading it would cost more than the lookup.
 #[inline]
-fn word_of(name: &[u8]) -> u128 {
+fn load_le(name: &[u8]) -> u128 {
     let len = name.len();
     let eight = |at: usize| u128::from(u64::from_le_bytes(*name[at..].first_chunk().expect("8 bytes")));
     let four = |at: usize| u128::from(u32::from_le_bytes(*name[at..].first_chunk().expect("4 bytes")));
@@ -275,7 +279,7 @@ fn word_of(name: &[u8]) -> u128 {
 
 fn unfold(folded: u128) -> String {
     let bytes = folded.to_le_bytes();
-    let len = bytes.iter().position(|b| *b == 0).unwrap_or(FOLDED_MAX);
+    let len = bytes.iter().position(|b| *b == 0).unwrap_or(MAX_FOLDED_LEN);
     String::from_utf8_lossy(&bytes[..len]).into_owned()
 }
 
@@ -290,17 +294,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_all_lengths_are_whole_words() {
+    fn names_of_every_length_round_trip() {
         let name = b"ABCDEFGHIJKLMNOP";
-        for len in 1..=FOLDED_MAX {
-            assert_eq!(word_of(&name[..len]).to_le_bytes()[..len], name[..len]);
-            let folded = fold(&name[..len]).expect("it is short");
+        for len in 1..=MAX_FOLDED_LEN {
+            assert_eq!(load_le(&name[..len]).to_le_bytes()[..len], name[..len]);
+            let folded = fold(&name[..len]).expect("the name fits in 16 bytes");
             assert_eq!(unfold(folded).as_bytes(), name[..len].to_ascii_lowercase());
         }
     }
 
     #[test]
-    fn names_fold_by_ascii_rules() {
+    fn fold_lowercases_only_ascii_alphabetic_bytes() {
         for name in ["GET", "gEt", "config", "PFCOUNT", "SORT_RO", "a[z{@`", "ZREVRANGEBYSCORE"] {
             assert_eq!(fold(name.as_bytes()), fold(name.to_ascii_lowercase().as_bytes()));
             assert_eq!(unfold(fold(name.as_bytes()).unwrap()), name.to_ascii_lowercase());

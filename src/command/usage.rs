@@ -1,48 +1,46 @@
-//! The arguments of a command as a tree, read from its row's `usage` line: what COMMAND DOCS answers and
-//! docs/commands.md shows. Knows no client. The notation is the one of Redis' help:
+//! Parses the `usage` line of a command spec into the argument tree that COMMAND DOCS returns. The notation
+//! is that of the Redis documentation:
 //!
-//! - `word`: a value; `WORD` or a sign: said as it stands, a *token*;
-//! - `TOKEN value ...`: the token belongs to the values behind it, up to the next token or bracket;
-//! - `[a]`: optional; `[a | b]`: optional, one of these; `<a | b>`: one of these;
-//! - `a b [a b ...]`: once or more often; `<a | b> ...` is short for `<a | b> [<a | b> ...]`.
+//! - `word` is a value. `WORD` or a symbol is a literal *token*.
+//! - In `TOKEN value ...`, the token belongs to the values after it, up to the next token or bracket.
+//! - `[a]` is optional, `[a | b]` is an optional choice, and `<a | b>` is a required choice.
+//! - `a b [a b ...]` occurs one or more times. `<a | b> ...` is short for `<a | b> [<a | b> ...]`.
 
 use super::spec::Spec;
 
-/// An argument, or a group of them.
+/// A node in the argument tree of COMMAND DOCS: one argument or a group of arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Arg {
-    /// Its name: the word of the usage line; of a group one made of its parts.
+pub struct UsageArg {
+    /// The name in the usage line. The name of a group is derived from its parts.
     pub name: String,
-    /// What it is.
-    pub kind: Kind,
-    /// The token in front of it (of a pure token: the token).
+    pub kind: ArgKind,
+    /// The literal token that precedes the value, or the token itself for a pure token.
     pub token: Option<String>,
-    /// Whether it may be left out.
     pub optional: bool,
-    /// Whether there may be several.
+    /// True if the argument can be repeated.
     pub multiple: bool,
-    /// Whether each of several has the token in front of it, and not only the first.
+    /// True if the token precedes every repetition, not only the first.
     pub multiple_token: bool,
-    /// The key spec that finds it, if it is a key.
+    /// Index of the key spec that finds this argument, if it is a key.
     pub key_spec: Option<usize>,
 }
 
-/// Kinds of arguments.
+/// The type of an argument in COMMAND DOCS.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// A value of a type that COMMAND DOCS names (`key`, `integer`, ...).
+pub enum ArgKind {
+    /// A value with a type name such as `key` or `integer`.
     Value(&'static str),
-    /// Only its token.
+    /// A token without a value.
     PureToken,
-    /// One of these.
-    OneOf(Vec<Arg>),
-    /// All of these, in order.
-    Block(Vec<Arg>),
+    /// A choice among alternatives.
+    OneOf(Vec<UsageArg>),
+    /// A sequence of arguments.
+    Block(Vec<UsageArg>),
 }
 
-impl Arg {
-    fn new(name: String, kind: Kind) -> Arg {
-        Arg {
+impl UsageArg {
+    fn new(name: String, kind: ArgKind) -> UsageArg {
+        UsageArg {
             name,
             kind,
             token: None,
@@ -53,38 +51,43 @@ impl Arg {
         }
     }
 
-    /// The type's name in COMMAND DOCS.
+    /// Returns the `type` field for COMMAND DOCS.
     pub fn type_name(&self) -> &'static str {
         match self.kind {
-            Kind::Value(name) => name,
-            Kind::PureToken => "pure-token",
-            Kind::OneOf(_) => "oneof",
-            Kind::Block(_) => "block",
+            ArgKind::Value(name) => name,
+            ArgKind::PureToken => "pure-token",
+            ArgKind::OneOf(_) => "oneof",
+            ArgKind::Block(_) => "block",
         }
     }
 
-    /// The parts of a group.
-    pub fn parts(&self) -> &[Arg] {
+    /// Returns the children of a group, or an empty slice for other arguments.
+    pub fn parts(&self) -> &[UsageArg] {
         match &self.kind {
-            Kind::OneOf(parts) | Kind::Block(parts) => parts,
-            Kind::Value(_) | Kind::PureToken => &[],
+            ArgKind::OneOf(parts) | ArgKind::Block(parts) => parts,
+            ArgKind::Value(_) | ArgKind::PureToken => &[],
         }
     }
 }
 
-/// The arguments of a command. Its usage line is known to be well formed: a test reads all rows.
-pub fn arguments(spec: &Spec) -> Vec<Arg> {
-    let mut args = parse(spec.usage).expect("the usage line of a row is well formed");
+/// Returns the argument tree of a command.
+///
+/// # Panics
+/// Panics if the usage line is malformed. The conformance test parses the usage of every command.
+pub fn arguments(spec: &Spec) -> Vec<UsageArg> {
+    let mut args = parse(spec.usage).expect("the usage line of a spec is well formed");
     let mut keys = 0;
-    args.iter_mut().for_each(|arg| settle(arg, spec, &mut keys));
+    args.iter_mut().for_each(|arg| apply_spec(arg, spec, &mut keys));
     args
 }
 
-/// Sets what depends on the row: types that differ from the usual, and which key spec finds a key.
-fn settle(arg: &mut Arg, spec: &Spec, keys: &mut usize) {
+/// Applies the command-specific types and links each key argument to its key spec.
+fn apply_spec(arg: &mut UsageArg, spec: &Spec, keys: &mut usize) {
     match &mut arg.kind {
-        Kind::OneOf(parts) | Kind::Block(parts) => parts.iter_mut().for_each(|p| settle(p, spec, keys)),
-        Kind::Value(kind) => {
+        ArgKind::OneOf(parts) | ArgKind::Block(parts) => {
+            parts.iter_mut().for_each(|p| apply_spec(p, spec, keys))
+        }
+        ArgKind::Value(kind) => {
             let special = SPECIAL_TYPES.iter().find(|(name, commands, _)| {
                 *name == arg.name && commands.split(' ').any(|command| command == spec.name)
             });
@@ -96,11 +99,11 @@ fn settle(arg: &mut Arg, spec: &Spec, keys: &mut usize) {
                 *keys += 1;
             }
         }
-        Kind::PureToken => {}
+        ArgKind::PureToken => {}
     }
 }
 
-/// Types by name; what is not here is a string.
+/// The type of an argument, by argument name. Unlisted names are strings.
 const TYPES: &[(&str, &str)] = &[
     ("key", "destination destkey dst key key1 key2 newkey source sourcekey src"),
     ("double", "height latitude longitude radius score width"),
@@ -115,7 +118,7 @@ const TYPES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Types that differ from the usual: (name, commands, type).
+/// Exceptions to `TYPES`, as (argument name, commands, type).
 const SPECIAL_TYPES: &[(&str, &str, &str)] = &[
     ("timeout", "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop", "double"),
     ("increment", "incrbyfloat hincrbyfloat", "double"),
@@ -134,76 +137,77 @@ fn type_of(name: &str) -> &'static str {
     TYPES.iter().find(|(_, names)| has(names)).map_or("string", |(kind, _)| kind)
 }
 
-// ---- reading ----
+// ---- parsing ----
 
-/// A piece of the line before its meaning is known.
+/// A node of the syntax tree of a usage line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Node {
     Word(String),
     Group { optional: bool, alternatives: Vec<Vec<Node>>, repeats: bool },
 }
 
-/// Reads a usage line. The error says what is wrong with it.
-pub fn parse(usage: &str) -> Result<Vec<Arg>, String> {
-    let words = lex(usage);
+/// Parses a usage line, or returns a description of the syntax error.
+pub fn parse(usage: &str) -> Result<Vec<UsageArg>, String> {
+    let lexemes = lex(usage);
     let mut at = 0;
-    let (mut alternatives, _) = read_alternatives(&words, &mut at, None)?;
-    match (alternatives.len(), at == words.len()) {
+    let (mut alternatives, _) = read_alternatives(&lexemes, &mut at, None)?;
+    match (alternatives.len(), at == lexemes.len()) {
         (1, true) => interpret(&alternatives.remove(0)),
-        (_, true) => Err("alternatives stand in brackets".to_owned()),
-        (_, false) => Err(format!("unexpected {}", words[at])),
+        (_, true) => Err("alternatives must be enclosed in brackets".to_owned()),
+        (_, false) => Err(format!("unexpected {}", lexemes[at])),
     }
 }
 
-/// Brackets and bars are words of their own; the others end at white space.
+/// Splits a usage line at whitespace. Each bracket and `|` is a separate lexeme.
 fn lex(usage: &str) -> Vec<&str> {
-    let mut words = Vec::new();
+    let mut lexemes = Vec::new();
     for chunk in usage.split_whitespace() {
         let mut rest = chunk;
         while let Some(at) = rest.find(['[', ']', '<', '>', '|']) {
-            words.extend([&rest[..at], &rest[at..=at]].into_iter().filter(|word| !word.is_empty()));
+            lexemes.extend([&rest[..at], &rest[at..=at]].into_iter().filter(|word| !word.is_empty()));
             rest = &rest[at + 1..];
         }
-        words.extend(Some(rest).filter(|word| !word.is_empty()));
+        lexemes.extend(Some(rest).filter(|word| !word.is_empty()));
     }
-    words
+    lexemes
 }
 
-/// Reads up to the closing bracket `until`, or the end. The second part says whether `...` stood last.
+/// Parses alternatives up to the closing bracket `until`, or to the end. The `bool` is true if they end with
+/// `...`.
 fn read_alternatives(
-    words: &[&str],
+    lexemes: &[&str],
     at: &mut usize,
     until: Option<&str>,
 ) -> Result<(Vec<Vec<Node>>, bool), String> {
     let mut alternatives = vec![Vec::new()];
     let mut repeats = false;
-    while let Some(word) = words.get(*at).copied() {
+    while let Some(word) = lexemes.get(*at).copied() {
         if Some(word) == until {
             *at += 1;
             return Ok((alternatives, repeats));
         }
         if repeats {
-            return Err("something behind ...".to_owned());
+            return Err("unexpected input after ...".to_owned());
         }
         *at += 1;
-        let last = alternatives.last_mut().expect("there is always one");
+        let last = alternatives.last_mut().expect("the list starts with one alternative");
         match word {
-            "[" | "<" => last.push(read_group(words, at, word == "[")?),
-            "]" | ">" => return Err(format!("{word} closes nothing")),
+            "[" | "<" => last.push(read_group(lexemes, at, word == "[")?),
+            "]" | ">" => return Err(format!("unmatched {word}")),
             "|" => alternatives.push(Vec::new()),
             "..." => repeats = true,
             word => last.push(Node::Word(word.to_owned())),
         }
     }
     if until.is_some() || repeats {
-        return Err("a bracket is not closed, or ... stands outside".to_owned());
+        return Err("unclosed bracket, or ... outside brackets".to_owned());
     }
     Ok((alternatives, false))
 }
 
-fn read_group(words: &[&str], at: &mut usize, optional: bool) -> Result<Node, String> {
+fn read_group(lexemes: &[&str], at: &mut usize, optional: bool) -> Result<Node, String> {
     let close = if optional { "]" } else { ">" };
-    let (alternatives, mut repeats) = read_alternatives(words, at, Some(close))?;
+    let (alternatives, mut repeats) = read_alternatives(lexemes, at, Some(close))?;
     if alternatives.iter().any(Vec::is_empty) {
         return Err("an empty alternative".to_owned());
     }
@@ -211,23 +215,23 @@ fn read_group(words: &[&str], at: &mut usize, optional: bool) -> Result<Node, St
         if repeats {
             return Err("... inside <>".to_owned());
         }
-        repeats = words.get(*at) == Some(&"...");
+        repeats = lexemes.get(*at) == Some(&"...");
         *at += usize::from(repeats);
     }
     Ok(Node::Group { optional, alternatives, repeats })
 }
 
-// ---- meaning ----
+// ---- interpretation ----
 
-/// Whether a word is said as it stands.
+/// Returns true for a literal token, which has no lowercase characters.
 fn is_token(word: &str) -> bool {
     !word.bytes().any(|b| b.is_ascii_lowercase())
 }
 
-/// The arguments of a sequence of nodes.
-fn interpret(nodes: &[Node]) -> Result<Vec<Arg>, String> {
-    // Each argument with the node it began at, so that a repetition finds what it repeats.
-    let mut args: Vec<(usize, Arg)> = Vec::new();
+/// Converts a sequence of syntax nodes to arguments.
+fn interpret(nodes: &[Node]) -> Result<Vec<UsageArg>, String> {
+    // Keep the index of each argument's first node, so that a repetition can find the arguments it repeats.
+    let mut args: Vec<(usize, UsageArg)> = Vec::new();
     let mut at = 0;
     while at < nodes.len() {
         match &nodes[at] {
@@ -251,7 +255,7 @@ fn interpret(nodes: &[Node]) -> Result<Vec<Arg>, String> {
                 at = end;
             }
             Node::Word(word) => {
-                args.push((at, Arg::new(word.clone(), Kind::Value(type_of(word)))));
+                args.push((at, UsageArg::new(word.clone(), ArgKind::Value(type_of(word)))));
                 at += 1;
             }
         }
@@ -259,7 +263,8 @@ fn interpret(nodes: &[Node]) -> Result<Vec<Arg>, String> {
     Ok(args.into_iter().map(|(_, arg)| arg).collect())
 }
 
-/// Where the values that belong to a token end: words, repetitions of them, or one `<...>` at once.
+/// Returns the end index of the values that belong to a token: either one `<...>` group, or a run of values
+/// and their repetitions.
 fn end_of_values(nodes: &[Node], from: usize) -> usize {
     if let Some(Node::Group { optional: false, .. }) = nodes.get(from) {
         return from + 1;
@@ -274,10 +279,10 @@ fn end_of_values(nodes: &[Node], from: usize) -> usize {
     from + nodes[from..].iter().take_while(|node| belongs(node)).count()
 }
 
-fn with_token(word: &str, values: &[Node]) -> Result<Arg, String> {
+fn with_token(word: &str, values: &[Node]) -> Result<UsageArg, String> {
     let mut values = interpret(values)?;
     let mut arg = match values.len() {
-        0 => Arg::new(token_name(word), Kind::PureToken),
+        0 => UsageArg::new(token_name(word), ArgKind::PureToken),
         1 => values.remove(0),
         _ => block(values),
     };
@@ -288,21 +293,21 @@ fn with_token(word: &str, values: &[Node]) -> Result<Arg, String> {
     Ok(arg)
 }
 
-/// Marks as repeated what stands in front of `[... ...]`.
+/// Handles an `[x ...]` group by marking the preceding `x` as repeatable.
 fn repeat(
     nodes: &[Node],
     at: usize,
     alternatives: &[Vec<Node>],
-    args: &mut Vec<(usize, Arg)>,
+    args: &mut Vec<(usize, UsageArg)>,
 ) -> Result<(), String> {
-    let [content] = alternatives else { return Err("a repetition has no alternatives".to_owned()) };
+    let [content] = alternatives else { return Err("a repetition cannot have alternatives".to_owned()) };
     let from = at.checked_sub(content.len()).filter(|from| nodes[*from..at] == content[..]);
     let from = from.ok_or("a repetition differs from what it repeats")?;
-    let first = args.iter().position(|(begun, _)| *begun >= from).ok_or("a repetition of nothing")?;
+    let first = args.iter().position(|(start, _)| *start >= from).ok_or("a repetition of nothing")?;
     if args[first].0 != from {
-        return Err("a repetition begins inside an argument".to_owned());
+        return Err("a repetition starts inside an argument".to_owned());
     }
-    let mut repeated: Vec<Arg> = args.drain(first..).map(|(_, arg)| arg).collect();
+    let mut repeated: Vec<UsageArg> = args.drain(first..).map(|(_, arg)| arg).collect();
     let mut arg = if repeated.len() == 1 { repeated.remove(0) } else { block(repeated) };
     arg.multiple = true;
     arg.multiple_token = arg.token.is_some();
@@ -310,7 +315,7 @@ fn repeat(
     Ok(())
 }
 
-fn group(alternatives: &[Vec<Node>]) -> Result<Arg, String> {
+fn group(alternatives: &[Vec<Node>]) -> Result<UsageArg, String> {
     let mut args = Vec::new();
     for alternative in alternatives {
         let mut parts = interpret(alternative)?;
@@ -323,15 +328,15 @@ fn group(alternatives: &[Vec<Node>]) -> Result<Arg, String> {
         [a, b] => format!("{}-or-{}", a.name, b.name),
         more => format!("{}-or-other", more[0].name),
     };
-    Ok(Arg::new(name, Kind::OneOf(args)))
+    Ok(UsageArg::new(name, ArgKind::OneOf(args)))
 }
 
-fn block(parts: Vec<Arg>) -> Arg {
+fn block(parts: Vec<UsageArg>) -> UsageArg {
     let names: Vec<&str> = parts.iter().map(|arg| arg.name.as_str()).collect();
-    Arg::new(names.join("-"), Kind::Block(parts))
+    UsageArg::new(names.join("-"), ArgKind::Block(parts))
 }
 
-/// The name of an argument that is only a token.
+/// Returns the argument name of a pure token.
 fn token_name(token: &str) -> String {
     let name = match token {
         "=" => "equal",
@@ -348,15 +353,15 @@ fn token_name(token: &str) -> String {
 mod tests {
     use super::*;
 
-    /// A tree as a short text: `token:name=type?*` with parts in parentheses.
-    fn show(args: &[Arg]) -> String {
-        let one = |arg: &Arg| {
+    /// Formats a tree compactly as `token:name=type?*`, with children in parentheses.
+    fn format_tree(args: &[UsageArg]) -> String {
+        let one = |arg: &UsageArg| {
             let token = arg.token.as_ref().map_or(String::new(), |token| format!("{token}:"));
             let inner = match &arg.kind {
-                Kind::Value(kind) => format!("{}={kind}", arg.name),
-                Kind::PureToken => "!".to_owned(),
-                Kind::OneOf(parts) => format!("one({})", show(parts)),
-                Kind::Block(parts) => format!("all({})", show(parts)),
+                ArgKind::Value(kind) => format!("{}={kind}", arg.name),
+                ArgKind::PureToken => "!".to_owned(),
+                ArgKind::OneOf(parts) => format!("one({})", format_tree(parts)),
+                ArgKind::Block(parts) => format!("all({})", format_tree(parts)),
             };
             let mark = |on: bool, mark: &'static str| if on { mark } else { "" };
             let (optional, multiple) = (mark(arg.optional, "?"), mark(arg.multiple, "*"));
@@ -366,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn trees() {
+    fn usage_lines_parse_into_expected_trees() {
         for (usage, tree) in [
             ("", ""),
             ("key [key ...]", "key=key*"),
@@ -409,12 +414,12 @@ mod tests {
                 "one(ip:port=string one(ID:client-id=integer? ADDR:ip:port=string?)*)",
             ),
         ] {
-            assert_eq!(show(&parse(usage).unwrap()), tree, "{usage}");
+            assert_eq!(format_tree(&parse(usage).unwrap()), tree, "{usage}");
         }
     }
 
     #[test]
-    fn faults_are_found() {
+    fn malformed_usage_lines_are_rejected() {
         for usage in
             ["[key", "key]", "a | b", "key [value ...]", "[]", "<a | >", "key ...", "[a ... b]", "<a ...>"]
         {

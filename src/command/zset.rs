@@ -1,40 +1,39 @@
-//! Sorted sets: adding, removing, scores, ranks, random members, ZSCAN, and what all sorted set commands
-//! share. Ranges are in `zset_range`, unions and the like in `zset_algebra`, popping in `zset_pop`.
+//! Basic sorted set commands (add, remove, score, rank, ZRANDMEMBER and ZSCAN) and helpers shared by all
+//! sorted set commands.
 
-use super::args::is;
+use super::args::is_keyword;
 use super::error::{self, CmdError, CmdResult, wrong_arity};
-use super::hash_more::{random_count, repeated_count};
-use super::scan::{ScanOptions, Scanned, parse_cursor, reply_scan};
+use super::hash_more::{parse_random_count, repeated_count};
+use super::scan::{ScanOptions, ScanTarget, parse_cursor, reply_scan};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
-use super::string::{ADDS, READS_FAST, READS_KEY};
-use super::{Ctx, DataFn, Outcome, Propagate, of_kind};
+use super::string::{READS_FAST, READS_KEY, WRITE_DENYOOM};
+use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::config::Config;
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key, Ttl};
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use crate::resp::reply::Proto;
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::util::num;
-use crate::value::{self, Entry, Kind, Value, zset};
+use crate::value::{self, Entry, ListpackValue, ValueType, zset};
 
-/// What all sorted set commands share.
+/// Spec defaults for sorted set commands.
 pub(super) const ZSET: Spec = Spec { group: "sorted-set", acl: Acl::SORTEDSET, ..SPEC };
-/// Key specs of a command that removes members of its one key.
+/// Key specs of a command that removes members from a single key.
 pub(super) const REMOVES_FROM_KEY: &[KeySpec] = &[key(1, access::RW | access::DELETE)];
 
 const LOG_N: &str = "O(log(N)) for a sorted set of N members.";
-const PER_MEMBER: &str = "O(M*log(N)) for M members and a sorted set of N.";
+const PER_MEMBER: &str = "O(M*log(N)) for M specified members and a sorted set of N members.";
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "zadd",
             member: 3,
             arity: -4,
-            flags: ADDS.with(Flags::FAST),
+            flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: &[key(1, access::RW | access::UPDATE)],
             since: "1.2.0",
-            summary: "Adds members to a sorted set or gives them other scores; creates the key if needed.",
+            summary: "Adds members to a sorted set or updates their scores. Creates the key if needed.",
             complexity: PER_MEMBER,
             usage: "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]",
             history: &[
@@ -51,10 +50,10 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "zincrby",
             member: 3,
             arity: 4,
-            flags: ADDS.with(Flags::FAST),
+            flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: &[key(1, access::RW | access::ACCESS | access::UPDATE)],
             since: "1.2.0",
-            summary: "Adds to the score of a member of a sorted set.",
+            summary: "Increments the score of a member of a sorted set.",
             complexity: LOG_N,
             usage: "key increment member",
             ..ZSET
@@ -69,7 +68,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE.with(Flags::FAST),
             keys: REMOVES_FROM_KEY,
             since: "1.2.0",
-            summary: "Removes members of a sorted set; the key goes with its last member.",
+            summary: "Removes members from a sorted set. Deletes the key if no members remain.",
             complexity: PER_MEMBER,
             usage: "key member [member ...]",
             history: &[("2.4.0", "Accepts multiple elements.")],
@@ -112,8 +111,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: READS_FAST,
             keys: READS_KEY,
             since: "6.2.0",
-            summary: "Returns the scores of some members of a sorted set.",
-            complexity: "O(N) for N members asked for.",
+            summary: "Returns the scores of one or more members of a sorted set.",
+            complexity: "O(N) for N requested members.",
             usage: "key member [member ...]",
             ..ZSET
         },
@@ -123,19 +122,19 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "zrank",
             member: 2,
-            summary: "Returns the number of members below a member of a sorted set.",
+            summary: "Returns the rank of a member of a sorted set, ordered by ascending score.",
             ..RANK
         },
-        |ctx| rank(ctx, Counted::FromLowest),
+        |ctx| rank(ctx, RankOrder::FromLowest),
     ),
     (
         Spec {
             name: "zrevrank",
             member: 2,
-            summary: "Returns the number of members above a member of a sorted set.",
+            summary: "Returns the rank of a member of a sorted set, ordered by descending score.",
             ..RANK
         },
-        |ctx| rank(ctx, Counted::FromHighest),
+        |ctx| rank(ctx, RankOrder::FromHighest),
     ),
     (
         Spec {
@@ -159,8 +158,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY,
             keys: READS_KEY,
             since: "2.8.0",
-            summary: "Walks over members and scores of a sorted set, some at a time.",
-            complexity: "O(1) a call; O(N) for the whole walk over N members.",
+            summary: "Iterates incrementally over the members and scores of a sorted set.",
+            complexity: "O(1) per call; O(N) for a full iteration over N members.",
             usage: "key cursor [MATCH pattern] [COUNT count] [NOSCORES]",
             tips: &["nondeterministic_output"],
             history: &[("valkey 9.0.0", "Added the `NOSCORES` option.")],
@@ -181,9 +180,9 @@ const RANK: Spec = Spec {
     ..ZSET
 };
 
-pub(super) const ZADD_EVENT: Event = Event::new(class::ZSET, "zadd");
-const ZINCR_EVENT: Event = Event::new(class::ZSET, "zincr");
-pub(super) const ZREM_EVENT: Event = Event::new(class::ZSET, "zrem");
+pub(super) const ZADD_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "zadd");
+const ZINCR_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "zincr");
+pub(super) const ZREM_EVENT: KeyspaceEvent = KeyspaceEvent::new(class::ZSET, "zrem");
 
 const NX_WITH_XX: CmdError = CmdError::new("ERR XX and NX options at the same time are not compatible");
 const ORDER_CLASH: CmdError =
@@ -191,18 +190,18 @@ const ORDER_CLASH: CmdError =
 const ONE_INCREMENT: CmdError = CmdError::new("ERR INCR option supports a single increment-element pair");
 const NAN_SCORE: CmdError = CmdError::new("ERR resulting score is not a number (NaN)");
 
-// ---- what sorted set commands share ----
+// ---- shared helpers ----
 
-/// When sorted sets change their encoding.
+/// Returns the configured limits of the listpack encoding.
 #[inline]
-pub(super) fn limits(config: &Config) -> zset::Limits {
-    zset::Limits {
+pub(super) fn limits(config: &Config) -> zset::ZsetLimits {
+    zset::ZsetLimits {
         max_listpack_entries: config.zset_max_listpack_entries,
         max_listpack_value: config.zset_max_listpack_value,
     }
 }
 
-/// Whether a reply shows scores beside the members.
+/// Whether a reply includes scores (the WITHSCORES option).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scores {
     /// Members only.
@@ -212,106 +211,111 @@ pub(super) enum Scores {
 }
 
 impl Scores {
-    /// Writes the head of a list of `count` members.
+    /// Writes the array header for `count` members.
     #[inline]
-    pub(super) fn head(self, reply: &mut Reply, count: usize) {
+    pub(super) fn write_header(self, reply: &mut Reply, count: usize) {
         let flat = self == Scores::With && reply.proto == Proto::Resp2;
         reply.array(if flat { 2 * count } else { count });
     }
 
-    /// Writes a member.
     #[inline]
-    pub(super) fn member(self, reply: &mut Reply, member: Value<'_>, score: f64) {
+    pub(super) fn write_member(self, reply: &mut Reply, write_member: ListpackValue<'_>, score: f64) {
         if self == Scores::Without {
-            return value::reply(member, reply);
+            return value::reply(write_member, reply);
         }
         if reply.proto == Proto::Resp3 {
             reply.array(2);
         }
-        value::reply(member, reply);
+        value::reply(write_member, reply);
         reply.double(score);
     }
 
-    /// Writes a list of members.
-    pub(super) fn list<'a>(
+    /// Writes a complete array of `count` members.
+    pub(super) fn write_all<'a>(
         self,
         reply: &mut Reply,
         count: usize,
-        all: impl Iterator<Item = (Value<'a>, f64)>,
+        all: impl Iterator<Item = (ListpackValue<'a>, f64)>,
     ) {
-        self.head(reply, count);
-        all.for_each(|(member, score)| self.member(reply, member, score));
+        self.write_header(reply, count);
+        all.for_each(|(member, score)| self.write_member(reply, member, score));
     }
 }
 
-/// Reports that `removed` members of a key are gone and `left` are left; the key goes with the last one.
-pub(super) fn report_removed(ctx: &mut Ctx<'_>, key: Key<'_>, removed: usize, left: usize, event: Event) {
+/// Records the removal of `removed` members and deletes the key if no members remain.
+pub(super) fn report_removed(
+    ctx: &mut Ctx<'_>,
+    key: HashedKey<'_>,
+    removed: usize,
+    remaining: usize,
+    event: KeyspaceEvent,
+) {
     if removed == 0 {
         return;
     }
-    if left == 0 {
-        ctx.ks.remove(ctx.db, key, Free::Server);
+    if remaining == 0 {
+        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
     }
-    ctx.ks.changed(ctx.db, key.bytes, event);
+    ctx.ks.record_write(ctx.db, key.bytes, event);
     ctx.ks.changes.dirty += removed as u64 - 1;
-    if left == 0 {
-        ctx.ks.also(ctx.db, key.bytes, event::DEL);
+    if remaining == 0 {
+        ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
 }
 
-/// Stores a sorted set that was built apart under a key, or removes the key when nothing is in it. Gives the
-/// number of members.
-pub(super) fn store(ctx: &mut Ctx<'_>, to: Key<'_>, mut built: Entry, event: Event) -> usize {
+/// Stores a newly built sorted set at `to`, or deletes that key if the set is empty. Returns the number of
+/// members.
+pub(super) fn store(ctx: &mut Ctx<'_>, to: HashedKey<'_>, mut built: Entry, event: KeyspaceEvent) -> usize {
     let count = zset::view(&built).len();
     if count == 0 {
-        if ctx.ks.remove(ctx.db, to, Free::Server) {
-            ctx.ks.changed(ctx.db, to.bytes, event::DEL);
+        if ctx.ks.remove(ctx.db, to, DeleteReason::Server) {
+            ctx.ks.record_write(ctx.db, to.bytes, event::DEL);
         }
         return 0;
     }
     let mut inline = Vec::new();
-    let payload = built.take_payload().as_new(&mut inline);
-    ctx.ks.set(ctx.db, to, Kind::Zset, payload, Ttl::Clear);
-    ctx.ks.changed(ctx.db, to.bytes, event);
+    let payload = built.take_payload().into_new_payload(&mut inline);
+    ctx.ks.set(ctx.db, to, ValueType::Zset, payload, TtlUpdate::Clear);
+    ctx.ks.record_write(ctx.db, to.bytes, event);
     count
 }
 
-/// Has the command propagate as what it has stored, for servers that do not know its options.
-pub(super) fn propagate_stored(ctx: &mut Ctx<'_>, key: Key<'_>) {
-    if !ctx.propagating() {
+/// Propagates the stored result as DEL and ZADD, for commands with options that older servers do not support.
+pub(super) fn propagate_stored(ctx: &mut Ctx<'_>, key: HashedKey<'_>) {
+    if !ctx.is_propagating() {
         return;
     }
-    let mut effects = vec![OwnedArgs::from_slices(&[b"DEL", key.bytes])];
+    let mut commands = vec![OwnedArgs::from_slices(&[b"DEL", key.bytes])];
     if let Some(entry) = ctx.ks.peek(ctx.db, key) {
         let mut argv = OwnedArgs::from_slices(&[b"ZADD", key.bytes]);
-        let (mut digits, mut text) = (value::Digits::default(), Vec::new());
+        let (mut digits, mut text) = (value::DigitBuffer::default(), Vec::new());
         for (member, score) in zset::view(&entry).iter() {
             text.clear();
             num::push_f64(&mut text, score);
             argv.push(&text);
             argv.push(member.bytes(&mut digits));
         }
-        effects.push(argv);
+        commands.push(argv);
     }
-    ctx.propagate = Propagate::As(effects);
+    ctx.propagate = Propagate::As(commands);
 }
 
 // ---- adding ----
 
-/// Which members ZADD touches, by whether they are there.
+/// The NX and XX options of ZADD: which members are affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Touches {
+enum MemberFilter {
     #[default]
     All,
-    /// NX.
+    /// NX: only add new members.
     New,
-    /// XX.
-    Old,
+    /// XX: only update existing members.
+    Existing,
 }
 
-/// Which new scores ZADD takes, compared with the old one.
+/// The GT and LT options of ZADD: how a new score must compare with the old one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Takes {
+enum ScoreFilter {
     #[default]
     All,
     /// GT.
@@ -320,114 +324,117 @@ enum Takes {
     Less,
 }
 
-/// What ZADD answers.
+/// The CH and INCR options of ZADD: what the reply contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Answers {
+enum ZaddReply {
     #[default]
     Added,
-    /// CH: added and changed members.
+    /// CH: the number of members added or updated.
     Changed,
-    /// INCR: scores are added to what is there; the answer is the sum.
+    /// INCR: the score is incremented, and the reply is the new score.
     Sum,
 }
 
 /// The options of ZADD.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Adding {
-    touches: Touches,
-    takes: Takes,
-    answers: Answers,
+pub(super) struct ZaddOptions {
+    filter: MemberFilter,
+    score_filter: ScoreFilter,
+    reply_mode: ZaddReply,
 }
 
-impl Adding {
-    /// Reads options from argument 2 on and gives the index of the first argument behind them.
-    fn parse(args: Args<'_>) -> Result<(Adding, usize), CmdError> {
-        // Nearly always there are none: scores begin with a digit or sign, options with a letter.
+impl ZaddOptions {
+    /// Parses the options from argument 2 on. Also returns the index of the first score.
+    fn parse(args: Args<'_>) -> Result<(ZaddOptions, usize), CmdError> {
+        // Fast path for the common case without options: a score starts with a digit or sign, an option does
+        // not.
         if !args.get(2).first().is_some_and(u8::is_ascii_alphabetic) {
             return Self::check(&[], 2, args);
         }
-        let words = ["nx", "xx", "gt", "lt", "ch", "incr"];
-        let mut given = Vec::new();
+        let keywords = ["nx", "xx", "gt", "lt", "ch", "incr"];
+        let mut options = Vec::new();
         let mut at = 2;
-        while let Some(word) = args.try_get(at).and_then(|arg| words.iter().find(|word| is(arg, word))) {
-            given.push(*word);
+        while let Some(keyword) =
+            args.try_get(at).and_then(|arg| keywords.iter().find(|keyword| is_keyword(arg, keyword)))
+        {
+            options.push(*keyword);
             at += 1;
         }
-        Self::check(&given, at, args)
+        Self::check(&options, at, args)
     }
 
-    fn check(given: &[&str], at: usize, args: Args<'_>) -> Result<(Adding, usize), CmdError> {
-        let left = args.len() - at;
-        if left == 0 || !left.is_multiple_of(2) {
+    fn check(options: &[&str], at: usize, args: Args<'_>) -> Result<(ZaddOptions, usize), CmdError> {
+        let remaining = args.len() - at;
+        if remaining == 0 || !remaining.is_multiple_of(2) {
             return Err(error::SYNTAX);
         }
-        let has = |word: &str| given.contains(&word);
+        let has = |keyword: &str| options.contains(&keyword);
         if has("nx") && has("xx") {
             return Err(NX_WITH_XX);
         }
         if (has("gt") && has("lt")) || (has("nx") && (has("gt") || has("lt"))) {
             return Err(ORDER_CLASH);
         }
-        if has("incr") && left > 2 {
+        if has("incr") && remaining > 2 {
             return Err(ONE_INCREMENT);
         }
-        Ok((Adding::of_words(given), at))
+        Ok((ZaddOptions::from_keywords(options), at))
     }
 
-    /// What these options say, which fit each other.
-    pub(super) fn of_words(given: &[&str]) -> Adding {
-        let has = |word: &str| given.contains(&word);
-        Adding {
-            touches: match () {
-                () if has("nx") => Touches::New,
-                () if has("xx") => Touches::Old,
-                () => Touches::All,
+    /// Builds the options from lowercase keywords that the caller has checked for conflicts.
+    pub(super) fn from_keywords(options: &[&str]) -> ZaddOptions {
+        let has = |keyword: &str| options.contains(&keyword);
+        ZaddOptions {
+            filter: match () {
+                () if has("nx") => MemberFilter::New,
+                () if has("xx") => MemberFilter::Existing,
+                () => MemberFilter::All,
             },
-            takes: match () {
-                () if has("gt") => Takes::Greater,
-                () if has("lt") => Takes::Less,
-                () => Takes::All,
+            score_filter: match () {
+                () if has("gt") => ScoreFilter::Greater,
+                () if has("lt") => ScoreFilter::Less,
+                () => ScoreFilter::All,
             },
-            answers: match () {
-                () if has("incr") => Answers::Sum,
-                () if has("ch") => Answers::Changed,
-                () => Answers::Added,
+            reply_mode: match () {
+                () if has("incr") => ZaddReply::Sum,
+                () if has("ch") => ZaddReply::Changed,
+                () => ZaddReply::Added,
             },
         }
     }
 
-    /// The score a member gets; none if it stays as it is.
+    /// Returns the new score of a member, or `None` if the options exclude the update.
     fn new_score(self, old: Option<f64>, score: f64) -> Result<Option<f64>, CmdError> {
-        let Some(old) = old else { return Ok((self.touches != Touches::Old).then_some(score)) };
-        if self.touches == Touches::New {
+        let Some(old) = old else { return Ok((self.filter != MemberFilter::Existing).then_some(score)) };
+        if self.filter == MemberFilter::New {
             return Ok(None);
         }
-        let new = if self.answers == Answers::Sum { old + score } else { score };
+        let new = if self.reply_mode == ZaddReply::Sum { old + score } else { score };
         if new.is_nan() {
             return Err(NAN_SCORE);
         }
-        let taken = match self.takes {
-            Takes::All => true,
-            Takes::Greater => new > old,
-            Takes::Less => new < old,
+        let accepted = match self.score_filter {
+            ScoreFilter::All => true,
+            ScoreFilter::Greater => new > old,
+            ScoreFilter::Less => new < old,
         };
-        Ok(taken.then_some(new))
+        Ok(accepted.then_some(new))
     }
 }
 
-/// What was added.
+/// The result of a ZADD.
 #[derive(Default)]
-struct Tally {
+struct ZaddResult {
     added: usize,
     updated: usize,
-    /// The score of the last member that was not passed over.
+    /// The new score of the last member that was not skipped.
     score: Option<f64>,
 }
 
-/// A score as an argument.
+/// Parses a score, with a fast path for integers.
 #[inline]
-fn score(text: &[u8]) -> Result<f64, CmdError> {
-    /// Integers of so many digits are doubles without loss.
+fn parse_score(text: &[u8]) -> Result<f64, CmdError> {
+    /// Every integer with at most this many digits is exactly representable as a double.
     const EXACT_DIGITS: usize = 15;
     if text.len() <= EXACT_DIGITS
         && let Some(n) = num::parse_i64(text)
@@ -438,108 +445,109 @@ fn score(text: &[u8]) -> Result<f64, CmdError> {
 }
 
 fn zadd(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (adding, first) = Adding::parse(ctx.args)?;
+    let (options, first) = ZaddOptions::parse(ctx.args)?;
     let args = ctx.args;
     let member = |i: usize| args.get(first + 2 * i + 1);
     if args.len() - first == 2 {
-        let one = score(args.get(first))?;
-        return add(ctx, adding, &[one], member);
+        let one = parse_score(args.get(first))?;
+        return add(ctx, options, &[one], member);
     }
     let count = (args.len() - first) / 2;
-    let scores: Vec<f64> = (0..count).map(|i| score(args.get(first + 2 * i))).collect::<Result<_, _>>()?;
-    add(ctx, adding, &scores, member)
+    let scores: Vec<f64> =
+        (0..count).map(|i| parse_score(args.get(first + 2 * i))).collect::<Result<_, _>>()?;
+    add(ctx, options, &scores, member)
 }
 
 fn zincrby(ctx: &mut Ctx<'_>) -> CmdResult {
     let args = ctx.args;
-    // An option in the place of the increment is an error of syntax, as in Redis.
-    Adding::parse(args)?;
-    let increment = score(args.get(2))?;
-    let adding = Adding { answers: Answers::Sum, ..Adding::default() };
-    add(ctx, adding, &[increment], |_| args.get(3))
+    // As in Redis, a ZADD option in the position of the increment is a syntax error.
+    ZaddOptions::parse(args)?;
+    let increment = parse_score(args.get(2))?;
+    let options = ZaddOptions { reply_mode: ZaddReply::Sum, ..ZaddOptions::default() };
+    add(ctx, options, &[increment], |_| args.get(3))
 }
 
-/// Adds members with scores to argument 1 and answers.
+/// Adds or updates members of the sorted set at argument 1 and writes the reply.
 pub(super) fn add<'a>(
     ctx: &mut Ctx<'a>,
-    adding: Adding,
+    options: ZaddOptions,
     scores: &[f64],
     member: impl Fn(usize) -> &'a [u8],
 ) -> CmdResult {
     let (db, key, limits) = (ctx.db, ctx.key(1), limits(ctx.config));
-    let tally = if let Some(mut entry) = of_kind(ctx.ks.write(db, key), Kind::Zset)? {
-        apply(&mut entry, &limits, adding, scores, member)?
-    } else if adding.touches == Touches::Old {
-        Tally::default()
+    let result = if let Some(mut entry) = check_type(ctx.ks.write(db, key), ValueType::Zset)? {
+        apply(&mut entry, &limits, options, scores, member)?
+    } else if options.filter == MemberFilter::Existing {
+        ZaddResult::default()
     } else {
-        let mut entry = ctx.ks.insert(db, key, Kind::Zset, zset::empty(), None);
-        apply(&mut entry, &limits, adding, scores, member)?
+        let mut entry = ctx.ks.insert(db, key, ValueType::Zset, zset::empty(), None);
+        apply(&mut entry, &limits, options, scores, member)?
     };
-    let changed = tally.added + tally.updated;
+    let changed = result.added + result.updated;
     if changed > 0 {
-        let event = if adding.answers == Answers::Sum { ZINCR_EVENT } else { ZADD_EVENT };
-        ctx.ks.changed(db, key.bytes, event);
+        let event = if options.reply_mode == ZaddReply::Sum { ZINCR_EVENT } else { ZADD_EVENT };
+        ctx.ks.record_write(db, key.bytes, event);
         ctx.ks.changes.dirty += changed as u64 - 1;
     }
-    match (adding.answers, tally.score) {
-        (Answers::Sum, Some(score)) => ctx.reply.double(score),
-        (Answers::Sum, None) => ctx.reply.null(),
-        (Answers::Changed, _) => ctx.reply.len_int(changed),
-        (Answers::Added, _) => ctx.reply.len_int(tally.added),
+    match (options.reply_mode, result.score) {
+        (ZaddReply::Sum, Some(score)) => ctx.reply.double(score),
+        (ZaddReply::Sum, None) => ctx.reply.null(),
+        (ZaddReply::Changed, _) => ctx.reply.len_int(changed),
+        (ZaddReply::Added, _) => ctx.reply.len_int(result.added),
     }
     Ok(Outcome::Done)
 }
 
 fn apply<'a>(
     entry: &mut Entry,
-    limits: &zset::Limits,
-    adding: Adding,
+    limits: &zset::ZsetLimits,
+    options: ZaddOptions,
     scores: &[f64],
     member: impl Fn(usize) -> &'a [u8],
-) -> Result<Tally, CmdError> {
-    let mut tally = Tally::default();
+) -> Result<ZaddResult, CmdError> {
+    let mut result = ZaddResult::default();
     zset::prepare(entry, limits, scores.len(), member(0).len());
     for (i, score) in scores.iter().enumerate() {
         let (member, mut new) = (member(i), *score);
-        if adding != Adding::default() {
+        if options != ZaddOptions::default() {
             let old = zset::view(entry).score(member);
-            let Some(taken) = adding.new_score(old, new)? else { continue };
-            new = taken;
+            let Some(accepted) = options.new_score(old, new)? else { continue };
+            new = accepted;
         }
-        tally.score = Some(new);
+        result.score = Some(new);
         match zset::set(entry, limits, member, new) {
-            None => tally.added += 1,
-            Some(old) => tally.updated += usize::from(old != new),
+            None => result.added += 1,
+            Some(old) => result.updated += usize::from(old != new),
         }
     }
-    Ok(tally)
+    Ok(result)
 }
 
 // ---- removing ----
 
 fn zrem(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
-    let (mut removed, mut left) = (0, 0);
-    if let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Zset)? {
-        left = zset::view(&entry).len();
+    let (mut removed, mut remaining) = (0, 0);
+    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Zset)? {
+        remaining = zset::view(&entry).len();
         for i in 2..ctx.args.len() {
-            let gone = usize::from(zset::remove(&mut entry, ctx.args.get(i)).is_some());
-            removed += gone;
-            left -= gone;
-            if left == 0 {
+            let was_removed = usize::from(zset::remove(&mut entry, ctx.args.get(i)).is_some());
+            removed += was_removed;
+            remaining -= was_removed;
+            if remaining == 0 {
                 break;
             }
         }
     }
-    report_removed(ctx, key, removed, left, ZREM_EVENT);
+    report_removed(ctx, key, removed, remaining, ZREM_EVENT);
     ctx.reply.len_int(removed);
     Ok(Outcome::Done)
 }
 
-// ---- looking ----
+// ---- reading ----
 
 fn zcard(ctx: &mut Ctx<'_>) -> CmdResult {
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)?;
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)?;
     ctx.reply.len_int(entry.map_or(0, |entry| zset::view(&entry).len()));
     Ok(Outcome::Done)
 }
@@ -552,13 +560,13 @@ fn reply_score(reply: &mut Reply, score: Option<f64>) {
 }
 
 fn zscore(ctx: &mut Ctx<'_>) -> CmdResult {
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)?;
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)?;
     reply_score(ctx.reply, entry.and_then(|entry| zset::view(&entry).score(ctx.args.get(2))));
     Ok(Outcome::Done)
 }
 
 fn zmscore(ctx: &mut Ctx<'_>) -> CmdResult {
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)?;
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)?;
     let view = entry.as_ref().map(|entry| zset::view(entry));
     ctx.reply.array(ctx.args.len() - 2);
     for i in 2..ctx.args.len() {
@@ -567,25 +575,25 @@ fn zmscore(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Where ranks are counted from.
+/// The end from which ranks are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Counted {
+enum RankOrder {
     FromLowest,
     FromHighest,
 }
 
-fn rank(ctx: &mut Ctx<'_>, counted: Counted) -> CmdResult {
+fn rank(ctx: &mut Ctx<'_>, order: RankOrder) -> CmdResult {
     let with_score = match ctx.args.len() {
         3 => false,
-        4 if is(ctx.args.get(3), "withscore") => true,
+        4 if is_keyword(ctx.args.get(3), "withscore") => true,
         4 => return Err(error::SYNTAX),
         _ => return Err(wrong_arity(ctx.name)),
     };
-    let entry = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)?;
+    let entry = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)?;
     let found = entry.and_then(|entry| {
         let view = zset::view(&entry);
         let (rank, score) = view.rank(ctx.args.get(2))?;
-        Some((if counted == Counted::FromLowest { rank } else { view.len() - 1 - rank }, score))
+        Some((if order == RankOrder::FromLowest { rank } else { view.len() - 1 - rank }, score))
     });
     match found {
         Some((rank, _)) if !with_score => ctx.reply.len_int(rank),
@@ -602,11 +610,12 @@ fn rank(ctx: &mut Ctx<'_>, counted: Counted) -> CmdResult {
 
 fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() == 2 {
-        // Another generator than the keyspace's, which is borrowed with the entry.
+        // Clone the generator, because the entry borrows the keyspace that owns it.
         let mut rng = ctx.ks.rng.clone();
-        match of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)? {
+        match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? {
             Some(entry) => {
-                let (member, _) = zset::view(&entry).random(&mut rng).expect("a sorted set has members");
+                let (member, _) =
+                    zset::view(&entry).random(&mut rng).expect("a stored sorted set is never empty");
                 value::reply(member, ctx.reply);
             }
             None => ctx.reply.null(),
@@ -614,32 +623,34 @@ fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.ks.rng = rng;
         return Ok(Outcome::Done);
     }
-    let count = random_count(ctx.args.get(2))?;
+    let count = parse_random_count(ctx.args.get(2))?;
     let scores = match ctx.args.len() {
         3 => Scores::Without,
-        4 if is(ctx.args.get(3), "withscores") => Scores::With,
+        4 if is_keyword(ctx.args.get(3), "withscores") => Scores::With,
         _ => return Err(error::SYNTAX),
     };
     if scores == Scores::With && count.unsigned_abs() > i64::MAX as u64 / 2 {
         return Err(error::OUT_OF_RANGE);
     }
-    let (mut rng, bytes_max) = (ctx.ks.rng.clone(), ctx.reply_bytes_max());
-    match of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)? {
+    let (mut rng, bytes_max) = (ctx.ks.rng.clone(), ctx.max_reply_bytes());
+    match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? {
         Some(entry) => {
             let view = zset::view(&entry);
             let reply = &mut *ctx.reply;
-            if let Ok(wanted) = usize::try_from(count) {
-                scores.head(reply, wanted.min(view.len()));
-                view.sample(wanted, &mut rng, &mut |member, score| scores.member(reply, member, score));
+            if let Ok(requested) = usize::try_from(count) {
+                scores.write_header(reply, requested.min(view.len()));
+                view.sample(requested, &mut rng, &mut |member, score| {
+                    scores.write_member(reply, member, score)
+                });
             } else {
                 let picks = repeated_count(count)?;
-                scores.head(reply, picks);
+                scores.write_header(reply, picks);
                 for _ in 0..picks {
                     if reply.pending_bytes() > bytes_max {
                         break;
                     }
-                    let (member, score) = view.random(&mut rng).expect("a sorted set has members");
-                    scores.member(reply, member, score);
+                    let (member, score) = view.random(&mut rng).expect("a stored sorted set is never empty");
+                    scores.write_member(reply, member, score);
                 }
             }
         }
@@ -651,20 +662,20 @@ fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(2))?;
-    let Some(entry) = of_kind(ctx.ks.read(ctx.db, ctx.key(1)), Kind::Zset)? else {
-        // A key that is not there is looked for before the options are.
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? else {
+        // As in Redis, the options are not validated if the key is missing.
         ctx.reply.array(2);
         ctx.reply.bulk(b"0");
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
-    let options = ScanOptions::parse(ctx.args, 3, Scanned::Scored)?;
+    let options = ScanOptions::parse(ctx.args, 3, ScanTarget::ZsetMembers)?;
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
-        let mut digits = value::Digits::default();
+        let mut digits = value::DigitBuffer::default();
         let mut text = Vec::new();
         let next = zset::view(&entry).scan(cursor, options.count, &mut |member, score| {
-            if options.wants(member.bytes(&mut digits)) {
+            if options.is_match(member.bytes(&mut digits)) {
                 value::reply(member, reply);
                 found += 1;
                 if !options.no_values {

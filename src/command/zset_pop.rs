@@ -1,15 +1,15 @@
-//! Popping members of sorted sets: ZPOPMIN, ZPOPMAX, ZMPOP and the forms that wait.
+//! ZPOPMIN, ZPOPMAX, ZMPOP and their blocking variants.
 
-use super::args::{Cursor, timeout_ms};
+use super::args::{ArgCursor, timeout_ms};
 use super::error::{self, CmdError, CmdResult};
 use super::spec::{Flags, KeySpec, OnTimeout, Spec, access, key, keynum, range};
 use super::zset::{Scores, ZSET, report_removed};
-use super::{BlockOn, Ctx, DataFn, Outcome, of_kind};
-use crate::keyspace::Key;
-use crate::keyspace::change::{Event, class};
+use super::{BlockOn, Ctx, DataFn, Outcome, check_type};
+use crate::keyspace::HashedKey;
+use crate::keyspace::change::{KeyspaceEvent, class};
 use crate::resp::reply::Proto;
 use crate::util::num;
-use crate::value::{Direction, Kind, zset};
+use crate::value::{Direction, ValueType, zset};
 
 const POPS: u32 = access::RW | access::ACCESS | access::DELETE;
 
@@ -37,7 +37,6 @@ const MPOP_COST: &str = "O(K) + O(M*log(N)) for K keys and M members popped off 
 const MPOP_KEYS: &[KeySpec] = &[keynum(1, POPS)];
 const BMPOP_KEYS: &[KeySpec] = &[keynum(2, POPS)];
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
@@ -58,8 +57,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "bzpopmin",
-            summary: "Pops the member with the lowest score off the first sorted set that has one; waits \
-                      until there is one.",
+            summary: "Pops the member with the lowest score from the first non-empty sorted set. Blocks \
+                until one is available.",
             ..BLOCKING_POP
         },
         |ctx| blocking_pop(ctx, &MIN),
@@ -67,8 +66,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "bzpopmax",
-            summary: "Pops the member with the highest score off the first sorted set that has one; waits \
-                      until there is one.",
+            summary: "Pops the member with the highest score from the first non-empty sorted set. Blocks \
+                until one is available.",
             ..BLOCKING_POP
         },
         |ctx| blocking_pop(ctx, &MAX),
@@ -80,7 +79,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE,
             keys: MPOP_KEYS,
             since: "7.0.0",
-            summary: "Pops members off the first sorted set that has some.",
+            summary: "Pops members from the first non-empty sorted set.",
             complexity: MPOP_COST,
             usage: "numkeys key [key ...] <MIN | MAX> [COUNT count]",
             ..ZSET
@@ -94,7 +93,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE.with(Flags::BLOCKING),
             keys: BMPOP_KEYS,
             since: "7.0.0",
-            summary: "Pops members off the first sorted set that has some; waits until one has.",
+            summary: "Pops members from the first non-empty sorted set. Blocks until one is available.",
             complexity: MPOP_COST,
             usage: "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]",
             on_timeout: OnTimeout::NullArray,
@@ -104,33 +103,39 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-const FEW_KEYS: CmdError = CmdError::new("ERR numkeys should be greater than 0");
-pub(super) const SMALL_COUNT: CmdError = CmdError::new("ERR count should be greater than 0");
+const BAD_NUMKEYS: CmdError = CmdError::new("ERR numkeys should be greater than 0");
+pub(super) const BAD_COUNT: CmdError = CmdError::new("ERR count should be greater than 0");
 
-/// The end that is popped.
+/// The end of a sorted set to pop from: MIN or MAX.
 struct End {
-    /// From it.
+    /// The direction of iteration from this end.
     direction: Direction,
-    /// What is reported.
-    event: Event,
-    /// The command that pops there: how every pop propagates.
+    /// The keyspace event.
+    event: KeyspaceEvent,
+    /// The command as which every pop from this end is propagated.
     command: &'static [u8],
 }
 
-const MIN: End =
-    End { direction: Direction::Forward, event: Event::new(class::ZSET, "zpopmin"), command: b"ZPOPMIN" };
-const MAX: End =
-    End { direction: Direction::Backward, event: Event::new(class::ZSET, "zpopmax"), command: b"ZPOPMAX" };
+const MIN: End = End {
+    direction: Direction::Forward,
+    event: KeyspaceEvent::new(class::ZSET, "zpopmin"),
+    command: b"ZPOPMIN",
+};
+const MAX: End = End {
+    direction: Direction::Backward,
+    event: KeyspaceEvent::new(class::ZSET, "zpopmax"),
+    command: b"ZPOPMAX",
+};
 
-/// What comes before the popped members in the reply.
+/// The layout of the reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
-    /// One list (of pairs, where `Nested`).
-    Plain(Pairs),
-    /// The key is the first element of the list.
-    AfterKey,
-    /// The key, and a list of pairs.
-    BesideKey,
+enum PopFormat {
+    /// ZPOPMIN and ZPOPMAX: members and scores only.
+    WithoutKey(Pairs),
+    /// BZPOPMIN and BZPOPMAX: a flat array of key, member and score.
+    FlatWithKey,
+    /// ZMPOP and BZMPOP: the key, followed by an array of pairs.
+    NestedWithKey,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -139,15 +144,16 @@ enum Pairs {
     Nested,
 }
 
-/// Pops up to `count` members of a key and answers. Gives the number popped; none if there is no such key.
+/// Pops up to `count` members and writes the reply. Returns the number popped, or `None` if the key does not
+/// exist.
 fn pop_key(
     ctx: &mut Ctx<'_>,
-    key: Key<'_>,
+    key: HashedKey<'_>,
     end: &End,
     count: usize,
-    form: Form,
+    format: PopFormat,
 ) -> Result<Option<usize>, CmdError> {
-    let Some(mut entry) = of_kind(ctx.ks.write(ctx.db, key), Kind::Zset)? else { return Ok(None) };
+    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Zset)? else { return Ok(None) };
     let (view, reply) = (zset::view(&entry), &mut *ctx.reply);
     let len = view.len();
     let popped = count.min(len);
@@ -155,21 +161,21 @@ fn pop_key(
         Direction::Forward => 0..popped,
         Direction::Backward => len - popped..len,
     };
-    let nested = match form {
-        Form::Plain(Pairs::Flat) => {
+    let nested = match format {
+        PopFormat::WithoutKey(Pairs::Flat) => {
             reply.array(2 * popped);
             false
         }
-        Form::Plain(Pairs::Nested) => {
+        PopFormat::WithoutKey(Pairs::Nested) => {
             reply.array(popped);
             true
         }
-        Form::AfterKey => {
+        PopFormat::FlatWithKey => {
             reply.array(2 * popped + 1);
             reply.bulk(key.bytes);
             false
         }
-        Form::BesideKey => {
+        PopFormat::NestedWithKey => {
             reply.array(2);
             reply.bulk(key.bytes);
             reply.array(popped);
@@ -180,7 +186,7 @@ fn pop_key(
         if nested {
             reply.array(2);
         }
-        Scores::Without.member(reply, member, score);
+        Scores::Without.write_member(reply, member, score);
         reply.double(score);
     }
     zset::remove_range(&mut entry, ranks, &mut |_, _| {});
@@ -201,73 +207,75 @@ fn pop(ctx: &mut Ctx<'_>, end: &End) -> CmdResult {
         _ => return Err(error::SYNTAX),
     };
     let key = ctx.key(1);
-    if pop_key(ctx, key, end, count, Form::Plain(pairs))?.is_none() {
+    if pop_key(ctx, key, end, count, PopFormat::WithoutKey(pairs))?.is_none() {
         ctx.reply.array(0);
     }
     Ok(Outcome::Done)
 }
 
-/// Pops off the first of some keys that is there and says how that propagates. False if none is.
+/// Pops from the first existing key and sets the command to propagate. Returns false if none of the keys
+/// exists.
 fn pop_first(
     ctx: &mut Ctx<'_>,
     keys: std::ops::Range<usize>,
     end: &End,
     count: usize,
-    form: Form,
+    format: PopFormat,
 ) -> Result<bool, CmdError> {
     for i in keys {
         let key = ctx.key(i);
-        let Some(popped) = pop_key(ctx, key, end, count, form)? else { continue };
-        match form {
-            Form::BesideKey => {
+        let Some(popped) = pop_key(ctx, key, end, count, format)? else { continue };
+        match format {
+            PopFormat::NestedWithKey => {
                 let popped = popped.to_string();
                 ctx.propagate_as(&[end.command, key.bytes, popped.as_bytes()]);
             }
-            Form::AfterKey | Form::Plain(_) => ctx.propagate_as(&[end.command, key.bytes]),
+            PopFormat::FlatWithKey | PopFormat::WithoutKey(_) => ctx.propagate_as(&[end.command, key.bytes]),
         }
         return Ok(true);
     }
     Ok(false)
 }
 
-/// Waits for a sorted set under one of the keys.
-pub(super) fn wait_for(ctx: &Ctx<'_>, keys: std::ops::Range<usize>, timeout_ms: i64) -> Outcome {
+/// Blocks the client until one of the keys at the given argument indexes holds a sorted set.
+pub(super) fn block_on_zsets(ctx: &Ctx<'_>, keys: std::ops::Range<usize>, timeout_ms: i64) -> Outcome {
     let keys = keys.map(|i| ctx.args.get(i).to_vec()).collect();
     Outcome::Block(Box::new(BlockOn {
         keys,
-        kind: Some(Kind::Zset),
+        kind: Some(ValueType::Zset),
         timeout_ms,
         args: None,
-        look_again_ms: None,
+        retry_after_ms: None,
     }))
 }
 
 fn blocking_pop(ctx: &mut Ctx<'_>, end: &End) -> CmdResult {
     let last = ctx.args.len() - 1;
     let timeout_ms = timeout_ms(ctx.args.get(last))?;
-    if pop_first(ctx, 1..last, end, 1, Form::AfterKey)? {
+    if pop_first(ctx, 1..last, end, 1, PopFormat::FlatWithKey)? {
         return Ok(Outcome::Done);
     }
-    Ok(wait_for(ctx, 1..last, timeout_ms))
+    Ok(block_on_zsets(ctx, 1..last, timeout_ms))
 }
 
-/// The arguments of ZMPOP from the number of keys on: keys, end, count.
+/// Parses the arguments of ZMPOP, starting with `numkeys` at index `at`. Returns the index range of the keys,
+/// the end and the count.
 fn parse_mpop(ctx: &Ctx<'_>, at: usize) -> Result<(std::ops::Range<usize>, &'static End, usize), CmdError> {
     let positive = |text: &[u8], error: CmdError| {
         num::parse_i64(text).and_then(|n| usize::try_from(n).ok()).filter(|n| *n > 0).ok_or(error)
     };
-    let count_of_keys = positive(ctx.args.get(at), FEW_KEYS)?;
-    let keys = at + 1..(at + 1).saturating_add(count_of_keys);
-    let mut cursor = Cursor::new(ctx.args, keys.end);
+    let numkeys = positive(ctx.args.get(at), BAD_NUMKEYS)?;
+    let keys = at + 1..(at + 1).saturating_add(numkeys);
+    let mut cursor = ArgCursor::new(ctx.args, keys.end);
     let end = match () {
-        () if cursor.word("min") => &MIN,
-        () if cursor.word("max") => &MAX,
+        () if cursor.take_keyword("min") => &MIN,
+        () if cursor.take_keyword("max") => &MAX,
         () => return Err(error::SYNTAX),
     };
     let mut count = None;
     while !cursor.is_done() {
-        if count.is_none() && cursor.left() >= 2 && cursor.word("count") {
-            count = Some(positive(cursor.take()?, SMALL_COUNT)?);
+        if count.is_none() && cursor.remaining() >= 2 && cursor.take_keyword("count") {
+            count = Some(positive(cursor.take()?, BAD_COUNT)?);
         } else {
             return Err(error::SYNTAX);
         }
@@ -277,7 +285,7 @@ fn parse_mpop(ctx: &Ctx<'_>, at: usize) -> Result<(std::ops::Range<usize>, &'sta
 
 fn zmpop(ctx: &mut Ctx<'_>) -> CmdResult {
     let (keys, end, count) = parse_mpop(ctx, 1)?;
-    if !pop_first(ctx, keys, end, count, Form::BesideKey)? {
+    if !pop_first(ctx, keys, end, count, PopFormat::NestedWithKey)? {
         ctx.reply.null_array();
     }
     Ok(Outcome::Done)
@@ -286,8 +294,8 @@ fn zmpop(ctx: &mut Ctx<'_>) -> CmdResult {
 fn bzmpop(ctx: &mut Ctx<'_>) -> CmdResult {
     let (keys, end, count) = parse_mpop(ctx, 2)?;
     let timeout_ms = timeout_ms(ctx.args.get(1))?;
-    if pop_first(ctx, keys.clone(), end, count, Form::BesideKey)? {
+    if pop_first(ctx, keys.clone(), end, count, PopFormat::NestedWithKey)? {
         return Ok(Outcome::Done);
     }
-    Ok(wait_for(ctx, keys, timeout_ms))
+    Ok(block_on_zsets(ctx, keys, timeout_ms))
 }

@@ -1,5 +1,5 @@
-//! The options whose values are names: one enum each, with the names redis.conf, TOML and CONFIG GET use.
-//! What a choice does is none of this file's business.
+//! Enum types for options that take one of a fixed set of names. The names are shared by redis.conf, TOML and
+//! CONFIG GET.
 
 use super::setting::Choice;
 
@@ -19,75 +19,76 @@ macro_rules! choices {
 }
 
 choices! {
-    /// Where the data lives.
+    /// Storage engine (`storage-engine`).
     Engine {
-        /// In memory only; nothing is written unless asked for (SAVE, save points, appendonly).
+        /// In memory. Writes to disk only for SAVE, save points or `appendonly`.
         Memory = "memory",
-        /// In memory, with an append-only log and snapshots in `data_dir`.
+        /// In memory, always with an AOF, plus RDB snapshots in `data_dir`.
         Aidb = "aidb",
     }
 
-    /// What gives way when `maxmemory` is reached.
+    /// Selects the keys to evict when `maxmemory` is reached (`maxmemory-policy`).
     MaxmemoryPolicy {
-        /// Keys with a TTL, approximately the least recently used first.
+        /// Approximated LRU among keys with a TTL.
         VolatileLru = "volatile-lru",
-        /// Keys with a TTL, approximately the least recently changed first.
+        /// Approximately the least recently modified key with a TTL.
         VolatileLrm = "volatile-lrm",
-        /// Keys with a TTL, approximately the least frequently used first.
+        /// Approximated LFU among keys with a TTL.
         VolatileLfu = "volatile-lfu",
-        /// Keys with a TTL, at random.
+        /// A random key with a TTL.
         VolatileRandom = "volatile-random",
-        /// Keys with a TTL, the nearest deadline first.
+        /// The key with the nearest expire time.
         VolatileTtl = "volatile-ttl",
-        /// Any key, approximately the least recently used first.
+        /// Approximated LRU among all keys.
         AllkeysLru = "allkeys-lru",
-        /// Any key, approximately the least recently changed first.
+        /// Approximately the least recently modified of all keys.
         AllkeysLrm = "allkeys-lrm",
-        /// Any key, approximately the least frequently used first.
+        /// Approximated LFU among all keys.
         AllkeysLfu = "allkeys-lfu",
-        /// Any key, at random.
+        /// A random key.
         AllkeysRandom = "allkeys-random",
-        /// Nothing: commands that need memory are refused.
+        /// No eviction: commands that need more memory are rejected.
         Noeviction = "noeviction",
     }
 
-    /// When the append-only log is forced to disk.
+    /// The fsync policy of the AOF (`appendfsync`).
     Appendfsync {
-        /// Once a second.
+        /// Once per second.
         Everysec = "everysec",
         /// Before a write is acknowledged.
         Always = "always",
-        /// When the operating system sees fit.
+        /// Never; the kernel decides when to flush.
         No = "no",
     }
 
-    /// Which messages are logged. The names of Redis are printed; the usual ones are understood too.
+    /// Server log verbosity (`loglevel`). CONFIG GET prints the Redis names; `info` and `warn` are accepted
+    /// as aliases.
     LogLevel {
-        /// Much, for looking for faults.
+        /// Detailed output for debugging.
         Debug = "debug",
         /// Rarely useful details, such as each connection.
         Verbose = "verbose",
-        /// What one wants in production.
+        /// The recommended level for production.
         Notice = "notice",
-        /// Only what is wrong or may become so.
+        /// Warnings and errors only.
         Warning = "warning",
         /// No messages.
         Nothing = "nothing",
-        /// Everything, step by step.
+        /// The most detailed output.
         Trace = "trace",
-        /// Only failures.
+        /// Errors only.
         Error = "error",
     } also { "info" = Notice, "warn" = Warning }
 
-    /// Which supervisor is told that the server is ready.
+    /// The process supervisor to notify when the server is ready (`supervised`).
     Supervised {
-        /// Upstart (which no longer exists).
+        /// Upstart (discontinued).
         Upstart = "upstart",
         /// systemd, through NOTIFY_SOCKET.
         Systemd = "systemd",
-        /// Whichever the environment shows.
+        /// Detected from environment variables.
         Auto = "auto",
-        /// None.
+        /// No supervisor.
         No = "no",
     }
 
@@ -113,113 +114,114 @@ choices! {
         Local7 = "local7",
     }
 
-    /// Whether a replica loads the primary's snapshot straight from the socket.
-    DisklessLoad {
-        /// Through a file.
+    /// Controls whether a replica loads the primary's RDB directly from the socket (`repl-diskless-load`).
+    DisklessLoadMode {
+        /// Write the RDB to a file first.
         Disabled = "disabled",
-        /// Straight, when nothing would be lost by a failure.
+        /// Load from the socket only if the dataset is empty, so that a failure loses nothing.
         OnEmptyDb = "on-empty-db",
-        /// Straight, keeping the old data in memory until the new is complete.
+        /// Load from the socket and keep the old dataset in memory until the new one is complete.
         Swapdb = "swapdb",
     }
 
-    /// Whether TLS clients must show a certificate.
+    /// Controls whether TLS clients must present a certificate (`tls-auth-clients`).
     TlsAuthClients {
-        /// They need not.
+        /// No certificate is required.
         No = "no",
-        /// They must.
+        /// A valid certificate is required.
         Yes = "yes",
-        /// If they show one, it must be valid.
+        /// A certificate is optional, but must be valid if presented.
         Optional = "optional",
     }
 
-    /// Which part of a certificate names the user that its owner is.
+    /// The client certificate field that selects the ACL user (`tls-auth-clients-user`).
     TlsAuthClientsUser {
-        /// None.
+        /// Certificates do not authenticate a user.
         Off = "off",
         /// The common name.
         CommonName = "CN",
     }
 
-    /// How the kernel's out-of-memory score is adjusted.
+    /// Controls how the kernel's OOM score is adjusted (`oom-score-adj`).
     OomScoreAdj {
-        /// Not at all.
+        /// The score is left unchanged.
         No = "no",
-        /// By the given values, relative to the score at start.
+        /// `oom-score-adj-values` are added to the score at startup.
         Relative = "yes",
-        /// To the given values.
+        /// `oom-score-adj-values` replace the score.
         Absolute = "absolute",
     } also { "relative" = Relative }
 
-    /// Which pub/sub channels a new ACL user may use.
+    /// The Pub/Sub channel permissions of a new ACL user (`acl-pubsub-default`).
     AclPubsubDefault {
-        /// All.
+        /// All channels.
         Allchannels = "allchannels",
-        /// None.
+        /// No channels.
         Resetchannels = "resetchannels",
     }
 
-    /// Whose RESTORE payloads are checked in depth.
+    /// Values of `sanitize-dump-payload`. AiKv always validates payloads fully; the option only affects a
+    /// counter.
     SanitizeDumpPayload {
-        /// Nobody's.
+        /// No payloads.
         No = "no",
-        /// Everybody's.
+        /// All payloads.
         Yes = "yes",
-        /// Those of clients, not of the primary or of files.
+        /// Payloads from clients, but not from the primary or from files.
         Clients = "clients",
     }
 
-    /// Who may use a dangerous feature.
+    /// The clients that may use a dangerous feature, such as DEBUG.
     YesNoLocal {
-        /// Nobody.
+        /// No client.
         No = "no",
-        /// Everybody.
+        /// Any client.
         Yes = "yes",
-        /// Clients on this machine: unix socket or loopback.
+        /// Clients connected through the Unix socket or loopback.
         Local = "local",
     }
 
-    /// What a cluster node is called in redirections.
+    /// The endpoint that identifies a cluster node in redirections (`cluster-preferred-endpoint-type`).
     EndpointType {
-        /// Its address.
+        /// The IP address.
         Ip = "ip",
-        /// Its announced host name.
+        /// The announced hostname.
         Hostname = "hostname",
-        /// Nothing: clients go on with the address they know.
+        /// An empty endpoint: clients reuse the address they are connected to.
         UnknownEndpoint = "unknown-endpoint",
     }
 
-    /// When a primary of a cluster answers a write.
+    /// Controls when a cluster primary acknowledges a write (`cluster-write-acks`).
     WriteAcks {
-        /// When a majority of its shard has it: no failover loses it.
+        /// After a majority of the shard has the write, so that no failover loses it.
         Quorum = "quorum",
-        /// At once, as Redis does: a failover can lose the last writes.
+        /// Immediately, as Redis does. A failover can lose the most recent writes.
         Local = "local",
     }
 
-    /// What happens when a replicated or logged command fails.
+    /// The reaction to a failing command from the primary or the AOF (`propagation-error-behavior`).
     PropagationErrorBehavior {
-        /// It is counted.
+        /// Count the error and continue.
         Ignore = "ignore",
-        /// The process ends.
+        /// Terminate the process.
         Panic = "panic",
-        /// The process ends if it is a replica.
+        /// Terminate the process if it is a replica.
         PanicOnReplicas = "panic-on-replicas",
     }
 
-    /// A switch that may be left to circumstances.
+    /// A boolean option with an automatic mode.
     YesNoAuto {
         /// On.
         Yes = "yes",
         /// Off.
         No = "no",
-        /// As the circumstances have it.
+        /// Derived from other options.
         Auto = "auto",
     }
 }
 
 impl LogLevel {
-    /// The most verbose level of the `log` crate that is let through.
+    /// Returns the equivalent filter of the `log` crate.
     pub fn filter(self) -> log::LevelFilter {
         match self {
             LogLevel::Trace => log::LevelFilter::Trace,

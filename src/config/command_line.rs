@@ -1,8 +1,9 @@
-//! The command line: what AiKv is asked to do, the file it is to read, and options. Options follow the rule
-//! of redis-server: `--name` takes the words up to the next `--`, and the first of them may itself begin with
-//! `--`. They are kept as lines of redis.conf. AiKv's own switches are clap's affair.
+//! Command line parsing. AiKv's own switches, such as `--check-aof`, are parsed by clap. Configuration
+//! options follow the rules of redis-server: `--name` takes all arguments up to the next one that starts with
+//! `--`, except that its first argument may itself start with `--`. Options are converted to redis.conf
+//! lines.
 
-use super::error::{ConfigError, Place};
+use super::error::{ConfigError, Location};
 use super::load::by_flag;
 use super::lookup;
 use super::text::quoted;
@@ -12,44 +13,43 @@ use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// What the process is asked to do.
+/// The mode of operation selected on the command line.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Action {
-    /// Serve.
+pub enum CliAction {
+    /// Run the server.
     Run,
     /// Print the version line.
     Version,
-    /// Print this help.
+    /// Print this help text.
     Help(String),
-    /// Say whether a configuration file is valid.
+    /// Validate a configuration file.
     CheckConfig(PathBuf),
-    /// Examine a snapshot file.
+    /// Validate an RDB file.
     CheckRdb(PathBuf),
-    /// Examine a log: a file, a manifest, or the directory of a multi-part log.
+    /// Validate an AOF.
     CheckAof {
-        /// What to examine.
+        /// A single file, a manifest, or the directory of a multi-part AOF.
         path: PathBuf,
-        /// Cut a broken end off.
+        /// Truncate the AOF at the last valid command.
         fix: bool,
-        /// Cut off what was written after this second since 1970.
+        /// Truncate everything written after this Unix time, in seconds.
         truncate_to: Option<i64>,
     },
 }
 
-/// A command line that has been read.
+/// The parsed command line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CommandLine {
-    /// What to do.
-    pub action: Action,
-    /// The configuration file that was named.
+    pub action: CliAction,
+    /// The configuration file, if one was given.
     pub config: Option<PathBuf>,
-    /// Whether standard input holds redis.conf lines as well.
+    /// Whether `-` was given, so that redis.conf lines are also read from standard input.
     pub stdin: bool,
-    /// The options, as redis.conf lines.
+    /// The configuration options, as redis.conf lines.
     pub options: String,
 }
 
-/// AiKv's own switches, and whether the word after is theirs.
+/// The switches that clap parses, and whether each takes the next argument as its value.
 const SWITCHES: [(&str, bool); 10] = [
     ("--config", true),
     ("--check-config", true),
@@ -64,105 +64,107 @@ const SWITCHES: [(&str, bool); 10] = [
 ];
 
 impl CommandLine {
-    /// Reads `args`, the first of which is the program's name.
+    /// Parses `args`, whose first element is the program name.
     pub fn parse(args: impl Iterator<Item = OsString>) -> Result<CommandLine, ConfigError> {
-        let split = Split::of(args.skip(1).collect());
+        let split = SplitArgs::new(args.skip(1).collect());
         let program = std::iter::once(OsString::from("aikv"));
-        let matches = match command().try_get_matches_from(program.chain(split.own)) {
+        let matches = match command().try_get_matches_from(program.chain(split.switches)) {
             Ok(matches) => matches,
             Err(error) if error.kind() == ErrorKind::DisplayHelp => {
-                let action = Action::Help(error.to_string());
+                let action = CliAction::Help(error.to_string());
                 return Ok(CommandLine { action, config: None, stdin: false, options: String::new() });
             }
             Err(error) => {
                 let text = error.to_string();
                 let reason = text.lines().next().unwrap_or_default();
                 let reason = reason.strip_prefix("error: ").unwrap_or(reason);
-                return Err(ConfigError::at(&Place::default(), reason));
+                return Err(ConfigError::at(&Location::default(), reason));
             }
         };
         let path = |name: &str| matches.get_one::<PathBuf>(name).cloned();
         let action = if matches.get_flag("version") {
-            Action::Version
+            CliAction::Version
         } else if let Some(path) = path("check-config") {
-            Action::CheckConfig(path)
+            CliAction::CheckConfig(path)
         } else if let Some(path) = path("check-rdb") {
-            Action::CheckRdb(path)
+            CliAction::CheckRdb(path)
         } else if matches.get_flag("check-aof") {
             let path = path("file").expect("clap requires the file");
             let truncate_to = matches.get_one::<i64>("truncate-to-timestamp").copied();
-            Action::CheckAof { path, fix: matches.get_flag("fix"), truncate_to }
+            CliAction::CheckAof { path, fix: matches.get_flag("fix"), truncate_to }
         } else {
-            Action::Run
+            CliAction::Run
         };
         let config = path("config").or_else(|| path("file"));
         Ok(CommandLine { action, config, stdin: split.stdin, options: split.options })
     }
 }
 
-/// The words of a command line, told apart.
+/// Command line arguments, separated into those for clap and configuration options.
 #[derive(Default)]
-struct Split {
-    own: Vec<OsString>,
+struct SplitArgs {
+    switches: Vec<OsString>,
     stdin: bool,
     options: String,
 }
 
-impl Split {
-    fn of(words: Vec<OsString>) -> Split {
-        let mut split = Split::default();
-        let last = words.len().saturating_sub(1);
-        // Whether an option has its first word still to come, and whether switches stand alone so far.
-        let (mut waiting, mut only_switches) = (false, true);
+impl SplitArgs {
+    fn new(args: Vec<OsString>) -> SplitArgs {
+        let mut split = SplitArgs::default();
+        let last = args.len().saturating_sub(1);
+        // `expects_value`: the current option still needs its first argument. `only_switches`: no
+        // configuration option has appeared yet.
+        let (mut expects_value, mut only_switches) = (false, true);
         let mut index = 0;
-        while let Some(word) = words.get(index) {
-            let text = word.to_string_lossy();
+        while let Some(arg) = args.get(index) {
+            let text = arg.to_string_lossy();
             let switch = SWITCHES.iter().find(|(name, _)| text.split('=').next() == Some(name));
             if text == "-" && (index == 0 || index == last) {
                 split.stdin = true;
-            } else if let (Some((_, takes_next)), false) = (switch, waiting) {
-                split.own.push(word.clone());
+            } else if let (Some((_, takes_next)), false) = (switch, expects_value) {
+                split.switches.push(arg.clone());
                 if *takes_next && !text.contains('=') {
                     index += 1;
-                    split.own.extend(words.get(index).cloned());
+                    split.switches.extend(args.get(index).cloned());
                 }
-            } else if !waiting && text.starts_with("--") {
+            } else if !expects_value && text.starts_with("--") {
                 only_switches = false;
-                let next = words.get(index + 1).map(|next| next.to_string_lossy());
-                waiting = split.option(&text[2..], next.as_deref());
+                let next = args.get(index + 1).map(|next| next.to_string_lossy());
+                expects_value = split.start_option(&text[2..], next.as_deref());
             } else if only_switches && !text.starts_with('-') && !split.has_file() {
-                split.own.push(word.clone());
+                split.switches.push(arg.clone());
             } else {
                 only_switches = false;
                 split.options.push_str(&quoted(&text));
                 split.options.push(' ');
-                waiting = false;
+                expects_value = false;
             }
             index += 1;
         }
         split
     }
 
-    /// Whether a file was named: further words without dashes are an option line, oddly, as in Redis.
+    /// Returns true if a configuration file was already given. As in Redis, further arguments without dashes
+    /// then form an option line.
     fn has_file(&self) -> bool {
-        let mut words = self.own.iter().map(|word| word.to_string_lossy());
+        let mut args = self.switches.iter().map(|arg| arg.to_string_lossy());
         let mut found = false;
-        while let Some(word) = words.next() {
-            match SWITCHES.iter().find(|(name, _)| word.split('=').next() == Some(name)) {
-                Some((_, true)) if !word.contains('=') => {
-                    words.next();
-                    found |= word == "--config";
+        while let Some(arg) = args.next() {
+            match SWITCHES.iter().find(|(name, _)| arg.split('=').next() == Some(name)) {
+                Some((_, true)) if !arg.contains('=') => {
+                    args.next();
+                    found |= arg == "--config";
                 }
-                Some(_) => found |= word.starts_with("--config="),
+                Some(_) => found |= arg.starts_with("--config="),
                 None => found = true,
             }
         }
         found
     }
 
-    /// Begins the line of an option, given as `name`, `name value` or `name=value`. Says whether its words
-    /// are still to come.
-    fn option(&mut self, text: &str, next: Option<&str>) -> bool {
+    /// Starts a redis.conf line for an option given as `name`, `name value` or `name=value`. Returns true if
+    /// the value is expected in the following arguments.
+    fn start_option(&mut self, text: &str, next: Option<&str>) -> bool {
         if !self.options.is_empty() {
             self.options.push('\n');
         }
@@ -174,13 +176,13 @@ impl Split {
         self.options
             .push_str(&assigned.map_or_else(|| rest.to_owned(), |value| format!(" {}", quoted(value))));
         self.options.push(' ');
-        let words = split_args(text.as_bytes()).map_or(2, |words| words.len());
-        if assigned.is_some() || words != 1 {
+        let arg_count = split_args(text.as_bytes()).map_or(2, |arg_count| arg_count.len());
+        if assigned.is_some() || arg_count != 1 {
             return false;
         }
-        // A list that turned out empty: `--save` alone means no save points.
-        let alone = next.is_none_or(|next| next.starts_with("--"));
-        if alone && name.eq_ignore_ascii_case("save") {
+        // As in Redis, `--save` without a value means no save points.
+        let has_no_value = next.is_none_or(|next| next.starts_with("--"));
+        if has_no_value && name.eq_ignore_ascii_case("save") {
             self.options.push_str("\"\"");
             return next.is_none();
         }
@@ -194,7 +196,7 @@ fn command() -> Command {
     };
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     let file = Arg::new("file").value_name("FILE").value_parser(clap::value_parser!(PathBuf));
-    let only = ["config", "check-config", "check-rdb"];
+    let exclusive = ["config", "check-config", "check-rdb"];
     Command::new("aikv")
         .about("AiKv: a Redis-compatible key-value server")
         .override_usage(
@@ -204,16 +206,16 @@ fn command() -> Command {
         )
         .disable_help_flag(true)
         .arg(file.help("Configuration file, TOML or redis.conf [default: ./config.toml if it exists]"))
-        .arg(path("config").conflicts_with("file").help("The same"))
-        .arg(path("check-config").conflicts_with("file").help("Say whether a configuration file is valid"))
-        .arg(path("check-rdb").conflicts_with("file").help("Examine a snapshot"))
+        .arg(path("config").conflicts_with("file").help("Same as FILE"))
+        .arg(path("check-config").conflicts_with("file").help("Validate a configuration file and exit"))
+        .arg(path("check-rdb").conflicts_with("file").help("Validate an RDB file and exit"))
         .arg(
             flag("check-aof")
                 .requires("file")
-                .conflicts_with_all(only)
-                .help("Examine an append-only log: a file, its manifest or its directory"),
+                .conflicts_with_all(exclusive)
+                .help("Validate an AOF (a single file, a manifest or a directory) and exit"),
         )
-        .arg(flag("fix").requires("check-aof").help("Cut a broken end off"))
+        .arg(flag("fix").requires("check-aof").help("With --check-aof: truncate at the last valid command"))
         .arg(
             Arg::new("truncate-to-timestamp")
                 .long("truncate-to-timestamp")
@@ -221,7 +223,7 @@ fn command() -> Command {
                 .value_parser(clap::value_parser!(i64))
                 .requires("check-aof")
                 .conflicts_with("fix")
-                .help("Cut off what was written after this second since 1970"),
+                .help("With --check-aof: truncate everything written after this Unix time"),
         )
         .arg(flag("version").short('v').help("Print the version"))
         .arg(Arg::new("help").long("help").short('h').action(ArgAction::Help).help("Print this help"))
@@ -229,13 +231,13 @@ fn command() -> Command {
 }
 
 const AFTER_HELP: &str = "\
-Every option of docs/config.md can be given as --OPTION VALUE and then overrides the file. The usual ones:
-  --host ADDRESS         Address to listen on [default: all; config.toml ships 127.0.0.1 and ::1]
-  --port PORT            TCP port, 1-65535; 0 turns TCP off [default: 6379]
+Any option in docs/config.md can be passed as --OPTION VALUE and overrides the file. Common options:
+  --host ADDRESS         Address to listen on [default: all; config.toml sets 127.0.0.1 and ::1]
+  --port PORT            TCP port, 1-65535; 0 disables TCP [default: 6379]
   --engine ENGINE        Storage engine: memory or aidb
-  --data-dir DIR         Directory of the data files
+  --data-dir DIR         Directory for RDB and AOF files
   --loglevel LEVEL       error, warn, info, debug or trace
-  --requirepass SECRET   Password of the default user
+  --requirepass SECRET   Password for the default user
 
 Examples:
   aikv
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn options_take_the_words_up_to_the_next_dashes() {
+    fn option_takes_args_up_to_next_double_dash() {
         assert_eq!(options(&["--save", "", "--appendonly", "yes"]), [r#"save """#, r#"appendonly "yes""#]);
         assert_eq!(options(&["--port", "1", "2"]), [r#"port "1" "2""#]);
         assert_eq!(options(&["--port", "--loglevel", "verbose"]), [r#"port "--loglevel" "verbose""#]);
@@ -265,13 +267,13 @@ mod tests {
         assert_eq!(options(&["--loglevel", "verbose", "--save"]), [r#"loglevel "verbose""#, r#"save """#]);
         assert_eq!(options(&["--maxmemory 700mb", "--port 1"]), ["maxmemory 700mb", "port 1"]);
         assert_eq!(options(&["--host", "::1", "--data-dir=/x y"]), [r#"bind "::1""#, r#"dir "/x y""#]);
-        let words = ["a.conf", "loglevel", "verbose", "--maxmemory '700mb'"];
-        assert_eq!(options(&words), [r#""loglevel" "verbose""#, "maxmemory '700mb'"]);
+        let args = ["a.conf", "loglevel", "verbose", "--maxmemory '700mb'"];
+        assert_eq!(options(&args), [r#""loglevel" "verbose""#, "maxmemory '700mb'"]);
         assert_eq!(options(&["-p", "6380"]), [r#""-p" "6380""#]);
     }
 
     #[test]
-    fn files_and_standard_input() {
+    fn config_file_and_stdin_are_recognized() {
         assert_eq!(parse(&["redis.conf", "--port", "1"]).unwrap().config, Some(PathBuf::from("redis.conf")));
         assert_eq!(
             parse(&["--port", "1", "--config", "a.toml"]).unwrap().config,
@@ -287,28 +289,28 @@ mod tests {
     }
 
     #[test]
-    fn actions() {
+    fn switches_select_action() {
         let action = |args: &[&str]| parse(args).unwrap().action;
-        assert_eq!(action(&[]), Action::Run);
-        assert_eq!(action(&["-v"]), Action::Version);
-        assert_eq!(action(&["--version"]), Action::Version);
-        assert_eq!(action(&["--check-config", "x"]), Action::CheckConfig("x".into()));
-        assert_eq!(action(&["--check-rdb", "x"]), Action::CheckRdb("x".into()));
+        assert_eq!(action(&[]), CliAction::Run);
+        assert_eq!(action(&["-v"]), CliAction::Version);
+        assert_eq!(action(&["--version"]), CliAction::Version);
+        assert_eq!(action(&["--check-config", "x"]), CliAction::CheckConfig("x".into()));
+        assert_eq!(action(&["--check-rdb", "x"]), CliAction::CheckRdb("x".into()));
         assert_eq!(
             action(&["--check-aof", "x"]),
-            Action::CheckAof { path: "x".into(), fix: false, truncate_to: None }
+            CliAction::CheckAof { path: "x".into(), fix: false, truncate_to: None }
         );
         for args in [["--check-aof", "--fix", "x"], ["--check-aof", "x", "--fix"]] {
-            assert_eq!(action(&args), Action::CheckAof { path: "x".into(), fix: true, truncate_to: None });
+            assert_eq!(action(&args), CliAction::CheckAof { path: "x".into(), fix: true, truncate_to: None });
         }
         for args in [
             ["--check-aof", "--truncate-to-timestamp", "7", "x"],
             ["--check-aof", "x", "--truncate-to-timestamp", "7"],
         ] {
             let truncate_to = Some(7);
-            assert_eq!(action(&args), Action::CheckAof { path: "x".into(), fix: false, truncate_to });
+            assert_eq!(action(&args), CliAction::CheckAof { path: "x".into(), fix: false, truncate_to });
         }
-        let Action::Help(help) = action(&["--help"]) else { panic!("help") };
+        let CliAction::Help(help) = action(&["--help"]) else { panic!("help") };
         assert!(help.contains("--config") && help.contains("--port"), "{help}");
         assert!(parse(&["--fix"]).is_err() && parse(&["--check-aof"]).is_err());
         assert!(parse(&["a.conf", "--config", "b"]).is_err());

@@ -1,34 +1,35 @@
-//! Completion of the command line for bash and zsh, made from the option table. `tests/docs.rs` keeps the
-//! files fresh.
+//! Generates the bash and zsh completion scripts from the option table. A test checks that the files in
+//! `packaging/` are up to date.
 
 use super::docs::options;
 use super::spec::OptionSpec;
 
-/// Switches that are no options, with what they do; all of them take a file.
+/// Switches that are not configuration options, with their descriptions. Each takes a file.
 const SWITCHES: [(&str, &str); 4] = [
     ("config", "configuration file"),
-    ("check-config", "say whether a configuration is valid"),
-    ("check-rdb", "examine a snapshot"),
-    ("check-aof", "examine an append-only log"),
+    ("check-config", "validate a configuration file"),
+    ("check-rdb", "validate an RDB file"),
+    ("check-aof", "validate an AOF"),
 ];
 
-/// The values to choose from, where there is a choice.
+/// Returns the possible values of an enum or boolean option, or an empty list for any other option.
 fn choices(option: &OptionSpec) -> Vec<String> {
     let described = (option.describe)();
-    let words: Vec<String> = match described.as_str() {
+    let values: Vec<String> = match described.as_str() {
         "yes or no" => vec!["yes".to_owned(), "no".to_owned()],
         text => text.split(", ").map(str::to_owned).collect(),
     };
-    let is_word = |word: &String| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    if words.len() > 1 && words.iter().all(is_word) { words } else { Vec::new() }
+    let is_identifier =
+        |value: &String| value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if values.len() > 1 && values.iter().all(is_identifier) { values } else { Vec::new() }
 }
 
-/// The names of an option on the command line.
+/// Returns the names under which `option` is completed, without the leading dashes.
 fn names(option: &OptionSpec) -> impl Iterator<Item = &'static str> {
     option.flag.into_iter().chain([option.name]).take(if option.flag == Some(option.name) { 1 } else { 2 })
 }
 
-/// For bash.
+/// Returns the bash completion script.
 pub fn bash() -> String {
     let switches: Vec<String> = SWITCHES.iter().map(|(name, _)| format!("--{name}")).collect();
     let mut out = format!(
@@ -52,7 +53,7 @@ pub fn bash() -> String {
     out
 }
 
-/// For zsh.
+/// Returns the zsh completion script. The first line of an option's description is its help text.
 pub fn zsh() -> String {
     let mut out = "#compdef aikv\n# Generated from src/config/options.rs\n_arguments \\\n".to_owned();
     for (name, about) in SWITCHES {
@@ -61,14 +62,14 @@ pub fn zsh() -> String {
     for option in options() {
         let about = option.doc[0].trim().replace('\'', "").replace(['[', ']', ':'], " ");
         let values = match choices(option) {
-            words if words.is_empty() => " ".to_owned(),
-            words => format!("({})", words.join(" ")),
+            list if list.is_empty() => " ".to_owned(),
+            list => format!("({})", list.join(" ")),
         };
         for name in names(option) {
             out.push_str(&format!("  '--{name}[{about}]:value:{values}' \\\n"));
         }
     }
-    out.push_str("  '--fix[cut a broken end off]' \\\n  '--version[print the version]' \\\n");
-    out.push_str("  '--help[explain the command line]' \\\n  '1:configuration:_files'\n");
+    out.push_str("  '--fix[truncate at the last valid command]' \\\n  '--version[print the version]' \\\n");
+    out.push_str("  '--help[print help]' \\\n  '1:configuration:_files'\n");
     out
 }

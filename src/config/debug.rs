@@ -1,31 +1,32 @@
-//! What DEBUG has set for the life of the process. No option: it is neither shown nor written.
+//! Settings changed by DEBUG subcommands. They last until the process exits and are not visible to CONFIG GET
+//! or CONFIG REWRITE.
 
-/// Switches for tests.
+/// Test switches controlled by DEBUG subcommands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Debug {
-    /// Keys go at their time by themselves (SET-ACTIVE-EXPIRE).
+pub struct DebugSettings {
+    /// Enables active expiration (SET-ACTIVE-EXPIRE).
     pub active_expire: bool,
-    /// The cron does nothing (PAUSE-CRON).
+    /// Skips all cron jobs (PAUSE-CRON).
     pub pause_cron: bool,
-    /// Scripts may run commands that are denied to them (SET-DISABLE-DENY-SCRIPTS).
+    /// Allows scripts to run `NOSCRIPT` commands (SET-DISABLE-DENY-SCRIPTS).
     pub allow_denied_in_scripts: bool,
-    /// Checksums of loaded data are not looked at (SET-SKIP-CHECKSUM-VALIDATION).
+    /// Skips checksum validation of loaded data (SET-SKIP-CHECKSUM-VALIDATION).
     pub skip_checksums: bool,
-    /// Reply buffers keep their size (REPLYBUFFER RESIZING 0).
+    /// Disables resizing of reply buffers (REPLYBUFFER RESIZING 0).
     pub keep_reply_buffers: bool,
-    /// Milliseconds after which the peak of a reply buffer is forgotten; None: never (REPLYBUFFER
+    /// Interval at which the peak usage of a reply buffer is reset, or `None` for never (REPLYBUFFER
     /// PEAK-RESET-TIME).
     pub reply_peak_reset_ms: Option<u64>,
-    /// Microseconds to wait in each flush of the log (AOF-FLUSH-SLEEP).
+    /// Delay added to each AOF flush (AOF-FLUSH-SLEEP).
     pub aof_flush_sleep_us: u64,
 }
 
-/// The usual time after which the peak of a reply buffer is forgotten.
+/// Default interval at which the peak usage of a reply buffer is reset.
 pub const REPLY_PEAK_RESET_MS: u64 = 5000;
 
-impl Default for Debug {
-    fn default() -> Debug {
-        Debug {
+impl Default for DebugSettings {
+    fn default() -> DebugSettings {
+        DebugSettings {
             active_expire: true,
             pause_cron: false,
             allow_denied_in_scripts: false,

@@ -1,46 +1,51 @@
-//! The files that are made from the option table: `config.toml` with every option, its text and its default,
-//! and `docs/config.md`. `tests/docs.rs` keeps them fresh.
+//! Generates `config.toml` and `docs/config.md` from the option table. A test checks that the committed files
+//! are up to date.
 
 use super::rewrite::value;
-use super::spec::{FIXED, HIDDEN, OptionSpec, PROTECTED, Section};
+use super::spec::{HIDDEN, IMMUTABLE, OptionSpec, PROTECTED, Section};
 use super::{Config, OPTIONS};
 
-/// Options that the shipped file sets itself, with the value and the reason.
+/// Options that the shipped `config.toml` overrides: name, TOML value and explanation.
 const SHIPPED: &[(&str, &str, &str)] = &[
-    ("bind", "[\"127.0.0.1\", \"-::1\"]", "Only this machine can connect; \"0.0.0.0\" lets others in."),
-    ("storage-engine", "\"aidb\"", "Data is kept on disk, too, and is there again after a restart."),
-    ("metrics-port", "9121", "Open http://127.0.0.1:9121/ to see how the server is doing."),
+    ("bind", "[\"127.0.0.1\", \"-::1\"]", "Local connections only; use \"0.0.0.0\" for remote clients."),
+    ("storage-engine", "\"aidb\"", "Persist data to disk so that it survives a restart."),
+    ("metrics-port", "9121", "The dashboard is at http://127.0.0.1:9121/."),
 ];
 
-/// What the file of the Debian package sets besides.
+/// Additional overrides in the Debian package's `config.toml`.
 const PACKAGED: &[(&str, &str, &str)] = &[
     (
         "dir",
         "\"/var/lib/aikv\"",
-        "The unit lets the service write here; for another place see docs/service.md.",
+        "The systemd unit allows writes only here; to use another directory, see docs/deployment.md.",
     ),
-    ("logfile", "\"/var/log/aikv/aikv.log\"", "logrotate looks after it."),
+    ("logfile", "\"/var/log/aikv/aikv.log\"", "Rotated by logrotate."),
 ];
 
-const TOML_HEAD: &str = "\
-# Configuration of AiKv. Every option stands here with its default; take the # away to change one.
-# Sizes may have a unit: \"100mb\" (1024 * 1024), \"100m\" (1000 * 1000). Options that take several words
-# may be written as an array. The same options can be given on the command line (--maxmemory 1gb), in the
-# syntax of redis.conf, and mostly by CONFIG SET. This file is generated from src/config/options.rs.
+const TOML_HEADER: &str = "\
+# AiKv configuration. Every option is listed with its default value; uncomment a line to change it.
+# Sizes accept a unit: \"100mb\" (1024 * 1024) or \"100m\" (1000 * 1000). Options that take several values
+# can be written as arrays. Options can also be set on the command line (--maxmemory 1gb), in redis.conf
+# syntax, and in most cases with CONFIG SET. This file is generated from src/config/options.rs.
 ";
 
-const MARKDOWN_HEAD: &str = "\
-# Options
+const MARKDOWN_HEADER: &str = "\
+# Configuration
 
-Every option can be given in four ways: in `config.toml` under its section and key, in a file in the syntax
-of redis.conf (`name value`), on the command line (`--name value`), and, unless it is marked *at start only*,
-by `CONFIG SET name value`. `CONFIG REWRITE` writes what was changed back into the file. The command line
-overrides the file. Without a named file, `./config.toml` is read if it exists.
+You can set an option in four ways:
 
-Keys in `config.toml` may be written with `_` or `-`; options that take several words may be arrays. In
-section `[security]` there are also `users = [\"name rules\", ...]` (ACL users) and
-`rename_command = { old = \"new\" }`; redis.conf has the directives `user`, `rename-command` and `include`
-for that.
+- In `config.toml`, under its section: `maxmemory = \"1gb\"` in `[memory]`.
+- In a file in redis.conf syntax: `maxmemory 1gb`.
+- On the command line, which overrides the file: `aikv --maxmemory 1gb`.
+- At runtime, unless the option is marked *Startup only*: `CONFIG SET maxmemory 1gb`. `CONFIG REWRITE` saves
+  such changes to the configuration file.
+
+If no file is given, AiKv reads `./config.toml` if it exists.
+
+Keys in `config.toml` can be written with `_` or `-`, and options that take several values can be arrays.
+The `[security]` section also accepts `users = [\"name rules\", ...]` (ACL users) and
+`rename_command = { old = \"new\" }`. In redis.conf syntax, use the `user` and `rename-command` directives;
+`include` is supported as well.
 
 This page is generated from `src/config/options.rs`.
 ";
@@ -49,24 +54,24 @@ fn options_of(section: Section) -> impl Iterator<Item = &'static OptionSpec> {
     OPTIONS.iter().filter(move |option| option.section == section && !option.has(HIDDEN))
 }
 
-/// All options that are shown.
+/// Returns all options that are not hidden.
 pub(super) fn options() -> impl Iterator<Item = &'static OptionSpec> {
     OPTIONS.iter().filter(|option| !option.has(HIDDEN))
 }
 
-/// The text of the shipped `config.toml`.
+/// Returns the contents of the shipped `config.toml`.
 pub fn config_toml() -> String {
     toml_with(SHIPPED)
 }
 
-/// The text of `/etc/aikv/config.toml`.
+/// Returns the contents of the Debian package's `/etc/aikv/config.toml`.
 pub fn package_toml() -> String {
     toml_with(&[SHIPPED, PACKAGED].concat())
 }
 
 fn toml_with(shipped: &[(&str, &str, &str)]) -> String {
     let default = Config::default();
-    let mut out = TOML_HEAD.to_owned();
+    let mut out = TOML_HEADER.to_owned();
     for (section, name, about) in Section::ALL {
         out.push_str(&format!("\n# {about}\n[{name}]\n"));
         for option in options_of(*section) {
@@ -74,7 +79,7 @@ fn toml_with(shipped: &[(&str, &str, &str)]) -> String {
             for line in option.doc {
                 out.push_str(&format!("#{line}\n"));
             }
-            out.push_str(&format!("# Values: {}.{}\n", (option.describe)(), remark(option)));
+            out.push_str(&format!("# Values: {}.{}\n", (option.describe)(), ignored_note(option)));
             if let Some((_, text, reason)) = shipped.iter().find(|(name, ..)| *name == option.name) {
                 out.push_str(&format!("# {reason}\n{} = {text}\n", option.toml_key()));
             } else {
@@ -86,14 +91,14 @@ fn toml_with(shipped: &[(&str, &str, &str)]) -> String {
     out
 }
 
-fn remark(option: &OptionSpec) -> String {
-    option.note.map_or_else(String::new, |note| format!(" Accepted, has no effect: {note}."))
+fn ignored_note(option: &OptionSpec) -> String {
+    option.note.map_or_else(String::new, |note| format!(" Accepted but ignored: {note}."))
 }
 
-/// The text of `docs/config.md`.
+/// Returns the contents of `docs/config.md`.
 pub fn config_markdown() -> String {
     let default = Config::default();
-    let mut out = MARKDOWN_HEAD.to_owned();
+    let mut out = MARKDOWN_HEADER.to_owned();
     for (section, name, about) in Section::ALL {
         out.push_str(&format!("\n## `[{name}]`: {about}\n"));
         for option in options_of(*section) {
@@ -104,21 +109,21 @@ pub fn config_markdown() -> String {
             let value = value((option.literal)(&default));
             out.push_str(&format!("\n- TOML: `{} = {value}` (the default)\n", option.toml_key()));
             out.push_str(&format!("- Values: {}\n", (option.describe)()));
-            if option.has(FIXED) {
-                out.push_str("- At start only\n");
+            if option.has(IMMUTABLE) {
+                out.push_str("- Startup only\n");
             }
             if option.has(PROTECTED) {
-                out.push_str("- `CONFIG SET` needs `enable-protected-configs`\n");
+                out.push_str("- `CONFIG SET` requires `enable-protected-configs`\n");
             }
-            let others: Vec<String> = option.names().skip(1).map(|alias| format!("`{alias}`")).collect();
-            if !others.is_empty() {
-                out.push_str(&format!("- Also called {}\n", others.join(", ")));
+            let aliases: Vec<String> = option.names().skip(1).map(|alias| format!("`{alias}`")).collect();
+            if !aliases.is_empty() {
+                out.push_str(&format!("- Aliases: {}\n", aliases.join(", ")));
             }
             if let Some(flag) = option.flag {
-                out.push_str(&format!("- On the command line also `--{flag}`\n"));
+                out.push_str(&format!("- Command line alias: `--{flag}`\n"));
             }
             if let Some(note) = option.note {
-                out.push_str(&format!("- Accepted, has no effect: {note}\n"));
+                out.push_str(&format!("- Accepted but ignored: {note}\n"));
             }
         }
     }

@@ -1,67 +1,71 @@
-//! What the start-up says about a configuration: errors that name file, line, option, value and reason, and
-//! warnings. A reader comes here for the wording of `Invalid configuration: ...`.
+//! Configuration errors and warnings reported at startup. An error (`Invalid configuration: ...`) names the
+//! file, line, option, value and reason.
 
 use super::OPTIONS;
-use super::setting::Fault;
+use super::setting::ValueError;
 use super::spec::{OptionSpec, SENSITIVE};
 use crate::util::version::REDIS_VERSION;
 use std::fmt::{self, Display};
 use std::path::PathBuf;
 
-/// Why the configuration cannot be used. Displayed, it is one line.
+/// A configuration error that prevents startup. `Display` produces a single line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigError {
-    /// The file, as it was named. None: the command line.
+    /// The file path as given, or `None` for the command line.
     pub file: Option<PathBuf>,
-    /// The line in the file, from 1.
+    /// The 1-based line number.
     pub line: Option<usize>,
-    /// The option as written. Empty if the error is about something else.
+    /// The option name as written. Empty if the error is not about an option.
     pub option: String,
-    /// Its value as written, unless it is secret.
+    /// The value as written, with secrets hidden.
     pub value: Option<String>,
-    /// The reason.
     pub reason: String,
-    /// What Redis would say, for harnesses that read its words.
-    redis: Box<RedisWords>,
+    /// This error in Redis' wording, for test harnesses that match it.
+    redis: Box<RedisReport>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct RedisWords {
+struct RedisReport {
     line: Option<String>,
     reason: String,
 }
 
-/// Where a word stands.
+/// The origin of a directive. `file` is `None` for the command line.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Place {
+pub(super) struct Location {
     pub file: Option<PathBuf>,
     pub line: Option<usize>,
 }
 
 impl ConfigError {
-    /// An error about a file, or a part of it, as a whole.
-    pub(super) fn at(place: &Place, reason: impl Into<String>) -> ConfigError {
+    /// Creates an error that is not about a particular option.
+    pub(super) fn at(location: &Location, reason: impl Into<String>) -> ConfigError {
         let reason = reason.into();
-        let redis = Box::new(RedisWords { line: None, reason: reason.clone() });
+        let redis = Box::new(RedisReport { line: None, reason: reason.clone() });
         let (option, value) = (String::new(), None);
-        ConfigError { file: place.file.clone(), line: place.line, option, value, reason, redis }
+        ConfigError { file: location.file.clone(), line: location.line, option, value, reason, redis }
     }
 
-    /// An error about `key`, which may have a value and stand for an option.
-    pub(super) fn about(key: &str, value: Option<String>, fault: &Fault, place: &Place) -> ConfigError {
-        let reason = fault.plain();
-        let redis = Box::new(RedisWords { line: None, reason: fault.reply.clone() });
-        let (file, line) = (place.file.clone(), place.line);
+    /// Creates an error about the option or directive `key`.
+    pub(super) fn about(
+        key: &str,
+        value: Option<String>,
+        error: &ValueError,
+        location: &Location,
+    ) -> ConfigError {
+        let reason = error.startup_message();
+        let redis = Box::new(RedisReport { line: None, reason: error.redis_text.clone() });
+        let (file, line) = (location.file.clone(), location.line);
         ConfigError { file, line, option: key.to_owned(), value, reason, redis }
     }
 
-    /// The error with the line it is about, as it stands in the file.
+    /// Attaches the offending source line, which [`ConfigError::redis_report`] prints.
     pub(super) fn with_source(mut self, line: impl Into<String>) -> ConfigError {
         self.redis.line = Some(line.into());
         self
     }
 
-    /// The message in the words of Redis: what its harnesses look for on standard error. Several lines.
+    /// Returns the multi-line report in Redis' format, which the Redis test suite expects on standard error.
     pub fn redis_report(&self) -> String {
         let mut report = format!("\n*** FATAL CONFIG FILE ERROR (AiKv {REDIS_VERSION}) ***\n");
         if let (Some(line), Some(text)) = (self.line, &self.redis.line) {
@@ -92,20 +96,18 @@ impl Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// Something in the configuration that is legal but may not do what was meant.
+/// A configuration setting that is valid but may not have the intended effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Warning {
-    /// The file, as it was named. None: the command line, or a combination of options.
+pub struct ConfigWarning {
+    /// The file path as given, or `None` for the command line or a combination of options.
     pub file: Option<PathBuf>,
-    /// The line in the file, from 1.
+    /// The 1-based line number.
     pub line: Option<usize>,
-    /// The option's name.
     pub option: String,
-    /// What is to be known.
     pub text: String,
 }
 
-impl Display for Warning {
+impl Display for ConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.file, self.line) {
             (Some(file), Some(line)) => write!(f, "{}:{line}: ", file.display())?,
@@ -116,8 +118,8 @@ impl Display for Warning {
     }
 }
 
-/// `value` as a message may show it.
-pub(super) fn shown(option: &OptionSpec, value: &str) -> String {
+/// Returns `value` for use in a message, hidden if the option is `SENSITIVE`.
+pub(super) fn redact_value(option: &OptionSpec, value: &str) -> String {
     match () {
         () if option.has(SENSITIVE) => "(hidden)".to_owned(),
         () if value.is_empty() => "\"\"".to_owned(),
@@ -125,24 +127,25 @@ pub(super) fn shown(option: &OptionSpec, value: &str) -> String {
     }
 }
 
-/// `unknown <what> '<name>'`, with the nearest of `names` if one is near.
-pub(super) fn unknown(what: &str, name: &str, names: impl Iterator<Item = String>) -> String {
-    let near = names.map(|known| (distance(name, &known), known)).min();
-    match near {
-        Some((steps, known)) if steps <= 1.max(name.len() / 3) => {
-            format!("unknown {what} '{name}', did you mean '{known}'?")
+/// Formats `unknown <kind> '<name>'` and suggests the closest of `names` if it is similar enough.
+pub(super) fn unknown_name_message(kind: &str, name: &str, names: impl Iterator<Item = String>) -> String {
+    let closest = names.map(|known| (edit_distance(name, &known), known)).min();
+    match closest {
+        Some((edits, known)) if edits <= 1.max(name.len() / 3) => {
+            format!("unknown {kind} '{name}', did you mean '{known}'?")
         }
-        _ => format!("unknown {what} '{name}'"),
+        _ => format!("unknown {kind} '{name}'"),
     }
 }
 
-/// Every name an option has in redis.conf.
+/// Returns all option names and aliases.
 pub(super) fn option_names() -> impl Iterator<Item = String> {
     OPTIONS.iter().flat_map(|option| option.names()).map(str::to_owned)
 }
 
-/// The number of bytes to insert, delete, replace or swap with the next for one text to become the other.
-fn distance(one: &str, other: &str) -> usize {
+/// Returns the edit distance in bytes, counting insertions, deletions, substitutions and transpositions of
+/// adjacent bytes.
+fn edit_distance(one: &str, other: &str) -> usize {
     let (one, other) = (one.as_bytes(), other.as_bytes());
     let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
     for i in 0..=one.len() {
@@ -165,11 +168,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_swap_is_one_step() {
-        assert_eq!(distance("prot", "port"), 1);
-        assert_eq!(distance("", "port"), 4);
-        assert_eq!(distance("maxmemroy", "maxmemory"), 1);
-        assert_eq!(unknown("option", "prot", option_names()), "unknown option 'prot', did you mean 'port'?");
-        assert_eq!(unknown("option", "zzz", option_names()), "unknown option 'zzz'");
+    fn edit_distance_counts_transposition_as_one_edit() {
+        assert_eq!(edit_distance("prot", "port"), 1);
+        assert_eq!(edit_distance("", "port"), 4);
+        assert_eq!(edit_distance("maxmemroy", "maxmemory"), 1);
+        assert_eq!(
+            unknown_name_message("option", "prot", option_names()),
+            "unknown option 'prot', did you mean 'port'?"
+        );
+        assert_eq!(unknown_name_message("option", "zzz", option_names()), "unknown option 'zzz'");
     }
 }

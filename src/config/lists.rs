@@ -1,32 +1,38 @@
-//! The kinds of values that have parts: addresses, save points, output buffer limits, event classes, signal
-//! flags, percentiles, the primary's address. As `setting.rs`, it knows neither the table nor file syntax.
+//! [`Setting`] implementations for compound values: bind addresses, save points, output buffer limits,
+//! keyspace event classes, shutdown flags, percentiles, OOM scores, `replicaof` and CPU lists.
 
-use super::setting::{Fault, Literal, Setting, Turn, not_one_of, single, utf8};
+use super::setting::{Occurrence, Setting, TomlValue, ValueError, not_one_of, single, utf8};
 use super::text;
 use crate::util::memsize::parse_memory;
 use crate::util::num::{parse_f64, parse_i64};
 use crate::util::quote::needs_quotes;
 
-/// `word` as a host name or address. What needs quotes is none, and would not survive a rewrite.
-fn host(word: &[u8]) -> Result<String, Fault> {
-    if needs_quotes(word) {
-        return Err(Fault::new("argument must be a host name or address"));
+/// Parses a hostname or IP address. Anything that needs quoting is rejected: it cannot be a host and would
+/// not survive CONFIG REWRITE.
+fn host(arg: &[u8]) -> Result<String, ValueError> {
+    if needs_quotes(arg) {
+        return Err(ValueError::new("argument must be a host name or address"));
     }
-    utf8(word).map(str::to_owned)
+    utf8(arg).map(str::to_owned)
 }
 
-/// A list of addresses to listen on. A leading `-` says that the address may be missing on this machine.
+/// The `bind` address list. A leading `-` marks an address as optional: it may be unavailable on this host.
 pub struct Addresses;
 
-/// As many addresses as Redis takes.
+/// Matches `CONFIG_BINDADDR_MAX` in Redis.
 const ADDRESSES_MAX: usize = 16;
 
 impl Setting<Vec<String>> for Addresses {
-    fn parse(&self, args: &[&[u8]], _old: &Vec<String>, _turn: Turn) -> Result<Vec<String>, Fault> {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Vec<String>,
+        _occurrence: Occurrence,
+    ) -> Result<Vec<String>, ValueError> {
         match args {
             [b""] => Ok(Vec::new()),
-            _ if args.len() > ADDRESSES_MAX => Err(Fault::new("Too many bind addresses specified.")),
-            _ => args.iter().map(|word| host(word)).collect(),
+            _ if args.len() > ADDRESSES_MAX => Err(ValueError::new("Too many bind addresses specified.")),
+            _ => args.iter().map(|arg| host(arg)).collect(),
         }
     }
 
@@ -34,10 +40,10 @@ impl Setting<Vec<String>> for Addresses {
         value.join(" ")
     }
 
-    fn literal(&self, value: &Vec<String>) -> Literal {
+    fn literal(&self, value: &Vec<String>) -> TomlValue {
         match value.as_slice() {
-            [one] => Literal::Text(one.clone()),
-            all => Literal::List(all.to_vec()),
+            [one] => TomlValue::Text(one.clone()),
+            all => TomlValue::List(all.to_vec()),
         }
     }
 
@@ -46,29 +52,29 @@ impl Setting<Vec<String>> for Addresses {
     }
 
     fn describe(&self) -> String {
-        format!("up to {ADDRESSES_MAX} addresses; - before one: it may be missing on this machine")
+        format!("up to {ADDRESSES_MAX} addresses; a leading - marks an address as optional")
     }
 }
 
-/// A snapshot is taken when `changes` writes happened within `seconds`.
+/// A rule of the `save` option: take an RDB snapshot when both thresholds are reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SavePoint {
-    /// At least this many seconds after the last snapshot.
+    /// Minimum time since the last snapshot.
     pub seconds: u64,
-    /// And at least this many changes.
+    /// Minimum number of changes since the last snapshot.
     pub changes: u64,
 }
 
-/// The save points; an empty text means none. Lines of one file add up.
+/// The `save` option. An empty string means no save points, and repeated lines accumulate.
 pub struct SavePoints;
 
 impl SavePoints {
     fn point(pair: &[&[u8]]) -> Option<SavePoint> {
         let [seconds, changes] = pair else { return None };
-        let number = |word: &[u8]| parse_i64(word).and_then(|number| u64::try_from(number).ok());
+        let number = |arg: &[u8]| parse_i64(arg).and_then(|number| u64::try_from(number).ok());
         let point = SavePoint { seconds: number(seconds)?, changes: number(changes)? };
-        let fits = point.seconds >= 1 && point.changes <= i32::MAX as u64;
-        fits.then_some(point)
+        let is_valid = point.seconds >= 1 && point.changes <= i32::MAX as u64;
+        is_valid.then_some(point)
     }
 
     fn items(value: &[SavePoint]) -> Vec<String> {
@@ -77,18 +83,23 @@ impl SavePoints {
 }
 
 impl Setting<Vec<SavePoint>> for SavePoints {
-    fn parse(&self, args: &[&[u8]], old: &Vec<SavePoint>, turn: Turn) -> Result<Vec<SavePoint>, Fault> {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        old: &Vec<SavePoint>,
+        occurrence: Occurrence,
+    ) -> Result<Vec<SavePoint>, ValueError> {
         if matches!(args, [] | [b""]) {
             return Ok(Vec::new());
         }
         let points: Option<Vec<_>> = args.chunks(2).map(SavePoints::point).collect();
-        let points = points.ok_or_else(|| Fault {
-            reply: "Invalid save parameters".to_owned(),
-            plain: Some("must be pairs of seconds (1 or more) and changes (0 or more)".to_owned()),
+        let points = points.ok_or_else(|| ValueError {
+            redis_text: "Invalid save parameters".to_owned(),
+            startup_text: Some("must be pairs of seconds (1 or more) and changes (0 or more)".to_owned()),
         })?;
-        Ok(match turn {
-            Turn::First => points,
-            Turn::Again => old.iter().copied().chain(points).collect(),
+        Ok(match occurrence {
+            Occurrence::First => points,
+            Occurrence::Repeated => old.iter().copied().chain(points).collect(),
         })
     }
 
@@ -96,8 +107,8 @@ impl Setting<Vec<SavePoint>> for SavePoints {
         SavePoints::items(value).join(" ")
     }
 
-    fn literal(&self, value: &Vec<SavePoint>) -> Literal {
-        Literal::List(SavePoints::items(value))
+    fn literal(&self, value: &Vec<SavePoint>) -> TomlValue {
+        TomlValue::List(SavePoints::items(value))
     }
 
     fn conf(&self, value: &Vec<SavePoint>) -> Vec<String> {
@@ -109,25 +120,24 @@ impl Setting<Vec<SavePoint>> for SavePoints {
     }
 }
 
-/// When a client that does not read its replies is disconnected.
+/// The output buffer limits of one client class. A client that exceeds them is disconnected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BufferLimit {
-    /// At so many waiting bytes at once; 0: never.
+    /// Size in bytes at which the client is disconnected immediately. 0 disables the limit.
     pub hard: u64,
-    /// At so many waiting bytes ...
+    /// Size in bytes at which the client is disconnected after `soft_seconds`. 0 disables the limit.
     pub soft: u64,
-    /// ... during so many seconds; 0 for both: never.
+    /// The time for which the buffer may stay above `soft`.
     pub soft_seconds: u64,
 }
 
-/// The limits of the three classes of clients.
+/// The value of `client-output-buffer-limit`: one [`BufferLimit`] per client class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BufferLimits {
-    /// Clients that send commands (also MONITOR).
+    /// Normal clients, including those in MONITOR mode.
     pub normal: BufferLimit,
-    /// Replicas.
     pub replica: BufferLimit,
-    /// Clients with a subscription.
+    /// Clients with at least one subscription.
     pub pubsub: BufferLimit,
 }
 
@@ -143,7 +153,7 @@ impl Default for BufferLimits {
 }
 
 impl BufferLimits {
-    /// Redis' limits: none for normal clients, 256 MB for replicas, 32 MB for subscribers.
+    /// The Redis defaults: no limit for normal clients, 256 MB for replicas and 32 MB for subscribers.
     pub const DEFAULT: BufferLimits = BufferLimits {
         normal: BufferLimit { hard: 0, soft: 0, soft_seconds: 0 },
         replica: BufferLimit { hard: 256 << 20, soft: 64 << 20, soft_seconds: 60 },
@@ -160,12 +170,12 @@ impl BufferLimits {
     }
 }
 
-/// Groups of `class hard soft seconds`; classes that are not named keep their limits.
+/// Parses groups of `class hard soft seconds`. Classes that are not mentioned keep their limits.
 pub struct OutputLimits;
 
 impl OutputLimits {
-    fn limit(words: &[&[u8]]) -> Option<BufferLimit> {
-        let [hard, soft, seconds] = words else { return None };
+    fn limit(args: &[&[u8]]) -> Option<BufferLimit> {
+        let [hard, soft, seconds] = args else { return None };
         let soft_seconds = u64::try_from(parse_i64(seconds)?).ok()?;
         Some(BufferLimit { hard: parse_memory(hard)?, soft: parse_memory(soft)?, soft_seconds })
     }
@@ -180,17 +190,23 @@ impl OutputLimits {
 }
 
 impl Setting<BufferLimits> for OutputLimits {
-    fn parse(&self, args: &[&[u8]], old: &BufferLimits, _turn: Turn) -> Result<BufferLimits, Fault> {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        old: &BufferLimits,
+        _occurrence: Occurrence,
+    ) -> Result<BufferLimits, ValueError> {
         if !args.len().is_multiple_of(4) {
-            return Err(Fault::new("Wrong number of arguments in buffer limit configuration."));
+            return Err(ValueError::new("Wrong number of arguments in buffer limit configuration."));
         }
         let mut limits = *old;
         for group in args.chunks(4) {
             let class = limits.class(group[0]);
-            let class = class
-                .ok_or_else(|| Fault::new("Invalid client class specified in buffer limit configuration."))?;
+            let class = class.ok_or_else(|| {
+                ValueError::new("Invalid client class specified in buffer limit configuration.")
+            })?;
             *class = OutputLimits::limit(&group[1..]).ok_or_else(|| {
-                Fault::new("Error in hard, soft or soft_seconds setting in buffer limit configuration.")
+                ValueError::new("Error in hard, soft or soft_seconds setting in buffer limit configuration.")
             })?;
         }
         Ok(limits)
@@ -199,12 +215,12 @@ impl Setting<BufferLimits> for OutputLimits {
     fn show(&self, value: &BufferLimits) -> String {
         let part =
             |name, limit: BufferLimit| format!("{name} {} {} {}", limit.hard, limit.soft, limit.soft_seconds);
-        // `slave` is what clients have been reading here since before the class was renamed.
+        // Redis still reports this class as `slave`, and clients depend on that.
         [part("normal", value.normal), part("slave", value.replica), part("pubsub", value.pubsub)].join(" ")
     }
 
-    fn literal(&self, value: &BufferLimits) -> Literal {
-        Literal::List(OutputLimits::items(value))
+    fn literal(&self, value: &BufferLimits) -> TomlValue {
+        TomlValue::List(OutputLimits::items(value))
     }
 
     fn conf(&self, value: &BufferLimits) -> Vec<String> {
@@ -216,7 +232,8 @@ impl Setting<BufferLimits> for OutputLimits {
     }
 }
 
-/// Classes of keyspace events, and the two kinds of channels they are published on.
+/// The value of `notify-keyspace-events`: the event classes to publish and the channel types to publish them
+/// on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NotifyFlags(u32);
 
@@ -245,13 +262,13 @@ impl NotifyFlags {
     pub const EVICTED: NotifyFlags = NotifyFlags(1 << 9);
     /// `t`: streams.
     pub const STREAM: NotifyFlags = NotifyFlags(1 << 10);
-    /// `m`: a key was looked for in vain.
+    /// `m`: a read did not find its key.
     pub const KEY_MISS: NotifyFlags = NotifyFlags(1 << 11);
-    /// `d`: events of modules.
+    /// `d`: module events.
     pub const MODULE: NotifyFlags = NotifyFlags(1 << 12);
-    /// `n`: a key came into being.
+    /// `n`: a key was created.
     pub const NEW: NotifyFlags = NotifyFlags(1 << 13);
-    /// `S`: channels `__subkeyspace@<db>__:<key>`, for fields of hashes.
+    /// `S`: channels `__subkeyspace@<db>__:<key>`, for hash fields.
     pub const SUBKEYSPACE: NotifyFlags = NotifyFlags(1 << 14);
     /// `T`: channels `__subkeyevent@<db>__:<event>`.
     pub const SUBKEYEVENT: NotifyFlags = NotifyFlags(1 << 15);
@@ -262,8 +279,8 @@ impl NotifyFlags {
     /// `A`: `g$lshzxetd`.
     pub const ALL: NotifyFlags = NotifyFlags(0b1_0111_1111_1100);
 
-    /// The letters in the order they are printed.
-    const LETTERS: &'static [(u8, NotifyFlags)] = &[
+    /// The flag characters, in the order in which CONFIG GET prints them.
+    const FLAG_CHARS: &'static [(u8, NotifyFlags)] = &[
         (b'A', NotifyFlags::ALL),
         (b'g', NotifyFlags::GENERIC),
         (b'$', NotifyFlags::STRING),
@@ -285,89 +302,95 @@ impl NotifyFlags {
         (b'V', NotifyFlags::SUBKEYSPACEEVENT),
     ];
 
-    /// The kinds of channels for fields of hashes.
+    /// Mask of the four channel types for hash fields.
     const FIELDS: u32 = 0b1111 << 14;
 
-    /// Whether all of `flags` are set.
+    /// Returns true if all of `flags` are set.
     pub const fn contains(self, flags: NotifyFlags) -> bool {
         self.0 & flags.0 == flags.0
     }
 
-    /// These flags and `other`.
+    /// Returns the union of both sets of flags.
     pub const fn with(self, other: NotifyFlags) -> NotifyFlags {
         NotifyFlags(self.0 | other.0)
     }
 
-    /// The flags as bits; those of classes are the bits of `keyspace::change::class`.
+    /// Returns the raw bits. The class bits match the event classes of the keyspace change log.
     pub const fn bits(self) -> u32 {
         self.0
     }
 
-    /// The classes that are published at all, as bits: none without one of the two kinds of channels.
+    /// Returns the bits of the event classes that are published, or 0 if no channel type is enabled.
     pub const fn published(self) -> u32 {
         let channels = NotifyFlags::KEYSPACE.0 | NotifyFlags::KEYEVENT.0 | NotifyFlags::FIELDS;
         if self.0 & channels == 0 { 0 } else { self.0 & !channels }
     }
 
-    /// Whether there are channels for fields of hashes.
-    pub const fn tells_fields(self) -> bool {
+    /// Returns true if any channel type for hash fields is enabled.
+    pub const fn has_field_channels(self) -> bool {
         self.0 & NotifyFlags::FIELDS != 0
     }
 
-    /// Whether nothing is published at all.
+    /// Returns true if no flag is set.
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 }
 
-/// Letters of `NotifyFlags`.
+/// Parses and prints [`NotifyFlags`] as flag characters.
 pub struct EventClasses;
 
 impl Setting<NotifyFlags> for EventClasses {
-    fn parse(&self, args: &[&[u8]], _old: &NotifyFlags, _turn: Turn) -> Result<NotifyFlags, Fault> {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &NotifyFlags,
+        _occurrence: Occurrence,
+    ) -> Result<NotifyFlags, ValueError> {
         let mut flags = NotifyFlags::NONE;
-        for letter in single(args)? {
-            let found = NotifyFlags::LETTERS.iter().find(|(known, _)| known == letter);
-            let (_, flag) = found
-                .ok_or_else(|| Fault::new("Invalid event class character. Use 'Ag$lshzxeKEtmdnSTIV'."))?;
+        for flag_char in single(args)? {
+            let found = NotifyFlags::FLAG_CHARS.iter().find(|(known, _)| known == flag_char);
+            let (_, flag) = found.ok_or_else(|| {
+                ValueError::new("Invalid event class character. Use 'Ag$lshzxeKEtmdnSTIV'.")
+            })?;
             flags = flags.with(*flag);
         }
         Ok(flags)
     }
 
     fn show(&self, value: &NotifyFlags) -> String {
-        let mut left = *value;
+        let mut remaining = *value;
         let mut out = String::new();
-        for (letter, flag) in NotifyFlags::LETTERS {
-            if left.contains(*flag) {
-                out.push(*letter as char);
-                left.0 &= !flag.0;
+        for (flag_char, flag) in NotifyFlags::FLAG_CHARS {
+            if remaining.contains(*flag) {
+                out.push(*flag_char as char);
+                remaining.0 &= !flag.0;
             }
         }
         out
     }
 
     fn describe(&self) -> String {
-        "letters: K keyspace and E keyevent channels; S T I V channels for fields of hashes; \
-         g $ l s h z x e t d (A for all of these), m, n"
+        "flag characters: K (keyspace) and E (keyevent) channels; S T I V hash field channels; \
+         event classes g $ l s h z x e t d (A for all of these), m, n"
             .to_owned()
     }
 }
 
-/// How a signal's shutdown goes about it.
+/// SHUTDOWN modifiers applied when a signal stops the server (`shutdown-on-sigint`, `shutdown-on-sigterm`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShutdownFlags(u8);
 
 impl ShutdownFlags {
-    /// A snapshot is written if save points are configured.
+    /// Save an RDB snapshot if save points are configured.
     pub const DEFAULT: ShutdownFlags = ShutdownFlags(0);
-    /// A snapshot is written in any case.
+    /// Always save an RDB snapshot.
     pub const SAVE: ShutdownFlags = ShutdownFlags(1);
-    /// No snapshot is written.
+    /// Never save an RDB snapshot.
     pub const NOSAVE: ShutdownFlags = ShutdownFlags(2);
-    /// Lagging replicas are not waited for.
+    /// Do not wait for lagging replicas.
     pub const NOW: ShutdownFlags = ShutdownFlags(4);
-    /// Errors that would prevent the shutdown are ignored.
+    /// Ignore errors that would otherwise abort the shutdown.
     pub const FORCE: ShutdownFlags = ShutdownFlags(8);
 
     const NAMES: &'static [(&'static str, ShutdownFlags)] = &[
@@ -378,35 +401,40 @@ impl ShutdownFlags {
         ("force", ShutdownFlags::FORCE),
     ];
 
-    /// These flags and `others`.
+    /// Returns the union of both sets of flags.
     pub const fn with(self, others: ShutdownFlags) -> ShutdownFlags {
         ShutdownFlags(self.0 | others.0)
     }
 
-    /// Whether all of `flags` are set.
+    /// Returns true if all of `flags` are set.
     pub const fn contains(self, flags: ShutdownFlags) -> bool {
         self.0 & flags.0 == flags.0
     }
 }
 
-/// Names of `ShutdownFlags`.
+/// Parses and prints [`ShutdownFlags`] by name.
 pub struct OnSignal;
 
 impl OnSignal {
-    fn named(word: &[u8]) -> Option<ShutdownFlags> {
-        let named = |(name, _): &&(&str, _)| word.eq_ignore_ascii_case(name.as_bytes());
+    fn by_name(arg: &[u8]) -> Option<ShutdownFlags> {
+        let named = |(name, _): &&(&str, _)| arg.eq_ignore_ascii_case(name.as_bytes());
         ShutdownFlags::NAMES.iter().find(named).map(|(_, flag)| *flag)
     }
 }
 
 impl Setting<ShutdownFlags> for OnSignal {
-    fn parse(&self, args: &[&[u8]], _old: &ShutdownFlags, _turn: Turn) -> Result<ShutdownFlags, Fault> {
-        let flags: Option<Vec<_>> = args.iter().map(|word| OnSignal::named(word)).collect();
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &ShutdownFlags,
+        _occurrence: Occurrence,
+    ) -> Result<ShutdownFlags, ValueError> {
+        let flags: Option<Vec<_>> = args.iter().map(|arg| OnSignal::by_name(arg)).collect();
         let flags = flags.filter(|flags| !flags.is_empty());
         let flags = flags.ok_or_else(|| not_one_of(ShutdownFlags::NAMES.iter().map(|(name, _)| *name)))?;
         let flags = ShutdownFlags(flags.iter().fold(0, |all, flag| all | flag.0));
         if flags.contains(ShutdownFlags::SAVE) && flags.contains(ShutdownFlags::NOSAVE) {
-            return Err(Fault::new("shutdown options SAVE and NOSAVE can't be used simultaneously"));
+            return Err(ValueError::new("shutdown options SAVE and NOSAVE can't be used simultaneously"));
         }
         Ok(flags)
     }
@@ -424,7 +452,7 @@ impl Setting<ShutdownFlags> for OnSignal {
     }
 
     fn describe(&self) -> String {
-        "default, or some of save, nosave, now, force".to_owned()
+        "default, or any combination of save, nosave, now, force".to_owned()
     }
 }
 
@@ -432,7 +460,7 @@ impl Setting<ShutdownFlags> for OnSignal {
 pub struct Percentiles;
 
 impl Percentiles {
-    /// At most six digits after the point, without trailing zeros: the form of Redis.
+    /// Formats a percentile as Redis does: at most six decimal places and no trailing zeros.
     fn number(value: f64) -> String {
         let text = format!("{value:.6}");
         text.trim_end_matches('0').trim_end_matches('.').to_owned()
@@ -440,17 +468,22 @@ impl Percentiles {
 }
 
 impl Setting<Vec<f64>> for Percentiles {
-    fn parse(&self, args: &[&[u8]], _old: &Vec<f64>, _turn: Turn) -> Result<Vec<f64>, Fault> {
-        let number = |word: &&[u8]| {
-            let number: Option<f64> = parse_f64(word);
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Vec<f64>,
+        _occurrence: Occurrence,
+    ) -> Result<Vec<f64>, ValueError> {
+        let number = |arg: &&[u8]| {
+            let number: Option<f64> = parse_f64(arg);
             match number {
                 Some(number) if (0.0..=100.0).contains(&number) => Ok(number),
                 Some(number) if !number.is_nan() => {
                     let bounds =
                         "latency-tracking-info-percentiles parameters should sit between [0.0,100.0]";
-                    Err(Fault::new(bounds))
+                    Err(ValueError::new(bounds))
                 }
-                _ => Err(Fault::new("Invalid latency-tracking-info-percentiles parameters")),
+                _ => Err(ValueError::new("Invalid latency-tracking-info-percentiles parameters")),
             }
         };
         if matches!(args, [b""]) { Ok(Vec::new()) } else { args.iter().map(number).collect() }
@@ -469,16 +502,21 @@ impl Setting<Vec<f64>> for Percentiles {
     }
 }
 
-/// The kernel's out-of-memory scores of the primary, of a replica and of the saving child.
+/// The OOM scores for a primary, a replica and a fork child, in that order.
 pub struct OomScores;
 
 impl Setting<[i32; 3]> for OomScores {
-    fn parse(&self, args: &[&[u8]], _old: &[i32; 3], _turn: Turn) -> Result<[i32; 3], Fault> {
-        let [primary, replica, child] = args else { return Err(Fault::count()) };
-        let score = |word: &[u8]| {
-            let score = parse_i64(word).filter(|score| (-2000..=2000).contains(score));
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &[i32; 3],
+        _occurrence: Occurrence,
+    ) -> Result<[i32; 3], ValueError> {
+        let [primary, replica, child] = args else { return Err(ValueError::wrong_arg_count()) };
+        let score = |arg: &[u8]| {
+            let score = parse_i64(arg).filter(|score| (-2000..=2000).contains(score));
             score.map(|score| score as i32).ok_or_else(|| {
-                Fault::new("Invalid oom-score-adj-values, elements must be between -2000 and 2000.")
+                ValueError::new("Invalid oom-score-adj-values, elements must be between -2000 and 2000.")
             })
         };
         Ok([score(primary)?, score(replica)?, score(child)?])
@@ -497,38 +535,42 @@ impl Setting<[i32; 3]> for OomScores {
     }
 }
 
-/// Where a replica finds its primary.
+/// The address of the primary, as set by `replicaof`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Primary {
-    /// Host name or address.
+pub struct PrimaryAddress {
+    /// Hostname or IP address.
     pub host: String,
-    /// TCP port.
     pub port: u16,
 }
 
-/// `<host> <port>`, or `no one`.
+/// The `replicaof` option: `<host> <port>` or `no one`.
 pub struct ReplicaOf;
 
-impl Setting<Option<Primary>> for ReplicaOf {
-    fn parse(&self, args: &[&[u8]], _old: &Option<Primary>, _turn: Turn) -> Result<Option<Primary>, Fault> {
+impl Setting<Option<PrimaryAddress>> for ReplicaOf {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Option<PrimaryAddress>,
+        _occurrence: Occurrence,
+    ) -> Result<Option<PrimaryAddress>, ValueError> {
         let (name, port) = match args {
             [b""] => return Ok(None),
             [name, port] => (name, port),
-            _ => return Err(Fault::count()),
+            _ => return Err(ValueError::wrong_arg_count()),
         };
         if name.eq_ignore_ascii_case(b"no") && port.eq_ignore_ascii_case(b"one") {
             return Ok(None);
         }
         let port = parse_i64(port).and_then(|port| u16::try_from(port).ok());
-        let port = port.ok_or_else(|| Fault::new("Invalid master port"))?;
-        Ok(Some(Primary { host: host(name)?, port }))
+        let port = port.ok_or_else(|| ValueError::new("Invalid master port"))?;
+        Ok(Some(PrimaryAddress { host: host(name)?, port }))
     }
 
-    fn show(&self, value: &Option<Primary>) -> String {
+    fn show(&self, value: &Option<PrimaryAddress>) -> String {
         value.as_ref().map_or(String::new(), |primary| format!("{} {}", primary.host, primary.port))
     }
 
-    fn conf(&self, value: &Option<Primary>) -> Vec<String> {
+    fn conf(&self, value: &Option<PrimaryAddress>) -> Vec<String> {
         value.iter().map(|_| self.show(value)).collect()
     }
 
@@ -537,17 +579,17 @@ impl Setting<Option<Primary>> for ReplicaOf {
     }
 }
 
-/// CPUs a process is bound to: numbers, ranges `a-b`, steps `a-b:n`, joined by commas.
+/// A CPU affinity list: comma-separated CPU numbers, ranges `a-b` and strided ranges `a-b:n`.
 pub struct CpuList;
 
 impl Setting<String> for CpuList {
-    fn parse(&self, args: &[&[u8]], _old: &String, _turn: Turn) -> Result<String, Fault> {
+    fn parse(&self, args: &[&[u8]], _old: &String, _occurrence: Occurrence) -> Result<String, ValueError> {
         let list = utf8(single(args)?)?;
-        let known = list.bytes().all(|byte| byte.is_ascii_digit() || b",-:".contains(&byte));
-        if known {
+        let is_valid = list.bytes().all(|byte| byte.is_ascii_digit() || b",-:".contains(&byte));
+        if is_valid {
             Ok(list.to_owned())
         } else {
-            Err(Fault::new("argument must be a list of CPUs such as 0-3,8:2"))
+            Err(ValueError::new("argument must be a list of CPUs such as 0-3,8:2"))
         }
     }
 
@@ -556,7 +598,7 @@ impl Setting<String> for CpuList {
     }
 
     fn describe(&self) -> String {
-        "CPUs such as 0,2-3 or 0-7:2".to_owned()
+        "a CPU list such as 0,2-3 or 0-7:2".to_owned()
     }
 }
 
@@ -565,13 +607,13 @@ mod tests {
     use super::*;
 
     fn parse<V, S: Setting<V>>(kind: S, text: &str, old: V) -> Result<String, String> {
-        let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
-        let parsed = kind.parse(&words, &old, Turn::First);
-        parsed.map(|value| kind.show(&value)).map_err(|fault| fault.reply)
+        let args: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
+        let parsed = kind.parse(&args, &old, Occurrence::First);
+        parsed.map(|value| kind.show(&value)).map_err(|error| error.redis_text)
     }
 
     #[test]
-    fn save_points_come_in_pairs_and_add_up() {
+    fn save_points_parse_in_pairs_and_accumulate() {
         let old = vec![SavePoint { seconds: 900, changes: 1 }];
         assert_eq!(parse(SavePoints, "60 1 5 0", old.clone()), Ok("60 1 5 0".to_owned()));
         assert_eq!(parse(SavePoints, "", old.clone()), Ok(String::new()));
@@ -582,14 +624,14 @@ mod tests {
                 "{bad}"
             );
         }
-        let more = SavePoints.parse(&[b"100", b"100"], &old, Turn::Again).unwrap();
+        let more = SavePoints.parse(&[b"100", b"100"], &old, Occurrence::Repeated).unwrap();
         assert_eq!(SavePoints.show(&more), "900 1 100 100");
         assert_eq!(SavePoints.conf(&more), ["900 1", "100 100"]);
         assert_eq!(SavePoints.conf(&Vec::new()), ["\"\""]);
     }
 
     #[test]
-    fn one_class_of_buffer_limits_leaves_the_others() {
+    fn setting_one_buffer_class_keeps_other_classes() {
         let set = |text| parse(OutputLimits, text, BufferLimits::DEFAULT);
         assert_eq!(
             set("replica 1mb 1k 7").unwrap(),
@@ -611,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn event_classes_print_in_one_order() {
+    fn event_classes_print_in_canonical_order() {
         let set = |text| parse(EventClasses, text, NotifyFlags::NONE);
         assert_eq!(set("KEA").unwrap(), "AKE");
         assert_eq!(set("KEg$lshzxetd").unwrap(), "AKE");
@@ -629,11 +671,11 @@ mod tests {
         assert!(set("save nosave").unwrap_err().contains("simultaneously"));
         let names = "argument(s) must be one of the following: default, save, nosave, now, force";
         assert_eq!(set("never"), Err(names.to_owned()));
-        assert!(OnSignal.parse(&[], &ShutdownFlags::DEFAULT, Turn::First).is_err());
+        assert!(OnSignal.parse(&[], &ShutdownFlags::DEFAULT, Occurrence::First).is_err());
     }
 
     #[test]
-    fn small_lists() {
+    fn percentiles_oom_scores_replicaof_and_bind_parse() {
         let percentiles = |text| parse(Percentiles, text, Vec::new());
         assert_eq!(percentiles("50 99.90 100 0").unwrap(), "50 99.9 100 0");
         assert_eq!(percentiles("").unwrap(), "");

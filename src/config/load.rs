@@ -1,191 +1,192 @@
-//! The start-up: from the command line and the files it names to a `Config` and warnings. The order is
-//! Redis': the file, then standard input, then the options of the command line; the last one holds. The two
-//! file syntaxes are read by `conf.rs` and `tomlfile.rs`. Nothing is done here but reading files.
+//! Builds the [`Config`] at startup. As in Redis, the file is read first, then standard input, then the
+//! command line options, and the last value wins. Loading has no side effects apart from reading files.
 
 use super::command_line::CommandLine;
-use super::error::{ConfigError, Place, Warning, shown};
-use super::setting::{Fault, PORT, Setting, Turn};
+use super::error::{ConfigError, ConfigWarning, Location, redact_value};
+use super::setting::{Occurrence, PORT, Setting, ValueError};
 use super::spec::OptionSpec;
 use super::{Config, OPTIONS, conf, tomlfile};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// The file that is read when none is named and it exists.
-const USUAL_FILE: &str = "config.toml";
+/// Read if it exists and no configuration file is given.
+const DEFAULT_FILE: &str = "config.toml";
 
 /// The syntax of a configuration file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Syntax {
+pub enum ConfigSyntax {
     /// TOML with sections.
     Toml,
-    /// `name value` lines, as Redis has them.
+    /// Redis-style `name value` lines.
     RedisConf,
 }
 
-impl Syntax {
-    /// The syntax of a file: by its name, or else by its first line that says something.
-    pub fn of(path: &Path, text: &[u8]) -> Syntax {
+impl ConfigSyntax {
+    /// Detects the syntax from the file extension or, failing that, from the first line that is not blank or
+    /// a comment.
+    pub fn detect(path: &Path, text: &[u8]) -> ConfigSyntax {
         match path.extension().and_then(|extension| extension.to_str()) {
-            Some("toml") => return Syntax::Toml,
-            Some("conf") => return Syntax::RedisConf,
+            Some("toml") => return ConfigSyntax::Toml,
+            Some("conf") => return ConfigSyntax::RedisConf,
             _ => {}
         }
         let mut lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
         let first = lines.find(|line| !line.is_empty() && !line.starts_with(b"#")).unwrap_or_default();
         let after_name = first.iter().skip_while(|byte| !byte.is_ascii_whitespace() && **byte != b'=');
         let assigned = after_name.copied().find(|byte| !byte.is_ascii_whitespace()) == Some(b'=');
-        if first.starts_with(b"[") || assigned { Syntax::Toml } else { Syntax::RedisConf }
+        if first.starts_with(b"[") || assigned { ConfigSyntax::Toml } else { ConfigSyntax::RedisConf }
     }
 }
 
-/// What has been read so far.
-pub(super) struct Loading {
+/// Accumulates the configuration while its sources are being parsed.
+pub(super) struct Loader {
     pub config: Config,
-    /// The options that were given, each with where it was last.
-    given: Vec<(&'static OptionSpec, Place)>,
-    pub warnings: Vec<Warning>,
-    /// Where a TOML file turns TCP off.
-    pub port_off: Option<Place>,
+    /// The options set so far, each with the location of its last occurrence.
+    seen: Vec<(&'static OptionSpec, Location)>,
+    pub warnings: Vec<ConfigWarning>,
+    /// The location of `port = 0` in a TOML file, if any.
+    pub port_zero_location: Option<Location>,
 }
 
-impl Loading {
-    /// Nothing read yet. Relative directories start from `cwd`.
-    pub fn new(cwd: &Path) -> Loading {
+impl Loader {
+    /// Starts from the defaults. Relative paths are resolved against `cwd`.
+    pub fn new(cwd: &Path) -> Loader {
         let config = Config { dir: cwd.to_owned(), start_dir: cwd.to_owned(), ..Config::default() };
-        Loading { config, given: Vec::new(), warnings: Vec::new(), port_off: None }
+        Loader { config, seen: Vec::new(), warnings: Vec::new(), port_zero_location: None }
     }
 
-    /// Sets `option`, which is called `key` at `place`.
+    /// Sets `option`, which was spelled `key` at `location`.
     pub fn set(
         &mut self,
         option: &'static OptionSpec,
         key: &str,
-        words: &[&[u8]],
-        place: &Place,
+        args: &[&[u8]],
+        location: &Location,
     ) -> Result<(), ConfigError> {
-        let known = self.given.iter().position(|(given, _)| given.name == option.name);
-        let turn = if known.is_some() { Turn::Again } else { Turn::First };
-        let text = String::from_utf8_lossy(&words.join(&b' ')).into_owned();
-        let set = (option.set)(&mut self.config, words, turn);
-        set.map_err(|fault| ConfigError::about(key, Some(shown(option, &text)), &fault, place))?;
+        let known = self.seen.iter().position(|(given, _)| given.name == option.name);
+        let occurrence = if known.is_some() { Occurrence::Repeated } else { Occurrence::First };
+        let text = String::from_utf8_lossy(&args.join(&b' ')).into_owned();
+        let set = (option.set)(&mut self.config, args, occurrence);
+        set.map_err(|error| ConfigError::about(key, Some(redact_value(option, &text)), &error, location))?;
         match known {
-            Some(index) => self.given[index].1 = place.clone(),
-            None => self.given.push((option, place.clone())),
+            Some(index) => self.seen[index].1 = location.clone(),
+            None => self.seen.push((option, location.clone())),
         }
         Ok(())
     }
 
-    pub fn warn(&mut self, place: &Place, option: &str, text: impl Into<String>) {
-        let (file, line) = (place.file.clone(), place.line);
-        self.warnings.push(Warning { file, line, option: option.to_owned(), text: text.into() });
+    pub fn warn(&mut self, location: &Location, option: &str, text: impl Into<String>) {
+        let (file, line) = (location.file.clone(), location.line);
+        self.warnings.push(ConfigWarning { file, line, option: option.to_owned(), text: text.into() });
     }
 
     fn read_file(&mut self, path: &Path, cwd: &Path) -> Result<(), ConfigError> {
-        let place = Place { file: Some(path.to_owned()), line: None };
+        let location = Location { file: Some(path.to_owned()), line: None };
         let full = cwd.join(path);
-        let text = std::fs::read(&full).map_err(|error| unreadable(&place, &error))?;
+        let text = std::fs::read(&full).map_err(|error| read_error(&location, &error))?;
         self.config.config_file = Some(full.canonicalize().unwrap_or(full));
-        match Syntax::of(path, &text) {
-            Syntax::Toml => match String::from_utf8(text) {
+        match ConfigSyntax::detect(path, &text) {
+            ConfigSyntax::Toml => match String::from_utf8(text) {
                 Ok(text) => tomlfile::read(self, &text, path),
-                Err(_) => Err(ConfigError::at(&place, "the file is not valid UTF-8")),
+                Err(_) => Err(ConfigError::at(&location, "the file is not valid UTF-8")),
             },
-            Syntax::RedisConf => conf::read(self, &text, &place),
+            ConfigSyntax::RedisConf => conf::read(self, &text, &location),
         }
     }
 
-    /// The rules between options, and the notes on those without effect.
-    fn finish(mut self) -> Result<(Config, Vec<Warning>), ConfigError> {
+    /// Checks constraints between options and adds warnings for ignored options.
+    fn finish(mut self) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         self.check_reachable()?;
         let config = &mut self.config;
         if config.cluster_enabled && config.replicaof.is_some() {
-            let fault = Fault::new("replicaof directive not allowed in cluster mode");
-            return Err(ConfigError::about("replicaof", None, &fault, &self.place_of("replicaof")));
+            let error = ValueError::new("replicaof directive not allowed in cluster mode");
+            return Err(ConfigError::about("replicaof", None, &error, &self.location_of("replicaof")));
         }
         if config.cluster_enabled && config.databases > 1 {
             config.databases = 1;
-            let place = self.place_of("cluster-enabled");
-            self.warn(&place, "databases", "a cluster has one database only: taken as 1");
+            let location = self.location_of("cluster-enabled");
+            self.warn(&location, "databases", "cluster mode supports only one database; using 1");
         }
         let default = Config::default();
-        for (option, place) in std::mem::take(&mut self.given) {
+        for (option, location) in std::mem::take(&mut self.seen) {
             if let Some(note) = option.note.filter(|_| !(option.same)(&self.config, &default)) {
-                self.warn(&place, option.name, format!("accepted, has no effect: {note}"));
+                self.warn(&location, option.name, format!("accepted but ignored: {note}"));
             }
         }
         Ok((self.config, self.warnings))
     }
 
-    /// Port 0 means no TCP. In a TOML file that is a slip rather than a wish if no other way in is left.
+    /// Rejects `port = 0` in a TOML file if there is no Unix socket or TLS port either. Port 0 disables TCP,
+    /// so this is almost certainly a mistake.
     fn check_reachable(&self) -> Result<(), ConfigError> {
         let config = &self.config;
-        match &self.port_off {
-            Some(place) if config.port == 0 && config.unixsocket.is_empty() && config.tls_port == 0 => {
-                let fault = Setting::<u16>::parse(&PORT, &[b"-1"], &0, Turn::First);
-                let fault = fault.expect_err("no port is negative");
-                Err(ConfigError::about("port", Some("0".to_owned()), &fault, place))
+        match &self.port_zero_location {
+            Some(location) if config.port == 0 && config.unixsocket.is_empty() && config.tls_port == 0 => {
+                let error = Setting::<u16>::parse(&PORT, &[b"-1"], &0, Occurrence::First);
+                let error = error.expect_err("port -1 is out of range");
+                Err(ConfigError::about("port", Some("0".to_owned()), &error, location))
             }
             _ => Ok(()),
         }
     }
 
-    fn place_of(&self, name: &str) -> Place {
-        let found = self.given.iter().find(|(option, _)| option.name == name);
-        found.map(|(_, place)| place.clone()).unwrap_or_default()
+    fn location_of(&self, name: &str) -> Location {
+        let found = self.seen.iter().find(|(option, _)| option.name == name);
+        found.map(|(_, location)| location.clone()).unwrap_or_default()
     }
 }
 
-/// The error of a file that cannot be opened.
-pub(super) fn unreadable(place: &Place, error: &std::io::Error) -> ConfigError {
+/// Builds the error for a file that cannot be read.
+pub(super) fn read_error(location: &Location, error: &std::io::Error) -> ConfigError {
     let text = error.to_string();
     let reason = text.split(" (os error").next().unwrap_or(&text);
-    ConfigError::at(place, format!("can't open config file: {reason}"))
+    ConfigError::at(location, format!("can't open config file: {reason}"))
 }
 
 impl Config {
-    /// The configuration that `line` asks for, started in the directory `cwd` (absolute).
-    pub fn load(line: &CommandLine, cwd: &Path) -> Result<(Config, Vec<Warning>), ConfigError> {
+    /// Loads the configuration selected by the command line. `cwd` must be absolute.
+    pub fn load(line: &CommandLine, cwd: &Path) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         Config::load_with(line, cwd, &mut std::io::stdin().lock())
     }
 
-    /// As `load`, with `stdin` for what `-` reads.
+    /// Like [`Config::load`], but reads the input for `-` from `stdin`.
     fn load_with(
         line: &CommandLine,
         cwd: &Path,
         stdin: &mut dyn Read,
-    ) -> Result<(Config, Vec<Warning>), ConfigError> {
-        let mut loading = Loading::new(cwd);
+    ) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
+        let mut loader = Loader::new(cwd);
         match &line.config {
-            Some(path) => loading.read_file(path, cwd)?,
-            None if !line.stdin && cwd.join(USUAL_FILE).is_file() => {
-                loading.read_file(Path::new(USUAL_FILE), cwd)?
+            Some(path) => loader.read_file(path, cwd)?,
+            None if !line.stdin && cwd.join(DEFAULT_FILE).is_file() => {
+                loader.read_file(Path::new(DEFAULT_FILE), cwd)?
             }
             None => {}
         }
         if line.stdin {
-            let place = Place { file: Some(PathBuf::from("standard input")), line: None };
+            let location = Location { file: Some(PathBuf::from("standard input")), line: None };
             let mut text = Vec::new();
-            stdin.read_to_end(&mut text).map_err(|error| unreadable(&place, &error))?;
-            conf::read(&mut loading, &text, &place)?;
+            stdin.read_to_end(&mut text).map_err(|error| read_error(&location, &error))?;
+            conf::read(&mut loader, &text, &location)?;
         }
-        conf::read(&mut loading, line.options.as_bytes(), &Place::default())?;
-        loading.finish()
+        conf::read(&mut loader, line.options.as_bytes(), &Location::default())?;
+        loader.finish()
     }
 
-    /// Reads one file in either syntax, as `--check-config` does.
-    pub fn check_file(path: &Path, cwd: &Path) -> Result<(Config, Vec<Warning>), ConfigError> {
-        let mut loading = Loading::new(cwd);
-        loading.read_file(path, cwd)?;
-        loading.finish()
+    /// Loads a single file in either syntax, for `--check-config`.
+    pub fn check_file(path: &Path, cwd: &Path) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
+        let mut loader = Loader::new(cwd);
+        loader.read_file(path, cwd)?;
+        loader.finish()
     }
 
-    /// The defaults of a start in this configuration's directory.
-    pub(super) fn pristine(&self) -> Config {
-        Loading::new(&self.start_dir).config
+    /// Returns the default configuration for a server started in the same directory.
+    pub(super) fn defaults(&self) -> Config {
+        Loader::new(&self.start_dir).config
     }
 }
 
-/// The option whose extra command line name is `flag`.
+/// Looks up an option by its command line alias, such as `data-dir`.
 pub(super) fn by_flag(flag: &str) -> Option<&'static OptionSpec> {
     OPTIONS.iter().find(|option| option.flag.is_some_and(|known| known.eq_ignore_ascii_case(flag)))
 }
@@ -197,11 +198,11 @@ mod tests {
     use std::fs;
     use tempfile::TempDir;
 
-    /// A directory with `files`, and the outcome of starting in it with `args`.
+    /// Creates a directory that contains `files` and loads the configuration there with `args`.
     fn start(
         files: &[(&str, &str)],
         args: &[&str],
-    ) -> (TempDir, Result<(Config, Vec<Warning>), ConfigError>) {
+    ) -> (TempDir, Result<(Config, Vec<ConfigWarning>), ConfigError>) {
         let directory = TempDir::new().unwrap();
         for (name, text) in files {
             fs::write(directory.path().join(name), text).unwrap();
@@ -216,7 +217,7 @@ mod tests {
         start(files, args).1.unwrap().0
     }
 
-    fn refused(files: &[(&str, &str)], args: &[&str]) -> ConfigError {
+    fn load_error(files: &[(&str, &str)], args: &[&str]) -> ConfigError {
         start(files, args).1.unwrap_err()
     }
 
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn no_argument_reads_the_usual_file_if_it_is_there() {
+    fn default_config_file_is_read_if_present() {
         assert_eq!(loaded(&[], &[]).port, 6379);
         let (directory, result) = start(&[("config.toml", "[server]\nport = 1234\n")], &["--timeout", "3"]);
         let config = result.unwrap().0;
@@ -236,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_holds() {
+    fn last_value_wins_across_sources() {
         let conf = ("a.conf", "port 1\nport 2\ntimeout 1\nmaxclients 9\n");
         let config = loaded(&[conf], &["a.conf", "--maxclients", "10", "-"]);
         assert_eq!((config.port, config.timeout, config.maxclients), (2, 77, 10));
     }
 
     #[test]
-    fn save_lines_add_up() {
+    fn save_lines_accumulate() {
         let conf = ("a.conf", "save 900 1\n");
         assert_eq!(show(&loaded(&[conf], &["a.conf", "--save", "100", "100"]), "save"), "900 1 100 100");
         assert_eq!(show(&loaded(&[conf], &["a.conf", "--save", ""]), "save"), "");
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn both_syntaxes_mean_the_same() {
+    fn toml_and_redis_conf_load_the_same_config() {
         let toml = r#"
             [server]
             host = ["0.0.0.0", "-::1"]
@@ -323,18 +324,18 @@ mod tests {
     }
 
     #[test]
-    fn the_syntax_is_seen_from_name_or_content() {
-        let of = |name: &str, text: &str| Syntax::of(Path::new(name), text.as_bytes());
-        assert_eq!(of("a.toml", "port 1"), Syntax::Toml);
-        assert_eq!(of("a.conf", "port = 1"), Syntax::RedisConf);
-        assert_eq!(of("aikv.cfg", "# x\n\n [server]\n"), Syntax::Toml);
-        assert_eq!(of("aikv.cfg", "port = 1"), Syntax::Toml);
-        assert_eq!(of("redis.conf.1", "port 1\nuser x #a=b"), Syntax::RedisConf);
-        assert_eq!(of("empty", ""), Syntax::RedisConf);
+    fn syntax_is_detected_from_extension_or_content() {
+        let of = |name: &str, text: &str| ConfigSyntax::detect(Path::new(name), text.as_bytes());
+        assert_eq!(of("a.toml", "port 1"), ConfigSyntax::Toml);
+        assert_eq!(of("a.conf", "port = 1"), ConfigSyntax::RedisConf);
+        assert_eq!(of("aikv.cfg", "# x\n\n [server]\n"), ConfigSyntax::Toml);
+        assert_eq!(of("aikv.cfg", "port = 1"), ConfigSyntax::Toml);
+        assert_eq!(of("redis.conf.1", "port 1\nuser x #a=b"), ConfigSyntax::RedisConf);
+        assert_eq!(of("empty", ""), ConfigSyntax::RedisConf);
     }
 
     #[test]
-    fn includes_nest_and_take_wildcards() {
+    fn include_supports_nesting_and_wildcards() {
         let files = [
             ("a.conf", "include b.conf\ninclude c?*.conf\ninclude none*.conf\n"),
             ("b.conf", "port 1\ntimeout 5\n"),
@@ -343,41 +344,41 @@ mod tests {
         ];
         let config = loaded(&files, &["a.conf"]);
         assert_eq!((config.port, config.timeout), (3, 5));
-        let error = refused(&[("a.conf", "include none.conf")], &["a.conf"]).to_string();
+        let error = load_error(&[("a.conf", "include none.conf")], &["a.conf"]).to_string();
         assert!(error.ends_with("none.conf: can't open config file: No such file or directory"), "{error}");
-        let error = refused(&[("a.conf", "include a.conf")], &["a.conf"]).to_string();
-        assert!(error.contains("files include each other"), "{error}");
-        let error = refused(&[("a.conf", "include b"), ("b", "\nport x")], &["a.conf"]);
+        let error = load_error(&[("a.conf", "include a.conf")], &["a.conf"]).to_string();
+        assert!(error.contains("include cycle detected"), "{error}");
+        let error = load_error(&[("a.conf", "include b"), ("b", "\nport x")], &["a.conf"]);
         assert!(error.to_string().ends_with("/b:2: port = x: must be an integer"), "{error}");
         assert!(error.redis_report().contains("at line 2\n>>> 'port x'"), "{}", error.redis_report());
     }
 
-    /// Each TOML text with the line that follows `Invalid configuration: config.toml:`.
+    /// Each case is a TOML file and the expected text after `Invalid configuration: config.toml:`.
     #[test]
-    fn errors_in_toml_name_the_line() {
+    fn toml_errors_include_line_number() {
         let cases = [
             ("[server]\nport = 70000", "2: port = 70000: must be between 1 and 65535"),
             ("[server]\nport = 0", "2: port = 0: must be between 1 and 65535"),
             ("[server]\nport = 'x'", "2: port = x: must be an integer"),
             ("[server]\n\nprot = 1", "3: unknown option 'prot', did you mean 'port'?"),
-            ("[storage]\nengine = 'rocksdb'", "2: engine = rocksdb: the names are memory and aidb"),
+            ("[storage]\nengine = 'rocksdb'", "2: engine = rocksdb: must be memory or aidb"),
             ("[memory]\nport = 1", "2: option 'port' belongs in section [server]"),
             ("port = 1", "1: option 'port' belongs in section [server]"),
             ("[sever]\n", "1: unknown section 'sever', did you mean 'server'?"),
             ("[server]\nport = 1\nport = 2", "3: not valid TOML: duplicate key"),
             ("[server]\nport 1", "2: not valid TOML: "),
-            ("[server]\nbind = '::'\nhost = '::'", "3: host: the same option as 'bind' above"),
-            ("[server]\nport = {}", "2: port: must be a text, a number, true, false or an array of these"),
+            ("[server]\nbind = '::'\nhost = '::'", "3: host: duplicates 'bind' above"),
+            ("[server]\nport = {}", "2: port: must be a string, number, boolean or an array of these"),
             ("[server]\nport = [1, 2]", "2: port: wrong number of arguments"),
             (
                 "[persistence]\nappendonly = 'on'",
                 "2: appendonly = on: must be yes or no (in TOML: true or false)",
             ),
-            ("[security]\nusers = 'x'", "2: users: must be an array of texts"),
+            ("[security]\nusers = 'x'", "2: users: must be an array of strings"),
             ("[tls]\ntls-port = 70000", "2: tls-port = 70000: must be between 0 and 65535"),
         ];
         for (text, end) in cases {
-            let error = refused(&[("config.toml", text)], &[]).to_string();
+            let error = load_error(&[("config.toml", text)], &[]).to_string();
             let start = format!("Invalid configuration: config.toml:{end}");
             assert!(error.starts_with(&start) && !error.contains('\n'), "{text:?}: {error}");
         }
@@ -387,8 +388,8 @@ mod tests {
     }
 
     #[test]
-    fn errors_in_redis_conf_have_the_words_of_redis() {
-        let report = |args: &[&str]| refused(&[], args).redis_report();
+    fn redis_conf_errors_use_redis_wording() {
+        let report = |args: &[&str]| load_error(&[], args).redis_report();
         let text = report(&["--invalid"]);
         assert!(text.contains("*** FATAL CONFIG FILE ERROR (AiKv 7.4.1) ***\n"), "{text}");
         assert!(text.contains("\nBad directive or wrong number of arguments\n"), "{text}");
@@ -407,7 +408,7 @@ mod tests {
             let text = report(args);
             assert!(text.contains(&format!(">>> {line}\n{reason}")), "{args:?}: {text}");
         }
-        let error = refused(&[("a.conf", "\nport 70000")], &["a.conf"]);
+        let error = load_error(&[("a.conf", "\nport 70000")], &["a.conf"]);
         assert_eq!(
             error.to_string(),
             "Invalid configuration: a.conf:2: port = 70000: must be between 1 and 65535"
@@ -415,39 +416,33 @@ mod tests {
         assert!(
             error.redis_report().contains("Reading the configuration file, at line 2\n>>> 'port 70000'\n")
         );
-        let error = refused(&[("a.conf", "port \"1")], &["a.conf"]);
+        let error = load_error(&[("a.conf", "port \"1")], &["a.conf"]);
         assert!(error.redis_report().ends_with("Unbalanced quotes in configuration line\n"));
-        let error = refused(&[], &["nowhere.conf"]).to_string();
+        let error = load_error(&[], &["nowhere.conf"]).to_string();
         assert_eq!(
             error,
             "Invalid configuration: nowhere.conf: can't open config file: No such file or directory"
         );
-        assert!(!refused(&[("a", "tls-key-file-pass a b")], &["a"]).redis_report().contains(" a b"));
+        assert!(!load_error(&[("a", "tls-key-file-pass a b")], &["a"]).redis_report().contains(" a b"));
         let clash = "cluster-enabled yes\nreplicaof a 1";
-        assert!(refused(&[("a", clash)], &["a"]).redis_report().contains("not allowed in cluster mode"));
+        assert!(load_error(&[("a", clash)], &["a"]).redis_report().contains("not allowed in cluster mode"));
     }
 
     #[test]
-    fn options_without_effect_are_named() {
+    fn ignored_options_produce_warnings() {
         let conf = "io-threads 4\nio-threads-do-reads no\nlist-max-ziplist-value 5\ncluster-enabled yes\n";
         let (_directory, result) = start(&[("a.conf", conf)], &["a.conf"]);
         let (config, warnings) = result.unwrap();
-        let texts: Vec<String> = warnings.iter().map(Warning::to_string).collect();
+        let texts: Vec<String> = warnings.iter().map(ConfigWarning::to_string).collect();
         assert_eq!(config.databases, 1);
         assert_eq!(texts.len(), 3, "{texts:?}");
-        assert!(
-            texts[0].starts_with("a.conf:3: list-max-ziplist-value: accepted, has no effect"),
-            "{texts:?}"
-        );
+        assert!(texts[0].starts_with("a.conf:3: list-max-ziplist-value: accepted but ignored"), "{texts:?}");
         assert!(texts[1].starts_with("a.conf:4: databases: "), "{texts:?}");
-        assert_eq!(
-            texts[2],
-            "a.conf:1: io-threads: accepted, has no effect: AiKv runs commands on one thread"
-        );
+        assert_eq!(texts[2], "a.conf:1: io-threads: accepted but ignored: AiKv runs commands on one thread");
     }
 
     #[test]
-    fn the_test_suites_files_are_understood() {
+    fn redis_test_suite_config_loads() {
         let conf = "always-show-logo yes\nnotify-keyspace-events KEA\ndaemonize no\n\
                     pidfile /var/run/redis.pid\n\
                     port 6379\ntimeout 0\nbind 127.0.0.1\nloglevel verbose\nlogfile \'\'\nsave \'\'\ndir ./\n\

@@ -1,7 +1,9 @@
-//! The configuration: the table of options and what reads, holds, prints and rewrites their values.
-//! It does not know the server: a change's consequences are named by `Apply`, and the caller sees to them.
-//! A reader comes here for `Config::get` and `Config::set` (the commands CONFIG GET and CONFIG SET), to
-//! `options.rs` for the options themselves, to `load.rs` for the start-up.
+//! Server configuration: the option table and the code that parses, stores, prints and rewrites option
+//! values.
+//!
+//! [`Config::get`] and [`Config::set`] implement CONFIG GET and CONFIG SET. The `options` module declares
+//! every option, and `load` reads the configuration at startup. This module never acts on a change itself: it
+//! returns an [`ApplyHook`] that the caller must run.
 
 mod choices;
 mod command_line;
@@ -21,62 +23,60 @@ mod text;
 mod tomlfile;
 
 pub use choices::*;
-pub use command_line::{Action, CommandLine};
-pub use debug::{Debug, REPLY_PEAK_RESET_MS};
-pub use error::{ConfigError, Warning};
-pub use lists::{BufferLimit, BufferLimits, NotifyFlags, Primary, SavePoint, ShutdownFlags};
-pub use load::Syntax;
+pub use command_line::{CliAction, CommandLine};
+pub use debug::{DebugSettings, REPLY_PEAK_RESET_MS};
+pub use error::{ConfigError, ConfigWarning};
+pub use lists::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
+pub use load::ConfigSyntax;
 pub use oom::OomClass;
 pub use options::{Config, OPTIONS};
-pub use rewrite::Scope;
-pub use setting::{Choice, Fault, Literal, MemoryOrPercent, Secret, Turn};
+pub use rewrite::RewriteScope;
+pub use setting::{Choice, MemoryOrPercent, Occurrence, Secret, TomlValue, ValueError};
 pub use spec::*;
 
 use crate::util::glob::{Case, matches};
 use std::fmt::{self, Display};
 
-/// The option called `name`, by its name or an alias, whatever the case.
+/// Looks up an option by name or alias, ignoring case.
 pub fn lookup(name: &[u8]) -> Option<&'static OptionSpec> {
     OPTIONS.iter().find(|option| option.names().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
 }
 
-/// Who asks for a change: some options are not everybody's, nor at every time.
+/// The circumstances of a CONFIG SET that decide whether protected and `DENY_LOADING` options may be set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Caller {
-    /// The client is on this machine (unix socket or loopback).
+pub struct ConfigCaller {
+    /// The client is connected through the Unix socket or loopback.
     pub local: bool,
-    /// Data is being loaded.
+    /// The server is loading the dataset.
     pub loading: bool,
 }
 
-/// A consequence of a successful `Config::set` that the caller has to see to.
+/// A side effect of a successful [`Config::set`] that the caller still has to apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Pending {
-    /// What to do.
-    pub apply: Apply,
-    /// The first option that asked for it: the one to name if it fails.
+pub struct PendingApply {
+    pub apply: ApplyHook,
+    /// The first option that triggered the hook. The error reply names this option if the hook fails.
     pub option: &'static str,
 }
 
-/// Why CONFIG SET was refused. Displayed, it is the error reply without its `ERR `.
+/// The reason CONFIG SET was rejected. `Display` produces the error reply without the `ERR ` prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SetError {
-    /// There is no option of this name.
+    /// No option has this name.
     Unknown(String),
-    /// The option cannot be set while data is being loaded: the reply is the LOADING error.
+    /// The option cannot be set while the dataset is loading. The client gets the LOADING error.
     Loading,
-    /// The value was refused, or could not be put into effect.
+    /// The value was rejected or could not be applied.
     Failed {
-        /// The option, as the client wrote it or by its name.
+        /// The option name, either canonical or as the client spelled it.
         option: String,
-        /// The reason.
         reason: String,
     },
 }
 
 impl SetError {
-    /// The error of a consequence that failed.
-    pub fn not_applied(pending: Pending, reason: &str) -> SetError {
+    /// Builds the error for an apply hook that failed.
+    pub fn not_applied(pending: PendingApply, reason: &str) -> SetError {
         SetError::Failed { option: pending.option.to_owned(), reason: reason.to_owned() }
     }
 }
@@ -96,34 +96,35 @@ impl Display for SetError {
 }
 
 impl Config {
-    /// The version of Redis that clients are told.
-    pub fn told_version(&self) -> &str {
+    /// Returns the Redis version reported to clients in INFO and HELLO.
+    pub fn announced_version(&self) -> &str {
         match &*self.announce_redis_version {
             "" => crate::util::version::REDIS_VERSION,
             version => version,
         }
     }
 
-    /// Whether clients are told this version of Redis or a later one: they expect what it answers.
-    pub fn tells_version(&self, major: u32, minor: u32) -> bool {
-        let mut numbers = self.told_version().split('.').map(|number| number.parse().unwrap_or(0));
+    /// Returns true if the announced Redis version is at least `major.minor`. Clients then expect the replies
+    /// of that version.
+    pub fn is_announced_at_least(&self, major: u32, minor: u32) -> bool {
+        let mut numbers = self.announced_version().split('.').map(|number| number.parse().unwrap_or(0));
         (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (major, minor)
     }
 
-    /// Whether writes are refused without enough replicas.
-    pub fn wants_replicas(&self) -> bool {
+    /// Returns true if `min-replicas-to-write` is in effect, so that writes need enough good replicas.
+    pub fn requires_replicas(&self) -> bool {
         self.min_replicas_to_write > 0 && self.min_replicas_max_lag > 0
     }
 
-    /// The options whose name matches the glob `pattern`, and their values. A pattern without wildcards also
-    /// finds hidden options. Aliases answer under their own name.
+    /// Returns the name and value of every option that matches the glob `pattern`. Only a pattern without
+    /// wildcards finds hidden options. A matching alias is returned under the alias name.
     pub fn get(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
         self.get_all(&[pattern])
     }
 
-    /// The options that match any of `patterns`, each once.
+    /// Returns the name and value of every option that matches any of `patterns`, without duplicates.
     pub fn get_all(&self, patterns: &[&[u8]]) -> Vec<(&'static str, String)> {
-        let found_by = |name: &str, hidden: bool| {
+        let is_match = |name: &str, hidden: bool| {
             patterns.iter().any(|pattern| match pattern.iter().any(|byte| b"*?[".contains(byte)) {
                 true => !hidden && matches(pattern, name.as_bytes(), Case::Insensitive),
                 false => pattern.eq_ignore_ascii_case(name.as_bytes()),
@@ -131,69 +132,80 @@ impl Config {
         };
         let mut found = Vec::new();
         for option in OPTIONS {
-            for name in option.names().filter(|name| found_by(name, option.has(HIDDEN))) {
+            for name in option.names().filter(|name| is_match(name, option.has(HIDDEN))) {
                 found.push((name, (option.show)(self)));
             }
         }
         found
     }
 
-    /// Sets all of `pairs` (name, value) or, on an error, none. The caller sees to what is returned, each
-    /// consequence once; if that fails, it gives the configuration kept from before to `restore`.
-    /// Nothing is refused for who or when: that is `set_for`.
-    pub fn set(&mut self, pairs: &[(&[u8], &[u8])]) -> Result<Vec<Pending>, SetError> {
+    /// Sets several options atomically and returns the hooks that the caller must apply, without duplicates.
+    /// If one of those fails, roll back with [`Config::restore`]. [`Config::set_for`] adds the checks on the
+    /// caller.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SetError`] if an option or a value is rejected. No option is changed in that case.
+    pub fn set(&mut self, pairs: &[(&[u8], &[u8])]) -> Result<Vec<PendingApply>, SetError> {
         let mut options = Vec::with_capacity(pairs.len());
         for (name, _) in pairs {
             options.push(lookup(name).ok_or_else(|| SetError::Unknown(lossy(name)))?);
         }
         let mut next = self.clone();
-        let mut pending: Vec<Pending> = Vec::new();
+        let mut pending: Vec<PendingApply> = Vec::new();
         for (option, (_, value)) in options.into_iter().zip(pairs) {
-            let words: Vec<&[u8]> = match option.has(MANY) {
+            let args: Vec<&[u8]> = match option.has(MULTI_ARG) {
                 true if value.is_empty() => Vec::new(),
                 true => value.split(|byte| *byte == b' ').collect(),
                 false => vec![value],
             };
-            let set = (option.set)(&mut next, &words, Turn::First);
-            let changed = set
-                .map_err(|fault| SetError::Failed { option: option.name.to_owned(), reason: fault.reply })?;
-            let due = option.apply != Apply::None && (changed || option.has(VOLATILE));
-            if due && !pending.iter().any(|earlier| earlier.apply == option.apply) {
-                pending.push(Pending { apply: option.apply, option: option.name });
+            let set = (option.set)(&mut next, &args, Occurrence::First);
+            let changed = set.map_err(|error| SetError::Failed {
+                option: option.name.to_owned(),
+                reason: error.redis_text,
+            })?;
+            let needs_apply = option.apply != ApplyHook::None && (changed || option.has(VOLATILE));
+            if needs_apply && !pending.iter().any(|earlier| earlier.apply == option.apply) {
+                pending.push(PendingApply { apply: option.apply, option: option.name });
             }
         }
         *self = next;
         Ok(pending)
     }
 
-    /// CONFIG SET: as `set`, after looking whether `caller` may set each of the options, and each only once.
-    pub fn set_for(&mut self, pairs: &[(&[u8], &[u8])], caller: Caller) -> Result<Vec<Pending>, SetError> {
-        self.admit(pairs, caller)?;
+    /// Implements CONFIG SET: checks that `caller` may set each option and that none is given twice, then
+    /// calls [`Config::set`].
+    pub fn set_for(
+        &mut self,
+        pairs: &[(&[u8], &[u8])],
+        caller: ConfigCaller,
+    ) -> Result<Vec<PendingApply>, SetError> {
+        self.check_settable(pairs, caller)?;
         self.set(pairs)
     }
 
-    /// Puts a configuration back that was kept before a `set` whose consequences failed.
+    /// Rolls back to a configuration saved before a [`Config::set`] whose hooks failed.
     pub fn restore(&mut self, saved: Config) {
         *self = saved;
     }
 
-    fn admit(&self, pairs: &[(&[u8], &[u8])], caller: Caller) -> Result<(), SetError> {
+    fn check_settable(&self, pairs: &[(&[u8], &[u8])], caller: ConfigCaller) -> Result<(), SetError> {
         let mut seen: Vec<&str> = Vec::new();
         for (name, value) in pairs {
             let option = lookup(name).ok_or_else(|| SetError::Unknown(lossy(name)))?;
-            let refused = |reason: &str| SetError::Failed { option: lossy(name), reason: reason.to_owned() };
-            let is_kept = || option.has(WRITTEN_BACK) && (option.show)(self).as_bytes() == *value;
-            if option.has(FIXED) && !is_kept() {
-                return Err(refused("can't set immutable config"));
+            let reject = |reason: &str| SetError::Failed { option: lossy(name), reason: reason.to_owned() };
+            let is_same_value = || option.has(ALLOW_SAME_VALUE) && (option.show)(self).as_bytes() == *value;
+            if option.has(IMMUTABLE) && !is_same_value() {
+                return Err(reject("can't set immutable config"));
             }
             if option.has(PROTECTED) && !self.enable_protected_configs.allows(caller) {
-                return Err(refused("can't set protected config"));
+                return Err(reject("can't set protected config"));
             }
-            if option.has(NOT_LOADING) && caller.loading {
+            if option.has(DENY_LOADING) && caller.loading {
                 return Err(SetError::Loading);
             }
             if seen.contains(&option.name) {
-                return Err(refused("duplicate parameter"));
+                return Err(reject("duplicate parameter"));
             }
             seen.push(option.name);
         }
@@ -202,8 +214,8 @@ impl Config {
 }
 
 impl YesNoLocal {
-    /// Whether `caller` is among those allowed.
-    pub fn allows(self, caller: Caller) -> bool {
+    /// Returns true if this setting permits `caller` to use the guarded feature.
+    pub fn allows(self, caller: ConfigCaller) -> bool {
         self == YesNoLocal::Yes || (self == YesNoLocal::Local && caller.local)
     }
 }
@@ -217,7 +229,7 @@ mod tests {
     use super::*;
     use std::collections::HashSet;
 
-    const FACTS: &str = include_str!("../../tests/facts/config-defaults.tsv");
+    const REDIS_DEFAULTS: &str = include_str!("../../tests/facts/config-defaults.tsv");
 
     fn value(config: &Config, name: &str) -> String {
         let found = config.get(name.as_bytes());
@@ -226,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn names_are_unique_and_fit_their_fields() {
+    fn option_names_are_unique_and_match_config_fields() {
         let mut seen = HashSet::new();
         let config = format!("{:?}", Config::default());
         for option in OPTIONS {
             for name in option.names().chain(option.flag) {
-                assert!(seen.insert(name), "{name} is the name of two options");
-                let fits = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
-                assert!(name.bytes().all(fits), "{name}");
+                assert!(seen.insert(name), "{name} is used by two options");
+                let is_valid = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+                assert!(name.bytes().all(is_valid), "{name}");
             }
             let field = option.name.replace('-', "_");
             assert!(config.contains(&format!(" {field}: ")), "{field} is not a field");
@@ -248,33 +260,37 @@ mod tests {
     }
 
     #[test]
-    fn defaults_read_back_as_themselves() {
+    fn default_values_round_trip() {
         let default = Config::default();
         for option in OPTIONS {
             let mut config = default.clone();
             let text = (option.show)(&default);
-            let words: Vec<&[u8]> = match option.has(MANY) && !text.is_empty() {
+            let args: Vec<&[u8]> = match option.has(MULTI_ARG) && !text.is_empty() {
                 true => text.split(' ').map(str::as_bytes).collect(),
                 false => vec![text.as_bytes()],
             };
-            assert_eq!((option.set)(&mut config, &words, Turn::First), Ok(false), "{}", option.name);
+            assert_eq!((option.set)(&mut config, &args, Occurrence::First), Ok(false), "{}", option.name);
             assert!(config == default, "{}", option.name);
         }
     }
 
     #[test]
-    fn defaults_are_those_of_redis_but_for_the_listed_ones() {
+    fn defaults_match_redis_except_listed_differences() {
         let config = Config::default();
-        for line in FACTS.lines().skip(1) {
+        for line in REDIS_DEFAULTS.lines().skip(1) {
             let columns: Vec<&str> = line.split('\t').collect();
             let [name, redis, ours, reason] = columns[..] else { panic!("four columns: {line}") };
-            assert_eq!(ours != redis, !reason.is_empty(), "a difference has a reason: {line}");
+            assert_eq!(
+                ours != redis,
+                !reason.is_empty(),
+                "a default needs a reason exactly when it differs from Redis: {line}"
+            );
             assert_eq!(value(&config, name), ours, "{name}");
         }
     }
 
     #[test]
-    fn get_knows_globs_aliases_and_hidden_options() {
+    fn get_supports_globs_aliases_and_hidden_options() {
         let config = Config::default();
         let names: Vec<_> = config.get(b"maxmemory*").into_iter().map(|(name, _)| name).collect();
         assert!(names.contains(&"maxmemory") && names.contains(&"maxmemory-clients"));
@@ -287,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn set_is_all_or_nothing() {
+    fn set_is_atomic() {
         let mut config = Config::default();
         let before = config.clone();
         let pairs: &[(&[u8], &[u8])] =
@@ -308,7 +324,10 @@ mod tests {
         ];
         let pending = config.set(pairs).unwrap();
         let applies: Vec<_> = pending.iter().map(|pending| (pending.apply, pending.option)).collect();
-        assert_eq!(applies, [(Apply::Maxmemory, "maxmemory"), (Apply::Save, "save"), (Apply::Hz, "hz")]);
+        assert_eq!(
+            applies,
+            [(ApplyHook::Maxmemory, "maxmemory"), (ApplyHook::Save, "save"), (ApplyHook::Hz, "hz")]
+        );
         assert_eq!((config.maxmemory, config.hz, config.timeout), (1 << 20, 500, 5));
         assert_eq!(value(&config, "save"), "3000 5");
         config.set(&[(b"save", b"")]).unwrap();
@@ -318,9 +337,9 @@ mod tests {
     }
 
     #[test]
-    fn set_for_asks_who_and_when() {
+    fn set_for_rejects_immutable_protected_and_duplicate_options() {
         let mut config = Config::default();
-        let caller = Caller { local: true, loading: false };
+        let caller = ConfigCaller { local: true, loading: false };
         let mut set = |pairs: &[(&[u8], &[u8])], caller| match config.set_for(pairs, caller) {
             Ok(_) => String::new(),
             Err(error) => error.to_string(),
@@ -339,13 +358,13 @@ mod tests {
         let twice: &[(&[u8], &[u8])] =
             &[(b"hash-max-listpack-value", b"1"), (b"hash-max-ziplist-value", b"2")];
         assert!(set(twice, caller).ends_with("'hash-max-ziplist-value') - duplicate parameter"));
-        let loading = Caller { loading: true, ..caller };
+        let loading = ConfigCaller { loading: true, ..caller };
         assert!(set(&[(b"appendonly", b"yes")], loading).starts_with("LOADING "));
         assert_eq!(set(&[(b"loglevel", b"warn")], loading), "");
         config.enable_protected_configs = YesNoLocal::Local;
         let pending = config.set_for(&[(b"dir", b"/")], caller).unwrap();
-        assert_eq!(pending, [Pending { apply: Apply::Dir, option: "dir" }]);
-        assert!(config.set_for(&[(b"dir", b"/")], Caller { local: false, ..caller }).is_err());
+        assert_eq!(pending, [PendingApply { apply: ApplyHook::Dir, option: "dir" }]);
+        assert!(config.set_for(&[(b"dir", b"/")], ConfigCaller { local: false, ..caller }).is_err());
         let error = SetError::not_applied(pending[0], "No such file or directory");
         assert_eq!(
             error.to_string(),
@@ -354,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn log_levels_have_two_sets_of_names() {
+    fn loglevel_accepts_redis_and_conventional_names() {
         let mut config = Config::default();
         for (name, shown) in
             [("info", "notice"), ("warn", "warning"), ("trace", "trace"), ("VERBOSE", "verbose")]

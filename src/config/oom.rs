@@ -1,24 +1,24 @@
-//! The out-of-memory score that the options give a process: by it the kernel chooses whom it ends.
+//! Computes the process's `oom_score_adj`, which the kernel's OOM killer uses to choose a victim.
 
 use super::{Config, OomScoreAdj};
 
-/// What a process is to the kernel when memory runs out: an index into `oom-score-adj-values`.
+/// The role of a process, used as an index into `oom-score-adj-values`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OomClass {
-    /// The server.
+    /// The server, as a primary.
     Primary = 0,
-    /// The server, while it copies another one.
+    /// The server, as a replica.
     Replica = 1,
-    /// A child that writes a file.
+    /// A fork child.
     Child = 2,
 }
 
-/// Scores are held within these bounds.
+/// The kernel accepts scores from -1000 to 1000.
 const OOM_SCORE_MAX: i32 = 1000;
 
 impl Config {
-    /// The score of a class; none if the options leave it alone, or the system tells none to begin with.
-    /// `base` is the one before the first change.
+    /// Returns the score for `class`. `base` is the process's score before any adjustment. Returns `None` if
+    /// adjustment is disabled, or if it is relative and `base` is unknown.
     pub fn oom_score(&self, class: OomClass, base: Option<i32>) -> Option<i32> {
         let value = self.oom_score_adj_values[class as usize];
         let score = match self.oom_score_adj {

@@ -1,719 +1,770 @@
-//! THE list of options: one row each, grouped by TOML section. The row gives the field of `Config` (the
-//! option's name with `_` for `-`), its type, default, kind of value (with bounds) and flags; then, where
-//! they differ from the usual, the TOML key, command line flag, aliases, apply hook, and a note for options
-//! without effect. The doc comment is also the text of `config.toml` and `docs/config.md`. Names, defaults,
-//! bounds and flags are those of Redis 7.4; the deliberate differences are listed in
-//! `tests/facts/config-defaults.tsv`. A reader comes here to add or look up an option; nothing else has to
-//! be touched for one.
+//! The option table, grouped by TOML section. Adding an option requires only a new entry here.
+//!
+//! An entry lists the option name, the `Config` field (the name with `_` for `-`), its type, its default, the
+//! `Setting` that parses it, and its flags. Optional attributes follow: the TOML key, a command line alias,
+//! aliases, the apply hook, and a note that explains why the option is ignored.
+//!
+//! The doc comment of an entry is the user-facing description in `config.toml` and `docs/config.md`. Its
+//! first line is also the help text in zsh completion, so that line should be a complete sentence.
+//!
+//! Names, defaults, bounds and flags match Redis 7.4, except as listed in
+//! `tests/fixtures/config-defaults.tsv`.
 
 use super::choices::*;
 use super::lists::*;
 use super::setting::*;
 use super::spec::options;
 use super::{
-    Apply, FIXED, HIDDEN, MANY, MODIFIABLE, NOT_LOADING, PROTECTED, SENSITIVE, VOLATILE, WRITTEN_BACK,
+    ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, MODIFIABLE, MULTI_ARG, PROTECTED,
+    SENSITIVE, VOLATILE,
 };
 use std::path::PathBuf;
 
-const UNTHREADED: Option<&str> = Some("AiKv runs commands on one thread");
-const PLAIN_TCP: Option<&str> = Some("connections are plain TCP, TLS or unix sockets");
-const ONE_LINK: Option<&str> = Some("a replica has one connection for all");
-const ONE_ADDRESS: Option<&str> =
-    Some("see cluster-announce-ip and cluster-announce-port, which hold for all");
+const NO_IO_THREADS: Option<&str> = Some("AiKv runs commands on one thread");
+const UNSUPPORTED_TRANSPORT: Option<&str> = Some("AiKv supports only TCP, TLS and Unix sockets");
+const SINGLE_CONNECTION: Option<&str> = Some("replication uses a single connection");
+const SINGLE_ADDRESS: Option<&str> =
+    Some("cluster-announce-ip and cluster-announce-port apply to both clients and nodes");
 const NO_SYSLOG: Option<&str> = Some("use logfile, or let the supervisor collect standard output");
-const NO_DH: Option<&str> = Some("keys are agreed on by elliptic curves, which need no such file");
-const NO_SESSIONS: Option<&str> = Some("clients keep their sessions themselves, in encrypted tickets");
+const NO_DH: Option<&str> = Some("key exchange uses elliptic curves, which need no parameter file");
+const NO_SESSIONS: Option<&str> = Some("sessions are stored by clients in encrypted tickets");
 const NO_MODULES: Option<&str> = Some("modules are not supported");
 
 options! {
     Server {
-        /// Addresses to listen on. A `-` before an address: no error if this machine does not have it.
-        /// `*` is every IPv4 address, `::*` every IPv6 address.
+        /// Addresses to listen on.
+        /// `*` means all IPv4 addresses and `::*` all IPv6 addresses. Prefix an address with `-` to skip it
+        /// if it is unavailable on this host.
         "bind" bind: Vec<String> = vec!["*".to_owned(), "-::*".to_owned()], Addresses,
-            MODIFIABLE | MANY,
-            toml: Some("host"), flag: Some("host"), apply: Apply::Bind;
-        /// TCP port. 0 turns TCP off.
-        "port" port: u16 = 6379, PORT, MODIFIABLE, apply: Apply::Port;
-        /// Length of the queue of connections that wait to be accepted.
-        "tcp-backlog" tcp_backlog: u32 = 511, int(0, INT_MAX), FIXED;
-        /// Path of a unix socket to listen on as well. Empty: none.
-        "unixsocket" unixsocket: String = String::new(), TEXT, FIXED;
-        /// File mode of the unix socket. 0 leaves it to the umask.
-        "unixsocketperm" unixsocketperm: u32 = 0, OctalMode, FIXED;
-        /// Group the unix socket belongs to. Empty: that of the process.
+            MODIFIABLE | MULTI_ARG,
+            toml: Some("host"), flag: Some("host"), apply: ApplyHook::Bind;
+        /// TCP port for plaintext client connections. 0 disables it.
+        "port" port: u16 = 6379, PORT, MODIFIABLE, apply: ApplyHook::Port;
+        /// Maximum number of connections waiting to be accepted (the `listen` backlog).
+        "tcp-backlog" tcp_backlog: u32 = 511, int(0, INT_MAX), IMMUTABLE;
+        /// Path of a Unix socket to listen on in addition to TCP. Empty disables it.
+        "unixsocket" unixsocket: String = String::new(), TEXT, IMMUTABLE;
+        /// File permissions of the Unix socket. 0 uses the umask.
+        "unixsocketperm" unixsocketperm: u32 = 0, OctalMode, IMMUTABLE;
+        /// Group that owns the Unix socket. Empty uses the group of the process.
         "unixsocketgroup" unixsocketgroup: String = String::new(), TEXT, MODIFIABLE,
-            apply: Apply::SocketGroup;
-        /// Let clients use Multipath TCP.
-        "mptcp" mptcp: bool = false, YesNo, MODIFIABLE, note: PLAIN_TCP;
-        /// Addresses for clients over RDMA.
-        "rdma-bind" rdma_bind: String = String::new(), TEXT, MODIFIABLE, note: PLAIN_TCP;
-        /// Port for them.
-        "rdma-port" rdma_port: u16 = 0, int(0, 65_535), MODIFIABLE, note: PLAIN_TCP;
-        /// Bytes that each of them may have under way.
-        "rdma-rx-size" rdma_rx_size: u32 = 1 << 20, int(64 << 10, 16 << 20), MODIFIABLE, note: PLAIN_TCP;
-        /// Which interrupt tells of them.
-        "rdma-completion-vector" rdma_completion_vector: i32 = -1, int(-1, 1024), MODIFIABLE, note: PLAIN_TCP;
-        /// Local address of connections to a primary, and for CLUSTER MEET. Empty: the system chooses.
+            apply: ApplyHook::SocketGroup;
+        /// Accept Multipath TCP connections from clients.
+        "mptcp" mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Addresses to listen on for RDMA connections.
+        "rdma-bind" rdma_bind: String = String::new(), TEXT, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Port to listen on for RDMA connections.
+        "rdma-port" rdma_port: u16 = 0, int(0, 65_535), MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Receive buffer size of each RDMA connection, in bytes.
+        "rdma-rx-size" rdma_rx_size: u32 = 1 << 20, int(64 << 10, 16 << 20), MODIFIABLE,
+            note: UNSUPPORTED_TRANSPORT;
+        /// Completion vector (interrupt) used for RDMA connections.
+        "rdma-completion-vector" rdma_completion_vector: i32 = -1, int(-1, 1024), MODIFIABLE,
+            note: UNSUPPORTED_TRANSPORT;
+        /// Source address for connections to a primary and for CLUSTER MEET.
+        /// Empty lets the kernel choose.
         "bind-source-addr" bind_source_addr: String = String::new(), TEXT, MODIFIABLE;
-        /// Mark (SO_MARK) of listening sockets. 0: none.
-        "socket-mark-id" socket_mark_id: u32 = 0, int(0, UINT_MAX), FIXED,
-            note: Some("AiKv does not mark its sockets");
-        /// Refuse clients from other machines while no password is set and the bind addresses are the
-        /// default.
+        /// Firewall mark (SO_MARK) for listening sockets. 0 sets no mark.
+        "socket-mark-id" socket_mark_id: u32 = 0, int(0, UINT_MAX), IMMUTABLE,
+            note: Some("AiKv does not set socket marks");
+        /// Reject clients from other hosts while the default user has no password.
         "protected-mode" protected_mode: bool = true, YesNo, MODIFIABLE;
-        /// Number of databases SELECT can choose from.
-        "databases" databases: u32 = 16, int(1, INT_MAX), FIXED;
+        /// Number of databases available to SELECT.
+        "databases" databases: u32 = 16, int(1, INT_MAX), IMMUTABLE;
         /// Detach from the terminal and run in the background.
-        "daemonize" daemonize: bool = false, YesNo, FIXED;
-        /// Tell this supervisor when the server is ready.
-        "supervised" supervised: Supervised = Supervised::No, OneOf, FIXED;
-        /// File the process id is written to. Empty: none, unless daemonized.
-        "pidfile" pidfile: String = String::new(), TEXT, FIXED;
-        /// Runs of the periodic tasks per second.
-        "hz" hz: u32 = 10, Int { clamp: Some((1, 500)), ..int(0, INT_MAX) }, MODIFIABLE, apply: Apply::Hz;
-        /// Run the periodic tasks more often when there are many clients.
+        "daemonize" daemonize: bool = false, YesNo, IMMUTABLE;
+        /// Process supervisor to notify when the server is ready.
+        "supervised" supervised: Supervised = Supervised::No, OneOf, IMMUTABLE;
+        /// Path of the PID file. If empty, a PID file is written only when `daemonize` is enabled.
+        "pidfile" pidfile: String = String::new(), TEXT, IMMUTABLE;
+        /// Frequency of periodic background tasks, in runs per second.
+        "hz" hz: u32 = 10, Int { clamp: Some((1, 500)), ..int(0, INT_MAX) }, MODIFIABLE, apply: ApplyHook::Hz;
+        /// Raise `hz` automatically when many clients are connected.
         "dynamic-hz" dynamic_hz: bool = true, YesNo, MODIFIABLE,
-            note: Some("each job of AiKv has a period of its own");
-        /// Seconds a shutdown waits for lagging replicas.
+            note: Some("each periodic task has its own interval");
+        /// Maximum time in seconds that a shutdown waits for lagging replicas to catch up.
         "shutdown-timeout" shutdown_timeout: u32 = 10, int(0, INT_MAX), MODIFIABLE;
-        /// What SIGINT does.
+        /// SHUTDOWN modifiers to apply on SIGINT.
         "shutdown-on-sigint" shutdown_on_sigint: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
-            MODIFIABLE | MANY;
-        /// What SIGTERM does.
+            MODIFIABLE | MULTI_ARG;
+        /// SHUTDOWN modifiers to apply on SIGTERM.
         "shutdown-on-sigterm" shutdown_on_sigterm: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,
-            MODIFIABLE | MANY;
-        /// Number of threads.
-        "io-threads" io_threads: u32 = 1, int(1, 128), FIXED, note: UNTHREADED;
-        /// Read on the other threads as well.
-        "io-threads-do-reads" io_threads_do_reads: bool = false, YesNo, FIXED, note: UNTHREADED;
-        /// Events for each of these threads.
-        "events-per-io-thread" events_per_io_thread: u32 = 2, int(0, INT_MAX), MODIFIABLE, note: UNTHREADED;
-        /// Requests of these threads whose keys are fetched together.
+            MODIFIABLE | MULTI_ARG;
+        /// Number of I/O threads.
+        "io-threads" io_threads: u32 = 1, int(1, 128), IMMUTABLE, note: NO_IO_THREADS;
+        /// Use I/O threads for reads as well as writes.
+        "io-threads-do-reads" io_threads_do_reads: bool = false, YesNo, IMMUTABLE, note: NO_IO_THREADS;
+        /// Number of pending events per active I/O thread.
+        "events-per-io-thread" events_per_io_thread: u32 = 2, int(0, INT_MAX), MODIFIABLE,
+            note: NO_IO_THREADS;
+        /// Maximum number of commands whose keys are prefetched in one batch.
         "prefetch-batch-max-size" prefetch_batch_max_size: u32 = 16, int(0, 128), MODIFIABLE,
-            note: Some("AiKv looks ahead in each client's requests");
-        /// Where the server runs, as INFO and HELLO tell it: clients can prefer replicas that are near.
+            note: Some("AiKv prefetches the keys of pipelined commands automatically");
+        /// Availability zone reported by INFO and HELLO, so that clients can prefer nearby replicas.
         "availability-zone" availability_zone: String = String::new(), TEXT, MODIFIABLE;
-        /// Tell clients that this is Redis.
+        /// Identify the server to clients as Redis.
         "extended-redis-compatibility" extended_redis_compatibility: bool = false, YesNo, MODIFIABLE,
-            note: Some("AiKv always says so");
-        /// Show the process' role in `ps`.
-        "set-proc-title" set_proc_title: bool = true, YesNo, FIXED;
-        /// What `ps` shows. Variables: {title} {listen-addr} {server-mode} {port} {tls-port} {unixsocket}
-        /// {config-file}.
+            note: Some("AiKv always identifies itself as Redis");
+        /// Set the process title shown by `ps` from `proc-title-template`.
+        "set-proc-title" set_proc_title: bool = true, YesNo, IMMUTABLE;
+        /// Template for the process title shown by `ps`.
+        /// Variables: {title} {listen-addr} {server-mode} {port} {tls-port} {unixsocket} {config-file}.
         "proc-title-template" proc_title_template: String = "{title} {listen-addr} {server-mode}".to_owned(),
-            checked("text with variables in braces", proc_title), MODIFIABLE, apply: Apply::ProcTitle;
-        /// Collation of SORT ... ALPHA.
-        "locale-collate" locale_collate: String = String::new(), TEXT, MODIFIABLE, apply: Apply::Locale;
-        /// CPUs of the server.
-        "server-cpulist" server_cpulist: String = String::new(), CpuList, FIXED, aliases: &["server_cpulist"];
-        /// CPUs of the background threads.
-        "bio-cpulist" bio_cpulist: String = String::new(), CpuList, FIXED, aliases: &["bio_cpulist"],
-            note: Some("AiKv's background threads run where its main thread may");
-        /// CPUs of the child that rewrites the append-only file.
-        "aof-rewrite-cpulist" aof_rewrite_cpulist: String = String::new(), CpuList, FIXED,
+            checked("text with variables in braces", proc_title), MODIFIABLE, apply: ApplyHook::ProcTitle;
+        /// Locale used to compare strings in SORT ... ALPHA.
+        "locale-collate" locale_collate: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Locale;
+        /// CPUs to pin the server to.
+        "server-cpulist" server_cpulist: String = String::new(), CpuList, IMMUTABLE,
+            aliases: &["server_cpulist"];
+        /// CPUs to pin the background threads to.
+        "bio-cpulist" bio_cpulist: String = String::new(), CpuList, IMMUTABLE, aliases: &["bio_cpulist"],
+            note: Some("background threads use the CPU affinity of the main thread");
+        /// CPUs to pin the AOF rewrite child process to.
+        "aof-rewrite-cpulist" aof_rewrite_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["aof_rewrite_cpulist"];
-        /// CPUs of the child that writes a snapshot.
-        "bgsave-cpulist" bgsave_cpulist: String = String::new(), CpuList, FIXED, aliases: &["bgsave_cpulist"];
-        /// Version of Redis that clients are told (INFO, HELLO), for those that use new commands only if it
-        /// is high enough: AiKv has most of Redis 8's. Empty: 7.4.1.
+        /// CPUs to pin the BGSAVE child process to.
+        "bgsave-cpulist" bgsave_cpulist: String = String::new(), CpuList, IMMUTABLE,
+            aliases: &["bgsave_cpulist"];
+        /// Redis version reported to clients in INFO and HELLO. Empty reports 7.4.1.
+        /// AiKv supports most Redis 8 commands; raise this for clients that check the version before using
+        /// them.
         "announce-redis-version" announce_redis_version: String = String::new(),
-            checked("three numbers with points between them", version), MODIFIABLE;
-        /// Names of start-up checks that may fail without ending the process.
+            checked("a version such as 8.2.0", version), MODIFIABLE;
+        /// Names of startup checks whose failure should not stop the server.
         "ignore-warnings" ignore_warnings: String = String::new(), TEXT, MODIFIABLE,
             note: Some("AiKv has no such checks");
     }
     Clients {
-        /// Number of clients that may be connected at once.
-        "maxclients" maxclients: u32 = 10000, int(1, UINT_MAX), MODIFIABLE, apply: Apply::Maxclients;
-        /// Seconds after which an idle client is disconnected. 0: never.
+        /// Maximum number of connected clients.
+        "maxclients" maxclients: u32 = 10000, int(1, UINT_MAX), MODIFIABLE, apply: ApplyHook::Maxclients;
+        /// Disconnect a client after it has been idle for this many seconds. 0 disables the timeout.
         "timeout" timeout: u32 = 0, int(0, INT_MAX), MODIFIABLE;
-        /// Seconds between TCP keepalive probes. 0: none.
+        /// Interval between TCP keepalive probes, in seconds. 0 disables keepalive.
         "tcp-keepalive" tcp_keepalive: u32 = 300, int(0, INT_MAX), MODIFIABLE;
-        /// Disconnect a client that does not read its replies: at the hard limit at once, at the soft limit
-        /// after so many seconds. 0: no limit.
+        /// Output buffer limits for clients that read their replies too slowly.
+        /// A client is disconnected as soon as it reaches the hard limit, or after it has stayed above the
+        /// soft limit for the given number of seconds. 0 disables a limit.
         "client-output-buffer-limit" client_output_buffer_limit: BufferLimits = BufferLimits::DEFAULT,
-            OutputLimits, MODIFIABLE | MANY;
-        /// Bytes of a request that has not come completely.
+            OutputLimits, MODIFIABLE | MULTI_ARG;
+        /// Maximum size of a client's query buffer, which holds incomplete requests.
         "client-query-buffer-limit" client_query_buffer_limit: usize = 1 << 30,
             Memory { min: 1 << 20, max: SIGNED_MAX }, MODIFIABLE;
-        /// Memory all client connections may take together; beyond it the largest are disconnected. 0: no
-        /// limit; less than 128kb counts as 128kb.
-        "maxmemory-clients" maxmemory_clients: MemoryOrPercent = MemoryOrPercent::Bytes(0), Share, MODIFIABLE,
-            apply: Apply::ClientMemory;
-        /// Largest single argument of a command.
+        /// Maximum total memory of all client connections. 0 means no limit.
+        /// Above the limit, the clients that use the most memory are disconnected. Values below 128kb are
+        /// treated as 128kb.
+        "maxmemory-clients" maxmemory_clients: MemoryOrPercent = MemoryOrPercent::Bytes(0), SizeOrPercent,
+            MODIFIABLE,
+            apply: ApplyHook::ClientMemory;
+        /// Maximum size of a single command argument.
         "proto-max-bulk-len" proto_max_bulk_len: usize = 512 << 20, Memory { min: 1 << 20, max: SIGNED_MAX },
             MODIFIABLE;
-        /// Connections accepted in one turn of the event loop.
+        /// Maximum number of plaintext connections accepted per event loop iteration.
         "max-new-connections-per-cycle" max_new_connections_per_cycle: u32 = 10, int(1, 1000), MODIFIABLE;
-        /// TLS connections accepted in one turn of the event loop.
+        /// Maximum number of TLS connections accepted per event loop iteration.
         "max-new-tls-connections-per-cycle" max_new_tls_connections_per_cycle: u32 = 1, int(1, 1000),
             MODIFIABLE;
-        /// Keys remembered for client-side caching; beyond it the oldest are invalidated. 0: no limit.
+        /// Maximum number of keys tracked for client-side caching. 0 means no limit.
+        /// Above the limit, the oldest keys are invalidated.
         "tracking-table-max-keys" tracking_table_max_keys: usize = 1_000_000, int(0, LONG_MAX), MODIFIABLE;
-        /// Protocol version of new connections.
-        "client-default-resp" client_default_resp: u8 = 2, int(2, 3), FIXED | HIDDEN,
-            note: Some("clients begin with RESP2");
+        /// RESP version of new connections.
+        "client-default-resp" client_default_resp: u8 = 2, int(2, 3), IMMUTABLE | HIDDEN,
+            note: Some("connections always start with RESP2");
     }
     Storage {
-        /// Where data lives: `memory` keeps it in memory, and on disk what is asked for (`save`,
-        /// `appendonly`); `aidb` always keeps an append-only log, and snapshots by `save`, in `data_dir`,
-        /// which no other server may use at the same time.
-        "storage-engine" storage_engine: Engine = Engine::Memory, OneOf, FIXED | WRITTEN_BACK,
+        /// Storage engine. Both engines serve all data from memory.
+        /// `memory` writes to disk only as configured by `save` and `appendonly`. `aidb` always keeps an
+        /// append-only file (AOF), plus RDB snapshots as configured by `save`, and locks `data_dir` against
+        /// use by another server.
+        "storage-engine" storage_engine: Engine = Engine::Memory, OneOf, IMMUTABLE | ALLOW_SAME_VALUE,
             toml: Some("engine"), flag: Some("engine");
-        /// Directory of the data files; the server changes into it.
-        "dir" dir: PathBuf = PathBuf::from("."), Directory, MODIFIABLE | PROTECTED | NOT_LOADING | VOLATILE,
-            toml: Some("data_dir"), flag: Some("data-dir"), apply: Apply::Dir;
+        /// Directory for data files. The server uses it as its working directory.
+        "dir" dir: PathBuf = PathBuf::from("."), Directory, MODIFIABLE | PROTECTED | DENY_LOADING | VOLATILE,
+            toml: Some("data_dir"), flag: Some("data-dir"), apply: ApplyHook::Dir;
     }
     Persistence {
-        /// A snapshot is written after `seconds` if there were `changes`: pairs of both. Empty: never.
-        "save" save: Vec<SavePoint> = default_save_points(), SavePoints, MODIFIABLE | MANY,
-            apply: Apply::Save;
-        /// File name of the snapshot, in the data directory.
+        /// Save points for RDB snapshots, as pairs of seconds and changes. Empty disables them.
+        /// A snapshot is saved when, for any pair, that much time has passed and at least that many changes
+        /// were made since the last snapshot.
+        "save" save: Vec<SavePoint> = default_save_points(), SavePoints, MODIFIABLE | MULTI_ARG,
+            apply: ApplyHook::Save;
+        /// Name of the RDB file in the data directory.
         "dbfilename" dbfilename: String = "dump.rdb".to_owned(), checked("a file name", db_file_name),
             MODIFIABLE | PROTECTED;
-        /// Compress long strings in snapshots.
+        /// Compress long strings in RDB files.
         "rdbcompression" rdbcompression: bool = true, YesNo, MODIFIABLE;
-        /// Write and check a checksum of the whole snapshot.
-        "rdbchecksum" rdbchecksum: bool = true, YesNo, FIXED;
-        /// Version of the format of snapshots. 0: the lowest that holds the data, so that older servers can
-        /// load it. Else this one, at least 10: saving data that needs a later one fails.
+        /// Write a checksum at the end of RDB files and verify it when loading.
+        "rdbchecksum" rdbchecksum: bool = true, YesNo, IMMUTABLE;
+        /// RDB format version to write: 0 for automatic, or a version from 10 up.
+        /// Automatic uses the lowest version that can hold the data, so that older servers can load the file.
+        /// With a fixed version, saving fails if the data needs a newer one.
         "rdb-version" rdb_version: u16 = 0, int(0, 14), MODIFIABLE;
-        /// Whether snapshots of later versions are refused.
+        /// Whether to reject RDB files with a newer format version.
         "rdb-version-check" rdb_version_check: String = "strict".to_owned(),
             checked("strict or relaxed", strict_or_relaxed), MODIFIABLE,
-            note: Some("what AiKv does not know in a snapshot is refused, whatever its version");
-        /// Refuse writes while the last snapshot could not be written.
+            note: Some("AiKv rejects RDB content that it does not support, regardless of the version");
+        /// Reject writes while the most recent RDB snapshot has failed.
         "stop-writes-on-bgsave-error" stop_writes_on_bgsave_error: bool = true, YesNo, MODIFIABLE,
-            apply: Apply::Save;
-        /// Sync a snapshot to disk while it is being written.
+            apply: ApplyHook::Save;
+        /// Call fsync periodically while writing an RDB file, instead of only at the end.
         "rdb-save-incremental-fsync" rdb_save_incremental_fsync: bool = true, YesNo, MODIFIABLE;
-        /// Delete snapshot files that were only made for replication.
+        /// Delete RDB files that were created only for replication, if persistence is disabled.
         "rdb-del-sync-files" rdb_del_sync_files: bool = false, YesNo, MODIFIABLE;
-        /// Count the RESTORE payloads whose structure is checked in depth: that is always done.
+        /// Count the deep validation of RESTORE payloads in INFO.
+        /// AiKv always validates payloads fully, regardless of this option.
         "sanitize-dump-payload" sanitize_dump_payload: SanitizeDumpPayload = SanitizeDumpPayload::No, OneOf,
             MODIFIABLE;
-        /// Keep an append-only log of all writes.
-        "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | NOT_LOADING, apply: Apply::Appendonly;
-        /// First part of the names of the log's files.
+        /// Log every write to the append-only file (AOF).
+        "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
+        /// Base name of the AOF files.
         "appendfilename" appendfilename: String = "appendonly.aof".to_owned(),
-            checked("a file name", aof_file_name), FIXED;
-        /// Directory of the log's files, in the data directory.
+            checked("a file name", aof_file_name), IMMUTABLE;
+        /// Name of the directory for AOF files, inside the data directory.
         "appenddirname" appenddirname: String = "appendonlydir".to_owned(),
-            checked("a directory name", aof_dir_name), FIXED;
-        /// Directory of BACKUP, in the data directory.
+            checked("a directory name", aof_dir_name), IMMUTABLE;
+        /// Name of the directory that BACKUP writes to, inside the data directory.
         "backupdirname" backupdirname: String = "backupdir".to_owned(),
             checked("a directory name", aof_dir_name), MODIFIABLE;
-        /// Seconds after which a sealed backup is cleaned up. 0: never.
+        /// Clean up a sealed backup after this many seconds. 0 keeps it.
         "backup-sealed-ttl" backup_sealed_ttl: u64 = 0, int(0, 31_536_000), MODIFIABLE;
-        /// When the log is synced: `always` before a reply, `everysec` once a second, `no` as the system
-        /// likes.
+        /// When to fsync the AOF.
+        /// `always` does so before replying to a write, `everysec` once per second, and `no` leaves flushing
+        /// to the kernel.
         "appendfsync" appendfsync: Appendfsync = Appendfsync::Everysec, OneOf, MODIFIABLE,
-            apply: Apply::Appendfsync;
-        /// Do not sync the log while a child writes a snapshot or rewrites the log.
+            apply: ApplyHook::Appendfsync;
+        /// Skip fsync of the AOF while a background save or AOF rewrite is in progress.
         "no-appendfsync-on-rewrite" no_appendfsync_on_rewrite: bool = false, YesNo, MODIFIABLE;
-        /// Rewrite the log when it grew by this percentage since the last rewrite. 0: never.
+        /// Rewrite the AOF when it has grown by this percentage since the last rewrite.
+        /// 0 disables automatic rewrites.
         "auto-aof-rewrite-percentage" auto_aof_rewrite_percentage: u32 = 100, int(0, INT_MAX), MODIFIABLE;
-        /// Do not rewrite a log smaller than this.
+        /// Minimum AOF size for an automatic rewrite.
         "auto-aof-rewrite-min-size" auto_aof_rewrite_min_size: u64 = 64 << 20,
             Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
-        /// Start with a log whose end is missing, losing what was not complete.
+        /// Start even if the AOF has a truncated tail, and discard the incomplete part.
         "aof-load-truncated" aof_load_truncated: bool = true, YesNo, MODIFIABLE;
-        /// Write the base of a rewritten log as a snapshot.
+        /// Use the RDB format for the base file when rewriting the AOF.
         "aof-use-rdb-preamble" aof_use_rdb_preamble: bool = true, YesNo, MODIFIABLE;
-        /// Write time stamps into the log.
+        /// Write timestamp annotations to the AOF.
         "aof-timestamp-enabled" aof_timestamp_enabled: bool = false, YesNo, MODIFIABLE;
-        /// Write checksum lines into the log (`#CRC:...`, which Redis passes over) and check them when it is
-        /// loaded, so that damage in the middle of a file is found.
+        /// Write checksums to the AOF and verify them when loading.
+        /// This detects corruption in the middle of a file. Redis ignores the `#CRC:...` annotations.
         "aof-checksum" aof_checksum: bool = true, YesNo, MODIFIABLE;
-        /// Sync a rewritten log to disk while it is being written.
+        /// Call fsync periodically during an AOF rewrite, instead of only at the end.
         "aof-rewrite-incremental-fsync" aof_rewrite_incremental_fsync: bool = true, YesNo, MODIFIABLE;
-        /// Keep the files of earlier logs.
+        /// Keep old AOF files after a rewrite.
         "aof-disable-auto-gc" aof_disable_auto_gc: bool = false, YesNo, MODIFIABLE | HIDDEN,
-            apply: Apply::AofGc;
-        /// Bytes loaded between two looks at the clients.
+            apply: ApplyHook::AofGc;
+        /// Number of bytes to load before serving clients again while the dataset is loading.
         "loading-process-events-interval-bytes" loading_process_events_interval_bytes: u64 = 2 << 20,
             int(1024, INT_MAX), MODIFIABLE | HIDDEN;
-        /// Microseconds to wait after each key of a snapshot that is written, for tests.
+        /// Delay in microseconds after writing each key to an RDB file. For tests.
         "rdb-key-save-delay" rdb_key_save_delay: i32 = 0, int(i32::MIN as i128, INT_MAX), MODIFIABLE | HIDDEN;
-        /// Microseconds to wait after each key that is loaded, for tests.
+        /// Delay in microseconds after loading each key. For tests.
         "key-load-delay" key_load_delay: i32 = 0, int(i32::MIN as i128, INT_MAX), MODIFIABLE | HIDDEN;
     }
     Logging {
-        /// Least severity that is logged: `error`, `warn`, `info`, `debug`, `trace`, or in Redis' names
-        /// `warning`, `notice` (which is `info`), `verbose`, `debug`, `nothing`.
+        /// Minimum severity of messages in the server log.
+        /// Use `error`, `warn`, `info`, `debug` or `trace`, or the Redis names `warning`, `notice` (same as
+        /// `info`), `verbose`, `debug` and `nothing`.
         "loglevel" loglevel: LogLevel = LogLevel::Notice, OneOf, MODIFIABLE, toml: Some("level"),
-            apply: Apply::Log;
-        /// Log file. Empty: standard output.
-        "logfile" logfile: String = String::new(), TEXT, FIXED, toml: Some("file");
-        /// Log to standard output as well; `auto`: if there is no log file.
+            apply: ApplyHook::Log;
+        /// Path of the server log file. Empty logs to standard output.
+        "logfile" logfile: String = String::new(), TEXT, IMMUTABLE, toml: Some("file");
+        /// Write the server log to standard output. `auto` does so only if there is no log file.
         "log-console" log_console: YesNoAuto = YesNoAuto::Auto, OneOf, MODIFIABLE, toml: Some("console"),
-            apply: Apply::Log;
-        /// Write each message as a JSON object.
-        "log-json" log_json: bool = false, YesNo, MODIFIABLE, toml: Some("json"), apply: Apply::Log;
-        /// How log lines look in Valkey.
+            apply: ApplyHook::Log;
+        /// Write each log message as a JSON object.
+        "log-json" log_json: bool = false, YesNo, MODIFIABLE, toml: Some("json"), apply: ApplyHook::Log;
+        /// Format of log lines (Valkey option).
         "log-format" log_format: String = "legacy".to_owned(),
             checked("legacy or logfmt", legacy_or_logfmt), MODIFIABLE,
-            note: Some("see log-json");
-        /// How they show times there.
+            note: Some("use log-json for structured logs");
+        /// Format of timestamps in log lines (Valkey option).
         "log-timestamp-format" log_timestamp_format: String = "legacy".to_owned(),
             checked("legacy, iso8601 or milliseconds", time_format), MODIFIABLE,
             note: Some("AiKv always writes ISO 8601");
-        /// Start a new log file at this size. 0: never.
+        /// Rotate the log file when it reaches this size. 0 disables rotation.
         "log-rotate-size" log_rotate_size: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
-            toml: Some("rotate_size"), apply: Apply::Log;
-        /// Number of earlier log files that are kept.
+            toml: Some("rotate_size"), apply: ApplyHook::Log;
+        /// Number of rotated log files to keep.
         "log-rotate-count" log_rotate_count: u32 = 5, int(1, 1000), MODIFIABLE, toml: Some("rotate_count"),
-            apply: Apply::Log;
-        /// Log to syslog.
-        "syslog-enabled" syslog_enabled: bool = false, YesNo, FIXED, note: NO_SYSLOG;
-        /// Name in syslog.
-        "syslog-ident" syslog_ident: String = "redis".to_owned(), TEXT, FIXED, note: NO_SYSLOG;
-        /// Facility in syslog.
-        "syslog-facility" syslog_facility: SyslogFacility = SyslogFacility::Local0, OneOf, FIXED,
+            apply: ApplyHook::Log;
+        /// Send log messages to syslog.
+        "syslog-enabled" syslog_enabled: bool = false, YesNo, IMMUTABLE, note: NO_SYSLOG;
+        /// Program name in syslog messages.
+        "syslog-ident" syslog_ident: String = "redis".to_owned(), TEXT, IMMUTABLE, note: NO_SYSLOG;
+        /// Facility of syslog messages.
+        "syslog-facility" syslog_facility: SyslogFacility = SyslogFacility::Local0, OneOf, IMMUTABLE,
             note: NO_SYSLOG;
-        /// Log registers, stack and state when the process crashes.
-        "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: Apply::CrashLog;
-        /// Test the memory after a crash.
+        /// Log registers, a stack trace and server state when the process crashes.
+        "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
+        /// Run a memory test after a crash.
         "crash-memcheck-enabled" crash_memcheck_enabled: bool = true, YesNo, MODIFIABLE,
-            note: Some("AiKv does not test memory");
-        /// Keep keys and values out of the log.
+            note: Some("AiKv has no memory test");
+        /// Omit keys and values from the server log.
         "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE;
-        /// Show a logo at start even if the output is not a terminal.
-        "always-show-logo" always_show_logo: bool = false, YesNo, FIXED, note: Some("AiKv has no logo");
-        /// Check after each turn of the loop what must always hold between the parts of the server, for
-        /// tests.
-        "enable-debug-assert" enable_debug_assert: bool = false, YesNo, FIXED | HIDDEN;
-        /// Exit instead of aborting when an invariant is broken, for tests.
+        /// Print the logo at startup even if standard output is not a terminal.
+        "always-show-logo" always_show_logo: bool = false, YesNo, IMMUTABLE, note: Some("AiKv has no logo");
+        /// Check internal invariants after every event loop iteration. For tests.
+        "enable-debug-assert" enable_debug_assert: bool = false, YesNo, IMMUTABLE | HIDDEN;
+        /// Exit instead of aborting on a panic. For tests.
         "use-exit-on-panic" use_exit_on_panic: bool = false, YesNo, MODIFIABLE | HIDDEN;
-        /// Milliseconds after which a stuck event loop logs its stack. 0: never.
+        /// Log a stack trace when the event loop stalls for this many milliseconds. 0 disables it.
         "watchdog-period" watchdog_period: u32 = 0, int(0, INT_MAX), MODIFIABLE | HIDDEN,
-            apply: Apply::Watchdog;
-        /// File all requests and replies are written to, for tests.
-        "req-res-logfile" req_res_logfile: String = String::new(), TEXT, FIXED | HIDDEN;
+            apply: ApplyHook::Watchdog;
+        /// File to which all requests and replies are written. For tests.
+        "req-res-logfile" req_res_logfile: String = String::new(), TEXT, IMMUTABLE | HIDDEN;
     }
     Slowlog {
-        /// Microseconds a command may take before it is noted. 0: note all; negative: none.
+        /// Record commands in the slow log if they take longer than this many microseconds.
+        /// 0 records every command, and -1 disables the slow log.
         "slowlog-log-slower-than" slowlog_log_slower_than: i64 = 10000, int(-1, LONG_MAX), MODIFIABLE,
             aliases: &["commandlog-execution-slower-than"];
-        /// Number of notes that are kept.
+        /// Maximum number of entries in the slow log.
         "slowlog-max-len" slowlog_max_len: usize = 128, int(0, LONG_MAX), MODIFIABLE,
-            aliases: &["commandlog-slow-execution-max-len"], apply: Apply::Slowlog;
-        /// Bytes of a request from which on it is noted (COMMANDLOG). -1: never.
+            aliases: &["commandlog-slow-execution-max-len"], apply: ApplyHook::Slowlog;
+        /// Request size in bytes at which a command is recorded in COMMANDLOG. -1 disables this.
         "commandlog-request-larger-than" commandlog_request_larger_than: i64 = -1, int(-1, LONG_MAX),
-            MODIFIABLE, apply: Apply::Slowlog;
-        /// Number of notes of large requests that are kept.
+            MODIFIABLE, apply: ApplyHook::Slowlog;
+        /// Maximum number of large-request entries in COMMANDLOG.
         "commandlog-large-request-max-len" commandlog_large_request_max_len: usize = 128, int(0, LONG_MAX),
-            MODIFIABLE, apply: Apply::Slowlog;
-        /// Bytes of a reply from which on its command is noted. -1: never.
+            MODIFIABLE, apply: ApplyHook::Slowlog;
+        /// Reply size in bytes at which a command is recorded in COMMANDLOG. -1 disables this.
         "commandlog-reply-larger-than" commandlog_reply_larger_than: i64 = -1, int(-1, LONG_MAX), MODIFIABLE,
-            apply: Apply::Slowlog;
-        /// Number of notes of large replies that are kept.
+            apply: ApplyHook::Slowlog;
+        /// Maximum number of large-reply entries in COMMANDLOG.
         "commandlog-large-reply-max-len" commandlog_large_reply_max_len: usize = 128, int(0, LONG_MAX),
-            MODIFIABLE, apply: Apply::Slowlog;
+            MODIFIABLE, apply: ApplyHook::Slowlog;
     }
     Latency {
-        /// Milliseconds an event may take before it is noted for LATENCY. 0: off.
+        /// Duration in milliseconds at which an event is recorded for LATENCY. 0 disables this.
         "latency-monitor-threshold" latency_monitor_threshold: u64 = 0, int(0, LONG_MAX), MODIFIABLE;
-        /// Keep a latency histogram per command.
+        /// Keep a latency histogram for each command.
         "latency-tracking" latency_tracking: bool = true, YesNo, MODIFIABLE;
-        /// Percentiles INFO latencystats shows.
+        /// Latency percentiles reported by INFO latencystats.
         "latency-tracking-info-percentiles" latency_tracking_info_percentiles: Vec<f64> = vec![50.0, 99.0,
             99.9],
-            Percentiles, MODIFIABLE | MANY;
+            Percentiles, MODIFIABLE | MULTI_ARG;
     }
     Metrics {
-        /// Port of `/` (a page to look at), `/metrics` (for Prometheus) and `/health`. 0: none.
-        "metrics-port" metrics_port: u16 = 0, PORT, FIXED | WRITTEN_BACK, toml: Some("port");
-        /// Address to listen on for them.
-        "metrics-host" metrics_host: String = "127.0.0.1".to_owned(), TEXT, FIXED | WRITTEN_BACK,
+        /// HTTP port for the dashboard (`/`), Prometheus (`/metrics`) and health checks (`/health`).
+        /// 0 disables the HTTP server.
+        "metrics-port" metrics_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE, toml: Some("port");
+        /// Address on which the HTTP server for the dashboard and metrics listens.
+        "metrics-host" metrics_host: String = "127.0.0.1".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
             toml: Some("host");
-        /// Password for them, with any user name. Empty: none, and then only this machine is answered, unless
-        /// `protected-mode` is off.
+        /// Password for the dashboard and metrics (HTTP basic authentication, any user name).
+        /// If empty, only local requests are served, unless `protected-mode` is disabled.
         "metrics-password" metrics_password: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
             toml: Some("password");
     }
     Security {
-        /// Password of the user `default`. Empty: none.
+        /// Password for the `default` user. Empty means no password.
         "requirepass" requirepass: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
-            apply: Apply::RequirePass;
-        /// File of ACL users. Empty: none.
-        "aclfile" aclfile: String = String::new(), TEXT, FIXED;
-        /// Channels a new ACL user may use.
+            apply: ApplyHook::RequirePass;
+        /// Path of a file that defines ACL users. Empty means no file.
+        "aclfile" aclfile: String = String::new(), TEXT, IMMUTABLE;
+        /// Pub/Sub channel permissions of a new ACL user.
         "acl-pubsub-default" acl_pubsub_default: AclPubsubDefault = AclPubsubDefault::Resetchannels, OneOf,
             MODIFIABLE;
-        /// Number of entries ACL LOG keeps.
+        /// Maximum number of entries in ACL LOG.
         "acllog-max-len" acllog_max_len: usize = 128, int(0, LONG_MAX), MODIFIABLE;
-        /// Who may set options that touch files (dir, dbfilename).
-        "enable-protected-configs" enable_protected_configs: YesNoLocal = YesNoLocal::No, OneOf, FIXED;
-        /// Who may use DEBUG.
-        "enable-debug-command" enable_debug_command: YesNoLocal = YesNoLocal::Local, OneOf, FIXED;
-        /// Who may use MODULE.
-        "enable-module-command" enable_module_command: YesNoLocal = YesNoLocal::No, OneOf, FIXED,
+        /// Which clients may use CONFIG SET on options that control file paths (`dir`, `dbfilename`).
+        "enable-protected-configs" enable_protected_configs: YesNoLocal = YesNoLocal::No, OneOf, IMMUTABLE;
+        /// Which clients may run DEBUG.
+        "enable-debug-command" enable_debug_command: YesNoLocal = YesNoLocal::Local, OneOf, IMMUTABLE;
+        /// Which clients may run MODULE.
+        "enable-module-command" enable_module_command: YesNoLocal = YesNoLocal::No, OneOf, IMMUTABLE,
             note: NO_MODULES;
     }
     Memory {
-        /// Memory limit. 0: none.
-        "maxmemory" maxmemory: u64 = 0, Memory { min: 0, max: u64::MAX }, MODIFIABLE, apply: Apply::Maxmemory;
-        /// What is removed when the limit is reached.
+        /// Memory limit, enforced according to `maxmemory-policy`. 0 means no limit.
+        "maxmemory" maxmemory: u64 = 0, Memory { min: 0, max: u64::MAX }, MODIFIABLE,
+            apply: ApplyHook::Maxmemory;
+        /// Which keys to evict when `maxmemory` is reached.
+        /// With `noeviction`, commands that need more memory are rejected instead.
         "maxmemory-policy" maxmemory_policy: MaxmemoryPolicy = MaxmemoryPolicy::Noeviction, OneOf, MODIFIABLE,
-            apply: Apply::Maxmemory;
-        /// Keys sampled for each that is evicted: more is closer to true LRU, LFU or TTL order, and slower.
+            apply: ApplyHook::Maxmemory;
+        /// Number of keys sampled for each eviction.
+        /// Higher values approximate true LRU, LFU or TTL order better but use more CPU.
         "maxmemory-samples" maxmemory_samples: u32 = 5, int(1, 64), MODIFIABLE;
-        /// How long eviction may hold up commands, from 0 (hardly) to 100 (until the limit is kept).
+        /// How long eviction may delay commands.
+        /// 0 minimizes latency, and 100 evicts until memory usage is below `maxmemory`.
         "maxmemory-eviction-tenacity" maxmemory_eviction_tenacity: u32 = 10, int(0, 100), MODIFIABLE;
-        /// How fast the LFU counter saturates: higher is slower.
+        /// Logarithmic factor of the LFU counter. Higher values make it saturate more slowly.
         "lfu-log-factor" lfu_log_factor: u32 = 10, int(0, INT_MAX), MODIFIABLE;
-        /// Minutes after which the LFU counter is decremented. 0: never.
+        /// Idle time in minutes after which a key's LFU counter is decremented. 0 disables decay.
         "lfu-decay-time" lfu_decay_time: u32 = 1, int(0, INT_MAX), MODIFIABLE;
-        /// Effort spent on removing expired keys in the background, 1 to 10.
+        /// Effort spent on deleting expired keys in the background, from 1 to 10.
         "active-expire-effort" active_expire_effort: u32 = 1, int(1, 10), MODIFIABLE,
-            note: Some("keys go at their time whatever it takes");
-        /// Where hashes of keys begin.
+            note: Some("AiKv always deletes keys when they expire");
+        /// Seed for the hash function of the keyspace.
         "hash-seed" hash_seed: String = String::new(), TEXT, MODIFIABLE,
-            note: Some("each table has a random one");
-        /// Free evicted values in the background.
+            note: Some("each hash table has its own random seed");
+        /// Free the values of evicted keys on a background thread.
         "lazyfree-lazy-eviction" lazyfree_lazy_eviction: bool = false, YesNo, MODIFIABLE;
-        /// Free expired values in the background.
+        /// Free the values of expired keys on a background thread.
         "lazyfree-lazy-expire" lazyfree_lazy_expire: bool = false, YesNo, MODIFIABLE;
-        /// Free values that commands overwrite in the background.
+        /// Free values that commands overwrite on a background thread.
         "lazyfree-lazy-server-del" lazyfree_lazy_server_del: bool = false, YesNo, MODIFIABLE;
-        /// Let DEL free in the background, as UNLINK does.
+        /// Make DEL free values on a background thread, like UNLINK.
         "lazyfree-lazy-user-del" lazyfree_lazy_user_del: bool = false, YesNo, MODIFIABLE;
-        /// Let FLUSHALL, FLUSHDB, FUNCTION FLUSH and SCRIPT FLUSH free in the background by default.
+        /// Make ASYNC the default mode of FLUSHALL, FLUSHDB, FUNCTION FLUSH and SCRIPT FLUSH.
         "lazyfree-lazy-user-flush" lazyfree_lazy_user_flush: bool = false, YesNo, MODIFIABLE;
-        /// Rehash in the background.
+        /// Rehash the keyspace incrementally in the background.
         "activerehashing" activerehashing: bool = true, YesNo, MODIFIABLE,
-            note: Some("AiKv's table never rehashes as a whole");
-        /// Let jemalloc purge on a thread of its own.
-        "jemalloc-bg-thread" jemalloc_bg_thread: bool = true, YesNo, MODIFIABLE, apply: Apply::JemallocThread;
-        /// Read from many clients, and send to them, in one system call, where Linux allows io_uring.
-        "io-uring" io_uring: bool = true, YesNo, FIXED | WRITTEN_BACK;
-        /// Switch transparent huge pages off for this process.
-        "disable-thp" disable_thp: bool = true, YesNo, FIXED;
-        /// Adjust the kernel's out-of-memory score of the process.
+            note: Some("AiKv's hash tables grow one segment at a time and need no full rehash");
+        /// Let jemalloc return unused memory to the OS from a background thread.
+        "jemalloc-bg-thread" jemalloc_bg_thread: bool = true, YesNo, MODIFIABLE,
+            apply: ApplyHook::JemallocThread;
+        /// Use io_uring, if available, to read from and write to many clients in one system call.
+        "io-uring" io_uring: bool = true, YesNo, IMMUTABLE | ALLOW_SAME_VALUE;
+        /// Disable transparent huge pages for this process.
+        "disable-thp" disable_thp: bool = true, YesNo, IMMUTABLE;
+        /// Adjust the score that the kernel's OOM killer uses for this process.
+        /// `yes` and `relative` add `oom-score-adj-values` to the initial score; `absolute` replaces it.
         "oom-score-adj" oom_score_adj: OomScoreAdj = OomScoreAdj::No, OneOf, MODIFIABLE,
-            apply: Apply::OomScoreAdj;
-        /// The scores of the primary, of a replica, and of the saving child.
-        "oom-score-adj-values" oom_score_adj_values: [i32; 3] = [0, 200, 800], OomScores, MODIFIABLE | MANY,
-            apply: Apply::OomScoreAdj;
-        /// Move keys and values together in memory to give fragmented pages back, a little at a time.
+            apply: ApplyHook::OomScoreAdj;
+        /// OOM score adjustments for a primary, a replica and a background child process.
+        "oom-score-adj-values" oom_score_adj_values: [i32; 3] = [0, 200, 800], OomScores,
+            MODIFIABLE | MULTI_ARG,
+            apply: ApplyHook::OomScoreAdj;
+        /// Enable active defragmentation.
+        /// Keys and values are moved incrementally so that fragmented pages can be returned to the OS.
         "activedefrag" activedefrag: bool = false, YesNo, MODIFIABLE;
-        /// Fragmented bytes below which nothing is moved.
+        /// Minimum amount of fragmented memory for active defragmentation to start.
         "active-defrag-ignore-bytes" active_defrag_ignore_bytes: u64 = 100 << 20,
             Memory { min: 1, max: SIGNED_MAX }, MODIFIABLE;
-        /// Percentage of fragmentation below which nothing is moved.
+        /// Minimum fragmentation, in percent, for active defragmentation to start.
         "active-defrag-threshold-lower" active_defrag_threshold_lower: u32 = 10, int(0, 1000), MODIFIABLE;
-        /// Percentage of fragmentation above which the effort is greatest.
+        /// Fragmentation, in percent, at which active defragmentation uses maximum effort.
         "active-defrag-threshold-upper" active_defrag_threshold_upper: u32 = 100, int(0, 1000), MODIFIABLE;
-        /// Least percentage of CPU spent on moving.
+        /// Minimum CPU usage of active defragmentation, in percent.
         "active-defrag-cycle-min" active_defrag_cycle_min: u32 = 1, int(1, 99), MODIFIABLE;
-        /// Greatest percentage of CPU spent on moving.
+        /// Maximum CPU usage of active defragmentation, in percent.
         "active-defrag-cycle-max" active_defrag_cycle_max: u32 = 25, int(1, 99), MODIFIABLE;
-        /// Elements of one value that are moved without a pause.
+        /// Maximum number of elements of one value that active defragmentation processes at once.
         "active-defrag-max-scan-fields" active_defrag_max_scan_fields: usize = 1000, int(1, LONG_MAX),
             MODIFIABLE;
-        /// Microseconds of one slice of it.
+        /// Duration of one active defragmentation cycle, in microseconds.
         "active-defrag-cycle-us" active_defrag_cycle_us: u32 = 500, int(0, 100_000), MODIFIABLE,
-            note: Some("AiKv chooses how long a slice may take");
+            note: Some("AiKv chooses the cycle duration automatically");
     }
     Types {
-        /// Most fields of a hash in the compact encoding.
+        /// Maximum number of fields in a hash that uses the compact listpack encoding.
         "hash-max-listpack-entries" hash_max_listpack_entries: usize = 512, int(0, LONG_MAX), MODIFIABLE,
-            aliases: &["hash-max-ziplist-entries"], apply: Apply::Encodings;
-        /// Longest field or value of a hash in the compact encoding.
+            aliases: &["hash-max-ziplist-entries"], apply: ApplyHook::Encodings;
+        /// Maximum size of a field or value in a hash that uses the compact listpack encoding.
         "hash-max-listpack-value" hash_max_listpack_value: usize = 64, Memory { min: 0, max: SIGNED_MAX },
-            MODIFIABLE, aliases: &["hash-max-ziplist-value"], apply: Apply::Encodings;
-        /// Size of a node of a list: so many elements, or if negative: -1 4 kB, -2 8 kB, -3 16 kB, -4 32 kB,
-        /// -5 64 kB.
+            MODIFIABLE, aliases: &["hash-max-ziplist-value"], apply: ApplyHook::Encodings;
+        /// Maximum size of each listpack node in a list.
+        /// A positive value is a number of elements. A negative value selects a size: -1 is 4 kB, -2 is 8 kB,
+        /// -3 is 16 kB, -4 is 32 kB and -5 is 64 kB.
         "list-max-listpack-size" list_max_listpack_size: i32 = -2, int(i32::MIN as i128, INT_MAX), MODIFIABLE,
-            aliases: &["list-max-ziplist-size"], apply: Apply::Encodings;
-        /// Nodes at each end of a list that are not compressed. 0: none is compressed.
+            aliases: &["list-max-ziplist-size"], apply: ApplyHook::Encodings;
+        /// Number of uncompressed nodes at each end of a list. 0 disables list compression.
         "list-compress-depth" list_compress_depth: u32 = 0, int(0, INT_MAX), MODIFIABLE,
-            apply: Apply::Encodings;
-        /// Look at vector sets on one thread.
+            apply: ApplyHook::Encodings;
+        /// Run vector set commands on the main thread.
         "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
             MODIFIABLE, note: Some("AiKv has no vector sets");
-        /// Most members of a set of integers in the compact encoding.
+        /// Maximum number of members in a set of integers that uses the compact intset encoding.
         "set-max-intset-entries" set_max_intset_entries: usize = 512, int(0, LONG_MAX), MODIFIABLE,
-            apply: Apply::Encodings;
-        /// Most members of a set in the compact encoding.
+            apply: ApplyHook::Encodings;
+        /// Maximum number of members in a set that uses the compact listpack encoding.
         "set-max-listpack-entries" set_max_listpack_entries: usize = 128, int(0, LONG_MAX), MODIFIABLE,
-            apply: Apply::Encodings;
-        /// Longest member of a set in the compact encoding.
+            apply: ApplyHook::Encodings;
+        /// Maximum member size in bytes in a set that uses the compact listpack encoding.
         "set-max-listpack-value" set_max_listpack_value: usize = 64, int(0, LONG_MAX), MODIFIABLE,
-            apply: Apply::Encodings;
-        /// Most members of a sorted set in the compact encoding.
+            apply: ApplyHook::Encodings;
+        /// Maximum number of members in a sorted set that uses the compact listpack encoding.
         "zset-max-listpack-entries" zset_max_listpack_entries: usize = 128, int(0, LONG_MAX), MODIFIABLE,
-            aliases: &["zset-max-ziplist-entries"], apply: Apply::Encodings;
-        /// Longest member of a sorted set in the compact encoding.
+            aliases: &["zset-max-ziplist-entries"], apply: ApplyHook::Encodings;
+        /// Maximum member size in a sorted set that uses the compact listpack encoding.
         "zset-max-listpack-value" zset_max_listpack_value: usize = 64, Memory { min: 0, max: SIGNED_MAX },
-            MODIFIABLE, aliases: &["zset-max-ziplist-value"], apply: Apply::Encodings;
-        /// Largest HyperLogLog in the sparse encoding.
+            MODIFIABLE, aliases: &["zset-max-ziplist-value"], apply: ApplyHook::Encodings;
+        /// Maximum size of a HyperLogLog that uses the sparse encoding.
         "hll-sparse-max-bytes" hll_sparse_max_bytes: usize = 3000, Memory { min: 0, max: SIGNED_MAX },
             MODIFIABLE,
-            apply: Apply::Encodings;
-        /// Largest node of a stream. 0: no limit.
+            apply: ApplyHook::Encodings;
+        /// Maximum size of a stream node. 0 means no limit.
         "stream-node-max-bytes" stream_node_max_bytes: usize = 4096, Memory { min: 0, max: SIGNED_MAX },
-            MODIFIABLE, apply: Apply::Encodings;
-        /// Most entries of a node of a stream. 0: no limit.
+            MODIFIABLE, apply: ApplyHook::Encodings;
+        /// Maximum number of entries in a stream node. 0 means no limit.
         "stream-node-max-entries" stream_node_max_entries: usize = 100, int(0, LONG_MAX), MODIFIABLE,
-            apply: Apply::Encodings;
-        /// Seconds for which a new stream remembers the messages of its producers (XADD IDMP).
+            apply: ApplyHook::Encodings;
+        /// Default time in seconds for which a stream remembers idempotency IDs (XADD IDMP).
         "stream-idmp-duration" stream_idmp_duration: u64 = 100, int(1, 86_400), MODIFIABLE;
-        /// Messages of each producer that it remembers.
+        /// Default number of idempotency IDs that a stream remembers per producer (XADD IDMP).
         "stream-idmp-maxsize" stream_idmp_maxsize: u64 = 100, int(1, 10_000), MODIFIABLE;
     }
     Pubsub {
-        /// Keyspace events that are published: `K` on channels per key, `E` on channels per event, and the
-        /// classes `g` generic, `$` string, `l` list, `s` set, `h` hash, `z` sorted set, `x` expired, `e`
-        /// evicted, `t` stream, `d` module, `A` all of these; `m` missed key, `n` new key. Which fields of
-        /// hashes are meant is told on channels per key (`S`), per event (`T`), per field (`I`), and per
-        /// event and key (`V`).
+        /// Keyspace notifications to publish, as flag characters. Empty disables them.
+        /// Channel types: `K` per key, `E` per event. Event classes: `g` generic, `$` string, `l` list, `s`
+        /// set, `h` hash, `z` sorted set, `x` expired, `e` evicted, `t` stream, `d` module, `A` all of these;
+        /// `m` key miss, `n` new key. Channel types that also name the affected hash fields: `S` per key, `T`
+        /// per event, `I` per field, `V` per event and key.
         "notify-keyspace-events" notify_keyspace_events: NotifyFlags = NotifyFlags::NONE, EventClasses,
             MODIFIABLE,
-            apply: Apply::Notify;
+            apply: ApplyHook::Notify;
     }
     Lua {
-        /// Milliseconds a script may run before other clients get BUSY errors and SCRIPT KILL. 0: no limit.
+        /// Time in milliseconds after which a running script is considered busy. 0 means no limit.
+        /// Other clients then get BUSY errors and can run SCRIPT KILL or FUNCTION KILL.
         "busy-reply-threshold" busy_reply_threshold: u64 = 5000, int(0, LONG_MAX), MODIFIABLE,
             aliases: &["lua-time-limit"];
-        /// Memory that scripts may hold, and functions as much again; beyond it they fail. 0: no limit.
+        /// Memory limit for Lua. A script that exceeds it fails. 0 means no limit.
+        /// The limit applies separately to EVAL scripts and to functions.
         "lua-memory-limit" lua_memory_limit: u64 = 1 << 30, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
-            apply: Apply::Scripts;
+            apply: ApplyHook::Scripts;
     }
     Replication {
-        /// Host and port of the primary this server copies.
-        "replicaof" replicaof: Option<Primary> = None, ReplicaOf, FIXED | MANY, aliases: &["slaveof"];
-        /// User name for the primary.
+        /// Host and port of the primary to replicate from.
+        "replicaof" replicaof: Option<PrimaryAddress> = None, ReplicaOf, IMMUTABLE | MULTI_ARG,
+            aliases: &["slaveof"];
+        /// User name that a replica uses to authenticate with its primary.
         "masteruser" masteruser: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
             aliases: &["primaryuser"];
-        /// Password for the primary.
+        /// Password that a replica uses to authenticate with its primary.
         "masterauth" masterauth: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
             aliases: &["primaryauth"];
-        /// Data is being copied into this server by a tool: no key goes by itself, neither at its time nor
-        /// for want of memory. The tool says CLIENT IMPORT-SOURCE, and sees keys whose time is over.
-        "import-mode" import_mode: bool = false, YesNo, MODIFIABLE, apply: Apply::ClientMemory;
-        /// Answer reads from old data while the primary is away.
+        /// Suspend expiration and eviction while a migration tool imports data into this server.
+        /// The tool identifies itself with CLIENT IMPORT-SOURCE and can then access expired keys.
+        "import-mode" import_mode: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::ClientMemory;
+        /// Let a replica serve possibly stale data while it is disconnected from its primary.
         "replica-serve-stale-data" replica_serve_stale_data: bool = true, YesNo, MODIFIABLE,
             aliases: &["slave-serve-stale-data"];
-        /// Refuse writes on a replica. In a cluster replicas always do.
+        /// Reject writes on a replica. Cluster replicas are always read-only.
         "replica-read-only" replica_read_only: bool = true, YesNo, MODIFIABLE, aliases: &["slave-read-only"];
-        /// Leave eviction to the primary. In a cluster replicas always do.
+        /// Ignore `maxmemory` on a replica and leave eviction to the primary.
+        /// Cluster replicas always do this.
         "replica-ignore-maxmemory" replica_ignore_maxmemory: bool = true, YesNo, MODIFIABLE,
             aliases: &["slave-ignore-maxmemory"];
-        /// Empty the databases in the background before a full synchronization: that is always done.
+        /// Free a replica's old data in the background during a full resync.
+        /// AiKv always does this, regardless of this option.
         "replica-lazy-flush" replica_lazy_flush: bool = false, YesNo, MODIFIABLE,
             aliases: &["slave-lazy-flush"];
-        /// Let INFO and ROLE of the primary show this replica.
+        /// List this replica in the INFO and ROLE output of its primary.
         "replica-announced" replica_announced: bool = true, YesNo, MODIFIABLE;
-        /// Let a replica go on that cannot write its log or snapshot, instead of waiting until it can.
+        /// Let a replica keep applying writes when it cannot write its AOF or RDB file.
+        /// If disabled, replication pauses until the disk error clears.
         "replica-ignore-disk-write-errors" replica_ignore_disk_write_errors: bool = false, YesNo, MODIFIABLE;
-        /// Address the replica says it has. Empty: that of its connection.
+        /// IP address that a replica reports to its primary. Empty uses the connection's address.
         "replica-announce-ip" replica_announce_ip: String = String::new(), TEXT, MODIFIABLE,
             aliases: &["slave-announce-ip"];
-        /// Port the replica says it has. 0: its own.
+        /// Port that a replica reports to its primary. 0 uses the listening port.
         "replica-announce-port" replica_announce_port: u16 = 0, int(0, 65535), MODIFIABLE,
             aliases: &["slave-announce-port"];
-        /// Order of promotion: the lowest first; 0 never.
+        /// Priority for promotion by Sentinel. Lower values are preferred, and 0 prevents promotion.
         "replica-priority" replica_priority: u32 = 100, int(0, INT_MAX), MODIFIABLE,
             aliases: &["slave-priority"];
-        /// Seconds without a word before the other side is given up.
+        /// Close a replication connection after this many seconds without data from the other side.
         "repl-timeout" repl_timeout: u32 = 60, int(1, INT_MAX), MODIFIABLE;
-        /// Seconds between the primary's pings.
+        /// Interval in seconds at which a primary pings its replicas.
         "repl-ping-replica-period" repl_ping_replica_period: u32 = 10, int(1, INT_MAX), MODIFIABLE,
             aliases: &["repl-ping-slave-period"];
-        /// Bytes of recent writes kept for replicas that were away.
+        /// Size of the replication backlog, which keeps recent writes for partial resyncs.
         "repl-backlog-size" repl_backlog_size: u64 = 1 << 20, Memory { min: 1, max: SIGNED_MAX }, MODIFIABLE,
-            apply: Apply::ReplBacklog;
-        /// Seconds without replicas after which the backlog is freed. 0: never.
+            apply: ApplyHook::ReplBacklog;
+        /// Free the replication backlog after this many seconds without replicas. 0 never frees it.
         "repl-backlog-ttl" repl_backlog_ttl: u64 = 3600, int(0, LONG_MAX), MODIFIABLE;
-        /// Let the kernel gather small packets to replicas.
+        /// Disable TCP_NODELAY on replica connections, so that the kernel coalesces small packets.
         "repl-disable-tcp-nodelay" repl_disable_tcp_nodelay: bool = false, YesNo, MODIFIABLE;
-        /// Send snapshots to replicas without a file.
+        /// Stream the RDB to replicas during a full resync instead of writing it to disk first.
         "repl-diskless-sync" repl_diskless_sync: bool = true, YesNo, MODIFIABLE;
-        /// Seconds to wait for more replicas before such a transfer begins.
+        /// Time in seconds to wait for more replicas before starting a diskless full resync.
         "repl-diskless-sync-delay" repl_diskless_sync_delay: u32 = 5, int(0, INT_MAX), MODIFIABLE;
-        /// Number of waiting replicas that ends the wait. 0: any number waits.
+        /// Start a diskless full resync as soon as this many replicas are waiting.
+        /// 0 always waits for the whole `repl-diskless-sync-delay`.
         "repl-diskless-sync-max-replicas" repl_diskless_sync_max_replicas: u32 = 0, int(0, INT_MAX),
             MODIFIABLE;
-        /// Whether a replica loads the snapshot straight from the socket.
-        "repl-diskless-load" repl_diskless_load: DisklessLoad = DisklessLoad::Disabled, OneOf,
-            MODIFIABLE | NOT_LOADING;
-        /// Give replicas their snapshot over a connection of its own.
+        /// Whether a replica loads the RDB directly from the socket during a full resync.
+        /// `disabled` writes it to disk first, `on-empty-db` loads directly only if the replica has no data,
+        /// and `swapdb` loads directly and keeps the old data in memory until the load is complete.
+        "repl-diskless-load" repl_diskless_load: DisklessLoadMode = DisklessLoadMode::Disabled, OneOf,
+            MODIFIABLE | DENY_LOADING;
+        /// Send the RDB to replicas over a separate connection during a full resync.
         "dual-channel-replication-enabled" dual_channel_replication_enabled: bool = false, YesNo, MODIFIABLE,
-            note: ONE_LINK;
-        /// Bytes that a replica may gather while it loads its snapshot. 0: as many as its primary may.
+            note: SINGLE_CONNECTION;
+        /// Maximum amount of replication data that a replica buffers while it loads the RDB.
+        /// 0 uses the output buffer limit for replicas.
         "replica-full-sync-buffer-limit" replica_full_sync_buffer_limit: u64 = 0,
-            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE, note: ONE_LINK;
-        /// Reach the primary by Multipath TCP.
-        "repl-mptcp" repl_mptcp: bool = false, YesNo, MODIFIABLE, note: PLAIN_TCP;
-        /// Refuse writes with fewer good replicas than this. 0: never.
+            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE, note: SINGLE_CONNECTION;
+        /// Connect to the primary with Multipath TCP.
+        "repl-mptcp" repl_mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
+        /// Reject writes if fewer than this many replicas are within `min-replicas-max-lag`.
+        /// 0 disables the check.
         "min-replicas-to-write" min_replicas_to_write: u32 = 0, int(0, INT_MAX), MODIFIABLE,
-            aliases: &["min-slaves-to-write"], apply: Apply::GoodReplicas;
-        /// Seconds of silence that make a replica not good.
+            aliases: &["min-slaves-to-write"], apply: ApplyHook::GoodReplicas;
+        /// Maximum lag in seconds for a replica to count toward `min-replicas-to-write`.
         "min-replicas-max-lag" min_replicas_max_lag: u32 = 10, int(0, INT_MAX), MODIFIABLE,
-            aliases: &["min-slaves-max-lag"], apply: Apply::GoodReplicas;
-        /// What happens when a replicated or logged command fails.
+            aliases: &["min-slaves-max-lag"], apply: ApplyHook::GoodReplicas;
+        /// How to react when a command from the primary or the AOF fails.
         "propagation-error-behavior" propagation_error_behavior: PropagationErrorBehavior =
             PropagationErrorBehavior::Ignore, OneOf, MODIFIABLE;
     }
     Cluster {
-        /// Run as a node of a cluster.
-        "cluster-enabled" cluster_enabled: bool = false, YesNo, FIXED;
-        /// File of the node's view of the cluster, written by the server.
-        "cluster-config-file" cluster_config_file: String = "nodes.conf".to_owned(), TEXT, FIXED,
-            note: Some("the map is in the folder `cluster`, beside the data");
-        /// Milliseconds without an answer before a node counts as failing.
+        /// Run as a cluster node.
+        "cluster-enabled" cluster_enabled: bool = false, YesNo, IMMUTABLE;
+        /// File in which a node stores its cluster configuration.
+        "cluster-config-file" cluster_config_file: String = "nodes.conf".to_owned(), TEXT, IMMUTABLE,
+            note: Some("the topology is stored in the `cluster` directory inside the data directory");
+        /// Time in milliseconds after which an unreachable node is considered to be failing.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
-            apply: Apply::Cluster;
-        /// Port for the other nodes. 0: the client port plus 43672, or plus 10000 where that is too high.
-        "cluster-port" cluster_port: u16 = 0, int(0, 65535), FIXED;
-        /// Address the node says it has. Empty: detected.
+            apply: ApplyHook::Cluster;
+        /// Port for node-to-node traffic.
+        /// 0 uses the client port plus 43672, or plus 10000 if that would exceed 65535.
+        "cluster-port" cluster_port: u16 = 0, int(0, 65535), IMMUTABLE;
+        /// IP address that this node announces to the cluster. Empty detects it automatically.
         "cluster-announce-ip" cluster_announce_ip: String = String::new(),
-            checked("an address", address), MODIFIABLE, apply: Apply::Cluster;
-        /// Client port the node says it has. 0: its own.
+            checked("an address", address), MODIFIABLE, apply: ApplyHook::Cluster;
+        /// Client port that this node announces to the cluster. 0 uses the listening port.
         "cluster-announce-port" cluster_announce_port: u16 = 0, int(0, 65535), MODIFIABLE,
-            apply: Apply::Cluster;
-        /// TLS port the node says it has. 0: its own.
+            apply: ApplyHook::Cluster;
+        /// TLS port that this node announces to the cluster. 0 uses the listening TLS port.
         "cluster-announce-tls-port" cluster_announce_tls_port: u16 = 0, int(0, 65535), MODIFIABLE,
-            apply: Apply::Cluster;
-        /// Port for other nodes the node says it has. 0: its own.
+            apply: ApplyHook::Cluster;
+        /// Node-to-node port that this node announces to the cluster. 0 uses the listening port.
         "cluster-announce-bus-port" cluster_announce_bus_port: u16 = 0, int(0, 65535), MODIFIABLE,
-            apply: Apply::Cluster;
-        /// Host name the node says it has.
+            apply: ApplyHook::Cluster;
+        /// Hostname that this node announces to the cluster.
         "cluster-announce-hostname" cluster_announce_hostname: String = String::new(),
-            checked("a host name", host_name), MODIFIABLE, apply: Apply::Cluster;
-        /// Name of the node in logs.
+            checked("a hostname", host_name), MODIFIABLE, apply: ApplyHook::Cluster;
+        /// Human-readable name of this node in log messages.
         "cluster-announce-human-nodename" cluster_announce_human_nodename: String = String::new(),
-            checked("a name", node_name), MODIFIABLE, note: Some("the log calls nodes by their ids");
-        /// What a node is called in redirections.
+            checked("a name", node_name), MODIFIABLE, note: Some("log messages identify nodes by ID");
+        /// How nodes are identified in MOVED and ASK redirections.
         "cluster-preferred-endpoint-type" cluster_preferred_endpoint_type: EndpointType = EndpointType::Ip,
             OneOf,
             MODIFIABLE;
-        /// When a write is answered: when a majority of the shard's nodes has it (quorum), or at once, as
-        /// Redis does, and then a failover can lose it (local).
+        /// When a cluster primary acknowledges a write.
+        /// `quorum` waits until a majority of the shard has the write. `local` replies immediately, as Redis
+        /// does, so a failover can lose acknowledged writes.
         "cluster-write-acks" cluster_write_acks: WriteAcks = WriteAcks::Quorum, OneOf, MODIFIABLE,
-            apply: Apply::Cluster;
-        /// Refuse all commands while some slots are not served.
+            apply: ApplyHook::Cluster;
+        /// Reject all commands while any hash slot is not served.
         "cluster-require-full-coverage" cluster_require_full_coverage: bool = true, YesNo, MODIFIABLE;
-        /// Answer reads while the cluster is down.
+        /// Serve reads while the cluster is down.
         "cluster-allow-reads-when-down" cluster_allow_reads_when_down: bool = false, YesNo, MODIFIABLE;
-        /// Serve shard channels while the cluster is down.
+        /// Serve sharded Pub/Sub while the cluster is down.
         "cluster-allow-pubsubshard-when-down" cluster_allow_pubsubshard_when_down: bool = true, YesNo,
             MODIFIABLE;
-        /// Let replicas move to primaries that have none.
+        /// Let replicas migrate automatically to primaries that have no replica.
         "cluster-allow-replica-migration" cluster_allow_replica_migration: bool = true, YesNo, MODIFIABLE;
-        /// Replicas a primary keeps when others move away.
+        /// Minimum number of replicas that a primary keeps during replica migration.
         "cluster-migration-barrier" cluster_migration_barrier: u32 = 1, int(0, INT_MAX), MODIFIABLE;
-        /// Keep this replica from taking over.
+        /// Prevent this replica from failing over automatically.
         "cluster-replica-no-failover" cluster_replica_no_failover: bool = false, YesNo, MODIFIABLE,
-            aliases: &["cluster-slave-no-failover"], apply: Apply::Cluster;
-        /// How old a replica's data may be for taking over, in node timeouts. 0: any age.
+            aliases: &["cluster-slave-no-failover"], apply: ApplyHook::Cluster;
+        /// Maximum age of a replica's data for a failover, in node timeouts. 0 means no limit.
         "cluster-replica-validity-factor" cluster_replica_validity_factor: u32 = 10, int(0, INT_MAX),
             MODIFIABLE,
             aliases: &["cluster-slave-validity-factor"],
-            note: Some("only who has every confirmed write takes over");
-        /// Seconds for which a node that was removed is not taken in again.
+            note: Some("only a replica that has every committed write can be elected");
+        /// Time in seconds for which a node removed by CLUSTER FORGET cannot rejoin.
         "cluster-blacklist-ttl" cluster_blacklist_ttl: u64 = 60, int(0, LONG_MAX), MODIFIABLE,
-            note: Some("nodes come in by CLUSTER MEET only");
-        /// Share of commands that are looked at for what a cluster would refuse, in percent.
+            note: Some("nodes join only through CLUSTER MEET");
+        /// Percentage of commands that are checked for compatibility with cluster mode.
         "cluster-compatibility-sample-ratio" cluster_compatibility_sample_ratio: u32 = 0, int(0, 100),
-            MODIFIABLE, note: Some("AiKv does not look");
-        /// Databases of a cluster.
+            MODIFIABLE, note: Some("AiKv does not perform this check");
+        /// Number of databases in cluster mode.
         "cluster-databases" cluster_databases: u32 = 1, int(1, INT_MAX), MODIFIABLE,
-            note: Some("a cluster has one database");
-        /// What becomes of a node that cannot write its configuration.
+            note: Some("cluster mode supports only one database");
+        /// How a node reacts when it cannot save its cluster configuration.
         "cluster-config-save-behavior" cluster_config_save_behavior: String = "sync".to_owned(),
             checked("sync or best-effort", sync_or_best_effort), MODIFIABLE,
-            note: Some("the map is always on disk before it counts");
-        /// Milliseconds after which a failover that was asked for is given up.
+            note: Some("topology changes are always written to disk before they take effect");
+        /// Timeout for a manual failover, in milliseconds.
         "cluster-manual-failover-timeout" cluster_manual_failover_timeout: u32 = 5000, int(1, INT_MAX),
-            MODIFIABLE, note: Some("it is given up after 0.4 seconds");
-        /// Migrations of slots that are remembered when they are over.
+            MODIFIABLE, note: Some("the timeout is fixed at 0.4 seconds");
+        /// Number of finished slot migrations to keep in the migration history.
         "cluster-slot-migration-log-max-len" cluster_slot_migration_log_max_len: u64 = 1000,
-            int(0, LONG_MAX), MODIFIABLE, note: Some("the last ones are remembered");
-        /// Bytes of changes that may be under way when slots change hands.
+            int(0, LONG_MAX), MODIFIABLE, note: Some("the 16 most recent migrations are kept");
+        /// Maximum number of unsent bytes at which a slot migration may switch ownership.
         "slot-migration-max-failover-repl-bytes" slot_migration_max_failover_repl_bytes: i64 = 0,
-            int(-1, SIGNED_MAX as i128), MODIFIABLE, note: Some("AiKv waits until hardly any are");
-        /// IPv4 address that clients are told instead of the one for nodes.
+            int(-1, SIGNED_MAX as i128), MODIFIABLE, note: Some("AiKv waits until almost no data is pending");
+        /// IPv4 address announced to clients, if it differs from the address used between nodes.
         "cluster-announce-client-ipv4" cluster_announce_client_ipv4: String = String::new(), TEXT, MODIFIABLE,
-            note: ONE_ADDRESS;
-        /// The same for IPv6.
+            note: SINGLE_ADDRESS;
+        /// IPv6 address announced to clients, if it differs from the address used between nodes.
         "cluster-announce-client-ipv6" cluster_announce_client_ipv6: String = String::new(), TEXT, MODIFIABLE,
-            note: ONE_ADDRESS;
-        /// Port that clients are told.
+            note: SINGLE_ADDRESS;
+        /// Port announced to clients, if it differs from `cluster-announce-port`.
         "cluster-announce-client-port" cluster_announce_client_port: u16 = 0, int(0, 65_535), MODIFIABLE,
-            note: ONE_ADDRESS;
-        /// Port for TLS that clients are told.
+            note: SINGLE_ADDRESS;
+        /// TLS port announced to clients, if it differs from `cluster-announce-tls-port`.
         "cluster-announce-client-tls-port" cluster_announce_client_tls_port: u16 = 0, int(0, 65_535),
-            MODIFIABLE, note: ONE_ADDRESS;
-        /// Bytes that may wait for another node. 0: no limit.
+            MODIFIABLE, note: SINGLE_ADDRESS;
+        /// Maximum size of the send buffer for each other node. 0 means no limit.
         "cluster-link-sendbuf-limit" cluster_link_sendbuf_limit: u64 = 0, Memory { min: 0, max: u64::MAX },
-            MODIFIABLE, note: Some("about 64 MiB may wait");
-        /// Count time and bytes of commands for each slot (CLUSTER SLOT-STATS).
+            MODIFIABLE, note: Some("the limit is fixed at about 64 MiB");
+        /// Track CPU time and network bytes per hash slot for CLUSTER SLOT-STATS.
         "cluster-slot-stats-enabled" cluster_slot_stats_enabled: bool = false, YesNo, MODIFIABLE,
-            apply: Apply::Slowlog;
-        /// Milliseconds between pings of other nodes, for tests. 0: as usual.
+            apply: ApplyHook::Slowlog;
+        /// Interval between pings to other nodes, in milliseconds. 0 uses the default. For tests.
         "cluster-ping-interval" cluster_ping_interval: u64 = 0, int(0, LONG_MAX), MODIFIABLE | HIDDEN;
     }
     Tls {
-        /// TCP port for TLS. 0: none.
-        "tls-port" tls_port: u16 = 0, int(0, 65535), MODIFIABLE, apply: Apply::TlsPort;
-        /// PEM file of the certificate.
-        "tls-cert-file" tls_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE, apply: Apply::Tls;
-        /// PEM file of the private key.
-        "tls-key-file" tls_key_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE, apply: Apply::Tls;
-        /// Password of the private key file.
+        /// TCP port for TLS connections. 0 disables it.
+        "tls-port" tls_port: u16 = 0, int(0, 65535), MODIFIABLE, apply: ApplyHook::TlsPort;
+        /// Server certificate file, in PEM format.
+        "tls-cert-file" tls_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+            apply: ApplyHook::Tls;
+        /// Private key file for the server certificate, in PEM format.
+        "tls-key-file" tls_key_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
+            apply: ApplyHook::Tls;
+        /// Passphrase for `tls-key-file`.
         "tls-key-file-pass" tls_key_file_pass: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
-            apply: Apply::Tls;
-        /// Seconds between two looks at the files of certificates and keys: new ones are read. 0: only SIGHUP
-        /// and CONFIG SET have them read.
+            apply: ApplyHook::Tls;
+        /// Interval in seconds at which certificate and key files are reloaded if they have changed.
+        /// With 0, they are reloaded only on SIGHUP and CONFIG SET.
         "tls-auto-reload-interval" tls_auto_reload_interval: u64 = 0, int(0, INT_MAX), MODIFIABLE;
-        /// PEM file of the certificate for outgoing connections. Empty: as for incoming ones.
+        /// Client certificate file for outgoing connections, in PEM format.
+        /// Empty uses `tls-cert-file`.
         "tls-client-cert-file" tls_client_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
-            apply: Apply::Tls;
-        /// PEM file of the private key for outgoing connections.
+            apply: ApplyHook::Tls;
+        /// Private key file for `tls-client-cert-file`, in PEM format.
         "tls-client-key-file" tls_client_key_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
-            apply: Apply::Tls;
-        /// Password of the private key file for outgoing connections.
+            apply: ApplyHook::Tls;
+        /// Passphrase for `tls-client-key-file`.
         "tls-client-key-file-pass" tls_client_key_file_pass: Secret = Secret::default(), TEXT,
-            MODIFIABLE | SENSITIVE, apply: Apply::Tls;
-        /// File of Diffie-Hellman parameters.
+            MODIFIABLE | SENSITIVE, apply: ApplyHook::Tls;
+        /// File with Diffie-Hellman parameters.
         "tls-dh-params-file" tls_dh_params_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
-            apply: Apply::Tls, note: NO_DH;
-        /// PEM file of trusted certificate authorities.
+            apply: ApplyHook::Tls, note: NO_DH;
+        /// File with trusted CA certificates, in PEM format.
         "tls-ca-cert-file" tls_ca_cert_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
-            apply: Apply::Tls;
-        /// Directory of trusted certificate authorities.
+            apply: ApplyHook::Tls;
+        /// Directory with trusted CA certificates.
         "tls-ca-cert-dir" tls_ca_cert_dir: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
-            apply: Apply::Tls;
-        /// Whether clients must show a certificate.
+            apply: ApplyHook::Tls;
+        /// Whether TLS clients must present a valid certificate.
         "tls-auth-clients" tls_auth_clients: TlsAuthClients = TlsAuthClients::Yes, OneOf, MODIFIABLE,
-            apply: Apply::Tls;
-        /// Log clients in by their certificates: `CN` makes them the user of this name, if there is one.
+            apply: ApplyHook::Tls;
+        /// Authenticate TLS clients by their certificate.
+        /// With `CN`, a client is logged in as the ACL user named by the common name, if that user exists.
         "tls-auth-clients-user" tls_auth_clients_user: TlsAuthClientsUser = TlsAuthClientsUser::Off, OneOf,
             MODIFIABLE;
-        /// Use TLS between replica and primary.
-        "tls-replication" tls_replication: bool = false, YesNo, MODIFIABLE, apply: Apply::Tls;
-        /// Use TLS between the nodes of a cluster, and for MIGRATE.
-        "tls-cluster" tls_cluster: bool = false, YesNo, MODIFIABLE, apply: Apply::Tls;
-        /// Protocol versions. Empty: TLSv1.2 and TLSv1.3.
-        "tls-protocols" tls_protocols: String = String::new(), TEXT, MODIFIABLE, apply: Apply::Tls;
-        /// Ciphers of TLSv1.2.
-        "tls-ciphers" tls_ciphers: String = String::new(), TEXT, MODIFIABLE, apply: Apply::Tls;
-        /// Ciphers of TLSv1.3.
-        "tls-ciphersuites" tls_ciphersuites: String = String::new(), TEXT, MODIFIABLE, apply: Apply::Tls;
-        /// Let the server's order of ciphers decide.
+        /// Use TLS for the connection from a replica to its primary.
+        "tls-replication" tls_replication: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::Tls;
+        /// Use TLS between cluster nodes and for MIGRATE.
+        "tls-cluster" tls_cluster: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::Tls;
+        /// Allowed TLS versions. Empty allows TLSv1.2 and TLSv1.3.
+        "tls-protocols" tls_protocols: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Tls;
+        /// Allowed ciphers for TLSv1.2.
+        "tls-ciphers" tls_ciphers: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Tls;
+        /// Allowed cipher suites for TLSv1.3.
+        "tls-ciphersuites" tls_ciphersuites: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Tls;
+        /// Prefer the server's cipher order to the client's.
         "tls-prefer-server-ciphers" tls_prefer_server_ciphers: bool = false, YesNo, MODIFIABLE,
-            apply: Apply::Tls;
-        /// Let clients resume sessions.
-        "tls-session-caching" tls_session_caching: bool = true, YesNo, MODIFIABLE, apply: Apply::Tls;
-        /// Number of sessions that are kept here.
+            apply: ApplyHook::Tls;
+        /// Allow clients to resume TLS sessions.
+        "tls-session-caching" tls_session_caching: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::Tls;
+        /// Maximum number of TLS sessions cached on the server.
         "tls-session-cache-size" tls_session_cache_size: u32 = 20480, int(0, INT_MAX), MODIFIABLE,
             note: NO_SESSIONS;
-        /// Seconds for which a client may resume a session.
+        /// Time in seconds for which a client can resume a TLS session.
         "tls-session-cache-timeout" tls_session_cache_timeout: u32 = 300, int(0, INT_MAX), MODIFIABLE,
-            apply: Apply::Tls;
+            apply: ApplyHook::Tls;
     }
 }
 
@@ -741,7 +792,7 @@ fn aof_dir_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// An IP address, or a name for one: it stands between others in the map's lines.
+/// Validates an IP address or hostname. The value is stored as one token in the topology's text encoding.
 fn address(text: &str) -> Result<(), &'static str> {
     match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.:_%".contains(&byte)) && text != "-" {
         true => Ok(()),
@@ -753,14 +804,14 @@ fn host_name(name: &str) -> Result<(), &'static str> {
     if name.len() >= 256 {
         return Err("Hostnames must be less than 256 characters");
     }
-    // A hyphen alone stands for no name in the map's lines.
+    // A lone hyphen means "no hostname" in the topology's text encoding.
     match name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) && name != "-" {
         true => Ok(()),
         false => Err("Hostnames may only contain alphanumeric characters, hyphens or dots"),
     }
 }
 
-/// Characters that have a meaning in the cluster's node lines cannot be part of a name.
+/// Rejects characters that have a special meaning in the output of CLUSTER NODES.
 fn node_name(name: &str) -> Result<(), &'static str> {
     match name.bytes().any(|byte| b"!#$%&()*+:;<>?@[]^{|}~".contains(&byte)) {
         true => Err("Announced human node name contained invalid character"),
@@ -768,8 +819,8 @@ fn node_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
-fn one_of(text: &str, words: &[&str], failure: &'static str) -> Result<(), &'static str> {
-    if words.contains(&text) { Ok(()) } else { Err(failure) }
+fn one_of(text: &str, allowed: &[&str], failure: &'static str) -> Result<(), &'static str> {
+    if allowed.contains(&text) { Ok(()) } else { Err(failure) }
 }
 
 fn strict_or_relaxed(text: &str) -> Result<(), &'static str> {
@@ -791,8 +842,8 @@ fn time_format(text: &str) -> Result<(), &'static str> {
 
 fn version(text: &str) -> Result<(), &'static str> {
     let numbers = text.split('.').filter(|part| part.len() <= 3 && part.parse::<u16>().is_ok()).count();
-    let is_one = numbers == 3 && text.split('.').count() == 3;
-    if text.is_empty() || is_one { Ok(()) } else { Err("a version has three numbers, as 8.2.0") }
+    let is_valid = numbers == 3 && text.split('.').count() == 3;
+    if text.is_empty() || is_valid { Ok(()) } else { Err("version must have three numbers, such as 8.2.0") }
 }
 
 fn proc_title(template: &str) -> Result<(), &'static str> {
@@ -801,7 +852,7 @@ fn proc_title(template: &str) -> Result<(), &'static str> {
     let invalid = Err("template format is invalid or contains unknown variables");
     let mut rest = template;
     while let Some((_, tail)) = rest.split_once('{') {
-        // Two braces are one brace of the text.
+        // `{{` is an escaped brace.
         rest = match tail.strip_prefix('{') {
             Some(tail) => tail,
             None => match tail.split_once('}') {

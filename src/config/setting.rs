@@ -1,7 +1,6 @@
-//! How one option's value is read from words and written back: the trait `Setting` and the simple kinds
-//! (yes/no, bounded integers, memory sizes, octal modes, text, choices). Kinds with structure are in
-//! `lists.rs`. It knows neither the option table nor any file syntax; a reader comes here to see what an
-//! option's text may look like and which error it gives.
+//! The [`Setting`] trait, which parses and prints an option's value, and its implementations for simple
+//! values: booleans, bounded integers, memory sizes, octal modes, strings and enums. Compound values are in
+//! the `compound` module.
 
 use super::text;
 use crate::util::memsize::parse_memory;
@@ -9,124 +8,121 @@ use crate::util::num::parse_i64;
 use std::fmt::{self, Display};
 use std::path::{Component, Path, PathBuf};
 
-/// Reads and prints values of type `V`. One constant of an implementing type stands in an option's row and
-/// carries the bounds; the option's field holds the plain value.
+/// Parses and prints option values of type `V`. Each entry of the option table contains a `Setting` that
+/// carries the bounds, while the `Config` field holds the plain value.
 pub trait Setting<V> {
-    /// The value that `args` (the words after the option's name) mean. `old` is the value until now, for the
-    /// kinds that change only a part of it or are relative to it.
-    fn parse(&self, args: &[&[u8]], old: &V, turn: Turn) -> Result<V, Fault>;
+    /// Parses `args`, the arguments after the option name. `old` is the current value, for settings that
+    /// update only part of it or are relative to it.
+    fn parse(&self, args: &[&[u8]], old: &V, occurrence: Occurrence) -> Result<V, ValueError>;
 
-    /// The text CONFIG GET answers.
+    /// Formats the value for CONFIG GET.
     fn show(&self, value: &V) -> String;
 
-    /// The value as TOML has it.
-    fn literal(&self, value: &V) -> Literal {
-        Literal::Text(self.show(value))
+    /// Converts the value for a TOML file.
+    fn literal(&self, value: &V) -> TomlValue {
+        TomlValue::Text(self.show(value))
     }
 
-    /// What follows the option's name on its lines in redis.conf. An empty list: the option needs no line.
+    /// Formats the arguments for redis.conf, one string per line. An empty list means that no line is needed.
     fn conf(&self, value: &V) -> Vec<String> {
         vec![match self.literal(value) {
-            Literal::Bool(_) | Literal::Int(_) => self.show(value),
-            Literal::Text(text) => text::quoted(&text),
-            Literal::List(items) if items.is_empty() => "\"\"".to_owned(),
-            Literal::List(items) => items.join(" "),
+            TomlValue::Bool(_) | TomlValue::Int(_) => self.show(value),
+            TomlValue::Text(text) => text::quoted(&text),
+            TomlValue::List(items) if items.is_empty() => "\"\"".to_owned(),
+            TomlValue::List(items) => items.join(" "),
         }]
     }
 
-    /// Which values are possible, for the documentation.
+    /// Describes the accepted values, for the generated documentation.
     fn describe(&self) -> String;
 }
 
-/// Whether an option's line is the first of its kind in what is being read. Some options (`save`) collect
-/// their lines.
+/// Whether a directive is the first for its option. Some options, such as `save`, accumulate repeated
+/// directives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Turn {
-    /// The first line, or a CONFIG SET: the old value is replaced.
+pub enum Occurrence {
+    /// The first directive, or a CONFIG SET. Replaces the old value.
     First,
-    /// A further line in the same start-up.
-    Again,
+    /// A later directive for the same option during startup.
+    Repeated,
 }
 
-/// A value in TOML's terms.
+/// An option value as written in TOML.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Literal {
-    /// `true` or `false`.
+pub enum TomlValue {
     Bool(bool),
-    /// An integer.
     Int(i64),
-    /// A string.
     Text(String),
-    /// An array of strings.
     List(Vec<String>),
 }
 
-/// Why a value was refused.
+/// The reason an option value was rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Fault {
-    /// The words Redis clients and the Redis test suite know (server replies, redis.conf errors).
-    pub reply: String,
-    /// The words for a person reading the start-up error, where they differ.
-    pub plain: Option<String>,
+pub struct ValueError {
+    /// The text for error replies and the Redis-style report. Clients and the Redis test suite match it.
+    pub redis_text: String,
+    /// A clearer text for the startup error, if it differs from `redis_text`.
+    pub startup_text: Option<String>,
 }
 
-impl Fault {
-    /// A fault with one text for both uses.
-    pub fn new(reply: impl Into<String>) -> Fault {
-        Fault { reply: reply.into(), plain: None }
+impl ValueError {
+    /// Creates an error with the same text for replies and startup.
+    pub fn new(reply: impl Into<String>) -> ValueError {
+        ValueError { redis_text: reply.into(), startup_text: None }
     }
 
-    /// The text for the line `port = 70000: <text>`: its subject stands before it already.
-    pub fn plain(&self) -> String {
-        if let Some(plain) = &self.plain {
+    /// Returns the reason for a startup error such as `port = 70000: <reason>`. The subject "argument" is
+    /// dropped because the option precedes the text.
+    pub fn startup_message(&self) -> String {
+        if let Some(plain) = &self.startup_text {
             return plain.clone();
         }
-        let bare = self.reply.strip_prefix("argument ").unwrap_or(&self.reply);
+        let bare = self.redis_text.strip_prefix("argument ").unwrap_or(&self.redis_text);
         bare.strip_suffix(" inclusive").unwrap_or(bare).to_owned()
     }
 
-    pub(super) fn count() -> Fault {
-        Fault::new("wrong number of arguments")
+    pub(super) fn wrong_arg_count() -> ValueError {
+        ValueError::new("wrong number of arguments")
     }
 
-    fn range(min: impl Display, max: impl Display) -> Fault {
-        Fault::new(format!("argument must be between {min} and {max} inclusive"))
+    fn range(min: impl Display, max: impl Display) -> ValueError {
+        ValueError::new(format!("argument must be between {min} and {max} inclusive"))
     }
 }
 
-impl Display for Fault {
+impl Display for ValueError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.reply)
+        f.write_str(&self.redis_text)
     }
 }
 
-/// The only word of `args`.
-pub(super) fn single<'a>(args: &[&'a [u8]]) -> Result<&'a [u8], Fault> {
+/// Returns the only argument, or an error if there is not exactly one.
+pub(super) fn single<'a>(args: &[&'a [u8]]) -> Result<&'a [u8], ValueError> {
     match args {
-        [word] => Ok(word),
-        _ => Err(Fault::count()),
+        [arg] => Ok(arg),
+        _ => Err(ValueError::wrong_arg_count()),
     }
 }
 
-/// `word` as UTF-8: what a configuration holds can be printed.
-pub(super) fn utf8(word: &[u8]) -> Result<&str, Fault> {
-    std::str::from_utf8(word).map_err(|_| Fault::new("argument must be valid UTF-8"))
+/// Validates `arg` as UTF-8, so that every configuration value is printable.
+pub(super) fn utf8(arg: &[u8]) -> Result<&str, ValueError> {
+    std::str::from_utf8(arg).map_err(|_| ValueError::new("argument must be valid UTF-8"))
 }
 
-/// `yes` or `no`.
+/// A boolean written as `yes` or `no`.
 pub struct YesNo;
 
 impl Setting<bool> for YesNo {
-    fn parse(&self, args: &[&[u8]], _old: &bool, _turn: Turn) -> Result<bool, Fault> {
-        let word = single(args)?;
-        if word.eq_ignore_ascii_case(b"yes") {
+    fn parse(&self, args: &[&[u8]], _old: &bool, _occurrence: Occurrence) -> Result<bool, ValueError> {
+        let arg = single(args)?;
+        if arg.eq_ignore_ascii_case(b"yes") {
             Ok(true)
-        } else if word.eq_ignore_ascii_case(b"no") {
+        } else if arg.eq_ignore_ascii_case(b"no") {
             Ok(false)
         } else {
-            Err(Fault {
-                reply: "argument must be 'yes' or 'no'".to_owned(),
-                plain: Some("must be yes or no (in TOML: true or false)".to_owned()),
+            Err(ValueError {
+                redis_text: "argument must be 'yes' or 'no'".to_owned(),
+                startup_text: Some("must be yes or no (in TOML: true or false)".to_owned()),
             })
         }
     }
@@ -135,8 +131,8 @@ impl Setting<bool> for YesNo {
         if *value { "yes" } else { "no" }.to_owned()
     }
 
-    fn literal(&self, value: &bool) -> Literal {
-        Literal::Bool(*value)
+    fn literal(&self, value: &bool) -> TomlValue {
+        TomlValue::Bool(*value)
     }
 
     fn describe(&self) -> String {
@@ -151,55 +147,55 @@ pub const UINT_MAX: i128 = u32::MAX as i128;
 /// C's `LONG_MAX` and `LLONG_MAX`.
 pub const LONG_MAX: i128 = i64::MAX as i128;
 
-/// An integer within bounds, held in any primitive integer type that has room for them.
+/// A bounded integer, stored in any primitive integer type that can hold the bounds.
 pub struct Int {
-    /// Smallest legal value.
+    /// Smallest accepted value.
     pub min: i128,
-    /// Largest legal value.
+    /// Largest accepted value.
     pub max: i128,
-    /// Legal values beyond these are silently brought to the nearest of the two.
+    /// Accepted values outside this range are silently clamped to it.
     pub clamp: Option<(i128, i128)>,
-    /// The smallest value the plain error text names: a smaller legal one has a meaning of its own.
-    pub named_min: Option<i128>,
+    /// The minimum shown in the startup error, if smaller accepted values have a special meaning.
+    pub displayed_min: Option<i128>,
 }
 
-/// An integer from `min` to `max`.
+/// Creates a setting for an integer in `min..=max`.
 pub const fn int(min: i128, max: i128) -> Int {
-    Int { min, max, clamp: None, named_min: None }
+    Int { min, max, clamp: None, displayed_min: None }
 }
 
-/// A TCP port; 0 is legal and turns the listener off, but no one is told to use it.
-pub const PORT: Int = Int { named_min: Some(1), ..int(0, 65535) };
+/// A TCP port. 0 is accepted and disables the listener, but the startup error does not suggest it.
+pub const PORT: Int = Int { displayed_min: Some(1), ..int(0, 65535) };
 
 fn narrow<T: TryFrom<i128>>(value: i128) -> T {
-    T::try_from(value).ok().expect("the bounds of a row fit its field")
+    T::try_from(value).ok().expect("the option's bounds fit its field type")
 }
 
-fn wide<T: Copy + TryInto<i128>>(value: &T) -> i128 {
-    (*value).try_into().ok().expect("every primitive integer but u128 fits")
+fn widen<T: Copy + TryInto<i128>>(value: &T) -> i128 {
+    (*value).try_into().ok().expect("option integers fit in i128")
 }
 
 impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
-    fn parse(&self, args: &[&[u8]], _old: &T, _turn: Turn) -> Result<T, Fault> {
-        let value = parse_i64(single(args)?).ok_or_else(|| Fault {
-            reply: "argument couldn't be parsed into an integer".to_owned(),
-            plain: Some("must be an integer".to_owned()),
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
+        let value = parse_i64(single(args)?).ok_or_else(|| ValueError {
+            redis_text: "argument couldn't be parsed into an integer".to_owned(),
+            startup_text: Some("must be an integer".to_owned()),
         })?;
         let value = i128::from(value);
         if !(self.min..=self.max).contains(&value) {
-            let named = self.named_min.map(|min| Fault::range(min, self.max).plain());
-            return Err(Fault { plain: named, ..Fault::range(self.min, self.max) });
+            let named = self.displayed_min.map(|min| ValueError::range(min, self.max).startup_message());
+            return Err(ValueError { startup_text: named, ..ValueError::range(self.min, self.max) });
         }
         let (low, high) = self.clamp.unwrap_or((self.min, self.max));
         Ok(narrow(value.clamp(low, high)))
     }
 
     fn show(&self, value: &T) -> String {
-        wide(value).to_string()
+        widen(value).to_string()
     }
 
-    fn literal(&self, value: &T) -> Literal {
-        Literal::Int(narrow(wide(value)))
+    fn literal(&self, value: &T) -> TomlValue {
+        TomlValue::Int(narrow(widen(value)))
     }
 
     fn describe(&self) -> String {
@@ -212,37 +208,37 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Int {
     }
 }
 
-/// A number of bytes, with or without a unit (`1k` = 1000, `1kb` = 1024, likewise m, mb, g, gb).
+/// A size in bytes with an optional unit (`1k` = 1000, `1kb` = 1024, likewise m, mb, g, gb).
 pub struct Memory {
-    /// Smallest legal number of bytes.
+    /// Smallest accepted size in bytes.
     pub min: u64,
-    /// Largest legal number of bytes.
+    /// Largest accepted size in bytes.
     pub max: u64,
 }
 
-/// The largest size of the options that Redis holds in signed 64-bit integers.
+/// Upper bound for sizes that Redis stores in a signed 64-bit integer.
 pub const SIGNED_MAX: u64 = i64::MAX as u64;
 
 impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
-    fn parse(&self, args: &[&[u8]], _old: &T, _turn: Turn) -> Result<T, Fault> {
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
         let bytes =
-            parse_memory(single(args)?).ok_or_else(|| Fault::new("argument must be a memory value"))?;
+            parse_memory(single(args)?).ok_or_else(|| ValueError::new("argument must be a memory value"))?;
         if !(self.min..=self.max).contains(&bytes) {
-            return Err(Fault::range(self.min, self.max));
+            return Err(ValueError::range(self.min, self.max));
         }
         Ok(narrow(i128::from(bytes)))
     }
 
     fn show(&self, value: &T) -> String {
-        wide(value).to_string()
+        widen(value).to_string()
     }
 
-    fn literal(&self, value: &T) -> Literal {
-        bytes_literal(narrow(wide(value)))
+    fn literal(&self, value: &T) -> TomlValue {
+        bytes_literal(narrow(widen(value)))
     }
 
     fn conf(&self, value: &T) -> Vec<String> {
-        vec![text::with_unit(narrow(wide(value)))]
+        vec![text::with_unit(narrow(widen(value)))]
     }
 
     fn describe(&self) -> String {
@@ -253,40 +249,45 @@ impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
     }
 }
 
-fn bytes_literal(bytes: u64) -> Literal {
+fn bytes_literal(bytes: u64) -> TomlValue {
     let text = text::with_unit(bytes);
     match text.parse() {
-        Ok(number) => Literal::Int(number),
-        Err(_) => Literal::Text(text),
+        Ok(number) => TomlValue::Int(number),
+        Err(_) => TomlValue::Text(text),
     }
 }
 
-/// A limit given as a number of bytes or as a share of `maxmemory`.
+/// A memory limit, either absolute or relative to `maxmemory`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MemoryOrPercent {
-    /// So many bytes; 0 means no limit.
+    /// A size in bytes. 0 means no limit.
     Bytes(u64),
-    /// So many hundredths of `maxmemory`, 1 to 100.
+    /// A percentage of `maxmemory`, from 1 to 100.
     Percent(u8),
 }
 
-/// The kind of `maxmemory-clients`: `100mb` or `5%`.
-pub struct Share;
+/// Parses a [`MemoryOrPercent`], such as `100mb` or `5%`.
+pub struct SizeOrPercent;
 
-impl Setting<MemoryOrPercent> for Share {
-    fn parse(&self, args: &[&[u8]], _old: &MemoryOrPercent, _turn: Turn) -> Result<MemoryOrPercent, Fault> {
-        let word = single(args)?;
-        if let Some(bytes) = parse_memory(word) {
+impl Setting<MemoryOrPercent> for SizeOrPercent {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &MemoryOrPercent,
+        _occurrence: Occurrence,
+    ) -> Result<MemoryOrPercent, ValueError> {
+        let arg = single(args)?;
+        if let Some(bytes) = parse_memory(arg) {
             return match bytes {
                 0..=SIGNED_MAX => Ok(MemoryOrPercent::Bytes(bytes)),
-                _ => Err(Fault::range(-100, SIGNED_MAX)),
+                _ => Err(ValueError::range(-100, SIGNED_MAX)),
             };
         }
-        match word.strip_suffix(b"%").and_then(parse_i64) {
+        match arg.strip_suffix(b"%").and_then(parse_i64) {
             Some(0) => Ok(MemoryOrPercent::Bytes(0)),
             Some(percent @ 1..=100) => Ok(MemoryOrPercent::Percent(narrow(i128::from(percent)))),
-            Some(101..) => Err(Fault::new("percentage argument must be less or equal to 100")),
-            _ => Err(Fault::new("argument must be a memory or percent value")),
+            Some(101..) => Err(ValueError::new("percentage argument must be less or equal to 100")),
+            _ => Err(ValueError::new("argument must be a memory or percent value")),
         }
     }
 
@@ -297,10 +298,10 @@ impl Setting<MemoryOrPercent> for Share {
         }
     }
 
-    fn literal(&self, value: &MemoryOrPercent) -> Literal {
+    fn literal(&self, value: &MemoryOrPercent) -> TomlValue {
         match value {
             MemoryOrPercent::Bytes(bytes) => bytes_literal(*bytes),
-            MemoryOrPercent::Percent(_) => Literal::Text(self.show(value)),
+            MemoryOrPercent::Percent(_) => TomlValue::Text(self.show(value)),
         }
     }
 
@@ -313,14 +314,14 @@ impl Setting<MemoryOrPercent> for Share {
 pub struct OctalMode;
 
 impl Setting<u32> for OctalMode {
-    fn parse(&self, args: &[&[u8]], _old: &u32, _turn: Turn) -> Result<u32, Fault> {
-        let mode = std::str::from_utf8(single(args)?).ok().and_then(|word| u32::from_str_radix(word, 8).ok());
+    fn parse(&self, args: &[&[u8]], _old: &u32, _occurrence: Occurrence) -> Result<u32, ValueError> {
+        let mode = std::str::from_utf8(single(args)?).ok().and_then(|arg| u32::from_str_radix(arg, 8).ok());
         match mode {
             Some(mode @ 0..=0o777) => Ok(mode),
-            Some(_) => Err(Fault::range(0, 777)),
-            None => Err(Fault {
-                reply: "argument couldn't be parsed as an octal number".to_owned(),
-                plain: Some("must be octal digits, such as 700".to_owned()),
+            Some(_) => Err(ValueError::range(0, 777)),
+            None => Err(ValueError {
+                redis_text: "argument couldn't be parsed as an octal number".to_owned(),
+                startup_text: Some("must be octal digits, such as 700".to_owned()),
             }),
         }
     }
@@ -334,17 +335,16 @@ impl Setting<u32> for OctalMode {
     }
 }
 
-/// A text that must not appear in logs or debug output. CONFIG GET shows it, as Redis does.
+/// A string that must not appear in logs or `Debug` output. CONFIG GET returns it, as in Redis.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The text itself.
+    /// Returns the secret in plain text.
     pub fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// Whether none is set.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -368,24 +368,24 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Any text that `check` lets pass, held in a `String` or a `Secret`.
-pub struct Text {
+/// A string accepted by `check`, stored in a `String` or a [`Secret`].
+pub struct TextSetting {
     check: fn(&str) -> Result<(), &'static str>,
     form: &'static str,
 }
 
-/// Text without further rules.
-pub const TEXT: Text = Text { check: |_| Ok(()), form: "text" };
+/// Accepts any string.
+pub const TEXT: TextSetting = TextSetting { check: |_| Ok(()), form: "text" };
 
-/// Text that `check` accepts; `form` names it in the documentation.
-pub const fn checked(form: &'static str, check: fn(&str) -> Result<(), &'static str>) -> Text {
-    Text { check, form }
+/// Creates a setting for strings that `check` accepts. `form` describes them in the documentation.
+pub const fn checked(form: &'static str, check: fn(&str) -> Result<(), &'static str>) -> TextSetting {
+    TextSetting { check, form }
 }
 
-impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for Text {
-    fn parse(&self, args: &[&[u8]], _old: &T, _turn: Turn) -> Result<T, Fault> {
+impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for TextSetting {
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
         let value = utf8(single(args)?)?;
-        (self.check)(value).map_err(Fault::new)?;
+        (self.check)(value).map_err(ValueError::new)?;
         Ok(T::from(value))
     }
 
@@ -398,15 +398,15 @@ impl<T: AsRef<str> + for<'a> From<&'a str>> Setting<T> for Text {
     }
 }
 
-/// A directory. A relative path continues the one set until now, as `cd` would; the loader starts from the
-/// working directory.
+/// A directory path. As with `cd`, a relative path is resolved against the previous value, which is initially
+/// the working directory.
 pub struct Directory;
 
 impl Setting<PathBuf> for Directory {
-    fn parse(&self, args: &[&[u8]], old: &PathBuf, _turn: Turn) -> Result<PathBuf, Fault> {
+    fn parse(&self, args: &[&[u8]], old: &PathBuf, _occurrence: Occurrence) -> Result<PathBuf, ValueError> {
         match utf8(single(args)?)? {
-            "" => Err(Fault::new("No such file or directory")),
-            path => Ok(normal(&old.join(path))),
+            "" => Err(ValueError::new("No such file or directory")),
+            path => Ok(normalize(&old.join(path))),
         }
     }
 
@@ -419,47 +419,47 @@ impl Setting<PathBuf> for Directory {
     }
 }
 
-/// `path` without `.` steps; `..` stays, since a symbolic link may stand before it.
-fn normal(path: &Path) -> PathBuf {
+/// Removes `.` components from `path`. `..` is kept because the preceding component may be a symbolic link.
+fn normalize(path: &Path) -> PathBuf {
     let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
     if path.as_os_str().is_empty() { PathBuf::from(".") } else { path }
 }
 
 /// An enum whose values have names in the configuration.
 pub trait Choice: Copy + PartialEq + 'static {
-    /// Names and values. The first name of a value is the one that is printed.
+    /// All names with their values. The first name of a value is the canonical one.
     const NAMES: &'static [(&'static str, Self)];
 
-    /// The name that is printed.
+    /// Returns the canonical name.
     fn name(self) -> &'static str {
         let found = Self::NAMES.iter().find(|(_, value)| *value == self);
         found.expect("every value of a choice has a name").0
     }
 
-    /// The value called `word`, whatever its case.
-    fn named(word: &[u8]) -> Option<Self> {
-        let found = Self::NAMES.iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes()));
+    /// Looks up a value by name, ignoring case.
+    fn by_name(arg: &[u8]) -> Option<Self> {
+        let found = Self::NAMES.iter().find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
         found.map(|(_, value)| *value)
     }
 }
 
-/// The fault of a word that is none of `names`.
-pub(super) fn not_one_of(names: impl Iterator<Item = &'static str>) -> Fault {
+/// Builds the error for an argument that is not one of `names`.
+pub(super) fn not_one_of(names: impl Iterator<Item = &'static str>) -> ValueError {
     let names: Vec<_> = names.collect();
     let plain = match names.as_slice() {
-        [rest @ .., last] if !rest.is_empty() => format!("the names are {} and {last}", rest.join(", ")),
-        _ => format!("the only name is {}", names.concat()),
+        [rest @ .., last] if !rest.is_empty() => format!("must be {} or {last}", rest.join(", ")),
+        _ => format!("must be {}", names.concat()),
     };
     let reply = format!("argument(s) must be one of the following: {}", names.join(", "));
-    Fault { reply, plain: Some(plain) }
+    ValueError { redis_text: reply, startup_text: Some(plain) }
 }
 
-/// One of the names of a `Choice`.
+/// Parses an enum that implements [`Choice`].
 pub struct OneOf;
 
 impl<T: Choice> Setting<T> for OneOf {
-    fn parse(&self, args: &[&[u8]], _old: &T, _turn: Turn) -> Result<T, Fault> {
-        T::named(single(args)?).ok_or_else(|| not_one_of(T::NAMES.iter().map(|(name, _)| *name)))
+    fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
+        T::by_name(single(args)?).ok_or_else(|| not_one_of(T::NAMES.iter().map(|(name, _)| *name)))
     }
 
     fn show(&self, value: &T) -> String {
@@ -483,12 +483,12 @@ mod tests {
     use super::*;
 
     fn parse<V, S: Setting<V>>(kind: &S, text: &str, old: V) -> Result<String, String> {
-        let parsed = kind.parse(&[text.as_bytes()], &old, Turn::First);
-        parsed.map(|value| kind.show(&value)).map_err(|fault| fault.reply)
+        let parsed = kind.parse(&[text.as_bytes()], &old, Occurrence::First);
+        parsed.map(|value| kind.show(&value)).map_err(|error| error.redis_text)
     }
 
     #[test]
-    fn integers_keep_to_their_bounds() {
+    fn integers_are_checked_against_bounds() {
         let kind = int(0, 100);
         assert_eq!(parse(&kind, "0", 7u32), Ok("0".to_owned()));
         assert_eq!(parse(&kind, "100", 7u32), Ok("100".to_owned()));
@@ -500,13 +500,13 @@ mod tests {
             let text = "argument couldn't be parsed into an integer";
             assert_eq!(parse(&kind, bad, 7u32), Err(text.to_owned()), "{bad}");
         }
-        let port = Setting::<u16>::parse(&PORT, &[b"70000"], &0, Turn::First).unwrap_err();
-        assert_eq!(port.reply, "argument must be between 0 and 65535 inclusive");
-        assert_eq!(port.plain(), "must be between 1 and 65535");
+        let port = Setting::<u16>::parse(&PORT, &[b"70000"], &0, Occurrence::First).unwrap_err();
+        assert_eq!(port.redis_text, "argument must be between 0 and 65535 inclusive");
+        assert_eq!(port.startup_message(), "must be between 1 and 65535");
     }
 
     #[test]
-    fn sizes_have_units() {
+    fn memory_sizes_accept_units_and_percentages() {
         let kind = Memory { min: 1024, max: u64::MAX };
         assert_eq!(
             parse(&kind, "1k", 0u64),
@@ -516,8 +516,8 @@ mod tests {
         assert_eq!(parse(&kind, "18446744073709551615", 0u64), Ok(u64::MAX.to_string()));
         assert_eq!(parse(&kind, "-1", 0u64), Err("argument must be a memory value".to_owned()));
         assert_eq!(Setting::<u64>::conf(&kind, &(3 << 20)), ["3mb"]);
-        assert_eq!(Setting::<u64>::literal(&kind, &1000), Literal::Int(1000));
-        let share = |text| parse(&Share, text, MemoryOrPercent::Bytes(0));
+        assert_eq!(Setting::<u64>::literal(&kind, &1000), TomlValue::Int(1000));
+        let share = |text| parse(&SizeOrPercent, text, MemoryOrPercent::Bytes(0));
         assert_eq!(share("100%").unwrap(), "100%");
         assert_eq!(share("0%").unwrap(), "0");
         assert_eq!(share("5gb").unwrap(), "5368709120");
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn words_and_modes() {
+    fn booleans_and_octal_modes_parse() {
         assert_eq!(parse(&YesNo, "YES", false), Ok("yes".to_owned()));
         assert_eq!(parse(&YesNo, "true", false), Err("argument must be 'yes' or 'no'".to_owned()));
         assert_eq!(parse(&OctalMode, "0755", 0), Ok("755".to_owned()));
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_continue_each_other() {
+    fn relative_dir_resolves_against_previous_value() {
         let go = |text| parse(&Directory, text, PathBuf::from("/a/b"));
         assert_eq!(go("./c/."), Ok("/a/b/c".to_owned()));
         assert_eq!(go("/x"), Ok("/x".to_owned()));

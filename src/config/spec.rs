@@ -1,35 +1,36 @@
-//! What the core knows of an option: `OptionSpec`, and the macro that makes the field, the default and the
-//! spec of each row of `options.rs`. A reader comes here to see what a row can say.
+//! [`OptionSpec`], the metadata of one option, and the `options!` macro that generates the `Config` field,
+//! default and spec from each entry of the option table.
 
-use super::{Config, Fault, Literal, Turn};
+use super::{Config, Occurrence, TomlValue, ValueError};
 
-/// Properties of an option that the loaders and CONFIG ask about.
-pub type Flags = u16;
-/// CONFIG SET may change it.
-pub const MODIFIABLE: Flags = 0;
-/// Only the start-up can set it.
-pub const FIXED: Flags = 1;
-/// Takes several words.
-pub const MANY: Flags = 2;
-/// Its value stays out of logs and messages.
-pub const SENSITIVE: Flags = 4;
-/// CONFIG SET needs `enable-protected-configs`.
-pub const PROTECTED: Flags = 8;
-/// CONFIG GET shows it only under its exact name.
-pub const HIDDEN: Flags = 16;
-/// CONFIG SET is refused while data is being loaded.
-pub const NOT_LOADING: Flags = 32;
-/// Its apply hook runs even if the value stays the same: what it names may have changed.
-pub const VOLATILE: Flags = 64;
-/// With `FIXED`: CONFIG SET takes the value that it has. For options of our own: tools that write back all
-/// they have read know only Redis' fixed ones.
-pub const WRITTEN_BACK: Flags = 128;
+/// Bit flags of an option, modeled on the `*_CONFIG` flags in Redis.
+pub type OptionFlags = u16;
+/// CONFIG SET can change the option.
+pub const MODIFIABLE: OptionFlags = 0;
+/// The option can be set only at startup.
+pub const IMMUTABLE: OptionFlags = 1;
+/// The option takes several arguments.
+pub const MULTI_ARG: OptionFlags = 2;
+/// The value is hidden in logs and error messages.
+pub const SENSITIVE: OptionFlags = 4;
+/// CONFIG SET requires `enable-protected-configs`.
+pub const PROTECTED: OptionFlags = 8;
+/// CONFIG GET returns the option only when given its exact name.
+pub const HIDDEN: OptionFlags = 16;
+/// CONFIG SET is rejected while the dataset is loading.
+pub const DENY_LOADING: OptionFlags = 32;
+/// The apply hook runs even if the value is unchanged, because the file that it names may have changed.
+pub const VOLATILE: OptionFlags = 64;
+/// Lets CONFIG SET set an `IMMUTABLE` option to its current value. Used for AiKv-specific options: tools that
+/// write back everything from CONFIG GET skip only the options that are immutable in Redis.
+pub const ALLOW_SAME_VALUE: OptionFlags = 128;
 
-/// What has to be done after a change. The server matches this, so that the configuration calls nobody.
+/// The action needed to put a changed option into effect. The server matches on this, so that the
+/// configuration does not depend on other subsystems. Variants are named after their option or subsystem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs)] // each is named after its option or subsystem
-pub enum Apply {
-    /// Nothing: the value is read where it is used.
+#[allow(missing_docs)]
+pub enum ApplyHook {
+    /// No action: the value is read wherever it is used.
     None,
     AofGc,
     Appendfsync,
@@ -41,7 +42,7 @@ pub enum Apply {
     Dir,
     /// The size limits of the compact encodings.
     Encodings,
-    /// The count of replicas that keep up.
+    /// The number of replicas within `min-replicas-max-lag`.
     GoodReplicas,
     Hz,
     JemallocThread,
@@ -56,7 +57,7 @@ pub enum Apply {
     ReplBacklog,
     RequirePass,
     Save,
-    /// The memory that scripts may hold.
+    /// The Lua memory limit.
     Scripts,
     Slowlog,
     SocketGroup,
@@ -67,7 +68,7 @@ pub enum Apply {
 
 /// A section of the TOML file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs)] // `title` says what each is about
+#[allow(missing_docs)]
 pub enum Section {
     Server,
     Clients,
@@ -89,72 +90,70 @@ pub enum Section {
 }
 
 impl Section {
-    /// Every section with its name in the file and what it is about, in the order of the generated files.
+    /// Every section with its TOML name and title, in the order of the generated files.
     pub const ALL: &'static [(Section, &'static str, &'static str)] = &[
-        (Section::Server, "server", "Listening, process, periodic tasks"),
-        (Section::Clients, "clients", "Connections and their limits"),
-        (Section::Storage, "storage", "Where data lives"),
-        (Section::Persistence, "persistence", "Snapshots and the append-only log"),
-        (Section::Logging, "logging", "Log messages"),
-        (Section::Slowlog, "slowlog", "Slow commands"),
+        (Section::Server, "server", "Listeners, process settings and periodic tasks"),
+        (Section::Clients, "clients", "Client connections and limits"),
+        (Section::Storage, "storage", "Storage engine and data directory"),
+        (Section::Persistence, "persistence", "RDB snapshots and the append-only file (AOF)"),
+        (Section::Logging, "logging", "Server log"),
+        (Section::Slowlog, "slowlog", "Slow log and command log"),
         (Section::Latency, "latency", "Latency events and histograms"),
-        (Section::Metrics, "metrics", "A port for Prometheus, health checks and a page to look at"),
-        (Section::Security, "security", "Passwords, users, dangerous commands"),
-        (Section::Memory, "memory", "Memory limit, eviction, freeing"),
+        (Section::Metrics, "metrics", "Dashboard, Prometheus metrics and health checks"),
+        (Section::Security, "security", "Passwords, ACL users and restricted commands"),
+        (Section::Memory, "memory", "Memory limit, eviction, lazy freeing and defragmentation"),
         (Section::Types, "types", "Compact encodings of the data types"),
-        (Section::Pubsub, "pubsub", "Keyspace events"),
+        (Section::Pubsub, "pubsub", "Keyspace notifications"),
         (Section::Lua, "lua", "Scripts and functions"),
-        (Section::Replication, "replication", "Primary and replicas"),
-        (Section::Cluster, "cluster", "Cluster"),
-        (Section::Tls, "tls", "Encrypted connections"),
+        (Section::Replication, "replication", "Replication"),
+        (Section::Cluster, "Cluster mode", "Cluster"),
+        (Section::Tls, "tls", "TLS"),
     ];
 
-    /// Its name in the file.
+    /// Returns the section's name in the TOML file.
     pub fn name(self) -> &'static str {
         let found = Section::ALL.iter().find(|(section, ..)| *section == self);
         found.expect("every section is listed").1
     }
 }
 
-/// Sets an option from words; says whether its value is another one now.
-pub type SetFn = fn(&mut Config, &[&[u8]], Turn) -> Result<bool, Fault>;
+/// Sets an option from its arguments and returns true if the value changed.
+pub type SetFn = fn(&mut Config, &[&[u8]], Occurrence) -> Result<bool, ValueError>;
 
-/// One option.
+/// The metadata and accessors of one configuration option.
 pub struct OptionSpec {
-    /// Its name in redis.conf, in CONFIG and, after `--`, on the command line.
+    /// The name used in redis.conf, in CONFIG and, after `--`, on the command line.
     pub name: &'static str,
-    /// Other names, which CONFIG knows as well.
+    /// Alternative names, accepted wherever `name` is.
     pub aliases: &'static [&'static str],
-    /// Its section in TOML.
     pub section: Section,
-    /// Its key in TOML, if that is not its name.
+    /// The TOML key, if it differs from `name`.
     pub toml: Option<&'static str>,
-    /// One more name for the command line.
+    /// An additional name on the command line.
     pub flag: Option<&'static str>,
-    /// Its properties.
-    pub flags: Flags,
-    /// What follows a change.
-    pub apply: Apply,
-    /// Why it has no effect. It is accepted all the same.
+    pub flags: OptionFlags,
+    /// The action to run after a change.
+    pub apply: ApplyHook,
+    /// If set, the option is accepted but ignored, and this text explains why.
     pub note: Option<&'static str>,
-    /// What it does, in lines.
+    /// The lines of the user-facing description.
     pub doc: &'static [&'static str],
-    /// Reads its value.
+    /// Parses and stores a value.
     pub set: SetFn,
-    /// The text CONFIG GET answers.
+    /// Formats the value for CONFIG GET.
     pub show: fn(&Config) -> String,
-    /// The value in TOML's terms.
-    pub literal: fn(&Config) -> Literal,
-    /// What follows its name on each of its lines in redis.conf.
+    /// Converts the value for a TOML file.
+    pub literal: fn(&Config) -> TomlValue,
+    /// Formats the arguments for redis.conf, one string per line.
     pub conf: fn(&Config) -> Vec<String>,
-    /// Whether both have the same value.
+    /// Returns true if the option has the same value in both configurations.
     pub same: fn(&Config, &Config) -> bool,
-    /// Which values are possible.
+    /// Describes the accepted values.
     pub describe: fn() -> String,
 }
 
 impl OptionSpec {
-    /// What a row has if it says nothing else.
+    /// Defaults for the attributes that an entry of the option table omits.
     pub(super) const BASE: OptionSpec = OptionSpec {
         name: "",
         aliases: &[],
@@ -162,55 +161,55 @@ impl OptionSpec {
         toml: None,
         flag: None,
         flags: 0,
-        apply: Apply::None,
+        apply: ApplyHook::None,
         note: None,
         doc: &[],
         set: |_, _, _| Ok(false),
         show: |_| String::new(),
-        literal: |_| Literal::Bool(false),
+        literal: |_| TomlValue::Bool(false),
         conf: |_| Vec::new(),
         same: |_, _| true,
         describe: String::new,
     };
 
-    /// Whether it has all of `flags`.
-    pub fn has(&self, flags: Flags) -> bool {
+    /// Returns true if all of `flags` are set.
+    pub fn has(&self, flags: OptionFlags) -> bool {
         self.flags & flags == flags
     }
 
-    /// Its key in TOML: with `_` between the words.
+    /// Returns the TOML key, with `_` in place of `-`.
     pub fn toml_key(&self) -> String {
         self.toml.unwrap_or(self.name).replace('-', "_")
     }
 
-    /// Its name and its aliases.
+    /// Returns the name followed by the aliases.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         std::iter::once(self.name).chain(self.aliases.iter().copied())
     }
 }
 
-/// Makes `Config`, its default and `OPTIONS` from the rows:
-/// `"name" field: type = default, kind, flags, attribute: value, ...;`.
+/// Generates `Config`, its `Default` implementation and `OPTIONS` from entries of the form `"name" field:
+/// type = default, setting, flags, attribute: value, ...;`.
 macro_rules! options {
     ($( $section:ident { $(
         $(#[doc = $doc:literal])+
         $name:literal $field:ident : $type:ty = $default:expr, $kind:expr, $flags:expr $(,
             $attribute:ident : $value:expr)*;
     )+ } )+) => {
-        /// The value of every option, and the directives that are no options.
+        /// The current value of every option, plus the directives that are not options.
         #[derive(Clone, PartialEq, Debug)]
         pub struct Config {
             $( $( $(#[doc = $doc])+ pub $field: $type, )+ )+
-            /// `rename-command`: old name and new name; an empty new name removes the command.
+            /// `rename-command` directives as (old name, new name). An empty new name removes the command.
             pub renamed_commands: Vec<(String, String)>,
-            /// `user`: ACL users, each as its name and rules. CONFIG REWRITE writes what stands here.
+            /// `user` directives, each a user name followed by ACL rules. CONFIG REWRITE writes this list.
             pub users: Vec<String>,
-            /// The file that was read at start, absolute.
+            /// Absolute path of the configuration file loaded at startup.
             pub config_file: Option<PathBuf>,
-            /// The working directory at start, which relative paths began from.
+            /// The working directory at startup, against which relative paths were resolved.
             pub start_dir: PathBuf,
-            /// What DEBUG has set.
-            pub debug: super::Debug,
+            /// Settings changed by DEBUG.
+            pub debug: super::DebugSettings,
         }
 
         impl Default for Config {
@@ -221,7 +220,7 @@ macro_rules! options {
                     users: Vec::new(),
                     config_file: None,
                     start_dir: PathBuf::from("."),
-                    debug: super::Debug::default(),
+                    debug: super::DebugSettings::default(),
                 }
             }
         }
@@ -232,8 +231,8 @@ macro_rules! options {
             section: super::Section::$section,
             flags: $flags,
             doc: &[$($doc),+],
-            set: |config, args, turn| {
-                let value: $type = $kind.parse(args, &config.$field, turn)?;
+            set: |config, args, occurrence| {
+                let value: $type = $kind.parse(args, &config.$field, occurrence)?;
                 let changed = value != config.$field;
                 config.$field = value;
                 Ok(changed)

@@ -1,8 +1,8 @@
-//! Spellings that several files of this folder share.
+//! Formatting helpers for configuration values.
 
 use crate::util::quote::push_quoted;
 
-/// `bytes` with the largest unit that divides it.
+/// Formats `bytes` with the largest binary unit that divides it evenly.
 pub(super) fn with_unit(bytes: u64) -> String {
     for (shift, unit) in [(30, "gb"), (20, "mb"), (10, "kb")] {
         if bytes != 0 && bytes.trailing_zeros() >= shift {
@@ -12,7 +12,7 @@ pub(super) fn with_unit(bytes: u64) -> String {
     bytes.to_string()
 }
 
-/// `text` in double quotes, with escapes for what is not printable ASCII.
+/// Wraps `text` in double quotes and escapes everything except printable ASCII.
 pub(super) fn quoted(text: &str) -> String {
     let mut out = Vec::with_capacity(text.len() + 2);
     push_quoted(&mut out, text.as_bytes());

@@ -1,70 +1,70 @@
-//! TOML syntax: sections with keys. Keys may be written with `_` or `-`, values as TOML has them (numbers,
-//! true and false, texts, arrays for what has several words). Everything is turned into the words a
-//! redis.conf line would have, so that both syntaxes accept the same values.
+//! Parser for TOML configuration files. Keys may use `_` or `-`, and options that take several arguments may
+//! be arrays. Each value is converted to the arguments of the equivalent redis.conf line, so both syntaxes
+//! accept the same values.
 
-use super::error::{ConfigError, Place, unknown};
-use super::load::Loading;
-use super::setting::Fault;
+use super::error::{ConfigError, Location, unknown_name_message};
+use super::load::Loader;
+use super::setting::ValueError;
 use super::spec::{OptionSpec, Section};
 use super::{OPTIONS, conf};
 use std::ops::Range;
 use std::path::Path;
 use toml::de::{DeTable, DeValue};
 
-/// A file being read.
-struct File<'a> {
+/// The file being parsed, for mapping byte offsets to line numbers.
+struct SourceFile<'a> {
     path: &'a Path,
     text: &'a str,
 }
 
-impl File<'_> {
-    /// The place of the byte range `span`.
-    fn place(&self, span: Range<usize>) -> Place {
+impl SourceFile<'_> {
+    /// Returns the location at which the byte range `span` starts.
+    fn location(&self, span: Range<usize>) -> Location {
         let before = &self.text.as_bytes()[..span.start.min(self.text.len())];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-        Place { file: Some(self.path.to_owned()), line: Some(line) }
+        Location { file: Some(self.path.to_owned()), line: Some(line) }
     }
 }
 
-/// Whether `key` is how TOML may write `name`.
+/// Returns true if `key` equals `name`, ignoring case and treating `_` and `-` as equal.
 pub(super) fn is_key(key: &str, name: &str) -> bool {
     let same = |(one, other): (u8, u8)| one.eq_ignore_ascii_case(&other) || (one == b'_' && other == b'-');
     key.len() == name.len()
         && key.bytes().zip(name.bytes().map(|b| if b == b'_' { b'-' } else { b })).all(same)
 }
 
-/// Whether `key` is one of the names of `option` in TOML.
+/// Returns true if `key` is the TOML key, name or alias of `option`.
 pub(super) fn is_key_of(key: &str, option: &OptionSpec) -> bool {
     option.toml.into_iter().chain(option.names()).any(|name| is_key(key, name))
 }
 
-/// Keys of the section `security` that are directives rather than options.
+/// Keys in the `security` section that are directives rather than options.
 pub(super) const USERS: &str = "users";
 pub(super) const RENAME: &str = "rename_command";
 
-/// Reads the file `path`, whose text is `text`, into `loading`.
-pub(super) fn read(loading: &mut Loading, text: &str, path: &Path) -> Result<(), ConfigError> {
-    let file = File { path, text };
+/// Parses `text`, the contents of the file at `path`, into `loader`.
+pub(super) fn read(loader: &mut Loader, text: &str, path: &Path) -> Result<(), ConfigError> {
+    let file = SourceFile { path, text };
     let table = DeTable::parse(text).map_err(|error| {
-        let place = file.place(error.span().unwrap_or(0..0));
-        ConfigError::at(&place, format!("not valid TOML: {}", error.message()))
+        let location = file.location(error.span().unwrap_or(0..0));
+        ConfigError::at(&location, format!("not valid TOML: {}", error.message()))
     })?;
     let mut sections: Vec<_> = table.get_ref().iter().collect();
     sections.sort_by_key(|(name, _)| name.span().start);
     for (name, value) in sections {
-        let place = file.place(name.span());
+        let location = file.location(name.span());
         let found = Section::ALL.iter().find(|(_, known, _)| known == name.get_ref());
         match (found, value.get_ref()) {
-            (Some((section, ..)), DeValue::Table(keys)) => read_section(loading, &file, *section, keys)?,
-            _ => return Err(ConfigError::at(&place, misplaced(name.get_ref(), None))),
+            (Some((section, ..)), DeValue::Table(keys)) => read_section(loader, &file, *section, keys)?,
+            _ => return Err(ConfigError::at(&location, unknown_key_message(name.get_ref(), None))),
         }
     }
     Ok(())
 }
 
 fn read_section(
-    loading: &mut Loading,
-    file: &File,
+    loader: &mut Loader,
+    file: &SourceFile,
     section: Section,
     table: &DeTable,
 ) -> Result<(), ConfigError> {
@@ -72,41 +72,43 @@ fn read_section(
     keys.sort_by_key(|(key, _)| key.span().start);
     let mut seen: Vec<(&str, &str)> = Vec::new();
     for (key, value) in keys {
-        let (place, value) = (file.place(key.span()), value.get_ref());
+        let (location, value) = (file.location(key.span()), value.get_ref());
         let key: &str = key.get_ref();
         if section == Section::Security && (is_key(key, USERS) || is_key(key, RENAME)) {
-            read_directive(loading, key, value, &place)?;
+            read_directive(loader, key, value, &location)?;
             continue;
         }
         let option = OPTIONS.iter().find(|option| option.section == section && is_key_of(key, option));
-        let option = option.ok_or_else(|| ConfigError::at(&place, misplaced(key, Some(section))))?;
+        let option =
+            option.ok_or_else(|| ConfigError::at(&location, unknown_key_message(key, Some(section))))?;
         if let Some((_, earlier)) = seen.iter().find(|(name, _)| *name == option.name) {
-            let fault = Fault::new(format!("the same option as '{earlier}' above"));
-            return Err(ConfigError::about(key, None, &fault, &place));
+            let error = ValueError::new(format!("duplicates '{earlier}' above"));
+            return Err(ConfigError::about(key, None, &error, &location));
         }
         seen.push((option.name, key));
-        let words = words(value).ok_or_else(|| {
-            let fault = Fault::new("must be a text, a number, true, false or an array of these");
-            ConfigError::about(key, None, &fault, &place)
+        let args = to_args(value).ok_or_else(|| {
+            let error = ValueError::new("must be a string, number, boolean or an array of these");
+            ConfigError::about(key, None, &error, &location)
         })?;
-        let words = match (value, words.as_slice()) {
-            // A mode is read as octal in any case.
+        let args = match (value, args.as_slice()) {
+            // The digits of a file mode are always interpreted as octal.
             (DeValue::Integer(mode), _) if option.name == "unixsocketperm" => vec![mode.as_str()],
-            (DeValue::Array(_), _) => words.iter().flat_map(|word| word.split_ascii_whitespace()).collect(),
-            (_, [word]) => vec![word.as_str()],
+            (DeValue::Array(_), _) => args.iter().flat_map(|arg| arg.split_ascii_whitespace()).collect(),
+            (_, [arg]) => vec![arg.as_str()],
             _ => Vec::new(),
         };
-        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        conf::set(loading, option, key, &words, &place)?;
-        if option.name == "port" && loading.config.port == 0 {
-            loading.port_off = Some(place);
+        let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
+        conf::set(loader, option, key, &args, &location)?;
+        if option.name == "port" && loader.config.port == 0 {
+            loader.port_zero_location = Some(location);
         }
     }
     Ok(())
 }
 
-/// What to say of a key that is not known where it stands. `section` is None at the top of the file.
-fn misplaced(key: &str, section: Option<Section>) -> String {
+/// Builds the message for a key that is unknown or in the wrong section. `section` is `None` at the top
+/// level.
+fn unknown_key_message(key: &str, section: Option<Section>) -> String {
     let owner = OPTIONS.iter().find(|option| is_key_of(key, option));
     match (owner, section) {
         (Some(option), _) if Some(option.section) != section => {
@@ -115,14 +117,14 @@ fn misplaced(key: &str, section: Option<Section>) -> String {
         (_, Some(section)) => {
             let inside = OPTIONS.iter().filter(|option| option.section == section);
             let names = inside.flat_map(|option| [option.toml_key(), option.name.replace('-', "_")]);
-            unknown("option", key, names)
+            unknown_name_message("option", key, names)
         }
-        _ => unknown("section", key, Section::ALL.iter().map(|(_, name, _)| (*name).to_owned())),
+        _ => unknown_name_message("section", key, Section::ALL.iter().map(|(_, name, _)| (*name).to_owned())),
     }
 }
 
-/// The words of a value; None for dates and tables.
-fn words(value: &DeValue) -> Option<Vec<String>> {
+/// Converts a value to redis.conf arguments. Returns `None` for dates and tables.
+fn to_args(value: &DeValue) -> Option<Vec<String>> {
     Some(match value {
         DeValue::String(text) => vec![text.to_string()],
         DeValue::Boolean(value) => vec![if *value { "yes" } else { "no" }.to_owned()],
@@ -132,38 +134,39 @@ fn words(value: &DeValue) -> Option<Vec<String>> {
         }
         DeValue::Float(number) => vec![number.as_str().to_owned()],
         DeValue::Array(items) => {
-            let items: Option<Vec<_>> = items.iter().map(|item| words(item.get_ref())).collect();
+            let items: Option<Vec<_>> = items.iter().map(|item| to_args(item.get_ref())).collect();
             items?.concat()
         }
         DeValue::Datetime(_) | DeValue::Table(_) => return None,
     })
 }
 
-/// `users = ["name rules", ...]` and `rename_command = { old = "new", ... }`.
+/// Parses `users = ["name rules", ...]` or `rename_command = { old = "new", ... }`.
 fn read_directive(
-    loading: &mut Loading,
+    loader: &mut Loader,
     key: &str,
     value: &DeValue,
-    place: &Place,
+    location: &Location,
 ) -> Result<(), ConfigError> {
-    let refused =
-        |form: &str| Err(ConfigError::about(key, None, &Fault::new(format!("must be {form}")), place));
+    let reject = |form: &str| {
+        Err(ConfigError::about(key, None, &ValueError::new(format!("must be {form}")), location))
+    };
     match value {
         DeValue::Array(items) if is_key(key, USERS) => {
             for item in items.iter() {
-                let DeValue::String(user) = item.get_ref() else { return refused("an array of texts") };
-                loading.config.users.push(user.to_string());
+                let DeValue::String(user) = item.get_ref() else { return reject("an array of strings") };
+                loader.config.users.push(user.to_string());
             }
             Ok(())
         }
         DeValue::Table(names) if is_key(key, RENAME) => {
             for (old, new) in names.iter() {
-                let DeValue::String(new) = new.get_ref() else { return refused("a table of texts") };
-                loading.config.renamed_commands.push((old.get_ref().to_string(), new.to_string()));
+                let DeValue::String(new) = new.get_ref() else { return reject("a table of strings") };
+                loader.config.renamed_commands.push((old.get_ref().to_string(), new.to_string()));
             }
             Ok(())
         }
-        _ if is_key(key, USERS) => refused("an array of texts"),
-        _ => refused("a table of texts"),
+        _ if is_key(key, USERS) => reject("an array of strings"),
+        _ => reject("a table of strings"),
     }
 }

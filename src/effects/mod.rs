@@ -1,14 +1,17 @@
-//! The stream of effects: what commands did to the data, in order, as requests that do it again. Each byte
-//! has a position. The log, replicas and a group of servers are *sinks*: each takes the same bytes at its own
-//! pace and reports how safe they are with it. Come here to learn what is written for a command, and when a
-//! reply may leave. Knows no file, no connection and no client.
+//! Propagation of writes. Every write is encoded as a RESP command and appended once to the [`ReplStream`],
+//! in which each byte has a replication offset. The AOF, each replica and the shard's Raft group are *sinks*:
+//! each reads the same bytes at its own pace and acknowledges how durably it has stored them.
 //!
-//! The way of an effect: [`Effects::note`] encodes it while a unit runs; [`Effects::seal`] at its end
-//! gives it a position; sinks [`Effects::take`] it and [`Effects::confirm`] it; [`Effects::open`] is the
-//! position up to which the promise of the configuration is kept.
+//! A write passes through these steps:
 //!
-//! - `noted`: the running unit. `tape`: the bytes. `promise`: what replies wait for, also after the
-//!   configuration has changed. `recent`: which keys have writes that are not safe yet.
+//! 1. [`ReplStream::propagate`] encodes the command while its execution unit runs.
+//! 2. [`ReplStream::flush_pending`] appends the unit's commands to the stream when the unit ends.
+//! 3. Sinks consume the bytes with [`ReplStream::read_chunk`] and report progress with [`ReplStream::ack`].
+//! 4. The reply is sent once [`ReplStream::durable_offset`] has reached the end of the write.
+//!
+//! Submodules: `pending` holds the commands of the running unit, `backlog` stores the bytes, `durability`
+//! tracks the guarantee that each range of offsets must meet, and `unsynced_keys` finds the writes that a
+//! read depends on.
 
 mod noted;
 mod promise;
@@ -17,151 +20,151 @@ mod tape;
 #[cfg(test)]
 mod tests;
 
-pub use crate::collections::tape::View;
+pub use crate::collections::tape::BlockView;
 use crate::command::Propagate;
 use crate::command::table::Command;
-use crate::keyspace::change::{Change, ChangeLog};
+use crate::keyspace::change::{ChangeLog, KeyspaceChange};
 use crate::resp::{Args, OwnedArgs};
-use noted::Noted;
-pub use noted::Together;
-use promise::Promises;
-pub use promise::{Kept, Promise};
-use recent::Recent;
+pub use noted::Atomicity;
+use noted::PendingCommands;
+use promise::PolicyHistory;
+pub use promise::{Durability, DurabilityPolicy};
+use recent::UnsyncedKeys;
 use std::ops::{Add, AddAssign, Sub};
-use tape::Tape;
+use tape::ReplBuffer;
 
-/// A place in the stream: the number of bytes before it (Redis' replication offset).
+/// A replication offset: the number of stream bytes before a given point (`master_repl_offset` in Redis).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position(pub u64);
+pub struct ReplOffset(pub u64);
 
-impl Position {
-    /// Behind everything.
-    pub const MAX: Position = Position(u64::MAX);
+impl ReplOffset {
+    /// An offset past every real one.
+    pub const MAX: ReplOffset = ReplOffset(u64::MAX);
 }
 
-impl Add<u64> for Position {
-    type Output = Position;
+impl Add<u64> for ReplOffset {
+    type Output = ReplOffset;
 
-    fn add(self, bytes: u64) -> Position {
-        Position(self.0.saturating_add(bytes))
+    fn add(self, bytes: u64) -> ReplOffset {
+        ReplOffset(self.0.saturating_add(bytes))
     }
 }
 
-impl AddAssign<u64> for Position {
+impl AddAssign<u64> for ReplOffset {
     fn add_assign(&mut self, bytes: u64) {
         self.0 += bytes;
     }
 }
 
-impl Sub for Position {
+impl Sub for ReplOffset {
     type Output = u64;
 
-    fn sub(self, before: Position) -> u64 {
+    fn sub(self, before: ReplOffset) -> u64 {
         self.0 - before.0
     }
 }
 
-/// The name of a stream: forty hex digits (Redis' replication ID).
-pub type HistoryId = String;
+/// A replication ID: 40 hex digits that identify one history of writes.
+pub type ReplId = String;
 
-/// So much more than the backlog a replica may lack, if it is there.
-const CHANCE_BYTES: u64 = 64 * 1024;
+/// Distance by which a replica may start before the retained range, if those bytes are still in memory.
+const BACKLOG_SLACK_BYTES: u64 = 64 * 1024;
 
-/// Which stream it is: positions of another one mean nothing here.
+/// The current and previous replication IDs. An offset is meaningful only together with an ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct History {
-    /// Its name.
-    pub id: HistoryId,
-    /// The stream that it goes on from, and up to where the two are the same.
-    pub before: Option<(HistoryId, Position)>,
+pub struct ReplIds {
+    /// The current ID (`master_replid`).
+    pub replid: ReplId,
+    /// The previous ID (`master_replid2`), and the offset up to which both histories are identical.
+    pub previous: Option<(ReplId, ReplOffset)>,
 }
 
-/// What a sink is.
+/// The kind of consumer that reads the replication stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// The log of this server.
-    Log,
-    /// A replica. What it has not taken is kept: who may fall how far behind is the server's to say.
+pub enum SinkKind {
+    /// The local AOF.
+    Aof,
+    /// A replica. Its unread bytes are retained without limit here; `replica_cron` enforces the output buffer
+    /// limit.
     Replica,
-    /// The majority of a group.
-    Group,
+    /// The shard's Raft group, which acknowledges bytes once a quorum has committed them.
+    RaftGroup,
 }
 
-/// The name of a sink.
+/// Identifies a sink registered with [`ReplStream::add_sink`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SinkId(u64);
 
-/// Somebody who takes the effects. Always `synced <= written <= taken`.
+/// Progress of one consumer of the stream. Invariant: `fsynced <= written <= read_offset`.
 struct Sink {
     id: SinkId,
-    kind: Kind,
-    taken: Position,
-    written: Position,
-    synced: Position,
+    kind: SinkKind,
+    read_offset: ReplOffset,
+    written: ReplOffset,
+    fsynced: ReplOffset,
 }
 
 impl Sink {
-    /// Up to where it has the stream so safe.
-    fn has(&self, kept: Kept) -> Position {
-        if kept == Kept::Synced { self.synced } else { self.written }
+    /// Returns the offset up to which this sink has stored the stream with the given durability.
+    fn stored_offset(&self, durability: Durability) -> ReplOffset {
+        if durability == Durability::Fsynced { self.fsynced } else { self.written }
     }
 }
 
-/// What a sink says of itself.
+/// A sink's report of its progress, passed to [`ReplStream::ack`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Report {
-    /// It has everything up to here.
-    Written(Position),
-    /// It has everything up to here on disk.
-    Synced(Position),
-    /// It takes nothing more.
-    Gone,
+pub enum SinkAck {
+    /// The sink has written or received everything before this offset.
+    Written(ReplOffset),
+    /// The sink has fsynced everything before this offset.
+    Fsynced(ReplOffset),
+    /// The sink has stopped reading and is removed.
+    Closed,
 }
 
-/// Some of the stream.
+/// A contiguous range of the replication stream, shared with the buffer instead of copied.
 #[derive(Clone, Debug)]
-pub struct Piece {
-    /// The bytes.
-    pub bytes: View,
-    /// Whether something else may stand behind them: a unit ends there.
+pub struct StreamChunk {
+    pub bytes: BlockView,
+    /// True if an execution unit is known to end here, so that an AOF annotation may follow.
     pub ends_unit: bool,
 }
 
-/// The stream.
+/// The stream of propagated commands that feeds the AOF, the replicas and the Raft log.
 #[derive(Default)]
-pub struct Effects {
-    noted: Noted,
-    tape: Tape,
-    history: History,
+pub struct ReplStream {
+    pending: PendingCommands,
+    buffer: ReplBuffer,
+    repl_ids: ReplIds,
     sinks: Vec<Sink>,
-    next_sink: u64,
-    /// Bytes that are kept for replicas that come back; 0: none.
+    last_sink_id: u64,
+    /// Size of the backlog retained for partial resyncs; 0 disables the backlog.
     backlog_bytes: u64,
-    /// The database that is selected at the end.
-    db: usize,
-    /// Whether the stream is another server's, handed on: what comes next will not name the database again.
-    relays: bool,
-    /// How often the stream became another one.
-    turns: u64,
-    /// Whether somebody else knows the stream by its name.
-    told: bool,
-    promises: Promises,
-    recent: Recent,
-    /// Up to where replies may leave.
-    open: Position,
-    /// Whether replies have to name what they depend on.
-    holding: bool,
-    /// Whether what is done now reaches the system later than the replies that tell of it would leave.
-    late: bool,
+    /// The database selected at the end of the stream.
+    selected_db: usize,
+    /// True if the stream is forwarded from a primary. A new reader then cannot count on a leading `SELECT`.
+    forwarding: bool,
+    /// Incremented each time the replication IDs are set.
+    generation: u64,
+    /// True if another server may know the current replication ID.
+    replid_shared: bool,
+    policies: PolicyHistory,
+    unsynced_keys: UnsyncedKeys,
+    /// Replies that depend on offsets up to this one may be sent.
+    durable_offset: ReplOffset,
+    /// True if each reply must be held until the offset that it depends on is durable.
+    holding_replies: bool,
+    /// True while the AOF cannot be written before the replies of this event-loop iteration are sent.
+    aof_write_deferred: bool,
 }
 
-// ---- what is done ----
+// ---- appending commands ----
 
-impl Effects {
-    /// Notes the effect of a command, behind what the keyspace removed by itself until then: `changes` holds
-    /// it. An effect that was already there is older than both.
+impl ReplStream {
+    /// Queues a command for propagation. Deletions that the keyspace has recorded in `changes` (expiry and
+    /// eviction) are queued before the command, and after any commands queued earlier.
     #[inline]
-    pub fn note(
+    pub fn propagate(
         &mut self,
         changes: &mut ChangeLog,
         db: usize,
@@ -169,356 +172,369 @@ impl Effects {
         args: Args<'_>,
         how: Propagate,
     ) {
-        self.noted.note(changes, db, command, args, how);
+        self.pending.propagate(changes, db, command, args, how);
     }
 
-    /// Notes a command that nobody ran (DEBUG REPLICATE).
-    pub fn note_also(&mut self, db: usize, args: OwnedArgs) {
-        self.noted.push(db, args.as_args());
+    /// Queues a command that no client executed, as `DEBUG REPLICATE` does.
+    pub fn also_propagate(&mut self, db: usize, args: OwnedArgs) {
+        self.pending.push(db, args.as_args());
     }
 
-    /// Whether nothing is noted.
+    /// Returns true if the running execution unit has queued no commands.
     #[inline]
-    pub fn is_unit_empty(&self) -> bool {
-        self.noted.is_empty()
+    pub fn is_pending_empty(&self) -> bool {
+        self.pending.is_empty()
     }
 
-    /// Ends a unit: what was noted, and what the keyspace removed since, gets its place in the stream. Gives
-    /// the position behind it.
-    pub fn seal(&mut self, changes: &mut ChangeLog, together: Together) -> Position {
-        self.noted.end(changes, together, |bytes, db| {
+    /// Ends an execution unit: appends its queued commands, and any later keyspace deletions, to the stream.
+    /// Returns the new end offset. Without a sink or a backlog, the commands are discarded and the offset
+    /// does not advance.
+    pub fn flush_pending(&mut self, changes: &mut ChangeLog, atomicity: Atomicity) -> ReplOffset {
+        self.pending.flush(changes, atomicity, |bytes, db| {
             if !self.sinks.is_empty() || self.backlog_bytes > 0 {
-                self.tape.append(bytes);
-                self.db = db;
+                self.buffer.append(bytes);
+                self.selected_db = db;
             }
         });
-        self.tape.end()
+        self.buffer.end()
     }
 
-    /// Notes that a unit which was sealed changed something: who reads it depends on it.
-    pub fn changed(&mut self, change: &Change) {
-        self.recent.note(change, self.tape.end());
+    /// Records a change made by the unit that was just flushed, so that reads of the key wait for that unit.
+    pub fn record_change(&mut self, change: &KeyspaceChange) {
+        self.unsynced_keys.record(change, self.buffer.end());
     }
 
-    /// Takes over whole units of a primary as they came; `db` is the database that is selected behind it.
-    pub fn relay(&mut self, bytes: &[u8], db: usize) -> Position {
-        assert!(self.noted.is_empty(), "a server that follows does nothing of its own");
-        self.tape.append(bytes);
-        (self.db, self.relays) = (db, true);
-        self.tape.end()
+    /// Appends complete execution units received from the primary, byte for byte. `db` is the database
+    /// selected after them. Returns the new end offset.
+    pub fn forward(&mut self, bytes: &[u8], db: usize) -> ReplOffset {
+        assert!(self.pending.is_empty(), "a replica must not propagate commands of its own");
+        self.buffer.append(bytes);
+        (self.selected_db, self.forwarding) = (db, true);
+        self.buffer.end()
     }
 
-    /// Says something to replicas that concerns no data (PING). It has its place in the stream like an
-    /// effect.
-    pub fn say(&mut self, words: &[&[u8]]) {
+    /// Appends a command that changes no data, such as `PING` or `REPLCONF GETACK`. The command advances the
+    /// offset like any other.
+    pub fn append_control_command(&mut self, args: &[&[u8]]) {
         let mut bytes = Vec::new();
-        crate::resp::push_request(&mut bytes, words.iter().copied());
-        self.tape.append(&bytes);
+        crate::resp::push_request(&mut bytes, args.iter().copied());
+        self.buffer.append(&bytes);
     }
 
-    /// The database that is selected behind the last effect.
-    pub fn selected(&self) -> usize {
-        self.db
+    /// Returns the database selected at the end of the stream.
+    pub fn selected_db(&self) -> usize {
+        self.selected_db
     }
 
-    /// Whether the stream is another server's: what comes next will not name the database again.
-    pub fn relays(&self) -> bool {
-        self.relays
+    /// Returns true if the stream is forwarded from a primary, so that no `SELECT` can be inserted for a new
+    /// reader.
+    pub fn is_forwarding(&self) -> bool {
+        self.forwarding
     }
 
-    /// The next effect names its database: a reader begins there.
-    pub fn forget_selected(&mut self) {
-        self.noted.selected = None;
+    /// Forces a `SELECT` before the next command, so that a new reader can start there.
+    pub fn reset_selected_db(&mut self) {
+        self.pending.selected_db = None;
     }
 
-    /// Goes on in another stream, or at another place of it. Nobody has taken anything of it yet.
-    pub fn follow(&mut self, history: History, position: Position) {
-        let end = self.tape.end();
-        self.turns += 1;
-        self.relays = false;
-        self.told = false;
-        self.history = history;
-        if position != end {
-            self.begin_at(position);
+    /// Switches to new replication IDs at the given offset. If the offset is the current end, the buffered
+    /// bytes remain available for partial resyncs. Otherwise they are discarded and all sinks move to the
+    /// offset.
+    pub fn set_repl_ids(&mut self, repl_ids: ReplIds, offset: ReplOffset) {
+        let end = self.buffer.end();
+        self.generation += 1;
+        self.forwarding = false;
+        self.replid_shared = false;
+        self.repl_ids = repl_ids;
+        if offset != end {
+            self.restart_at(offset);
         }
-        self.noted.selected = None;
-        self.settle();
+        self.pending.selected_db = None;
+        self.update_durable_offset();
     }
 
-    /// Goes on in another stream that has nothing of this one, be it at the same place.
-    pub fn replace(&mut self, history: History, position: Position) {
-        self.begin_at(position);
-        self.follow(history, position);
+    /// Switches to an unrelated history, as after a full resync. Discards the buffered bytes even if the
+    /// offset is unchanged.
+    pub fn reset(&mut self, repl_ids: ReplIds, offset: ReplOffset) {
+        self.restart_at(offset);
+        self.set_repl_ids(repl_ids, offset);
     }
 
-    fn begin_at(&mut self, position: Position) {
-        self.tape.begin_at(position);
-        self.recent = Recent::default();
+    fn restart_at(&mut self, offset: ReplOffset) {
+        self.buffer.restart_at(offset);
+        self.unsynced_keys = UnsyncedKeys::default();
         for sink in &mut self.sinks {
-            (sink.taken, sink.written, sink.synced) = (position, position, position);
+            (sink.read_offset, sink.written, sink.fsynced) = (offset, offset, offset);
         }
-        self.promises.give_up(position);
+        self.policies.abandon_before(offset);
     }
 
-    /// Which stream it is.
-    pub fn history(&self) -> &History {
-        &self.history
+    pub fn repl_ids(&self) -> &ReplIds {
+        &self.repl_ids
     }
 
-    /// A number that is another one after each [`Effects::follow`].
-    pub fn turns(&self) -> u64 {
-        self.turns
+    /// Returns a counter that changes with every call to [`ReplStream::set_repl_ids`].
+    pub fn generation(&self) -> u64 {
+        self.generation
     }
 
-    /// Notes that somebody else knows the stream by its name.
-    pub fn share(&mut self) {
-        self.told = true;
+    /// Records that another server knows the current replication ID.
+    pub fn mark_shared(&mut self) {
+        self.replid_shared = true;
     }
 
-    /// Whether somebody else may know the stream by its name, or the one that it goes on from.
+    /// Returns true if another server may know the current or the previous replication ID.
     pub fn is_shared(&self) -> bool {
-        self.told || self.history.before.is_some()
+        self.replid_shared || self.repl_ids.previous.is_some()
     }
 
-    /// The name and place by which others know best what is here: as long as a new name was told to nobody
-    /// and nothing was done under it, those of the stream before. Nothing, if not everything that was done
-    /// is in the stream.
-    pub fn known_place(&self) -> Option<(HistoryId, Position)> {
-        let end = self.end();
-        match &self.history.before {
-            _ if !self.is_heard() => None,
-            Some((id, at)) if *at == end && !self.told => Some((id.clone(), end)),
-            _ => Some((self.history.id.clone(), end)),
+    /// Returns the replication ID and offset to send in `PSYNC`. The previous ID is preferred as long as the
+    /// current one has not been shared and nothing was written under it. Returns `None` if the stream has
+    /// neither a sink nor a backlog, because writes may then be missing from it.
+    pub fn psync_point(&self) -> Option<(ReplId, ReplOffset)> {
+        let end = self.end_offset();
+        match &self.repl_ids.previous {
+            _ if !self.has_sinks() => None,
+            Some((id, at)) if *at == end && !self.replid_shared => Some((id.clone(), end)),
+            _ => Some((self.repl_ids.replid.clone(), end)),
         }
     }
 
-    /// The position behind the last effect.
+    /// Returns the offset after the last command.
     #[inline]
-    pub fn end(&self) -> Position {
-        self.tape.end()
+    pub fn end_offset(&self) -> ReplOffset {
+        self.buffer.end()
     }
 
-    /// Bytes of memory that the stream takes.
     pub fn memory_bytes(&self) -> usize {
-        self.tape.memory_bytes()
+        self.buffer.memory_bytes()
     }
 
-    /// The position of the first effect that can still be taken.
-    pub fn start(&self) -> Position {
-        self.tape.start()
+    /// Returns the oldest offset that is still in memory.
+    pub fn start_offset(&self) -> ReplOffset {
+        self.buffer.start()
     }
 }
 
-// ---- who takes it ----
+// ---- sinks and the backlog ----
 
-impl Effects {
-    /// Nobody takes effects any more: this process is a copy that shares nothing with the server.
-    pub fn silence(&mut self) {
+impl ReplStream {
+    /// Removes all sinks, the backlog and the durability policy. Called in a forked script debugging session,
+    /// whose writes must not be propagated.
+    pub fn detach_sinks(&mut self) {
         self.sinks.clear();
         self.backlog_bytes = 0;
-        self.promises = Promises::default();
-        self.settle();
+        self.policies = PolicyHistory::default();
+        self.update_durable_offset();
     }
 
-    /// Whether anybody takes effects; else nothing need be noted.
-    pub fn is_heard(&self) -> bool {
+    /// Returns true if there is a sink or a backlog. Otherwise commands need not be propagated.
+    pub fn has_sinks(&self) -> bool {
         !self.sinks.is_empty() || self.backlog_bytes > 0
     }
 
-    /// Lets somebody take the stream from a position on; the next effect names its database. Nothing if that
-    /// position is not there any more.
-    pub fn join(&mut self, kind: Kind, from: Position) -> Option<SinkId> {
-        // What is there by chance, in one block with a long unit, counts only as far as another block would.
-        let by_chance = kind == Kind::Replica && from + CHANCE_BYTES < self.kept_from();
-        if from < self.start() || from > self.end() || by_chance {
+    /// Registers a sink that starts reading at `from`, and forces a `SELECT` before the next command. Returns
+    /// `None` if that offset is not in memory.
+    pub fn add_sink(&mut self, kind: SinkKind, from: ReplOffset) -> Option<SinkId> {
+        // An oversized block can keep old bytes in memory by accident. Let a replica use no more of them than
+        // a normal block would hold.
+        let too_old = kind == SinkKind::Replica && from + BACKLOG_SLACK_BYTES < self.retained_from();
+        if from < self.start_offset() || from > self.end_offset() || too_old {
             return None;
         }
-        self.forget_selected();
-        self.told |= kind == Kind::Replica;
-        self.next_sink += 1;
-        let id = SinkId(self.next_sink);
-        // What a replica has it says itself.
-        let has = if kind == Kind::Replica { Position::default() } else { from };
-        self.sinks.push(Sink { id, kind, taken: from, written: has, synced: has });
-        self.settle();
+        self.reset_selected_db();
+        self.replid_shared |= kind == SinkKind::Replica;
+        self.last_sink_id += 1;
+        let id = SinkId(self.last_sink_id);
+        // A replica counts as having nothing until it sends `REPLCONF ACK`.
+        let acked = if kind == SinkKind::Replica { ReplOffset::default() } else { from };
+        self.sinks.push(Sink { id, kind, read_offset: from, written: acked, fsynced: acked });
+        self.update_durable_offset();
         Some(id)
     }
 
-    /// Keeps so many bytes for replicas that come back; 0: none.
-    pub fn keep_backlog(&mut self, bytes: u64) {
+    /// Sets the backlog size in bytes (`repl-backlog-size`); 0 disables the backlog.
+    pub fn set_backlog_size(&mut self, bytes: u64) {
         self.backlog_bytes = bytes;
-        self.tape.block_for(bytes);
-        self.release();
+        self.buffer.fit_blocks_to_backlog(bytes);
+        self.trim();
     }
 
-    /// Bytes that are kept for replicas that come back; 0: none.
-    pub fn backlog(&self) -> u64 {
+    /// Returns the backlog size in bytes, or 0 if there is no backlog.
+    pub fn backlog_size(&self) -> u64 {
         self.backlog_bytes
     }
 
     fn sink(&self, id: SinkId) -> &Sink {
-        self.sinks.iter().find(|sink| sink.id == id).expect("a sink is there until it is gone")
+        self.sinks.iter().find(|sink| sink.id == id).expect("sink ID must be registered")
     }
 
     fn sink_mut(&mut self, id: SinkId) -> &mut Sink {
-        self.sinks.iter_mut().find(|sink| sink.id == id).expect("a sink is there until it is gone")
+        self.sinks.iter_mut().find(|sink| sink.id == id).expect("sink ID must be registered")
     }
 
-    /// Up to where a sink has taken the stream.
-    pub fn taken(&self, id: SinkId) -> Position {
-        self.sink(id).taken
+    /// Returns the offset of the next byte that the sink will read.
+    pub fn read_offset(&self, id: SinkId) -> ReplOffset {
+        self.sink(id).read_offset
     }
 
-    /// Up to where a sink has it on disk.
-    pub fn synced(&self, id: SinkId) -> Position {
-        self.sink(id).synced
+    /// Returns the offset up to which the sink has fsynced the stream.
+    pub fn fsynced_offset(&self, id: SinkId) -> ReplOffset {
+        self.sink(id).fsynced
     }
 
-    /// Up to where a sink has it at all.
-    pub fn written(&self, id: SinkId) -> Position {
+    /// Returns the offset up to which the sink has written or received the stream.
+    pub fn written_offset(&self, id: SinkId) -> ReplOffset {
         self.sink(id).written
     }
 
-    /// What a sink has not had, at most so many bytes; nothing when it has everything.
-    pub fn take(&mut self, id: SinkId, max: usize) -> Option<Piece> {
-        let from = self.taken(id);
-        assert!(from >= self.start(), "what a sink has not taken is kept");
-        let (bytes, ends_unit) = self.tape.read(from, max)?;
-        self.sink_mut(id).taken = from + bytes.len() as u64;
-        Some(Piece { bytes, ends_unit })
+    /// Returns the sink's next chunk of at most `max` bytes and advances its read offset. Returns `None` at
+    /// the end of the stream.
+    pub fn read_chunk(&mut self, id: SinkId, max: usize) -> Option<StreamChunk> {
+        let from = self.read_offset(id);
+        assert!(from >= self.start_offset(), "unread bytes must be retained");
+        let (bytes, ends_unit) = self.buffer.read(from, max)?;
+        self.sink_mut(id).read_offset = from + bytes.len() as u64;
+        Some(StreamChunk { bytes, ends_unit })
     }
 
-    /// Lets a sink pass over everything there is.
-    pub fn skip(&mut self, id: SinkId) {
-        let end = self.end();
-        self.sink_mut(id).taken = end;
+    /// Moves the sink's read offset to the end of the stream without reading.
+    pub fn skip_to_end(&mut self, id: SinkId) {
+        let end = self.end_offset();
+        self.sink_mut(id).read_offset = end;
     }
 
-    /// Forgets what everybody has taken.
-    pub fn release(&mut self) {
-        self.tape.release(self.kept_from());
+    /// Frees the blocks that every sink has read and that are outside the backlog.
+    pub fn trim(&mut self) {
+        self.buffer.trim(self.retained_from());
     }
 
-    /// From where on the stream is kept on purpose: for who takes it, and for replicas that come back.
-    fn kept_from(&self) -> Position {
-        let end = self.end();
-        let held = self.sinks.iter().map(|sink| sink.taken).min().unwrap_or(end);
-        held.min(Position(end.0.saturating_sub(self.backlog_bytes)))
+    /// Returns the oldest offset that a sink or the backlog still needs.
+    fn retained_from(&self) -> ReplOffset {
+        let end = self.end_offset();
+        let oldest_unread = self.sinks.iter().map(|sink| sink.read_offset).min().unwrap_or(end);
+        oldest_unread.min(ReplOffset(end.0.saturating_sub(self.backlog_bytes)))
     }
 
-    /// A sink tells how far it is.
-    pub fn confirm(&mut self, id: SinkId, report: Report) {
-        match report {
-            Report::Written(position) => {
+    /// Records a sink's progress and recomputes the durable offset.
+    pub fn ack(&mut self, id: SinkId, ack: SinkAck) {
+        match ack {
+            SinkAck::Written(offset) => {
                 let sink = self.sink_mut(id);
-                sink.written = sink.written.max(position);
+                sink.written = sink.written.max(offset);
             }
-            Report::Synced(position) => {
+            SinkAck::Fsynced(offset) => {
                 let sink = self.sink_mut(id);
-                sink.written = sink.written.max(position);
-                sink.synced = sink.synced.max(position);
+                sink.written = sink.written.max(offset);
+                sink.fsynced = sink.fsynced.max(offset);
             }
-            Report::Gone => {
+            SinkAck::Closed => {
                 let kind = self.sink(id).kind;
                 self.sinks.retain(|sink| sink.id != id);
-                if kind != Kind::Replica {
-                    self.promises.give_up(self.tape.end());
+                if kind != SinkKind::Replica {
+                    self.policies.abandon_before(self.buffer.end());
                 }
             }
         }
-        self.settle();
+        self.update_durable_offset();
     }
 }
 
-// ---- what replies may count on ----
+// ---- durability of replies ----
 
-impl Effects {
-    /// How safe all that comes from now on has to be in the log of this server. What came before is waited
-    /// for as it was promised.
-    pub fn promise_here(&mut self, here: Kept) {
-        self.promise(Promise { here, ..self.promises.current() });
+impl ReplStream {
+    /// Sets the durability that future writes must reach in the local AOF. Earlier writes keep the policy
+    /// under which they were made.
+    pub fn set_local_durability(&mut self, local: Durability) {
+        self.set_policy(DurabilityPolicy { local, ..self.policies.current() });
     }
 
-    /// The same of the majority of a group.
-    pub fn promise_quorum(&mut self, quorum: bool) {
-        self.promise(Promise { quorum, ..self.promises.current() });
+    /// Sets whether future writes must be committed by a Raft quorum before they are acknowledged.
+    pub fn set_quorum_required(&mut self, quorum: bool) {
+        self.set_policy(DurabilityPolicy { quorum, ..self.policies.current() });
     }
 
-    fn promise(&mut self, promise: Promise) {
-        self.promises.change(self.tape.end(), promise);
-        self.settle();
+    fn set_policy(&mut self, set_policy: DurabilityPolicy) {
+        self.policies.set(self.buffer.end(), set_policy);
+        self.update_durable_offset();
     }
 
-    /// What older promises still wait for cannot be had. Who waited for a write of its own must not be
-    /// answered any more.
-    pub fn give_up(&mut self) {
-        self.promises.give_up(self.tape.end());
-        self.settle();
+    /// Stops waiting for all writes made so far, because their policies can no longer be met. The caller must
+    /// disconnect the clients that wait for such a write instead of replying to them.
+    pub fn abandon_pending_writes(&mut self) {
+        self.policies.abandon_before(self.buffer.end());
+        self.update_durable_offset();
     }
 
-    /// The log cannot write at the end of each turn, or can again.
-    pub fn write_late(&mut self, late: bool) {
-        self.late = late;
-        self.settle();
+    /// Sets whether the AOF is currently unable to write at the end of each event-loop iteration. Replies are
+    /// held under every policy while it is.
+    pub fn set_aof_write_deferred(&mut self, deferred: bool) {
+        self.aof_write_deferred = deferred;
+        self.update_durable_offset();
     }
 
-    /// Up to where a promise is fulfilled.
-    pub fn reach(&self, promise: Promise) -> Position {
-        reach(&self.sinks, promise)
+    /// Returns the offset up to which the sinks satisfy a policy.
+    pub fn satisfied_offset(&self, policy: DurabilityPolicy) -> ReplOffset {
+        satisfied_offset(&self.sinks, policy)
     }
 
-    /// Up to where replies may leave.
+    /// Returns the offset up to which held replies may be sent.
     #[inline]
-    pub fn open(&self) -> Position {
-        self.open
+    pub fn durable_offset(&self) -> ReplOffset {
+        self.durable_offset
     }
 
-    /// Whether replies have to name what they depend on.
+    /// Returns true if each reply must be held until the offset that it depends on is durable.
     #[inline]
-    pub fn is_holding(&self) -> bool {
-        self.holding
+    pub fn is_holding_replies(&self) -> bool {
+        self.holding_replies
     }
 
-    /// Whether the log has to be synced for the sake of an older promise.
-    pub fn owes_sync(&self) -> bool {
-        self.promises.owe_sync()
+    /// Returns true if writes made under an earlier `appendfsync always` still wait for an fsync.
+    pub fn needs_fsync_for_old_policy(&self) -> bool {
+        self.policies.needs_fsync_for_old_policy()
     }
 
-    /// What a reader of keys may have seen; without keys: everything.
-    pub fn depends<'a>(&self, db: usize, keys: impl Iterator<Item = &'a [u8]>) -> Position {
+    /// Returns the offset that a read of `keys` must wait for, or 0 if all writes to them are durable. A read
+    /// without keys may have seen any write, so it depends on the end of the stream.
+    pub fn read_dependency<'a>(&self, db: usize, keys: impl Iterator<Item = &'a [u8]>) -> ReplOffset {
         let mut keys = keys.peekable();
         match keys.peek() {
-            None => self.end(),
+            None => self.end_offset(),
             Some(_) => {
-                let last = keys.map(|key| self.recent.of_key(db, key)).max();
-                last.filter(|position| *position > self.open).unwrap_or_default()
+                let last = keys.map(|key| self.unsynced_keys.last_write(db, key)).max();
+                last.filter(|offset| *offset > self.durable_offset).unwrap_or_default()
             }
         }
     }
 
-    /// Computes anew what follows from sinks and promises.
-    fn settle(&mut self) {
+    /// Recomputes the durable offset, and whether replies are held, from the sinks and policies.
+    fn update_durable_offset(&mut self) {
         let sinks = &self.sinks;
-        self.open = self.promises.open(|promise| reach(sinks, promise));
-        // Under a laxer promise replies leave unasked only when nothing from before is on its way any more.
-        self.holding = self.promises.hold() || self.late || (self.holding && self.open < self.tape.end());
+        self.durable_offset = self.policies.durable_offset(|policy| satisfied_offset(sinks, policy));
+        // After a switch to a weaker policy, keep holding replies until all earlier writes are durable.
+        self.holding_replies = self.policies.should_hold_replies()
+            || self.aof_write_deferred
+            || (self.holding_replies && self.durable_offset < self.buffer.end());
     }
 }
 
-/// Up to where a promise is fulfilled by these sinks.
-fn reach(sinks: &[Sink], promise: Promise) -> Position {
-    let of = |kind: Kind| sinks.iter().filter(move |sink| sink.kind == kind);
-    let mut upto = Position::MAX;
-    if promise.here != Kept::Nowhere {
-        upto = of(Kind::Log).map(|log| log.has(promise.here)).min().unwrap_or_default();
+/// Returns the offset up to which `sinks` satisfy every requirement of a policy.
+fn satisfied_offset(sinks: &[Sink], policy: DurabilityPolicy) -> ReplOffset {
+    let of_kind = |kind: SinkKind| sinks.iter().filter(move |sink| sink.kind == kind);
+    let mut offset = ReplOffset::MAX;
+    if policy.local != Durability::Memory {
+        offset = of_kind(SinkKind::Aof).map(|aof| aof.stored_offset(policy.local)).min().unwrap_or_default();
     }
-    if promise.replicas > 0 {
-        let mut theirs: Vec<Position> = of(Kind::Replica).map(|r| r.has(promise.there)).collect();
-        theirs.sort_unstable_by(|a, b| b.cmp(a));
-        upto = upto.min(theirs.get(promise.replicas as usize - 1).copied().unwrap_or_default());
+    if policy.replicas > 0 {
+        let mut replica_offsets: Vec<ReplOffset> =
+            of_kind(SinkKind::Replica).map(|r| r.stored_offset(policy.on_replicas)).collect();
+        replica_offsets.sort_unstable_by(|a, b| b.cmp(a));
+        offset = offset.min(replica_offsets.get(policy.replicas as usize - 1).copied().unwrap_or_default());
     }
-    if promise.quorum {
-        upto = upto.min(of(Kind::Group).map(|group| group.synced).min().unwrap_or_default());
+    if policy.quorum {
+        offset =
+            offset.min(of_kind(SinkKind::RaftGroup).map(|group| group.fsynced).min().unwrap_or_default());
     }
-    upto
+    offset
 }

@@ -1,5 +1,6 @@
-//! The effects of the running unit, in order, until its end; and how they are written: with the database they
-//! are for, and as a transaction where they belong together. Knows no position and no sink.
+//! Buffers the commands that the running execution unit propagates. When the unit ends, they are prefixed
+//! with `SELECT` and wrapped in `MULTI`/`EXEC` as needed. The Redis counterpart is
+//! `propagatePendingCommands`.
 
 use crate::command::Propagate;
 use crate::command::spec::Flags;
@@ -7,37 +8,37 @@ use crate::command::table::Command;
 use crate::keyspace::change::ChangeLog;
 use crate::resp::{Args, push_request};
 
-/// Most bytes of the buffer that are kept from one unit to the next.
-const BUFFER_KEPT_BYTES: usize = 1 << 20;
+/// Buffer capacity retained between execution units.
+const MAX_RETAINED_CAPACITY: usize = 1 << 20;
 
-/// How the effects of a unit belong together.
+/// Whether the commands of an execution unit must be applied atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Together {
-    /// All or none of them: more than one is wrapped in MULTI and EXEC.
-    Whole,
-    /// Each by itself: removals of keys whose time was over, or that had to make room. What a command did
-    /// belongs together all the same.
-    Apart,
+pub enum Atomicity {
+    /// Two or more commands are wrapped in `MULTI`/`EXEC`.
+    Transaction,
+    /// Deletions caused by expiry or eviction are propagated one by one. A unit that also contains a command
+    /// is still wrapped.
+    Individual,
 }
 
-/// What a unit has done so far.
+/// The commands that the running execution unit has queued for propagation.
 #[derive(Default)]
-pub struct Noted {
-    /// The effects as requests. What has to stand before the first one is known only at the unit's end.
+pub struct PendingCommands {
+    /// The commands in RESP. A leading `MULTI` or `SELECT` is inserted only when the unit ends.
     buffer: Vec<u8>,
-    /// How many there are.
+    /// Number of commands in `buffer`.
     count: usize,
-    /// The databases of the first and the last one.
+    /// The databases of the first and the last command.
     first_db: usize,
     last_db: usize,
-    /// The database that is selected at the end of the stream.
-    pub selected: Option<usize>,
+    /// The database selected at the end of the stream. `None` forces a `SELECT` before the next command.
+    pub selected_db: Option<usize>,
 }
 
-impl Noted {
-    /// See [`super::Effects::note`].
+impl PendingCommands {
+    /// See [`super::ReplStream::propagate`].
     #[inline]
-    pub fn note(
+    pub fn propagate(
         &mut self,
         changes: &mut ChangeLog,
         db: usize,
@@ -46,21 +47,22 @@ impl Noted {
         how: Propagate,
     ) {
         match how {
-            // What a transaction or script did was noted by its inner commands.
-            Propagate::Verbatim if command.is(Flags::EXEC) || command.is(Flags::SCRIPT_RUNNER) => {}
+            // The commands inside a transaction or script have already been propagated individually.
+            Propagate::Verbatim
+                if command.has_flag(Flags::EXEC) || command.has_flag(Flags::SCRIPT_RUNNER) => {}
             Propagate::Never => {}
             Propagate::Verbatim | Propagate::Always => {
-                self.push_removals(changes);
+                self.push_implicit_deletes(changes);
                 self.push(db, args);
             }
             Propagate::As(commands) => {
-                self.push_removals(changes);
+                self.push_implicit_deletes(changes);
                 commands.iter().for_each(|args| self.push(db, args.as_args()));
             }
         }
     }
 
-    /// Adds an effect.
+    /// Queues a command, preceded by `SELECT` if the database changed.
     pub fn push(&mut self, db: usize, args: Args<'_>) {
         if self.is_empty() {
             self.first_db = db;
@@ -71,41 +73,41 @@ impl Noted {
         (self.count, self.last_db) = (self.count + 1, db);
     }
 
-    /// Adds what the keyspace has removed by itself.
+    /// Queues the deletions that the keyspace made on its own through expiry or eviction.
     #[inline]
-    fn push_removals(&mut self, changes: &mut ChangeLog) {
-        changes.take_implicit().for_each(|(db, args)| self.push(db, args.as_args()));
+    fn push_implicit_deletes(&mut self, changes: &mut ChangeLog) {
+        changes.take_implicit_deletes().for_each(|(db, args)| self.push(db, args.as_args()));
     }
 
-    /// Whether there is none.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Forgets all effects, and what the keyspace removed since the last one. If there are any, `take` gets
-    /// their bytes and the database that is selected behind them.
-    pub fn end(&mut self, changes: &mut ChangeLog, together: Together, take: impl FnOnce(&[u8], usize)) {
-        let apart = self.is_empty() && together == Together::Apart;
-        self.push_removals(changes);
+    /// Queues any remaining keyspace deletions and empties the buffer. If there were commands, calls `emit`
+    /// with their bytes and the database selected after them.
+    pub fn flush(&mut self, changes: &mut ChangeLog, atomicity: Atomicity, emit: impl FnOnce(&[u8], usize)) {
+        let individual = self.is_empty() && atomicity == Atomicity::Individual;
+        self.push_implicit_deletes(changes);
         if self.is_empty() {
             return;
         }
-        let mut head = Vec::new();
-        if std::mem::take(&mut self.count) > 1 && !apart {
-            push_request(&mut head, [&b"MULTI"[..]].into_iter());
+        let mut prefix = Vec::new();
+        if std::mem::take(&mut self.count) > 1 && !individual {
+            push_request(&mut prefix, [&b"MULTI"[..]].into_iter());
             push_request(&mut self.buffer, [&b"EXEC"[..]].into_iter());
         }
-        if self.selected.replace(self.last_db) != Some(self.first_db) {
-            push_select(&mut head, self.first_db);
+        if self.selected_db.replace(self.last_db) != Some(self.first_db) {
+            push_select(&mut prefix, self.first_db);
         }
-        if !head.is_empty() {
-            self.buffer.splice(..0, head);
+        if !prefix.is_empty() {
+            self.buffer.splice(..0, prefix);
         }
-        take(&self.buffer, self.last_db);
-        // At once: what a big unit left would count as used memory, and keep the next write out.
+        emit(&self.buffer, self.last_db);
+        // Shrink immediately: the capacity left by a large unit counts as used memory and could cause the
+        // next write to be rejected under `maxmemory`.
         self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_KEPT_BYTES);
+        self.buffer.shrink_to(MAX_RETAINED_CAPACITY);
     }
 }
 
@@ -119,12 +121,12 @@ mod tests {
     use crate::resp::OwnedArgs;
 
     #[test]
-    fn a_big_unit_leaves_no_big_buffer() {
-        let (mut noted, mut taken) = (Noted::default(), 0);
+    fn large_unit_does_not_retain_buffer_capacity() {
+        let (mut pending, mut emitted) = (PendingCommands::default(), 0);
         let set = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; 1000]]);
-        (0..5000).for_each(|_| noted.push(0, set.as_args()));
-        noted.end(&mut ChangeLog::default(), Together::Whole, |bytes, _| taken = bytes.len());
-        assert!(taken > 5_000_000 && noted.is_empty());
-        assert!(noted.buffer.capacity() <= BUFFER_KEPT_BYTES);
+        (0..5000).for_each(|_| pending.push(0, set.as_args()));
+        pending.flush(&mut ChangeLog::default(), Atomicity::Transaction, |bytes, _| emitted = bytes.len());
+        assert!(emitted > 5_000_000 && pending.is_empty());
+        assert!(pending.buffer.capacity() <= MAX_RETAINED_CAPACITY);
     }
 }

@@ -1,105 +1,109 @@
-//! What a reply may count on, and since when: the configuration's promise can change, but what was written
-//! under a stricter one is waited for as that one said. Knows positions, no sink and no client.
+//! Durability policies: the conditions that a write must meet before it is acknowledged. The policy can
+//! change at run time, but each write keeps the policy under which it was made. Relaxing `appendfsync`
+//! therefore never releases a held reply early.
 
-use super::Position;
+use super::ReplOffset;
 use std::collections::VecDeque;
 
-/// How safe something is.
+/// The degree to which a write has been persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kept {
-    /// Only in memory.
+pub enum Durability {
     #[default]
-    Nowhere,
-    /// Given to the operating system: a process that is killed does not take it along.
+    Memory,
+    /// Written to the kernel: survives a process crash, but not a power failure.
     Written,
-    /// On disk.
-    Synced,
+    /// Fsynced: survives a power failure.
+    Fsynced,
 }
 
-/// What has to be true of a write before it is acknowledged.
+/// The conditions that a write must meet before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Promise {
-    /// How safe it is in the log of this server.
-    pub here: Kept,
-    /// How many replicas have it.
+pub struct DurabilityPolicy {
+    /// Required durability in the local AOF.
+    pub local: Durability,
+    /// Number of replicas that must have the write.
     pub replicas: u32,
-    /// How safe it is there: only received, or in their logs.
-    pub there: Kept,
-    /// Whether the majority of the group has it.
+    /// Required durability on those replicas: received, or fsynced to their AOF.
+    pub on_replicas: Durability,
+    /// True if a Raft quorum must have committed the write.
     pub quorum: bool,
 }
 
-impl Promise {
-    /// A promise about the log of this server alone.
-    pub fn here(here: Kept) -> Promise {
-        Promise { here, ..Promise::default() }
+impl DurabilityPolicy {
+    /// Returns a policy that involves only the local AOF.
+    pub fn local(local: Durability) -> DurabilityPolicy {
+        DurabilityPolicy { local, ..DurabilityPolicy::default() }
     }
 
-    /// Whether replies have to be held back for it. That a write reaches the system is seen to before any
-    /// reply leaves; it matters only when it fails.
-    fn holds(self) -> bool {
-        self.here == Kept::Synced || self.replicas > 0 || self.quorum
-    }
-}
-
-/// The promise in force, and older ones that are not fulfilled.
-pub struct Promises {
-    /// Each holds for positions behind its own, up to that of the next. There is always one.
-    eras: VecDeque<(Position, Promise)>,
-}
-
-impl Default for Promises {
-    fn default() -> Promises {
-        Promises { eras: VecDeque::from([(Position::default(), Promise::default())]) }
+    /// Returns true if replies must be held to meet this policy. `Durability::Written` needs no holding: the
+    /// event loop writes the AOF before it sends replies, so that level matters only when the write fails.
+    fn holds_replies(self) -> bool {
+        self.local == Durability::Fsynced || self.replicas > 0 || self.quorum
     }
 }
 
-impl Promises {
-    /// The promise for what comes now.
-    pub fn current(&self) -> Promise {
-        self.eras.back().expect("there is always one").1
+/// The current policy, preceded by the earlier policies whose writes are still waiting.
+pub struct PolicyHistory {
+    /// Each policy applies from its offset to the offset of the next one. Never empty.
+    ranges: VecDeque<(ReplOffset, DurabilityPolicy)>,
+}
+
+impl Default for PolicyHistory {
+    fn default() -> PolicyHistory {
+        PolicyHistory { ranges: VecDeque::from([(ReplOffset::default(), DurabilityPolicy::default())]) }
+    }
+}
+
+impl PolicyHistory {
+    /// Returns the policy for new writes.
+    pub fn current(&self) -> DurabilityPolicy {
+        self.ranges.back().expect("there is always a current policy").1
     }
 
-    /// Another promise for all that comes behind a position.
-    pub fn change(&mut self, end: Position, promise: Promise) {
-        if self.current() == promise {
+    /// Sets the policy for all writes after the offset `end`.
+    pub fn set(&mut self, end: ReplOffset, policy: DurabilityPolicy) {
+        if self.current() == policy {
             return;
         }
-        if self.eras.back().is_some_and(|(from, _)| *from == end) {
-            // Nothing was done under it.
-            self.eras.pop_back();
+        if self.ranges.back().is_some_and(|(from, _)| *from == end) {
+            // No write was made under the last policy.
+            self.ranges.pop_back();
         }
-        if self.eras.back().is_none_or(|(_, last)| *last != promise) {
-            self.eras.push_back((end, promise));
+        if self.ranges.back().is_none_or(|(_, last)| *last != policy) {
+            self.ranges.push_back((end, policy));
         }
     }
 
-    /// Whether replies have to name what they depend on.
-    pub fn hold(&self) -> bool {
-        self.eras.len() > 1 || self.current().holds()
+    /// Returns true if the current policy holds replies or an earlier policy is still unmet.
+    pub fn should_hold_replies(&self) -> bool {
+        self.ranges.len() > 1 || self.current().holds_replies()
     }
 
-    /// Whether an older promise waits for a sync that the one in force would not make.
-    pub fn owe_sync(&self) -> bool {
-        self.eras.iter().rev().skip(1).any(|(_, promise)| promise.here == Kept::Synced)
+    /// Returns true if an earlier, unmet policy requires an fsync that the current one might not trigger.
+    pub fn needs_fsync_for_old_policy(&self) -> bool {
+        self.ranges.iter().rev().skip(1).any(|(_, policy)| policy.local == Durability::Fsynced)
     }
 
-    /// Up to where replies may leave. `reach` says how far a promise is fulfilled.
-    pub fn open(&mut self, reach: impl Fn(Promise) -> Position) -> Position {
-        while let Some((next, _)) = self.eras.get(1)
-            && reach(self.eras[0].1) >= *next
+    /// Drops the earlier policies that are now met and returns the offset up to which replies may be sent.
+    /// `satisfied_offset` returns the offset up to which a policy is met.
+    pub fn durable_offset(
+        &mut self,
+        satisfied_offset: impl Fn(DurabilityPolicy) -> ReplOffset,
+    ) -> ReplOffset {
+        while let Some((next, _)) = self.ranges.get(1)
+            && satisfied_offset(self.ranges[0].1) >= *next
         {
-            self.eras.pop_front();
+            self.ranges.pop_front();
         }
-        let (from, promise) = self.eras[0];
-        reach(promise).max(from)
+        let (from, policy) = self.ranges[0];
+        satisfied_offset(policy).max(from)
     }
 
-    /// Nothing before a position is waited for any more: it cannot be had.
-    pub fn give_up(&mut self, end: Position) {
+    /// Stops waiting for the writes before `end`, whose policies can no longer be met.
+    pub fn abandon_before(&mut self, end: ReplOffset) {
         let current = self.current();
-        self.eras.clear();
-        self.eras.push_back((end, current));
+        self.ranges.clear();
+        self.ranges.push_back((end, current));
     }
 }
 
@@ -108,32 +112,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_laxer_promise_frees_nothing_early() {
-        let (always, no) = (Promise::here(Kept::Synced), Promise::here(Kept::Written));
-        let reach = |written, synced| {
-            move |promise: Promise| match promise.here {
-                Kept::Nowhere => Position::MAX,
-                Kept::Written => Position(written),
-                Kept::Synced => Position(synced),
+    fn weaker_policy_does_not_release_earlier_writes() {
+        let (always, no) =
+            (DurabilityPolicy::local(Durability::Fsynced), DurabilityPolicy::local(Durability::Written));
+        let satisfied_offset = |written, synced| {
+            move |policy: DurabilityPolicy| match policy.local {
+                Durability::Memory => ReplOffset::MAX,
+                Durability::Written => ReplOffset(written),
+                Durability::Fsynced => ReplOffset(synced),
             }
         };
-        let mut promises = Promises::default();
-        promises.change(Position(0), always);
-        assert!(promises.hold() && !promises.owe_sync());
-        assert_eq!(promises.open(reach(50, 20)), Position(20));
-        promises.change(Position(100), no);
-        assert!(promises.hold() && promises.owe_sync());
-        assert_eq!(promises.open(reach(150, 99)), Position(99));
-        // Back again: what was done meanwhile was promised less.
-        promises.change(Position(160), always);
-        assert_eq!(promises.open(reach(150, 99)), Position(99));
-        assert_eq!(promises.open(reach(150, 100)), Position(150));
-        assert_eq!(promises.open(reach(170, 160)), Position(160));
-        assert!(promises.hold() && !promises.owe_sync());
-        promises.change(Position(200), no);
-        promises.change(Position(200), always);
-        assert_eq!(promises.eras.len(), 1, "nothing was done under the other");
-        promises.give_up(Position(200));
-        assert_eq!(promises.open(reach(0, 0)), Position(200));
+        let mut policies = PolicyHistory::default();
+        policies.set(ReplOffset(0), always);
+        assert!(policies.should_hold_replies() && !policies.needs_fsync_for_old_policy());
+        assert_eq!(policies.durable_offset(satisfied_offset(50, 20)), ReplOffset(20));
+        policies.set(ReplOffset(100), no);
+        assert!(policies.should_hold_replies() && policies.needs_fsync_for_old_policy());
+        assert_eq!(policies.durable_offset(satisfied_offset(150, 99)), ReplOffset(99));
+        // Switch back. The writes made in between keep the weaker policy.
+        policies.set(ReplOffset(160), always);
+        assert_eq!(policies.durable_offset(satisfied_offset(150, 99)), ReplOffset(99));
+        assert_eq!(policies.durable_offset(satisfied_offset(150, 100)), ReplOffset(150));
+        assert_eq!(policies.durable_offset(satisfied_offset(170, 160)), ReplOffset(160));
+        assert!(policies.should_hold_replies() && !policies.needs_fsync_for_old_policy());
+        policies.set(ReplOffset(200), no);
+        policies.set(ReplOffset(200), always);
+        assert_eq!(policies.ranges.len(), 1, "a policy without writes must be dropped");
+        policies.abandon_before(ReplOffset(200));
+        assert_eq!(policies.durable_offset(satisfied_offset(0, 0)), ReplOffset(200));
     }
 }

@@ -1,43 +1,43 @@
-//! Which keys have writes that are not yet as durable as promised: what a reader may have seen. Knows hashes
-//! of keys, and positions.
+//! Tracks the offset of the last write to each key, so that a read waits only for the non-durable writes that
+//! it may have observed. Keys are hashed into a fixed table and are not stored.
 
-use super::Position;
+use super::ReplOffset;
 use crate::collections::hash::hash_bytes;
-use crate::keyspace::change::{Change, Effect};
+use crate::keyspace::change::{ChangeKind, KeyspaceChange};
 
-/// Places for positions. Keys that share one wait for each other's writes, a moment longer than they need to.
-const PLACES: usize = 1 << 14;
+/// Table size. A collision only makes a read wait for another key's write, slightly longer than necessary.
+const BUCKETS: usize = 1 << 14;
 
-/// The positions of the last writes.
+/// The replication offset of the last write to each key, approximated from above.
 #[derive(Default)]
-pub struct Recent {
-    /// By a hash of database and key; empty until something is noted.
-    places: Vec<Position>,
-    /// The last write that touched all keys.
-    all: Position,
+pub struct UnsyncedKeys {
+    /// Indexed by a hash of the database and key. Allocated on the first write.
+    buckets: Vec<ReplOffset>,
+    /// Offset of the last write that affected all keys (a flush or `SWAPDB`).
+    last_global_write: ReplOffset,
 }
 
-fn place(db: usize, key: &[u8]) -> usize {
-    (hash_bytes(key) ^ (db as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)) as usize % PLACES
+fn bucket_index(db: usize, key: &[u8]) -> usize {
+    (hash_bytes(key) ^ (db as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)) as usize % BUCKETS
 }
 
-impl Recent {
-    /// Notes what a unit changed whose effects end at a position.
-    pub fn note(&mut self, change: &Change, position: Position) {
+impl UnsyncedKeys {
+    /// Records a change made by the execution unit that ends at `offset`.
+    pub fn record(&mut self, change: &KeyspaceChange, offset: ReplOffset) {
         match change {
-            Change::Key { effect: Effect::EventOnly, .. } | Change::Fields { .. } => {}
-            Change::Key { db, key, .. } => {
-                if self.places.is_empty() {
-                    self.places = vec![Position::default(); PLACES];
+            KeyspaceChange::Key { kind: ChangeKind::EventOnly, .. } | KeyspaceChange::Fields { .. } => {}
+            KeyspaceChange::Key { db, key, .. } => {
+                if self.buckets.is_empty() {
+                    self.buckets = vec![ReplOffset::default(); BUCKETS];
                 }
-                self.places[place(*db, key)] = position;
+                self.buckets[bucket_index(*db, key)] = offset;
             }
-            Change::Flush(_) | Change::Swap(..) => self.all = position,
+            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => self.last_global_write = offset,
         }
     }
 
-    /// The position that a reader of a key depends on.
-    pub fn of_key(&self, db: usize, key: &[u8]) -> Position {
-        self.places.get(place(db, key)).copied().unwrap_or_default().max(self.all)
+    /// Returns the offset that a read of `key` depends on.
+    pub fn last_write(&self, db: usize, key: &[u8]) -> ReplOffset {
+        self.buckets.get(bucket_index(db, key)).copied().unwrap_or_default().max(self.last_global_write)
     }
 }

@@ -1,141 +1,140 @@
-//! Access clocks: 24 bits in each entry, read as seconds of last use (LRU) or change (LRM), or as minutes
-//! plus a logarithmic counter (LFU). Semantics are Redis': `lfu-log-factor`, `lfu-decay-time`.
+//! The 24-bit LRU or LFU field of an entry. It holds the time of the last access (LRU) or modification (LRM)
+//! in seconds, or a time in minutes and a logarithmic counter (LFU). The semantics, including
+//! `lfu-log-factor` and `lfu-decay-time`, are those of Redis.
 
 use crate::config::{Config, MaxmemoryPolicy};
 use crate::util::rng::Rng;
 
-/// The clock wraps at this many bits.
-const LRU_BITS_MAX: u32 = (1 << 24) - 1;
-/// Counter of a new key, so that it is not the first to go.
+/// Maximum value of the LRU clock, after which it wraps around.
+const LRU_CLOCK_MAX: u32 = (1 << 24) - 1;
+/// Initial LFU counter, so that a new key is not evicted first (`LFU_INIT_VAL` in Redis).
 const LFU_INIT: u32 = 5;
 
-/// How entries are aged.
+/// The meaning of an entry's LRU or LFU field. Derived from `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
-    /// Seconds of last use.
+pub enum AccessPolicy {
+    /// Time of the last access, in seconds.
     Lru,
-    /// Seconds of last change.
+    /// Time of the last modification, in seconds.
     Lrm,
-    /// Use counter with decay.
+    /// Access frequency with decay.
     Lfu {
-        /// The higher, the slower the counter grows.
+        /// `lfu-log-factor`. A higher value makes the counter grow more slowly.
         log_factor: u32,
-        /// Minutes after which the counter loses one; 0: never.
+        /// `lfu-decay-time`: minutes per decrement of the counter. 0 disables decay.
         decay_minutes: u32,
     },
 }
 
-impl Policy {
-    /// As the options say.
-    pub fn from_config(config: &Config) -> Policy {
+impl AccessPolicy {
+    pub fn from_config(config: &Config) -> AccessPolicy {
         match config.maxmemory_policy {
             MaxmemoryPolicy::AllkeysLfu | MaxmemoryPolicy::VolatileLfu => {
-                Policy::Lfu { log_factor: config.lfu_log_factor, decay_minutes: config.lfu_decay_time }
+                AccessPolicy::Lfu { log_factor: config.lfu_log_factor, decay_minutes: config.lfu_decay_time }
             }
-            MaxmemoryPolicy::AllkeysLrm | MaxmemoryPolicy::VolatileLrm => Policy::Lrm,
-            _ => Policy::Lru,
+            MaxmemoryPolicy::AllkeysLrm | MaxmemoryPolicy::VolatileLrm => AccessPolicy::Lrm,
+            _ => AccessPolicy::Lru,
         }
     }
 }
 
-/// The clock and the policy in force.
+/// Computes and interprets the LRU or LFU field of entries for the current time and policy.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessClock {
-    /// How entries are aged.
-    pub policy: Policy,
+    pub policy: AccessPolicy,
     seconds: u32,
 }
 
 impl AccessClock {
-    /// A clock that stands at `now_ms`.
-    pub fn new(policy: Policy, now_ms: i64) -> Self {
+    /// Creates a clock set to `now_ms` (Unix time in ms).
+    pub fn new(policy: AccessPolicy, now_ms: i64) -> Self {
         let mut clock = AccessClock { policy, seconds: 0 };
         clock.set_now(now_ms);
         clock
     }
 
-    /// Moves the clock.
+    /// Sets the current time (Unix time in ms).
     #[inline]
     pub fn set_now(&mut self, now_ms: i64) {
         self.seconds = (now_ms / 1000) as u32;
     }
 
-    /// The clock's LRU reading (INFO's lru_clock).
+    /// Returns the current LRU clock (`lru_clock` in INFO).
     pub fn lru(&self) -> u32 {
-        self.seconds & LRU_BITS_MAX
+        self.seconds & LRU_CLOCK_MAX
     }
 
     fn minutes(&self) -> u32 {
         (self.seconds / 60) & 0xffff
     }
 
-    /// The reading for a new entry.
+    /// Returns the field value for a new entry.
     #[inline]
-    pub fn fresh(&self) -> u32 {
+    pub fn initial(&self) -> u32 {
         match self.policy {
-            Policy::Lru | Policy::Lrm => self.lru(),
-            Policy::Lfu { .. } => self.minutes() << 8 | LFU_INIT,
+            AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
+            AccessPolicy::Lfu { .. } => self.minutes() << 8 | LFU_INIT,
         }
     }
 
-    /// The reading of an entry that is changed now.
+    /// Returns the new field value for an entry that is being modified.
     #[inline]
-    pub fn changed(&self, old: u32, rng: &mut Rng) -> u32 {
+    pub fn after_write(&self, old: u32, rng: &mut Rng) -> u32 {
         match self.policy {
-            Policy::Lru | Policy::Lrm => self.lru(),
-            Policy::Lfu { log_factor, .. } => self.used(old, log_factor, rng),
+            AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
+            AccessPolicy::Lfu { log_factor, .. } => self.lfu_after_access(old, log_factor, rng),
         }
     }
 
-    /// The reading of an entry that is read now.
+    /// Returns the new field value for an entry that is being read.
     #[inline]
-    pub fn touched(&self, old: u32, rng: &mut Rng) -> u32 {
+    pub fn after_read(&self, old: u32, rng: &mut Rng) -> u32 {
         match self.policy {
-            Policy::Lru => self.lru(),
-            Policy::Lrm => old,
-            Policy::Lfu { log_factor, .. } => self.used(old, log_factor, rng),
+            AccessPolicy::Lru => self.lru(),
+            AccessPolicy::Lrm => old,
+            AccessPolicy::Lfu { log_factor, .. } => self.lfu_after_access(old, log_factor, rng),
         }
     }
 
     #[inline]
-    fn used(&self, old: u32, log_factor: u32, rng: &mut Rng) -> u32 {
+    fn lfu_after_access(&self, old: u32, log_factor: u32, rng: &mut Rng) -> u32 {
         self.minutes() << 8 | increment(self.frequency(old), log_factor, rng)
     }
 
-    /// Seconds since an entry was used (LRU).
+    /// Returns the idle time of an entry (OBJECT IDLETIME).
     pub fn idle_seconds(&self, clock: u32) -> u32 {
-        self.lru().wrapping_sub(clock) & LRU_BITS_MAX
+        self.lru().wrapping_sub(clock) & LRU_CLOCK_MAX
     }
 
-    /// The use counter of an entry, decayed to now (LFU).
+    /// Returns the LFU counter of an entry after decay (OBJECT FREQ).
     pub fn frequency(&self, clock: u32) -> u32 {
         let counter = clock & 0xff;
-        let Policy::Lfu { decay_minutes, .. } = self.policy else { return counter };
+        let AccessPolicy::Lfu { decay_minutes, .. } = self.policy else { return counter };
         let elapsed = self.minutes().wrapping_sub(clock >> 8) & 0xffff;
         let periods = elapsed.checked_div(decay_minutes).unwrap_or(0);
         counter.saturating_sub(periods)
     }
 
-    /// How good a victim an entry is: the higher, the better.
+    /// Returns the eviction score of an entry. Entries with higher scores are evicted first.
     pub fn idleness(&self, clock: u32) -> u64 {
         match self.policy {
-            Policy::Lru | Policy::Lrm => u64::from(self.idle_seconds(clock)),
-            Policy::Lfu { .. } => u64::from(255 - self.frequency(clock)),
+            AccessPolicy::Lru | AccessPolicy::Lrm => u64::from(self.idle_seconds(clock)),
+            AccessPolicy::Lfu { .. } => u64::from(255 - self.frequency(clock)),
         }
     }
 
-    /// The reading of an entry restored with an idle time.
+    /// Returns the field value for an entry restored with an idle time.
     pub fn from_idle_seconds(&self, seconds: u32) -> u32 {
-        self.lru().wrapping_sub(seconds) & LRU_BITS_MAX
+        self.lru().wrapping_sub(seconds) & LRU_CLOCK_MAX
     }
 
-    /// The reading of an entry restored with a use counter.
+    /// Returns the field value for an entry restored with an LFU counter.
     pub fn from_frequency(&self, counter: u8) -> u32 {
         self.minutes() << 8 | u32::from(counter)
     }
 }
 
-/// Grows the counter with a probability that falls with its height.
+/// Increments the counter with a probability that decreases as it grows (`LFULogIncr` in Redis).
 fn increment(counter: u32, log_factor: u32, rng: &mut Rng) -> u32 {
     if counter >= 255 {
         return 255;

@@ -1,12 +1,15 @@
-//! Taking in entries that come whole: from a snapshot, from RESTORE.
+//! Insertion of fully built entries from an RDB file or RESTORE.
 
-use super::{Key, Keyspace};
+use super::{HashedKey, Keyspace};
 use crate::collections::hash::hash_key;
 use crate::value::Entry;
 
 impl Keyspace {
-    /// Adds an entry with the clock and expiry it has. When its key is there, the entry is given back.
-    pub fn adopt(&mut self, db: usize, entry: Entry) -> Result<(), Entry> {
+    /// Inserts an entry with its own expire time and LRU or LFU field, and records a `new` event.
+    ///
+    /// # Errors
+    /// Returns the entry if its key already exists.
+    pub fn insert_restored(&mut self, db: usize, entry: Entry) -> Result<(), Entry> {
         let hash = hash_key(entry.key());
         if self.has_key_of(db, hash, &entry) {
             return Err(entry);
@@ -15,23 +18,23 @@ impl Keyspace {
         Ok(())
     }
 
-    /// The same with what is loaded, which is news to nobody. The hash of the key is known: of many entries,
-    /// the buckets can be prefetched.
+    /// Like [`Keyspace::insert_restored`], but records no `new` event. Takes a precomputed hash so that the
+    /// loader can prefetch buckets for many entries.
     #[inline]
-    pub fn adopt_hashed(&mut self, db: usize, hash: u64, entry: Entry) -> Result<(), Entry> {
+    pub fn insert_loaded(&mut self, db: usize, hash: u64, entry: Entry) -> Result<(), Entry> {
         if self.has_key_of(db, hash, &entry) {
             return Err(entry);
         }
-        self.clear_place(db, Key { bytes: entry.key(), hash });
+        self.remove_hidden_entry(db, HashedKey { bytes: entry.key(), hash });
         let now_ms = self.now_ms;
         self.dbs[db].insert(hash, entry, now_ms);
         Ok(())
     }
 
-    /// Whether the key of an entry is there, its time not over.
+    /// Returns true if the entry's key exists and has not expired.
     #[inline]
     fn has_key_of(&mut self, db: usize, hash: u64, entry: &Entry) -> bool {
-        let key = Key { bytes: entry.key(), hash };
+        let key = HashedKey { bytes: entry.key(), hash };
         self.dbs[db].get(key).is_some() && self.exists(db, key)
     }
 }

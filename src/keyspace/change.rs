@@ -1,10 +1,11 @@
-//! The change log: every write is reported once, by [`Keyspace::changed`](super::Keyspace::changed), and
-//! read once, at the end of the unit, by whoever listens (WATCH, tracking, notifications, blocked clients,
-//! the log). Nothing is recorded that nobody listens to, so a plain write pays one addition.
+//! The change log of an execution unit. Every write is recorded once through
+//! [`Keyspace::record_write`](super::Keyspace::record_write). At the end of the unit, the log is read once on
+//! behalf of all subscribers: WATCH, tracking, keyspace notifications, blocked clients and propagation.
+//! Changes without a subscriber are not stored, so an ordinary write only increments a counter.
 
 use crate::resp::OwnedArgs;
 
-/// Classes of keyspace events: the letters of `notify-keyspace-events`.
+/// Keyspace event classes, one per flag character of `notify-keyspace-events`.
 pub mod class {
     use crate::config::NotifyFlags;
     /// `g`: commands on keys of any type.
@@ -27,205 +28,190 @@ pub mod class {
     pub const STREAM: u32 = NotifyFlags::STREAM.bits();
     /// `m`: a key was not found.
     pub const KEY_MISS: u32 = NotifyFlags::KEY_MISS.bits();
-    /// `d`: types that Redis has as modules.
+    /// `d`: module types.
     pub const MODULE: u32 = NotifyFlags::MODULE.bits();
-    /// `n`: a key is new.
+    /// `n`: a key was created.
     pub const NEW: u32 = NotifyFlags::NEW.bits();
 }
 
-/// What happened to a key: the class and name of its keyspace event.
+/// A keyspace notification event, such as `expired` or `hset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Event {
-    /// A bit of [`class`].
+pub struct KeyspaceEvent {
+    /// One of the bits in [`class`].
     pub class: u32,
-    /// The event's name.
+    /// The name published to subscribers.
     pub name: &'static str,
 }
 
-impl Event {
-    /// An event of a class.
+impl KeyspaceEvent {
     pub const fn new(class: u32, name: &'static str) -> Self {
-        Event { class, name }
+        KeyspaceEvent { class, name }
     }
 }
 
-/// Events that the keyspace itself gives.
+/// Events that the keyspace itself generates.
 pub mod event {
-    use super::{Event, class};
-    /// The key's time was over.
-    pub const EXPIRED: Event = Event::new(class::EXPIRED, "expired");
-    /// The key had to make room.
-    pub const EVICTED: Event = Event::new(class::EVICTED, "evicted");
-    /// A read found nothing.
-    pub const KEY_MISS: Event = Event::new(class::KEY_MISS, "keymiss");
-    /// The key did not exist before.
-    pub const NEW: Event = Event::new(class::NEW, "new");
-    /// Fields of a hash were over.
-    pub const FIELDS_EXPIRED: Event = Event::new(class::HASH, "hexpired");
-    /// None: nobody can listen to it.
-    pub const NONE: Event = Event::new(0, "");
-    /// The key was removed.
-    pub const DEL: Event = Event::new(class::GENERIC, "del");
+    use super::{KeyspaceEvent, class};
+    pub const EXPIRED: KeyspaceEvent = KeyspaceEvent::new(class::EXPIRED, "expired");
+    pub const EVICTED: KeyspaceEvent = KeyspaceEvent::new(class::EVICTED, "evicted");
+    pub const KEY_MISS: KeyspaceEvent = KeyspaceEvent::new(class::KEY_MISS, "keymiss");
+    pub const NEW: KeyspaceEvent = KeyspaceEvent::new(class::NEW, "new");
+    pub const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(class::HASH, "hexpired");
+    /// No event. Has no class, so it is never published.
+    pub const NONE: KeyspaceEvent = KeyspaceEvent::new(0, "");
+    pub const DEL: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "del");
 }
 
-/// Who listens, as bits besides the event classes.
-pub mod listener {
-    /// A client watches a key.
+/// Subscribers of the change log, as bits that do not overlap the event classes.
+pub mod subscriber {
+    /// A client is watching a key.
     pub const WATCH: u32 = 1 << 20;
-    /// A client tracks keys it has read.
+    /// A client has enabled tracking.
     pub const TRACKING: u32 = 1 << 21;
-    /// A client waits for a key.
-    pub const WAITERS: u32 = 1 << 22;
-    /// Effects are written to the log or to replicas.
+    /// A client is blocked on a key.
+    pub const BLOCKED_CLIENTS: u32 = 1 << 22;
+    /// Writes are propagated to the AOF or to replicas.
     pub const PROPAGATION: u32 = 1 << 23;
-    /// Replies wait until the writes they show are durable.
+    /// Replies are held until the writes that they reveal are durable.
     pub const DURABILITY: u32 = 1 << 24;
-    /// A replica takes writes of its own, whose deadlines it has to keep itself.
-    pub const LOCAL: u32 = 1 << 25;
-    /// Somebody listens to what happens to the fields of hashes.
+    /// A writable replica must expire the keys that its own clients write.
+    pub const WRITABLE_REPLICA: u32 = 1 << 25;
+    /// Notifications for hash fields are enabled.
     pub const FIELDS: u32 = 1 << 26;
-    /// Everyone who must know which keys were modified.
-    pub const MODIFIED: u32 = WATCH | TRACKING | WAITERS | DURABILITY | LOCAL;
+    /// All subscribers that need to know which keys were modified.
+    pub const MODIFIED: u32 = WATCH | TRACKING | BLOCKED_CLIENTS | DURABILITY | WRITABLE_REPLICA;
 }
 
-/// How far a change went.
+/// The kind of a key change, which determines the subscribers that see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// The value or its expiry changed.
+pub enum ChangeKind {
+    /// The value or its expire time changed.
     Modified,
-    /// Removed because its time was over: a watched key that was already over stays valid.
+    /// The key was deleted because it expired. Does not invalidate a WATCH that started after the key had
+    /// expired.
     Expired,
-    /// Only an event; the key is as it was.
+    /// A keyspace event that leaves the key unchanged.
     EventOnly,
-    /// The value changed, and there is no event.
+    /// The value changed, but there is no keyspace event.
     Silent,
-    /// What is kept beside the value changed (consumer groups). Nobody is told, but readers wait for it.
-    Aside,
+    /// Metadata such as a consumer group changed. No client is notified, but reads wait until the change is
+    /// durable.
+    MetadataOnly,
 }
 
-/// One entry of the log.
+/// One entry of the [`ChangeLog`].
 #[derive(Debug)]
-pub enum Change {
-    /// Something happened to a key.
+pub enum KeyspaceChange {
+    /// A change to a key, or an event for it.
     Key {
-        /// Database.
         db: usize,
-        /// The key.
         key: Box<[u8]>,
-        /// What happened.
-        event: Event,
-        /// How far it went.
-        effect: Effect,
+        /// The keyspace event to publish.
+        event: KeyspaceEvent,
+        /// Determines which subscribers see the change.
+        kind: ChangeKind,
     },
-    /// The same happened to these fields of a hash; the change of its key stands before it.
-    Fields {
-        /// Database.
-        db: usize,
-        /// The key.
-        key: Box<[u8]>,
-        /// What happened.
-        event: Event,
-        /// The fields.
-        fields: Vec<Box<[u8]>>,
-    },
-    /// A database was emptied: its number, or all of them.
+    /// An event for hash fields. Follows the entry for their key.
+    Fields { db: usize, key: Box<[u8]>, event: KeyspaceEvent, fields: Vec<Box<[u8]>> },
+    /// A database was flushed, or all of them if `None`.
     Flush(Option<usize>),
-    /// Two databases changed places.
+    /// Two databases were swapped (SWAPDB).
     Swap(usize, usize),
 }
 
-/// The changes of the running unit.
+/// The changes made by the current execution unit.
 #[derive(Default)]
 pub struct ChangeLog {
-    /// Event classes and listeners for whom changes are recorded.
-    pub listening: u32,
-    /// Changes since the last snapshot (INFO's rdb_changes_since_last_save).
+    /// Bit mask of the event classes and subscribers for which changes are recorded.
+    pub subscriptions: u32,
+    /// Changes since the last RDB save (`rdb_changes_since_last_save` in INFO).
     pub dirty: u64,
-    entries: Vec<Change>,
-    /// Removals by expiry and eviction, to be written before the effect of the command that found them.
-    implicit: Vec<(usize, OwnedArgs)>,
+    entries: Vec<KeyspaceChange>,
+    /// Deletions caused by expiry or eviction. They must be propagated before the command that triggered
+    /// them.
+    implicit_deletes: Vec<(usize, OwnedArgs)>,
 }
 
 impl ChangeLog {
-    /// Whether there is nothing to read.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.implicit.is_empty()
+        self.entries.is_empty() && self.implicit_deletes.is_empty()
     }
 
-    /// Number of changes.
     #[inline]
     pub fn count(&self) -> usize {
         self.entries.len()
     }
 
-    /// Records a change to a key if anyone listens.
+    /// Records a change to a key if it has a subscriber.
     #[inline]
-    pub fn record(&mut self, db: usize, key: &[u8], event: Event, effect: Effect) {
-        let listeners = match effect {
-            Effect::EventOnly => 0,
-            Effect::Aside => listener::DURABILITY,
-            Effect::Modified | Effect::Expired | Effect::Silent => listener::MODIFIED,
+    pub fn record(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, kind: ChangeKind) {
+        let subscribers = match kind {
+            ChangeKind::EventOnly => 0,
+            ChangeKind::MetadataOnly => subscriber::DURABILITY,
+            ChangeKind::Modified | ChangeKind::Expired | ChangeKind::Silent => subscriber::MODIFIED,
         };
-        if self.listening & (event.class | listeners) != 0 {
-            self.entries.push(Change::Key { db, key: key.into(), event, effect });
+        if self.subscriptions & (event.class | subscribers) != 0 {
+            self.entries.push(KeyspaceChange::Key { db, key: key.into(), event, kind });
         }
     }
 
-    /// Records what happened to fields of a hash if anyone listens.
+    /// Records an event for hash fields if it has a subscriber.
     #[inline]
     pub fn record_fields<'a>(
         &mut self,
         db: usize,
         key: &[u8],
-        event: Event,
+        event: KeyspaceEvent,
         fields: impl IntoIterator<Item = &'a [u8]>,
     ) {
-        if self.listening & listener::FIELDS == 0 || self.listening & event.class == 0 {
+        if self.subscriptions & subscriber::FIELDS == 0 || self.subscriptions & event.class == 0 {
             return;
         }
         let fields: Vec<Box<[u8]>> = fields.into_iter().map(Box::from).collect();
         if !fields.is_empty() {
-            self.entries.push(Change::Fields { db, key: key.into(), event, fields });
+            self.entries.push(KeyspaceChange::Fields { db, key: key.into(), event, fields });
         }
     }
 
-    /// Records a change that is no key's. That everything is gone is of interest always.
-    pub fn record_other(&mut self, change: Change) {
-        if self.listening & listener::MODIFIED != 0 || matches!(change, Change::Flush(None)) {
+    /// Records a flush or swap if it has a subscriber. A flush of all databases is always recorded.
+    pub fn record_db_change(&mut self, change: KeyspaceChange) {
+        if self.subscriptions & subscriber::MODIFIED != 0 || matches!(change, KeyspaceChange::Flush(None)) {
             self.entries.push(change);
         }
     }
 
-    /// Records that the keyspace removed a key by itself.
+    /// Queues `command` (DEL or UNLINK) for propagation after a key expired or was evicted.
     pub fn record_removal(&mut self, db: usize, key: &[u8], command: &[u8]) {
-        if self.listening & listener::PROPAGATION != 0 {
-            self.implicit.push((db, OwnedArgs::from_slices(&[command, key])));
+        if self.subscriptions & subscriber::PROPAGATION != 0 {
+            self.implicit_deletes.push((db, OwnedArgs::from_slices(&[command, key])));
         }
     }
 
-    /// Records that the keyspace removed a field of a hash by itself.
+    /// Queues an HDEL for propagation after a hash field expired.
     pub fn record_field_removal(&mut self, db: usize, key: &[u8], field: &[u8]) {
-        if self.listening & listener::PROPAGATION != 0 {
-            self.implicit.push((db, OwnedArgs::from_slices(&[b"HDEL", key, field])));
+        if self.subscriptions & subscriber::PROPAGATION != 0 {
+            self.implicit_deletes.push((db, OwnedArgs::from_slices(&[b"HDEL", key, field])));
         }
     }
 
-    /// Takes the changes, oldest first.
-    pub fn take(&mut self) -> Vec<Change> {
+    /// Removes and returns the recorded changes, oldest first.
+    pub fn take(&mut self) -> Vec<KeyspaceChange> {
         std::mem::take(&mut self.entries)
     }
 
-    /// Gives back changes that were taken to be looked at, or the memory they were in, before there were
-    /// others.
-    pub fn put_back(&mut self, changes: Vec<Change>) {
-        assert!(self.entries.is_empty(), "nothing changes while the log is looked at");
+    /// Restores the vector returned by [`ChangeLog::take`], either with its changes or emptied for reuse.
+    ///
+    /// # Panics
+    /// Panics if a change was recorded in between.
+    pub fn put_back(&mut self, changes: Vec<KeyspaceChange>) {
+        assert!(self.entries.is_empty(), "change recorded while the change log was taken");
         self.entries = changes;
     }
 
-    /// Takes the removals that the keyspace made by itself, each with its database.
+    /// Drains the deletions caused by expiry or eviction, each with its database index.
     #[inline]
-    pub fn take_implicit(&mut self) -> impl Iterator<Item = (usize, OwnedArgs)> {
-        self.implicit.drain(..)
+    pub fn take_implicit_deletes(&mut self) -> impl Iterator<Item = (usize, OwnedArgs)> {
+        self.implicit_deletes.drain(..)
     }
 }

@@ -1,370 +1,389 @@
-//! One database: its entries, and the wheel that knows when they, or parts of them, are due. All knowledge
-//! of tables ends here: others look up, walk, add and remove by the functions of [`Db`], which keep the
-//! counts and the deadlines right.
+//! One database: its entries, and the timing wheel that schedules the expiry of keys and hash fields. All
+//! access to the hash tables is through [`Db`], which keeps the counts and the wheel consistent with them.
 
-use super::horizon::{Horizon, STEP_ENTRIES};
-use super::parts::{deadline, has_deadline};
-use super::tables::{Counts, Table, Tables, Tally};
-use super::{Expiry, Key};
-use crate::collections::dict::{Dict, DictStats, LOOKUPS_AHEAD, Lookup, Mut, Ref};
-use crate::collections::hash::{hash_key, slot_in, with_slots};
+use super::horizon::{ExpireWindow, REFILL_STEP_ENTRIES};
+use super::parts::{earliest_expiry, has_any_ttl};
+use super::tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
+use super::{ExpirePolicy, HashedKey};
+use crate::collections::dict::{Dict, DictLookup, DictMut, DictRef, DictStats, PREFETCH_BATCH_SIZE};
+use crate::collections::hash::{hash_key, hashes_embed_slots, slot_of_hash};
 use crate::collections::prefetch;
-use crate::collections::wheel::Wheel;
+use crate::collections::wheel::TimingWheel;
 use crate::util::rng::Rng;
 use crate::value::Entry;
 
-/// Bytes of an entry that are fetched ahead: values of 64 bytes lie in the second line (5 to 10 % of a GET).
-const ENTRY_REACH: usize = 64;
+/// Bytes of an entry to prefetch. A 64-byte value extends into the second cache line, and prefetching that
+/// line saves 5 to 10% of a GET.
+const ENTRY_PREFETCH_BYTES: usize = 64;
 
-/// A database.
+/// A logical database, as selected by SELECT.
 pub struct Db {
-    tables: Tables,
-    all: Counts,
-    /// Deadlines up to the horizon; made with the first.
-    pub(super) wheel: Option<Box<Wheel>>,
-    horizon: Horizon,
+    tables: DbTables,
+    totals: KeyCounts,
+    /// Expire times within the expire window. Allocated when the first one is scheduled.
+    pub(super) wheel: Option<Box<TimingWheel>>,
+    expire_window: ExpireWindow,
 }
 
-/// Takes an entry that has left its table out of all counts.
+/// Subtracts an entry that was removed from its table from all counts.
 #[cold]
-fn forget(all: &mut Counts, tally: Option<Tally<'_>>, entry: &Entry) {
-    let gone = Counts::of(entry);
-    all.change(gone, Counts::default());
-    if let Some(tally) = tally {
-        tally.change(gone, Counts::default());
+fn uncount(totals: &mut KeyCounts, slot_counts: Option<SlotCounters<'_>>, entry: &Entry) {
+    let removed = KeyCounts::of(entry);
+    totals.update(removed, KeyCounts::default());
+    if let Some(slot_counts) = slot_counts {
+        slot_counts.update(removed, KeyCounts::default());
     }
 }
 
-/// The wheel, made now if there is none.
-fn wheel_in(place: &mut Option<Box<Wheel>>, now_ms: i64) -> &mut Wheel {
-    place.get_or_insert_with(|| Box::new(Wheel::new(now_ms)))
+/// Returns the wheel, creating it if necessary.
+fn ensure_wheel(wheel: &mut Option<Box<TimingWheel>>, now_ms: i64) -> &mut TimingWheel {
+    wheel.get_or_insert_with(|| Box::new(TimingWheel::new(now_ms)))
 }
 
-/// What a lookup found.
-pub(super) enum Live<'a> {
+/// The result of a lookup that checks for expiry.
+pub(super) enum EntryLookup<'a> {
     Missing,
-    Found(Mut<'a, Entry>),
-    /// The key's time was over: it is out of the table now.
+    Found(DictMut<'a, Entry>),
+    /// The key had expired and has been removed from the table.
     Expired(Entry),
 }
 
 impl Default for Db {
     fn default() -> Db {
         Db {
-            tables: Tables::One(Dict::new()),
-            all: Counts::default(),
+            tables: DbTables::Single(Dict::new()),
+            totals: KeyCounts::default(),
             wheel: None,
-            horizon: Horizon::default(),
+            expire_window: ExpireWindow::default(),
         }
     }
 }
 
 impl Db {
-    /// An empty database with one table for each slot of a cluster. The hashes of the process must carry
-    /// slots.
+    /// Creates an empty database with one table per hash slot. Key hashes must already embed the slot.
     pub fn by_slot() -> Db {
-        assert!(with_slots(), "the hashes of a node carry slots from the first key on");
-        Db { tables: Tables::by_slot(), ..Db::default() }
+        assert!(hashes_embed_slots(), "slot hashes must be enabled before creating per-slot tables");
+        Db { tables: DbTables::by_slot(), ..Db::default() }
     }
 
-    /// Empties the database; gives it as it was.
+    /// Empties the database and returns its previous contents.
     pub(super) fn take_all(&mut self) -> Db {
-        let empty = Db { tables: self.tables.like(), ..Db::default() };
+        let empty = Db { tables: self.tables.empty_like(), ..Db::default() };
         std::mem::replace(self, empty)
     }
 
     // ---- counts ----
 
-    /// Number of keys, those whose time is over and that nobody has found yet included.
+    /// Returns the number of keys, including expired keys that have not been deleted yet.
     pub fn len(&self) -> usize {
-        self.all.keys
+        self.totals.keys
     }
 
-    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Number of keys with an expiry.
+    /// Returns the number of keys with a TTL.
     pub fn volatile(&self) -> usize {
-        self.all.volatile
+        self.totals.volatile
     }
 
-    /// Number of keys that have parts with a deadline (INFO's subexpiry).
-    pub fn with_volatile_parts(&self) -> usize {
-        self.all.parts
+    /// Returns the number of hashes that have fields with a TTL (`subexpiry` in INFO).
+    pub fn with_volatile_fields(&self) -> usize {
+        self.totals.volatile_fields
     }
 
-    /// Bytes of the tables and the wheel, without entries.
+    /// Returns the bytes allocated for the tables and the wheel, excluding the entries.
     pub fn overhead_bytes(&self) -> usize {
         self.tables.memory_bytes() + self.wheel.as_ref().map_or(0, |w| w.memory_bytes())
     }
 
-    /// What the tables look like inside. Walks them.
+    /// Computes hash table statistics by traversing all tables.
     pub fn stats(&self) -> DictStats {
         self.tables.stats()
     }
 
-    /// Makes room for so many keys, if there have been none.
-    pub(super) fn expect(&mut self, keys: usize) {
-        self.tables.expect(keys);
+    /// Pre-sizes a database that has never held keys.
+    pub(super) fn reserve(&mut self, keys: usize) {
+        self.tables.reserve(keys);
     }
 
-    // ---- one entry ----
+    // ---- single entries ----
 
-    /// The entry of a key, whether its time is over or not.
+    /// Returns the entry for a key, even if it has expired.
     #[inline]
-    pub fn get(&self, key: Key<'_>) -> Option<Ref<'_, Entry>> {
-        self.tables.at(key.hash).get(key.hash, key.bytes)
+    pub fn get(&self, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
+        self.tables.table(key.hash).get(key.hash, key.bytes)
     }
 
-    /// The same, to be changed. A new deadline has to be filed.
+    /// Mutable version of [`Db::get`]. The caller must schedule any new expire time.
     #[inline]
-    pub(super) fn get_mut(&mut self, key: Key<'_>) -> Option<Mut<'_, Entry>> {
-        self.tables.open(key.hash).0.get_mut(key.hash, key.bytes)
+    pub(super) fn get_mut(&mut self, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes)
     }
 
-    /// The entry with this hash that `pred` accepts.
-    pub(super) fn by_hash(&self, hash: u64, pred: impl FnMut(&Entry) -> bool) -> Option<Ref<'_, Entry>> {
-        self.tables.at(hash).get_by_hash(hash, pred)
+    /// Returns the entry that has this hash and satisfies `pred`.
+    pub(super) fn get_by_hash(
+        &self,
+        hash: u64,
+        pred: impl FnMut(&Entry) -> bool,
+    ) -> Option<DictRef<'_, Entry>> {
+        self.tables.table(hash).get_by_hash(hash, pred)
     }
 
-    /// The entry of a key that is not over: whose deadline is behind `over_ms`.
+    /// Looks up a key, treating it as expired if its expire time is at or before `cutoff_ms`. Removes an
+    /// expired entry unless the policy is `Hide`.
     #[inline(always)]
-    pub(super) fn live(&mut self, key: Key<'_>, over_ms: i64, expiry: Expiry) -> Live<'_> {
-        let over = |entry: &Entry| entry.expiry().is_some_and(|t| t <= over_ms);
-        let (table, tally) = self.tables.open(key.hash);
-        if expiry == Expiry::Hide {
+    pub(super) fn lookup(
+        &mut self,
+        key: HashedKey<'_>,
+        cutoff_ms: i64,
+        policy: ExpirePolicy,
+    ) -> EntryLookup<'_> {
+        let is_expired = |entry: &Entry| entry.expiry().is_some_and(|t| t <= cutoff_ms);
+        let (table, slot_counts) = self.tables.table_mut(key.hash);
+        if policy == ExpirePolicy::Hide {
             return match table.get_mut(key.hash, key.bytes) {
-                Some(entry) if !over(&entry) => Live::Found(entry),
-                _ => Live::Missing,
+                Some(entry) if !is_expired(&entry) => EntryLookup::Found(entry),
+                _ => EntryLookup::Missing,
             };
         }
-        match table.get_live(key.hash, key.bytes, over) {
-            Lookup::Missing => Live::Missing,
-            Lookup::Live(entry) => Live::Found(entry),
-            Lookup::Dead(entry) => {
-                forget(&mut self.all, tally, &entry);
-                Live::Expired(entry)
+        match table.get_live(key.hash, key.bytes, is_expired) {
+            DictLookup::Missing => EntryLookup::Missing,
+            DictLookup::Live(entry) => EntryLookup::Found(entry),
+            DictLookup::Dead(entry) => {
+                uncount(&mut self.totals, slot_counts, &entry);
+                EntryLookup::Expired(entry)
             }
         }
     }
 
-    /// Adds an entry whose key is not there.
+    /// Inserts an entry whose key must not be in the table.
     #[inline]
-    pub(super) fn insert(&mut self, hash: u64, entry: Entry, now_ms: i64) -> Mut<'_, Entry> {
-        self.count(hash, Counts::default(), Counts::of(&entry));
-        if let Some(at) = deadline(&entry) {
-            self.file_if_near(hash, at, now_ms);
+    pub(super) fn insert(&mut self, hash: u64, entry: Entry, now_ms: i64) -> DictMut<'_, Entry> {
+        self.update_counts(hash, KeyCounts::default(), KeyCounts::of(&entry));
+        if let Some(at) = earliest_expiry(&entry) {
+            self.schedule_if_in_window(hash, at, now_ms);
         }
-        self.tables.open(hash).0.insert_new(hash, entry)
+        self.tables.table_mut(hash).0.insert_new(hash, entry)
     }
 
-    /// Takes an entry out.
+    /// Removes and returns an entry, even if it has expired.
     #[inline]
-    pub(super) fn remove(&mut self, key: Key<'_>) -> Option<Entry> {
-        let entry = self.tables.open(key.hash).0.remove(key.hash, key.bytes)?;
-        self.count(key.hash, Counts::of(&entry), Counts::default());
+    pub(super) fn remove(&mut self, key: HashedKey<'_>) -> Option<Entry> {
+        let entry = self.tables.table_mut(key.hash).0.remove(key.hash, key.bytes)?;
+        self.update_counts(key.hash, KeyCounts::of(&entry), KeyCounts::default());
         Some(entry)
     }
 
-    /// Takes out the entry with this hash that `pred` accepts.
+    /// Removes and returns the entry that has this hash and satisfies `pred`.
     pub(super) fn remove_by_hash(&mut self, hash: u64, pred: impl FnMut(&Entry) -> bool) -> Option<Entry> {
-        let entry = self.tables.open(hash).0.remove_by_hash(hash, pred)?;
-        self.count(hash, Counts::of(&entry), Counts::default());
+        let entry = self.tables.table_mut(hash).0.remove_by_hash(hash, pred)?;
+        self.update_counts(hash, KeyCounts::of(&entry), KeyCounts::default());
         Some(entry)
     }
 
-    /// Brings the memory that a key which is not there yet will touch into the cache.
+    /// Prefetches the memory needed to insert a new key.
     #[inline]
     pub(super) fn prefetch_insertion(&self, hash: u64) {
-        self.tables.at(hash).prefetch_insertion(hash);
+        self.tables.table(hash).prefetch_insertion(hash);
     }
 
     /// See [`super::Keyspace::prefetch`].
     #[inline(always)]
     pub(super) fn prefetch<'a>(
         keys: impl Iterator<Item = (&'a Db, u64)> + Clone,
-    ) -> [Option<Ref<'a, Entry>>; LOOKUPS_AHEAD] {
-        let lookups = keys.map(|(db, hash)| (db.tables.at(hash), hash));
-        if with_slots() {
-            // There are too many tables for them to be in the cache.
+    ) -> [Option<DictRef<'a, Entry>>; PREFETCH_BATCH_SIZE] {
+        let lookups = keys.map(|(db, hash)| (db.tables.table(hash), hash));
+        if hashes_embed_slots() {
+            // There are too many per-slot tables for their structs and directories to stay cached.
             lookups.clone().for_each(|(table, _)| prefetch(table));
             lookups.clone().for_each(|(table, hash)| table.prefetch_directory(hash));
         }
-        Dict::prefetch_all(lookups, ENTRY_REACH)
+        Dict::prefetch_all(lookups, ENTRY_PREFETCH_BYTES)
     }
 
-    // ---- many entries ----
+    // ---- iteration and sampling ----
 
-    /// All entries.
-    pub fn iter(&self) -> impl Iterator<Item = Ref<'_, Entry>> {
+    pub fn iter(&self) -> impl Iterator<Item = DictRef<'_, Entry>> {
         self.tables.iter()
     }
 
-    /// Visits about `count` entries from `cursor` on and gives the cursor to go on from; 0 is start and end.
+    /// Visits about `count` entries from `cursor` onward and returns the next cursor; 0 is both the start and
+    /// the end.
     pub(super) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
         self.tables.scan(cursor, count, visit)
     }
 
-    /// A random entry; all are equally likely.
-    pub(super) fn random(&self, rng: &mut Rng) -> Option<Ref<'_, Entry>> {
+    /// Returns a uniformly random entry.
+    pub(super) fn random(&self, rng: &mut Rng) -> Option<DictRef<'_, Entry>> {
         self.tables.random(rng)
     }
 
-    /// Visits some entries that lie together at a random place.
+    /// Visits up to `count` adjacent entries from a random position.
     pub(super) fn sample(&self, rng: &mut Rng, count: usize, visit: &mut dyn FnMut(&Entry)) {
         self.tables.sample(rng, count, visit);
     }
 
-    /// Lets `step` move blocks of the table at a cursor, and gives the cursor to go on from, as `scan` does.
-    pub(super) fn relocate_by(
+    /// Runs the defrag function `step` on the table at `cursor` and returns the next cursor, as `scan` does.
+    pub(super) fn defrag_with(
         &mut self,
         cursor: u64,
         step: impl FnOnce(&mut Dict<Entry>, u64) -> u64,
     ) -> u64 {
-        self.tables.relocate_by(cursor, step)
+        self.tables.defrag_with(cursor, step)
     }
 
-    // ---- deadlines ----
+    // ---- expire times ----
 
-    /// Notes a key's new expiry. A key whose deadline was not brought forward keeps its place: the wheel asks
-    /// again when the old one fires.
+    /// Updates the counts and the wheel after a key's expire time changed. A later time needs no new wheel
+    /// item, because the existing item is rescheduled when it comes up.
     #[inline]
-    pub(super) fn file(&mut self, hash: u64, old: Option<i64>, new: Option<i64>, now_ms: i64) {
+    pub(super) fn update_key_expiry(&mut self, hash: u64, old: Option<i64>, new: Option<i64>, now_ms: i64) {
         if old != new {
             let volatile =
-                |at: Option<i64>| Counts { volatile: usize::from(at.is_some()), ..Counts::default() };
-            self.refile(hash, (old, volatile(old)), (new, volatile(new)), now_ms);
+                |at: Option<i64>| KeyCounts { volatile: usize::from(at.is_some()), ..KeyCounts::default() };
+            self.reschedule(hash, (old, volatile(old)), (new, volatile(new)), now_ms);
         }
     }
 
-    /// Notes that the earliest deadline of the parts of an entry is another one.
+    /// Updates the counts and the wheel after the earliest expire time of an entry's hash fields changed.
     #[inline]
-    pub(super) fn refile_parts(&mut self, hash: u64, old: Option<i64>, new: Option<i64>, now_ms: i64) {
+    pub(super) fn update_field_expiry(&mut self, hash: u64, old: Option<i64>, new: Option<i64>, now_ms: i64) {
         if old != new {
-            let parts = |at: Option<i64>| Counts { parts: usize::from(at.is_some()), ..Counts::default() };
-            self.refile(hash, (old, parts(old)), (new, parts(new)), now_ms);
+            let field_counts = |at: Option<i64>| KeyCounts {
+                volatile_fields: usize::from(at.is_some()),
+                ..KeyCounts::default()
+            };
+            self.reschedule(hash, (old, field_counts(old)), (new, field_counts(new)), now_ms);
         }
     }
 
-    fn refile(&mut self, hash: u64, old: (Option<i64>, Counts), new: (Option<i64>, Counts), now_ms: i64) {
-        self.count(hash, old.1, new.1);
+    fn reschedule(
+        &mut self,
+        hash: u64,
+        old: (Option<i64>, KeyCounts),
+        new: (Option<i64>, KeyCounts),
+        now_ms: i64,
+    ) {
+        self.update_counts(hash, old.1, new.1);
         if let Some(at) = new.0
             && old.0.is_none_or(|old| at < old)
         {
-            self.file_if_near(hash, at, now_ms);
+            self.schedule_if_in_window(hash, at, now_ms);
         }
     }
 
     #[inline]
-    fn count(&mut self, hash: u64, less: Counts, more: Counts) {
-        self.all.change(less, more);
-        if let (_, Some(tally)) = self.tables.open(hash) {
-            tally.change(less, more);
+    fn update_counts(&mut self, hash: u64, removed: KeyCounts, added: KeyCounts) {
+        self.totals.update(removed, added);
+        if let (_, Some(slot_counts)) = self.tables.table_mut(hash) {
+            slot_counts.update(removed, added);
         }
     }
 
-    fn file_if_near(&mut self, hash: u64, at_ms: i64, now_ms: i64) {
-        self.horizon.draw_near(self.all, now_ms);
-        if self.horizon.covers(at_ms) {
-            wheel_in(&mut self.wheel, now_ms).file(hash, at_ms);
+    fn schedule_if_in_window(&mut self, hash: u64, at_ms: i64, now_ms: i64) {
+        self.expire_window.maybe_bound(self.totals, now_ms);
+        if self.expire_window.covers(at_ms) {
+            ensure_wheel(&mut self.wheel, now_ms).schedule(hash, at_ms);
         }
     }
 
-    /// How far ahead the wheel knows deadlines.
-    pub(super) fn horizon(&self) -> Horizon {
-        self.horizon
+    /// Returns how far ahead the wheel holds expire times.
+    pub(super) fn expire_window(&self) -> ExpireWindow {
+        self.expire_window
     }
 
-    /// When [`Db::look_ahead`] has work.
+    /// Returns when [`Db::maybe_refill_wheel`] next has work.
     #[inline]
-    pub(super) fn look_ahead_ms(&self, now_ms: i64) -> Option<i64> {
-        self.horizon.due_ms(self.all, now_ms)
+    pub(super) fn next_refill_ms(&self, now_ms: i64) -> Option<i64> {
+        self.expire_window.due_ms(self.totals, now_ms)
     }
 
-    /// Files some of the deadlines that have come near, if that is due.
-    pub(super) fn look_ahead(&mut self, now_ms: i64) {
-        if self.look_ahead_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
-            self.walk_on(now_ms);
+    /// Runs one step of the scan that schedules upcoming expire times, if a step is due.
+    pub(super) fn maybe_refill_wheel(&mut self, now_ms: i64) {
+        if self.next_refill_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
+            self.refill_step(now_ms);
         }
     }
 
-    /// A step of the walk at once, if volatile keys have become rare: eviction looks for them in the wheel,
-    /// and may be quicker than the walk. False if there is nothing to do.
-    pub(super) fn file_rare(&mut self, now_ms: i64) -> bool {
-        let is_due = self.volatile() > 0 && self.horizon.is_receding(self.all);
+    /// Runs a refill step immediately if volatile keys have become rare, because eviction then samples them
+    /// from the wheel and could outpace the scan. Returns false if there was nothing to do.
+    pub(super) fn refill_if_volatile_rare(&mut self, now_ms: i64) -> bool {
+        let is_due = self.volatile() > 0 && self.expire_window.should_become_unbounded(self.totals);
         if is_due {
-            self.walk_on(now_ms);
+            self.refill_step(now_ms);
         }
         is_due
     }
 
-    /// The hash of an entry in the wheel that `is_it` accepts.
-    pub(super) fn find_filed(&mut self, is_it: impl Fn(u64, &Entry) -> bool) -> Option<u64> {
+    /// Returns the hash of the first entry in the wheel that satisfies `is_match`.
+    pub(super) fn find_scheduled(&mut self, is_match: impl Fn(u64, &Entry) -> bool) -> Option<u64> {
         let (wheel, tables) = (self.wheel.as_mut()?, &self.tables);
-        wheel.forget_first(&mut |hash| tables.at(hash).get_by_hash(hash, has_deadline).is_none());
-        wheel.find(&mut |hash| tables.at(hash).get_by_hash(hash, |entry| is_it(hash, entry)).is_some())
+        wheel.discard_leading_stale(&mut |hash| tables.table(hash).get_by_hash(hash, has_any_ttl).is_none());
+        wheel.find(&mut |hash| tables.table(hash).get_by_hash(hash, |entry| is_match(hash, entry)).is_some())
     }
 
-    fn walk_on(&mut self, now_ms: i64) {
-        let walk = self.horizon.begin_step(self.all, now_ms);
-        let cursor = self.tables.scan(walk.cursor, STEP_ENTRIES, &mut |entry| {
-            if let Some(at) = deadline(entry).filter(|at| *at > walk.from_ms && self.horizon.covers(*at)) {
-                wheel_in(&mut self.wheel, now_ms).file(hash_key(entry.key()), at);
+    fn refill_step(&mut self, now_ms: i64) {
+        let scan = self.expire_window.start_step(self.totals, now_ms);
+        let cursor = self.tables.scan(scan.cursor, REFILL_STEP_ENTRIES, &mut |entry| {
+            if let Some(at) =
+                earliest_expiry(entry).filter(|at| *at > scan.from_ms && self.expire_window.covers(*at))
+            {
+                ensure_wheel(&mut self.wheel, now_ms).schedule(hash_key(entry.key()), at);
             }
         });
-        self.horizon.end_step(walk, cursor, now_ms);
+        self.expire_window.end_step(scan, cursor, now_ms);
     }
 
-    // ---- slots, in a database that is kept by slot ----
+    // ---- hash slots (cluster mode only) ----
 
-    /// Number of keys in a slot.
+    /// Returns the number of keys in a hash slot.
     pub fn slot_len(&self, slot: u16) -> usize {
         self.tables.slot(slot).map_or(0, |(_, counts)| counts.keys)
     }
 
-    /// Up to `max` keys of a slot.
+    /// Returns up to `max` keys of a hash slot.
     pub fn slot_keys(&self, slot: u16, max: usize) -> Vec<Box<[u8]>> {
         let table = self.tables.slot(slot).map(|(table, _)| table);
         table.into_iter().flatten().take(max).map(|entry| entry.key().into()).collect()
     }
 
-    /// Takes everything out of a slot. Deadlines are forgotten when the wheel comes upon them.
-    pub fn take_slot(&mut self, slot: u16) -> Table {
-        let table = self.tables.exchange(slot, Table::default());
-        self.all.change(table.counts, Counts::default());
+    /// Removes and returns all entries of a hash slot. Their wheel items are discarded when they come up.
+    pub fn take_slot(&mut self, slot: u16) -> SlotTable {
+        let table = self.tables.replace_slot(slot, SlotTable::default());
+        self.totals.update(table.counts, KeyCounts::default());
         table
     }
 
-    /// Fills an empty slot. Walks over the entries if some of them have deadlines.
-    pub fn put_slot(&mut self, slot: u16, table: Table, now_ms: i64) {
-        if table.counts.volatile + table.counts.parts > 0 {
+    /// Installs `table` in a hash slot, which must be empty. Traverses the entries if any of them has a TTL.
+    pub fn put_slot(&mut self, slot: u16, table: SlotTable, now_ms: i64) {
+        if table.counts.volatile + table.counts.volatile_fields > 0 {
             for entry in &table.entries {
                 let hash = hash_key(entry.key());
-                debug_assert_eq!(slot_in(hash), usize::from(slot), "a table is put in the slot of its keys");
-                if let Some(at) = deadline(&entry) {
-                    self.file_if_near(hash, at, now_ms);
+                debug_assert_eq!(slot_of_hash(hash), usize::from(slot), "table holds a key of another slot");
+                if let Some(at) = earliest_expiry(&entry) {
+                    self.schedule_if_in_window(hash, at, now_ms);
                 }
             }
         }
-        self.all.change(Counts::default(), table.counts);
-        let old = self.tables.exchange(slot, table);
-        assert!(old.is_empty(), "a slot is filled when it is empty");
+        self.totals.update(KeyCounts::default(), table.counts);
+        let old = self.tables.replace_slot(slot, table);
+        assert!(old.is_empty(), "slot must be empty before a table is installed");
     }
 
-    /// Checks that the counts are right (walks small databases only).
+    /// Verifies the counts. Skips databases with more than 1000 keys.
     pub(super) fn check_invariants(&self) {
         if self.len() > 1000 {
             return;
         }
-        let count = |entries: &mut dyn Iterator<Item = Ref<'_, Entry>>| {
-            entries.fold(Counts::default(), |mut sum, entry| {
-                sum.change(Counts::default(), Counts::of(&entry));
+        let count = |entries: &mut dyn Iterator<Item = DictRef<'_, Entry>>| {
+            entries.fold(KeyCounts::default(), |mut sum, entry| {
+                sum.update(KeyCounts::default(), KeyCounts::of(&entry));
                 sum
             })
         };
-        assert_eq!(count(&mut self.iter()), self.all, "entries are counted");
+        assert_eq!(count(&mut self.iter()), self.totals, "database counts do not match the entries");
         self.tables.check(|table| count(&mut table.iter()));
     }
 }

@@ -1,48 +1,46 @@
-//! Eviction: which key goes when memory is short. LRU and LFU are approximated by sampling into a pool of
-//! the best victims, as Redis does; keys are remembered by their hash only.
+//! Selects the keys to evict under `maxmemory`. As in Redis, LRU and LFU are approximated by sampling keys
+//! into a pool of the best candidates. The pool stores only key hashes.
 
 use super::access::AccessClock;
-use super::change::{Effect, event};
-use super::keys::{RANDOM_TRIES_MAX, is_hash_in};
-use super::{Db, Keyspace, dispose, removal_command};
+use super::change::{ChangeKind, event};
+use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
+use super::{Db, Keyspace, free_entry, removal_command};
 use crate::collections::hash::hash_key;
 use crate::sys::alloc::used_memory;
 use crate::util::crc::SLOTS;
 use crate::util::rng::Rng;
 use crate::value::Entry;
 
-/// Victims remembered between rounds.
+/// Number of candidates kept between evictions (`EVPOOL_SIZE` in Redis).
 const POOL_SIZE: usize = 16;
-/// Wheel items looked at per volatile key wanted: some are stale.
+/// Wheel items sampled per requested volatile key, because some items are stale.
 const STALE_FACTOR: usize = 4;
 
-/// Bytes on their way to being freed from which on the loop frees by itself what does not take long: who
-/// writes faster than the background frees waits, so that memory stays near its limit.
-const PENDING_BYTES_MAX: usize = 64 << 20;
-/// Volatile keys are rare when more entries than this have to be looked at for one of them.
-const RARE_FROM: usize = 16;
+/// Above this lazy-free backlog in bytes, eviction frees all but very large values on the main thread. This
+/// slows clients that write faster than the background thread frees, so memory stays near the limit.
+const MAX_LAZY_FREE_BACKLOG: usize = 64 << 20;
+/// Volatile keys count as rare if there are more than this many entries per volatile key.
+const RARE_VOLATILE_RATIO: usize = 16;
 
-/// Which keys may go.
+/// The keys that a `maxmemory-policy` may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
-    /// All.
+pub enum EvictionScope {
     AllKeys,
-    /// Those with an expiry.
+    /// Only keys with a TTL.
     Volatile,
 }
 
-/// Which of them goes first.
+/// The order in which a `maxmemory-policy` evicts keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// The one unused for the longest time, or used least (see `AccessClock::policy`).
+pub enum EvictionOrder {
+    /// Least recently or least frequently used first, depending on `AccessClock::policy`.
     Idleness,
-    /// The one whose time is over first.
+    /// Nearest expire time first.
     Ttl,
-    /// Any.
     Random,
 }
 
-/// A remembered victim.
+/// An eviction candidate in the pool.
 #[derive(Clone, Copy)]
 struct Victim {
     score: u64,
@@ -50,14 +48,14 @@ struct Victim {
     hash: u64,
 }
 
-/// Bytes that some steps have freed.
+/// Measures the decrease in used memory across selected operations.
 #[derive(Default)]
-struct Freed {
+struct FreedBytes {
     bytes: usize,
 }
 
-impl Freed {
-    fn count<T>(&mut self, step: impl FnOnce() -> T) -> T {
+impl FreedBytes {
+    fn measure<T>(&mut self, step: impl FnOnce() -> T) -> T {
         let before = used_memory();
         let result = step();
         self.bytes += before.saturating_sub(used_memory());
@@ -65,169 +63,188 @@ impl Freed {
     }
 }
 
-/// The best victims seen so far, worst first.
+/// The best eviction candidates sampled so far, in ascending order of score.
 #[derive(Default)]
-pub struct Pool {
+pub struct EvictionPool {
     victims: Vec<Victim>,
     next_db: usize,
 }
 
 impl Keyspace {
-    /// Removes one key: the bytes that were freed at once by that alone, without what it takes to tell of it
-    /// (records, messages to clients that track), which would lead to more evictions. Nothing: no key may go.
-    pub fn evict_one(&mut self, scope: Scope, order: Order, samples: usize) -> Option<usize> {
-        if scope == Scope::Volatile {
-            for d in &mut self.dbs {
-                d.file_rare(self.now_ms);
+    /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
+    ///
+    /// The result ignores memory allocated for propagation and tracking invalidations. Counting it would make
+    /// each eviction cause more evictions.
+    pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
+        if scope == EvictionScope::Volatile {
+            for database in &mut self.dbs {
+                database.refill_if_volatile_rare(self.now_ms);
             }
         }
         let found = match order {
-            Order::Random => self.random_victim(scope),
-            Order::Idleness | Order::Ttl => self.best_victim(scope, order, samples),
+            EvictionOrder::Random => self.random_victim(scope),
+            EvictionOrder::Idleness | EvictionOrder::Ttl => self.best_victim(scope, order, samples),
         };
         let (db, hash) = found?;
-        let mut freed = Freed::default();
-        let d = &mut self.dbs[db];
-        let entry = freed.count(|| d.remove_by_hash(hash, |_| true).expect("the victim was just seen"));
+        let mut freed = FreedBytes::default();
+        let database = &mut self.dbs[db];
+        let entry =
+            freed.measure(|| database.remove_by_hash(hash, |_| true).expect("victim must still exist"));
         self.stats.evicted += 1;
         self.changes.record_removal(db, entry.key(), removal_command(self.lazy_free.eviction));
-        self.changes.record(db, entry.key(), event::EVICTED, Effect::Modified);
-        let lazy = self.lazy_free.eviction && self.background.pending_bytes() <= PENDING_BYTES_MAX;
-        freed.count(|| dispose(&self.background, entry, lazy));
+        self.changes.record(db, entry.key(), event::EVICTED, ChangeKind::Modified);
+        let lazy = self.lazy_free.eviction && self.background.pending_bytes() <= MAX_LAZY_FREE_BACKLOG;
+        freed.measure(|| free_entry(&self.background, entry, lazy));
         Some(freed.bytes)
     }
 
-    /// Forgets victims (the policy changed).
+    /// Discards all candidates, for example after the policy changed.
     pub fn clear_eviction_pool(&mut self) {
         self.pool.victims.clear();
     }
 
-    fn best_victim(&mut self, scope: Scope, order: Order, samples: usize) -> Option<(usize, u64)> {
+    fn best_victim(
+        &mut self,
+        scope: EvictionScope,
+        order: EvictionOrder,
+        samples: usize,
+    ) -> Option<(usize, u64)> {
         for _ in 0..2 {
-            // Equal victims are kept in the order in which they came: another database is first each time.
+            // Ties are decided by insertion order, so start with a random database.
             let mut dbs: Vec<usize> = (0..self.dbs.len()).filter(|db| !self.dbs[*db].is_empty()).collect();
             let first = self.rng.below(dbs.len().max(1) as u64) as usize;
             dbs.rotate_left(first);
             dbs.into_iter().for_each(|db| self.sample_into_pool(db, scope, order, samples));
             while let Some(victim) = self.pool.victims.pop() {
-                let Some(d) = self.dbs.get(victim.db) else { continue };
-                let entry = d.by_hash(victim.hash, |e| may_go(&self.hidden, scope, victim.hash, e));
-                // One that was used, or given more time, since it was seen is no victim any more.
+                let Some(database) = self.dbs.get(victim.db) else { continue };
+                let entry = database
+                    .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
+                // Skip a candidate that was accessed or had its TTL extended after it was sampled.
                 if entry.is_some_and(|e| score(&self.access, order, &e) >= victim.score) {
                     return Some((victim.db, victim.hash));
                 }
             }
         }
-        // Sampling may miss the few keys of a sparse database: then any will do.
+        // Sampling can miss the few eligible keys of a sparse database. Fall back to any eligible key.
         self.random_victim(scope)
     }
 
-    fn sample_into_pool(&mut self, db: usize, scope: Scope, order: Order, samples: usize) {
+    fn sample_into_pool(&mut self, db: usize, scope: EvictionScope, order: EvictionOrder, samples: usize) {
         let (access, rng, pool) = (self.access, &mut self.rng, &mut self.pool.victims);
-        let (d, hidden) = (&self.dbs[db], &self.hidden);
+        let (database, invisible_slots) = (&self.dbs[db], &self.invisible_slots);
         let mut consider = |hash: u64, entry: &Entry| {
-            if may_go(hidden, scope, hash, entry) {
+            if is_evictable(invisible_slots, scope, hash, entry) {
                 insert_victim(pool, Victim { score: score(&access, order, entry), db, hash });
             }
         };
-        if scope == Scope::AllKeys {
-            d.sample(rng, samples, &mut |e| consider(hash_key(e.key()), e));
+        if scope == EvictionScope::AllKeys {
+            database.sample(rng, samples, &mut |e| consider(hash_key(e.key()), e));
         } else {
-            sample_volatile(d, rng, samples, &mut consider);
+            sample_volatile(database, rng, samples, &mut consider);
         }
     }
 
-    fn random_victim(&mut self, scope: Scope) -> Option<(usize, u64)> {
+    fn random_victim(&mut self, scope: EvictionScope) -> Option<(usize, u64)> {
         let databases = self.dbs.len();
         (0..databases).find_map(|_| {
             self.pool.next_db = (self.pool.next_db + 1) % databases;
             let db = self.pool.next_db;
             let hash = match scope {
-                Scope::AllKeys => self.random_victim_of_all(db),
-                Scope::Volatile => self.random_volatile_victim(db),
+                EvictionScope::AllKeys => self.random_victim_of_all(db),
+                EvictionScope::Volatile => self.random_volatile_victim(db),
             };
             Some((db, hash?))
         })
     }
 
     fn random_victim_of_all(&mut self, db: usize) -> Option<u64> {
-        for _ in 0..RANDOM_TRIES_MAX {
+        for _ in 0..MAX_RANDOM_TRIES {
             let hash = hash_key(self.dbs[db].random(&mut self.rng)?.key());
-            if !is_hash_in(&self.hidden, hash) {
+            if !is_hash_in_slots(&self.invisible_slots, hash) {
                 return Some(hash);
             }
         }
-        let d = &self.dbs[db];
-        let slot = (0..SLOTS).find(|slot| !self.hides_slot(*slot) && d.slot_len(*slot) > 0)?;
-        d.slot_keys(slot, 1).first().map(|key| hash_key(key))
+        let database = &self.dbs[db];
+        let slot = (0..SLOTS).find(|slot| !self.is_slot_invisible(*slot) && database.slot_len(*slot) > 0)?;
+        database.slot_keys(slot, 1).first().map(|key| hash_key(key))
     }
 
     fn random_volatile_victim(&mut self, db: usize) -> Option<u64> {
-        let (d, rng, hidden) = (&mut self.dbs[db], &mut self.rng, &self.hidden);
-        if d.volatile() == 0 {
+        let (database, rng, invisible_slots) = (&mut self.dbs[db], &mut self.rng, &self.invisible_slots);
+        if database.volatile() == 0 {
             return None;
         }
-        let is_one = |hash, e: &Entry| may_go(hidden, Scope::Volatile, hash, e);
+        let is_eligible = |hash, e: &Entry| is_evictable(invisible_slots, EvictionScope::Volatile, hash, e);
         let mut found = None;
-        sample_volatile(d, rng, POOL_SIZE, &mut |hash, e| {
-            found = found.or_else(|| is_one(hash, e).then_some(hash));
+        sample_volatile(database, rng, POOL_SIZE, &mut |hash, e| {
+            found = found.or_else(|| is_eligible(hash, e).then_some(hash));
         });
-        // Only others were seen. The wheel has every one up to its horizon, and few items besides.
-        if let Some(hash) = found.or_else(|| d.find_filed(is_one)) {
+        // Sampling found no eligible key. The wheel holds every volatile key within the expire window and few
+        // other items.
+        if let Some(hash) = found.or_else(|| database.find_scheduled(is_eligible)) {
             return Some(hash);
         }
-        if d.horizon().is_endless() {
+        if database.expire_window().is_unbounded() {
             return None;
         }
-        // Rare ones are searched for once, not for each victim.
-        while d.file_rare(self.now_ms) {}
-        let mut volatile = d.iter().filter(|e| e.expiry().is_some());
-        volatile.find_map(|e| Some(hash_key(e.key())).filter(|hash| is_one(*hash, &e)))
+        // Schedule all of the rare volatile keys now, to avoid scanning the table for each victim.
+        while database.refill_if_volatile_rare(self.now_ms) {}
+        let mut volatile = database.iter().filter(|e| e.expiry().is_some());
+        volatile.find_map(|e| Some(hash_key(e.key())).filter(|hash| is_eligible(*hash, &e)))
     }
 }
 
-/// Whether an entry is one of those that may go. Keys of a slot that is still on its way here may not: its
-/// owner goes on changing them.
-fn may_go(hidden: &Option<Box<[bool]>>, scope: Scope, hash: u64, entry: &Entry) -> bool {
-    (scope == Scope::AllKeys || entry.expiry().is_some()) && !is_hash_in(hidden, hash)
+/// Returns true if an entry may be evicted. Keys of a slot that is being imported may not, because its owner
+/// is still sending changes to them.
+fn is_evictable(
+    invisible_slots: &Option<Box<[bool]>>,
+    scope: EvictionScope,
+    hash: u64,
+    entry: &Entry,
+) -> bool {
+    (scope == EvictionScope::AllKeys || entry.expiry().is_some()) && !is_hash_in_slots(invisible_slots, hash)
 }
 
-/// Visits about `samples` volatile entries at random, with their hashes. Where they are not too rare they
-/// are picked out of the table; else the wheel knows them, though it prefers those whose deadline was set
-/// lately.
-pub(super) fn sample_volatile(d: &Db, rng: &mut Rng, samples: usize, visit: &mut dyn FnMut(u64, &Entry)) {
-    if d.volatile() == 0 {
+/// Visits about `samples` random volatile entries with their hashes. Samples the table unless volatile keys
+/// are rare. In that case it samples the wheel, which is biased toward recently set expire times.
+pub(super) fn sample_volatile(
+    database: &Db,
+    rng: &mut Rng,
+    samples: usize,
+    visit: &mut dyn FnMut(u64, &Entry),
+) {
+    if database.volatile() == 0 {
         return;
     }
-    let entries_each = d.len().div_ceil(d.volatile());
-    if entries_each <= RARE_FROM {
-        d.sample(rng, samples * entries_each, &mut |e| {
+    let entries_per_volatile = database.len().div_ceil(database.volatile());
+    if entries_per_volatile <= RARE_VOLATILE_RATIO {
+        database.sample(rng, samples * entries_per_volatile, &mut |e| {
             if e.expiry().is_some() {
                 visit(hash_key(e.key()), e);
             }
         });
-    } else if let Some(wheel) = &d.wheel {
-        let mut left = samples;
+    } else if let Some(wheel) = &database.wheel {
+        let mut remaining = samples;
         wheel.sample(&mut || rng.next_u64(), samples * STALE_FACTOR, &mut |hash| {
-            if left > 0
-                && let Some(e) = d.by_hash(hash, |e| e.expiry().is_some())
+            if remaining > 0
+                && let Some(e) = database.get_by_hash(hash, |e| e.expiry().is_some())
             {
-                left -= 1;
+                remaining -= 1;
                 visit(hash, &e);
             }
         });
     }
 }
 
-/// How good a victim an entry is: the higher, the better.
-fn score(access: &AccessClock, order: Order, entry: &Entry) -> u64 {
+/// Returns the eviction score of an entry. Entries with higher scores are evicted first.
+fn score(access: &AccessClock, order: EvictionOrder, entry: &Entry) -> u64 {
     match order {
-        Order::Ttl => u64::MAX - entry.expiry().unwrap_or(i64::MAX).max(0) as u64,
-        Order::Idleness | Order::Random => access.idleness(entry.clock()),
+        EvictionOrder::Ttl => u64::MAX - entry.expiry().unwrap_or(i64::MAX).max(0) as u64,
+        EvictionOrder::Idleness | EvictionOrder::Random => access.idleness(entry.clock()),
     }
 }
 
-/// Puts a victim into the sorted pool if it is better than the worst one there.
+/// Inserts a candidate into the sorted pool. If the pool is full, the candidate must beat the worst one.
 fn insert_victim(pool: &mut Vec<Victim>, victim: Victim) {
     if pool.iter().any(|v| v.hash == victim.hash && v.db == victim.db) {
         return;
@@ -245,21 +262,21 @@ fn insert_victim(pool: &mut Vec<Victim>, victim: Victim) {
 #[cfg(test)]
 mod tests {
     use super::super::expire::tests::{keyspace, set};
-    use super::super::{Key, Ttl};
+    use super::super::{HashedKey, TtlUpdate};
     use super::*;
 
     const FAR_MS: i64 = 2_000_000_000_000;
 
     #[test]
-    fn the_last_volatile_key_is_found() {
+    fn last_volatile_key_is_evicted_despite_stale_wheel_items() {
         let mut ks = keyspace(1);
         for i in 0..3000 {
-            set(&mut ks, 0, &format!("k{i}"), Ttl::At(FAR_MS));
-            set(&mut ks, 0, &format!("k{i}"), Ttl::Clear);
+            set(&mut ks, 0, &format!("k{i}"), TtlUpdate::At(FAR_MS));
+            set(&mut ks, 0, &format!("k{i}"), TtlUpdate::Clear);
         }
-        set(&mut ks, 0, "volatile", Ttl::At(FAR_MS));
-        assert!(ks.evict_one(Scope::Volatile, Order::Random, 5).is_some());
-        assert!(!ks.exists(0, Key::new(b"volatile")));
-        assert_eq!(ks.evict_one(Scope::Volatile, Order::Idleness, 5), None);
+        set(&mut ks, 0, "volatile", TtlUpdate::At(FAR_MS));
+        assert!(ks.evict_one(EvictionScope::Volatile, EvictionOrder::Random, 5).is_some());
+        assert!(!ks.exists(0, HashedKey::new(b"volatile")));
+        assert_eq!(ks.evict_one(EvictionScope::Volatile, EvictionOrder::Idleness, 5), None);
     }
 }

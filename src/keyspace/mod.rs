@@ -1,5 +1,5 @@
-//! The databases: typed access to entries, expiry, eviction and the change log. It knows no client, no
-//! command and no clock: the unit's time is handed in by [`Keyspace::begin`].
+//! The databases: typed access to entries, expiry, eviction and the change log. The keyspace never reads the
+//! clock; each execution unit passes its time to [`Keyspace::begin`].
 
 pub mod access;
 mod adopt;
@@ -13,84 +13,81 @@ mod parts;
 pub mod relocate;
 mod tables;
 
-use crate::collections::dict::{LOOKUPS_AHEAD, Mut, Ref};
+use crate::collections::dict::{DictMut, DictRef, PREFETCH_BATCH_SIZE};
 use crate::collections::entry::NewPayload;
 use crate::collections::hash::hash_key;
 use crate::config::Config;
 use crate::sys::background::Background;
 use crate::util::rng::Rng;
-use crate::value::{Entry, Kind, Object};
-use crate::value::{has_more_parts, kind, memory_bytes, next_part_expiry};
+use crate::value::{Entry, Object, ValueType};
+use crate::value::{entry_type, free_effort_exceeds, memory_bytes, next_field_expiry};
 use access::AccessClock;
-use change::{ChangeLog, Effect, Event, event};
+use change::{ChangeKind, ChangeLog, KeyspaceEvent, event};
 pub use db::Db;
-pub use tables::Table;
+pub use tables::SlotTable;
 
-/// A key and its hash.
+/// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug)]
-pub struct Key<'a> {
-    /// The key.
+pub struct HashedKey<'a> {
     pub bytes: &'a [u8],
-    /// [`hash_key`] of it.
+    /// [`hash_key`] of `bytes`.
     pub hash: u64,
 }
 
-impl<'a> Key<'a> {
-    /// Hashes a key.
+impl<'a> HashedKey<'a> {
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
-        Key { bytes, hash: hash_key(bytes) }
+        HashedKey { bytes, hash: hash_key(bytes) }
     }
 }
 
-/// What becomes of a key's expiry when its value is replaced.
+/// How to update a key's TTL when its value is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ttl {
-    /// It stays.
+pub enum TtlUpdate {
+    /// Keep the current TTL (KEEPTTL).
     Keep,
-    /// It goes.
+    /// Remove the TTL.
     Clear,
-    /// It is set, in milliseconds since 1970.
+    /// Expire at this Unix time in ms.
     At(i64),
 }
 
-/// What becomes of keys whose time is over.
+/// How the keyspace treats expired keys and hash fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expiry {
-    /// They are removed when found or when due.
-    Remove,
-    /// They are removed when found.
-    WhenFound,
-    /// They are hidden but stay (writes are paused, or somebody else decides).
+pub enum ExpirePolicy {
+    /// Delete them on access and in the active expire cycle.
+    Active,
+    /// Delete them only on access.
+    LazyOnly,
+    /// Treat them as missing but keep them, because writes are paused or the primary decides when to delete.
     Hide,
-    /// They are as alive as others: a log is replayed, in which their removal comes by itself.
+    /// Treat them as live. Used when applying an AOF or a replication stream, which contains the deletions.
     Ignore,
 }
 
-impl Expiry {
-    /// Whether keys that are found to be over are removed.
-    pub fn removes_found(self) -> bool {
-        matches!(self, Expiry::Remove | Expiry::WhenFound)
+impl ExpirePolicy {
+    /// Returns true if accessing an expired key deletes it.
+    pub fn deletes_on_access(self) -> bool {
+        matches!(self, ExpirePolicy::Active | ExpirePolicy::LazyOnly)
     }
 }
 
-/// Which frees are handed to the background thread: the `lazyfree-lazy-...` options.
+/// The `lazyfree-lazy-*` options, which select the values that are freed on the background thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LazyFree {
-    /// Evicted keys.
+pub struct LazyFreeOptions {
+    /// `lazyfree-lazy-eviction`.
     pub eviction: bool,
-    /// Expired keys.
+    /// `lazyfree-lazy-expire`.
     pub expire: bool,
-    /// Values overwritten or removed as a side effect.
+    /// `lazyfree-lazy-server-del`: values overwritten or deleted as a side effect.
     pub server_del: bool,
-    /// DEL.
+    /// `lazyfree-lazy-user-del`: values deleted by DEL.
     pub user_del: bool,
 }
 
-impl LazyFree {
-    /// As the options say.
-    pub fn from_config(config: &Config) -> LazyFree {
-        LazyFree {
+impl LazyFreeOptions {
+    pub fn from_config(config: &Config) -> LazyFreeOptions {
+        LazyFreeOptions {
             eviction: config.lazyfree_lazy_eviction,
             expire: config.lazyfree_lazy_expire,
             server_del: config.lazyfree_lazy_server_del,
@@ -99,60 +96,61 @@ impl LazyFree {
     }
 }
 
-/// Counters that INFO shows.
+/// Keyspace counters reported by INFO.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyspaceStats {
-    /// Reads that found their key.
+    /// Reads that found their key (`keyspace_hits`).
     pub hits: u64,
-    /// Reads that did not.
+    /// Reads that did not find their key (`keyspace_misses`).
     pub misses: u64,
-    /// Keys removed because their time was over.
+    /// Keys deleted because they expired (`expired_keys`).
     pub expired: u64,
-    /// Fields of hashes removed because their time was over.
-    pub expired_parts: u64,
-    /// Keys removed to make room.
+    /// Hash fields deleted because they expired (`expired_subkeys`).
+    pub expired_fields: u64,
+    /// Keys evicted because of `maxmemory` (`evicted_keys`).
     pub evicted: u64,
     /// Microseconds spent on active expiry.
     pub expire_us: u64,
-    /// Turns of active expiry that ended at their budget.
+    /// Active expire cycles that ran out of budget (`expired_time_cap_reached_count`).
     pub expire_cap_reached: u64,
 }
 
-/// All databases of a server.
+/// All databases of a server, with their expiry, eviction and change-tracking state.
 pub struct Keyspace {
     dbs: Vec<Db>,
-    /// What changed in this unit.
+    /// The changes made by the current execution unit.
     pub changes: ChangeLog,
-    /// Counters.
     pub stats: KeyspaceStats,
-    /// Ages entries.
+    /// Computes the LRU or LFU field of entries.
     pub access: AccessClock,
-    /// Random choices; seeded, so that runs can be repeated.
+    /// Seeded, so that runs are reproducible.
     pub rng: Rng,
-    /// What becomes of keys whose time is over.
-    pub expiry: Expiry,
-    /// Whether reads update access clocks.
-    pub touching: bool,
-    /// Which frees go to the background thread.
-    pub lazy_free: LazyFree,
-    /// Bytes from which on an element of a list gets a node of its own (for tests); 0: when it fills one.
-    pub list_plain_from: usize,
-    /// Slots whose keys are there and not shown: they come from another shard, or are its already. Their keys
-    /// do not go by themselves either.
-    hidden: Option<Box<[bool]>>,
+    /// How expired keys are currently treated.
+    pub expire_policy: ExpirePolicy,
+    /// Whether lookups update the LRU or LFU field of an entry.
+    pub touch_on_access: bool,
+    /// Which values are freed on the background thread.
+    pub lazy_free: LazyFreeOptions,
+    /// List elements of at least this many bytes get a plain node (for tests). With 0, only elements above
+    /// the node size limit do.
+    pub list_plain_threshold: usize,
+    /// Hash slots whose keys are stored but invisible to clients, because they are being imported or already
+    /// belong to another shard. Their keys are neither actively expired nor evicted.
+    invisible_slots: Option<Box<[bool]>>,
     background: Background,
-    pool: evict::Pool,
+    pool: evict::EvictionPool,
     now_ms: i64,
 }
 
-/// A value with more parts than this is freed in the background where that is wanted.
-const LAZY_FREE_PARTS: usize = 64;
-/// A value with more parts than this is freed in the background whatever the options say: nobody is to wait
-/// for it.
-const FREE_PARTS_MAX: usize = 1024;
+/// With lazy free enabled, a value with a higher free effort is freed in the background (`LAZYFREE_THRESHOLD`
+/// in Redis).
+const LAZY_FREE_THRESHOLD: usize = 64;
+/// A value with a higher free effort is always freed in the background, regardless of the options, so that it
+/// does not block clients.
+const MAX_SYNC_FREE_EFFORT: usize = 1024;
 
 impl Keyspace {
-    /// `databases` empty databases.
+    /// Creates a keyspace with `databases` empty databases.
     pub fn new(databases: usize, access: AccessClock, seed: u64, background: Background) -> Self {
         Keyspace {
             dbs: (0..databases).map(|_| Db::default()).collect(),
@@ -160,18 +158,18 @@ impl Keyspace {
             stats: KeyspaceStats::default(),
             access,
             rng: Rng::from_seed(seed),
-            expiry: Expiry::Remove,
-            touching: true,
-            lazy_free: LazyFree::default(),
-            list_plain_from: 0,
-            hidden: None,
+            expire_policy: ExpirePolicy::Active,
+            touch_on_access: true,
+            lazy_free: LazyFreeOptions::default(),
+            list_plain_threshold: 0,
+            invisible_slots: None,
             background,
-            pool: evict::Pool::default(),
+            pool: evict::EvictionPool::default(),
             now_ms: 0,
         }
     }
 
-    /// Begins a unit: one `now` for all its commands, in milliseconds since 1970.
+    /// Starts an execution unit. All of its commands see `now_ms` (Unix time in ms) as the current time.
     #[inline]
     pub fn begin(&mut self, now_ms: i64) {
         if now_ms / 1000 != self.now_ms / 1000 {
@@ -180,389 +178,394 @@ impl Keyspace {
         self.now_ms = now_ms;
     }
 
-    /// The unit's time.
+    /// Returns the time of the current execution unit as Unix time in ms.
     #[inline]
     pub fn now_ms(&self) -> i64 {
         self.now_ms
     }
 
-    /// What has a deadline up to this time is over: keys, and fields of hashes. While a log is replayed
-    /// nothing is, however late it has become; see [`Expiry::Ignore`].
+    /// Returns the time at or before which keys and hash fields count as expired. Under
+    /// [`ExpirePolicy::Ignore`] this is `i64::MIN`, so nothing expires however late the AOF is replayed.
     #[inline]
-    pub fn over_ms(&self) -> i64 {
-        if self.expiry == Expiry::Ignore { i64::MIN } else { self.now_ms }
+    pub fn expiry_cutoff_ms(&self) -> i64 {
+        if self.expire_policy == ExpirePolicy::Ignore { i64::MIN } else { self.now_ms }
     }
 
-    /// Whether what is given this deadline now is removed at once. A replica leaves that to its primary.
-    pub fn is_past(&self, at_ms: i64) -> bool {
-        at_ms <= self.now_ms && self.expiry.removes_found()
+    /// Returns true if setting this expire time should delete the key or field immediately. A replica leaves
+    /// the deletion to its primary.
+    pub fn should_expire_now(&self, at_ms: i64) -> bool {
+        at_ms <= self.now_ms && self.expire_policy.deletes_on_access()
     }
 
-    /// Number of databases.
     pub fn databases(&self) -> usize {
         self.dbs.len()
     }
 
-    /// One database.
     pub fn db(&self, db: usize) -> &Db {
         &self.dbs[db]
     }
 
-    /// One database, for what concerns its slots only.
+    /// Returns a database for operations on entire hash slots.
     pub fn db_mut(&mut self, db: usize) -> &mut Db {
         &mut self.dbs[db]
     }
 
-    /// Makes room for so many keys in a database that has held none.
-    pub fn expect(&mut self, db: usize, keys: usize) {
-        self.dbs[db].expect(keys);
+    /// Pre-sizes a database that has never held keys.
+    pub fn reserve(&mut self, db: usize, keys: usize) {
+        self.dbs[db].reserve(keys);
     }
 
-    /// Brings the memory of up to [`LOOKUPS_AHEAD`] keys, each a database and a hash, into the cache. Gives
-    /// the entries that are most likely meant: good for fetching more, and for nothing else.
+    /// Prefetches up to [`PREFETCH_BATCH_SIZE`] keys, each given as a database index and a hash. Returns the
+    /// likely entries. Their keys have not been compared, so use them only for further prefetching.
     #[inline(always)]
     pub fn prefetch(
         &self,
         keys: impl Iterator<Item = (usize, u64)> + Clone,
-    ) -> [Option<Ref<'_, Entry>>; LOOKUPS_AHEAD] {
+    ) -> [Option<DictRef<'_, Entry>>; PREFETCH_BATCH_SIZE] {
         Db::prefetch(keys.map(|(db, hash)| (&self.dbs[db], hash)))
     }
 
-    /// Brings the memory that a key which is not there yet will touch into the cache.
+    /// Prefetches the memory needed to insert a new key.
     #[inline]
     pub fn prefetch_insertion(&self, db: usize, hash: u64) {
         self.dbs[db].prefetch_insertion(hash);
     }
 
-    // ---- looking up ----
+    // ---- lookups ----
 
-    /// The entry for reading: counts a hit or miss, ages the entry, and gives the miss event.
+    /// Looks up a key for reading, like `lookupKeyRead` in Redis. Counts a hit or miss, updates the LRU or
+    /// LFU field, and records a `keymiss` event on a miss.
     #[inline]
-    pub fn read(&mut self, db: usize, key: Key<'_>) -> Option<Mut<'_, Entry>> {
-        self.read_as(db, key, Trace::Full)
+    pub fn read(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.read_as(db, key, LookupMode::Full)
     }
 
-    /// The same without ageing the entry (TTL, TYPE, EXISTS).
-    pub fn read_untouched(&mut self, db: usize, key: Key<'_>) -> Option<Mut<'_, Entry>> {
-        self.read_as(db, key, Trace::Counted)
+    /// Like [`Keyspace::read`], but leaves the LRU or LFU field unchanged (TTL, TYPE, EXISTS).
+    pub fn read_untouched(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.read_as(db, key, LookupMode::NoTouch)
     }
 
-    /// The same without the miss event either (OBJECT).
-    pub fn inspect(&mut self, db: usize, key: Key<'_>) -> Option<Mut<'_, Entry>> {
-        self.read_as(db, key, Trace::Quiet)
+    /// Like [`Keyspace::read_untouched`], but also records no `keymiss` event (OBJECT).
+    pub fn inspect(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.read_as(db, key, LookupMode::Quiet)
     }
 
     #[inline]
-    fn read_as(&mut self, db: usize, key: Key<'_>, trace: Trace) -> Option<Mut<'_, Entry>> {
-        let touching = self.touching && trace == Trace::Full;
-        let over_ms = self.over_ms();
-        match self.dbs[db].live(key, over_ms, self.expiry) {
-            db::Live::Found(mut entry) => {
+    fn read_as(&mut self, db: usize, key: HashedKey<'_>, mode: LookupMode) -> Option<DictMut<'_, Entry>> {
+        let touch_on_access = self.touch_on_access && mode == LookupMode::Full;
+        let cutoff_ms = self.expiry_cutoff_ms();
+        match self.dbs[db].lookup(key, cutoff_ms, self.expire_policy) {
+            db::EntryLookup::Found(mut entry) => {
                 self.stats.hits += 1;
-                if touching {
+                if touch_on_access {
                     let old = entry.clock();
-                    set_clock(&mut entry, old, self.access.touched(old, &mut self.rng));
+                    set_clock(&mut entry, old, self.access.after_read(old, &mut self.rng));
                 }
                 return Some(entry);
             }
-            db::Live::Expired(entry) => {
-                note_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-                dispose(&self.background, entry, self.lazy_free.expire);
+            db::EntryLookup::Expired(entry) => {
+                record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
+                free_entry(&self.background, entry, self.lazy_free.expire);
             }
-            db::Live::Missing => {}
+            db::EntryLookup::Missing => {}
         }
         self.stats.misses += 1;
-        if trace != Trace::Quiet {
-            self.changes.record(db, key.bytes, event::KEY_MISS, Effect::EventOnly);
+        if mode != LookupMode::Quiet {
+            self.changes.record(db, key.bytes, event::KEY_MISS, ChangeKind::EventOnly);
         }
         None
     }
 
-    /// The entry for writing: no statistics.
+    /// Looks up a key for writing, like `lookupKeyWrite` in Redis. Does not count a hit or miss.
     #[inline]
-    pub fn write(&mut self, db: usize, key: Key<'_>) -> Option<Mut<'_, Entry>> {
-        let (touching, over_ms) = (self.touching, self.over_ms());
-        match self.dbs[db].live(key, over_ms, self.expiry) {
-            db::Live::Found(mut entry) => {
-                if touching {
+    pub fn write(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        let (touch_on_access, cutoff_ms) = (self.touch_on_access, self.expiry_cutoff_ms());
+        match self.dbs[db].lookup(key, cutoff_ms, self.expire_policy) {
+            db::EntryLookup::Found(mut entry) => {
+                if touch_on_access {
                     let old = entry.clock();
-                    set_clock(&mut entry, old, self.access.changed(old, &mut self.rng));
+                    set_clock(&mut entry, old, self.access.after_write(old, &mut self.rng));
                 }
                 Some(entry)
             }
-            db::Live::Expired(entry) => {
-                note_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-                dispose(&self.background, entry, self.lazy_free.expire);
+            db::EntryLookup::Expired(entry) => {
+                record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
+                free_entry(&self.background, entry, self.lazy_free.expire);
                 None
             }
-            db::Live::Missing => None,
+            db::EntryLookup::Missing => None,
         }
     }
 
-    /// The entry for looking at, without any trace.
-    pub fn peek(&self, db: usize, key: Key<'_>) -> Option<Ref<'_, Entry>> {
-        let over_ms = self.over_ms();
-        self.dbs[db].get(key).filter(|e| e.expiry().is_none_or(|t| t > over_ms))
+    /// Looks up a key without any side effects. Returns `None` if it has expired.
+    pub fn peek(&self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
+        let cutoff_ms = self.expiry_cutoff_ms();
+        self.dbs[db].get(key).filter(|e| e.expiry().is_none_or(|t| t > cutoff_ms))
     }
 
-    /// Whether the key is there and its time is over (WATCH needs to know).
-    pub fn is_expired(&self, db: usize, key: Key<'_>) -> bool {
-        let over_ms = self.over_ms();
-        self.dbs[db].get(key).is_some_and(|e| e.expiry().is_some_and(|t| t <= over_ms))
+    /// Returns true if the key is still stored but has expired. WATCH needs this distinction.
+    pub fn is_expired(&self, db: usize, key: HashedKey<'_>) -> bool {
+        let cutoff_ms = self.expiry_cutoff_ms();
+        self.dbs[db].get(key).is_some_and(|e| e.expiry().is_some_and(|t| t <= cutoff_ms))
     }
 
-    /// Whether a key exists, removing it if its time is over; no statistics.
-    pub fn exists(&mut self, db: usize, key: Key<'_>) -> bool {
-        let touching = std::mem::replace(&mut self.touching, false);
+    /// Returns true if the key exists. May delete an expired key, but does not count a hit or miss.
+    pub fn exists(&mut self, db: usize, key: HashedKey<'_>) -> bool {
+        let touch_on_access = std::mem::replace(&mut self.touch_on_access, false);
         let found = self.write(db, key).is_some();
-        self.touching = touching;
+        self.touch_on_access = touch_on_access;
         found
     }
 
-    // ---- changing ----
+    // ---- writes ----
 
-    /// Creates a key or replaces its value. True if the key was there. The caller reports the change.
+    /// Creates a key or replaces its value. Returns true if the key existed. The caller must record the
+    /// change.
     #[inline]
     pub fn set(
         &mut self,
         db: usize,
-        key: Key<'_>,
-        new_kind: Kind,
+        key: HashedKey<'_>,
+        new_kind: ValueType,
         payload: NewPayload<'_, Object>,
-        ttl: Ttl,
+        ttl: TtlUpdate,
     ) -> bool {
-        let (now_ms, over_ms) = (self.now_ms, self.over_ms());
+        let (now_ms, cutoff_ms) = (self.now_ms, self.expiry_cutoff_ms());
         let mut payload = Some(payload);
-        let mut taken = || payload.take().expect("the payload is used once");
-        let d = &mut self.dbs[db];
-        let mut parts = (None, None);
-        // What is hidden is replaced as well.
-        let found = match d.live(key, over_ms, Expiry::Remove) {
-            db::Live::Found(mut entry) => {
-                let clock = self.access.changed(entry.clock(), &mut self.rng);
+        let mut take_payload = || payload.take().expect("payload must be used only once");
+        let database = &mut self.dbs[db];
+        let mut field_expiry = (None, None);
+        // Also replace an expired key that the policy only hides.
+        let found = match database.lookup(key, cutoff_ms, ExpirePolicy::Active) {
+            db::EntryLookup::Found(mut entry) => {
+                let clock = self.access.after_write(entry.clock(), &mut self.rng);
                 entry.set_clock(clock);
-                if new_kind == Kind::String && kind(&entry) == Kind::String {
-                    crate::value::string::set(&mut entry, taken());
+                if new_kind == ValueType::String && entry_type(&entry) == ValueType::String {
+                    crate::value::string::set(&mut entry, take_payload());
                 } else {
-                    let is_big = has_more_parts(&entry, LAZY_FREE_PARTS);
+                    let is_big = free_effort_exceeds(&entry, LAZY_FREE_THRESHOLD);
                     let bytes = if is_big { memory_bytes(&entry) } else { 0 };
-                    parts.0 = next_part_expiry(&entry);
-                    let old = entry.replace_payload(new_kind as u8, taken());
-                    parts.1 = next_part_expiry(&entry);
-                    crate::value::string::clear_changed(&mut entry);
+                    field_expiry.0 = next_field_expiry(&entry);
+                    let old = entry.replace_payload(new_kind as u8, take_payload());
+                    field_expiry.1 = next_field_expiry(&entry);
+                    crate::value::string::clear_modified_flag(&mut entry);
                     if is_big {
                         self.background.drop_measured(Box::new(old), bytes);
                     }
                 }
                 let old = entry.expiry();
                 match ttl {
-                    Ttl::Clear if old.is_some() => entry.set_expiry(None),
-                    Ttl::At(at) => entry.set_expiry(Some(at)),
-                    Ttl::Keep | Ttl::Clear => {}
+                    TtlUpdate::Clear if old.is_some() => entry.set_expiry(None),
+                    TtlUpdate::At(at) => entry.set_expiry(Some(at)),
+                    TtlUpdate::Keep | TtlUpdate::Clear => {}
                 }
                 Some(old)
             }
-            db::Live::Expired(entry) => {
-                note_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-                dispose(&self.background, entry, self.lazy_free.expire);
+            db::EntryLookup::Expired(entry) => {
+                record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
+                free_entry(&self.background, entry, self.lazy_free.expire);
                 None
             }
-            db::Live::Missing => None,
+            db::EntryLookup::Missing => None,
         };
         if let Some(old) = found {
-            d.refile_parts(key.hash, parts.0, parts.1, now_ms);
+            database.update_field_expiry(key.hash, field_expiry.0, field_expiry.1, now_ms);
             match ttl {
-                Ttl::At(at) => d.file(key.hash, old, Some(at), now_ms),
-                Ttl::Clear => d.file(key.hash, old, None, now_ms),
-                Ttl::Keep => {}
+                TtlUpdate::At(at) => database.update_key_expiry(key.hash, old, Some(at), now_ms),
+                TtlUpdate::Clear => database.update_key_expiry(key.hash, old, None, now_ms),
+                TtlUpdate::Keep => {}
             }
             return true;
         }
         let expiry = match ttl {
-            Ttl::At(at) => Some(at),
-            Ttl::Keep | Ttl::Clear => None,
+            TtlUpdate::At(at) => Some(at),
+            TtlUpdate::Keep | TtlUpdate::Clear => None,
         };
-        let payload = taken();
+        let payload = take_payload();
         self.insert(db, key, new_kind, payload, expiry);
         false
     }
 
-    /// Adds a key that is known to be absent.
+    /// Adds a key that must not exist yet.
     pub fn insert(
         &mut self,
         db: usize,
-        key: Key<'_>,
-        new_kind: Kind,
+        key: HashedKey<'_>,
+        new_kind: ValueType,
         payload: NewPayload<'_, Object>,
         expiry: Option<i64>,
-    ) -> Mut<'_, Entry> {
+    ) -> DictMut<'_, Entry> {
         let mut entry = Entry::new(key.bytes, new_kind as u8, payload, expiry);
-        entry.set_clock(self.access.fresh());
+        entry.set_clock(self.access.initial());
         self.insert_entry(db, key.hash, entry)
     }
 
-    /// Adds a complete entry under a key that is known to be absent, and reports that the key is new.
-    fn insert_entry(&mut self, db: usize, hash: u64, entry: Entry) -> Mut<'_, Entry> {
-        self.clear_place(db, Key { bytes: entry.key(), hash });
-        self.changes.record(db, entry.key(), event::NEW, Effect::EventOnly);
+    /// Adds an entry whose key must not exist yet, and records a `new` event.
+    fn insert_entry(&mut self, db: usize, hash: u64, entry: Entry) -> DictMut<'_, Entry> {
+        self.remove_hidden_entry(db, HashedKey { bytes: entry.key(), hash });
+        self.changes.record(db, entry.key(), event::NEW, ChangeKind::EventOnly);
         let now_ms = self.now_ms;
         self.dbs[db].insert(hash, entry, now_ms)
     }
 
-    /// Makes sure that a key's place is free: one that is over may still be there, hidden; elsewhere, too.
-    fn clear_place(&mut self, db: usize, key: Key<'_>) {
-        if self.expiry == Expiry::Hide
+    /// Deletes a hidden expired entry that may still occupy `key`, so that the key can be inserted.
+    fn remove_hidden_entry(&mut self, db: usize, key: HashedKey<'_>) {
+        if self.expire_policy == ExpirePolicy::Hide
             && let Some(old) = self.dbs[db].remove(key)
         {
-            note_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &old);
+            record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &old);
         }
     }
 
-    /// Removes a key. True if it was there. The caller reports the change.
-    pub fn remove(&mut self, db: usize, key: Key<'_>, free: Free) -> bool {
+    /// Deletes a key and returns true if it existed. The caller must record the change.
+    pub fn remove(&mut self, db: usize, key: HashedKey<'_>, reason: DeleteReason) -> bool {
         let Some(entry) = self.take(db, key) else { return false };
-        let lazy = match free {
-            Free::User => self.lazy_free.user_del,
-            Free::Server => self.lazy_free.server_del,
-            Free::Expired => self.lazy_free.expire,
-            Free::Lazy => true,
+        let lazy = match reason {
+            DeleteReason::User => self.lazy_free.user_del,
+            DeleteReason::Server => self.lazy_free.server_del,
+            DeleteReason::Expired => self.lazy_free.expire,
+            DeleteReason::Unlink => true,
         };
-        dispose(&self.background, entry, lazy);
+        free_entry(&self.background, entry, lazy);
         true
     }
 
-    /// The command by which the removal of a key whose time is over is propagated.
+    /// Returns the command that propagates the deletion of an expired key: DEL or UNLINK.
     pub fn expire_command(&self) -> &'static [u8] {
         removal_command(self.lazy_free.expire)
     }
 
-    /// Takes a key out of its database.
-    fn take(&mut self, db: usize, key: Key<'_>) -> Option<Entry> {
-        if self.expiry == Expiry::Hide && !self.exists(db, key) {
+    /// Removes and returns an entry. Returns `None` if the key is missing or has expired.
+    fn take(&mut self, db: usize, key: HashedKey<'_>) -> Option<Entry> {
+        if self.expire_policy == ExpirePolicy::Hide && !self.exists(db, key) {
             return None;
         }
-        let over_ms = self.over_ms();
+        let cutoff_ms = self.expiry_cutoff_ms();
         let entry = self.dbs[db].remove(key)?;
-        if entry.expiry().is_some_and(|at| at <= over_ms) {
-            note_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-            dispose(&self.background, entry, self.lazy_free.expire);
+        if entry.expiry().is_some_and(|at| at <= cutoff_ms) {
+            record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
+            free_entry(&self.background, entry, self.lazy_free.expire);
             return None;
         }
         Some(entry)
     }
 
-    /// Sets or clears the expiry of a key that exists. The caller reports the change.
-    pub fn set_expiry(&mut self, db: usize, key: Key<'_>, expiry: Option<i64>) {
+    /// Sets or clears the expire time of a key, which must exist. The caller must record the change.
+    pub fn set_expiry(&mut self, db: usize, key: HashedKey<'_>, expiry: Option<i64>) {
         let now_ms = self.now_ms;
-        let d = &mut self.dbs[db];
-        let mut entry = d.get_mut(key).expect("the caller found the key");
+        let database = &mut self.dbs[db];
+        let mut entry = database.get_mut(key).expect("key must exist");
         let old = entry.expiry();
         entry.set_expiry(expiry);
         drop(entry);
-        d.file(key.hash, old, expiry, now_ms);
+        database.update_key_expiry(key.hash, old, expiry, now_ms);
     }
 
-    // ---- reporting ----
+    // ---- recording changes ----
 
-    /// Reports a write: the one call that WATCH, tracking, notifications, blocked clients and the log
-    /// depend on.
+    /// Records a write and increments the dirty counter. WATCH, tracking, keyspace notifications, blocked
+    /// clients and propagation all depend on this call.
     #[inline]
-    pub fn changed(&mut self, db: usize, key: &[u8], event: Event) {
+    pub fn record_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         self.changes.dirty += 1;
-        self.changes.record(db, key, event, Effect::Modified);
+        self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
-    /// Reports a write that counts as `count` changes (elements added or removed), perhaps as none.
+    /// Records a write that adds `count`, possibly 0, to the dirty counter, such as the number of elements
+    /// added.
     #[inline]
-    pub fn changed_by(&mut self, db: usize, key: &[u8], event: Event, count: usize) {
+    pub fn record_writes(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, count: usize) {
         self.changes.dirty += count as u64;
-        self.changes.record(db, key, event, Effect::Modified);
+        self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
-    /// Reports that the write of another key, which was counted, changed this key too (RENAME's new name).
-    pub fn changed_too(&mut self, db: usize, key: &[u8], event: Event) {
-        self.changes.record(db, key, event, Effect::Modified);
+    /// Records that an already counted write also modified this key, such as the destination of RENAME.
+    pub fn record_related_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+        self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
-    /// Reports a further event of a write that was already counted.
-    pub fn also(&mut self, db: usize, key: &[u8], event: Event) {
-        self.changes.record(db, key, event, Effect::EventOnly);
+    /// Records an additional keyspace event for a write that was already recorded.
+    pub fn record_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+        self.changes.record(db, key, event, ChangeKind::EventOnly);
     }
 
-    /// Reports what happened to fields of a hash, behind the event of their key.
+    /// Records an event for hash fields. Call this after recording the event for their key.
     #[inline]
-    pub fn fields_changed<'a>(
+    pub fn record_field_event<'a>(
         &mut self,
         db: usize,
         key: &[u8],
-        event: Event,
+        event: KeyspaceEvent,
         fields: impl IntoIterator<Item = &'a [u8]>,
     ) {
         self.changes.record_fields(db, key, event, fields);
     }
 
-    /// Reports that a key was modified, without an event of its own.
-    pub fn modified(&mut self, db: usize, key: &[u8]) {
-        self.changes.record(db, key, event::NONE, Effect::Silent);
+    /// Records that a key was modified, without a keyspace event.
+    pub fn record_silent_write(&mut self, db: usize, key: &[u8]) {
+        self.changes.record(db, key, event::NONE, ChangeKind::Silent);
     }
 
-    /// Reports `count` changes, perhaps none, that watchers and caches do not see: those of consumer groups.
-    pub fn changed_aside(&mut self, db: usize, key: &[u8], count: usize) {
+    /// Records `count` metadata changes, such as those to consumer groups, that do not affect WATCH or
+    /// tracking.
+    pub fn record_metadata_writes(&mut self, db: usize, key: &[u8], count: usize) {
         if count > 0 {
             self.changes.dirty += count as u64;
-            self.changes.record(db, key, event::NONE, Effect::Aside);
+            self.changes.record(db, key, event::NONE, ChangeKind::MetadataOnly);
         }
     }
 
-    /// Hands something to the background thread to be dropped there; `weight` is its number of parts.
+    /// Drops `garbage` on the background thread. `weight` is its free effort.
     pub fn drop_later(&self, garbage: Box<dyn std::any::Any + Send>, weight: usize) {
         self.background.drop_later(garbage, weight);
     }
 
-    /// The worker that frees and syncs.
+    /// Returns the handle to the background threads for lazy free and fsync.
     pub fn background(&self) -> &Background {
         &self.background
     }
 
-    /// Changes who drops things: a fork has no threads. Gives back who did.
+    /// Replaces the background handle and returns the old one. A fork child needs this because it has no
+    /// threads.
     pub fn replace_background(&mut self, background: Background) -> Background {
         std::mem::replace(&mut self.background, background)
     }
 
-    /// The process ends: the system takes its memory back at once, which is faster than key by key.
-    pub fn abandon(&mut self) {
+    /// Leaks all databases just before the process exits. The kernel reclaims the memory faster than freeing
+    /// each key would.
+    pub fn leak_on_exit(&mut self) {
         std::mem::forget(std::mem::take(&mut self.dbs));
     }
 
-    /// Checks what must always hold; called at the end of units in tests and debug builds.
+    /// Checks the key counts. Runs after execution units in tests and debug builds.
     pub fn check_invariants(&self) {
-        for d in &self.dbs {
-            d.check_invariants();
+        for database in &self.dbs {
+            database.check_invariants();
         }
     }
 }
 
-/// Who frees a removed value.
+/// The reason for a deletion, which determines whether the value is freed in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Free {
-    /// DEL: in the background if `lazyfree-lazy-user-del`.
+pub enum DeleteReason {
+    /// DEL. Follows `lazyfree-lazy-user-del`.
     User,
-    /// A side effect: in the background if `lazyfree-lazy-server-del`.
+    /// A side effect of another command. Follows `lazyfree-lazy-server-del`.
     Server,
-    /// A command that found the key's time over: in the background if `lazyfree-lazy-expire`.
+    /// Expiry detected by a command. Follows `lazyfree-lazy-expire`.
     Expired,
-    /// UNLINK: in the background.
-    Lazy,
+    /// UNLINK. Always uses lazy free.
+    Unlink,
 }
 
-/// What a read leaves behind besides the count of hits and misses.
+/// The side effects of a read in addition to counting a hit or miss.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trace {
-    /// The entry is aged; a miss gives an event.
+enum LookupMode {
+    /// Updates the LRU or LFU field on a hit and records a `keymiss` event on a miss.
     Full,
-    /// A miss gives an event.
-    Counted,
-    /// Nothing.
+    /// Only records a `keymiss` event on a miss.
+    NoTouch,
+    /// No other side effects.
     Quiet,
 }
 
@@ -573,29 +576,29 @@ fn set_clock(entry: &mut Entry, old: u32, new: u32) {
     }
 }
 
-/// Frees an entry here, or in the background when that is wanted and worth it, or when it would keep clients
-/// waiting.
-fn dispose(background: &Background, entry: Entry, lazy: bool) {
-    if has_more_parts(&entry, if lazy { LAZY_FREE_PARTS } else { FREE_PARTS_MAX }) {
+/// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit, or
+/// if freeing it here would block clients.
+fn free_entry(background: &Background, entry: Entry, lazy: bool) {
+    if free_effort_exceeds(&entry, if lazy { LAZY_FREE_THRESHOLD } else { MAX_SYNC_FREE_EFFORT }) {
         let bytes = memory_bytes(&entry);
         background.drop_measured(Box::new(entry), bytes);
     }
 }
 
-/// Counts and reports a key that was removed because its time was over.
-fn note_expired(
+/// Counts an expired key, queues its deletion for propagation and records the `expired` event.
+fn record_expired(
     stats: &mut KeyspaceStats,
     changes: &mut ChangeLog,
-    lazy_free: LazyFree,
+    lazy_free: LazyFreeOptions,
     db: usize,
     entry: &Entry,
 ) {
     stats.expired += 1;
     changes.record_removal(db, entry.key(), removal_command(lazy_free.expire));
-    changes.record(db, entry.key(), event::EXPIRED, Effect::Expired);
+    changes.record(db, entry.key(), event::EXPIRED, ChangeKind::Expired);
 }
 
-/// The command by which a removal of the keyspace's own is propagated.
+/// Returns the command that propagates a deletion caused by expiry or eviction.
 fn removal_command(lazy: bool) -> &'static [u8] {
     if lazy { b"UNLINK" } else { b"DEL" }
 }

@@ -1,78 +1,73 @@
-//! The last minutes, second by second, for the plots of the page: what changed from one taking of figures
-//! to the next.
+//! Time series for the dashboard's charts: one [`Row`] per second, computed from consecutive snapshots.
 
-use super::{Figures, fields, part};
+use super::{MetricsSnapshot, info_fields, info_subfield};
 use crate::stats::histogram::Durations;
 use std::collections::VecDeque;
 use std::fmt::Write;
 
-/// Rows that are kept: ten minutes.
+/// Number of rows kept: ten minutes.
 const ROWS_MAX: usize = 600;
-/// Rows that the highest value is looked for in: a minute.
-const RECENT: usize = 60;
+/// Number of rows that [`MetricsHistory::recent_max`] scans: one minute.
+const RECENT_ROWS: usize = 60;
 
-/// Makes the struct of a row, and the list of its fields for the page.
+/// Defines [`Row`] together with the list of its field names. The dashboard uses these names as JSON keys.
 macro_rules! row {
     ($( $(#[$doc:meta])* $name:ident: $type:ty, )+) => {
-        /// One second. Counts are per second, latencies in microseconds.
+        /// The metrics of one second. Counters are rates per second.
         #[derive(Clone, Copy, Debug, Default)]
         pub struct Row { $( $(#[$doc])* pub $name: $type, )+ }
 
         impl Row {
-            /// Names of the fields.
+            /// Field names, in the order in which the values are serialized.
             pub const NAMES: &[&str] = &[$( stringify!($name), )+];
 
             fn write(&self, out: &mut String) {
-                $( write!(out, "{},", self.$name).expect("strings take all"); )+
+                $( write!(out, "{},", self.$name).expect("writing to a String cannot fail"); )+
             }
         }
     };
 }
 
 row! {
-    /// Milliseconds since 1970.
+    /// Unix time in ms.
     at_ms: i64,
-    /// Commands.
+    /// Commands per second.
     commands: u64,
-    /// Half of them took no longer.
+    /// Median command latency.
     p50_us: f64,
-    /// 99 of 100.
     p99_us: f64,
-    /// 999 of 1,000.
     p999_us: f64,
-    /// Memory in use.
+    /// `used_memory` from INFO.
     used_bytes: u64,
-    /// Memory that the system has given.
+    /// Resident set size (RSS).
     resident_bytes: u64,
-    /// Connected clients.
     clients: u64,
-    /// Clients that wait.
+    /// Number of blocked clients.
     blocked: u64,
-    /// Keys.
     keys: u64,
-    /// Keys with a deadline.
+    /// Number of keys with a TTL.
     volatile: u64,
-    /// Reads that found their key.
+    /// Keyspace hits per second.
     hits: u64,
-    /// Reads that did not.
+    /// Keyspace misses per second.
     misses: u64,
-    /// Keys that had to make room.
+    /// Keys evicted per second.
     evicted: u64,
-    /// Keys whose time was over.
+    /// Keys expired per second.
     expired: u64,
-    /// Bytes from clients.
+    /// Bytes received from clients per second.
     input_bytes: u64,
-    /// Bytes to clients.
+    /// Bytes sent to clients per second.
     output_bytes: u64,
     /// CPU time of the process, in percent of one core.
     cpu_percent: f64,
-    /// The longest turn of the loop.
+    /// Longest event loop iteration.
     longest_turn_us: u64,
-    /// How late a key went at most.
+    /// Longest delay between a key's expire time and its removal.
     expiry_lag_ms: u64,
 }
 
-/// Totals that only grow: a row has their differences.
+/// Cumulative counters of one snapshot. The rates in a [`Row`] are their differences.
 #[derive(Clone, Copy, Default)]
 struct Totals {
     mono_ns: u64,
@@ -86,20 +81,20 @@ struct Totals {
     cpu_us: u64,
 }
 
-/// The last minutes.
+/// Per-second metrics of the last ten minutes.
 #[derive(Default)]
-pub struct History {
+pub struct MetricsHistory {
     rows: VecDeque<Row>,
     last: Option<(Totals, Durations)>,
 }
 
-impl History {
-    /// Adds what happened since the last figures.
-    pub fn add(&mut self, figures: &Figures) {
-        let (mut row, totals) = read(figures);
+impl MetricsHistory {
+    /// Appends a row for the interval since the previous snapshot. The first snapshot only sets the baseline.
+    pub fn add(&mut self, snapshot: &MetricsSnapshot) {
+        let (mut row, totals) = parse_snapshot(snapshot);
         if let Some((before, durations)) = &self.last {
             let seconds = totals.mono_ns.saturating_sub(before.mono_ns) as f64 / 1e9;
-            // After CONFIG RESETSTAT the totals begin anew.
+            // The subtraction saturates because CONFIG RESETSTAT resets the counters.
             let rate = |now: u64, then: u64| (now.saturating_sub(then) as f64 / seconds.max(1e-3)) as u64;
             row.commands = rate(totals.commands, before.commands);
             row.hits = rate(totals.hits, before.hits);
@@ -109,23 +104,23 @@ impl History {
             row.input_bytes = rate(totals.input_bytes, before.input_bytes);
             row.output_bytes = rate(totals.output_bytes, before.output_bytes);
             row.cpu_percent = rate(totals.cpu_us, before.cpu_us) as f64 / 1e4;
-            let recent = figures.durations.counts.since(&durations.counts);
+            let recent = snapshot.durations.counts.since(&durations.counts);
             let us = |percent| recent.percentile(percent) as f64 / 1000.0;
             (row.p50_us, row.p99_us, row.p999_us) = (us(50.0), us(99.0), us(99.9));
             self.rows.push_back(row);
         }
-        self.last = Some((totals, figures.durations.clone()));
+        self.last = Some((totals, snapshot.durations.clone()));
         if self.rows.len() > ROWS_MAX {
             self.rows.pop_front();
         }
     }
 
-    /// The highest of a value in the last minute.
-    pub fn highest(&self, value: impl Fn(&Row) -> f64) -> f64 {
-        self.rows.iter().rev().take(RECENT).map(value).fold(0.0, f64::max)
+    /// Returns the maximum of `value` over the last minute.
+    pub fn recent_max(&self, value: impl Fn(&Row) -> f64) -> f64 {
+        self.rows.iter().rev().take(RECENT_ROWS).map(value).fold(0.0, f64::max)
     }
 
-    /// The rows later than a time, as JSON: an array of arrays.
+    /// Appends the rows newer than `since_ms` (Unix time) to `out` as a JSON array of arrays.
     pub fn write_json(&self, since_ms: i64, out: &mut String) {
         out.push('[');
         for row in self.rows.iter().filter(|row| row.at_ms > since_ms) {
@@ -141,16 +136,16 @@ impl History {
     }
 }
 
-/// What the figures say of now, and the totals so far.
-fn read(figures: &Figures) -> (Row, Totals) {
+/// Extracts the gauges and the cumulative counters from a snapshot.
+fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
     let mut row = Row {
-        at_ms: figures.wall_ms,
-        longest_turn_us: figures.longest_turn_us,
-        expiry_lag_ms: figures.expiry_lag_ms,
+        at_ms: snapshot.wall_ms,
+        longest_turn_us: snapshot.longest_iteration_us,
+        expiry_lag_ms: snapshot.expiry_lag_ms,
         ..Row::default()
     };
-    let mut totals = Totals { mono_ns: figures.mono_ns, ..Totals::default() };
-    for (section, name, value) in fields(&figures.info) {
+    let mut totals = Totals { mono_ns: snapshot.mono_ns, ..Totals::default() };
+    for (section, name, value) in info_fields(&snapshot.info) {
         let number = || value.parse::<u64>().unwrap_or_default();
         match name {
             "used_memory" => row.used_bytes = number(),
@@ -168,7 +163,8 @@ fn read(figures: &Figures) -> (Row, Totals) {
                 totals.cpu_us += (value.parse::<f64>().unwrap_or_default() * 1e6) as u64;
             }
             _ if section == "Keyspace" => {
-                let count = |name| part(value, name).and_then(|n| n.parse::<u64>().ok()).unwrap_or_default();
+                let count =
+                    |name| info_subfield(value, name).and_then(|n| n.parse::<u64>().ok()).unwrap_or_default();
                 row.keys += count("keys");
                 row.volatile += count("expires");
             }

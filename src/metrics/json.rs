@@ -1,8 +1,8 @@
-//! Writing JSON for the page: strings that may hold anything.
+//! Minimal JSON writer for the dashboard's data.
 
 use std::fmt::Write;
 
-/// Appends a string. Bytes that are no text are shown as such by U+FFFD.
+/// Appends `text` as a quoted and escaped JSON string.
 pub fn string(out: &mut String, text: &str) {
     out.push('"');
     for c in text.chars() {
@@ -11,7 +11,7 @@ pub fn string(out: &mut String, text: &str) {
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
             '\u{0}'..='\u{1f}' | '\u{7f}' | '\u{2028}' | '\u{2029}' => {
-                write!(out, "\\u{:04x}", c as u32).expect("strings take all");
+                write!(out, "\\u{:04x}", c as u32).expect("writing to a String cannot fail");
             }
             c => out.push(c),
         }
@@ -19,19 +19,19 @@ pub fn string(out: &mut String, text: &str) {
     out.push('"');
 }
 
-/// The same for bytes.
+/// Appends bytes as a JSON string. Invalid UTF-8 is replaced with U+FFFD.
 pub fn bytes(out: &mut String, text: &[u8]) {
     string(out, &String::from_utf8_lossy(text));
 }
 
-/// Appends a list, each element written by `write`.
-pub fn list<T>(out: &mut String, all: impl IntoIterator<Item = T>, mut write: impl FnMut(&mut String, T)) {
+/// Appends a JSON array, calling `write` for each element.
+pub fn list<T>(out: &mut String, items: impl IntoIterator<Item = T>, mut write: impl FnMut(&mut String, T)) {
     out.push('[');
-    for (i, one) in all.into_iter().enumerate() {
+    for (i, item) in items.into_iter().enumerate() {
         if i > 0 {
             out.push(',');
         }
-        write(out, one);
+        write(out, item);
     }
     out.push(']');
 }
@@ -39,7 +39,7 @@ pub fn list<T>(out: &mut String, all: impl IntoIterator<Item = T>, mut write: im
 #[cfg(test)]
 mod tests {
     #[test]
-    fn anything_is_a_string() {
+    fn arbitrary_bytes_are_escaped() {
         let mut out = String::new();
         super::bytes(&mut out, b"a\"\\\n\x00\xff\xc3\xa4</script>");
         assert_eq!(out, "\"a\\\"\\\\\\n\\u0000\u{fffd}\u{e4}</script>\"");

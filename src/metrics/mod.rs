@@ -1,6 +1,6 @@
-//! What is told of the server to monitoring and to people: `/metrics`, `/health` and the page. The loop takes
-//! its [`Figures`] in one step, once a second while somebody may look; everything else is made of them in a
-//! thread of its own. Knows no server and no socket: requests and answers are bytes.
+//! Monitoring over HTTP: `/metrics`, `/health` and the dashboard. About once per second the main thread
+//! produces a [`MetricsSnapshot`]. The HTTP thread renders every response from the latest snapshot. This
+//! module works on bytes; `net::http` owns the sockets.
 
 pub mod exposition;
 pub mod history;
@@ -11,74 +11,71 @@ pub mod site;
 
 use crate::config::Secret;
 use crate::stats::histogram::Durations;
-use crate::stats::slowlog::SlowEntry;
+use crate::stats::slowlog::SlowLogEntry;
 
-/// What the loop tells of itself.
-pub struct Figures {
-    /// INFO with all its sections.
+/// A point-in-time copy of the server's statistics, passed from the main thread to the HTTP thread.
+pub struct MetricsSnapshot {
+    /// The text of all INFO sections.
     pub info: String,
-    /// Why the server is not ready; none: it is.
-    pub trouble: Option<String>,
-    /// Who may look.
-    pub access: Access,
-    /// Milliseconds since 1970.
+    /// Why the server is not ready for clients, or `None` if it is ready.
+    pub unhealthy_reason: Option<String>,
+    pub access: HttpAccess,
+    /// When the snapshot was taken, as Unix time in ms.
     pub wall_ms: i64,
-    /// Monotonic nanoseconds.
+    /// When the snapshot was taken, in monotonic nanoseconds.
     pub mono_ns: u64,
-    /// Nanoseconds that the loop took for all this.
-    pub took_ns: u64,
-    /// Durations of each command that ran.
-    pub commands: Vec<CommandFigures>,
-    /// Durations of all commands.
+    /// Main thread time spent taking the snapshot.
+    pub collection_ns: u64,
+    /// Latencies of each command that has been called.
+    pub commands: Vec<CommandMetrics>,
+    /// Latencies of all commands combined.
     pub durations: Durations,
-    /// How long the log took to get to the disk, each time.
-    pub syncs: Durations,
-    /// Clients whose replies wait for the disk.
+    /// Latencies of AOF fsync calls.
+    pub fsync_durations: Durations,
+    /// Number of clients whose replies are held until a write is durable.
     pub held_clients: usize,
-    /// Microseconds of the longest turn since the last figures.
-    pub longest_turn_us: u64,
-    /// Most milliseconds that a key was removed after its time since the last figures.
+    /// Longest event loop iteration since the previous snapshot.
+    pub longest_iteration_us: u64,
+    /// Longest delay between a key's expire time and its removal since the previous snapshot.
     pub expiry_lag_ms: u64,
-    /// The last latency spike of each event: name, seconds since 1970, milliseconds.
-    pub spikes: Vec<(&'static str, i64, u64)>,
-    /// The newest entries of the slow log.
-    pub slow: Vec<SlowEntry>,
-    /// Number of entries of the slow log.
-    pub slow_len: usize,
-    /// Some options and their values.
+    /// The latest spike of each latency monitor event: event name, Unix time in seconds, duration in ms.
+    pub latency_spikes: Vec<(&'static str, i64, u64)>,
+    /// The newest slow log entries, newest first.
+    pub slowlog: Vec<SlowLogEntry>,
+    /// Total length of the slow log.
+    pub slowlog_len: usize,
+    /// Names and values of the options in [`EXPORTED_OPTIONS`].
     pub options: Vec<(&'static str, String)>,
 }
 
-/// Who may look.
+/// Access control settings of the HTTP port.
 #[derive(Clone, Default)]
-pub struct Access {
-    /// What has to be given; empty: nothing.
+pub struct HttpAccess {
+    /// The value of `metrics-password`. Empty if no password is required.
     pub password: Secret,
-    /// Without a password, only this machine is answered.
+    /// The value of `protected-mode`: without a password, only loopback connections are served.
     pub protected: bool,
-    /// Whether the figures have keys and arguments of commands. Where clients need a password, whoever sees
-    /// these needs one, too.
-    pub keys: bool,
+    /// True if the snapshot includes key names and command arguments. If Redis clients need a password, they
+    /// are included only when the HTTP port requires one too.
+    pub show_keys: bool,
 }
 
-/// What is known of one command.
-pub struct CommandFigures {
-    /// Its name.
+/// Call count and latency distribution of one command.
+pub struct CommandMetrics {
     pub name: &'static str,
-    /// Calls that ran.
     pub calls: u64,
-    /// Microseconds that they took together.
-    pub us: u64,
-    /// Calls no longer than so many microseconds, at powers of two.
-    pub up_to_us: Vec<(u64, u64)>,
+    /// Total time of all calls, in microseconds.
+    pub total_us: u64,
+    /// Cumulative histogram: `(upper bound in µs, calls within that bound)`, with bounds at powers of two.
+    pub buckets_us: Vec<(u64, u64)>,
 }
 
-/// The options whose values the exposition has.
-pub const OPTIONS_TOLD: &[&[u8]] =
+/// Options exported to Prometheus as `redis_config_*`.
+pub const EXPORTED_OPTIONS: &[&[u8]] =
     &[b"maxclients", b"maxmemory", b"repl-backlog-size", b"io-threads", b"client-output-buffer-limit"];
 
-/// The fields of an INFO text: section, name, value.
-pub(crate) fn fields(info: &str) -> impl Iterator<Item = (&str, &str, &str)> {
+/// Iterates over the fields of an INFO text as `(section, name, value)`.
+pub(crate) fn info_fields(info: &str) -> impl Iterator<Item = (&str, &str, &str)> {
     let mut section = "";
     info.lines().filter_map(move |line| {
         if let Some(name) = line.strip_prefix("# ") {
@@ -88,7 +85,7 @@ pub(crate) fn fields(info: &str) -> impl Iterator<Item = (&str, &str, &str)> {
     })
 }
 
-/// The part `name=...` of a value such as `keys=3,expires=0`.
-pub(crate) fn part<'a>(value: &'a str, name: &str) -> Option<&'a str> {
+/// Returns the subfield `name` of an INFO value such as `keys=3,expires=0`.
+pub(crate) fn info_subfield<'a>(value: &'a str, name: &str) -> Option<&'a str> {
     value.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='))
 }

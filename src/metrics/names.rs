@@ -1,10 +1,10 @@
-//! Under which names the fields of INFO are told to Prometheus: those of redis_exporter, which dashboards and
-//! alerts ask for. A reader comes here to add a field.
+//! Maps INFO fields to Prometheus metric names. The names are those of redis_exporter, so existing dashboards
+//! and alerts keep working. To export another INFO field, add it here.
 
-use super::exposition::Kind::{self, Counter, Gauge};
+use super::exposition::MetricType::{self, Counter, Gauge};
 
-/// Field of INFO, name after `redis_`, kind.
-pub const NAMES: &[(&str, &str, Kind)] = &[
+/// `(INFO field, metric name without the redis_ prefix, metric type)`.
+pub const INFO_METRICS: &[(&str, &str, MetricType)] = &[
     ("hz", "hz", Gauge),
     ("configured_hz", "configured_hz", Gauge),
     ("total_system_memory", "total_system_memory_bytes", Gauge),

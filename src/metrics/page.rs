@@ -1,27 +1,27 @@
-//! The page for people (`page.html`, which draws everything itself) and the JSON that it asks for.
+//! The built-in dashboard: a self-contained HTML page and the JSON that it polls from `/data`.
 
-use super::history::{History, Row};
-use super::{Figures, fields, json};
-use crate::stats::slowlog::SlowEntry;
+use super::history::{MetricsHistory, Row};
+use super::{MetricsSnapshot, info_fields, json};
+use crate::stats::slowlog::SlowLogEntry;
 use std::fmt::Write;
 
-/// The page.
-pub const PAGE: &str = include_str!("page.html");
+pub const HTML: &str = include_str!("page.html");
 
-/// What the page shows: the seconds later than `since_ms`, and all that is known of now.
-pub fn data(figures: &Figures, history: &History, since_ms: i64) -> String {
+/// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time), the slow log and the
+/// current INFO fields.
+pub fn render_data(snapshot: &MetricsSnapshot, history: &MetricsHistory, since_ms: i64) -> String {
     let mut out = String::with_capacity(32 * 1024);
-    write!(out, "{{\"now\":{},\"names\":", figures.wall_ms).expect("strings take all");
+    write!(out, "{{\"now\":{},\"names\":", snapshot.wall_ms).expect("writing to a String cannot fail");
     json::list(&mut out, Row::NAMES, |out, name| json::string(out, name));
     out.push_str(",\"rows\":");
     history.write_json(since_ms, &mut out);
-    write!(out, ",\"keys\":{}", figures.access.keys).expect("strings take all");
+    write!(out, ",\"keys\":{}", snapshot.access.show_keys).expect("writing to a String cannot fail");
     out.push_str(",\"trouble\":");
-    json::string(&mut out, figures.trouble.as_deref().unwrap_or_default());
+    json::string(&mut out, snapshot.unhealthy_reason.as_deref().unwrap_or_default());
     out.push_str(",\"slow\":");
-    json::list(&mut out, &figures.slow, slow);
+    json::list(&mut out, &snapshot.slowlog, write_slowlog_entry);
     out.push_str(",\"info\":{");
-    for (i, (_, name, value)) in fields(&figures.info).enumerate() {
+    for (i, (_, name, value)) in info_fields(&snapshot.info).enumerate() {
         if i > 0 {
             out.push(',');
         }
@@ -33,11 +33,11 @@ pub fn data(figures: &Figures, history: &History, since_ms: i64) -> String {
     out
 }
 
-fn slow(out: &mut String, entry: &SlowEntry) {
+fn write_slowlog_entry(out: &mut String, entry: &SlowLogEntry) {
     write!(out, "{{\"id\":{},\"at\":{},\"us\":{},\"args\":", entry.id, entry.unix_seconds, entry.value)
-        .expect("strings take all");
+        .expect("writing to a String cannot fail");
     json::list(out, &entry.args, |out, arg| json::bytes(out, arg));
     out.push_str(",\"client\":");
-    json::string(out, &entry.peer);
+    json::string(out, &entry.client_addr);
     out.push('}');
 }

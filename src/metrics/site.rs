@@ -1,48 +1,48 @@
-//! What the HTTP port answers: `/` the page, `/data` what it shows, `/metrics` for Prometheus, `/health`. A
-//! request is bytes and so is its answer; every answer ends its connection. It reads and changes nothing.
+//! HTTP request parsing, access control and routing for the metrics port: `/` (dashboard), `/data` (its
+//! JSON), `/metrics` (Prometheus) and `/health`. All routes are read-only, and every response closes its
+//! connection.
 
-use super::exposition::exposition;
-use super::history::History;
+use super::exposition::render;
+use super::history::MetricsHistory;
 use super::page;
-use super::{Access, Figures};
+use super::{HttpAccess, MetricsSnapshot};
 
-/// A request may have so many bytes, and no body that anybody reads.
+/// Maximum size of a request head in bytes. Request bodies are ignored.
 pub const REQUEST_MAX: usize = 8 * 1024;
-/// Nanoseconds after which a loop that told nothing counts as stuck.
-const SILENCE_NS: u64 = 3_000_000_000;
+/// `/health` reports the main thread as stalled if the latest snapshot is older than this.
+const STALL_THRESHOLD_NS: u64 = 3_000_000_000;
 
-/// The site: what the server told last.
+/// Serves HTTP requests from the latest [`MetricsSnapshot`].
 #[derive(Default)]
-pub struct Site {
-    figures: Option<Figures>,
-    history: History,
-    /// When the page asked last, in monotonic milliseconds.
-    looked_ms: Option<u64>,
+pub struct Router {
+    snapshot: Option<MetricsSnapshot>,
+    history: MetricsHistory,
+    /// When the dashboard last polled `/data`, in monotonic milliseconds.
+    last_poll_ms: Option<u64>,
 }
 
-/// Milliseconds after its last question that a page counts as closed.
-const LOOK_MS: u64 = 5_000;
+/// The dashboard counts as closed if it has not polled for this long.
+const DASHBOARD_IDLE_TIMEOUT_MS: u64 = 5_000;
 
-/// An answer before it is bytes.
-struct Answer {
+struct Response {
     status: &'static str,
-    kind: &'static str,
-    more: &'static str,
+    content_type: &'static str,
+    extra_headers: &'static str,
     body: String,
 }
 
 const TEXT: &str = "text/plain; charset=utf-8";
-/// The page may load nothing and be shown inside no other.
-const POLICY: &str = "Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; \
+/// Forbids the dashboard to load external resources or to be embedded in a frame.
+const CSP_HEADER: &str = "Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; \
     script-src 'unsafe-inline'; connect-src 'self'; img-src data:; frame-ancestors 'none'\r\n";
 
-impl Answer {
-    fn new(status: &'static str, body: impl Into<String>) -> Answer {
-        Answer { status, kind: TEXT, more: "", body: body.into() }
+impl Response {
+    fn new(status: &'static str, body: impl Into<String>) -> Response {
+        Response { status, content_type: TEXT, extra_headers: "", body: body.into() }
     }
 
-    fn bytes(self, with_body: bool) -> Vec<u8> {
-        let Answer { status, kind, more, body } = self;
+    fn into_bytes(self, with_body: bool) -> Vec<u8> {
+        let Response { status, content_type: kind, extra_headers: more, body } = self;
         let mut out = format!(
             "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nCache-Control: no-store\r\n\
              X-Content-Type-Options: nosniff\r\n{more}Connection: close\r\n\r\n",
@@ -55,7 +55,7 @@ impl Answer {
     }
 }
 
-/// The head of a request.
+/// The parts of an HTTP request head that routing needs.
 #[derive(Default)]
 struct Request<'a> {
     method: &'a str,
@@ -65,12 +65,12 @@ struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// None when this is no HTTP.
+    /// Returns `None` if `head` does not start with a valid HTTP/1.x request line.
     fn parse(head: &'a str) -> Option<Request<'a>> {
         let mut lines = head.split("\r\n").flat_map(|line| line.split('\n'));
-        let mut words = lines.next()?.split(' ');
-        let (method, path) = (words.next()?, words.next()?);
-        if !words.next()?.starts_with("HTTP/1.") || words.next().is_some() || !path.starts_with('/') {
+        let mut tokens = lines.next()?.split(' ');
+        let (method, path) = (tokens.next()?, tokens.next()?);
+        if !tokens.next()?.starts_with("HTTP/1.") || tokens.next().is_some() || !path.starts_with('/') {
             return None;
         }
         let mut request = Request { method, path, ..Request::default() };
@@ -85,113 +85,122 @@ impl<'a> Request<'a> {
     }
 }
 
-impl Site {
-    /// The server has told of itself.
-    pub fn learn(&mut self, figures: Figures) {
-        self.history.add(&figures);
-        self.figures = Some(figures);
+impl Router {
+    /// Replaces the current snapshot and adds it to the history.
+    pub fn update(&mut self, snapshot: MetricsSnapshot) {
+        self.history.add(&snapshot);
+        self.snapshot = Some(snapshot);
     }
 
-    /// Whether a person looks at the page.
-    pub fn is_watched(&self, now_ms: u64) -> bool {
-        self.looked_ms.is_some_and(|looked_ms| now_ms.saturating_sub(looked_ms) < LOOK_MS)
+    /// Returns true if a dashboard has polled recently.
+    pub fn is_dashboard_open(&self, now_ms: u64) -> bool {
+        self.last_poll_ms
+            .is_some_and(|last_poll_ms| now_ms.saturating_sub(last_poll_ms) < DASHBOARD_IDLE_TIMEOUT_MS)
     }
 
-    /// The answer to what somebody has sent so far; none as long as more has to come. `local` says whether
-    /// they are on this machine.
-    pub fn answer(&mut self, sent: &[u8], local: bool, now_ns: u64) -> Option<Vec<u8>> {
-        let end = [&b"\r\n\r\n"[..], b"\n\n"].iter().filter_map(|end| position(sent, end)).min();
-        let line = sent.iter().position(|byte| *byte == b'\n').map(|end| &sent[..end]);
-        let is_http = |line: &[u8]| position(line, b" HTTP/1.").is_some();
-        let strange =
-            line.is_some_and(|line| !is_http(line)) || sent.first().is_some_and(|b| !b.is_ascii_graphic());
+    /// Returns the encoded response to the bytes received so far, or `None` if the request head is
+    /// incomplete. `is_local` is true for a loopback connection.
+    pub fn respond(&mut self, received: &[u8], is_local: bool, now_ns: u64) -> Option<Vec<u8>> {
+        let end = [&b"\r\n\r\n"[..], b"\n\n"].iter().filter_map(|end| find_subslice(received, end)).min();
+        let line = received.iter().position(|byte| *byte == b'\n').map(|end| &received[..end]);
+        let is_http = |line: &[u8]| find_subslice(line, b" HTTP/1.").is_some();
+        let is_malformed = line.is_some_and(|line| !is_http(line))
+            || received.first().is_some_and(|b| !b.is_ascii_graphic());
         let request = match end {
-            _ if strange => None,
-            Some(end) => std::str::from_utf8(&sent[..end]).ok().and_then(Request::parse),
-            None if sent.len() < REQUEST_MAX => return None,
+            _ if is_malformed => None,
+            Some(end) => std::str::from_utf8(&received[..end]).ok().and_then(Request::parse),
+            None if received.len() < REQUEST_MAX => return None,
             None => {
-                let answer = Answer::new("431 Request Header Fields Too Large", "The request is too long.\n");
-                return Some(answer.bytes(true));
+                let response = Response::new(
+                    "431 Request Header Fields Too Large",
+                    "The request headers are too large.\n",
+                );
+                return Some(response.into_bytes(true));
             }
         };
         let Some(request) = request else {
             let text =
-                "This port speaks HTTP: /, /metrics, /health. Redis clients connect to the option `port`.\n";
-            return Some(Answer::new("400 Bad Request", text).bytes(true));
+                "This is the HTTP port (/, /metrics, /health). Redis clients must use the `port` option.\n";
+            return Some(Response::new("400 Bad Request", text).into_bytes(true));
         };
-        let answer = match request.method {
-            "GET" | "HEAD" => self.get(&request, local, now_ns),
-            _ => Answer {
-                more: "Allow: GET, HEAD\r\n",
-                ..Answer::new("405 Method Not Allowed", "Only GET.\n")
+        let response = match request.method {
+            "GET" | "HEAD" => self.get(&request, is_local, now_ns),
+            _ => Response {
+                extra_headers: "Allow: GET, HEAD\r\n",
+                ..Response::new("405 Method Not Allowed", "Only GET and HEAD are supported.\n")
             },
         };
-        Some(answer.bytes(request.method != "HEAD"))
+        Some(response.into_bytes(request.method != "HEAD"))
     }
 
-    fn get(&mut self, request: &Request<'_>, local: bool, now_ns: u64) -> Answer {
-        let Some(figures) = &self.figures else {
-            return Answer::new("503 Service Unavailable", "not ready: the server is starting\n");
+    fn get(&mut self, request: &Request<'_>, is_local: bool, now_ns: u64) -> Response {
+        let Some(snapshot) = &self.snapshot else {
+            return Response::new("503 Service Unavailable", "not ready: the server is starting\n");
         };
         let (path, query) = request.path.split_once('?').unwrap_or((request.path, ""));
-        if let Some(refusal) = refuse(request, &figures.access, local, path) {
-            return refusal;
+        if let Some(rejection) = check_access(request, &snapshot.access, is_local, path) {
+            return rejection;
         }
-        let silence_ns = now_ns.saturating_sub(figures.mono_ns);
+        let snapshot_age_ns = now_ns.saturating_sub(snapshot.mono_ns);
         match path {
-            "/health" => match &figures.trouble {
-                _ if silence_ns > SILENCE_NS => {
-                    let seconds = silence_ns / 1_000_000_000;
+            "/health" => match &snapshot.unhealthy_reason {
+                _ if snapshot_age_ns > STALL_THRESHOLD_NS => {
+                    let seconds = snapshot_age_ns / 1_000_000_000;
                     let text = format!("not ready: the server has been busy for {seconds} s\n");
-                    Answer::new("503 Service Unavailable", text)
+                    Response::new("503 Service Unavailable", text)
                 }
-                Some(trouble) => Answer::new("503 Service Unavailable", format!("not ready: {trouble}\n")),
-                None => Answer::new("200 OK", "ready\n"),
+                Some(reason) => Response::new("503 Service Unavailable", format!("not ready: {reason}\n")),
+                None => Response::new("200 OK", "ready\n"),
             },
             "/metrics" => {
-                let kind = "text/plain; version=0.0.4; charset=utf-8";
-                Answer { kind, ..Answer::new("200 OK", exposition(figures, &self.history)) }
+                let content_type = "text/plain; version=0.0.4; charset=utf-8";
+                Response { content_type, ..Response::new("200 OK", render(snapshot, &self.history)) }
             }
             "/data" => {
-                self.looked_ms = Some(now_ns / 1_000_000);
+                self.last_poll_ms = Some(now_ns / 1_000_000);
                 let since = query.split('&').find_map(|part| part.strip_prefix("since=")?.parse().ok());
-                let body = page::data(figures, &self.history, since.unwrap_or(0));
-                Answer { kind: "application/json", ..Answer::new("200 OK", body) }
+                let body = page::render_data(snapshot, &self.history, since.unwrap_or(0));
+                Response { content_type: "application/json", ..Response::new("200 OK", body) }
             }
             "/" => {
-                let kind = "text/html; charset=utf-8";
-                Answer { kind, more: POLICY, ..Answer::new("200 OK", page::PAGE) }
+                let content_type = "text/html; charset=utf-8";
+                Response { content_type, extra_headers: CSP_HEADER, ..Response::new("200 OK", page::HTML) }
             }
-            _ => Answer::new("404 Not Found", "There are /, /metrics and /health.\n"),
+            _ => Response::new("404 Not Found", "Not found. Try /, /metrics or /health.\n"),
         }
     }
 }
 
-/// The answer to who may not see this; none: they may.
-fn refuse(request: &Request<'_>, access: &Access, local: bool, path: &str) -> Option<Answer> {
+/// Returns the error response if the request is not authorized, or `None` if it may proceed.
+fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool, path: &str) -> Option<Response> {
     let password = access.password.reveal();
     if password.is_empty() {
-        if access.protected && !local {
-            let text = "Without a password only this machine is answered (protected mode). Set \
-                metrics-password, or protected-mode no.\n";
-            return Some(Answer::new("403 Forbidden", text));
+        if access.protected && !is_local {
+            let text = "Protected mode: remote connections require a password. Set metrics-password, or set \
+                        protected-mode no.\n";
+            return Some(Response::new("403 Forbidden", text));
         }
-        // Under a name, the page could be asked for by a foreign site whose name was made to lead here.
-        let strange = (access.protected || local) && path == "/data" && !is_own_address(request.host);
-        let text = "Open the page by its address, or by localhost: a name needs metrics-password.\n";
-        return strange.then(|| Answer::new("403 Forbidden", text));
+        // Prevent DNS rebinding: another website could point its own hostname at this server and read
+        // `/data`.
+        let is_untrusted_host =
+            (access.protected || is_local) && path == "/data" && !is_ip_or_localhost(request.host);
+        let text = "Open the dashboard by IP address or localhost. Hostnames require metrics-password.\n";
+        return is_untrusted_host.then(|| Response::new("403 Forbidden", text));
     }
     if path == "/health"
-        || given_password(request.authorization).is_some_and(|given| is_same(&given, password))
+        || basic_auth_password(request.authorization).is_some_and(|given| constant_time_eq(&given, password))
     {
         return None;
     }
-    let more = "WWW-Authenticate: Basic realm=\"AiKv\", charset=\"UTF-8\"\r\n";
-    Some(Answer { more, ..Answer::new("401 Unauthorized", "Any user name, and metrics-password.\n") })
+    let extra_headers = "WWW-Authenticate: Basic realm=\"AiKv\", charset=\"UTF-8\"\r\n";
+    Some(Response {
+        extra_headers: extra_headers,
+        ..Response::new("401 Unauthorized", "Log in with any username and the metrics-password.\n")
+    })
 }
 
-/// Whether a Host header has an address, or the name that every machine has for itself.
-fn is_own_address(host: &str) -> bool {
+/// Returns true if the `Host` header is an IP address or `localhost`, with an optional port.
+fn is_ip_or_localhost(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -199,8 +208,8 @@ fn is_own_address(host: &str) -> bool {
     name == "localhost" || name.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok()
 }
 
-/// The password of a Basic authorization, whatever the user.
-fn given_password(authorization: &str) -> Option<Vec<u8>> {
+/// Extracts the password from a Basic `Authorization` header. The username is ignored.
+fn basic_auth_password(authorization: &str) -> Option<Vec<u8>> {
     let (scheme, code) = authorization.split_once(' ')?;
     let text = decode_base64(code.trim()).filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     let colon = text.iter().position(|byte| *byte == b':')?;
@@ -208,9 +217,9 @@ fn given_password(authorization: &str) -> Option<Vec<u8>> {
 }
 
 fn decode_base64(code: &str) -> Option<Vec<u8>> {
-    let (mut out, mut bits, mut have) = (Vec::new(), 0u32, 0);
+    let (mut out, mut bits, mut bit_count) = (Vec::new(), 0u32, 0);
     for byte in code.trim_end_matches('=').bytes() {
-        let six = match byte {
+        let sextet = match byte {
             b'A'..=b'Z' => byte - b'A',
             b'a'..=b'z' => byte - b'a' + 26,
             b'0'..=b'9' => byte - b'0' + 52,
@@ -218,21 +227,21 @@ fn decode_base64(code: &str) -> Option<Vec<u8>> {
             b'/' => 63,
             _ => return None,
         };
-        (bits, have) = (bits << 6 | u32::from(six), have + 6);
-        if have >= 8 {
-            have -= 8;
-            out.push((bits >> have) as u8);
+        (bits, bit_count) = (bits << 6 | u32::from(sextet), bit_count + 6);
+        if bit_count >= 8 {
+            bit_count -= 8;
+            out.push((bits >> bit_count) as u8);
         }
     }
     Some(out)
 }
 
-/// Compares in a time that tells nothing of where they differ.
-fn is_same(given: &[u8], wanted: &str) -> bool {
-    let differences = given.iter().zip(wanted.as_bytes()).fold(0, |all, (a, b)| all | (a ^ b));
-    given.len() == wanted.len() && differences == 0
+/// Compares in a time that does not depend on where the inputs differ.
+fn constant_time_eq(given: &[u8], expected: &str) -> bool {
+    let differences = given.iter().zip(expected.as_bytes()).fold(0, |all, (a, b)| all | (a ^ b));
+    given.len() == expected.len() && differences == 0
 }
 
-fn position(bytes: &[u8], what: &[u8]) -> Option<usize> {
-    bytes.windows(what.len()).position(|window| window == what)
+fn find_subslice(bytes: &[u8], needle: &[u8]) -> Option<usize> {
+    bytes.windows(needle.len()).position(|window| window == needle)
 }

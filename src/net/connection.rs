@@ -1,12 +1,13 @@
-//! One connection: its stream, its ready flags, reading and writing until the kernel has no more.
+//! A non-blocking client connection: its socket (TCP, Unix or TLS), its readiness flags, and reads and
+//! writes.
 
 use crate::collections::blob::zeroed;
 use crate::config::Config;
-use crate::resp::request::Feed;
-use crate::resp::{Input, Reply};
-use crate::session::client::Peer;
+use crate::resp::request::ByteSource;
+use crate::resp::{QueryBuffer, Reply};
+use crate::session::client::ConnInfo;
 use crate::sys::wire;
-use crate::tls::{Context, Tls, explain};
+use crate::tls::{TlsContext, TlsStream, describe_error};
 use mio::event::Source;
 use mio::net::{TcpStream, UnixStream};
 use mio::{Interest, Registry, Token};
@@ -15,27 +16,25 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::Duration;
 
-/// Slices given to one writev.
+/// Maximum number of slices per `writev` call.
 const SLICES_MAX: usize = 64;
-/// Bytes written to one connection in one turn; a slow reader of a huge reply must not hold up others.
+/// Maximum bytes written to one connection per iteration, so that a huge reply does not delay other clients.
 const WRITE_BUDGET: usize = 1024 * 1024;
-/// Fewer bytes are not waited for: to say so costs as much as a turn of the loop.
-const AWAITED_MIN: usize = 64 * 1024;
-/// Most bytes that an event waits for.
-const AWAITED_MAX: usize = 1024 * 1024;
+/// Minimum receive low-water mark in bytes. Below this, setting the mark costs as much as the iteration it
+/// saves.
+const LOW_WATER_MIN: usize = 64 * 1024;
+/// Maximum receive low-water mark in bytes.
+const LOW_WATER_MAX: usize = 1024 * 1024;
 
-/// A TCP or Unix stream, or an encrypted one.
+/// A non-blocking socket: TCP, Unix domain, or TLS over TCP.
 pub enum Stream {
-    /// TCP.
     Tcp(TcpStream),
-    /// Unix domain.
     Unix(UnixStream),
-    /// TLS over TCP.
-    Tls(Box<Tls<TcpStream>>),
+    Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// What is registered for events.
+    /// Returns the underlying socket, for registration with mio.
     pub fn source(&mut self) -> &mut dyn Source {
         match self {
             Stream::Tcp(s) => s,
@@ -44,7 +43,7 @@ impl Stream {
         }
     }
 
-    /// The socket, if it is one of TCP.
+    /// Returns the underlying TCP socket, or `None` for a Unix socket.
     pub fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Stream::Tcp(s) => Some(s),
@@ -53,47 +52,46 @@ impl Stream {
         }
     }
 
-    /// The same stream, encrypted: a connection that came in, or one to a host.
-    pub fn encrypt(self, context: &Context, host: Option<&str>) -> io::Result<Stream> {
+    /// Wraps a TCP stream in TLS: as the client if `host` is given, otherwise as the server. Other streams
+    /// are returned unchanged.
+    pub fn into_tls(self, context: &TlsContext, host: Option<&str>) -> io::Result<Stream> {
         let Stream::Tcp(stream) = self else { return Ok(self) };
         let tls = match host {
-            None => Tls::accept(stream, context),
-            Some(host) => Tls::connect(stream, context, host),
+            None => TlsStream::accept(stream, context),
+            Some(host) => TlsStream::connect(stream, context, host),
         };
         Ok(Stream::Tls(Box::new(tls?)))
     }
 
-    /// Names a fault of encryption in the log. That a connection has broken is nothing to tell.
+    /// Logs TLS protocol errors. Ordinary disconnects are not logged.
     #[cold]
-    fn tell_of(&self, error: &io::Error) {
+    fn log_tls_error(&self, error: &io::Error) {
         if let Stream::Tls(tls) = self
             && error.kind() == io::ErrorKind::InvalidData
         {
             let peer =
                 tls.stream().peer_addr().map_or_else(|_| "a client".to_owned(), |peer| peer.to_string());
-            log::info!(target: "aikv", "TLS connection with {peer} failed: {}", explain(error));
+            log::info!(target: "aikv", "TLS connection with {peer} failed: {}", describe_error(error));
         }
     }
 
-    /// Whether there may be bytes to read although no event will tell.
+    /// Returns true if the TLS layer may have data to read that epoll will not report.
     fn may_have_more(&self) -> bool {
         matches!(self, Stream::Tls(s) if s.may_have_more())
     }
 
-    /// Whether it is encrypted.
     pub fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
-    /// Goes on with the handshake of an encrypted connection: whether it is over.
-    pub fn shake_hands(&mut self) -> io::Result<bool> {
+    /// Advances the TLS handshake. Returns true once it is complete, and always for a plaintext stream.
+    pub fn handshake(&mut self) -> io::Result<bool> {
         match self {
-            Stream::Tls(tls) if tls.is_shaking() => tls.shake_hands(),
+            Stream::Tls(tls) if tls.is_handshaking() => tls.handshake(),
             _ => Ok(true),
         }
     }
 
-    /// Reads as from a socket.
     pub fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(s) => s.read(buf),
@@ -102,7 +100,8 @@ impl Stream {
         }
     }
 
-    /// Writes as to a socket; what gave `WouldBlock` is to be given again.
+    /// Writes to the socket. After `WouldBlock`, the caller must retry with the same bytes (see
+    /// [`TlsStream`]).
     pub fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(s) => s.write(buf),
@@ -120,19 +119,19 @@ impl Stream {
     }
 }
 
-impl Feed for &mut Stream {
+impl ByteSource for &mut Stream {
     type Error = io::Error;
 
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         Stream::read(self, buf)
     }
 
-    fn read_new<'a>(&mut self, room: &'a mut [MaybeUninit<u8>]) -> io::Result<&'a mut [u8]> {
+    fn read_uninit<'a>(&mut self, spare: &'a mut [MaybeUninit<u8>]) -> io::Result<&'a mut [u8]> {
         match self {
-            Stream::Tcp(s) => wire::receive(s.as_fd(), room),
-            Stream::Unix(s) => wire::receive(s.as_fd(), room),
+            Stream::Tcp(s) => wire::receive(s.as_fd(), spare),
+            Stream::Unix(s) => wire::receive(s.as_fd(), spare),
             Stream::Tls(s) => {
-                let buf = zeroed(room);
+                let buf = zeroed(spare);
                 let n = s.read(buf)?;
                 Ok(&mut buf[..n])
             }
@@ -140,49 +139,50 @@ impl Feed for &mut Stream {
     }
 }
 
-/// A registered stream.
+/// A [`Stream`] registered with epoll, plus the readiness state that edge-triggered polling requires.
 pub struct Connection {
     stream: Stream,
     token: usize,
-    /// There may be bytes to read.
+    /// The socket may have data to read.
     pub readable: bool,
-    /// There may be room to write.
+    /// The socket may have send buffer space.
     pub writable: bool,
-    /// The peer has ended its side: read on to the end.
-    pub ended: bool,
-    /// The connection is broken: nothing can be sent any more.
+    /// The peer has closed its write side. Reading continues until EOF.
+    pub read_closed: bool,
+    /// The connection is broken, so nothing more can be sent.
     pub failed: bool,
-    /// The connection is on a round's list.
+    /// The connection is on a ready list or in the handshake queue.
     pub queued: bool,
-    /// Output waits for room.
+    /// Output is waiting for the socket to become writable.
     pub blocked_on_write: bool,
-    /// It is not connected yet, or its handshake is not over.
+    /// The TCP connect or the TLS handshake is still in progress.
     pub connecting: bool,
-    /// Bytes of the last read.
+    /// Size of the last read in bytes.
     pub last_read: usize,
-    /// Bytes that have to be there before an event tells of them.
-    awaited: usize,
+    /// Current receive low-water mark (`SO_RCVLOWAT`) in bytes.
+    low_water_mark: usize,
 }
 
-/// What a read gave.
-pub enum Flow {
-    /// So many bytes.
+/// The result of a non-blocking read.
+pub enum ReadResult {
+    /// This many bytes were read.
     Bytes(usize),
-    /// None now.
-    Nothing,
-    /// None ever again.
-    End,
+    /// No data is available now.
+    WouldBlock,
+    /// The peer closed the connection, or the read failed.
+    Closed,
 }
 
 impl Connection {
-    /// Lets the kernel send full packets only, as long as it waits for an answer.
-    pub fn gather(&self) {
+    /// Enables Nagle's algorithm, so that the kernel coalesces small writes while earlier data is
+    /// unacknowledged.
+    pub fn enable_coalescing(&self) {
         if let Some(tcp) = self.stream.tcp() {
             let _gone = tcp.set_nodelay(false);
         }
     }
 
-    /// Registers a stream once for both directions.
+    /// Sets the TCP options and registers the stream for both read and write events.
     pub fn register(
         mut stream: Stream,
         token: usize,
@@ -190,7 +190,7 @@ impl Connection {
         registry: &Registry,
     ) -> io::Result<Connection> {
         if let Some(tcp) = stream.tcp() {
-            // A client that has gone already makes these fail; reading will tell.
+            // These fail if the client has already disconnected. The first read will detect that.
             let _gone = tcp.set_nodelay(true);
             let _gone = set_keepalive(tcp, config.tcp_keepalive);
         }
@@ -200,22 +200,22 @@ impl Connection {
             token,
             readable: true,
             writable: true,
-            ended: false,
+            read_closed: false,
             failed: false,
             queued: false,
             blocked_on_write: false,
             connecting: false,
             last_read: usize::MAX,
-            awaited: 1,
+            low_water_mark: 1,
         })
     }
 
-    /// Whether an outgoing connection is there: none as long as it is not decided.
-    pub fn is_connected(&mut self) -> Option<io::Result<Peer>> {
+    /// Returns the result of a non-blocking connect, or `None` while it is still in progress.
+    pub fn connect_result(&mut self) -> Option<io::Result<ConnInfo>> {
         let stream = self.stream.tcp()?;
         match (stream.take_error(), stream.peer_addr()) {
             (Ok(Some(error)) | Err(error), _) => Some(Err(error)),
-            (Ok(None), Ok(address)) => Some(Ok(Peer {
+            (Ok(None), Ok(address)) => Some(Ok(ConnInfo {
                 addr: address.to_string(),
                 laddr: stream.local_addr().map_or_else(|_| String::new(), |local| local.to_string()),
                 fd: stream.as_raw_fd(),
@@ -227,77 +227,76 @@ impl Connection {
         }
     }
 
-    /// Whether it is encrypted.
     pub fn is_tls(&self) -> bool {
         self.stream.is_tls()
     }
 
-    /// Whether it is a Unix socket.
     pub fn is_unix(&self) -> bool {
         matches!(self.stream, Stream::Unix(_))
     }
 
-    /// Goes on with the handshake of an encrypted connection: whether it is over.
-    pub fn shake_hands(&mut self) -> io::Result<bool> {
-        self.stream.shake_hands()
+    /// Advances the TLS handshake. Returns true once it is complete.
+    pub fn handshake(&mut self) -> io::Result<bool> {
+        self.stream.handshake()
     }
 
-    /// The common name in the certificate that the other side has shown.
-    pub fn peer_name(&self) -> Option<Vec<u8>> {
-        if let Stream::Tls(tls) = &self.stream { tls.peer_name() } else { None }
+    /// Returns the common name (CN) of the peer's TLS certificate, if it presented one.
+    pub fn peer_common_name(&self) -> Option<Vec<u8>> {
+        if let Stream::Tls(tls) = &self.stream { tls.peer_common_name() } else { None }
     }
 
-    /// Its token.
     pub fn token(&self) -> usize {
         self.token
     }
 
-    /// Reads once into the client's input.
-    pub fn read(&mut self, input: &mut Input, budget: usize) -> Flow {
+    /// Reads once into the client's query buffer. `budget` limits the bytes read, except for a big argument.
+    pub fn read(&mut self, input: &mut QueryBuffer, budget: usize) -> ReadResult {
         loop {
             match input.read_from(budget, &mut self.stream) {
-                Ok((0, _)) => return Flow::End,
-                Ok((n, asked)) => {
-                    self.note_read(n, asked);
-                    return Flow::Bytes(n);
+                Ok((0, _)) => return ReadResult::Closed,
+                Ok((n, requested)) => {
+                    self.record_read(n, requested);
+                    return ReadResult::Bytes(n);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.readable = false;
-                    return Flow::Nothing;
+                    return ReadResult::WouldBlock;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.stream.tell_of(&error);
-                    return Flow::End;
+                    self.stream.log_tls_error(&error);
+                    return ReadResult::Closed;
                 }
             }
         }
     }
 
-    /// Notes that a read has given `n` of the bytes that were asked for.
-    pub fn note_read(&mut self, n: usize, asked: usize) {
-        // A short read means the socket is drained: new bytes make a new edge. After the peer's end there is
-        // no further edge, so reading goes on to the end.
-        self.readable = n == asked || self.ended || self.stream.may_have_more();
+    /// Updates the readiness flag after a read that returned `n` of the `requested` bytes.
+    pub fn record_read(&mut self, n: usize, requested: usize) {
+        // A short read means that the socket is drained, and new data will trigger a new event. No event
+        // follows the peer's close, so in that case keep reading until EOF.
+        self.readable = n == requested || self.read_closed || self.stream.may_have_more();
         self.last_read = n;
     }
 
-    /// Asks for no event before so many more bytes are there, or all that the socket holds: a big argument
-    /// comes in many pieces, each of which would cost a turn of the loop. `None`, or few: for each piece.
-    /// Whether many are awaited that were not before.
-    pub fn await_bytes(&mut self, missing: Option<usize>) -> bool {
-        let bytes = missing.filter(|bytes| *bytes >= AWAITED_MIN).map_or(1, |bytes| bytes.min(AWAITED_MAX));
-        if bytes != self.awaited
+    /// Sets the receive low-water mark, so that epoll reports the socket only once `missing` more bytes have
+    /// arrived or its buffer is full. Otherwise each chunk of a big argument would cost one iteration. `None`
+    /// or a small value restores the default. Returns true if the mark was at its default and is now raised.
+    pub fn set_low_water_mark(&mut self, missing: Option<usize>) -> bool {
+        let bytes =
+            missing.filter(|bytes| *bytes >= LOW_WATER_MIN).map_or(1, |bytes| bytes.min(LOW_WATER_MAX));
+        if bytes != self.low_water_mark
             && let Stream::Tcp(tcp) = &self.stream
-            && wire::await_bytes(tcp.as_fd(), bytes).is_ok()
+            && wire::set_receive_low_watermark(tcp.as_fd(), bytes).is_ok()
         {
-            return std::mem::replace(&mut self.awaited, bytes) == 1;
+            return std::mem::replace(&mut self.low_water_mark, bytes) == 1;
         }
         false
     }
 
-    /// The socket, if bytes go through it as they are and it is not known to be full.
-    pub fn plain_socket(&self) -> Option<BorrowedFd<'_>> {
+    /// Returns the file descriptor if the connection is eligible for batched I/O: plaintext, established and
+    /// not known to be full.
+    pub fn batchable_socket(&self) -> Option<BorrowedFd<'_>> {
         match &self.stream {
             _ if !self.writable || self.connecting => None,
             Stream::Tcp(s) => Some(s.as_fd()),
@@ -306,16 +305,17 @@ impl Connection {
         }
     }
 
-    /// Writes pending output, the first `open` bytes of it, until it is sent, the socket is full, or the
-    /// budget ends. The socket has been given `early` of them already. Returns the bytes written, with those.
-    pub fn write(&mut self, reply: &mut Reply, open: usize, early: usize) -> io::Result<usize> {
-        if early > 0 {
-            reply.advance(early);
+    /// Writes up to `sendable` bytes of pending output, stopping early if the socket is full or the write
+    /// budget is used up. The first `already_sent` bytes were sent by a batched write. Returns the total
+    /// bytes written, including those.
+    pub fn write(&mut self, reply: &mut Reply, sendable: usize, already_sent: usize) -> io::Result<usize> {
+        if already_sent > 0 {
+            reply.advance(already_sent);
         }
-        let mut total = early;
-        while !reply.is_empty() && self.writable && total < WRITE_BUDGET.min(open) {
-            let left = open - total;
-            let result = match reply.plain() {
+        let mut total = already_sent;
+        while !reply.is_empty() && self.writable && total < WRITE_BUDGET.min(sendable) {
+            let left = sendable - total;
+            let result = match reply.as_contiguous() {
                 Some(bytes) => self.stream.write(&bytes[..bytes.len().min(left)]),
                 None => {
                     let mut slices = Vec::with_capacity(SLICES_MAX);
@@ -337,25 +337,26 @@ impl Connection {
         Ok(total)
     }
 
-    /// Ends the connection.
+    /// Closes the connection, after sending a TLS `close_notify` if applicable.
     pub fn close(mut self, registry: &Registry) {
         if let Stream::Tls(tls) = &mut self.stream {
-            tls.end();
+            tls.close();
         }
         // Failing to deregister is harmless: closing the descriptor does it too.
         let _closed_anyway = registry.deregister(self.stream.source());
     }
 }
 
-/// Tells a client why it is not admitted, as far as the socket takes it, and closes. Over TLS nothing can be
-/// said before the handshake.
-pub fn refuse(mut stream: Stream, peer: &Peer, text: &[u8]) {
-    if !peer.is_tls {
+/// Sends an error to a rejected client on a best-effort basis and closes the socket. A TLS client gets no
+/// message, because its handshake has not happened yet.
+pub fn reject(mut stream: Stream, conn_info: &ConnInfo, text: &[u8]) {
+    if !conn_info.is_tls {
         let _best_effort = stream.write(text);
     }
 }
 
-/// Probes an idle peer after `seconds`, then three times at a third of it. 0: never.
+/// Enables TCP keepalive as Redis does: the first probe after `seconds` of idle time, then three probes at a
+/// third of that interval. 0 leaves keepalive off.
 fn set_keepalive(tcp: &TcpStream, seconds: u32) -> io::Result<()> {
     if seconds == 0 {
         return Ok(());

@@ -1,145 +1,148 @@
-//! Handshakes of TLS that are under way. One costs up to a millisecond, mostly for a signature, so that they
-//! get a share of each turn and wait for each other: however many clients connect at once, those who are
-//! connected are served in between. Who takes too long is let go.
+//! Scheduling of TLS handshakes. A handshake costs up to a millisecond, mostly for its signature, so
+//! handshakes are queued and get a fixed time budget per iteration. A connection storm therefore does not
+//! stall established clients. Clients that do not finish their handshake in time are disconnected.
 
-use super::{Reactor, SLOT_BITS};
+use super::{INDEX_BITS, Reactor};
 use crate::config::TlsAuthClientsUser;
-use crate::session::client::{Close, Role};
-use crate::tls::explain;
+use crate::session::client::{ClientRole, CloseMode};
+use crate::tls::describe_error;
 use std::collections::VecDeque;
 use std::io;
 
-/// Nanoseconds of a turn after which no further handshake is looked at.
-const SHARE_NS: u64 = 500_000;
-/// Milliseconds that a client has for its part.
-const PATIENCE_MS: u64 = 10_000;
-/// Failures that are logged in a second; there can be thousands.
-const TOLD_MAX: u32 = 10;
+/// Time budget per iteration. No further handshake step starts once it is used up.
+const HANDSHAKE_BUDGET_NS: u64 = 500_000;
+/// Time that a client has to complete its handshake.
+const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
+/// Maximum number of failures logged per second. There can be thousands.
+const LOGGED_FAILURES_MAX: u32 = 10;
 
-/// The handshakes, by the tokens of their connections.
+/// TLS handshakes in progress, identified by their connection tokens.
 #[derive(Default)]
-pub struct Handshakes {
-    /// Those that can go on.
+pub struct TlsHandshakes {
+    /// Handshakes that can make progress.
     ready: VecDeque<usize>,
-    /// Those of clients, oldest first, each with the time from which on it is counted.
-    open: VecDeque<(usize, u64)>,
-    /// The second of the last failure, and how many there were in it.
-    failed: (u64, u32),
+    /// Incoming handshakes, oldest first, each with the start of its timeout in monotonic milliseconds.
+    incoming: VecDeque<(usize, u64)>,
+    /// The second in which the last failure occurred, and the number of failures in that second.
+    recent_failures: (u64, u32),
 }
 
-impl Handshakes {
-    /// Whether some can go on.
-    pub fn is_busy(&self) -> bool {
+impl TlsHandshakes {
+    /// Returns true if any handshake can make progress.
+    pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Counts a failure: whether it is to be logged.
-    fn is_told(&mut self, now_ms: u64) -> bool {
-        if self.failed.0 != now_ms / 1000 {
-            if self.failed.1 > TOLD_MAX {
-                log::info!(target: "aikv", "{} more TLS handshakes failed", self.failed.1 - TOLD_MAX);
+    /// Counts a failure and returns true if it is within the logging rate limit.
+    fn should_log_failure(&mut self, now_ms: u64) -> bool {
+        if self.recent_failures.0 != now_ms / 1000 {
+            if self.recent_failures.1 > LOGGED_FAILURES_MAX {
+                log::info!(target: "aikv", "{} more TLS handshakes failed", self.recent_failures.1 - LOGGED_FAILURES_MAX);
             }
-            self.failed = (now_ms / 1000, 0);
+            self.recent_failures = (now_ms / 1000, 0);
         }
-        self.failed.1 += 1;
-        self.failed.1 <= TOLD_MAX
+        self.recent_failures.1 += 1;
+        self.recent_failures.1 <= LOGGED_FAILURES_MAX
     }
 }
 
 impl Reactor {
-    /// A client that has just connected has to begin.
-    pub(super) fn await_handshake(&mut self, token: usize) {
-        self.handshakes.open.push_back((token, self.server.time.now.mono_ms()));
+    /// Starts the handshake timeout for a newly accepted client.
+    pub(super) fn start_handshake_timeout(&mut self, token: usize) {
+        self.handshakes.incoming.push_back((token, self.server.time.now.mono_ms()));
     }
 
-    /// A handshake can go on: its turn comes.
-    pub(super) fn queue_handshake(&mut self, slot: usize) {
-        if let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut)
+    /// Queues a handshake after an event on its socket.
+    pub(super) fn queue_handshake(&mut self, index: usize) {
+        if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut)
             && !std::mem::replace(&mut connection.queued, true)
         {
             self.handshakes.ready.push_back(connection.token());
         }
     }
 
-    /// Goes on with some handshakes, one at least.
-    pub(super) fn shake_hands(&mut self) {
-        self.end_slow_handshakes();
-        if !self.handshakes.is_busy() {
+    /// Advances queued handshakes until the time budget is used up. Always advances at least one.
+    pub(super) fn process_handshakes(&mut self) {
+        self.time_out_handshakes();
+        if !self.handshakes.has_ready() {
             return;
         }
-        let begin_ns = self.server.time.clock.mono_ns();
+        let start_ns = self.server.time.clock.mono_ns();
         while let Some(token) = self.handshakes.ready.pop_front() {
-            self.shake_hands_with(token);
-            if self.server.time.clock.mono_ns() - begin_ns >= SHARE_NS {
+            self.advance_handshake(token);
+            if self.server.time.clock.mono_ns() - start_ns >= HANDSHAKE_BUDGET_NS {
                 break;
             }
         }
     }
 
-    fn shake_hands_with(&mut self, token: usize) {
-        let slot = token & ((1 << SLOT_BITS) - 1);
-        let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { return };
+    fn advance_handshake(&mut self, token: usize) {
+        let index = token & ((1 << INDEX_BITS) - 1);
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
         if connection.token() != token {
             return;
         }
         connection.queued = false;
-        match connection.shake_hands() {
-            Ok(true) => self.secured(slot),
+        match connection.handshake() {
+            Ok(true) => self.finish_handshake(index),
             Ok(false) => {}
-            Err(error) => self.not_secured(slot, &error),
+            Err(error) => self.fail_handshake(index, &error),
         }
     }
 
-    /// A handshake is over: the connection is as any other from now on.
-    fn secured(&mut self, slot: usize) {
-        let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { return };
+    /// Finishes a successful handshake and puts the connection into normal service.
+    fn finish_handshake(&mut self, index: usize) {
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
         (connection.connecting, connection.writable, connection.readable) = (false, true, true);
-        let waits = std::mem::take(&mut connection.blocked_on_write);
-        let is_wanted = self.server.config.tls_auth_clients_user == TlsAuthClientsUser::CommonName;
-        match self.server.clients.get(slot).map(|client| client.role) {
-            Some(Role::Primary) => match connection.is_connected() {
-                Some(Ok(peer)) => self.server.connected(slot, peer),
-                _ => self.server.not_connected(slot, "it ended the connection"),
+        let has_blocked_output = std::mem::take(&mut connection.blocked_on_write);
+        let authenticate_by_cn = self.server.config.tls_auth_clients_user == TlsAuthClientsUser::CommonName;
+        match self.server.clients.get(index).map(|client| client.role) {
+            Some(ClientRole::Primary) => match connection.connect_result() {
+                Some(Ok(conn_info)) => self.server.on_primary_connected(index, conn_info),
+                _ => self.server.on_primary_connect_failed(index, "the peer closed the connection"),
             },
             _ => {
-                let name = if is_wanted { connection.peer_name() } else { None };
-                self.server.secured(slot, name);
+                let name = if authenticate_by_cn { connection.peer_common_name() } else { None };
+                self.server.on_tls_established(index, name);
             }
         }
-        if waits {
-            self.server.clients.send_on(slot);
+        if has_blocked_output {
+            self.server.clients.schedule_write(index);
         }
-        self.enqueue_next(slot);
+        self.enqueue_next(index);
     }
 
-    fn not_secured(&mut self, slot: usize, error: &io::Error) {
-        let Some(client) = self.server.clients.get(slot) else { return };
-        if client.role == Role::Primary {
-            return self.server.not_connected(slot, &format!("TLS handshake failed: {}", explain(error)));
+    fn fail_handshake(&mut self, index: usize, error: &io::Error) {
+        let Some(client) = self.server.clients.get(index) else { return };
+        if client.role == ClientRole::Primary {
+            return self.server.on_primary_connect_failed(
+                index,
+                &format!("TLS handshake failed: {}", describe_error(error)),
+            );
         }
         if error.kind() != io::ErrorKind::ConnectionAborted
-            && self.handshakes.is_told(self.server.time.now.mono_ms())
+            && self.handshakes.should_log_failure(self.server.time.now.mono_ms())
         {
-            log::info!(target: "aikv", "TLS handshake with {} failed: {}", client.peer.addr, explain(error));
+            log::info!(target: "aikv", "TLS handshake with {} failed: {}", client.conn.addr, describe_error(error));
         }
-        self.server.close_client(slot, Close::Now);
+        self.server.close_client(index, CloseMode::Now);
     }
 
-    fn end_slow_handshakes(&mut self) {
+    fn time_out_handshakes(&mut self) {
         let now_ms = self.server.time.now.mono_ms();
-        while let Some((token, since_ms)) = self.handshakes.open.front().copied() {
-            let slot = token & ((1 << SLOT_BITS) - 1);
-            let connection = self.connections.get(slot).and_then(Option::as_ref);
+        while let Some((token, since_ms)) = self.handshakes.incoming.front().copied() {
+            let index = token & ((1 << INDEX_BITS) - 1);
+            let connection = self.connections.get(index).and_then(Option::as_ref);
             let connection = connection.filter(|known| known.token() == token && known.connecting);
-            if connection.is_some() && now_ms.saturating_sub(since_ms) < PATIENCE_MS {
+            if connection.is_some() && now_ms.saturating_sub(since_ms) < HANDSHAKE_TIMEOUT_MS {
                 return;
             }
-            self.handshakes.open.pop_front();
+            self.handshakes.incoming.pop_front();
             match connection {
                 None => {}
-                // It is this server that has kept it waiting.
-                Some(connection) if connection.queued => self.handshakes.open.push_back((token, now_ms)),
-                Some(_) => self.not_secured(slot, &io::ErrorKind::TimedOut.into()),
+                // The client is waiting for this server, so restart its timeout.
+                Some(connection) if connection.queued => self.handshakes.incoming.push_back((token, now_ms)),
+                Some(_) => self.fail_handshake(index, &io::ErrorKind::TimedOut.into()),
             }
         }
     }

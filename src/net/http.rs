@@ -1,14 +1,14 @@
-//! The port for HTTP (`metrics-port`): a thread of its own with a poll of its own, so that no request,
-//! however big, slow or strange, can hold up the event loop. Once a second it asks the loop for figures;
-//! all answers are made of the last ones (`metrics::site`), so any number of requests costs the loop the
-//! same.
+//! The HTTP server on `metrics-port`. It has its own thread and poll, so no request, however large, slow or
+//! malformed, can delay the event loop. Once per second it requests a snapshot from the main thread, and
+//! [`Router`] renders all responses from the latest one. The cost to the main thread is therefore independent
+//! of the request rate.
 //!
-//! Bounds: [`GUESTS_MAX`] connections, of which the oldest makes room for a new one; a request of 8 KiB;
-//! [`PATIENCE_MS`] from its first byte to the end of its answer.
+//! Limits: [`CONNECTIONS_MAX`] connections, with the oldest closed to admit a new one; 8 KiB per request
+//! head; and [`REQUEST_TIMEOUT_MS`] per connection.
 
 use crate::config::Config;
-use crate::metrics::Figures;
-use crate::metrics::site::Site;
+use crate::metrics::MetricsSnapshot;
+use crate::metrics::site::Router;
 use crate::sys::clock::Clock;
 use crate::sys::{alloc, background};
 use mio::net::{TcpListener, TcpStream};
@@ -20,160 +20,168 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Connections at once.
-const GUESTS_MAX: usize = 16;
-/// Milliseconds that a connection may take.
-const PATIENCE_MS: u64 = 10_000;
-/// Bytes that may follow a request.
-const BEYOND_MAX: usize = 1024 * 1024;
-/// Milliseconds from one question for figures to the next.
-const PERIOD_MS: u64 = 1_000;
+const CONNECTIONS_MAX: usize = 16;
+/// Limit from accepting a connection to the end of its response.
+const REQUEST_TIMEOUT_MS: u64 = 10_000;
+/// Maximum bytes that are read and discarded after the request head.
+const TRAILING_BYTES_MAX: usize = 1024 * 1024;
+/// Interval between snapshot requests.
+const SNAPSHOT_INTERVAL_MS: u64 = 1_000;
 
-const TOLD: Token = Token(usize::MAX - 1);
+const SNAPSHOT_READY: Token = Token(usize::MAX - 1);
 const LISTENER: Token = Token(usize::MAX - 2);
 
-/// What the loop and the thread share.
+/// State shared by the main thread and the HTTP thread.
 struct Shared {
-    figures: Mutex<Option<Figures>>,
-    /// Whether a person looks at the page.
-    watched: AtomicBool,
+    snapshot: Mutex<Option<MetricsSnapshot>>,
+    /// True while a dashboard is polling.
+    dashboard_open: AtomicBool,
     waker: Waker,
 }
 
-/// The loop's end: becomes readable when figures are wanted.
-pub struct Asker {
-    wanted: pipe::Receiver,
+/// The main thread's handle to the HTTP thread. Its pipe becomes readable when a snapshot is requested.
+pub struct MetricsHandle {
+    request_rx: pipe::Receiver,
     shared: Arc<Shared>,
-    /// Where the port is.
     pub address: SocketAddr,
 }
 
-impl Asker {
-    /// Opens the port and starts its thread. The token tells the loop that figures are wanted.
-    pub fn start(config: &Config, clock: Clock, registry: &Registry, token: Token) -> io::Result<Asker> {
+impl MetricsHandle {
+    /// Binds the metrics port and starts the HTTP thread. `token` is registered in the main thread's
+    /// `registry` and fires when a snapshot is requested.
+    pub fn start(
+        config: &Config,
+        clock: Clock,
+        registry: &Registry,
+        token: Token,
+    ) -> io::Result<MetricsHandle> {
         let address = (config.metrics_host.as_str(), config.metrics_port).to_socket_addrs()?.next();
         let address = address.ok_or(io::ErrorKind::AddrNotAvailable)?;
         let mut listener = TcpListener::bind(address)?;
         let poll = Poll::new()?;
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         let shared = Arc::new(Shared {
-            figures: Mutex::new(None),
-            watched: AtomicBool::new(false),
-            waker: Waker::new(poll.registry(), TOLD)?,
+            snapshot: Mutex::new(None),
+            dashboard_open: AtomicBool::new(false),
+            waker: Waker::new(poll.registry(), SNAPSHOT_READY)?,
         });
-        let (ask, mut wanted) = pipe::new()?;
-        registry.register(&mut wanted, token, Interest::READABLE)?;
+        let (request_tx, mut request_rx) = pipe::new()?;
+        registry.register(&mut request_rx, token, Interest::READABLE)?;
         let address = listener.local_addr()?;
-        let end = Arc::clone(&shared);
-        let host = Host {
+        let thread_shared = Arc::clone(&shared);
+        let server = HttpServer {
             poll,
             listener,
-            guests: (0..GUESTS_MAX).map(|_| None).collect(),
-            site: Site::default(),
-            shared: end,
-            ask,
+            connections: (0..CONNECTIONS_MAX).map(|_| None).collect(),
+            router: Router::default(),
+            shared: thread_shared,
+            request_tx,
             clock,
-            asked_ms: None,
+            requested_ms: None,
         };
-        background::beside("aikv-http", move || host.run())?;
-        Ok(Asker { wanted, shared, address })
+        background::spawn_thread("aikv-http", move || server.run())?;
+        Ok(MetricsHandle { request_rx, shared, address })
     }
 
-    /// Whether a person looks at the page.
-    pub fn is_watched(&self) -> bool {
-        self.shared.watched.load(Ordering::Relaxed)
+    /// Returns true while a dashboard is polling.
+    pub fn is_dashboard_open(&self) -> bool {
+        self.shared.dashboard_open.load(Ordering::Relaxed)
     }
 
-    /// Whether figures are wanted; makes the token quiet.
-    pub fn is_asked(&mut self) -> bool {
-        let (mut questions, mut asked) = ([0; 64], false);
-        while matches!(self.wanted.read(&mut questions), Ok(1..)) {
-            asked = true;
+    /// Drains the request pipe and returns true if a snapshot was requested.
+    pub fn take_request(&mut self) -> bool {
+        let (mut buf, mut requested) = ([0; 64], false);
+        while matches!(self.request_rx.read(&mut buf), Ok(1..)) {
+            requested = true;
         }
-        asked
+        requested
     }
 
-    /// Tells them.
-    pub fn tell(&self, figures: Figures) {
-        *self.shared.figures.lock().unwrap_or_else(PoisonError::into_inner) = Some(figures);
-        // A thread that is gone needs nothing.
+    /// Passes a snapshot to the HTTP thread.
+    pub fn publish(&self, snapshot: MetricsSnapshot) {
+        *self.shared.snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
+        // The wake-up fails only if the thread has exited.
         let _gone = self.shared.waker.wake();
     }
 }
 
-/// A connection.
-struct Guest {
+/// One HTTP connection. It serves a single request.
+struct HttpConn {
     stream: TcpStream,
-    local: bool,
-    since_ms: u64,
+    is_local: bool,
+    accepted_ms: u64,
     request: Vec<u8>,
-    /// The answer, and how much of it was sent.
-    answer: Option<(Vec<u8>, usize)>,
-    /// Bytes that came after the request.
-    beyond: usize,
+    /// The encoded response and the number of bytes already sent.
+    response: Option<(Vec<u8>, usize)>,
+    /// Bytes received after the request head.
+    trailing_bytes: usize,
 }
 
-/// What becomes of a connection.
+/// Whether a connection stays open after it has been served.
 #[derive(PartialEq, Eq)]
-enum Next {
-    Stays,
-    Ends,
+enum ConnStatus {
+    Open,
+    Closed,
 }
 
-/// The thread.
-struct Host {
+/// State of the HTTP thread.
+struct HttpServer {
     poll: Poll,
     listener: TcpListener,
-    guests: Vec<Option<Guest>>,
-    site: Site,
+    connections: Vec<Option<HttpConn>>,
+    router: Router,
     shared: Arc<Shared>,
-    ask: pipe::Sender,
+    request_tx: pipe::Sender,
     clock: Clock,
-    /// When figures were asked for, in monotonic milliseconds.
-    asked_ms: Option<u64>,
+    /// When the last snapshot was requested, in monotonic milliseconds.
+    requested_ms: Option<u64>,
 }
 
-impl Host {
+impl HttpServer {
     fn run(mut self) {
-        let mut events = Events::with_capacity(GUESTS_MAX + 2);
+        let mut events = Events::with_capacity(CONNECTIONS_MAX + 2);
         loop {
             let now_ms = self.clock.mono_ns() / 1_000_000;
-            self.ask_if_due(now_ms);
-            let past_ms = self.asked_ms.map_or(0, |asked_ms| now_ms.saturating_sub(asked_ms));
-            let wait = Duration::from_millis(PERIOD_MS.saturating_sub(past_ms).max(1));
+            self.maybe_request_snapshot(now_ms);
+            let elapsed_ms = self.requested_ms.map_or(0, |requested_ms| now_ms.saturating_sub(requested_ms));
+            let wait = Duration::from_millis(SNAPSHOT_INTERVAL_MS.saturating_sub(elapsed_ms).max(1));
             if let Err(error) = self.poll.poll(&mut events, Some(wait))
                 && error.kind() != io::ErrorKind::Interrupted
             {
-                log::error!(target: "aikv", "The thread of metrics-port ends: {error}");
+                log::error!(target: "aikv", "HTTP thread for metrics-port exiting: poll failed: {error}");
                 return;
             }
             for event in events.iter() {
                 match event.token() {
-                    TOLD => self.learn(),
+                    SNAPSHOT_READY => self.receive_snapshot(),
                     LISTENER => self.accept(),
-                    Token(place) => self.serve(place),
+                    Token(index) => self.serve(index),
                 }
             }
-            self.end_slow();
-            self.clock.tick();
+            self.close_timed_out();
+            self.clock.recalibrate();
             alloc::publish();
         }
     }
 
-    /// Asks the loop for figures. One that has not answered yet finds one question, however long it takes.
-    fn ask_if_due(&mut self, now_ms: u64) {
-        if self.asked_ms.is_none_or(|asked_ms| now_ms.saturating_sub(asked_ms) >= PERIOD_MS) {
-            self.asked_ms = Some(now_ms);
-            self.shared.watched.store(self.site.is_watched(now_ms), Ordering::Relaxed);
-            // A full pipe holds many questions.
-            let _full = self.ask.write(&[1]);
+    /// Requests a snapshot once per interval. Requests that pile up while the main thread is busy produce a
+    /// single snapshot.
+    fn maybe_request_snapshot(&mut self, now_ms: u64) {
+        if self
+            .requested_ms
+            .is_none_or(|requested_ms| now_ms.saturating_sub(requested_ms) >= SNAPSHOT_INTERVAL_MS)
+        {
+            self.requested_ms = Some(now_ms);
+            self.shared.dashboard_open.store(self.router.is_dashboard_open(now_ms), Ordering::Relaxed);
+            // If the pipe is full, a request is already pending.
+            let _full = self.request_tx.write(&[1]);
         }
     }
 
-    fn learn(&mut self) {
-        let told = self.shared.figures.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(figures) = told {
-            self.site.learn(figures);
+    fn receive_snapshot(&mut self) {
+        let latest = self.shared.snapshot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(snapshot) = latest {
+            self.router.update(snapshot);
         }
     }
 
@@ -183,80 +191,89 @@ impl Host {
                 Ok((stream, peer)) => self.admit(stream, peer),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
-                // Without descriptors the next connection brings another try.
+                // Probably out of file descriptors. The next incoming connection triggers a retry.
                 Err(_) => return,
             }
         }
     }
 
     fn admit(&mut self, mut stream: TcpStream, peer: SocketAddr) {
-        let free = self.guests.iter().position(Option::is_none);
-        let oldest = || (0..GUESTS_MAX).min_by_key(|place| self.guests[*place].as_ref().map(|g| g.since_ms));
-        let place = free.or_else(oldest).expect("there are places");
-        self.guests[place] = None;
+        let free = self.connections.iter().position(Option::is_none);
+        let oldest = || {
+            (0..CONNECTIONS_MAX).min_by_key(|index| self.connections[*index].as_ref().map(|g| g.accepted_ms))
+        };
+        let index = free.or_else(oldest).expect("CONNECTIONS_MAX is not zero");
+        self.connections[index] = None;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        if self.poll.registry().register(&mut stream, Token(place), interest).is_ok() {
-            let (local, since_ms) =
+        if self.poll.registry().register(&mut stream, Token(index), interest).is_ok() {
+            let (is_local, accepted_ms) =
                 (peer.ip().to_canonical().is_loopback(), self.clock.mono_ns() / 1_000_000);
-            self.guests[place] =
-                Some(Guest { stream, local, since_ms, request: Vec::new(), answer: None, beyond: 0 });
-            self.serve(place);
+            self.connections[index] = Some(HttpConn {
+                stream,
+                is_local,
+                accepted_ms,
+                request: Vec::new(),
+                response: None,
+                trailing_bytes: 0,
+            });
+            self.serve(index);
         }
     }
 
-    fn serve(&mut self, place: usize) {
-        let Some(guest) = &mut self.guests[place] else { return };
+    fn serve(&mut self, index: usize) {
+        let Some(conn) = &mut self.connections[index] else { return };
         let now_ns = self.clock.mono_ns();
-        if guest.go_on(&mut self.site, now_ns) == Next::Ends {
-            self.guests[place] = None;
+        if conn.process(&mut self.router, now_ns) == ConnStatus::Closed {
+            self.connections[index] = None;
         }
     }
 
-    fn end_slow(&mut self) {
+    fn close_timed_out(&mut self) {
         let now_ms = self.clock.mono_ns() / 1_000_000;
-        for guest in &mut self.guests {
-            let _slow = guest.take_if(|guest| now_ms.saturating_sub(guest.since_ms) >= PATIENCE_MS);
+        for conn in &mut self.connections {
+            let _slow = conn.take_if(|conn| now_ms.saturating_sub(conn.accepted_ms) >= REQUEST_TIMEOUT_MS);
         }
     }
 }
 
-impl Guest {
-    /// Reads what there is, and sends what there is room for.
-    fn go_on(&mut self, site: &mut Site, now_ns: u64) -> Next {
-        let (mut buf, mut ended) = ([0; 4096], false);
+impl HttpConn {
+    /// Reads the available input and sends as much of the response as the socket accepts.
+    fn process(&mut self, router: &mut Router, now_ns: u64) -> ConnStatus {
+        let (mut buf, mut eof) = ([0; 4096], false);
         loop {
             match self.stream.read(&mut buf) {
                 Ok(0) => {
-                    ended = true;
+                    eof = true;
                     break;
                 }
-                // What follows a request is taken, so that closing does not destroy the answer under way.
-                Ok(n) if self.answer.is_some() => {
-                    self.beyond += n;
-                    if self.beyond > BEYOND_MAX {
-                        return Next::Ends;
+                // Discard input after the request. Closing with unread data would reset the connection and
+                // could destroy the response in flight.
+                Ok(n) if self.response.is_some() => {
+                    self.trailing_bytes += n;
+                    if self.trailing_bytes > TRAILING_BYTES_MAX {
+                        return ConnStatus::Closed;
                     }
                 }
                 Ok(n) => {
                     self.request.extend_from_slice(&buf[..n]);
-                    let answer = site.answer(&self.request, self.local, now_ns);
-                    self.answer = answer.map(|bytes| (bytes, 0));
+                    let response = router.respond(&self.request, self.is_local, now_ns);
+                    self.response = response.map(|bytes| (bytes, 0));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => return Next::Ends,
+                Err(_) => return ConnStatus::Closed,
             }
         }
         match self.send() {
-            Ok(true) if ended => Next::Ends,
-            Ok(_) => Next::Stays,
-            Err(_) => Next::Ends,
+            Ok(true) if eof => ConnStatus::Closed,
+            Ok(_) => ConnStatus::Open,
+            Err(_) => ConnStatus::Closed,
         }
     }
 
-    /// Whether nothing is left to be sent.
+    /// Sends pending response bytes. Returns true if nothing is left to send.
     fn send(&mut self) -> io::Result<bool> {
-        let Some((bytes, sent)) = &mut self.answer else { return Ok(true) };
+        let Some((bytes, sent)) = &mut self.response else { return Ok(true) };
         while *sent < bytes.len() {
             match self.stream.write(&bytes[*sent..]) {
                 Ok(n) => *sent += n,
@@ -265,7 +282,7 @@ impl Guest {
                 Err(error) => return Err(error),
             }
         }
-        // Its end tells the other side that this is all; then it closes, and so do we.
+        // The half-close marks the end of the response. The connection is dropped when the peer closes too.
         let _gone = self.stream.shutdown(Shutdown::Write);
         Ok(true)
     }

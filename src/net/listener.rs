@@ -3,7 +3,7 @@
 use super::LISTENERS;
 use super::connection::Stream;
 use crate::config::Config;
-use crate::session::client::Peer;
+use crate::session::client::ConnInfo;
 use crate::sys::process;
 use mio::net::{TcpListener, UnixListener};
 use mio::{Interest, Registry, Token};
@@ -19,31 +19,32 @@ enum Listener {
     Unix(UnixListener, PathBuf),
 }
 
-/// All listening sockets.
+/// The server's TCP, TLS and Unix listening sockets.
 #[derive(Default)]
 pub struct Listeners {
-    /// A place keeps its number (and so its token) while it is open.
+    /// Listener `i` has token `LISTENERS + i`, so its index must not change while it is registered.
     list: Vec<Option<Listener>>,
 }
 
 impl Listeners {
-    /// Binds everything that is configured. An address with a leading `-` may be missing on this machine.
+    /// Binds all configured addresses. An address with a leading `-` is skipped if this machine does not have
+    /// it.
     pub fn bind(&mut self, config: &Config, registry: &Registry) -> io::Result<()> {
         self.bind_tcp(config, registry)?;
         if !config.unixsocket.is_empty() {
             let path = Path::new(&config.unixsocket);
-            let listener = bind_unix(path, config).map_err(|e| named(&config.unixsocket, &e))?;
+            let listener = bind_unix(path, config).map_err(|e| with_address(&config.unixsocket, &e))?;
             self.add(Listener::Unix(listener, path.to_path_buf()), registry)?;
         }
         Ok(())
     }
 
     fn bind_tcp(&mut self, config: &Config, registry: &Registry) -> io::Result<()> {
-        let wanted = addresses(config)?;
+        let wanted = bind_addresses(config)?;
         if wanted.is_empty() {
             return Ok(());
         }
-        for Wanted { address, optional, is_tls } in wanted {
+        for BindAddress { address, optional, is_tls } in wanted {
             if self.addresses_of(is_tls).contains(&address) {
                 continue;
             }
@@ -53,7 +54,7 @@ impl Listeners {
                     self.add(Listener::Tcp { socket, address, is_tls }, registry)?
                 }
                 Err(error) if optional && is_missing_address(&error) => {}
-                Err(error) => return Err(named(&address.to_string(), &error)),
+                Err(error) => return Err(with_address(&address.to_string(), &error)),
             }
         }
         if self.list.is_empty() && !config.bind.is_empty() {
@@ -62,20 +63,20 @@ impl Listeners {
         Ok(())
     }
 
-    /// Binds what is configured now, taking over from `old` what stays the same.
+    /// Binds the configured addresses, reusing the sockets from `old` whose address is unchanged.
     pub fn rebind(&mut self, old: &mut Listeners, config: &Config, registry: &Registry) -> io::Result<()> {
-        let wanted = addresses(config);
-        let stays = |at: SocketAddr, tls: bool| {
+        let wanted = bind_addresses(config);
+        let is_unchanged = |at: SocketAddr, tls: bool| {
             wanted.as_ref().is_ok_and(|all| all.iter().any(|w| (w.address, w.is_tls) == (at, tls)))
         };
-        // Old TCP sockets would be in the way of new ones on the same address: they go first. Clients may be
-        // connecting to the others.
+        // Close obsolete TCP sockets first, because they may conflict with the new ones. Keep the others
+        // open, because clients may be connecting to them.
         let mut kept = Vec::new();
         for mut listener in std::mem::take(&mut old.list).into_iter().flatten() {
             match &mut listener {
                 Listener::Tcp { socket, address, is_tls } => {
                     registry.deregister(socket)?;
-                    if !stays(*address, *is_tls) {
+                    if !is_unchanged(*address, *is_tls) {
                         continue;
                     }
                 }
@@ -89,7 +90,7 @@ impl Listeners {
         self.bind_tcp(config, registry)
     }
 
-    /// The TCP addresses that are listened on.
+    /// Returns the bound TCP addresses, both plaintext and TLS.
     pub fn tcp_addresses(&self) -> Vec<SocketAddr> {
         [false, true].into_iter().flat_map(|is_tls| self.addresses_of(is_tls)).collect()
     }
@@ -102,7 +103,7 @@ impl Listeners {
         self.list.iter().flatten().filter_map(tcp).collect()
     }
 
-    /// Whether those who come to a listener speak TLS.
+    /// Returns true if listener `i` accepts TLS connections.
     pub fn is_tls(&self, i: usize) -> bool {
         matches!(self.list.get(i), Some(Some(Listener::Tcp { is_tls: true, .. })))
     }
@@ -117,8 +118,8 @@ impl Listeners {
         Ok(())
     }
 
-    /// Accepts one connection; nothing when none waits.
-    pub fn accept(&self, i: usize) -> io::Result<Option<(Stream, Peer)>> {
+    /// Accepts one connection on listener `i`. Returns `None` if none is pending.
+    pub fn accept(&self, i: usize) -> io::Result<Option<(Stream, ConnInfo)>> {
         let Some(Some(listener)) = self.list.get(i) else { return Ok(None) };
         loop {
             let accepted = match listener {
@@ -130,7 +131,7 @@ impl Listeners {
             match accepted {
                 Ok(pair) => return Ok(Some(pair)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
-                // One that has gone already; others may stand behind it.
+                // This client has already disconnected, but others may be queued after it.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -138,7 +139,7 @@ impl Listeners {
         }
     }
 
-    /// Asks for the readiness event again.
+    /// Re-registers listener `i`, so that epoll reports pending connections again.
     pub fn rearm(&mut self, i: usize, registry: &Registry) {
         let token = Token(LISTENERS + i);
         let result = match &mut self.list[i] {
@@ -147,11 +148,11 @@ impl Listeners {
             None => Ok(()),
         };
         if let Err(error) = result {
-            log::error!(target: "aikv", "Re-arming a listener: {error}");
+            log::error!(target: "aikv", "Failed to re-arm a listener: {error}");
         }
     }
 
-    /// Addresses as the log names them.
+    /// Returns the listening addresses, formatted for the server log.
     pub fn addresses(&self) -> Vec<String> {
         let show = |listener: &Listener| match listener {
             Listener::Tcp { address, is_tls: true, .. } => format!("{address} (TLS)"),
@@ -161,7 +162,7 @@ impl Listeners {
         self.list.iter().flatten().map(show).collect()
     }
 
-    /// Descriptions as INFO's `listenerN` has them.
+    /// Returns the values of the `listenerN` fields of INFO.
     pub fn descriptions(&self) -> Vec<String> {
         let describe = |name: &str, addresses: Vec<SocketAddr>| {
             let binds: Vec<String> = addresses.iter().map(|a| format!("bind={}", a.ip())).collect();
@@ -188,18 +189,18 @@ impl Listeners {
     }
 }
 
-/// Tries to bind the configured TCP addresses and lets them go again. What is in the way of itself, being
-/// among the `own` addresses, is no obstacle.
-pub fn probe(config: &Config, own: &[SocketAddr]) -> io::Result<()> {
-    for Wanted { address, optional, .. } in addresses(config)? {
+/// Checks that the configured TCP addresses can be bound, without keeping the sockets. A conflict with one of
+/// the server's own `bound` addresses is not an error.
+pub fn probe(config: &Config, bound: &[SocketAddr]) -> io::Result<()> {
+    for BindAddress { address, optional, .. } in bind_addresses(config)? {
         let overlaps = |other: &SocketAddr| {
-            let everywhere = other.ip().is_unspecified() || address.ip().is_unspecified();
-            other.port() == address.port() && (everywhere || other.ip() == address.ip())
+            let is_wildcard = other.ip().is_unspecified() || address.ip().is_unspecified();
+            other.port() == address.port() && (is_wildcard || other.ip() == address.ip())
         };
         match open_tcp(address, config.tcp_backlog) {
             Err(error) if optional && is_missing_address(&error) => {}
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && own.iter().any(overlaps) => {}
-            Err(error) => return Err(named(&address.to_string(), &error)),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && bound.iter().any(overlaps) => {}
+            Err(error) => return Err(with_address(&address.to_string(), &error)),
             Ok(_) => {}
         }
     }
@@ -207,19 +208,21 @@ pub fn probe(config: &Config, own: &[SocketAddr]) -> io::Result<()> {
 }
 
 /// An address to listen on.
-struct Wanted {
+struct BindAddress {
     address: SocketAddr,
-    /// Whether this machine may lack it.
+    /// True if the address had a leading `-` and may be missing on this machine.
     optional: bool,
     is_tls: bool,
 }
 
-/// The configured addresses, with the port for plain connections and with that for TLS. The error names one
-/// that is none.
-fn addresses(config: &Config) -> io::Result<Vec<Wanted>> {
+/// Resolves the `bind` addresses for both `port` and `tls-port`.
+///
+/// # Errors
+/// Fails if the two ports are equal or a mandatory address cannot be resolved.
+fn bind_addresses(config: &Config) -> io::Result<Vec<BindAddress>> {
     if config.port > 0 && config.port == config.tls_port {
         return Err(io::Error::other(format!(
-            "port and tls-port are both {}: give one of them another number, or 0",
+            "port and tls-port are both {}: change one of them, or set it to 0",
             config.port
         )));
     }
@@ -230,18 +233,18 @@ fn addresses(config: &Config) -> io::Result<Vec<Wanted>> {
                 Some(name) => (name, true),
                 None => (bind.as_str(), false),
             };
-            match address(name, port) {
-                Ok(address) => out.push(Wanted { address, optional, is_tls }),
+            match resolve_bind_address(name, port) {
+                Ok(address) => out.push(BindAddress { address, optional, is_tls }),
                 Err(_) if optional => {}
-                Err(error) => return Err(named(name, &error)),
+                Err(error) => return Err(with_address(name, &error)),
             }
         }
     }
     Ok(out)
 }
 
-/// The address that a word of `bind` means.
-fn address(name: &str, port: u16) -> io::Result<SocketAddr> {
+/// Resolves one `bind` entry.
+fn resolve_bind_address(name: &str, port: u16) -> io::Result<SocketAddr> {
     match name {
         "*" => Ok((Ipv4Addr::UNSPECIFIED, port).into()),
         "::*" => Ok((Ipv6Addr::UNSPECIFIED, port).into()),
@@ -267,7 +270,7 @@ fn open_tcp(address: SocketAddr, backlog: u32) -> io::Result<std::net::TcpListen
     Ok(socket.into())
 }
 
-/// Binds a Unix socket, replacing one that a server left behind.
+/// Binds a Unix socket. A stale socket file is replaced; one that still accepts connections is an error.
 fn bind_unix(path: &Path, config: &Config) -> io::Result<UnixListener> {
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         return Err(io::ErrorKind::AddrInUse.into());
@@ -276,20 +279,20 @@ fn bind_unix(path: &Path, config: &Config) -> io::Result<UnixListener> {
         std::fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
-    process::give_to_group(path, &config.unixsocketgroup)?;
+    process::set_file_group(path, &config.unixsocketgroup)?;
     if config.unixsocketperm != 0 {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(config.unixsocketperm))?;
     }
     Ok(listener)
 }
 
-fn accepted_tcp(stream: mio::net::TcpStream, address: SocketAddr, is_tls: bool) -> (Stream, Peer) {
+fn accepted_tcp(stream: mio::net::TcpStream, address: SocketAddr, is_tls: bool) -> (Stream, ConnInfo) {
     let local = stream.local_addr().map(|a| a.to_string()).unwrap_or_default();
     let is_local = match address.ip() {
         IpAddr::V4(ip) => ip.is_loopback(),
         IpAddr::V6(ip) => ip.is_loopback(),
     };
-    let peer = Peer {
+    let conn_info = ConnInfo {
         addr: address.to_string(),
         laddr: local,
         fd: stream.as_raw_fd(),
@@ -297,14 +300,14 @@ fn accepted_tcp(stream: mio::net::TcpStream, address: SocketAddr, is_tls: bool) 
         is_tls,
         is_local,
     };
-    (Stream::Tcp(stream), peer)
+    (Stream::Tcp(stream), conn_info)
 }
 
-fn accepted_unix(stream: mio::net::UnixStream, path: &Path) -> (Stream, Peer) {
+fn accepted_unix(stream: mio::net::UnixStream, path: &Path) -> (Stream, ConnInfo) {
     let addr = format!("{}:0", path.display());
     let (fd, laddr) = (stream.as_raw_fd(), addr.clone());
-    let peer = Peer { addr, laddr, fd, is_unix: true, is_tls: false, is_local: true };
-    (Stream::Unix(stream), peer)
+    let conn_info = ConnInfo { addr, laddr, fd, is_unix: true, is_tls: false, is_local: true };
+    (Stream::Unix(stream), conn_info)
 }
 
 fn is_missing_address(error: &io::Error) -> bool {
@@ -312,9 +315,9 @@ fn is_missing_address(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| MISSING.contains(&code))
 }
 
-/// The error with the address in front and the system's plain words.
-fn named(what: &str, error: &io::Error) -> io::Error {
+/// Prefixes the error with the address and removes the `(os error N)` suffix.
+fn with_address(address: &str, error: &io::Error) -> io::Error {
     let text = error.to_string();
-    let plain = text.split(" (os error").next().unwrap_or(&text);
-    io::Error::new(error.kind(), format!("{what}: {plain}"))
+    let message = text.split(" (os error").next().unwrap_or(&text);
+    io::Error::new(error.kind(), format!("{address}: {message}"))
 }

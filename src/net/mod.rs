@@ -1,9 +1,12 @@
-//! The reactor: one epoll loop that moves bytes between sockets and the server. The only user of mio.
+//! The reactor: the main thread's epoll loop, which moves bytes between sockets and the [`Server`]. Only
+//! `net` uses mio.
 //!
-//! mio is edge-triggered: readiness is kept in flags that only `WouldBlock` (or a short read) clears. A
-//! turn stops at a budget; what is left waits on the next-round list and the next poll does not sleep.
-//! Closing is deferred to the end of a round, and tokens carry the client's number, so that an event for
-//! a closed connection never reaches its successor.
+//! mio is edge-triggered, so readiness is remembered in flags that only `WouldBlock` or a short read clears.
+//! Each client has a budget per iteration. A client with work left is put on the next iteration's ready list,
+//! and the next poll does not sleep.
+//!
+//! Connections are closed at the end of an iteration. Tokens include the client ID, so an event for a closed
+//! connection never reaches a new client that reuses its index.
 
 mod connection;
 mod handshakes;
@@ -17,84 +20,90 @@ mod send;
 
 use crate::config::Config;
 use crate::server::Server;
-use crate::server::host::{Begun, NetOp};
-use crate::session::client::{Close, Peer};
+use crate::server::host::{NetOp, RaftStartParams};
+use crate::session::client::{CloseMode, ConnInfo};
 use crate::sys::process;
-use crate::sys::ring::Ring;
+use crate::sys::ring::UringBatch;
 use crate::sys::signals::{Signal, Signals};
-use crate::sys::wire::Wire;
-use crate::util::text::plain_error;
+use crate::sys::wire::BlockingSocket;
+use crate::util::text::io_error_text;
 use connection::{Connection, Stream};
-use handshakes::Handshakes;
-use http::Asker;
+use handshakes::TlsHandshakes;
+use http::MetricsHandle;
 use listener::Listeners;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
-use names::{Found, Names};
-use peers::{Peers, Secrecy};
+use names::{Resolved, Resolver};
+use peers::{ClusterTls, RaftThreadHandle};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// Tokens from here on are not clients.
-const SPECIAL: usize = usize::MAX - 64;
-const SIGNALS: Token = Token(SPECIAL);
-const BACKGROUND: Token = Token(SPECIAL + 1);
-/// Another thread has something: a name was looked up, or a cluster's groups have said something.
-const OTHERS: Token = Token(SPECIAL + 2);
-/// A snapshot for replicas has come through its pipe.
-const SNAPSHOT: Token = Token(SPECIAL + 3);
-/// The thread of `metrics-port` wants figures.
-const FIGURES: Token = Token(SPECIAL - 1);
+/// Base of the token range reserved for event sources other than clients.
+const RESERVED_TOKENS: usize = usize::MAX - 64;
+const SIGNALS: Token = Token(RESERVED_TOKENS);
+const BACKGROUND: Token = Token(RESERVED_TOKENS + 1);
+/// The shared waker: a DNS lookup has finished, or the Raft thread has sent events.
+const WAKER: Token = Token(RESERVED_TOKENS + 2);
+/// The RDB pipe of a diskless full resync is readable.
+const RDB_PIPE: Token = Token(RESERVED_TOKENS + 3);
+/// The HTTP thread requests a metrics snapshot.
+const METRICS: Token = Token(RESERVED_TOKENS - 1);
 /// Listener `i` has token `LISTENERS + i`.
-const LISTENERS: usize = SPECIAL + 4;
-/// Events taken from one poll.
+const LISTENERS: usize = RESERVED_TOKENS + 4;
+/// Maximum number of events per poll.
 const EVENTS_MAX: usize = 1024;
-/// Low bits of a token: the slot; above them low bits of the client's number, to tell stale events.
-const SLOT_BITS: u32 = 24;
+/// The low bits of a client token hold the client index. The bits above hold the low bits of the client ID,
+/// which identify stale events.
+const INDEX_BITS: u32 = 24;
 
-/// The event loop.
+/// The main thread's event loop. Owns the [`Server`] and all client sockets.
 pub struct Reactor {
     poll: Poll,
     server: Server,
     listeners: Listeners,
     connections: Vec<Option<Connection>>,
     signals: Signals,
-    /// Slots whose turn comes in this round.
-    round: Vec<usize>,
-    /// Slots whose turn comes in the next round.
-    next_round: Vec<usize>,
-    /// Room for the list of clients with something to send.
-    senders: Vec<usize>,
-    /// Sends and reads for many at once.
-    ring: Option<Ring>,
-    /// Where it reads to.
-    rooms: Vec<u8>,
-    /// Clients of this round whose short requests are read, and wait for those of others.
-    gathered: Vec<usize>,
-    /// The buffer lent to clients that have no input of their own.
-    scratch: Vec<u8>,
-    /// Listeners at which accepting failed, and when it is tried again (monotonic milliseconds).
-    accept_again: Vec<usize>,
-    accept_again_ms: u64,
-    /// Connections whose next event waits for many bytes, and when they are looked at (monotonic
-    /// milliseconds).
-    awaiting: Vec<usize>,
-    look_again_ms: u64,
-    /// Looks up the names of servers to connect to.
-    names: Names,
-    /// The thread that talks to the other nodes of a cluster.
-    peers: Option<Peers>,
-    /// Who wants to know how the server is doing.
-    asker: Option<Asker>,
-    /// Connections that begin to be encrypted.
-    handshakes: Handshakes,
-    /// How the process ends: its status, or why it failed.
+    /// Indexes of the clients to serve in this iteration.
+    ready: Vec<usize>,
+    /// Indexes of the clients to serve in the next iteration.
+    next_ready: Vec<usize>,
+    /// Reusable allocation for the list of clients with pending output.
+    pending_write: Vec<usize>,
+    /// Batches the reads and writes of several clients into one system call. `None` without io_uring.
+    uring: Option<UringBatch>,
+    /// Receive buffers for batched reads, one per client in the batch.
+    batch_buffers: Vec<u8>,
+    /// Clients whose short requests have been read and are deferred, so that their keys can be prefetched
+    /// together.
+    prefetch_batch: Vec<usize>,
+    /// The shared query buffer, used by each client in turn while it is being served.
+    shared_query_buffer: Vec<u8>,
+    /// Listeners on which `accept` failed, and the time of the next retry in monotonic milliseconds.
+    accept_retries: Vec<usize>,
+    accept_retry_at_ms: u64,
+    /// Connections with a raised receive low-water mark, and the time at which the marks are next reset, in
+    /// monotonic milliseconds.
+    low_water_clients: Vec<usize>,
+    low_water_reset_at_ms: u64,
+    /// Resolves the hostnames of outgoing connections.
+    resolver: Resolver,
+    /// `None` outside cluster mode.
+    raft_thread: Option<RaftThreadHandle>,
+    /// Handle to the HTTP thread. `None` if the metrics port is not open.
+    metrics: Option<MetricsHandle>,
+    /// TLS handshakes in progress.
+    handshakes: TlsHandshakes,
+    /// Set to stop the loop: the exit status, or a fatal error.
     exit: Option<Result<i32, String>>,
 }
 
 impl Reactor {
-    /// Binds the configured addresses. The error names the address.
+    /// Loads the TLS certificates, binds the configured addresses and opens the metrics port.
+    ///
+    /// # Errors
+    /// Fails if a certificate cannot be loaded or an address cannot be bound. The error names the file or
+    /// address.
     pub fn new(mut server: Server, signals: Signals) -> io::Result<Reactor> {
         server.load_tls().map_err(io::Error::other)?;
         let poll = Poll::new()?;
@@ -103,189 +112,191 @@ impl Reactor {
         poll.registry().register(&mut SourceFd(&signals.fd()), SIGNALS, Interest::READABLE)?;
         let wake_fd = server.keyspace.background().wake_fd();
         poll.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
-        let names = Names::new(poll.registry(), OTHERS)?;
+        let resolver = Resolver::new(poll.registry(), WAKER)?;
         let mut reactor = Reactor {
-            names,
-            ring: ring(&server.config),
-            rooms: vec![0; round::ROOMS_BYTES],
-            gathered: Vec::new(),
-            asker: None,
-            handshakes: Handshakes::default(),
+            resolver,
+            uring: open_uring(&server.config),
+            batch_buffers: vec![0; round::BATCH_BUFFERS_BYTES],
+            prefetch_batch: Vec::new(),
+            metrics: None,
+            handshakes: TlsHandshakes::default(),
             poll,
             server,
             listeners,
             connections: Vec::new(),
             signals,
-            round: Vec::new(),
-            next_round: Vec::new(),
-            senders: Vec::new(),
-            scratch: vec![0; round::READ_BUDGET],
-            accept_again: Vec::new(),
-            accept_again_ms: 0,
-            awaiting: Vec::new(),
-            look_again_ms: 0,
-            peers: None,
+            ready: Vec::new(),
+            next_ready: Vec::new(),
+            pending_write: Vec::new(),
+            shared_query_buffer: vec![0; round::READ_BUDGET],
+            accept_retries: Vec::new(),
+            accept_retry_at_ms: 0,
+            low_water_clients: Vec::new(),
+            low_water_reset_at_ms: 0,
+            raft_thread: None,
             exit: None,
         };
         reactor.describe_listeners();
-        reactor.server.host.listen_check = listener::probe;
-        reactor.server.host.open_wire = Some(|fd| Box::new(Wire::new(fd)));
-        reactor.server.host.cut = process::shut_connection;
-        reactor.server.host.dial = outgoing::dial;
+        reactor.server.env.listen_check = listener::probe;
+        reactor.server.env.open_blocking_socket = Some(|fd| Box::new(BlockingSocket::new(fd)));
+        reactor.server.env.shutdown_socket = process::shutdown_socket;
+        reactor.server.env.dial = outgoing::dial;
         reactor.server.set_process_title();
-        reactor.open_site();
+        reactor.start_http_server();
         Ok(reactor)
     }
 
-    /// The server, for what has to be done before the loop runs.
+    /// Returns the server, for initialization before the loop starts.
     pub fn server_mut(&mut self) -> &mut Server {
         &mut self.server
     }
 
-    /// Addresses that are listened on, for the log.
+    /// Returns the listening addresses, formatted for the server log.
     pub fn addresses(&self) -> Vec<String> {
         self.listeners.addresses()
     }
 
-    /// Kinds of transport that are served, for the log.
+    /// Returns the names of the active transports (`tcp`, `unix`, `tls`), for the server log.
     pub fn transports(&self) -> String {
         let descriptions = self.listeners.descriptions();
         let name = |d: &String| d.trim_start_matches("name=").split(',').next().unwrap_or("").to_string();
         descriptions.iter().map(name).collect::<Vec<_>>().join(" ")
     }
 
-    /// Runs until the server ends, with which the process does; returns the exit status, or why it failed.
+    /// Runs until shutdown and returns the exit status or a fatal error. The keyspace is leaked, because the
+    /// process is about to exit.
     pub fn run(mut self) -> Result<i32, String> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         while self.exit.is_none() {
-            self.turn(&mut events);
+            self.run_iteration(&mut events);
         }
-        self.server.keyspace.abandon();
+        self.server.keyspace.leak_on_exit();
         self.exit.unwrap_or(Ok(0))
     }
 
-    /// One turn: wait, take events, run the clients that are ready, do what falls due, send.
-    fn turn(&mut self, events: &mut Events) {
-        let waits = !self.next_round.is_empty() || self.handshakes.is_busy();
-        let busy = waits || self.server.has_urgent_work();
+    /// Runs one iteration: polls, serves the ready clients, runs cron and sends replies.
+    fn run_iteration(&mut self, events: &mut Events) {
+        let has_ready_clients = !self.next_ready.is_empty() || self.handshakes.has_ready();
+        let busy = has_ready_clients || self.server.has_urgent_work();
         let timeout_ms = if busy { 0 } else { self.server.sleep_ms() };
         if let Err(error) = self.poll.poll(events, Some(Duration::from_millis(timeout_ms)))
             && error.kind() != io::ErrorKind::Interrupted
         {
             log::error!(target: "aikv", "poll failed: {error}");
         }
-        self.server.begin_turn();
-        let begin_ns = self.server.time.now.mono_ns;
-        std::mem::swap(&mut self.round, &mut self.next_round);
+        self.server.begin_iteration();
+        let start_ns = self.server.time.now.mono_ns;
+        std::mem::swap(&mut self.ready, &mut self.next_ready);
         for event in events.iter() {
-            self.take_event(event);
+            self.handle_event(event);
         }
-        self.run_round();
+        self.process_ready_clients();
         self.retry_accepts();
-        self.look_at_slow_senders();
+        self.reset_low_water_marks();
         self.server.run_cron();
         self.server.before_sleep();
         self.resume_clients();
-        // Before the replies: who is told that a port was changed finds it changed.
-        self.do_net_ops();
-        if self.server.seat.is_some() {
-            self.tell_peers();
+        // Run these before sending replies, so that a new port is open by the time its CONFIG SET is
+        // acknowledged.
+        self.process_net_requests();
+        if self.server.cluster.is_some() {
+            self.send_cluster_requests();
         }
         self.send_replies();
-        // Behind the replies, which would have to wait for it.
-        self.shake_hands();
+        // Handshakes are expensive, so they run after the replies are sent.
+        self.process_handshakes();
         self.close_clients();
-        self.server.end_turn(begin_ns);
+        self.server.end_iteration(start_ns);
     }
 
-    fn take_event(&mut self, event: &mio::event::Event) {
+    fn handle_event(&mut self, event: &mio::event::Event) {
         match event.token() {
-            SIGNALS => self.take_signals(),
-            BACKGROUND => self.server.background_woke(),
-            OTHERS => {
-                self.connect_found();
-                self.hear_peers();
+            SIGNALS => self.handle_signals(),
+            BACKGROUND => self.server.on_background_jobs_done(),
+            WAKER => {
+                self.connect_resolved();
+                self.receive_cluster_events();
             }
-            SNAPSHOT => self.server.snapshot_readable(),
-            FIGURES => self.tell_figures(),
+            RDB_PIPE => self.server.on_rdb_pipe_readable(),
+            METRICS => self.publish_metrics(),
             Token(token) if token >= LISTENERS => self.accept(token - LISTENERS),
             Token(token) => {
-                let slot = token & ((1 << SLOT_BITS) - 1);
-                let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else {
+                let index = token & ((1 << INDEX_BITS) - 1);
+                let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else {
                     return;
                 };
                 if connection.token() != token {
                     return;
                 }
                 if connection.connecting {
-                    // This will not be told again.
-                    connection.ended |= event.is_read_closed() && connection.is_tls();
+                    // The event is edge-triggered and will not repeat.
+                    connection.read_closed |= event.is_read_closed() && connection.is_tls();
                     return match connection.is_tls() {
-                        true => self.queue_handshake(slot),
-                        false => self.finish_connecting(slot),
+                        true => self.queue_handshake(index),
+                        false => self.finish_connecting(index),
                     };
                 }
                 if event.is_writable() {
                     connection.writable = true;
                     if connection.blocked_on_write {
                         connection.blocked_on_write = false;
-                        self.server.clients.send_on(slot);
+                        self.server.clients.schedule_write(index);
                     }
                 }
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
                     connection.readable = true;
-                    connection.ended |= event.is_read_closed() || event.is_error();
-                    // Of a Unix socket that was closed no error is told.
+                    connection.read_closed |= event.is_read_closed() || event.is_error();
+                    // A closed Unix socket does not report an error event.
                     connection.failed |=
                         event.is_error() || (event.is_write_closed() && connection.is_unix());
-                    self.enqueue(slot);
+                    self.enqueue(index);
                 }
             }
         }
     }
 
-    /// Puts a client on this round's list once.
-    fn enqueue(&mut self, slot: usize) {
-        if let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut)
+    /// Adds a client to the current ready list unless it is already queued.
+    fn enqueue(&mut self, index: usize) {
+        if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut)
             && !connection.queued
         {
             connection.queued = true;
-            self.round.push(slot);
+            self.ready.push(index);
         }
     }
 
-    /// Puts a client on the next round's list once. One that is still to be connected has no turn: it may
-    /// have the slot of another that has just gone.
-    fn enqueue_next(&mut self, slot: usize) {
-        if let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut)
+    /// Adds a client to the next iteration's ready list unless it is already queued. A client that is still
+    /// connecting is skipped: the call may be meant for a closed client whose index it has reused.
+    fn enqueue_next(&mut self, index: usize) {
+        if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut)
             && !connection.queued
             && !connection.connecting
         {
             connection.queued = true;
-            self.next_round.push(slot);
+            self.next_ready.push(index);
         }
     }
 
-    /// Lets clients go on whose wait has ended.
+    /// Schedules the clients that have been unblocked.
     fn resume_clients(&mut self) {
-        for slot in self.server.clients.take_woken() {
-            self.enqueue_next(slot);
+        for index in self.server.clients.take_woken() {
+            self.enqueue_next(index);
         }
     }
 
     fn close_clients(&mut self) {
-        for slot in self.server.clients.take_closing() {
-            if self.server.clients.get(slot).is_none_or(|c| c.close != Some(Close::Now)) {
+        for index in self.server.clients.take_closing() {
+            if self.server.clients.get(index).is_none_or(|c| c.close != Some(CloseMode::Now)) {
                 continue;
             }
-            if let Some(connection) = self.connections.get_mut(slot).and_then(Option::take) {
+            if let Some(connection) = self.connections.get_mut(index).and_then(Option::take) {
                 connection.close(self.poll.registry());
             }
-            self.server.closed(slot);
+            self.server.on_connection_closed(index);
         }
     }
 
-    // ---- connecting ----
+    // ---- incoming connections ----
 
     fn accept(&mut self, listener: usize) {
         let config = &self.server.config;
@@ -296,168 +307,171 @@ impl Reactor {
         let budget = budget.max(ACCEPTS_MIN);
         for _ in 0..budget {
             match self.listeners.accept(listener) {
-                Ok(Some((stream, peer))) => self.admit(stream, peer),
+                Ok(Some((stream, conn_info))) => self.admit(stream, conn_info),
                 Ok(None) => return,
                 Err(error) => {
                     log::warn!(target: "aikv", "Accepting client connection: {error}");
-                    // Descriptors or memory ran out: those who wait are asked again a little later.
-                    if !self.accept_again.contains(&listener) {
-                        self.accept_again.push(listener);
+                    // The process is probably out of file descriptors or memory. Retry shortly.
+                    if !self.accept_retries.contains(&listener) {
+                        self.accept_retries.push(listener);
                     }
                     return;
                 }
             }
         }
-        // More may be waiting, and the edge will not come again.
+        // The backlog may hold more connections, and epoll will not report them again unless re-armed.
         self.listeners.rearm(listener, self.poll.registry());
     }
 
-    /// Accepts again where that failed.
+    /// Retries the listeners on which `accept` failed.
     fn retry_accepts(&mut self) {
         let now_ms = self.server.time.now.mono_ms();
-        if self.accept_again.is_empty() || now_ms < self.accept_again_ms {
+        if self.accept_retries.is_empty() || now_ms < self.accept_retry_at_ms {
             return;
         }
-        self.accept_again_ms = now_ms + ACCEPT_RETRY_MS;
-        for listener in std::mem::take(&mut self.accept_again) {
+        self.accept_retry_at_ms = now_ms + ACCEPT_RETRY_INTERVAL_MS;
+        for listener in std::mem::take(&mut self.accept_retries) {
             self.accept(listener);
         }
     }
 
-    /// Takes what has come of big arguments now and then: their senders are not idle, and older kernels do
-    /// not tell of bytes that are fewer than awaited where the socket has no room for more.
-    fn look_at_slow_senders(&mut self) {
+    /// Periodically resets the low-water mark of clients that are sending a big argument, so that partial
+    /// data is read. Otherwise slow senders would look idle. Also, older kernels report no event if the
+    /// socket buffer fills up below the low-water mark.
+    fn reset_low_water_marks(&mut self) {
         let now_ms = self.server.time.now.mono_ms();
-        if self.awaiting.is_empty() || now_ms < self.look_again_ms {
+        if self.low_water_clients.is_empty() || now_ms < self.low_water_reset_at_ms {
             return;
         }
-        self.look_again_ms = now_ms + LOOK_AT_SENDERS_MS;
-        for slot in std::mem::take(&mut self.awaiting) {
-            if let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) {
-                connection.await_bytes(None);
+        self.low_water_reset_at_ms = now_ms + LOW_WATER_RESET_INTERVAL_MS;
+        for index in std::mem::take(&mut self.low_water_clients) {
+            if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) {
+                connection.set_low_water_mark(None);
             }
         }
     }
 
-    fn admit(&mut self, stream: Stream, peer: Peer) {
-        let slot = match self.server.accept(peer.clone()) {
-            Ok(slot) => slot,
-            Err(refused) => return connection::refuse(stream, &peer, refused),
+    fn admit(&mut self, stream: Stream, conn_info: ConnInfo) {
+        let index = match self.server.accept(conn_info.clone()) {
+            Ok(index) => index,
+            Err(rejection) => return connection::reject(stream, &conn_info, rejection),
         };
-        let token = token_of(slot, self.server.clients.get(slot).map_or(0, |c| c.id));
-        let stream = match (peer.is_tls, &self.server.host.tls) {
-            (true, Some(context)) => stream.encrypt(context, None),
+        let token = client_token(index, self.server.clients.get(index).map_or(0, |c| c.id));
+        let stream = match (conn_info.is_tls, &self.server.env.tls) {
+            (true, Some(context)) => stream.into_tls(context, None),
             (true, None) => Err(io::Error::other(TLS_IS_OFF)),
             (false, _) => Ok(stream),
         };
         let register =
             |stream| Connection::register(stream, token, &self.server.config, self.poll.registry());
         match stream.and_then(register) {
-            Ok(mut connection) if peer.is_tls => {
+            Ok(mut connection) if conn_info.is_tls => {
                 connection.connecting = true;
-                self.keep(slot, connection);
-                self.await_handshake(token);
+                self.insert_connection(index, connection);
+                self.start_handshake_timeout(token);
             }
             Ok(connection) => {
-                self.keep(slot, connection);
-                // Data may have come with the connection; the edge tells, but asking now saves a poll.
-                self.enqueue_next(slot);
+                self.insert_connection(index, connection);
+                // The first request may have arrived already. Reading without waiting for its event saves a
+                // poll.
+                self.enqueue_next(index);
             }
             Err(error) => {
-                log::warn!(target: "aikv", "Registering a connection: {error}");
-                self.server.close_client(slot, Close::Now);
+                log::warn!(target: "aikv", "Failed to register client connection: {error}");
+                self.server.close_client(index, CloseMode::Now);
             }
         }
     }
 
     // ---- outgoing connections ----
 
-    fn connect_found(&mut self) {
-        for found in self.names.found() {
-            self.connect(found);
+    fn connect_resolved(&mut self) {
+        for resolved in self.resolver.take_resolved() {
+            self.connect(resolved);
         }
     }
 
-    /// Begins to connect a client whose server was found; the end is told by an event.
-    fn connect(&mut self, found: Found) {
-        let Found { slot, id, tls, result } = found;
+    /// Registers an outgoing connection whose address has been resolved. A later event reports the result of
+    /// the connect.
+    fn connect(&mut self, resolved: Resolved) {
+        let Resolved { index: slot, id, tls, result } = resolved;
         if self.server.clients.get(slot).is_none_or(|client| client.id != id || client.close.is_some()) {
             return;
         }
         let registered = result.map(Stream::Tcp).and_then(|stream| {
-            let stream = match (tls, &self.server.host.tls) {
-                (Some(host), Some(context)) => stream.encrypt(context, Some(&host))?,
+            let stream = match (tls, &self.server.env.tls) {
+                (Some(host), Some(context)) => stream.into_tls(context, Some(&host))?,
                 (Some(_), None) => return Err(io::Error::other(TLS_IS_OFF)),
                 (None, _) => stream,
             };
-            Connection::register(stream, token_of(slot, id), &self.server.config, self.poll.registry())
+            Connection::register(stream, client_token(slot, id), &self.server.config, self.poll.registry())
         });
         match registered {
             Ok(mut connection) => {
                 (connection.connecting, connection.readable) = (true, false);
-                self.keep(slot, connection);
+                self.insert_connection(slot, connection);
             }
-            Err(error) => self.server.not_connected(slot, &plain_error(&error)),
+            Err(error) => self.server.on_primary_connect_failed(slot, &io_error_text(&error)),
         }
     }
 
-    fn keep(&mut self, slot: usize, connection: Connection) {
-        if self.connections.len() <= slot {
-            self.connections.resize_with(slot + 1, || None);
+    fn insert_connection(&mut self, index: usize, connection: Connection) {
+        if self.connections.len() <= index {
+            self.connections.resize_with(index + 1, || None);
         }
-        self.connections[slot] = Some(connection);
+        self.connections[index] = Some(connection);
     }
 
-    fn finish_connecting(&mut self, slot: usize) {
-        let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { return };
-        match connection.is_connected() {
+    fn finish_connecting(&mut self, index: usize) {
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+        match connection.connect_result() {
             None => {}
-            Some(Ok(peer)) => {
+            Some(Ok(conn_info)) => {
                 (connection.connecting, connection.writable, connection.readable) = (false, true, true);
-                self.server.connected(slot, peer);
-                self.enqueue_next(slot);
+                self.server.on_primary_connected(index, conn_info);
+                self.enqueue_next(index);
             }
-            Some(Err(error)) => self.server.not_connected(slot, &plain_error(&error)),
+            Some(Err(error)) => self.server.on_primary_connect_failed(index, &io_error_text(&error)),
         }
     }
 
-    // ---- the rest ----
+    // ---- metrics, signals and requests from the server ----
 
-    /// Opens `metrics-port`. Clients are served without it, too.
-    fn open_site(&mut self) {
+    /// Starts the HTTP thread on `metrics-port`. A failure is logged and is not fatal.
+    fn start_http_server(&mut self) {
         let config = &self.server.config;
         if config.metrics_port == 0 {
             return;
         }
-        match Asker::start(config, self.server.time.clock.clone(), self.poll.registry(), FIGURES) {
-            Ok(asker) => {
-                log::info!(target: "aikv", "Page, metrics and health on http://{}/", asker.address);
-                self.asker = Some(asker);
+        match MetricsHandle::start(config, self.server.time.clock.clone(), self.poll.registry(), METRICS) {
+            Ok(metrics) => {
+                log::info!(target: "aikv", "Dashboard, metrics and health at http://{}/", metrics.address);
+                self.metrics = Some(metrics);
             }
             Err(error) => log::warn!(
                 target: "aikv",
-                "No page and no metrics: metrics-port {}:{}: {}. Set another one, or 0.",
+                "Metrics disabled: cannot listen on {}:{}: {}. Change metrics-port, or set it to 0.",
                 config.metrics_host,
                 config.metrics_port,
-                plain_error(&error)
+                io_error_text(&error)
             ),
         }
     }
 
-    fn tell_figures(&mut self) {
-        if let Some(asker) = self.asker.as_mut()
-            && asker.is_asked()
+    fn publish_metrics(&mut self) {
+        if let Some(metrics) = self.metrics.as_mut()
+            && metrics.take_request()
         {
-            asker.tell(self.server.figures(asker.is_watched()));
+            metrics.publish(self.server.metrics_snapshot(metrics.is_dashboard_open()));
         }
     }
 
-    fn take_signals(&mut self) {
+    fn handle_signals(&mut self) {
         for signal in self.signals.take() {
             match signal {
                 Signal::Hangup => {
                     crate::sys::log::request_reopen();
-                    self.server.renew_certificates();
+                    self.server.reload_certificates();
                 }
                 Signal::User1 => crate::sys::log::request_reopen(),
                 Signal::Interrupt | Signal::Terminate => self.server.shutdown_by_signal(signal),
@@ -465,11 +479,12 @@ impl Reactor {
         }
     }
 
-    fn do_net_ops(&mut self) {
-        for op in self.server.host.asked() {
+    fn process_net_requests(&mut self) {
+        for op in self.server.env.take_net_requests() {
             match op {
                 NetOp::Exit(status) => {
-                    // Before its clients notice: who comes again finds nobody.
+                    // Close the listeners before the client connections, so that a client that reconnects at
+                    // once is refused.
                     self.listeners.remove_socket_files();
                     self.listeners = Listeners::default();
                     self.exit = Some(Ok(status));
@@ -479,100 +494,121 @@ impl Reactor {
                     self.rebind();
                     self.server.announce();
                 }
-                NetOp::Secrecy => {
-                    let secrecy = self.secrecy();
-                    if let Some(peers) = &self.peers {
-                        peers.tell([peers::Word::Secrecy(secrecy)].into_iter());
+                NetOp::ReloadClusterTls => {
+                    let tls = self.cluster_tls();
+                    if let Some(raft_thread) = &self.raft_thread {
+                        raft_thread.send([peers::RaftThreadMsg::SetTls(tls)].into_iter());
                     }
                 }
-                NetOp::Connect(slot, address) => {
-                    let id = self.server.clients.get(slot).map_or(0, |client| client.id);
-                    if let Some(found) = self.names.look_up(slot, id, address) {
-                        self.connect(found);
+                NetOp::Connect(index, address) => {
+                    let id = self.server.clients.get(index).map_or(0, |client| client.id);
+                    if let Some(resolved) = self.resolver.resolve(index, id, address) {
+                        self.connect(resolved);
                     }
                 }
-                NetOp::Cluster(begun) => self.begin_cluster(*begun),
+                NetOp::StartRaftThread(params) => self.start_raft_thread(*params),
                 NetOp::JoinCluster(joining) => {
-                    if let Some(peers) = &self.peers {
-                        peers.tell([peers::Word::Joins(joining)].into_iter());
+                    if let Some(raft_thread) = &self.raft_thread {
+                        raft_thread.send([peers::RaftThreadMsg::Join(joining)].into_iter());
                     }
                 }
-                NetOp::LeaveCluster(hard, token) => {
-                    // Its thread ends first: nobody else may touch the files.
-                    self.peers = None;
-                    self.server.host.process.link_port = 0;
-                    self.server.begin_anew(hard, token);
-                    self.do_net_ops();
+                NetOp::LeaveCluster(hard, proposal_id) => {
+                    // Stop the Raft thread first, because its files are about to be removed.
+                    self.raft_thread = None;
+                    self.server.env.process.cluster_port = 0;
+                    self.server.reset_cluster_state(hard, proposal_id);
+                    self.process_net_requests();
                 }
-                NetOp::Invite(token, address, login, words) => {
-                    let tls = self.server.host.tls.as_ref().filter(|_| address.tls);
+                NetOp::Meet(proposal_id, address, login, args) => {
+                    let tls = self.server.env.tls.as_ref().filter(|_| address.tls);
                     let to = (&address, tls);
-                    self.peers.iter().for_each(|peers| peers.invite(token, to, &login, &words));
+                    self.raft_thread
+                        .iter()
+                        .for_each(|raft_thread| raft_thread.send_meet(proposal_id, to, &login, &args));
                 }
-                NetOp::Gather(slot) => {
-                    if let Some(connection) = self.connections.get(slot).and_then(Option::as_ref) {
-                        connection.gather();
+                NetOp::Coalesce(index) => {
+                    if let Some(connection) = self.connections.get(index).and_then(Option::as_ref) {
+                        connection.enable_coalescing();
                     }
                 }
-                NetOp::Watch(fd) => {
+                NetOp::WatchFd(fd) => {
                     let registry = self.poll.registry();
-                    if let Err(error) = registry.register(&mut SourceFd(&fd), SNAPSHOT, Interest::READABLE) {
-                        log::error!(target: "aikv", "Watching a pipe: {error}");
+                    if let Err(error) = registry.register(&mut SourceFd(&fd), RDB_PIPE, Interest::READABLE) {
+                        log::error!(target: "aikv", "Failed to register the RDB pipe: {error}");
                     }
                 }
             }
         }
     }
 
-    // ---- the cluster ----
+    // ---- cluster ----
 
-    fn begin_cluster(&mut self, begun: Begun) {
-        let Begun { peer, identity, found, dir, link_port, gauges, syncs_always } = begun;
+    fn start_raft_thread(&mut self, params: RaftStartParams) {
+        let RaftStartParams {
+            multi_raft: peer,
+            identity,
+            recovered: found,
+            dir,
+            cluster_port: link_port,
+            status: gauges,
+            fsync_always: syncs_always,
+        } = params;
         let ip = self.server.config.bind.iter().find_map(|bind| bind.trim_start_matches('-').parse().ok());
-        let wanted = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), link_port);
-        let listening = peers::listen(wanted, self.server.config.cluster_port == 0);
-        self.server.host.process.link_port = listening.at.port();
-        let (always, secrecy) = (syncs_always, self.secrecy());
-        let setup = peers::Setup { peer, identity, found, dir, listening, gauges, always, secrecy };
-        match Peers::start(setup, self.names.waker()) {
-            Ok(peers) => self.peers = Some(peers),
-            Err(error) => self.exit = Some(Err(format!("Starting as a node of a cluster: {error}"))),
+        let address = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), link_port);
+        let listener = peers::listen(address, self.server.config.cluster_port == 0);
+        self.server.env.process.cluster_port = listener.address.port();
+        let (fsync_always, cluster_tls) = (syncs_always, self.cluster_tls());
+        let setup = peers::RaftThreadParams {
+            multi_raft: peer,
+            identity,
+            recovered: found,
+            dir,
+            listening: listener,
+            raft_status: gauges,
+            fsync_always,
+            tls: cluster_tls,
+        };
+        match RaftThreadHandle::start(setup, self.resolver.waker()) {
+            Ok(raft_thread) => self.raft_thread = Some(raft_thread),
+            Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
         }
         self.server.announce();
     }
 
-    /// How nodes of a cluster speak with each other.
-    fn secrecy(&self) -> Secrecy {
-        Secrecy { context: self.server.host.tls.clone(), always: self.server.config.tls_cluster }
+    /// Returns the current TLS settings for node-to-node connections.
+    fn cluster_tls(&self) -> ClusterTls {
+        ClusterTls { context: self.server.env.tls.clone(), required: self.server.config.tls_cluster }
     }
 
-    /// What the cluster wants done here.
-    fn hear_peers(&mut self) {
-        while let Some(says) = self.peers.as_ref().and_then(|peers| peers.says.try_recv().ok()) {
-            self.server.hear_peer(says);
+    /// Passes all pending events from the Raft thread to the server.
+    fn receive_cluster_events(&mut self) {
+        while let Some(event) =
+            self.raft_thread.as_ref().and_then(|raft_thread| raft_thread.events.try_recv().ok())
+        {
+            self.server.handle_cluster_event(event);
         }
     }
 
-    /// What was done here, for the cluster.
-    fn tell_peers(&mut self) {
-        let mail = self.server.seat.as_mut().map(|seat| seat.mail()).unwrap_or_default();
-        if let Some(peers) = self.peers.as_ref().filter(|_| !mail.is_empty()) {
-            peers.tell(mail.into_iter().map(peers::Word::Told));
+    /// Sends the queued cluster requests to the Raft thread.
+    fn send_cluster_requests(&mut self) {
+        let requests = self.server.cluster.as_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
+        if let Some(raft_thread) = self.raft_thread.as_ref().filter(|_| !requests.is_empty()) {
+            raft_thread.send(requests.into_iter().map(peers::RaftThreadMsg::Request));
         }
     }
 
-    /// Listens on the addresses that are configured now (CONFIG SET has tried them). If that fails all the
-    /// same, the old ones and their options are taken again.
+    /// Switches the listeners to the configured addresses. CONFIG SET has already probed them; if binding
+    /// fails anyway, the previous addresses and option values are restored.
     fn rebind(&mut self) {
         let result = self.listen(self.server.config.clone());
         if let Err(error) = result {
-            log::error!(target: "aikv", "Changing listeners: {error}");
+            log::error!(target: "aikv", "Failed to bind the new listening addresses: {error}");
             let config = &mut self.server.config;
-            let process = &self.server.host.process;
+            let process = &self.server.env.process;
             (config.port, config.tls_port) = (process.port, process.tls_port);
             config.bind = process.bind.clone();
             if let Err(error) = self.listen(self.server.config.clone()) {
-                log::error!(target: "aikv", "Listening again: {error}");
+                log::error!(target: "aikv", "Failed to restore the previous listening addresses: {error}");
             }
         }
         self.describe_listeners();
@@ -586,7 +622,7 @@ impl Reactor {
     }
 
     fn describe_listeners(&mut self) {
-        let process = &mut self.server.host.process;
+        let process = &mut self.server.env.process;
         process.listeners = self.listeners.descriptions();
         process.addresses = self.listeners.tcp_addresses();
         process.port = self.server.config.port;
@@ -595,25 +631,25 @@ impl Reactor {
     }
 }
 
-/// The ring, if it is wanted and to be had.
-fn ring(config: &Config) -> Option<Ring> {
-    let tell = |error: &_| {
-        log::info!(target: "aikv", "No io_uring ({}): sockets are served one by one", plain_error(error));
+/// Sets up io_uring if it is enabled and the kernel allows it.
+fn open_uring(config: &Config) -> Option<UringBatch> {
+    let log_error = |error: &_| {
+        log::info!(target: "aikv", "No io_uring ({}); socket I/O is not batched", io_error_text(error));
     };
-    config.io_uring.then(Ring::new)?.inspect_err(tell).ok()
+    config.io_uring.then(UringBatch::new)?.inspect_err(log_error).ok()
 }
 
-/// The token of a client's connection.
-fn token_of(slot: usize, id: u64) -> usize {
-    assert!(slot < 1 << SLOT_BITS, "slots fit their bits");
-    slot | (id as usize & ((1 << (62 - SLOT_BITS)) - 1)) << SLOT_BITS
+/// Builds the mio token for a client from its index and ID.
+fn client_token(index: usize, id: u64) -> usize {
+    assert!(index < 1 << INDEX_BITS, "the client index must fit in its token bits");
+    index | (id as usize & ((1 << (62 - INDEX_BITS)) - 1)) << INDEX_BITS
 }
 
-/// Nothing goes out plain that was meant to be encrypted.
-const TLS_IS_OFF: &str = "TLS was turned off meanwhile";
-/// Connections accepted per event at least.
+/// Error for a connection that needs TLS after TLS was disabled. Such a connection never falls back to
+/// plaintext.
+const TLS_IS_OFF: &str = "TLS has been disabled";
+/// Lower bound on the number of connections accepted per event.
 const ACCEPTS_MIN: u32 = 10;
-/// Milliseconds between looks at senders of big arguments: so few that none of them counts as idle.
-const LOOK_AT_SENDERS_MS: u64 = 500;
-/// Milliseconds after which a failed accept is tried again.
-const ACCEPT_RETRY_MS: u64 = 100;
+/// Interval between low-water mark resets. Short enough that a slow sender never hits the idle `timeout`.
+const LOW_WATER_RESET_INTERVAL_MS: u64 = 500;
+const ACCEPT_RETRY_INTERVAL_MS: u64 = 100;

@@ -1,7 +1,7 @@
-//! Where outgoing connections lead: a name is looked up in a thread of its own, since that may take long
-//! and the loop must not stand still. An address needs no such thing.
+//! Resolves hostnames for outgoing connections. A lookup can be slow, so it runs on its own thread instead of
+//! blocking the event loop. IP addresses are handled inline.
 
-use crate::server::host::Address;
+use crate::server::host::RemoteAddress;
 use crate::sys::background;
 use mio::net::TcpStream;
 use mio::{Registry, Token, Waker};
@@ -11,66 +11,68 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// What became of a client that is to be connected.
-pub struct Found {
-    /// Its slot.
-    pub slot: usize,
-    /// Its number.
+/// The result of resolving an address and starting to connect to it.
+pub struct Resolved {
+    /// Index of the client that the connection is for.
+    pub index: usize,
+    /// ID of that client, to detect that its index has been reused.
     pub id: u64,
-    /// The name or address that was given, if it is to be spoken to over TLS.
+    /// The TLS server name, or `None` for a plaintext connection.
     pub tls: Option<String>,
-    /// The socket, which is being connected.
+    /// The socket, with its non-blocking connect in progress.
     pub result: io::Result<TcpStream>,
 }
 
-/// Names that are being looked up.
-pub struct Names {
-    sender: Sender<Found>,
-    receiver: Receiver<Found>,
+/// Runs DNS lookups in the background and wakes the event loop with their results.
+pub struct Resolver {
+    sender: Sender<Resolved>,
+    receiver: Receiver<Resolved>,
     waker: Arc<Waker>,
 }
 
-impl Names {
-    /// Nothing is looked up; the event with this token says that something was found.
-    pub fn new(registry: &Registry, token: Token) -> io::Result<Names> {
+impl Resolver {
+    /// Creates a resolver that signals finished lookups with `token`.
+    pub fn new(registry: &Registry, token: Token) -> io::Result<Resolver> {
         let (sender, receiver) = channel();
-        Ok(Names { sender, receiver, waker: Arc::new(Waker::new(registry, token)?) })
+        Ok(Resolver { sender, receiver, waker: Arc::new(Waker::new(registry, token)?) })
     }
 
-    /// What wakes the loop with the token of this: a loop has one waker.
+    /// Returns the event loop's waker. mio allows only one per poll, so other threads must share it.
     pub fn waker(&self) -> Arc<Waker> {
         Arc::clone(&self.waker)
     }
 
-    /// Begins to connect a client; gives the socket at once, or later by [`Names::found`].
-    pub fn look_up(&self, slot: usize, id: u64, address: Address) -> Option<Found> {
+    /// Starts connecting a client to `address`. Returns the result at once for an IP address. For a hostname,
+    /// returns `None` and delivers the result through [`Resolver::take_resolved`].
+    pub fn resolve(&self, index: usize, id: u64, address: RemoteAddress) -> Option<Resolved> {
         let host = address.host.trim_matches(['[', ']']);
         let tls = address.tls.then(|| host.to_owned());
         if let Ok(ip) = host.parse::<IpAddr>() {
-            let result = begin(SocketAddr::new(ip, address.port), &address.from);
-            return Some(Found { slot, id, tls, result });
+            let result = start_connect(SocketAddr::new(ip, address.port), &address.source_addr);
+            return Some(Resolved { index, id, tls, result });
         }
         let (sender, waker) = (self.sender.clone(), Arc::clone(&self.waker));
         let work = move || {
-            let found = (address.host.as_str(), address.port).to_socket_addrs();
-            let first = found.and_then(|mut all| all.next().ok_or(io::ErrorKind::AddrNotAvailable.into()));
-            let result = first.and_then(|found| begin(found, &address.from));
-            // A loop that has ended wants nothing any more.
-            let _gone = sender.send(Found { slot, id, tls, result });
+            let addresses = (address.host.as_str(), address.port).to_socket_addrs();
+            let first =
+                addresses.and_then(|mut all| all.next().ok_or(io::ErrorKind::AddrNotAvailable.into()));
+            let result = first.and_then(|to| start_connect(to, &address.source_addr));
+            // Both calls fail only if the event loop has exited.
+            let _gone = sender.send(Resolved { index, id, tls, result });
             let _gone = waker.wake();
         };
-        let started = background::beside("aikv-names", work);
-        started.err().map(|error| Found { slot, id, tls: None, result: Err(error) })
+        let started = background::spawn_thread("aikv-names", work);
+        started.err().map(|error| Resolved { index, id, tls: None, result: Err(error) })
     }
 
-    /// What was found since the last call.
-    pub fn found(&self) -> Vec<Found> {
+    /// Returns the lookups that have finished since the last call.
+    pub fn take_resolved(&self) -> Vec<Resolved> {
         self.receiver.try_iter().collect()
     }
 }
 
-/// Begins to connect; never waits.
-fn begin(to: SocketAddr, from: &str) -> io::Result<TcpStream> {
+/// Starts a non-blocking connect, from the source address `from` if that is a valid IP address.
+fn start_connect(to: SocketAddr, from: &str) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     if let Ok(from) = from.parse::<IpAddr>() {

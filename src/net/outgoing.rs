@@ -1,46 +1,55 @@
-//! Outgoing connections: dialed and used while the loop stands still (MIGRATE), with a time limit for each
-//! step. It knows no server command; what goes over such a connection is the server's affair.
+//! Blocking outgoing connections with a timeout on each operation. MIGRATE uses them on the main thread, and
+//! the cluster uses them on helper threads.
 
-use crate::server::outgoing::Link;
-use crate::tls::{Context, Tls, explain};
+use crate::server::outgoing::MigrateTransport;
+use crate::tls::{TlsContext, TlsStream, describe_error};
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// Connects to a host by name or address (IPv4 or IPv6), trying all addresses of a name. Looking up the name
-/// has no time limit but the resolver's own (as in Redis); the connecting has. An error of kind `TimedOut`
-/// says that the limit was met.
-/// With certificates it speaks TLS.
-pub fn dial(host: &str, port: u16, timeout: Duration, tls: Option<&Context>) -> io::Result<Box<dyn Link>> {
-    let mut last: io::Error = io::ErrorKind::AddrNotAvailable.into();
+/// Connects to a hostname or an IPv4 or IPv6 address, trying each resolved address in turn. Uses TLS if `tls`
+/// is given. `timeout` applies to the connect but, as in Redis, not to the DNS lookup.
+///
+/// # Errors
+/// Returns an error of kind `TimedOut` if the timeout expires, and otherwise the error of the last attempt.
+pub fn dial(
+    host: &str,
+    port: u16,
+    timeout: Duration,
+    tls: Option<&TlsContext>,
+) -> io::Result<Box<dyn MigrateTransport>> {
+    let mut last_error: io::Error = io::ErrorKind::AddrNotAvailable.into();
     for address in (host, port).to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, timeout) {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
-                let mut link =
-                    Outgoing { stream: Stream::Plain(stream), read_limit: None, write_limit: None };
+                let mut conn = BlockingSocketConn {
+                    stream: Stream::Plain(stream),
+                    read_timeout: None,
+                    write_timeout: None,
+                };
                 if let Some(context) = tls {
-                    link.encrypt(context, host, timeout)?;
+                    conn.start_tls(context, host, timeout)?;
                 }
-                return Ok(Box::new(link));
+                return Ok(Box::new(conn));
             }
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-/// A connected socket in blocking mode, and the limits that are set on it.
-struct Outgoing {
+/// A blocking socket and the timeouts currently set on it.
+struct BlockingSocketConn {
     stream: Stream,
-    read_limit: Option<Duration>,
-    write_limit: Option<Duration>,
+    read_timeout: Option<Duration>,
+    write_timeout: Option<Duration>,
 }
 
 enum Stream {
     Plain(TcpStream),
-    Tls(Box<Tls<TcpStream>>),
+    Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Stream {
@@ -52,19 +61,19 @@ impl Stream {
     }
 }
 
-impl Outgoing {
-    /// Goes over to TLS. Each wait for the other side has the time limit.
-    fn encrypt(&mut self, context: &Context, host: &str, limit: Duration) -> io::Result<()> {
+impl BlockingSocketConn {
+    /// Performs the TLS handshake. `timeout` applies to each read and write.
+    fn start_tls(&mut self, context: &TlsContext, host: &str, timeout: Duration) -> io::Result<()> {
         let socket = self.stream.socket().try_clone()?;
-        socket.set_read_timeout(Some(limit))?;
-        socket.set_write_timeout(Some(limit))?;
-        (self.read_limit, self.write_limit) = (Some(limit), Some(limit));
-        let mut tls = Tls::connect(socket, context, host)?;
-        match tls.shake_hands() {
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
+        (self.read_timeout, self.write_timeout) = (Some(timeout), Some(timeout));
+        let mut tls = TlsStream::connect(socket, context, host)?;
+        match tls.handshake() {
             Ok(true) => {}
             Ok(false) => return Err(io::ErrorKind::TimedOut.into()),
             Err(error) => {
-                log::warn!(target: "aikv", "TLS handshake with {host} failed: {}", explain(&error));
+                log::warn!(target: "aikv", "TLS handshake with {host} failed: {}", describe_error(&error));
                 return Err(error);
             }
         }
@@ -73,11 +82,11 @@ impl Outgoing {
     }
 }
 
-impl Link for Outgoing {
+impl MigrateTransport for BlockingSocketConn {
     fn send(&mut self, mut bytes: &[u8], idle: Duration) -> io::Result<()> {
-        if self.write_limit != Some(idle) {
+        if self.write_timeout != Some(idle) {
             self.stream.socket().set_write_timeout(Some(idle))?;
-            self.write_limit = Some(idle);
+            self.write_timeout = Some(idle);
         }
         while !bytes.is_empty() {
             let written = match &mut self.stream {
@@ -88,16 +97,16 @@ impl Link for Outgoing {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(n) => bytes = &bytes[n..],
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(over(error)),
+                Err(error) => return Err(map_timeout(error)),
             }
         }
         Ok(())
     }
 
     fn receive(&mut self, buf: &mut [u8], idle: Duration) -> io::Result<usize> {
-        if self.read_limit != Some(idle) {
+        if self.read_timeout != Some(idle) {
             self.stream.socket().set_read_timeout(Some(idle))?;
-            self.read_limit = Some(idle);
+            self.read_timeout = Some(idle);
         }
         loop {
             let read = match &mut self.stream {
@@ -106,14 +115,14 @@ impl Link for Outgoing {
             };
             match read {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                result => return result.map_err(over),
+                result => return result.map_err(map_timeout),
             }
         }
     }
 }
 
-/// The kernel says of a limit that was met that the call would block.
-fn over(error: io::Error) -> io::Error {
+/// Converts `WouldBlock`, which is how the kernel reports a socket timeout, to `TimedOut`.
+fn map_timeout(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::WouldBlock { io::ErrorKind::TimedOut.into() } else { error }
 }
 
@@ -126,20 +135,20 @@ mod tests {
     const LONG: Duration = Duration::from_secs(30);
 
     #[test]
-    fn names_and_addresses_are_dialed_and_bytes_go_both_ways() {
+    fn dial_by_name_or_address_exchanges_bytes() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         for host in ["127.0.0.1", "localhost"] {
-            let mut link = dial(host, port, LONG, None).unwrap();
+            let mut conn = dial(host, port, LONG, None).unwrap();
             let (mut peer, _) = listener.accept().unwrap();
-            link.send(b"ping", LONG).unwrap();
+            conn.send(b"ping", LONG).unwrap();
             let mut buf = [0; 8];
             peer.read_exact(&mut buf[..4]).unwrap();
             peer.write_all(b"pong").unwrap();
-            assert_eq!((link.receive(&mut buf, LONG).unwrap(), &buf[..4]), (4, &b"pong"[..]));
-            assert_eq!(link.receive(&mut buf, SHORT).unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert_eq!((conn.receive(&mut buf, LONG).unwrap(), &buf[..4]), (4, &b"pong"[..]));
+            assert_eq!(conn.receive(&mut buf, SHORT).unwrap_err().kind(), io::ErrorKind::TimedOut);
             drop(peer);
-            assert_eq!(link.receive(&mut buf, LONG).unwrap(), 0);
+            assert_eq!(conn.receive(&mut buf, LONG).unwrap(), 0);
         }
         if let Ok(listener) = TcpListener::bind(("::1", 0)) {
             assert!(dial("::1", listener.local_addr().unwrap().port(), LONG, None).is_ok());
@@ -153,10 +162,10 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_reads_nothing_ends_a_long_send() {
+    fn send_times_out_if_peer_does_not_read() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
-        let mut link = dial("127.0.0.1", listener.local_addr().unwrap().port(), LONG, None).unwrap();
-        let much = vec![0; 64 << 20];
-        assert_eq!(link.send(&much, SHORT).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let mut conn = dial("127.0.0.1", listener.local_addr().unwrap().port(), LONG, None).unwrap();
+        let payload = vec![0; 64 << 20];
+        assert_eq!(conn.send(&payload, SHORT).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

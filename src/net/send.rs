@@ -1,90 +1,93 @@
-//! The end of a turn: output leaves, in the order in which clients got some. That of many leaves in one
-//! system call where the system can; what that leaves undone, errors too, is met by the plain way behind it.
+//! The write half of an event loop iteration. Output is sent in the order in which clients produced it. With
+//! io_uring, one system call sends the output of many clients. The ordinary write path then handles whatever
+//! is left, including errors.
 
 use super::Reactor;
-use crate::session::client::{Close, Role};
+use crate::session::client::{ClientRole, CloseMode};
 use crate::sys::ring::SOCKETS_MAX;
 use std::os::fd::BorrowedFd;
 
 impl Reactor {
     pub(super) fn send_replies(&mut self) {
-        let room = std::mem::take(&mut self.senders);
-        let mut senders = self.server.clients.take_senders(room);
-        let mut rest = &senders[..];
+        let spare = std::mem::take(&mut self.pending_write);
+        let mut pending = self.server.clients.take_pending_writes(spare);
+        let mut rest = &pending[..];
         while let Some(&first) = rest.first() {
-            let together = self.send_together(rest);
-            if together == 0 {
+            let batched = self.batch_send(rest);
+            if batched == 0 {
                 self.send(first, 0);
             }
-            rest = &rest[together.max(1)..];
+            rest = &rest[batched.max(1)..];
         }
-        senders.clear();
-        self.senders = senders;
+        pending.clear();
+        self.pending_write = pending;
     }
 
-    /// Sends for the first of these clients at once; for how many.
-    fn send_together(&mut self, slots: &[usize]) -> usize {
-        if slots.len() < 2 || self.ring.is_none() {
+    /// Sends the output of a prefix of `indexes` in one system call. Returns the length of that prefix, which
+    /// is 0 if batching is not possible.
+    fn batch_send(&mut self, indexes: &[usize]) -> usize {
+        if indexes.len() < 2 || self.uring.is_none() {
             return 0;
         }
-        // A slot that has changed hands may be on the list twice; its bytes must not leave twice.
-        let joins = |slot: &&usize| {
-            self.server.clients.is_sending(**slot)
-                && self.server.clients.sender(**slot).is_some()
-                && self.plain_output(**slot).is_some()
+        // A reused client index may be on the list twice, and its output must not be sent twice.
+        let is_batchable = |index: &&usize| {
+            self.server.clients.is_write_pending(**index)
+                && self.server.clients.client_for_write(**index).is_some()
+                && self.batchable_output(**index).is_some()
         };
-        let slots = &slots[..slots.iter().take(SOCKETS_MAX).take_while(joins).count()];
-        let Some(mut ring) = self.ring.take_if(|_| slots.len() > 1) else { return 0 };
-        let sent = ring.send(slots.iter().map_while(|slot| self.plain_output(*slot)));
-        self.ring = Some(ring);
-        slots.iter().zip(sent).for_each(|(slot, early)| self.send(*slot, early));
-        slots.len()
+        let indexes = &indexes[..indexes.iter().take(SOCKETS_MAX).take_while(is_batchable).count()];
+        let Some(mut uring) = self.uring.take_if(|_| indexes.len() > 1) else { return 0 };
+        let sent = uring.send(indexes.iter().map_while(|index| self.batchable_output(*index)));
+        self.uring = Some(uring);
+        indexes.iter().zip(sent).for_each(|(index, already_sent)| self.send(*index, already_sent));
+        indexes.len()
     }
 
-    /// A client's socket and output, if all of that may leave as it is.
-    fn plain_output(&self, slot: usize) -> Option<(BorrowedFd<'_>, &[u8])> {
-        let client = self.server.clients.get(slot).filter(|c| c.held.is_empty() && c.close.is_none())?;
-        let socket = self.connections.get(slot)?.as_ref()?.plain_socket()?;
-        Some((socket, client.reply.plain().filter(|bytes| !bytes.is_empty())?))
+    /// Returns the client's socket and output if all of the output can be sent now as one plaintext slice.
+    fn batchable_output(&self, index: usize) -> Option<(BorrowedFd<'_>, &[u8])> {
+        let client = self.server.clients.get(index).filter(|c| c.held.is_empty() && c.close.is_none())?;
+        let socket = self.connections.get(index)?.as_ref()?.batchable_socket()?;
+        Some((socket, client.reply.as_contiguous().filter(|bytes| !bytes.is_empty())?))
     }
 
-    /// Sends what may leave of a client's output, of which the ring has sent `early` bytes just now.
-    fn send(&mut self, slot: usize, early: usize) {
-        let Some(client) = self.server.clients.sender(slot) else { return };
-        let Some(connection) = self.connections.get_mut(slot).and_then(Option::as_mut) else { return };
-        if client.close == Some(Close::Now) {
+    /// Writes the client's output, except for held replies. The first `already_sent` bytes were just sent by
+    /// a batched write.
+    fn send(&mut self, index: usize, already_sent: usize) {
+        let Some(client) = self.server.clients.client_for_write(index) else { return };
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+        if client.close == Some(CloseMode::Now) {
             return;
         }
-        let open = client.open_bytes(self.server.effects.open());
-        let result = connection.write(&mut client.reply, open, early);
-        let mut drains = false;
+        let sendable = client.sendable_bytes(self.server.repl_stream.durable_offset());
+        let result = connection.write(&mut client.reply, sendable, already_sent);
+        let mut drained_over_soft_limit = false;
         if let Ok(n) = result {
             client.bytes_out += n as u64;
             if n > 0 {
-                client.active_ms = self.server.time.now.mono_ms();
-                drains = client.soft_limit_since_ms.is_some();
+                client.last_active_ms = self.server.time.now.mono_ms();
+                drained_over_soft_limit = client.soft_limit_since_ms.is_some();
             }
             self.server.stats.counters.net_output_bytes += n as u64;
-            if client.role == Role::Replica {
-                self.server.replication.counts.output_bytes += n as u64;
+            if client.role == ClientRole::Replica {
+                self.server.replication.stats.output_bytes += n as u64;
             }
             self.server.stats.counters.writes += 1;
         }
-        let sent = client.reply.is_empty();
-        // What waits for the log is asked for again when the log is durable.
-        let held = client.open_bytes(self.server.effects.open()) == 0;
-        let ends = result.is_err() || (sent && client.close == Some(Close::AfterReply));
-        connection.blocked_on_write = result.is_ok() && !sent && !connection.writable;
-        // Where the budget ended, not the room in the socket, there will be no event.
-        let goes_on = result.is_ok() && !sent && !held && connection.writable;
-        if drains {
-            self.server.clients.note_drained(slot);
+        let all_sent = client.reply.is_empty();
+        // A client with held replies is scheduled again when they become durable.
+        let held = client.sendable_bytes(self.server.repl_stream.durable_offset()) == 0;
+        let should_close = result.is_err() || (all_sent && client.close == Some(CloseMode::AfterReply));
+        connection.blocked_on_write = result.is_ok() && !all_sent && !connection.writable;
+        // If the write budget ran out before the socket buffer did, no writable event will follow.
+        let has_more = result.is_ok() && !all_sent && !held && connection.writable;
+        if drained_over_soft_limit {
+            self.server.clients.on_output_written(index);
         }
-        if goes_on {
-            self.server.clients.send_on(slot);
+        if has_more {
+            self.server.clients.schedule_write(index);
         }
-        if ends {
-            self.server.close_client(slot, Close::Now);
+        if should_close {
+            self.server.close_client(index, CloseMode::Now);
         }
     }
 }

@@ -1,95 +1,97 @@
-//! BACKUP: the log as it is at one moment, kept in a folder of its own while the server goes on. The folder
-//! has links to the log's files, so nothing is copied.
+//! `BACKUP`: captures a point-in-time copy of the AOF while the server keeps running. The backup directory
+//! contains hard links to the AOF files, so no data is copied.
 //!
-//! idle -> (START: a rewrite) snapshotting -> (its base is linked) incrementing -> (SEAL: the next increment
-//!      begins, the ones before it are linked, and get a manifest) sealed -> (CLEANUP: the folder is emptied)
-//!      -> idle
-//! Meanwhile the log is not written anew of itself. Where it was all the same, or has ended, there is nothing
-//! to seal: the backup has failed, which is cleaned up in the same way. A server without a log keeps one for
-//! as long as the backup gathers changes.
+//! 1. `START` triggers an AOF rewrite (state `snapshotting`).
+//! 2. When the rewrite finishes, the new base is linked (state `incrementing`).
+//! 3. `SEAL` opens a new incr file, links the earlier ones and writes a manifest for them (state `sealed`).
+//! 4. `CLEANUP` deletes the backup's files (state `idle`).
+//!
+//! Automatic rewrites are suspended until the backup is sealed. If the AOF is nevertheless rewritten or
+//! disabled, the backup fails and also needs `CLEANUP`. With `appendonly no`, the server keeps a temporary
+//! AOF for the duration of the backup.
 
-use super::{Persist, State, World};
-use crate::aof::manifest::{Folder, Manifest};
+use super::{AofState, PersistCtx, Persistence};
+use crate::aof::manifest::{AofDir, Manifest};
 use crate::sys::file;
-use crate::util::text::plain_error;
+use crate::util::text::io_error_text;
 use std::io;
 use std::path::{Path, PathBuf};
 
 #[derive(Default)]
-enum Phase {
+enum BackupState {
     #[default]
     Idle,
     Snapshotting,
-    /// Changes since this base are gathered.
+    /// The base file with this name is linked, and later writes accumulate in incr files.
     Incrementing(String),
     Sealing,
     Sealed,
     Failed(String),
 }
 
-/// The state of the backup.
+/// The state of the `BACKUP` command.
 #[derive(Default)]
 pub struct Backup {
-    phase: Phase,
+    phase: BackupState,
     dir: PathBuf,
-    /// When it began and ended, in seconds since 1970.
+    /// Start and end as Unix time in seconds.
     started_s: i64,
     ended_s: i64,
-    /// What is in its folder.
+    /// The files created in the backup directory.
     files: Vec<PathBuf>,
-    /// Whether there is a log for its sake alone.
-    has_log: bool,
+    /// True if the AOF was enabled only for this backup.
+    has_temp_aof: bool,
 }
 
 impl Backup {
-    /// The state by name; `rewriting`: whether the log is being written anew.
+    /// Returns the state for `BACKUP STATUS`. `rewriting` is true if an AOF rewrite is in progress.
     pub fn state(&self, rewriting: bool) -> &'static str {
         match self.phase {
-            Phase::Idle => "idle",
-            Phase::Snapshotting if !rewriting => "pending",
-            Phase::Snapshotting => "snapshotting",
-            Phase::Incrementing(_) | Phase::Sealing => "incrementing",
-            Phase::Sealed => "sealed",
-            Phase::Failed(_) => "failed",
+            BackupState::Idle => "idle",
+            BackupState::Snapshotting if !rewriting => "pending",
+            BackupState::Snapshotting => "snapshotting",
+            BackupState::Incrementing(_) | BackupState::Sealing => "incrementing",
+            BackupState::Sealed => "sealed",
+            BackupState::Failed(_) => "failed",
         }
     }
 
-    /// Why it failed.
+    /// Returns the reason for the failure, or an empty string.
     pub fn error(&self) -> &str {
-        if let Phase::Failed(error) = &self.phase { error } else { "" }
+        if let BackupState::Failed(error) = &self.phase { error } else { "" }
     }
 
-    /// When it began and ended, in seconds since 1970; 0 where it did not.
+    /// Returns the start and end as Unix time in seconds. A time that has not occurred yet is 0.
     pub fn times(&self) -> (i64, i64) {
         (self.started_s, self.ended_s)
     }
 
-    /// The files that it has so far.
+    /// Returns the files created so far.
     pub fn files(&self) -> &[PathBuf] {
         &self.files
     }
 
-    /// Whether it is neither over nor yet to begin.
-    pub fn is_under_way(&self) -> bool {
-        !matches!(self.phase, Phase::Idle | Phase::Sealed | Phase::Failed(_))
+    /// Returns true if the backup has started and is neither sealed nor failed.
+    pub fn is_in_progress(&self) -> bool {
+        !matches!(self.phase, BackupState::Idle | BackupState::Sealed | BackupState::Failed(_))
     }
 
-    /// Whether a rewrite would take away what it is built on.
-    pub(super) fn needs_log(&self) -> bool {
-        matches!(self.phase, Phase::Incrementing(_) | Phase::Sealing)
+    /// Returns true if a rewrite would replace the base that the backup depends on.
+    pub(super) fn blocks_rewrite(&self) -> bool {
+        matches!(self.phase, BackupState::Incrementing(_) | BackupState::Sealing)
     }
 
-    /// Whether an increment begins for its sake, not for a new base.
+    /// Returns true if the incr file being created is for `BACKUP SEAL` rather than for a rewrite.
     pub(super) fn is_sealing(&self) -> bool {
-        matches!(self.phase, Phase::Sealing)
+        matches!(self.phase, BackupState::Sealing)
     }
 
     fn fail(&mut self, now_s: i64, error: String) {
         log::error!(target: "aikv", "BACKUP failed: {error}");
-        (self.phase, self.ended_s) = (Phase::Failed(error), now_s);
+        (self.phase, self.ended_s) = (BackupState::Failed(error), now_s);
     }
 
-    /// Links a file of the log.
+    /// Hard-links an AOF file into the backup directory.
     fn link(&mut self, from: &Path, dir: &Path) -> io::Result<()> {
         let to = dir.join(from.file_name().unwrap_or_default());
         std::fs::hard_link(from, &to)?;
@@ -98,195 +100,198 @@ impl Backup {
     }
 }
 
-/// In the folder of a log that is kept for a backup alone: no server may take it for its data.
-const OF_BACKUP: &str = "of-a-backup";
+/// Marker file in the directory of a temporary AOF. A server must never load such an AOF as its dataset.
+const TEMP_AOF_MARKER: &str = "of-a-backup";
 
-fn mark_log_of_backup(folder: &Folder) -> io::Result<()> {
-    folder.create()?;
-    std::fs::File::create(folder.path().join(OF_BACKUP)).map(drop)
+fn mark_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
+    aof_dir.create()?;
+    std::fs::File::create(aof_dir.path().join(TEMP_AOF_MARKER)).map(drop)
 }
 
-/// Removes the log of a backup that has ended, perhaps with its server.
-pub(super) fn remove_log_of_backup(folder: &Folder) -> io::Result<()> {
-    if !folder.path().join(OF_BACKUP).exists() {
+/// Deletes the AOF directory if it is marked as temporary, including one left by a crashed server.
+pub(super) fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
+    if !aof_dir.path().join(TEMP_AOF_MARKER).exists() {
         return Ok(());
     }
-    // The mark goes last: what a kill leaves is still known by it.
-    for entry in std::fs::read_dir(folder.path())? {
+    // Delete the marker last, so that the remaining files are still recognized after a crash.
+    for entry in std::fs::read_dir(aof_dir.path())? {
         let path = entry?.path();
-        if !path.ends_with(OF_BACKUP) {
+        if !path.ends_with(TEMP_AOF_MARKER) {
             file::remove(&path)?;
         }
     }
-    std::fs::remove_dir_all(folder.path())
+    std::fs::remove_dir_all(aof_dir.path())
 }
 
-impl Persist {
-    /// BACKUP START.
-    pub fn start_backup(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        if !matches!(self.backup.phase, Phase::Idle) {
+impl Persistence {
+    /// Implements `BACKUP START`.
+    pub fn start_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        if !matches!(self.backup.phase, BackupState::Idle) {
             return Err("A backup is in progress, or has not been cleaned up".to_owned());
         }
-        // That of the last one may still be there.
-        self.end_log_of_backup(world);
-        if self.log.state == State::Off && world.config.cluster_enabled {
-            return Err("BACKUP needs a log, which nodes of a cluster do not have".to_owned());
+        // The previous backup's temporary AOF may still exist.
+        self.stop_temp_aof_if_unused(ctx);
+        if self.aof.state == AofState::Off && ctx.config.cluster_enabled {
+            return Err("BACKUP requires an AOF, which is not available in cluster mode".to_owned());
         }
-        let dir = self.log.folder.data_dir.join(&world.config.backupdirname);
+        let dir = self.aof.dir.data_dir.join(&ctx.config.backupdirname);
         let name = dir.display().to_string();
-        let unusable = |error: io::Error| format!("{name}: {}", plain_error(&error));
-        std::fs::create_dir_all(&dir).map_err(unusable)?;
-        if std::fs::read_dir(&dir).map_err(unusable)?.next().is_some() {
+        let dir_error = |error: io::Error| format!("{name}: {}", io_error_text(&error));
+        std::fs::create_dir_all(&dir).map_err(dir_error)?;
+        if std::fs::read_dir(&dir).map_err(dir_error)?.next().is_some() {
             return Err(format!("The backup directory {} is not empty", dir.display()));
         }
-        let folder = self.log_folder(world)?;
-        remove_log_of_backup(&folder).map_err(unusable)?;
-        let is_new = std::fs::read_dir(folder.path()).map_or(true, |mut all| all.next().is_none());
-        let started_s = world.now.wall_ms / 1000;
-        self.backup = Backup { phase: Phase::Snapshotting, dir, started_s, ..Backup::default() };
-        let begun = match self.log.state {
-            State::Off => {
-                self.backup.has_log = true;
-                self.switch_log_on(world).and_then(|()| match is_new {
-                    true => mark_log_of_backup(&folder).map_err(unusable),
-                    // What an older log left there stays.
+        let aof_dir = self.configured_aof_dir(ctx)?;
+        remove_temp_aof(&aof_dir).map_err(dir_error)?;
+        let is_new = std::fs::read_dir(aof_dir.path()).map_or(true, |mut all| all.next().is_none());
+        let started_s = ctx.now.wall_ms / 1000;
+        self.backup = Backup { phase: BackupState::Snapshotting, dir, started_s, ..Backup::default() };
+        let started = match self.aof.state {
+            AofState::Off => {
+                self.backup.has_temp_aof = true;
+                self.start_aof(ctx).and_then(|()| match is_new {
+                    true => mark_temp_aof(&aof_dir).map_err(dir_error),
+                    // The directory holds an older AOF. Do not mark it, or it would be deleted.
                     false => Ok(()),
                 })
             }
-            // The base of a rewrite that runs already serves as well.
-            _ if self.log.rewrite.is_running() => Ok(()),
-            _ => self.ask_for_rewrite(world).map(|_| ()).map_err(str::to_owned),
+            // A rewrite that is already running produces a suitable base.
+            _ if self.aof.rewrite.is_running() => Ok(()),
+            _ => self.request_rewrite(ctx).map(|_| ()).map_err(str::to_owned),
         };
-        begun.inspect_err(|_| self.backup = Backup::default())
+        started.inspect_err(|_| self.backup = Backup::default())
     }
 
-    /// A log that was kept for a backup alone ends with it, and its files go.
-    pub(super) fn end_log_of_backup(&mut self, world: &mut World<'_>) {
-        if !self.backup.has_log || self.backup.is_under_way() {
+    /// Disables and deletes the temporary AOF once its backup is no longer in progress.
+    pub(super) fn stop_temp_aof_if_unused(&mut self, ctx: &mut PersistCtx<'_>) {
+        if !self.backup.has_temp_aof || self.backup.is_in_progress() {
             return;
         }
-        self.backup.has_log = false;
-        if world.config.appendonly {
+        self.backup.has_temp_aof = false;
+        if ctx.config.appendonly {
             return;
         }
-        if self.log.state != State::Off {
-            self.switch_log_off(world);
+        if self.aof.state != AofState::Off {
+            self.stop_aof(ctx);
         }
-        if let Err(error) = remove_log_of_backup(&self.log.folder) {
-            log::warn!(target: "aikv", "The log of the backup is still there: {}", plain_error(&error));
+        if let Err(error) = remove_temp_aof(&self.aof.dir) {
+            log::warn!(target: "aikv", "Failed to remove the temporary AOF of the backup: {}", io_error_text(&error));
         }
     }
 
-    /// The log that was kept for a backup is the server's own from now on.
-    pub(super) fn adopt_log_of_backup(&mut self) -> Result<(), String> {
-        let folder = self.log.folder.path();
-        let removed = match file::remove(&folder.join(OF_BACKUP)) {
+    /// Makes the temporary AOF permanent by removing its marker. Called for `CONFIG SET appendonly yes`.
+    pub(super) fn make_temp_aof_permanent(&mut self) -> Result<(), String> {
+        let aof_dir = self.aof.dir.path();
+        let removed = match file::remove(&aof_dir.join(TEMP_AOF_MARKER)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| file::fsync_dir(&folder)),
+            removed => removed.and_then(|()| file::fsync_dir(&aof_dir)),
         };
-        self.backup.has_log &= removed.is_err();
-        removed.map_err(|error| format!("{}: {}", folder.display(), plain_error(&error)))
+        self.backup.has_temp_aof &= removed.is_err();
+        removed.map_err(|error| format!("{}: {}", aof_dir.display(), io_error_text(&error)))
     }
 
-    /// The log has a new base.
-    pub(super) fn backup_has_base(&mut self, world: &World<'_>) {
-        if !matches!(self.backup.phase, Phase::Snapshotting) {
+    /// Links the new base after a successful rewrite, if the backup is waiting for one.
+    pub(super) fn link_backup_base(&mut self, ctx: &PersistCtx<'_>) {
+        if !matches!(self.backup.phase, BackupState::Snapshotting) {
             return;
         }
         let dir = self.backup.dir.clone();
-        let name = self.log.manifest.base.as_ref().map_or_else(String::new, |part| part.name.clone());
-        match self.backup.link(&self.log.folder.file(&name), &dir) {
-            Ok(()) => self.backup.phase = Phase::Incrementing(name),
-            Err(error) => self.fail_backup(world, format!("{}: {error}", dir.display())),
+        let name = self.aof.manifest.base.as_ref().map_or_else(String::new, |entry| entry.name.clone());
+        match self.backup.link(&self.aof.dir.file(&name), &dir) {
+            Ok(()) => self.backup.phase = BackupState::Incrementing(name),
+            Err(error) => self.fail_backup(ctx, format!("{}: {error}", dir.display())),
         }
     }
 
-    /// What it was built on has failed.
-    pub(super) fn fail_backup(&mut self, world: &World<'_>, error: String) {
-        if self.backup.is_under_way() {
-            self.backup.fail(world.now.wall_ms / 1000, error);
+    /// Marks the backup as failed if it is in progress.
+    pub(super) fn fail_backup(&mut self, ctx: &PersistCtx<'_>, error: String) {
+        if self.backup.is_in_progress() {
+            self.backup.fail(ctx.now.wall_ms / 1000, error);
         }
     }
 
-    /// A log for a backup alone cannot be written: the backup ends, and the log with it. Writes go on.
-    pub(super) fn fail_own_log_of_backup(&mut self, world: &World<'_>, error: &str) {
-        if self.backup.has_log && !world.config.appendonly {
-            self.fail_backup(world, error.to_owned());
+    /// Fails the backup after an I/O error in its temporary AOF. The AOF is then disabled, so that the server
+    /// accepts writes again.
+    pub(super) fn fail_backup_if_temp_aof(&mut self, ctx: &PersistCtx<'_>, error: &str) {
+        if self.backup.has_temp_aof && !ctx.config.appendonly {
+            self.fail_backup(ctx, error.to_owned());
         }
     }
 
-    /// BACKUP SEAL.
-    pub fn seal_backup(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        let Phase::Incrementing(base) = &self.backup.phase else {
-            return Err("BACKUP SEAL is for a backup that gathers changes".to_owned());
+    /// Implements `BACKUP SEAL`.
+    pub fn seal_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        let BackupState::Incrementing(base) = &self.backup.phase else {
+            return Err("BACKUP SEAL requires a backup in the incrementing state".to_owned());
         };
-        if world.halfway {
-            return Err("BACKUP SEAL cannot be part of a transaction".to_owned());
+        if ctx.in_execution_unit {
+            return Err("BACKUP SEAL is not allowed in a transaction".to_owned());
         }
-        let has_base = self.log.manifest.base.as_ref().is_some_and(|part| part.name == *base);
+        let has_base = self.aof.manifest.base.as_ref().is_some_and(|entry| entry.name == *base);
         let result = match () {
-            () if !has_base || self.log.state != State::On || self.log.rewrite.is_running() => {
-                Err("the log was written anew, or has ended".to_owned())
+            () if !has_base || self.aof.state != AofState::On || self.aof.rewrite.is_running() => {
+                Err("the AOF was rewritten or disabled during the backup".to_owned())
             }
             () => {
-                self.backup.phase = Phase::Sealing;
-                self.begin_incr(world).and_then(|()| self.link_sealed().map_err(|error| plain_error(&error)))
+                self.backup.phase = BackupState::Sealing;
+                self.rotate_incr(ctx).and_then(|()| self.link_sealed().map_err(|error| io_error_text(&error)))
             }
         };
         match &result {
-            Ok(()) => (self.backup.phase, self.backup.ended_s) = (Phase::Sealed, world.now.wall_ms / 1000),
-            Err(error) => self.fail_backup(world, error.clone()),
+            Ok(()) => {
+                (self.backup.phase, self.backup.ended_s) = (BackupState::Sealed, ctx.now.wall_ms / 1000)
+            }
+            Err(error) => self.fail_backup(ctx, error.clone()),
         }
         result
     }
 
-    /// Links the increments that have ended, and writes the manifest that names them.
+    /// Links all incr files except the open one, and writes the backup's manifest.
     fn link_sealed(&mut self) -> io::Result<()> {
-        let (dir, folder) = (self.backup.dir.clone(), &self.log.folder);
-        let mut manifest = self.log.manifest.clone();
+        let (dir, aof_dir) = (self.backup.dir.clone(), &self.aof.dir);
+        let mut manifest = self.aof.manifest.clone();
         manifest.incrs.pop();
         manifest.history.clear();
-        for part in &manifest.incrs {
-            self.backup.link(&folder.file(&part.name), &dir)?;
+        for entry in &manifest.incrs {
+            self.backup.link(&aof_dir.file(&entry.name), &dir)?;
         }
-        let path = dir.join(Manifest::file_name(&folder.log_name));
+        let path = dir.join(Manifest::file_name(&aof_dir.aof_name));
         manifest.store(&path)?;
         self.backup.files.push(path);
         Ok(())
     }
 
-    /// BACKUP ABORT.
-    pub fn abort_backup(&mut self, world: &World<'_>) -> Result<(), String> {
-        match self.backup.is_under_way() {
-            true => self.fail_backup(world, "aborted".to_owned()),
+    /// Implements `BACKUP ABORT`.
+    pub fn abort_backup(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
+        match self.backup.is_in_progress() {
+            true => self.fail_backup(ctx, "aborted".to_owned()),
             false => return Err("No backup is in progress".to_owned()),
         }
         Ok(())
     }
 
-    /// BACKUP CLEANUP: the folder is emptied of what the backup has put there.
+    /// Implements `BACKUP CLEANUP`. Deletes only the files that the backup created.
     pub fn clean_backup(&mut self) -> Result<(), String> {
-        if !matches!(self.backup.phase, Phase::Sealed | Phase::Failed(_)) {
-            return Err("BACKUP CLEANUP is for a backup that is sealed or has failed".to_owned());
+        if !matches!(self.backup.phase, BackupState::Sealed | BackupState::Failed(_)) {
+            return Err("BACKUP CLEANUP requires a sealed or failed backup".to_owned());
         }
         while let Some(path) = self.backup.files.last() {
             match file::remove(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(format!("{}: {}", path.display(), plain_error(&error)));
+                    return Err(format!("{}: {}", path.display(), io_error_text(&error)));
                 }
                 _ => self.backup.files.pop(),
             };
         }
-        self.backup = Backup { has_log: self.backup.has_log, ..Backup::default() };
+        self.backup = Backup { has_temp_aof: self.backup.has_temp_aof, ..Backup::default() };
         Ok(())
     }
 
-    /// A sealed backup may be gone after some time.
-    pub(super) fn age_backup(&mut self, world: &World<'_>) {
-        let (ttl_s, now_s) = (world.config.backup_sealed_ttl as i64, world.now.wall_ms / 1000);
-        let is_over = ttl_s > 0 && now_s - self.backup.ended_s >= ttl_s;
-        if is_over
-            && matches!(self.backup.phase, Phase::Sealed)
+    /// Deletes a sealed backup after `backup-sealed-ttl` seconds.
+    pub(super) fn expire_backup(&mut self, ctx: &PersistCtx<'_>) {
+        let (ttl_s, now_s) = (ctx.config.backup_sealed_ttl as i64, ctx.now.wall_ms / 1000);
+        let is_expired = ttl_s > 0 && now_s - self.backup.ended_s >= ttl_s;
+        if is_expired
+            && matches!(self.backup.phase, BackupState::Sealed)
             && let Err(error) = self.clean_backup()
         {
             self.backup.fail(now_s, error);

@@ -1,149 +1,150 @@
-//! The child process that writes a snapshot or rewrites the log: at most one at a time. It is forked, sees
-//! the keyspace as it was, reports through a pipe how far it is and how much memory copy-on-write has cost,
-//! and is collected by the cron.
+//! The fork child that writes an RDB file or an AOF base from a copy-on-write view of the keyspace. At most
+//! one child runs at a time. The child reports its progress and copy-on-write size through a pipe, and the
+//! cron reaps it.
 
-use super::{Outcome, Persist, State, World};
+use super::{AofState, PersistCtx, PersistEvent, Persistence};
 use crate::config::{Config, OomClass};
-use crate::rdb::Observer;
+use crate::rdb::SaveObserver;
 use crate::sys::clock::Clock;
 use crate::sys::file;
-use crate::sys::fork::{self, ChildEnd, Pid};
+use crate::sys::fork::{self, ChildExit, Pid};
 use crate::sys::{log as logger, process};
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::PathBuf;
 
-/// What a child does.
+/// The purpose of a fork child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Job {
-    /// It writes a snapshot.
-    Snapshot,
-    /// It writes one for replicas, into a pipe.
-    Transfer,
-    /// It rewrites the log.
-    LogRewrite,
-    /// It writes a snapshot for the group of a cluster's shard.
-    Group,
+pub enum ChildKind {
+    /// Writes an RDB file (`BGSAVE`).
+    Rdb,
+    /// Writes an RDB to a pipe for a diskless full resync.
+    RdbToReplicas,
+    /// Writes a new AOF base.
+    AofRewrite,
+    /// Writes an RDB file that serves as the shard's Raft snapshot.
+    RaftSnapshot,
 }
 
-/// A child at work.
+/// The parent's record of the running fork child.
 pub struct Child {
-    /// Its process.
     pub pid: Pid,
-    /// What it does.
-    pub job: Job,
-    /// When it was started, in monotonic milliseconds.
+    pub kind: ChildKind,
+    /// Start time in monotonic milliseconds.
     pub started_ms: u64,
-    /// Keys there were then.
+    /// Number of keys at the time of the fork.
     pub keys_total: u64,
-    /// What it said last.
-    pub report: Report,
-    /// When it said so, in monotonic milliseconds.
+    /// The latest progress report.
+    pub info: ChildInfo,
+    /// Time at which `info` was received, in monotonic milliseconds.
     pub reported_ms: u64,
-    /// The most that copy-on-write has cost, in bytes.
+    /// Peak copy-on-write size in bytes.
     pub cow_peak: u64,
-    /// Whether it was killed by the server itself, which is no failure.
+    /// True if the server killed the child on purpose, which does not count as a failure.
     pub killed: bool,
-    /// The file that is of no use if it does not come to its end.
-    pub file: PathBuf,
-    /// How it ended, if that is known already.
-    end: Option<ChildEnd>,
+    /// The child's temporary file, which is deleted if the child fails.
+    pub temp_file: PathBuf,
+    /// The exit status, if the work ran inline instead of in a forked process.
+    inline_exit: Option<ChildExit>,
     pipe: PipeReader,
 }
 
-/// What a child says of itself.
+/// A progress report from the fork child (`child_info_data` in Redis).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    /// Keys done.
+pub struct ChildInfo {
+    /// Number of keys written so far.
     pub keys: u64,
-    /// Bytes that copy-on-write has cost.
-    pub cow: u64,
+    /// Copy-on-write size in bytes.
+    pub cow_bytes: u64,
 }
 
-/// Bytes of a report in the pipe: small enough to arrive whole.
+/// Encoded size of a report. Well below `PIPE_BUF`, so pipe writes are atomic.
 const REPORT_BYTES: usize = 16;
-/// A child looks at the clock after so many keys.
-const KEYS_PER_LOOK: u64 = 256;
-/// It reports about so often, in nanoseconds.
-const REPORT_NS: u64 = 200_000_000;
-/// Measuring copy-on-write may take a hundredth of its time.
-const MEASURE_SHARE: u64 = 100;
+/// The child reads the clock once per this many keys.
+const KEYS_PER_CLOCK_CHECK: u64 = 256;
+/// Target interval between reports.
+const REPORT_INTERVAL_NS: u64 = 200_000_000;
+/// Measuring the copy-on-write size may use at most 1/100 of the child's time.
+const COW_MEASURE_DUTY_CYCLE: u64 = 100;
 
-impl Report {
+impl ChildInfo {
     fn encode(self) -> [u8; REPORT_BYTES] {
         let mut bytes = [0; REPORT_BYTES];
         bytes[..8].copy_from_slice(&self.keys.to_le_bytes());
-        bytes[8..].copy_from_slice(&self.cow.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.cow_bytes.to_le_bytes());
         bytes
     }
 
-    fn decode(bytes: &[u8; REPORT_BYTES]) -> Report {
-        let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("a report is whole"));
-        Report { keys: number(0), cow: number(8) }
+    fn decode(bytes: &[u8; REPORT_BYTES]) -> ChildInfo {
+        let number = |at: usize| {
+            u64::from_le_bytes(*bytes[at..].first_chunk().expect("a report has two 8-byte fields"))
+        };
+        ChildInfo { keys: number(0), cow_bytes: number(8) }
     }
 }
 
-/// The child's side: tells the parent how it is going.
+/// Runs in the child and sends progress reports to the parent.
 pub struct Reporter {
     pipe: PipeWriter,
     clock: Clock,
-    report: Report,
+    info: ChildInfo,
     next_report_ns: u64,
     next_measure_ns: u64,
-    /// Microseconds to wait after each key; one in so many when negative (rdb-key-save-delay).
+    /// `rdb-key-save-delay`; see [`delay`].
     delay_us: i32,
-    /// Whether it is a process of its own, whose memory can be measured.
+    /// False if the work runs inline, where there is no copy-on-write to measure.
     forked: bool,
 }
 
 impl Reporter {
     fn new(config: &Config, pipe: PipeWriter, forked: bool) -> Reporter {
         let clock = Clock::real();
-        let begin_ns = clock.mono_ns();
+        let start_ns = clock.mono_ns();
         Reporter {
             pipe,
             clock,
-            report: Report::default(),
-            next_report_ns: begin_ns,
-            next_measure_ns: begin_ns,
+            info: ChildInfo::default(),
+            next_report_ns: start_ns,
+            next_measure_ns: start_ns,
             delay_us: config.rdb_key_save_delay,
             forked,
         }
     }
 
-    fn tell(&mut self) {
+    fn send_report(&mut self) {
         let now_ns = self.clock.mono_ns();
         if self.forked && now_ns >= self.next_measure_ns {
-            self.report.cow = process::private_dirty_bytes();
+            self.info.cow_bytes = process::private_dirty_bytes();
             let took_ns = self.clock.mono_ns() - now_ns;
-            self.next_measure_ns = now_ns + REPORT_NS.max(took_ns * MEASURE_SHARE);
+            self.next_measure_ns = now_ns + REPORT_INTERVAL_NS.max(took_ns * COW_MEASURE_DUTY_CYCLE);
         }
-        self.next_report_ns = now_ns + REPORT_NS;
-        // A parent that has gone ends this process; there is nothing to do about another error.
-        let _ = self.pipe.write_all(&self.report.encode());
+        self.next_report_ns = now_ns + REPORT_INTERVAL_NS;
+        // Ignore errors: this process is killed if the parent exits, and a lost report is harmless.
+        let _ = self.pipe.write_all(&self.info.encode());
     }
 
-    /// The last word.
+    /// Sends a final report with a fresh copy-on-write measurement.
     fn finish(&mut self) {
         self.next_measure_ns = 0;
-        self.tell();
+        self.send_report();
     }
 }
 
-impl Observer for Reporter {
+impl SaveObserver for Reporter {
     fn key_saved(&mut self, saved: u64) -> ControlFlow<()> {
-        self.report.keys = saved;
+        self.info.keys = saved;
         delay(self.delay_us, saved);
-        let looks = self.delay_us > 0 || saved.is_multiple_of(KEYS_PER_LOOK);
-        if looks && self.clock.mono_ns() >= self.next_report_ns {
-            self.tell();
+        let should_check_clock = self.delay_us > 0 || saved.is_multiple_of(KEYS_PER_CLOCK_CHECK);
+        if should_check_clock && self.clock.mono_ns() >= self.next_report_ns {
+            self.send_report();
         }
         ControlFlow::Continue(())
     }
 }
 
-/// Waits as the options rdb-key-save-delay and key-load-delay say, behind the `nth` key.
+/// Sleeps after the `nth` key, for `rdb-key-save-delay` and `key-load-delay`. A positive `us` sleeps that
+/// many microseconds per key. A negative value sleeps for one microsecond once per `-us` keys.
 pub fn delay(us: i32, nth: u64) {
     let us = match us {
         0 => return,
@@ -155,169 +156,174 @@ pub fn delay(us: i32, nth: u64) {
     }
 }
 
-impl Persist {
-    /// Starts a child that runs `work` and ends with a status that says whether it was done. `file` names
-    /// what the child of a process id writes until it is done.
+impl Persistence {
+    /// Forks a child that runs `work` and exits with status 0 if it succeeds. `file` maps the child's PID to
+    /// its temporary file. `keep_fds` lists the extra descriptors that stay open in the child.
+    ///
+    /// # Panics
+    /// Panics if a child is already running.
     pub(super) fn start_child(
         &mut self,
-        world: &mut World<'_>,
-        job: Job,
+        ctx: &mut PersistCtx<'_>,
+        kind: ChildKind,
         file: impl Fn(Pid) -> PathBuf,
-        keeps: &[RawFd],
-        work: impl FnOnce(&World<'_>, &mut Reporter) -> io::Result<()>,
+        keep_fds: &[RawFd],
+        work: impl FnOnce(&PersistCtx<'_>, &mut Reporter) -> io::Result<()>,
     ) -> io::Result<()> {
-        assert!(self.child.is_none(), "there is one child at most");
+        assert!(self.child.is_none(), "only one fork child may run at a time");
         let (reader, writer) = fork::report_pipe()?;
-        let begin_ns = world.clock.mono_ns();
-        let seen = &*world;
-        let (pid, end) = match self.forks_nothing {
-            false => (fork::fork(|| run_child(seen, job, writer, keeps, work))?, None),
+        let start_ns = ctx.clock.mono_ns();
+        let shared_ctx = &*ctx;
+        let (pid, end) = match self.inline_child {
+            false => (fork::fork(|| run_child(shared_ctx, kind, writer, keep_fds, work))?, None),
             true => {
-                let done = work(seen, &mut Reporter::new(seen.config, writer, false));
-                (0, Some(ChildEnd::Exited(i32::from(done.is_err()))))
+                let result = work(shared_ctx, &mut Reporter::new(shared_ctx.config, writer, false));
+                (0, Some(ChildExit::Exited(i32::from(result.is_err()))))
             }
         };
-        self.note_fork(world, begin_ns);
-        let keys = (0..world.keyspace.databases()).map(|db| world.keyspace.db(db).len() as u64).sum();
-        let now_ms = world.now.mono_ms();
+        self.record_fork(ctx, start_ns);
+        let keys = (0..ctx.keyspace.databases()).map(|db| ctx.keyspace.db(db).len() as u64).sum();
+        let now_ms = ctx.now.mono_ms();
         self.child = Some(Child {
             pid,
-            job,
+            kind,
             started_ms: now_ms,
             keys_total: keys,
-            report: Report::default(),
+            info: ChildInfo::default(),
             reported_ms: now_ms,
             cow_peak: 0,
             killed: false,
-            file: file(pid),
-            end,
+            temp_file: file(pid),
+            inline_exit: end,
             pipe: reader,
         });
-        // Syncs may have to rest while a child writes.
-        self.update_durability(world);
+        // `no-appendfsync-on-rewrite` may suspend fsyncs while the child runs.
+        self.update_durability(ctx);
         Ok(())
     }
 
-    /// Counts a fork that began then (monotonic nanoseconds).
-    pub fn note_fork(&mut self, world: &mut World<'_>, begin_ns: u64) {
-        let us = (world.clock.mono_ns() - begin_ns) / 1000;
-        world.stats.counters.forks += 1;
-        world.stats.counters.latest_fork_us = us;
-        world.stats.latency.note("fork", world.config, world.now, us / 1000);
+    /// Updates the fork statistics for a fork that started at `start_ns` (monotonic).
+    pub fn record_fork(&mut self, ctx: &mut PersistCtx<'_>, start_ns: u64) {
+        let us = (ctx.clock.mono_ns() - start_ns) / 1000;
+        ctx.stats.counters.forks += 1;
+        ctx.stats.counters.latest_fork_us = us;
+        ctx.stats.latency.record("fork", ctx.config, ctx.now, us / 1000);
     }
 
-    /// Reads what the child has said since.
-    fn read_reports(&mut self, world: &World<'_>) {
-        let now_ms = world.now.mono_ms();
+    /// Drains the child's progress reports from the pipe.
+    fn read_reports(&mut self, ctx: &PersistCtx<'_>) {
+        let now_ms = ctx.now.mono_ms();
         let Some(child) = &mut self.child else { return };
         let mut bytes = [0; REPORT_BYTES];
         while let Ok(REPORT_BYTES) = child.pipe.read(&mut bytes) {
-            child.report = Report::decode(&bytes);
+            child.info = ChildInfo::decode(&bytes);
             child.reported_ms = now_ms;
-            child.cow_peak = child.cow_peak.max(child.report.cow);
+            child.cow_peak = child.cow_peak.max(child.info.cow_bytes);
         }
     }
 
-    /// Collects the child if it has come to its end.
-    pub fn check_child(&mut self, world: &mut World<'_>) {
-        self.read_reports(world);
+    /// Reaps the child if it has exited, and handles the result (`checkChildrenDone` in Redis).
+    pub fn check_child(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.read_reports(ctx);
         let Some(child) = &self.child else { return };
-        let end = match child.end.map_or_else(|| fork::try_wait(child.pid), |end| Ok(Some(end))) {
+        let end = match child.inline_exit.map_or_else(|| fork::try_wait(child.pid), |end| Ok(Some(end))) {
             Ok(None) => return,
             Ok(Some(end)) => end,
             Err(error) => {
-                log::error!(target: "aikv", "Waiting for child {}: {error}", child.pid);
-                ChildEnd::Exited(1)
+                log::error!(target: "aikv", "Failed to wait for child {}: {error}", child.pid);
+                ChildExit::Exited(1)
             }
         };
-        // What it said last is in the pipe.
-        self.read_reports(world);
+        // The final report may have arrived since the first read.
+        self.read_reports(ctx);
         let Some(child) = self.child.take() else { return };
-        if end != ChildEnd::Exited(0) {
-            file::remove_if_there(&child.file);
+        if end != ChildExit::Exited(0) {
+            file::remove_if_exists(&child.temp_file);
         }
-        match child.job {
-            Job::Snapshot => self.snapshot_ended(world, &child, end),
-            Job::Transfer => self.transfer_ended(&child, end),
-            Job::Group => self.outcomes.push(Outcome::GroupSaved(end == ChildEnd::Exited(0))),
-            Job::LogRewrite => self.rewrite_child_ended(world, &child, end),
+        match child.kind {
+            ChildKind::Rdb => self.on_bgsave_exit(ctx, &child, end),
+            ChildKind::RdbToReplicas => self.on_transfer_exit(&child, end),
+            ChildKind::RaftSnapshot => {
+                self.events.push(PersistEvent::RaftSnapshotSaved(end == ChildExit::Exited(0)))
+            }
+            ChildKind::AofRewrite => self.on_rewrite_child_exit(ctx, &child, end),
         }
-        self.update_durability(world);
+        self.update_durability(ctx);
     }
 
-    /// Kills the child, if there is one with this job; the cron collects it.
-    pub fn kill_child(&mut self, job: Job) {
-        let Some(child) = self.child.as_mut().filter(|child| child.job == job) else { return };
+    /// Sends `SIGKILL` to the child if it is of the given kind. The cron reaps it later.
+    pub fn kill_child(&mut self, kind: ChildKind) {
+        let Some(child) = self.child.as_mut().filter(|child| child.kind == kind) else { return };
         child.killed = true;
-        if child.end.is_some() {
+        if child.inline_exit.is_some() {
             return;
         }
         if let Err(error) = fork::kill(child.pid, libc::SIGKILL) {
-            log::warn!(target: "aikv", "Killing child {}: {error}", child.pid);
+            log::warn!(target: "aikv", "Failed to kill child {}: {error}", child.pid);
         }
     }
 
-    /// Kills the child and waits for its end. The process is about to end, too, or the data to be replaced;
-    /// if not, what the child was for is still wanted.
+    /// Kills the child and waits for it to exit, typically before a shutdown or before the dataset is
+    /// replaced. An interrupted AOF rewrite is rescheduled if the AOF is enabled.
     pub fn kill_child_now(&mut self) {
-        let Some(job) = self.child.as_ref().map(|child| child.job) else { return };
-        self.kill_child(job);
+        let Some(kind) = self.child.as_ref().map(|child| child.kind) else { return };
+        self.kill_child(kind);
         let Some(child) = self.child.take() else { return };
-        if child.end.is_none()
+        if child.inline_exit.is_none()
             && let Err(error) = fork::wait(child.pid)
         {
-            log::warn!(target: "aikv", "Waiting for child {}: {error}", child.pid);
+            log::warn!(target: "aikv", "Failed to wait for child {}: {error}", child.pid);
         }
-        file::remove_if_there(&child.file);
-        match job {
-            Job::Snapshot => self.outcomes.push(Outcome::Saved(false)),
-            Job::Group => self.outcomes.push(Outcome::GroupSaved(false)),
-            Job::LogRewrite => self.log.rewrite.was_stopped(self.log.state != State::Off),
-            Job::Transfer => {}
+        file::remove_if_exists(&child.temp_file);
+        match kind {
+            ChildKind::Rdb => self.events.push(PersistEvent::RdbSaved(false)),
+            ChildKind::RaftSnapshot => self.events.push(PersistEvent::RaftSnapshotSaved(false)),
+            ChildKind::AofRewrite => self.aof.rewrite.on_child_killed(self.aof.state != AofState::Off),
+            ChildKind::RdbToReplicas => {}
         }
     }
 }
 
-/// What the child does; its status.
+/// Sets up the forked process, runs `work` and returns the exit status.
 fn run_child(
-    world: &World<'_>,
-    job: Job,
+    ctx: &PersistCtx<'_>,
+    kind: ChildKind,
     pipe: PipeWriter,
-    keeps: &[RawFd],
-    work: impl FnOnce(&World<'_>, &mut Reporter) -> io::Result<()>,
+    keep_fds: &[RawFd],
+    work: impl FnOnce(&PersistCtx<'_>, &mut Reporter) -> io::Result<()>,
 ) -> i32 {
-    fork::close_inherited(&[&[pipe.as_raw_fd(), logger::raw_fd()], keeps].concat());
-    let (name, cpus) = match job {
-        Job::Transfer => ("aikv-rdb-to-slaves", &world.config.bgsave_cpulist),
-        Job::Snapshot | Job::Group => ("aikv-rdb-bgsave", &world.config.bgsave_cpulist),
-        Job::LogRewrite => ("aikv-aof-rewrite", &world.config.aof_rewrite_cpulist),
+    fork::close_inherited(&[&[pipe.as_raw_fd(), logger::raw_fd()], keep_fds].concat());
+    let (name, cpus) = match kind {
+        ChildKind::RdbToReplicas => ("aikv-rdb-to-slaves", &ctx.config.bgsave_cpulist),
+        ChildKind::Rdb | ChildKind::RaftSnapshot => ("aikv-rdb-bgsave", &ctx.config.bgsave_cpulist),
+        ChildKind::AofRewrite => ("aikv-aof-rewrite", &ctx.config.aof_rewrite_cpulist),
     };
     process::set_title(name);
-    set_oom_score(world.config, world.oom_base);
+    set_oom_score(ctx.config, ctx.oom_base);
     if !cpus.is_empty() {
-        // Running elsewhere is no harm.
+        // Failing to set the CPU affinity is harmless.
         let _ = process::set_cpu_list(cpus);
     }
-    let mut reporter = Reporter::new(world.config, pipe, true);
-    let done = work(world, &mut reporter);
+    let mut reporter = Reporter::new(ctx.config, pipe, true);
+    let result = work(ctx, &mut reporter);
     reporter.finish();
-    match done {
+    match result {
         Ok(()) => {
             log::info!(
                 target: "aikv",
                 "Fork CoW: {} MB of memory used by copy-on-write",
-                reporter.report.cow >> 20
+                reporter.info.cow_bytes >> 20
             );
             0
         }
         Err(error) => {
-            log::error!(target: "aikv", "Failed to persist data: {}", plain(&error));
+            log::error!(target: "aikv", "Failed to persist data: {}", error_text(&error));
             1
         }
     }
 }
 
-/// Lets the kernel end a child before the server.
+/// Applies the child's `oom_score_adj`, so that the OOM killer prefers it to the server.
 pub fn set_oom_score(config: &Config, base: Option<i32>) {
     let score = config.oom_score(OomClass::Child, base);
     if let Some(Err(error)) = score.map(process::set_oom_score_adj) {
@@ -325,8 +331,8 @@ pub fn set_oom_score(config: &Config, base: Option<i32>) {
     }
 }
 
-/// An error in plain words.
-pub fn plain(error: &io::Error) -> String {
+/// Formats an I/O error without the `(os error N)` suffix. `ENOSPC` becomes "disk full".
+pub fn error_text(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::StorageFull {
         return "disk full".to_string();
     }

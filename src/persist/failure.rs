@@ -1,125 +1,126 @@
-//! When the disk does not take the log: what the operator and the clients are told, whose connection ends,
-//! and how it goes on. The states are described in `mod.rs`.
+//! Handling of AOF write and fsync errors: rejecting writes, disconnecting clients with unacknowledged
+//! writes, and recovering.
 
-use super::State;
-use super::{Outcome, Persist, World};
-use crate::aof::log::LogFile;
+use super::AofState;
+use super::{PersistCtx, PersistEvent, Persistence};
+use crate::aof::log::AofWriter;
 use crate::config::Config;
 use std::io;
 
-/// Milliseconds after which a failed write is tried again.
-const RETRY_MS: u64 = 1000;
+/// Interval between retries of a failed AOF write.
+const WRITE_RETRY_INTERVAL_MS: u64 = 1000;
 
-/// Why writes are refused where the log could not begin.
-pub(super) const NO_LOG: &str =
-    "MISCONF Errors writing to the AOF file: it could not begin, and is tried again. Check server logs.";
+/// The error for writes while the AOF is enabled but could not be created.
+pub(super) const AOF_START_FAILED: &str =
+    "MISCONF Errors writing to the AOF file: it could not be created and will be retried. Check server logs.";
 
-/// What is wrong with the log.
+/// An AOF error that causes the server to reject writes.
 #[derive(Debug)]
-pub enum Failure {
-    /// The last write did not come through; nothing of it is in the file.
+pub enum AofFailure {
+    /// A write failed and left the file unchanged. The write is retried every second.
     Write(io::Error),
-    /// The file may have lost what was written to it.
+    /// The file may have lost data, for example after a failed fsync. Only a rewrite recovers from this.
     Broken(io::Error),
 }
 
-impl Failure {
-    /// The failure of a write to a file.
-    pub fn of_write(file: Option<&LogFile>, error: io::Error) -> Failure {
+impl AofFailure {
+    /// Classifies a write error by whether it broke the file.
+    pub fn from_write_error(file: Option<&AofWriter>, error: io::Error) -> AofFailure {
         match file {
-            Some(file) if !file.is_broken() => Failure::Write(error),
-            _ => Failure::Broken(error),
+            Some(file) if !file.is_broken() => AofFailure::Write(error),
+            _ => AofFailure::Broken(error),
         }
     }
 
-    /// The system's error.
+    /// Returns the underlying I/O error.
     pub fn error(&self) -> &io::Error {
         match self {
-            Failure::Write(error) | Failure::Broken(error) => error,
+            AofFailure::Write(error) | AofFailure::Broken(error) => error,
         }
     }
 }
 
-impl Persist {
-    /// The log cannot be written: writes are refused from now on. Clients whose write was not acknowledged
-    /// yet are cut off: nobody can tell them what became of it. Who only read goes on.
-    pub(super) fn log_failed(&mut self, world: &mut World<'_>, failure: Failure) {
-        let text = crate::util::text::plain_error(failure.error());
+impl Persistence {
+    /// Records an AOF failure, after which writes are rejected and reads continue. Clients with an
+    /// unacknowledged write are disconnected, because the server cannot know whether that write will persist.
+    pub(super) fn on_aof_failure(&mut self, ctx: &mut PersistCtx<'_>, failure: AofFailure) {
+        let text = crate::util::text::io_error_text(failure.error());
         match &failure {
-            Failure::Write(_) => log::error!(
+            AofFailure::Write(_) => log::error!(
                 target: "aikv",
-                "Failed to persist data: writing the append-only log: {text}. Writes are refused until it \
-                 works again."
+                "Failed to persist data: AOF write failed: {text}. Writes are rejected until a retry \
+                 succeeds."
             ),
-            Failure::Broken(_) => log::error!(
+            AofFailure::Broken(_) => log::error!(
                 target: "aikv",
-                "Failed to persist data: syncing the append-only log: {text}. Writes are refused until a \
-                 rewrite (BGREWRITEAOF) succeeds."
+                "Failed to persist data: AOF fsync failed or file is unusable: {text}. Writes are rejected \
+                 until an AOF rewrite (BGREWRITEAOF) succeeds."
             ),
         }
-        if matches!(failure, Failure::Broken(_)) {
-            if self.log.file.as_ref().is_some_and(|file| file.is_broken()) {
-                self.log.buffer.clear();
+        if matches!(failure, AofFailure::Broken(_)) {
+            if self.aof.file.as_ref().is_some_and(|file| file.is_broken()) {
+                self.aof.buffer.clear();
             }
-            self.log.rewrite.schedule();
+            self.aof.rewrite.schedule();
         }
-        self.fail_own_log_of_backup(world, &text);
-        let worse = !matches!((&self.log.failure, &failure), (Some(Failure::Broken(_)), Failure::Write(_)));
-        if worse {
-            self.log.failure = Some(failure);
+        self.fail_backup_if_temp_aof(ctx, &text);
+        let should_replace =
+            !matches!((&self.aof.failure, &failure), (Some(AofFailure::Broken(_)), AofFailure::Write(_)));
+        if should_replace {
+            self.aof.failure = Some(failure);
         }
-        self.log.last_sync_ms = world.now.mono_ms();
-        if let Some(sink) = self.log.sink {
-            let (open, written) = (world.effects.open(), world.effects.written(sink));
-            self.outcomes.push(Outcome::Failed { open, written });
+        self.aof.last_fsync_ms = ctx.now.mono_ms();
+        if let Some(sink) = self.aof.sink {
+            let (durable, written) = (ctx.repl_stream.durable_offset(), ctx.repl_stream.written_offset(sink));
+            self.events.push(PersistEvent::AofFailed { durable, written });
         }
-        world.effects.give_up();
-        self.update_durability(world);
+        ctx.repl_stream.abandon_pending_writes();
+        self.update_durability(ctx);
     }
 
-    /// Tries a failed write again, once a second.
-    pub(super) fn retry_log(&mut self, world: &mut World<'_>) {
-        if world.now.mono_ms().saturating_sub(self.log.last_sync_ms) >= RETRY_MS {
-            self.retry_write(world);
+    /// Retries a failed write, at most once per [`WRITE_RETRY_INTERVAL_MS`].
+    pub(super) fn maybe_retry_write(&mut self, ctx: &mut PersistCtx<'_>) {
+        if ctx.now.mono_ms().saturating_sub(self.aof.last_fsync_ms) >= WRITE_RETRY_INTERVAL_MS {
+            self.retry_write(ctx);
         }
     }
 
-    /// Tries a failed write again, if there is one.
-    pub(super) fn retry_write(&mut self, world: &mut World<'_>) {
-        if !matches!(self.log.failure, Some(Failure::Write(_))) || !self.log.jobs.is_empty() {
+    /// Retries a failed write now, unless the fsync thread still has AOF jobs.
+    pub(super) fn retry_write(&mut self, ctx: &mut PersistCtx<'_>) {
+        if !matches!(self.aof.failure, Some(AofFailure::Write(_))) || !self.aof.jobs.is_empty() {
             return;
         }
-        self.log.last_sync_ms = world.now.mono_ms();
-        if let Some(file) = &self.log.file {
+        self.aof.last_fsync_ms = ctx.now.mono_ms();
+        if let Some(file) = &self.aof.file {
             file.resume();
         }
-        match self.try_to_write(world) {
+        match self.try_write_aof(ctx) {
             Ok(()) => {}
-            // Nobody was promised anything since: nobody is to be cut off.
-            Err(failure @ Failure::Write(_)) => return self.log.failure = Some(failure),
-            Err(failure) => return self.log_failed(world, failure),
+            // No write was accepted since the first failure, so there are no more clients to disconnect.
+            Err(failure @ AofFailure::Write(_)) => return self.aof.failure = Some(failure),
+            Err(failure) => return self.on_aof_failure(ctx, failure),
         }
         log::warn!(target: "aikv", "AOF write error looks solved. The server can write again.");
-        self.sync_later(world);
-        self.log_recovered(world);
+        self.submit_fsync(ctx);
+        self.clear_aof_failure(ctx);
     }
 
-    /// Writes are taken again.
-    pub(super) fn log_recovered(&mut self, world: &mut World<'_>) {
-        self.log.failure = None;
-        self.update_durability(world);
+    /// Clears the failure, so that writes are accepted again.
+    pub(super) fn clear_aof_failure(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.aof.failure = None;
+        self.update_durability(ctx);
     }
 
-    /// Whether a restart would lose what clients write now, because the log could not begin. What a replica
-    /// loses it gets again.
-    pub(super) fn lacks_log(&self, config: &Config) -> bool {
-        self.log.cannot_begin && config.appendonly && config.replicaof.is_none()
+    /// Returns true if the AOF could not be created, so that a restart would lose new writes. Replicas are
+    /// exempt, because they can resync from their primary.
+    pub(super) fn is_aof_missing(&self, config: &Config) -> bool {
+        self.aof.start_failed && config.appendonly && config.replicaof.is_none()
     }
 
-    /// Why writes are refused because of the log.
-    pub(super) fn log_error(&self) -> Option<String> {
-        let failure = self.log.failure.as_ref().filter(|_| self.log.state != State::Off)?;
-        let text = crate::util::text::plain_error(failure.error());
+    /// Returns the `MISCONF` error for the current AOF failure, if any.
+    pub(super) fn aof_error(&self) -> Option<String> {
+        let failure = self.aof.failure.as_ref().filter(|_| self.aof.state != AofState::Off)?;
+        let text = crate::util::text::io_error_text(failure.error());
         Some(format!("MISCONF Errors writing to the AOF file: {text}"))
     }
 }

@@ -1,268 +1,275 @@
-//! Loading a snapshot: at the start in steps, so that clients are answered meanwhile, and whole for DEBUG
-//! RELOAD.
+//! Loads an RDB into the keyspace, from a file or from the primary's socket. Loading is incremental, so that
+//! the server can reply to clients between steps. Only `DEBUG RELOAD` loads in one blocking call.
 
-use super::{Persist, World, child};
+use super::{PersistCtx, Persistence, child};
 use crate::collections::hash::hash_key;
-use crate::keyspace::access::Policy;
-use crate::keyspace::{Free, Key, Keyspace};
-use crate::rdb::format::Format;
-use crate::rdb::read::{Refusal, Verify};
-use crate::rdb::{Age, Fault, Feed, Loader, Progress, RdbError, Sink};
+use crate::keyspace::access::AccessPolicy;
+use crate::keyspace::{DeleteReason, HashedKey, Keyspace};
+use crate::rdb::format::RdbFormat;
+use crate::rdb::read::{ChecksumMode, RejectReason};
+use crate::rdb::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, StreamingLoader};
 use crate::script::functions::{self, Functions};
-use crate::value::{Entry, Limits};
+use crate::value::{EncodingLimits, Entry};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Keys without elements that are named in the log; more are only counted.
-const EMPTY_KEYS_NAMED: u64 = 10;
+/// Maximum number of skipped empty keys that are logged by name. Further ones are only counted.
+const MAX_EMPTY_KEYS_LOGGED: u64 = 10;
 
-/// Figures of a loading that has ended.
+/// Key counts of an RDB load, reported in `INFO persistence`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Loaded {
-    /// Keys that were loaded.
+pub struct LoadedKeyCounts {
     pub keys: u64,
-    /// Keys that were not, because their time was over.
+    /// Keys skipped because they had expired.
     pub expired: u64,
 }
 
-/// Where a snapshot comes from.
-enum Origin {
-    /// A file.
-    File(Box<Loader<File>>),
-    /// A primary, as it comes.
-    Feed(Feed),
+/// The source of the RDB bytes.
+enum RdbSource {
+    File(Box<RdbLoader<File>>),
+    /// Bytes pushed in as they arrive from the primary (diskless load).
+    Socket(StreamingLoader),
 }
 
-/// A loading under way.
-pub struct Loading {
-    origin: Origin,
-    tally: Tally,
+/// An RDB load in progress.
+pub struct RdbLoad {
+    input: RdbSource,
+    stats: LoadStats,
     path: PathBuf,
     done: bool,
-    /// Bytes there are.
+    /// Size of the input in bytes, or 0 if unknown.
     pub total_bytes: u64,
-    /// Seconds since 1970 of the begin.
+    /// Start as Unix time in seconds.
     pub started_s: i64,
     started_ns: u64,
 }
 
-impl Loading {
-    /// Opens a snapshot, or a log that begins with one.
-    pub fn open(path: &Path, world: &World<'_>) -> io::Result<Loading> {
+impl RdbLoad {
+    /// Opens an RDB file, or an AOF file with an RDB preamble.
+    pub fn open(path: &Path, ctx: &PersistCtx<'_>) -> io::Result<RdbLoad> {
         let file = File::open(path)?;
         let total_bytes = file.metadata()?.len();
-        let verify = match world.config.rdbchecksum && !world.config.debug.skip_checksums {
-            true => Verify::Checksum,
-            false => Verify::Nothing,
+        let verify = match ctx.config.rdbchecksum && !ctx.config.debug.skip_checksums {
+            true => ChecksumMode::Verify,
+            false => ChecksumMode::Skip,
         };
-        let loader = Loader::new(file, Limits::from_config(world.config), verify);
-        Ok(Loading::of(Origin::File(Box::new(loader)), path.to_owned(), total_bytes, world))
+        let loader = RdbLoader::new(file, EncodingLimits::from_config(ctx.config), verify);
+        Ok(RdbLoad::new(RdbSource::File(Box::new(loader)), path.to_owned(), total_bytes, ctx))
     }
 
-    /// A snapshot that comes from a primary, of so many bytes if that is known.
-    pub fn fed(total_bytes: u64, world: &World<'_>) -> Loading {
-        let verify = if world.config.rdbchecksum { Verify::Checksum } else { Verify::Nothing };
-        let feed = Feed::new(Limits::from_config(world.config), verify);
-        let mut loading = Loading::of(Origin::Feed(feed), PathBuf::new(), total_bytes, world);
-        loading.tally.libraries = Some(Vec::new());
-        loading
+    /// Starts a diskless load from the primary. `total_bytes` is 0 if the length is unknown.
+    pub fn diskless(total_bytes: u64, ctx: &PersistCtx<'_>) -> RdbLoad {
+        let verify = if ctx.config.rdbchecksum { ChecksumMode::Verify } else { ChecksumMode::Skip };
+        let loader = StreamingLoader::new(EncodingLimits::from_config(ctx.config), verify);
+        let mut load = RdbLoad::new(RdbSource::Socket(loader), PathBuf::new(), total_bytes, ctx);
+        load.stats.deferred_libraries = Some(Vec::new());
+        load
     }
 
-    fn of(origin: Origin, path: PathBuf, total_bytes: u64, world: &World<'_>) -> Loading {
-        Loading {
-            origin,
-            tally: Tally::default(),
+    fn new(input: RdbSource, path: PathBuf, total_bytes: u64, ctx: &PersistCtx<'_>) -> RdbLoad {
+        RdbLoad {
+            input,
+            stats: LoadStats::default(),
             path,
             done: false,
             total_bytes,
-            started_s: world.clock.wall_ms() / 1000,
-            started_ns: world.clock.mono_ns(),
+            started_s: ctx.clock.wall_ms() / 1000,
+            started_ns: ctx.clock.mono_ns(),
         }
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes parsed so far.
     pub fn position(&self) -> u64 {
-        match &self.origin {
-            Origin::File(loader) => loader.position(),
-            Origin::Feed(feed) => feed.fed - feed.unread() as u64,
+        match &self.input {
+            RdbSource::File(loader) => loader.position(),
+            RdbSource::Socket(loader) => loader.received_bytes - loader.unread_bytes() as u64,
         }
     }
 
-    /// The reader that a primary's bytes go to.
-    pub fn feed(&mut self) -> &mut Feed {
-        match &mut self.origin {
-            Origin::Feed(feed) => feed,
-            Origin::File(_) => unreachable!("a file is not fed"),
+    /// Returns the loader that receives the primary's bytes. Panics if this is not a diskless load.
+    pub fn streaming_loader(&mut self) -> &mut StreamingLoader {
+        match &mut self.input {
+            RdbSource::Socket(loader) => loader,
+            RdbSource::File(_) => unreachable!("not a diskless load"),
         }
     }
 
-    /// Whether it goes on only with bytes that have not come yet.
-    pub fn is_hungry(&self) -> bool {
-        match &self.origin {
-            Origin::File(_) => false,
-            Origin::Feed(feed) => !feed.has_items() && feed.unread() == 0,
+    /// Returns true if a diskless load cannot progress until more bytes arrive.
+    pub fn needs_input(&self) -> bool {
+        match &self.input {
+            RdbSource::File(_) => false,
+            RdbSource::Socket(loader) => !loader.has_items() && loader.unread_bytes() == 0,
         }
     }
 
-    /// The sources of libraries that came with what was fed: they take the place of the old ones when all is
-    /// there.
+    /// Returns the function libraries received during a diskless load. The caller installs them in place of
+    /// the old ones after the load has succeeded.
     pub fn take_libraries(&mut self) -> Vec<Vec<u8>> {
-        self.tally.libraries.take().unwrap_or_default()
+        self.stats.deferred_libraries.take().unwrap_or_default()
     }
 
-    /// Whether all of the snapshot was read.
+    /// Returns true if the entire RDB has been loaded.
     pub fn is_done(&self) -> bool {
         self.done
     }
 
-    /// The file, and what was already taken from it behind the snapshot.
+    /// Returns the file and the bytes that were read ahead past the end of the RDB. Panics for a diskless
+    /// load.
     pub fn into_source(self) -> (File, Vec<u8>) {
-        match self.origin {
-            Origin::File(loader) => loader.into_source(),
-            Origin::Feed(_) => unreachable!("what is fed has no file"),
+        match self.input {
+            RdbSource::File(loader) => loader.into_source(),
+            RdbSource::Socket(_) => unreachable!("a diskless load has no file"),
         }
     }
 
-    /// Loads on, so many bytes.
-    pub fn load_some(
+    /// Loads about `budget` more bytes from a file. A diskless load ignores `budget` and runs for at most
+    /// [`DISKLESS_SLICE_NS`] instead.
+    pub fn step(
         &mut self,
-        world: &mut World<'_>,
+        ctx: &mut PersistCtx<'_>,
         budget: u64,
-        duplicates: Duplicates,
-    ) -> Result<Progress, RdbError> {
-        world.keyspace.begin(world.now.wall_ms);
-        let believed = if matches!(self.origin, Origin::File(_)) { u64::MAX } else { FED_BYTES_BELIEVED };
-        let bytes_left = self.total_bytes.saturating_sub(self.position()).min(believed);
-        let mut sink = IntoKeyspace {
-            keyspace: world.keyspace,
-            functions: world.functions,
-            tally: &mut self.tally,
+        duplicates: DuplicateKeyPolicy,
+    ) -> Result<RdbLoadStatus, RdbError> {
+        ctx.keyspace.begin(ctx.now.wall_ms);
+        let trusted_bytes =
+            if matches!(self.input, RdbSource::File(_)) { u64::MAX } else { MAX_TRUSTED_DISKLESS_BYTES };
+        let bytes_left = self.total_bytes.saturating_sub(self.position()).min(trusted_bytes);
+        let mut visitor = KeyspaceInserter {
+            keyspace: ctx.keyspace,
+            functions: ctx.functions,
+            stats: &mut self.stats,
             duplicates,
-            delay_us: world.config.key_load_delay,
-            now_s: world.now.wall_ms / 1000,
+            delay_us: ctx.config.key_load_delay,
+            now_s: ctx.now.wall_ms / 1000,
             bytes_left,
-            waiting: Vec::with_capacity(WAITING_MAX),
+            batch: Vec::with_capacity(INSERT_BATCH_SIZE),
         };
-        let progress = match &mut self.origin {
-            Origin::File(loader) => loader.step(&mut sink, budget)?,
-            Origin::Feed(feed) => {
-                let (clock, until_ns) = (world.clock, world.clock.mono_ns() + FED_SLICE_NS);
-                feed.step(&mut sink, || clock.mono_ns() >= until_ns)?
+        let progress = match &mut self.input {
+            RdbSource::File(loader) => loader.step(&mut visitor, budget)?,
+            RdbSource::Socket(loader) => {
+                let (clock, until_ns) = (ctx.clock, ctx.clock.mono_ns() + DISKLESS_SLICE_NS);
+                loader.step(&mut visitor, || clock.mono_ns() >= until_ns)?
             }
         };
-        let settled = sink.settle();
-        settled.map_err(|reason| RdbError { offset: self.position(), fault: Fault::Refused(reason) })?;
-        self.done = progress == Progress::Done;
+        let inserted = visitor.insert_batch();
+        inserted
+            .map_err(|reason| RdbError { offset: self.position(), kind: RdbErrorKind::Rejected(reason) })?;
+        self.done = progress == RdbLoadStatus::Done;
         Ok(progress)
     }
 
-    /// Why the server cannot start with this file.
-    pub fn failure(&self, error: &RdbError, dir: &Path) -> String {
+    /// Logs a load error and returns the message with which the server exits.
+    pub fn log_failure(&self, error: &RdbError, dir: &Path) -> String {
         let path = dir.join(&self.path).display().to_string();
         log::error!(target: "aikv", "Loading {path}: {error}");
-        match &error.fault {
-            Fault::Corrupt(_) | Fault::Ended => format!("Corrupted data file {path}: {error}"),
-            Fault::Io(_) | Fault::Refused(_) => format!("Cannot load {path}: {error}"),
+        match &error.kind {
+            RdbErrorKind::Corrupt(_) | RdbErrorKind::UnexpectedEof => {
+                format!("Corrupted data file {path}: {error}")
+            }
+            RdbErrorKind::Io(_) | RdbErrorKind::Rejected(_) => format!("Cannot load {path}: {error}"),
         }
     }
 
-    /// The stream of effects and the place in it that the data is of; no name: it is not known.
-    pub fn stream(&self) -> (String, u64) {
-        self.tally.stream.clone()
+    /// Returns the replication ID and offset from the aux fields. The ID is empty if the RDB has none.
+    pub fn repl_position(&self) -> (String, u64) {
+        self.stats.repl_position.clone()
     }
 
-    /// The database that is selected there.
+    /// Returns the database selected at that offset (`repl-stream-db`).
     pub fn stream_db(&self) -> usize {
-        self.tally.stream_db
+        self.stats.stream_db
     }
 
-    /// Keys that were left out because their time was over, where others may still have them.
-    pub fn take_late(&mut self) -> Vec<(usize, Box<[u8]>)> {
-        std::mem::take(&mut self.tally.late)
+    /// Returns the database and name of each key skipped as expired. Replicas may still have these keys, so a
+    /// primary must propagate their deletion.
+    pub fn take_expired_keys(&mut self) -> Vec<(usize, Box<[u8]>)> {
+        std::mem::take(&mut self.stats.expired_keys)
     }
 
-    /// Bytes of memory that the data took where the snapshot was made, if it says so.
+    /// Returns the `used-mem` aux field in bytes, or 0 if there is none.
     pub fn used_memory(&self) -> u64 {
-        self.tally.used_memory
+        self.stats.used_memory
     }
 }
 
-/// What was counted while loading.
+/// Counters and metadata collected during an RDB load.
 #[derive(Default)]
-struct Tally {
+struct LoadStats {
     db: usize,
-    loaded: Loaded,
-    empty: u64,
+    loaded: LoadedKeyCounts,
+    empty_keys: u64,
     used_memory: u64,
-    /// The stream of effects and the place in it that the data is of, if the file says so.
-    stream: (String, u64),
-    /// The database that is selected there.
+    /// The `repl-id` and `repl-offset` aux fields.
+    repl_position: (String, u64),
+    /// The `repl-stream-db` aux field.
     stream_db: usize,
-    /// Keys that were left out because their time was over, if others know the stream.
-    late: Vec<(usize, Box<[u8]>)>,
-    /// Sources of libraries that are not to be loaded yet.
-    libraries: Option<Vec<Vec<u8>>>,
+    /// Keys skipped as expired. Collected only if the RDB has a replication ID.
+    expired_keys: Vec<(usize, Box<[u8]>)>,
+    /// If set, function libraries are collected here instead of being loaded immediately.
+    deferred_libraries: Option<Vec<Vec<u8>>>,
 }
 
-/// What becomes of a key that is there already.
+/// The action to take when a loaded key already exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Duplicates {
-    /// There must be none.
-    Refuse,
-    /// The new one replaces it (DEBUG RELOAD MERGE).
+pub enum DuplicateKeyPolicy {
+    /// Fails the load.
+    Reject,
+    /// Overwrites the existing key (`DEBUG RELOAD MERGE`).
     Replace,
 }
 
-/// Takes what is loaded into the keyspace.
-struct IntoKeyspace<'a> {
+/// The RDB visitor that inserts entries into the keyspace.
+struct KeyspaceInserter<'a> {
     keyspace: &'a mut Keyspace,
     functions: &'a mut Functions,
-    tally: &'a mut Tally,
-    duplicates: Duplicates,
+    stats: &'a mut LoadStats,
+    duplicates: DuplicateKeyPolicy,
     delay_us: i32,
     now_s: i64,
-    /// Bytes that are still to come, as far as that is believed.
+    /// Upper bound on the remaining input, which limits how far tables are pre-sized.
     bytes_left: u64,
-    /// Entries on their way into the tables.
-    waiting: Vec<(usize, u64, Entry)>,
+    /// The next batch to insert, as (database, key hash, entry).
+    batch: Vec<(usize, u64, Entry)>,
 }
 
-/// Bytes that a key takes in a file, with its value: hardly ever fewer. As many are what the table takes.
-const KEY_BYTES: u64 = 12;
-/// Bytes for whose keys room is made ahead where only the primary says how many there are.
-const FED_BYTES_BELIEVED: u64 = 16 << 20;
-/// Nanoseconds of a turn that go to what a primary sends.
-const FED_SLICE_NS: u64 = 2_000_000;
-/// Entries whose buckets are fetched together.
-const WAITING_MAX: usize = 32;
+/// Practical lower bound on the RDB size of a key and its value. A table entry takes about as much memory.
+const MIN_BYTES_PER_KEY: u64 = 12;
+/// Cap on the input size trusted for pre-sizing in a diskless load, where the length is only the primary's
+/// claim.
+const MAX_TRUSTED_DISKLESS_BYTES: u64 = 16 << 20;
+/// Time limit for a diskless load per event-loop iteration.
+const DISKLESS_SLICE_NS: u64 = 2_000_000;
+/// Number of entries whose buckets are prefetched together.
+const INSERT_BATCH_SIZE: usize = 32;
 
-impl IntoKeyspace<'_> {
-    /// Puts the waiting entries into the tables.
-    fn settle(&mut self) -> Result<(), Refusal> {
-        // In a row: one alone waits for the page tables, a seventh of the time of loading.
-        self.waiting.iter().for_each(|(db, hash, _)| self.keyspace.prefetch_insertion(*db, *hash));
-        for (db, hash, entry) in self.waiting.drain(..) {
-            let Err(entry) = self.keyspace.adopt_hashed(db, hash, entry) else { continue };
-            if self.duplicates == Duplicates::Refuse {
+impl KeyspaceInserter<'_> {
+    /// Inserts the batched entries into the keyspace.
+    fn insert_batch(&mut self) -> Result<(), RejectReason> {
+        // Prefetch back to back, so that the page-table walks overlap. Done one at a time, they take a
+        // seventh of the load time.
+        self.batch.iter().for_each(|(db, hash, _)| self.keyspace.prefetch_insertion(*db, *hash));
+        for (db, hash, entry) in self.batch.drain(..) {
+            let Err(entry) = self.keyspace.insert_loaded(db, hash, entry) else { continue };
+            if self.duplicates == DuplicateKeyPolicy::Reject {
                 let key = String::from_utf8_lossy(entry.key());
                 return Err(format!("RDB has duplicated key '{key}' in DB {db}"));
             }
-            self.keyspace.remove(db, Key::new(entry.key()), Free::Server);
-            assert!(self.keyspace.adopt_hashed(db, hash, entry).is_ok(), "the old key was removed");
+            self.keyspace.remove(db, HashedKey::new(entry.key()), DeleteReason::Server);
+            assert!(self.keyspace.insert_loaded(db, hash, entry).is_ok(), "the old key was removed");
         }
         Ok(())
     }
 }
 
-impl Sink for IntoKeyspace<'_> {
-    fn format(&mut self, format: Format) {
-        if format.is_newer() {
-            log::warn!(target: "aikv", "The snapshot has RDB version {format}, which is later than known");
+impl RdbVisitor for KeyspaceInserter<'_> {
+    fn on_header(&mut self, format: RdbFormat) {
+        if format.is_newer_than_known() {
+            log::warn!(target: "aikv", "RDB version {format} is newer than this server knows");
         }
     }
 
-    fn fact(&mut self, name: &[u8], value: &[u8]) {
+    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
         let text = String::from_utf8_lossy(value);
         match name {
             b"redis-ver" => log::info!(target: "aikv", "Loading RDB produced by version {text}"),
@@ -271,120 +278,127 @@ impl Sink for IntoKeyspace<'_> {
                 let age = self.now_s - text.parse().unwrap_or(self.now_s);
                 log::info!(target: "aikv", "RDB age {} seconds", age.max(0));
             }
-            b"repl-id" => self.tally.stream.0 = text.into_owned(),
-            b"repl-stream-db" => self.tally.stream_db = text.parse().unwrap_or_default(),
-            b"repl-offset" => self.tally.stream.1 = text.parse().unwrap_or_default(),
+            b"repl-id" => self.stats.repl_position.0 = text.into_owned(),
+            b"repl-stream-db" => self.stats.stream_db = text.parse().unwrap_or_default(),
+            b"repl-offset" => self.stats.repl_position.1 = text.parse().unwrap_or_default(),
             b"used-mem" => {
-                self.tally.used_memory = text.parse().unwrap_or(0);
-                let megabytes = self.tally.used_memory as f64 / (1 << 20) as f64;
+                self.stats.used_memory = text.parse().unwrap_or(0);
+                let megabytes = self.stats.used_memory as f64 / (1 << 20) as f64;
                 log::info!(target: "aikv", "RDB memory usage when created {megabytes:.2} Mb");
             }
             [b'%', ..] => {
                 log::info!(target: "aikv", "RDB '{}': {text}", String::from_utf8_lossy(name));
             }
-            _ => log::debug!(target: "aikv", "RDB field '{}' passed over", String::from_utf8_lossy(name)),
+            _ => log::debug!(target: "aikv", "Ignoring RDB aux field '{}'", String::from_utf8_lossy(name)),
         }
     }
 
-    fn select(&mut self, db: u64) -> Result<(), Refusal> {
+    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
         let databases = self.keyspace.databases();
         match usize::try_from(db) {
-            Ok(db) if db < databases => self.tally.db = db,
+            Ok(db) if db < databases => self.stats.db = db,
             _ => return Err(format!("Data of database {db}, but there are only {databases} databases")),
         }
         Ok(())
     }
 
-    fn sizes(&mut self, keys: u64, volatile: u64) {
-        // Those that are volatile may be over. What is said too much costs no more than the file is long.
-        let keys = keys.saturating_sub(volatile).min(self.bytes_left / KEY_BYTES);
-        self.keyspace.expect(self.tally.db, keys as usize);
+    fn on_resize_db(&mut self, keys: u64, volatile: u64) {
+        // Keys with a TTL may be skipped as expired, so do not reserve for them. The cap keeps a false count
+        // from allocating more memory than the file is long.
+        let keys = keys.saturating_sub(volatile).min(self.bytes_left / MIN_BYTES_PER_KEY);
+        self.keyspace.reserve(self.stats.db, keys as usize);
     }
 
-    fn entry(&mut self, mut entry: Entry, age: Age) -> Result<(), Refusal> {
-        if entry.expiry().is_some_and(|at| at <= self.keyspace.over_ms()) {
-            self.tally.loaded.expired += 1;
-            if !self.tally.stream.0.is_empty() {
-                self.tally.late.push((self.tally.db, entry.key().into()));
+    fn on_entry(&mut self, mut entry: Entry, age: AccessInfo) -> Result<(), RejectReason> {
+        if entry.expiry().is_some_and(|at| at <= self.keyspace.expiry_cutoff_ms()) {
+            self.stats.loaded.expired += 1;
+            if !self.stats.repl_position.0.is_empty() {
+                self.stats.expired_keys.push((self.stats.db, entry.key().into()));
             }
             return Ok(());
         }
         let access = &self.keyspace.access;
         let clock = match (access.policy, age) {
-            (Policy::Lru, Age { idle_seconds: Some(seconds), .. }) => {
+            (AccessPolicy::Lru, AccessInfo { idle_seconds: Some(seconds), .. }) => {
                 access.from_idle_seconds(seconds.try_into().unwrap_or(u32::MAX))
             }
-            (Policy::Lfu { .. }, Age { frequency: Some(frequency), .. }) => access.from_frequency(frequency),
-            _ => access.fresh(),
+            (AccessPolicy::Lfu { .. }, AccessInfo { frequency: Some(frequency), .. }) => {
+                access.from_frequency(frequency)
+            }
+            _ => access.initial(),
         };
         entry.set_clock(clock);
-        self.tally.loaded.keys += 1;
-        child::delay(self.delay_us, self.tally.loaded.keys);
-        let (db, hash) = (self.tally.db, hash_key(entry.key()));
-        self.waiting.push((db, hash, entry));
-        if self.waiting.len() == WAITING_MAX { self.settle() } else { Ok(()) }
+        self.stats.loaded.keys += 1;
+        child::delay(self.delay_us, self.stats.loaded.keys);
+        let (db, hash) = (self.stats.db, hash_key(entry.key()));
+        self.batch.push((db, hash, entry));
+        if self.batch.len() == INSERT_BATCH_SIZE { self.insert_batch() } else { Ok(()) }
     }
 
-    fn empty(&mut self, key: &[u8]) {
-        self.tally.empty += 1;
-        if self.tally.empty <= EMPTY_KEYS_NAMED {
+    fn on_empty_key(&mut self, key: &[u8]) {
+        self.stats.empty_keys += 1;
+        if self.stats.empty_keys <= MAX_EMPTY_KEYS_LOGGED {
             log::info!(target: "aikv", "Loading: skipping empty key: {}", String::from_utf8_lossy(key));
         }
     }
 
-    fn library(&mut self, source: &[u8]) -> Result<(), Refusal> {
-        if let Some(later) = &mut self.tally.libraries {
-            later.push(source.to_vec());
+    fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason> {
+        if let Some(deferred) = &mut self.stats.deferred_libraries {
+            deferred.push(source.to_vec());
             return Ok(());
         }
         let policy = match self.duplicates {
-            Duplicates::Refuse => functions::Policy::Append,
-            Duplicates::Replace => functions::Policy::Replace,
+            DuplicateKeyPolicy::Reject => functions::RestorePolicy::Append,
+            DuplicateKeyPolicy::Replace => functions::RestorePolicy::Replace,
         };
         let loaded = self.functions.without_limit(|functions| functions.load(source, policy, || false));
         loaded.map(|_| ()).map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
     }
 
-    fn module_aux(&mut self, module: &str) -> Result<(), Refusal> {
-        log::warn!(target: "aikv", "RDB data of module '{module}' passed over: there are no modules here");
+    fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
+        log::warn!(target: "aikv", "Ignoring RDB aux data of module '{module}': modules are not supported");
         Ok(())
     }
 
-    fn module_value(&mut self, module: &str, key: &[u8]) -> Result<(), Refusal> {
+    fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason> {
         let key = String::from_utf8_lossy(key);
         Err(format!("The key '{key}' holds a value of the module type '{module}', which AiKv does not have"))
     }
 }
 
-impl Persist {
-    /// A snapshot was loaded.
-    pub fn note_loaded(&mut self, world: &World<'_>, loading: &Loading) {
-        self.note_snapshot(loading);
-        let seconds = (world.clock.mono_ns() - loading.started_ns) as f64 / 1e9;
+impl Persistence {
+    /// Logs the completion of an RDB load and records its statistics.
+    pub fn finish_rdb_load(&mut self, ctx: &PersistCtx<'_>, load: &RdbLoad) {
+        self.record_load_stats(load);
+        let seconds = (ctx.clock.mono_ns() - load.started_ns) as f64 / 1e9;
         log::info!(target: "aikv", "DB loaded from disk: {seconds:.3} seconds");
     }
 
-    /// What was read of a snapshot, in the log and in INFO.
-    pub(super) fn note_snapshot(&mut self, loading: &Loading) {
-        let Tally { loaded, empty, .. } = loading.tally;
+    /// Logs the key counts of an RDB load and stores them for `INFO`.
+    pub(super) fn record_load_stats(&mut self, load: &RdbLoad) {
+        let LoadStats { loaded, empty_keys: empty, .. } = load.stats;
         log::info!(
             target: "aikv",
             "Done loading RDB, keys loaded: {}, keys expired: {}, empty keys skipped: {empty}.",
             loaded.keys,
             loaded.expired
         );
-        self.snapshots.loaded = loaded;
+        self.rdb.loaded = loaded;
     }
 
-    /// DEBUG RELOAD: loads the whole snapshot while everybody waits.
-    pub fn load_now(&mut self, world: &mut World<'_>, duplicates: Duplicates) -> Result<(), String> {
-        let path = PathBuf::from(&world.config.dbfilename);
-        let opened = Loading::open(&path, world);
-        let mut loading = opened.map_err(|error| format!("{}: {error}", path.display()))?;
-        while loading.load_some(world, u64::MAX, duplicates).map_err(|error| error.to_string())?
-            == Progress::More
-        {}
-        self.note_loaded(world, &loading);
+    /// Loads the RDB file in one blocking call, for `DEBUG RELOAD`.
+    pub fn load_rdb_blocking(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        duplicates: DuplicateKeyPolicy,
+    ) -> Result<(), String> {
+        let path = PathBuf::from(&ctx.config.dbfilename);
+        let opened = RdbLoad::open(&path, ctx);
+        let mut load = opened.map_err(|error| format!("{}: {error}", path.display()))?;
+        while load.step(ctx, u64::MAX, duplicates).map_err(|error| error.to_string())? == RdbLoadStatus::More
+        {
+        }
+        self.finish_rdb_load(ctx, &load);
         Ok(())
     }
 }

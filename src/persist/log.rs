@@ -1,468 +1,486 @@
-//! The append-only log of a running server. It is a sink of the stream of effects (`crate::effects`): once a
-//! turn of the loop it takes what was done, puts its remarks between units, writes that, has it synced, and
-//! confirms how safe it is. Come here to learn when a write is on disk. File formats are in `crate::aof`;
-//! starting and loading in `open.rs` and `server/load.rs`, the rewrite in `rewrite.rs`, replies that wait in
-//! `server/durable.rs`.
+//! The AOF of a running server. The AOF is a sink of the replication stream: once per event-loop iteration it
+//! reads the new commands, inserts annotations between execution units, writes them and acknowledges its
+//! progress. The file formats are in `crate::aof`.
 //!
-//! How bytes get to the disk depends on `appendfsync`:
-//! - `always`: what a turn appended is shipped to the thread that syncs, which writes and syncs it in one go;
-//!   meanwhile the next shipment gathers. Replies wait for their position (group commit). Clients that were
-//!   just answered are about to write again: a shipment waits a little for as many of them as wrote
-//!   before, so that they do not fall into two halves that take turns at the disk.
-//! - `everysec`, `no`: written before the turn's replies leave; synced once a second by the thread, or never.
-//!   While a sync runs, a write may have to wait for it, so it is put off for up to two seconds.
+//! The write path depends on `appendfsync`:
 //!
-//! What can fail, and how it goes on:
-//! - [`Failure::Write`]: nothing of the last write is in the file; it is tried again every second.
-//! - [`Failure::Broken`]: a sync failed, so the disk may have less than was written. Nothing is retried as if
-//!   it had worked: only a rewrite, which writes all data anew, ends it; it is tried by itself.
+//! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
+//!   held until their batch is durable (group commit). Clients usually write again right after a reply, so
+//!   the next batch waits briefly for as many writers as were recently active. Otherwise the clients would
+//!   split into two groups that alternate, and each group would cost an fsync.
+//! - `everysec` and `no`: the main thread writes before it sends the iteration's replies. Under `everysec`
+//!   the fsync thread fsyncs once per second. A write could block behind that fsync, so it is postponed for
+//!   up to two seconds, as in Redis.
 //!
-//! In both states writes are refused (MISCONF) and reads go on.
+//! After an error, writes are rejected with `MISCONF` and reads continue:
+//!
+//! - [`AofFailure::Write`]: the file is unchanged, and the write is retried every second.
+//! - [`AofFailure::Broken`]: an fsync failed, so the disk may be missing written data. Repeating the fsync
+//!   would prove nothing. Only a rewrite, which is scheduled automatically, clears this state.
 
-use super::rewrite::Rewrite;
-use super::{Failure, Outcome, Persist, World};
-use crate::aof::log::{Annotator, Batch, Delivery, LogFile, MARK_BYTES, Shipment};
-use crate::aof::manifest::{Folder, Manifest};
-use crate::aof::reader::Origin;
-use crate::aof::reread::{Places, Reread};
+use super::rewrite::AofRewrite;
+use super::{AofFailure, PersistCtx, PersistEvent, Persistence};
+use crate::aof::log::{Annotator, AofBuffer, AofWriter, CHECKSUM_INTERVAL_BYTES, WriteBatch, WriteResult};
+use crate::aof::manifest::{AofDir, Manifest};
+use crate::aof::reader::ReplAnnotation;
+use crate::aof::reread::{AofCatchUp, AofOffsetIndex};
 use crate::config::Appendfsync;
-use crate::effects::{Effects, Kept, Position, Report, SinkId};
+use crate::effects::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use crate::stats::histogram::Durations;
 use crate::sys::background::Completion;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// About the time that a client that writes again costs the loop, in nanoseconds.
-const WRITER_NS: u64 = 10_000;
-/// Milliseconds between two syncs under `everysec`.
-const SYNC_PERIOD_MS: u64 = 1000;
-/// Milliseconds a write is put off for while a sync runs.
-const POSTPONE_MS: u64 = 2000;
-/// Milliseconds without an append after which a checksum line covers what stands behind the last one.
-const QUIET_MS: u64 = 1000;
-/// Milliseconds between two looks whether the file is still in its place.
-const LOOK_MS: u64 = 1000;
-/// Bytes that wait for a sync at most: then the loop waits for it, too.
-const BUFFER_MAX: usize = 64 << 20;
+/// Approximate event-loop time needed to serve one client's next write.
+const WRITER_COST_NS: u64 = 10_000;
+/// Interval between fsyncs under `everysec`.
+const FSYNC_INTERVAL_MS: u64 = 1000;
+/// Maximum time for which a write is postponed while an fsync is running.
+const MAX_POSTPONE_MS: u64 = 2000;
+/// Idle time after which a checksum annotation is appended to cover the latest commands.
+const IDLE_CHECKSUM_DELAY_MS: u64 = 1000;
+/// Interval between checks that the incr file is still at its path.
+const PATH_CHECK_INTERVAL_MS: u64 = 1000;
+/// Under `always`, the event loop blocks on the disk while more than this many bytes are buffered.
+const MAX_BUFFER_BYTES: usize = 64 << 20;
 
-/// Whether there is a log.
+/// Whether the AOF is enabled (`aof_state` in Redis).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum State {
-    /// No.
+pub enum AofState {
     #[default]
     Off,
-    /// Effects are appended.
     On,
-    /// It was switched on and becomes valid with the end of a rewrite; effects are kept for that end.
+    /// The AOF was just enabled and is not valid until a rewrite has produced its base. Until then, commands
+    /// are appended to a temporary incr file.
     WaitRewrite,
 }
 
-/// A job in the thread that syncs.
-pub(super) struct Job {
+/// An AOF job submitted to the fsync thread.
+pub(super) struct FsyncJob {
     token: u64,
-    /// The position that is on disk when it ends well.
-    upto: Position,
-    file: Arc<LogFile>,
-    /// The bytes on their way, and how they got there. None: only a sync.
-    shipment: Option<Arc<Mutex<Shipped>>>,
-    /// How many bytes are in it.
+    /// The offset that is durable once the job succeeds.
+    end_offset: ReplOffset,
+    file: Arc<AofWriter>,
+    /// The data to write and the result. `None` for a job that only fsyncs or checks the file.
+    batch: Option<Arc<Mutex<SubmittedBatch>>>,
+    /// Size of the batch.
     bytes: usize,
-    /// Clients whose writes are in the shipment.
+    /// Number of clients with a write in the batch.
     writers: u64,
-    /// When it began, in monotonic nanoseconds.
-    begun_ns: u64,
+    /// Submission time in monotonic nanoseconds.
+    started_ns: u64,
 }
 
-/// How long a shipment waits for more.
+/// The condition on which the next batch is submitted under `appendfsync always`.
 #[derive(Clone, Copy, Default)]
-struct Hold {
-    /// Clients with whose writes it goes at once.
+struct GroupCommitDelay {
+    /// Submit as soon as this many clients have written.
     writers: u64,
-    /// When it goes all the same, in monotonic nanoseconds.
-    until_ns: u64,
+    /// Submit at this time at the latest, in monotonic nanoseconds.
+    deadline_ns: u64,
 }
 
-impl Hold {
-    /// After a job of this length, with so many clients that have written in it or since it began. Those
-    /// who write again at once take the loop about [`WRITER_NS`] each. Waiting for all of them gets more done
-    /// than serving one half while the other is on its way to the disk, because each half costs a sync; but
-    /// never for longer than two syncs take.
-    fn after(writers: u64, job_ns: u64, now_ns: u64) -> Hold {
-        Hold { writers, until_ns: now_ns + 2 * (writers * WRITER_NS).min(job_ns) }
+impl GroupCommitDelay {
+    /// Computes the delay after a job that took `job_ns`. `writers` counts the clients that wrote in that job
+    /// or since it started. Serving each one again takes about [`WRITER_COST_NS`]. Waiting for all of them
+    /// yields more throughput than two alternating groups with an fsync each, but the delay never exceeds
+    /// twice the job's duration.
+    fn after(writers: u64, job_ns: u64, now_ns: u64) -> GroupCommitDelay {
+        GroupCommitDelay { writers, deadline_ns: now_ns + 2 * (writers * WRITER_COST_NS).min(job_ns) }
     }
 }
 
-/// A shipment and, when it has ended, how.
-pub(super) struct Shipped {
-    shipment: Shipment,
-    delivery: Option<Delivery>,
+/// A batch shared with the fsync thread, which stores the result here.
+pub(super) struct SubmittedBatch {
+    batch: WriteBatch,
+    outcome: Option<WriteResult>,
 }
 
-/// The log.
+/// The state of the append-only file.
 #[derive(Default)]
-pub struct Log {
-    /// Whether there is one.
-    pub state: State,
-    /// Where its files are.
-    pub folder: Folder,
-    /// Which files it has.
+pub struct Aof {
+    pub state: AofState,
+    pub dir: AofDir,
     pub manifest: Manifest,
-    /// What is wrong.
-    pub failure: Option<Failure>,
-    /// It is wanted, and the last attempt to begin it has failed.
-    pub(super) cannot_begin: bool,
-    /// The rewrite.
-    pub rewrite: Rewrite,
-    /// Whether there are data that only the next rewrite will bring.
-    pub(super) missing: bool,
-    /// Syncs that came late (INFO `aof_delayed_fsync`).
-    pub delayed_syncs: u64,
-    /// Microseconds spent writing in the loop.
+    /// The current error. Writes are rejected while it is set.
+    pub failure: Option<AofFailure>,
+    /// True if the AOF is enabled but the last attempt to create it failed.
+    pub(super) start_failed: bool,
+    pub rewrite: AofRewrite,
+    /// True if the dataset contains writes that are not in the AOF and that the next rewrite must capture.
+    pub(super) has_unlogged_writes: bool,
+    /// Number of writes that stopped waiting for a slow fsync (`aof_delayed_fsync` in `INFO`).
+    pub delayed_fsyncs: u64,
+    /// Total main-thread time spent flushing the AOF.
     pub flush_us: u64,
-    /// How long it took to get to the disk, each time.
-    pub sync_times: Durations,
-    /// Bytes of the base when it was written or loaded.
+    /// Durations of the jobs run by the fsync thread.
+    pub fsync_durations: Durations,
+    /// Size of the base file in bytes.
     pub base_size: u64,
-    /// Bytes of all files after the last rewrite: what growth is measured by.
+    /// Total size in bytes after the last rewrite or load: the baseline for `auto-aof-rewrite-percentage`.
     pub rewrite_base_size: u64,
-    /// Bytes of all files but the one that is written.
-    pub earlier_size: u64,
-    /// The database that is selected in the stream where the next effect will be taken.
-    pub(super) selected: usize,
-    /// The stream whose name the file tells, by its number.
-    pub(super) named: Option<u64>,
-    /// Its place in the stream of effects, while there is a file.
+    /// Total size in bytes of all files except the open incr file.
+    pub closed_files_size: u64,
+    /// The database selected in the stream at this sink's read offset.
+    pub(super) selected_db: usize,
+    /// The stream generation for which the open file already has an `#AT` annotation.
+    pub(super) annotated_generation: Option<u64>,
+    /// The AOF's registration with the replication stream, set while a file is open.
     pub(super) sink: Option<SinkId>,
-    pub(super) file: Option<Arc<LogFile>>,
+    pub(super) file: Option<Arc<AofWriter>>,
     pub(super) annotator: Option<Annotator>,
-    /// Where the stream lies in its files.
-    pub places: Places,
-    /// What was taken and is not on its way to the file yet.
-    pub(super) buffer: Batch,
-    /// Clients whose writes are in the buffer.
+    /// Maps replication offsets to file offsets, for AOF catch-up.
+    pub offset_index: AofOffsetIndex,
+    /// Bytes read from the stream but not yet written or submitted.
+    pub(super) buffer: AofBuffer,
+    /// Number of clients with a write in `buffer`.
     pub writers: u64,
-    hold: Hold,
-    /// Whether the buffer waits for more.
-    pub(super) holding: bool,
-    pub(super) jobs: VecDeque<Job>,
+    group_commit: GroupCommitDelay,
+    /// True while `buffer` is held back for group commit.
+    pub(super) delaying_batch: bool,
+    pub(super) jobs: VecDeque<FsyncJob>,
     pub(super) next_token: u64,
-    /// When the last sync under `everysec` began, and since when a write is put off, in monotonic
-    /// milliseconds.
-    pub(super) last_sync_ms: u64,
+    /// Monotonic time of the last scheduled fsync, failure or write retry.
+    pub(super) last_fsync_ms: u64,
+    /// Monotonic time since which a write has been postponed behind a running fsync.
     pub(super) postponed_since_ms: Option<u64>,
-    /// Up to where replies have left before their write, which was put off.
-    pub(super) answered: Position,
+    /// The offset up to which replies were sent although their write was postponed.
+    pub(super) replied_offset: ReplOffset,
     pub(super) last_append_ms: u64,
-    pub(super) last_look_ms: u64,
-    /// Somebody waits for a sync that the policy would not make (WAITAOF).
-    pub(super) sync_wanted: bool,
+    pub(super) last_path_check_ms: u64,
+    /// True if `WAITAOF` needs an fsync that the policy would not perform by itself.
+    pub(super) fsync_requested: bool,
 }
 
-impl Log {
-    /// Whether effects are taken.
+impl Aof {
+    /// Returns true if an incr file is open for appending.
     #[inline]
-    pub fn takes_effects(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         self.file.is_some()
     }
 
-    /// Whether anything that was done is not on disk yet.
+    /// Returns true if any propagated command or annotation still has to be written or fsynced.
     #[inline]
-    pub fn has_work(&self, effects: &Effects) -> bool {
+    pub fn has_work(&self, repl_stream: &ReplStream) -> bool {
         let Some(sink) = self.sink else { return false };
-        !self.buffer.is_empty() || effects.synced(sink) != effects.end()
+        !self.buffer.is_empty() || repl_stream.fsynced_offset(sink) != repl_stream.end_offset()
     }
 
-    /// Up to where the buffer has had the effects: those of this turn may still be to come.
-    fn gathered(&self, effects: &Effects) -> Position {
-        self.sink.map_or(effects.end(), |sink| effects.taken(sink))
+    /// Returns the offset up to which commands have been moved to the buffer. Commands of the current
+    /// iteration may not be included yet.
+    fn buffered_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
+        self.sink.map_or(repl_stream.end_offset(), |sink| repl_stream.read_offset(sink))
     }
 
-    /// Whether something is not in the file though clients were told that it was done.
-    pub fn lacks_answered(&self, effects: &Effects) -> bool {
-        self.sink.is_some_and(|sink| effects.written(sink) < self.answered)
+    /// Returns true if a write was acknowledged to a client but has not reached the file.
+    pub fn has_unwritten_acked_writes(&self, repl_stream: &ReplStream) -> bool {
+        self.sink.is_some_and(|sink| repl_stream.written_offset(sink) < self.replied_offset)
     }
 
-    /// Bytes that wait to be written.
-    pub fn buffered(&self) -> usize {
+    /// Returns the number of buffered bytes, excluding submitted batches.
+    pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 
-    /// Bytes in memory that are not in the file, those on their way there included.
-    pub fn unwritten(&self) -> usize {
+    /// Returns the number of bytes not yet in the file, including submitted batches.
+    pub fn unwritten_bytes(&self) -> usize {
         self.buffer.len() + self.jobs.iter().map(|job| job.bytes).sum::<usize>()
     }
 
-    /// Whether it is to begin, and has not yet: what there is of one on disk is older than the data.
-    pub fn is_awaited(&self) -> bool {
-        self.state == State::WaitRewrite
-            || (self.state == State::Off && self.cannot_begin)
-            || self.lacks_data()
+    /// Returns true if the files on disk are missing data until a rewrite succeeds: the AOF has no base yet,
+    /// could not be created, or does not contain a former replica's local writes.
+    pub fn is_incomplete(&self) -> bool {
+        self.state == AofState::WaitRewrite
+            || (self.state == AofState::Off && self.start_failed)
+            || self.is_missing_writes()
     }
 
-    /// There are data that the log has nothing of: it is written anew.
-    pub fn bring_missing(&mut self) {
-        self.missing = true;
+    /// Records that the dataset contains writes that are not in the AOF, and schedules a rewrite to capture
+    /// them.
+    pub fn rewrite_for_unlogged_writes(&mut self) {
+        self.has_unlogged_writes = true;
         self.rewrite.schedule();
     }
 
-    /// Whether that is still to be done.
-    pub(super) fn lacks_data(&self) -> bool {
-        self.missing || self.rewrite.brings_missing
+    /// Returns true until a rewrite has captured the writes that are missing from the AOF.
+    pub(super) fn is_missing_writes(&self) -> bool {
+        self.has_unlogged_writes || self.rewrite.captures_unlogged_writes
     }
 
-    /// Jobs in the thread that syncs.
-    pub fn pending_syncs(&self) -> usize {
+    /// Returns the number of unfinished AOF jobs on the fsync thread.
+    pub fn pending_fsyncs(&self) -> usize {
         self.jobs.len()
     }
 
-    /// Bytes of all files of the log.
+    /// Returns the total size in bytes of the base and incr files.
     pub fn current_size(&self) -> u64 {
-        self.earlier_size + self.annotator.as_ref().map_or(0, |a| a.length)
+        self.closed_files_size + self.annotator.as_ref().map_or(0, |a| a.length)
     }
 
-    /// Up to where the stream can be read back from its files.
-    pub fn written(&self, effects: &Effects) -> Position {
-        self.sink.map_or(Position::default(), |sink| effects.written(sink))
+    /// Returns the replication offset up to which the stream can be read back from the files.
+    pub fn written_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
+        self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink))
     }
 
-    /// More of the stream, as the files have it: about so many bytes, none if nothing more is written.
-    pub fn read_back(&self, effects: &Effects, reread: &mut Reread, max: usize) -> Result<Vec<u8>, String> {
+    /// Reads roughly `max` bytes of the replication stream from the files, for AOF catch-up. The result is
+    /// empty if the reader has reached the written offset.
+    ///
+    /// # Errors
+    /// Fails if the AOF was disabled, a rewrite removed the needed file, or the file cannot be read.
+    pub fn read_for_catch_up(
+        &self,
+        repl_stream: &ReplStream,
+        catch_up: &mut AofCatchUp,
+        max: usize,
+    ) -> Result<Vec<u8>, String> {
         if self.sink.is_none() {
-            return Err("the log was switched off".to_owned());
+            return Err("the AOF was disabled".to_owned());
         }
-        self.places.bound(reread);
-        if reread.is_over() {
-            *reread = self.places.reread(reread.position()).ok_or("it was rewritten")?;
+        self.offset_index.update_limit(catch_up);
+        if catch_up.is_at_limit() {
+            *catch_up = self.offset_index.catch_up_from(catch_up.offset()).ok_or("the AOF was rewritten")?;
         }
-        reread.read(self.written(effects).0, max)
+        catch_up.read(self.written_offset(repl_stream).0, max)
     }
 
-    /// Asks for a sync that the policy would not make by itself.
-    pub fn want_sync(&mut self) {
-        self.sync_wanted = true;
+    /// Requests an fsync regardless of `appendfsync`.
+    pub fn request_fsync(&mut self) {
+        self.fsync_requested = true;
     }
 
-    /// Whether a shipment waits for less time than the loop would sleep.
+    /// Returns true while a batch is delayed for group commit. The delay is shorter than the event loop's
+    /// usual sleep.
     #[inline]
-    pub fn is_holding(&self) -> bool {
-        self.holding
+    pub fn is_delaying_batch(&self) -> bool {
+        self.delaying_batch
     }
 
-    /// Whether bytes are on their way to the file: what follows them has to wait.
-    pub(super) fn is_shipping(&self) -> bool {
+    /// Returns true while the fsync thread has a batch to write. Later bytes must not be written before it.
+    pub(super) fn has_write_in_flight(&self) -> bool {
         self.jobs.iter().any(|job| job.bytes > 0)
     }
 
-    /// Lets the thread work on a file.
-    fn job(
+    /// Registers a job for the open file, and returns its token and the file. The caller submits the work.
+    fn register_job(
         &mut self,
-        upto: Position,
-        begun_ns: u64,
-        shipment: Option<Arc<Mutex<Shipped>>>,
-    ) -> (u64, Arc<LogFile>) {
-        let file = Arc::clone(self.file.as_ref().expect("there is a file"));
+        end_offset: ReplOffset,
+        started_ns: u64,
+        batch: Option<Arc<Mutex<SubmittedBatch>>>,
+    ) -> (u64, Arc<AofWriter>) {
+        let file = Arc::clone(self.file.as_ref().expect("an incr file is open"));
         self.next_token += 1;
         let (token, writers) = (self.next_token, std::mem::take(&mut self.writers));
-        let job = Job { token, upto, file: Arc::clone(&file), shipment, bytes: 0, writers, begun_ns };
+        let job =
+            FsyncJob { token, end_offset, file: Arc::clone(&file), batch, bytes: 0, writers, started_ns };
         self.jobs.push_back(job);
         (self.next_token, file)
     }
 
-    /// Closes the run of bytes behind the last checksum line.
-    pub(super) fn mark(&mut self) {
+    /// Buffers a checksum annotation if any bytes were appended since the last one.
+    pub(super) fn append_checksum(&mut self) {
         if let Some(annotator) = &mut self.annotator {
-            self.buffer.remark(annotator.mark());
+            self.buffer.push_annotation(annotator.checksum_line());
         }
     }
 }
 
-impl Persist {
-    /// Notes a client that has written; `before` is the position of what it wrote last before.
+impl Persistence {
+    /// Counts a client toward group commit, once per batch. `previous_write` is the offset of the client's
+    /// previous write.
     #[inline]
-    pub fn note_writer(&mut self, effects: &Effects, before: Position) {
-        let Some(sink) = self.log.sink else { return };
-        let buffer_begins = self.log.jobs.back().map_or_else(|| effects.written(sink), |job| job.upto);
-        self.log.writers += u64::from(before <= buffer_begins);
+    pub fn count_writer(&mut self, repl_stream: &ReplStream, previous_write: ReplOffset) {
+        let Some(sink) = self.aof.sink else { return };
+        let buffer_start =
+            self.aof.jobs.back().map_or_else(|| repl_stream.written_offset(sink), |job| job.end_offset);
+        self.aof.writers += u64::from(previous_write <= buffer_start);
     }
 
-    /// Takes what was done since the last time. Remarks may stand only between units.
-    pub(super) fn gather_effects(&mut self, world: &mut World<'_>) {
-        let Log {
+    /// Moves new commands from the replication stream to the buffer. Annotations are inserted only between
+    /// execution units.
+    pub(super) fn fill_aof_buffer(&mut self, ctx: &mut PersistCtx<'_>) {
+        let Aof {
             sink: Some(sink),
             annotator: Some(annotator),
             buffer,
             file: Some(file),
-            places,
-            named,
-            selected,
+            offset_index: places,
+            annotated_generation: named,
+            selected_db: selected,
             ..
-        } = &mut self.log
+        } = &mut self.aof
         else {
             return;
         };
-        if world.effects.taken(*sink) == world.effects.end() {
+        if ctx.repl_stream.read_offset(*sink) == ctx.repl_stream.end_offset() {
             return;
         }
         if file.is_broken() {
-            // Only the base of a rewrite will hold it.
+            // Drop the commands. The base of the next rewrite will contain their result.
             places.clear();
-            world.effects.skip(*sink);
-        } else if world.config.aof_timestamp_enabled {
-            buffer.remark(annotator.time(world.now.wall_ms / 1000));
+            ctx.repl_stream.skip_to_end(*sink);
+        } else if ctx.config.aof_timestamp_enabled {
+            buffer.push_annotation(annotator.timestamp_line(ctx.now.wall_ms / 1000));
         }
-        let at = world.effects.taken(*sink).0;
-        let names = world.effects.is_shared() && *named != Some(world.effects.turns());
-        if names {
-            // Who reads the file knows from here on which stream it is, and where in it.
-            *named = Some(world.effects.turns());
-            let db = world.effects.relays().then_some(*selected);
-            let origin = Origin { stream: world.effects.history().id.clone(), at, db };
-            buffer.remark(annotator.line(origin.lines()));
+        let offset = ctx.repl_stream.read_offset(*sink).0;
+        let needs_annotation = ctx.repl_stream.is_shared() && *named != Some(ctx.repl_stream.generation());
+        if needs_annotation {
+            // Record the replication ID and offset, so that a partial resync is possible after a restart.
+            *named = Some(ctx.repl_stream.generation());
+            let db = ctx.repl_stream.is_forwarding().then_some(*selected);
+            let annotation = ReplAnnotation { replid: ctx.repl_stream.repl_ids().replid.clone(), offset, db };
+            buffer.push_annotation(annotator.custom_line(annotation.encode()));
         }
-        places.note(at, annotator.length, file, names);
-        while let Some(piece) = world.effects.take(*sink, usize::MAX) {
-            annotator.note(&piece.bytes);
-            buffer.effects(piece.bytes);
-            if piece.ends_unit && world.config.aof_checksum && annotator.unmarked() >= MARK_BYTES {
-                buffer.remark(annotator.mark());
+        places.record(offset, annotator.length, file, needs_annotation);
+        while let Some(chunk) = ctx.repl_stream.read_chunk(*sink, usize::MAX) {
+            annotator.update(&chunk.bytes);
+            buffer.push_commands(chunk.bytes);
+            if chunk.ends_unit
+                && ctx.config.aof_checksum
+                && annotator.bytes_since_checksum() >= CHECKSUM_INTERVAL_BYTES
+            {
+                buffer.push_annotation(annotator.checksum_line());
             }
         }
-        *selected = world.effects.selected();
-        self.log.last_append_ms = world.now.mono_ms();
-        world.effects.release();
+        *selected = ctx.repl_stream.selected_db();
+        self.aof.last_append_ms = ctx.now.mono_ms();
+        ctx.repl_stream.trim();
     }
 
-    /// Tells how safe the effects are.
-    pub(super) fn confirm_log(&mut self, world: &mut World<'_>, report: Report) {
-        if let Some(sink) = self.log.sink {
-            world.effects.confirm(sink, report);
+    /// Reports the AOF's progress to the replication stream.
+    pub(super) fn ack_aof(&mut self, ctx: &mut PersistCtx<'_>, ack: SinkAck) {
+        if let Some(sink) = self.aof.sink {
+            ctx.repl_stream.ack(sink, ack);
         }
     }
 
-    /// Whether the operator lets the disk rest while a child writes.
-    pub(super) fn syncs_suspended(&self, world: &World<'_>) -> bool {
-        world.config.no_appendfsync_on_rewrite && self.has_child()
+    /// Returns true while `no-appendfsync-on-rewrite` suspends fsyncs.
+    pub(super) fn is_fsync_suspended(&self, ctx: &PersistCtx<'_>) -> bool {
+        ctx.config.no_appendfsync_on_rewrite && self.has_child()
     }
 
-    /// Decides anew what is promised of writes from now on.
-    pub fn update_durability(&mut self, world: &mut World<'_>) {
-        if self.promise(world) == Kept::Synced && !world.effects.is_holding() {
-            // Replies of this turn will leave whatever is promised now: what they tell of goes first.
-            self.gather_effects(world);
-            self.write_log(world);
+    /// Recomputes the durability policy for new writes from the configuration and the AOF state.
+    pub fn update_durability(&mut self, ctx: &mut PersistCtx<'_>) {
+        if self.required_durability(ctx) == Durability::Fsynced && !ctx.repl_stream.is_holding_replies() {
+            // The replies already queued in this iteration are not held and will be sent under any policy, so
+            // write their commands now.
+            self.fill_aof_buffer(ctx);
+            self.write_aof(ctx);
         }
-        world.effects.promise_here(self.promise(world));
+        ctx.repl_stream.set_local_durability(self.required_durability(ctx));
     }
 
-    /// What the options promise of a write that is acknowledged now.
-    fn promise(&self, world: &World<'_>) -> Kept {
-        match world.config.appendfsync {
-            _ if self.log.state != State::On || self.log.failure.is_some() => Kept::Nowhere,
-            Appendfsync::Always if !self.syncs_suspended(world) => Kept::Synced,
-            _ => Kept::Written,
+    /// Returns the durability that a write must currently reach before it is acknowledged.
+    fn required_durability(&self, ctx: &PersistCtx<'_>) -> Durability {
+        match ctx.config.appendfsync {
+            _ if self.aof.state != AofState::On || self.aof.failure.is_some() => Durability::Memory,
+            Appendfsync::Always if !self.is_fsync_suspended(ctx) => Durability::Fsynced,
+            _ => Durability::Written,
         }
     }
 
-    /// Brings what was done to the file, as the policy has it.
-    pub fn flush_log(&mut self, world: &mut World<'_>) {
-        if world.loading {
-            // Its files are being read (DEBUG LOADAOF).
+    /// Writes and fsyncs new commands as `appendfsync` requires (`flushAppendOnlyFile` in Redis).
+    pub fn flush_aof(&mut self, ctx: &mut PersistCtx<'_>) {
+        if ctx.loading {
+            // `DEBUG LOADAOF` may be reading the files.
             return;
         }
-        self.gather_effects(world);
-        if self.log.has_work(world.effects) && self.log.failure.is_none() {
-            self.flush_log_now(world);
+        self.fill_aof_buffer(ctx);
+        if self.aof.has_work(ctx.repl_stream) && self.aof.failure.is_none() {
+            self.flush_aof_buffer(ctx);
         }
     }
 
-    /// The same once per turn of the loop, before the replies. Where clients write faster than the disk, they
-    /// have to wait for it: only here, as a step of the log cannot wait for others.
-    pub fn flush_log_of_turn(&mut self, world: &mut World<'_>) {
-        self.flush_log(world);
-        while self.log.buffered() > BUFFER_MAX
-            && world.config.appendfsync == Appendfsync::Always
-            && self.log.failure.is_none()
-            && !self.log.jobs.is_empty()
+    /// Flushes the AOF once per event-loop iteration, before replies are sent. Under `always`, applies
+    /// backpressure by blocking while the buffer exceeds [`MAX_BUFFER_BYTES`]. Blocking is safe only here,
+    /// because `flush_aof` also runs inside the handlers of completed jobs.
+    pub fn flush_aof_before_sleep(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.flush_aof(ctx);
+        while self.aof.buffered_bytes() > MAX_BUFFER_BYTES
+            && ctx.config.appendfsync == Appendfsync::Always
+            && self.aof.failure.is_none()
+            && !self.aof.jobs.is_empty()
         {
-            world.keyspace.background().wait_synced();
-            self.woke(world);
-            self.flush_log(world);
-            self.outcomes.push(Outcome::Waited);
+            ctx.keyspace.background().wait_synced();
+            self.handle_completions(ctx);
+            self.flush_aof(ctx);
+            self.events.push(PersistEvent::BackgroundJobsDone);
         }
     }
 
-    fn flush_log_now(&mut self, world: &mut World<'_>) {
-        let begin_ns = world.clock.mono_ns();
-        let suspended = self.syncs_suspended(world);
-        match world.config.appendfsync {
-            Appendfsync::Always if !suspended => self.ship(world),
-            _ if self.log.is_shipping() => {}
+    fn flush_aof_buffer(&mut self, ctx: &mut PersistCtx<'_>) {
+        let started_ns = ctx.clock.mono_ns();
+        let suspended = self.is_fsync_suspended(ctx);
+        match ctx.config.appendfsync {
+            Appendfsync::Always if !suspended => self.maybe_submit_batch(ctx),
+            _ if self.aof.has_write_in_flight() => {}
             policy => {
-                if self.may_write_now(world, policy) {
-                    self.write_log(world);
+                if self.should_write_now(ctx, policy) {
+                    self.write_aof(ctx);
                 }
-                self.sync_if_due(world, policy, suspended);
+                self.maybe_fsync(ctx, policy, suspended);
             }
         }
-        self.log.flush_us += (world.clock.mono_ns() - begin_ns) / 1000;
+        self.aof.flush_us += (ctx.clock.mono_ns() - started_ns) / 1000;
     }
 
-    /// Ships the buffer to the thread, which writes and syncs it; one shipment at a time.
-    fn ship(&mut self, world: &mut World<'_>) {
-        let now_ns = world.clock.mono_ns();
-        let aof = &mut self.log;
-        aof.holding = aof.jobs.is_empty()
+    /// Submits the buffer to the fsync thread, unless a job is in flight or group commit is waiting for more
+    /// writers.
+    fn maybe_submit_batch(&mut self, ctx: &mut PersistCtx<'_>) {
+        let now_ns = ctx.clock.mono_ns();
+        let aof = &mut self.aof;
+        aof.delaying_batch = aof.jobs.is_empty()
             && !aof.buffer.is_empty()
-            && aof.writers < aof.hold.writers
-            && now_ns < aof.hold.until_ns;
-        if aof.jobs.is_empty() && !aof.holding {
-            self.ship_now(world);
+            && aof.writers < aof.group_commit.writers
+            && now_ns < aof.group_commit.deadline_ns;
+        if aof.jobs.is_empty() && !aof.delaying_batch {
+            self.submit_batch(ctx);
         }
     }
 
-    pub(super) fn ship_now(&mut self, world: &mut World<'_>) {
-        let delay = Duration::from_micros(world.config.debug.aof_flush_sleep_us);
-        let aof = &mut self.log;
+    pub(super) fn submit_batch(&mut self, ctx: &mut PersistCtx<'_>) {
+        let delay = Duration::from_micros(ctx.config.debug.aof_flush_sleep_us);
+        let aof = &mut self.aof;
         let Some(file) = aof.file.clone() else { return };
-        let batch = std::mem::take(&mut aof.buffer);
-        let bytes = batch.len();
-        let shipped = Shipped { shipment: Shipment { file, batch, delay }, delivery: None };
-        let shipped = Arc::new(Mutex::new(shipped));
-        aof.holding = false;
-        let begun_ns = world.clock.mono_ns();
-        let upto = aof.gathered(world.effects);
-        let (token, _) = aof.job(upto, begun_ns, Some(Arc::clone(&shipped)));
-        aof.jobs.back_mut().expect("it was added").bytes = bytes;
-        world.effects.write_late(self.log.is_shipping());
+        let buffer = std::mem::take(&mut aof.buffer);
+        let bytes = buffer.len();
+        let submitted = SubmittedBatch { batch: WriteBatch { file, buffer, delay }, outcome: None };
+        let submitted = Arc::new(Mutex::new(submitted));
+        aof.delaying_batch = false;
+        let started_ns = ctx.clock.mono_ns();
+        let end_offset = aof.buffered_offset(ctx.repl_stream);
+        let (token, _) = aof.register_job(end_offset, started_ns, Some(Arc::clone(&submitted)));
+        aof.jobs.back_mut().expect("the job was just added").bytes = bytes;
+        ctx.repl_stream.set_aof_write_deferred(self.aof.has_write_in_flight());
         let work = move || {
-            let mut shipped = shipped.lock().unwrap_or_else(PoisonError::into_inner);
-            let (delivery, result) = shipped.shipment.deliver();
-            shipped.delivery = Some(delivery);
+            let mut submitted = submitted.lock().unwrap_or_else(PoisonError::into_inner);
+            let (outcome, result) = submitted.batch.write_and_fsync();
+            submitted.outcome = Some(outcome);
             result
         };
-        world.keyspace.background().work_later(Box::new(work), token);
-        if world.keyspace.background().pending_syncs() == 0 {
-            self.woke(world);
+        ctx.keyspace.background().submit_io(Box::new(work), token);
+        if ctx.keyspace.background().pending_syncs() == 0 {
+            self.handle_completions(ctx);
         }
     }
 
-    /// Under `everysec` a write is put off while a sync runs, for up to two seconds.
-    fn may_write_now(&mut self, world: &mut World<'_>, policy: Appendfsync) -> bool {
-        let now_ms = world.now.mono_ms();
-        let aof = &mut self.log;
-        let may_wait = policy == Appendfsync::Everysec && !world.effects.is_holding();
-        if !may_wait || aof.jobs.is_empty() || aof.buffer.is_empty() {
+    /// Returns false if the write should be postponed. Under `everysec`, a write waits for a running fsync
+    /// for up to [`MAX_POSTPONE_MS`].
+    fn should_write_now(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync) -> bool {
+        let now_ms = ctx.now.mono_ms();
+        let aof = &mut self.aof;
+        let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();
+        if !can_postpone || aof.jobs.is_empty() || aof.buffer.is_empty() {
             aof.postponed_since_ms = None;
             return true;
         }
         let since_ms = *aof.postponed_since_ms.get_or_insert(now_ms);
-        if now_ms - since_ms < POSTPONE_MS {
-            aof.answered = aof.gathered(world.effects);
+        if now_ms - since_ms < MAX_POSTPONE_MS {
+            aof.replied_offset = aof.buffered_offset(ctx.repl_stream);
             return false;
         }
         aof.postponed_since_ms = None;
-        aof.delayed_syncs += 1;
+        aof.delayed_fsyncs += 1;
         log::info!(
             target: "aikv",
             "Asynchronous AOF fsync is taking too long (disk is busy?). Writing the AOF buffer without \
@@ -471,165 +489,169 @@ impl Persist {
         true
     }
 
-    /// Writes the buffer here and now.
-    pub(super) fn write_log(&mut self, world: &mut World<'_>) {
-        let begun_ns = world.clock.mono_ns();
-        if world.config.debug.aof_flush_sleep_us > 0 && !self.log.buffer.is_empty() {
-            world.clock.sleep(world.config.debug.aof_flush_sleep_us * 1000);
+    /// Writes the buffer on the main thread and handles any error.
+    pub(super) fn write_aof(&mut self, ctx: &mut PersistCtx<'_>) {
+        let started_ns = ctx.clock.mono_ns();
+        if ctx.config.debug.aof_flush_sleep_us > 0 && !self.aof.buffer.is_empty() {
+            ctx.clock.sleep(ctx.config.debug.aof_flush_sleep_us * 1000);
         }
-        if let Err(failure) = self.try_to_write(world) {
-            self.log_failed(world, failure);
+        if let Err(failure) = self.try_write_aof(ctx) {
+            self.on_aof_failure(ctx, failure);
         }
-        let took_ms = (world.clock.mono_ns() - begun_ns) / 1_000_000;
-        world.stats.latency.note("aof-write", world.config, world.now, took_ms);
+        let took_ms = (ctx.clock.mono_ns() - started_ns) / 1_000_000;
+        ctx.stats.latency.record("aof-write", ctx.config, ctx.now, took_ms);
     }
 
-    /// Writes the buffer, or says why it stays.
-    pub(super) fn try_to_write(&mut self, world: &mut World<'_>) -> Result<(), Failure> {
-        let aof = &mut self.log;
+    /// Writes the buffer on the main thread. On failure, the buffer is kept for a retry.
+    pub(super) fn try_write_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), AofFailure> {
+        let aof = &mut self.aof;
         let Some(file) = &aof.file else { return Ok(()) };
         if !aof.buffer.is_empty() {
-            file.write(&aof.buffer).map_err(|error| Failure::of_write(Some(file), error))?;
+            file.write(&aof.buffer).map_err(|error| AofFailure::from_write_error(Some(file), error))?;
         }
         aof.buffer.clear();
-        let upto = self.log.gathered(world.effects);
-        self.confirm_log(world, Report::Written(upto));
+        let end_offset = self.aof.buffered_offset(ctx.repl_stream);
+        self.ack_aof(ctx, SinkAck::Written(end_offset));
         Ok(())
     }
 
-    fn sync_if_due(&mut self, world: &mut World<'_>, policy: Appendfsync, suspended: bool) {
-        let now_ms = world.now.mono_ms();
-        let Some(sink) = self.log.sink else { return };
-        let in_step = world.effects.synced(sink) == world.effects.written(sink);
-        let aof = &mut self.log;
-        if in_step || !aof.jobs.is_empty() || aof.failure.is_some() {
+    fn maybe_fsync(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync, suspended: bool) {
+        let now_ms = ctx.now.mono_ms();
+        let Some(sink) = self.aof.sink else { return };
+        let all_fsynced = ctx.repl_stream.fsynced_offset(sink) == ctx.repl_stream.written_offset(sink);
+        let aof = &mut self.aof;
+        if all_fsynced || !aof.jobs.is_empty() || aof.failure.is_some() {
             return;
         }
-        let due = aof.sync_wanted
-            || (policy == Appendfsync::Everysec && now_ms - aof.last_sync_ms >= SYNC_PERIOD_MS);
-        // What was promised before the policy changed is kept whatever it says now.
-        if (due && !suspended) || world.effects.owes_sync() {
-            aof.sync_wanted = false;
-            aof.last_sync_ms = now_ms;
-            self.sync_later(world);
+        let due = aof.fsync_requested
+            || (policy == Appendfsync::Everysec && now_ms - aof.last_fsync_ms >= FSYNC_INTERVAL_MS);
+        // Writes made under an earlier `always` need their fsync regardless of the current settings.
+        if (due && !suspended) || ctx.repl_stream.needs_fsync_for_old_policy() {
+            aof.fsync_requested = false;
+            aof.last_fsync_ms = now_ms;
+            self.submit_fsync(ctx);
         }
     }
 
-    /// Lets the thread sync what was written so far.
-    pub(super) fn sync_later(&mut self, world: &mut World<'_>) {
-        let Some(sink) = self.log.sink else { return };
-        let upto = world.effects.written(sink);
-        let (token, file) = self.log.job(upto, world.clock.mono_ns(), None);
-        world.keyspace.background().work_later(Box::new(move || file.sync()), token);
+    /// Submits an fsync of everything written so far.
+    pub(super) fn submit_fsync(&mut self, ctx: &mut PersistCtx<'_>) {
+        let Some(sink) = self.aof.sink else { return };
+        let end_offset = ctx.repl_stream.written_offset(sink);
+        let (token, file) = self.aof.register_job(end_offset, ctx.clock.mono_ns(), None);
+        ctx.keyspace.background().submit_io(Box::new(move || file.fsync()), token);
     }
 
-    /// The thread has ended a job.
-    pub(super) fn log_job_ended(&mut self, world: &mut World<'_>, completion: Completion) {
-        let Some(at) = self.log.jobs.iter().position(|job| job.token == completion.token) else {
-            return self.rewrite_step_ended(world, completion.token, completion.result);
+    /// Handles a job completed by the fsync thread.
+    pub(super) fn on_aof_job_done(&mut self, ctx: &mut PersistCtx<'_>, completion: Completion) {
+        let Some(at) = self.aof.jobs.iter().position(|job| job.token == completion.token) else {
+            return self.on_rewrite_job_done(ctx, completion.token, completion.result);
         };
-        let job = self.log.jobs.remove(at).expect("it was found");
-        let took_ns = world.clock.mono_ns().saturating_sub(job.begun_ns);
-        self.log.sync_times.record(took_ns);
-        if job.shipment.is_some() {
-            // Replies have waited for it.
-            world.stats.latency.note("aof-fsync-always", world.config, world.now, took_ns / 1_000_000);
+        let job = self.aof.jobs.remove(at).expect("the index was just found");
+        let took_ns = ctx.clock.mono_ns().saturating_sub(job.started_ns);
+        self.aof.fsync_durations.record(took_ns);
+        if job.batch.is_some() {
+            // Replies were held for this job.
+            ctx.stats.latency.record("aof-fsync-always", ctx.config, ctx.now, took_ns / 1_000_000);
         }
-        world.effects.write_late(self.log.is_shipping());
-        let delivery = job.shipment.as_ref().map(|shipped| {
-            let mut shipped = shipped.lock().unwrap_or_else(PoisonError::into_inner);
-            let delivery = shipped.delivery.expect("the job has ended");
-            (delivery, std::mem::take(&mut shipped.shipment.batch))
+        ctx.repl_stream.set_aof_write_deferred(self.aof.has_write_in_flight());
+        let outcome = job.batch.as_ref().map(|submitted| {
+            let mut submitted = submitted.lock().unwrap_or_else(PoisonError::into_inner);
+            let outcome = submitted.outcome.expect("a completed job has a result");
+            (outcome, std::mem::take(&mut submitted.batch.buffer))
         });
-        let current = self.log.file.as_ref().is_some_and(|file| Arc::ptr_eq(file, &job.file));
-        match (completion.result, delivery) {
-            (Ok(()), delivery) => {
+        let current = self.aof.file.as_ref().is_some_and(|file| Arc::ptr_eq(file, &job.file));
+        match (completion.result, outcome) {
+            (Ok(()), outcome) => {
                 // Once a file broke, only a rewrite makes its positions durable.
-                if !matches!(self.log.failure, Some(Failure::Broken(_))) {
-                    self.confirm_log(world, Report::Synced(job.upto));
+                if !matches!(self.aof.failure, Some(AofFailure::Broken(_))) {
+                    self.ack_aof(ctx, SinkAck::Fsynced(job.end_offset));
                 }
-                if delivery.is_some() {
-                    let now_ns = world.clock.mono_ns();
-                    let writers = self.log.writers + job.writers;
-                    self.log.hold = Hold::after(writers, now_ns - job.begun_ns, now_ns);
+                if outcome.is_some() {
+                    let now_ns = ctx.clock.mono_ns();
+                    let writers = self.aof.writers + job.writers;
+                    self.aof.group_commit = GroupCommitDelay::after(writers, now_ns - job.started_ns, now_ns);
                 }
-                self.flush_log(world);
+                self.flush_aof(ctx);
             }
-            (Err(error), Some((Delivery::NotWritten, mut batch))) if current && !job.file.is_broken() => {
-                // What was taken meanwhile stands behind it.
-                batch.append(&mut self.log.buffer);
-                self.log.buffer = batch;
-                self.log_failed(world, Failure::Write(error));
+            (Err(error), Some((WriteResult::WriteFailed, mut unwritten)))
+                if current && !job.file.is_broken() =>
+            {
+                // Put the unwritten batch back in front of the bytes buffered since.
+                unwritten.append(&mut self.aof.buffer);
+                self.aof.buffer = unwritten;
+                self.on_aof_failure(ctx, AofFailure::Write(error));
             }
-            // A file that was replaced by a rewrite under way: only the rewrite can make it good.
-            (Err(error), _) => self.log_failed(world, Failure::Broken(error)),
+            // The fsync failed, or the write went to a file that is broken or has been replaced by a rewrite.
+            // Only a rewrite can recover.
+            (Err(error), _) => self.on_aof_failure(ctx, AofFailure::Broken(error)),
         }
     }
 
-    /// Periodic work: the checksum of a quiet log, a failed write again, rewrites that are due.
-    pub fn tend_log(&mut self, world: &mut World<'_>) {
-        if world.loading {
+    /// Runs the periodic AOF tasks: checksumming an idle file, flushing, checking the file's path, retrying a
+    /// failed write, starting due rewrites and cleaning up after backups.
+    pub fn aof_cron(&mut self, ctx: &mut PersistCtx<'_>) {
+        if ctx.loading {
             return;
         }
-        self.gather_effects(world);
-        let quiet = world.now.mono_ms().saturating_sub(self.log.last_append_ms) >= QUIET_MS;
-        if quiet && world.config.aof_checksum && self.log.failure.is_none() {
-            let before = self.log.buffer.len();
-            self.log.mark();
-            if self.log.buffer.len() > before {
-                self.flush_log_now(world);
+        self.fill_aof_buffer(ctx);
+        let is_idle = ctx.now.mono_ms().saturating_sub(self.aof.last_append_ms) >= IDLE_CHECKSUM_DELAY_MS;
+        if is_idle && ctx.config.aof_checksum && self.aof.failure.is_none() {
+            let before = self.aof.buffer.len();
+            self.aof.append_checksum();
+            if self.aof.buffer.len() > before {
+                self.flush_aof_buffer(ctx);
             }
         }
-        self.flush_log(world);
-        self.look_after_file(world);
-        self.retry_log(world);
-        self.rewrite_if_due(world);
-        self.age_backup(world);
-        self.end_log_of_backup(world);
+        self.flush_aof(ctx);
+        self.maybe_check_aof_path(ctx);
+        self.maybe_retry_write(ctx);
+        self.maybe_start_rewrite(ctx);
+        self.expire_backup(ctx);
+        self.stop_temp_aof_if_unused(ctx);
     }
 
-    /// Once a second the thread looks whether the file can still be found: who deletes the folder under a
-    /// server has to hear of it, also where nothing is synced.
-    fn look_after_file(&mut self, world: &mut World<'_>) {
-        let now_ms = world.now.mono_ms();
-        let due = now_ms.saturating_sub(self.log.last_look_ms) >= LOOK_MS;
-        if !due || self.log.file.is_none() || self.log.failure.is_some() || !self.log.jobs.is_empty() {
+    /// Has the fsync thread check once per second that the incr file is still at its path. This detects a
+    /// deleted AOF directory even when nothing is being fsynced.
+    fn maybe_check_aof_path(&mut self, ctx: &mut PersistCtx<'_>) {
+        let now_ms = ctx.now.mono_ms();
+        let due = now_ms.saturating_sub(self.aof.last_path_check_ms) >= PATH_CHECK_INTERVAL_MS;
+        if !due || self.aof.file.is_none() || self.aof.failure.is_some() || !self.aof.jobs.is_empty() {
             return;
         }
-        self.log.last_look_ms = now_ms;
-        let Some(sink) = self.log.sink else { return };
-        let (writers, synced) = (self.log.writers, world.effects.synced(sink));
-        let (token, file) = self.log.job(synced, world.clock.mono_ns(), None);
-        self.log.writers = writers;
-        world.keyspace.background().work_later(Box::new(move || file.look()), token);
+        self.aof.last_path_check_ms = now_ms;
+        let Some(sink) = self.aof.sink else { return };
+        let (writers, synced) = (self.aof.writers, ctx.repl_stream.fsynced_offset(sink));
+        let (token, file) = self.aof.register_job(synced, ctx.clock.mono_ns(), None);
+        self.aof.writers = writers;
+        ctx.keyspace.background().submit_io(Box::new(move || file.check_path()), token);
     }
 
-    /// Writes and syncs everything, waiting for it (at the end, and before the log is read again). False if
-    /// that failed.
-    pub fn flush_log_and_wait(&mut self, world: &mut World<'_>) -> bool {
-        if self.log.file.is_none() {
+    /// Writes and fsyncs everything, blocking until done. Used before shutdown, reloading or disabling the
+    /// AOF. Returns false on failure.
+    pub fn flush_aof_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
+        if self.aof.file.is_none() {
             return true;
         }
-        self.wait_for_log_jobs(world);
-        self.gather_effects(world);
-        if world.config.aof_checksum {
-            self.log.mark();
+        self.wait_for_aof_jobs(ctx);
+        self.fill_aof_buffer(ctx);
+        if ctx.config.aof_checksum {
+            self.aof.append_checksum();
         }
-        self.retry_write(world);
-        if self.log.failure.is_none() {
-            self.write_log(world);
+        self.retry_write(ctx);
+        if self.aof.failure.is_none() {
+            self.write_aof(ctx);
         }
-        if self.log.failure.is_none() {
-            self.sync_later(world);
-            self.wait_for_log_jobs(world);
+        if self.aof.failure.is_none() {
+            self.submit_fsync(ctx);
+            self.wait_for_aof_jobs(ctx);
         }
-        self.update_durability(world);
-        self.log.failure.is_none()
+        self.update_durability(ctx);
+        self.aof.failure.is_none()
     }
 
-    fn wait_for_log_jobs(&mut self, world: &mut World<'_>) {
-        while !self.log.jobs.is_empty() {
-            self.wait_for_threads(world);
+    fn wait_for_aof_jobs(&mut self, ctx: &mut PersistCtx<'_>) {
+        while !self.aof.jobs.is_empty() {
+            self.wait_for_threads(ctx);
         }
     }
 }

@@ -1,11 +1,12 @@
-//! What the server keeps on disk: the append-only log, snapshots, and the child that writes them. A part: it
-//! knows the data, the options and the stream of effects, which are handed in as a [`World`], but no client,
-//! no command and no other part of the server. What others have to hear of it leaves as an [`Outcome`].
+//! Persistence state and scheduling: the AOF, RDB files, backups and the fork child.
 //!
-//! - `log`: effects on their way to the disk. `failure`: when it does not take them. `rewrite`: all data
-//!   written anew. `open`, `switch`: how a log begins and ends. `snapshot`: SAVE, BGSAVE and save points.
-//!   `child`: the process that writes. `load`, `read`: what is on disk, back into memory. `backup`: the log
-//!   as it is at one moment.
+//! Each operation borrows the server state that it needs through a [`PersistCtx`]. Results that affect
+//! clients or replicas are queued as [`PersistEvent`]s, which the server handles after the call.
+//!
+//! - `aof`: appending, fsync, loading, rewriting, error handling and `CONFIG SET appendonly`.
+//! - `rdb`: `SAVE`, `BGSAVE`, save points and loading.
+//! - `child`: the forked process that writes an RDB file or an AOF base.
+//! - `backup`: the `BACKUP` command.
 
 pub mod backup;
 pub mod child;
@@ -19,129 +20,122 @@ pub mod snapshot;
 mod switch;
 
 use crate::config::Config;
-use crate::effects::{Effects, Position};
+use crate::effects::{ReplOffset, ReplStream};
 use crate::keyspace::Keyspace;
 use crate::script::functions::Functions;
 use crate::stats::Stats;
 use crate::sys::clock::{Clock, Now};
 use backup::Backup;
 use child::Child;
-pub use failure::Failure;
-pub use log::{Log, State};
-pub use open::{Found, log_folder_in};
-pub use rewrite::Scheduled;
-use snapshot::Snapshots;
+pub use failure::AofFailure;
+pub use log::{Aof, AofState};
+pub use open::{StartupAof, aof_dir_in};
+pub use rewrite::RewriteStatus;
+use snapshot::RdbState;
 use std::fs::File;
 
-/// Locked by the server that uses a data directory.
+/// The file that a server with the `aidb` engine locks to claim its data directory.
 pub const LOCK_FILE: &str = "aikv.lock";
 
-/// What the part is handed to work with.
-pub struct World<'a> {
-    /// Data.
+/// The server state that persistence operations borrow for one call.
+pub struct PersistCtx<'a> {
     pub keyspace: &'a mut Keyspace,
-    /// Libraries of functions, which are data, too.
+    /// Function libraries, which are persisted along with the keys.
     pub functions: &'a mut Functions,
-    /// What commands did.
-    pub effects: &'a mut Effects,
-    /// What is counted.
+    pub repl_stream: &'a mut ReplStream,
     pub stats: &'a mut Stats,
-    /// Options.
     pub config: &'a Config,
-    /// The clock.
     pub clock: &'a Clock,
-    /// Its last reading.
+    /// The server's cached reading of `clock`.
     pub now: Now,
-    /// Whether data is being loaded.
+    /// True while a dataset is being loaded.
     pub loading: bool,
-    /// Whether a transaction or script runs: the data is not yet what it will be.
-    pub halfway: bool,
-    /// The out-of-memory score of the process before it was changed.
+    /// True inside a transaction or script, when a fork would capture a partial result.
+    pub in_execution_unit: bool,
+    /// The `oom_score_adj` that the process had before the server changed it.
     pub oom_base: Option<i32>,
 }
 
-/// What others have to hear of.
+/// A result of a persistence operation that the server must act on.
 #[derive(Debug)]
-pub enum Outcome {
-    /// The log does not take what was done. Clients whose write is not acknowledged have to be cut off: the
-    /// answer waits for a position behind `open`, or tells of something behind `written`.
-    Failed {
-        /// Up to where answers may leave.
-        open: Position,
-        /// Up to where the system has it.
-        written: Position,
+pub enum PersistEvent {
+    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write: those
+    /// whose reply is held for an offset past `durable`, or reports a write past `written`.
+    AofFailed {
+        /// The durable offset at the time of the failure.
+        durable: ReplOffset,
+        /// The offset up to which the AOF was written to the kernel.
+        written: ReplOffset,
     },
-    /// A rewrite has begun, will later, or could not: for the clients that asked.
-    RewriteBegan {
-        /// Their numbers.
+    /// A requested rewrite has started, was postponed or failed to start.
+    RewriteStarted {
+        /// IDs of the clients blocked in `BGREWRITEAOF`.
         clients: Vec<u64>,
-        /// None: it could not.
-        how: Option<Scheduled>,
+        /// `None` if the rewrite failed to start.
+        status: Option<RewriteStatus>,
     },
-    /// The background threads were waited for: others may have had work there.
-    Waited,
-    /// A child has written a snapshot to its file, or failed to.
-    Saved(bool),
-    /// The same for the group of a cluster's shard.
-    GroupSaved(bool),
+    /// The main thread waited for the background threads, so unrelated jobs such as lazy frees may have
+    /// finished too.
+    BackgroundJobsDone,
+    /// A `BGSAVE` child exited. The flag is true on success.
+    RdbSaved(bool),
+    /// The child that writes the shard's Raft snapshot exited. The flag is true on success.
+    RaftSnapshotSaved(bool),
 }
 
-/// The part.
+/// The state of the AOF, RDB saving, `BACKUP` and the fork child.
 #[derive(Default)]
-pub struct Persist {
-    /// The append-only log.
-    pub log: Log,
-    /// What is known of snapshots.
-    pub snapshots: Snapshots,
-    /// The log as it is at one moment.
+pub struct Persistence {
+    pub aof: Aof,
+    pub rdb: RdbState,
     pub backup: Backup,
-    /// The child that writes a snapshot or rewrites the log.
+    /// The running fork child. There is at most one.
     pub child: Option<Child>,
-    /// A child's work is done at once and by this process: many servers live in one in simulations.
-    pub forks_nothing: bool,
-    /// The lock of a data directory that was made anew under the server.
+    /// Runs the child's work synchronously instead of forking. Used by simulations, which run many servers in
+    /// one process.
+    pub inline_child: bool,
+    /// Lock on a data directory that was deleted and recreated while the server was running.
     lock: Option<File>,
-    outcomes: Vec<Outcome>,
+    events: Vec<PersistEvent>,
 }
 
-impl Persist {
-    /// What happened since the last time.
+impl Persistence {
+    /// Removes and returns the queued events.
     #[inline]
-    pub fn outcomes(&mut self) -> Vec<Outcome> {
-        std::mem::take(&mut self.outcomes)
+    pub fn take_events(&mut self) -> Vec<PersistEvent> {
+        std::mem::take(&mut self.events)
     }
 
-    /// Whether a child process works.
     pub fn has_child(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Whether writes are refused because the disk does not take them.
+    /// Returns true if a persistence error requires rejecting writes with `MISCONF`.
     #[inline]
-    pub fn refuses(&self, config: &Config) -> bool {
-        self.snapshot_refusal(config) || self.log.failure.is_some() || self.lacks_log(config)
+    pub fn should_reject_writes(&self, config: &Config) -> bool {
+        self.is_stopped_by_bgsave_error(config) || self.aof.failure.is_some() || self.is_aof_missing(config)
     }
 
-    /// Why they are.
-    pub fn refusal(&self, config: &Config) -> Option<String> {
-        match self.snapshot_refusal(config) {
+    /// Returns the `MISCONF` error for rejected writes, or `None` if there is no persistence error.
+    pub fn write_rejection(&self, config: &Config) -> Option<String> {
+        match self.is_stopped_by_bgsave_error(config) {
             true => Some(snapshot::MISCONF.to_owned()),
-            false if self.lacks_log(config) => Some(failure::NO_LOG.to_owned()),
-            false => self.log_error(),
+            false if self.is_aof_missing(config) => Some(failure::AOF_START_FAILED.to_owned()),
+            false => self.aof_error(),
         }
     }
 
-    /// The threads have ended work on files.
-    pub fn woke(&mut self, world: &mut World<'_>) {
-        for completion in world.keyspace.background().completions() {
-            self.log_job_ended(world, completion);
+    /// Handles the file jobs that the fsync thread has finished.
+    pub fn handle_completions(&mut self, ctx: &mut PersistCtx<'_>) {
+        for completion in ctx.keyspace.background().take_completions() {
+            self.on_aof_job_done(ctx, completion);
         }
     }
 
-    /// Waits until the threads have nothing left to do.
-    fn wait_for_threads(&mut self, world: &mut World<'_>) {
-        world.keyspace.background().wait_idle();
-        self.woke(world);
-        self.outcomes.push(Outcome::Waited);
+    /// Blocks until the background threads are idle, then handles their results.
+    fn wait_for_threads(&mut self, ctx: &mut PersistCtx<'_>) {
+        ctx.keyspace.background().wait_idle();
+        self.handle_completions(ctx);
+        self.events.push(PersistEvent::BackgroundJobsDone);
     }
 }

@@ -1,227 +1,231 @@
-//! How a log begins: found on disk at the start (also that of an old version), begun anew, switched on and
-//! off, and read again by DEBUG LOADAOF.
+//! Opens the AOF at startup and for `DEBUG LOADAOF`: reads the manifest, upgrades a single-file AOF, creates
+//! the first base if needed and opens the last incr file for appending.
 
-use super::backup::remove_log_of_backup;
-use super::read::{Failure, Source, sources};
-use super::snapshot::{place_of, snapshot_options};
-use super::{Log, State};
-use super::{Persist, World};
-use crate::aof::log::{Annotator, LogFile};
-use crate::aof::manifest::{self, Folder, Form, LoadError, Manifest, replaced};
-use crate::aof::reader::Origin;
+use super::backup::remove_temp_aof;
+use super::read::{AofSource, LoadFailure, sources};
+use super::snapshot::{rdb_options, repl_aux_fields};
+use super::{Aof, AofState};
+use super::{PersistCtx, Persistence};
+use crate::aof::log::{Annotator, AofWriter};
+use crate::aof::manifest::{self, AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
+use crate::aof::reader::ReplAnnotation;
 use crate::aof::rewrite as commands;
 use crate::config::Config;
-use crate::effects::{Kind, Position, Report};
+use crate::effects::{ReplOffset, SinkAck, SinkKind};
 use crate::keyspace::Db;
-use crate::rdb::{self, Observer, Purpose};
-use crate::sys::file::{self, OutFile, Sending};
-use crate::util::text::plain_error;
+use crate::rdb::{self, RdbPurpose, SaveObserver};
+use crate::sys::file::{self, SequentialFile, WritebackMode};
+use crate::util::text::io_error_text;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Whether there was a log at the start.
+/// The result of looking for an AOF at startup.
 #[derive(Debug)]
-pub enum Found {
-    /// Yes: these files are to be loaded.
-    Log(Vec<Source>),
-    /// No: a snapshot may be loaded, and is the beginning of one.
-    Nothing,
+pub enum StartupAof {
+    /// An AOF exists, and these files must be loaded.
+    Files(Vec<AofSource>),
+    /// There is no AOF. The server loads the RDB file, if any, and creates an AOF from the result.
+    NotFound,
 }
 
-/// Where the log belongs by the options, in a data directory.
-pub fn log_folder_in(data_dir: PathBuf, config: &Config) -> Folder {
-    Folder { data_dir, dir_name: config.appenddirname.clone(), log_name: config.appendfilename.clone() }
+/// Returns the configured AOF location within `data_dir`.
+pub fn aof_dir_in(data_dir: PathBuf, config: &Config) -> AofDir {
+    AofDir { data_dir, dir_name: config.appenddirname.clone(), aof_name: config.appendfilename.clone() }
 }
 
-impl Persist {
-    /// Begins to load the log, if there is one. Called once, before the loop runs.
-    pub fn load_log_at_start(&mut self, world: &mut World<'_>) -> Result<Found, Failure> {
-        self.log.folder = self.log_folder(world)?;
-        self.log.state = State::On;
-        self.log.manifest = self.adopt_manifest(world)?;
-        if self.log.manifest.is_empty() {
-            self.upgrade_old_log()?;
+impl Persistence {
+    /// Reads the manifest and returns the files to load. Called once at startup if `appendonly` is set.
+    pub fn find_aof_at_startup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<StartupAof, LoadFailure> {
+        self.aof.dir = self.configured_aof_dir(ctx)?;
+        self.aof.state = AofState::On;
+        self.aof.manifest = self.load_or_init_manifest(ctx)?;
+        if self.aof.manifest.is_empty() {
+            self.upgrade_legacy_aof()?;
         }
         self.finish_upgrade()?;
-        if self.log.manifest.is_empty() {
-            return Ok(Found::Nothing);
+        if self.aof.manifest.is_empty() {
+            return Ok(StartupAof::NotFound);
         }
-        Ok(Found::Log(self.log_sources()?))
+        Ok(StartupAof::Files(self.aof_sources()?))
     }
 
-    /// Where the log belongs by the options.
-    pub(super) fn log_folder(&self, world: &World<'_>) -> Result<Folder, Failure> {
-        let data_dir = std::env::current_dir().map_err(|e| format!("data_dir: {}", plain_error(&e)))?;
-        Ok(log_folder_in(data_dir, world.config))
+    /// Returns the configured AOF location within the current working directory.
+    pub(super) fn configured_aof_dir(&self, ctx: &PersistCtx<'_>) -> Result<AofDir, LoadFailure> {
+        let data_dir = std::env::current_dir().map_err(|e| format!("data_dir: {}", io_error_text(&e)))?;
+        Ok(aof_dir_in(data_dir, ctx.config))
     }
 
-    fn read_manifest(&self) -> Result<Option<Manifest>, Failure> {
-        let path = self.log.folder.manifest();
+    fn read_manifest(&self) -> Result<Option<Manifest>, LoadFailure> {
+        let path = self.aof.dir.manifest_path();
         match Manifest::load(&path) {
             Ok(manifest) => Ok(manifest),
-            Err(LoadError::Io(error)) => {
-                let text = plain_error(&error);
+            Err(ManifestLoadError::Io(error)) => {
+                let text = io_error_text(&error);
                 Err(format!(
                     "Fatal error: can't open the AOF manifest file {} for reading: {text}",
                     path.display()
                 ))
             }
-            Err(LoadError::Bad(error)) => {
+            Err(ManifestLoadError::Invalid(error)) => {
                 log::error!(target: "aikv", "*** FATAL AOF MANIFEST FILE ERROR *** {}", path.display());
                 Err(format!("Corrupted data file {}: {error}", path.display()))
             }
         }
     }
 
-    /// The manifest on disk. If there is none, files of a log are set aside before others take their names.
-    pub(super) fn adopt_manifest(&self, world: &World<'_>) -> Result<Manifest, Failure> {
-        remove_log_of_backup(&self.log.folder).map_err(|e| plain_error(&e))?;
+    /// Reads the manifest. If there is none, archives any existing AOF files, so that new files cannot
+    /// overwrite them, and returns an empty manifest.
+    pub(super) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadFailure> {
+        remove_temp_aof(&self.aof.dir).map_err(|e| io_error_text(&e))?;
         if let Some(manifest) = self.read_manifest()? {
             return Ok(manifest);
         }
-        let set_aside = self.log.folder.set_aside(world.now.wall_ms / 1000);
-        set_aside.map_err(|e| format!("renaming files of a log without a manifest: {}", plain_error(&e)))?;
+        let archived = self.aof.dir.archive_orphans(ctx.now.wall_ms / 1000);
+        archived.map_err(|e| format!("renaming AOF files that have no manifest: {}", io_error_text(&e)))?;
         Ok(Manifest::default())
     }
 
-    /// The next start is to read the snapshot, not the log that is still there. False if that cannot be had.
-    pub fn leave_snapshot_alone(&mut self, world: &mut World<'_>) -> bool {
-        let set_aside = self.log_folder(world).and_then(|folder| {
-            if folder != self.log.folder {
-                // The snapshot is here, perhaps beside another server's log.
-                let own = self.log.folder.data_dir.display();
-                return Err(format!("it is in {own}: set `dir` to that, or use FORCE"));
+    /// Archives the manifest, so that the next start loads the RDB file instead of the incomplete AOF.
+    /// Returns false on failure.
+    pub fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
+        let archived = self.configured_aof_dir(ctx).and_then(|aof_dir| {
+            if aof_dir != self.aof.dir {
+                // `dir` was changed. The RDB file is in the new directory, and an AOF there may belong to
+                // another server.
+                let own = self.aof.dir.data_dir.display();
+                return Err(format!("the AOF is in {own}; set `dir` to that path, or use SHUTDOWN FORCE"));
             }
-            let all = [folder.manifest(), folder.old_file()];
-            let mut there = all.into_iter().filter(|path| path.is_file());
-            let renamed = there.try_for_each(|path| set_aside(&path));
-            renamed.map_err(|error| plain_error(&error))
+            let all = [aof_dir.manifest_path(), aof_dir.legacy_file()];
+            let mut existing = all.into_iter().filter(|path| path.is_file());
+            let renamed = existing.try_for_each(|path| archive_file(&path));
+            renamed.map_err(|error| io_error_text(&error))
         });
-        if let Err(error) = &set_aside {
-            log::error!(target: "aikv", "Setting the old log aside: {error}");
+        if let Err(error) = &archived {
+            log::error!(target: "aikv", "Failed to archive the incomplete AOF: {error}");
         }
-        set_aside.is_ok()
+        archived.is_ok()
     }
 
-    /// A log of an old version is one file in the data directory: it becomes the base of a new one. The
-    /// manifest comes first, so that an interruption in between can be seen (see `finish_upgrade`).
-    fn upgrade_old_log(&mut self) -> Result<(), Failure> {
-        let folder = &self.log.folder;
-        if !folder.old_file().is_file() {
+    /// Starts the upgrade of a pre-Redis 7 single-file AOF by writing a manifest that lists it as the base.
+    /// The manifest is written first, so that `finish_upgrade` can resume after a crash.
+    fn upgrade_legacy_aof(&mut self) -> Result<(), LoadFailure> {
+        let aof_dir = &self.aof.dir;
+        if !aof_dir.legacy_file().is_file() {
             return Ok(());
         }
-        let manifest = Manifest::of_old_file(&folder.log_name);
-        let failed = |e: std::io::Error| format!("upgrading {}: {}", folder.log_name, plain_error(&e));
-        folder.create().map_err(failed)?;
-        manifest.store(&folder.manifest()).map_err(failed)?;
-        self.log.manifest = manifest;
+        let manifest = Manifest::for_legacy_file(&aof_dir.aof_name);
+        let failed = |e: std::io::Error| format!("upgrading {}: {}", aof_dir.aof_name, io_error_text(&e));
+        aof_dir.create().map_err(failed)?;
+        manifest.store(&aof_dir.manifest_path()).map_err(failed)?;
+        self.aof.manifest = manifest;
         Ok(())
     }
 
-    /// Moves the file of an old version into the log's folder.
-    fn finish_upgrade(&mut self) -> Result<(), Failure> {
-        let folder = &self.log.folder;
-        let is_old = |part: &crate::aof::manifest::Part| part.name == folder.log_name;
-        let (old, new) = (folder.old_file(), folder.file(&folder.log_name));
-        if !self.log.manifest.base.as_ref().is_some_and(is_old) || new.exists() || !old.is_file() {
+    /// Moves a single-file AOF into the AOF directory, if the manifest already lists it.
+    fn finish_upgrade(&mut self) -> Result<(), LoadFailure> {
+        let aof_dir = &self.aof.dir;
+        let is_legacy = |entry: &crate::aof::manifest::AofFile| entry.name == aof_dir.aof_name;
+        let (old, new) = (aof_dir.legacy_file(), aof_dir.file(&aof_dir.aof_name));
+        if !self.aof.manifest.base.as_ref().is_some_and(is_legacy) || new.exists() || !old.is_file() {
             return Ok(());
         }
         file::rename_durably(&old, &new)
-            .map_err(|e| format!("moving {} to {}: {}", old.display(), new.display(), plain_error(&e)))?;
+            .map_err(|e| format!("moving {} to {}: {}", old.display(), new.display(), io_error_text(&e)))?;
         log::info!(target: "aikv", "Successfully migrated an old-style AOF configuration ({}) into the AOF \
-            directory ({}).", folder.log_name, folder.dir_name);
+            directory ({}).", aof_dir.aof_name, aof_dir.dir_name);
         Ok(())
     }
 
-    fn log_sources(&self) -> Result<Vec<Source>, Failure> {
-        let sources = sources(self.log.manifest.parts(), |name| self.log.folder.file(name))?;
+    fn aof_sources(&self) -> Result<Vec<AofSource>, LoadFailure> {
+        let sources = sources(self.aof.manifest.files(), |name| self.aof.dir.file(name))?;
         if sources.iter().all(|source| source.length == 0) {
             return Ok(Vec::new());
         }
         Ok(sources)
     }
 
-    /// A file of the log was loaded up to `length`; that much of it is whole.
-    pub(super) fn note_replayed(
+    /// Records a loaded file, whose valid length is `length`. For the last incr file, keeps the checksum and
+    /// the offset index so that appending can continue.
+    pub(super) fn record_loaded_file(
         &mut self,
-        source: &Source,
+        source: &AofSource,
         length: u64,
-        sum: Option<u64>,
-        places: Vec<(u64, u64)>,
+        checksum: Option<u64>,
+        offsets: Vec<(u64, u64)>,
     ) {
-        if source.kind == manifest::Kind::Base {
-            self.log.base_size = length;
+        if source.kind == manifest::AofFileKind::Base {
+            self.aof.base_size = length;
         }
-        if self.log.file.is_none() && source.kind == manifest::Kind::Incr && source.last {
-            self.log.annotator = Some(Annotator::new(length, sum));
-            self.log.places.learn(places);
-        } else if self.log.file.is_none() {
-            self.log.earlier_size += length;
+        if self.aof.file.is_none() && source.kind == manifest::AofFileKind::Incr && source.last {
+            self.aof.annotator = Some(Annotator::new(length, checksum));
+            self.aof.offset_index.set_loaded(offsets);
+        } else if self.aof.file.is_none() {
+            self.aof.closed_files_size += length;
         }
     }
 
-    /// Opens the log for appending when all is loaded. A log without files gets a base first, so that it is
-    /// complete from the beginning.
-    pub fn open_log(&mut self, world: &mut World<'_>) -> Result<(), Failure> {
-        if self.log.state != State::On {
+    /// Opens the AOF for appending after loading. A new AOF first receives a base, so that it is complete
+    /// from the start.
+    pub fn open_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
+        if self.aof.state != AofState::On {
             return Ok(());
         }
-        let failed = |e: std::io::Error| {
-            format!("Failed to persist data: opening the append-only log: {}", plain_error(&e))
-        };
-        let loaded = self.log.manifest.clone();
+        let failed =
+            |e: std::io::Error| format!("Failed to persist data: opening the AOF: {}", io_error_text(&e));
+        let loaded = self.aof.manifest.clone();
         if loaded.is_empty() {
-            self.log.folder.create().map_err(failed)?;
-            self.create_first_base(world).map_err(failed)?;
+            self.aof.dir.create().map_err(failed)?;
+            self.create_first_base(ctx).map_err(failed)?;
         }
-        self.open_last_incr(world, &loaded).map_err(failed)?;
-        self.delete_history(world);
-        if !world.config.aof_disable_auto_gc {
-            self.log.folder.sweep(&self.log.manifest);
+        self.open_last_incr(ctx, &loaded).map_err(failed)?;
+        self.delete_history(ctx);
+        if !ctx.config.aof_disable_auto_gc {
+            self.aof.dir.remove_orphans(&self.aof.manifest);
         }
-        if loaded.is_empty() && Path::new(&world.config.dbfilename).is_file() {
-            self.log.folder.remove_old();
+        if loaded.is_empty() && Path::new(&ctx.config.dbfilename).is_file() {
+            self.aof.dir.remove_archived();
         }
-        self.log.rewrite_base_size = self.log.current_size();
-        self.update_durability(world);
+        self.aof.rewrite_base_size = self.aof.current_size();
+        self.update_durability(ctx);
         Ok(())
     }
 
-    fn create_first_base(&mut self, world: &mut World<'_>) -> std::io::Result<()> {
-        let form = self.rewrite_form(world);
-        let folder = &self.log.folder;
-        let name = self.log.manifest.new_base(&folder.log_name, form);
-        // Half a base under its name would be kept for ever as somebody's data.
-        let temporary = folder.temporary_base();
-        let size = write_base(world, &temporary, form, &mut ())
-            .and_then(|size| file::rename(&temporary, &folder.file(&name)).map(|()| size))
-            .inspect_err(|_| file::remove_if_there(&temporary))?;
-        self.log.base_size = size;
-        self.log.earlier_size = size;
+    fn create_first_base(&mut self, ctx: &mut PersistCtx<'_>) -> std::io::Result<()> {
+        let format = self.base_format(ctx);
+        let aof_dir = &self.aof.dir;
+        let name = self.aof.manifest.new_base(&aof_dir.aof_name, format);
+        // Write under a temporary name: a partial base under its final name would later be archived as lost
+        // data and never deleted.
+        let temporary = aof_dir.temporary_base();
+        let size = write_base(ctx, &temporary, format, &mut ())
+            .and_then(|size| file::rename(&temporary, &aof_dir.file(&name)).map(|()| size))
+            .inspect_err(|_| file::remove_if_exists(&temporary))?;
+        self.aof.base_size = size;
+        self.aof.closed_files_size = size;
         log::info!(target: "aikv", "Creating AOF base file {name} on server start");
         Ok(())
     }
 
-    /// How a base is written.
-    pub(super) fn rewrite_form(&self, world: &World<'_>) -> Form {
-        if world.config.aof_use_rdb_preamble { Form::Rdb } else { Form::Commands }
+    /// Returns the base format selected by `aof-use-rdb-preamble`.
+    pub(super) fn base_format(&self, ctx: &PersistCtx<'_>) -> BaseFormat {
+        if ctx.config.aof_use_rdb_preamble { BaseFormat::Rdb } else { BaseFormat::Commands }
     }
 
-    /// Goes on with the last increment, or begins the first. What is on disk already is not written again: a
-    /// server has to start on a full disk, too.
-    fn open_last_incr(&mut self, world: &mut World<'_>, loaded: &Manifest) -> std::io::Result<()> {
-        let aof = &mut self.log;
+    /// Opens the last incr file, or creates the first one. The manifest is written only if it changed, so
+    /// that the server can start on a full disk.
+    fn open_last_incr(&mut self, ctx: &mut PersistCtx<'_>, loaded: &Manifest) -> std::io::Result<()> {
+        let aof = &mut self.aof;
         let name = match aof.manifest.incrs.last() {
-            Some(part) => part.name.clone(),
+            Some(entry) => entry.name.clone(),
             None => {
-                let name = aof.manifest.new_incr(&aof.folder.log_name);
+                let name = aof.manifest.new_incr(&aof.dir.aof_name);
                 log::info!(target: "aikv", "Creating AOF incr file {name} on server start");
-                // A killed server may have left a file of that name.
-                drop(file::create(&aof.folder.file(&name))?);
+                // Truncate any file of this name left by a crashed server.
+                drop(file::create(&aof.dir.file(&name))?);
                 name
             }
         };
-        let path = aof.folder.file(&name);
+        let path = aof.dir.file(&name);
         let annotator = match aof.annotator.take() {
             Some(annotator) => annotator,
             None => {
@@ -229,121 +233,125 @@ impl Persist {
                 Annotator::new(length, (length == 0).then_some(0))
             }
         };
-        let file = Arc::new(LogFile::open(&path, annotator.length)?);
-        aof.places.open(&file);
-        aof.begin_file(file, annotator);
+        let file = Arc::new(AofWriter::open(&path, annotator.length)?);
+        aof.offset_index.attach_loaded(&file);
+        aof.set_file(file, annotator);
         if aof.manifest != *loaded {
-            file::fsync_dir(&aof.folder.path())?;
-            aof.manifest.store(&aof.folder.manifest())?;
+            file::fsync_dir(&aof.dir.path())?;
+            aof.manifest.store(&aof.dir.manifest_path())?;
         }
-        self.join_effects(world);
+        self.attach_aof_sink(ctx);
         log::info!(target: "aikv", "Opening AOF incr file {name} on server start");
         Ok(())
     }
 
-    /// DEBUG LOADAOF: forgets all data; gives the files to be loaded again. A rewrite would take away the
-    /// files that are being read, or write down half of the data: it begins anew afterwards.
-    pub fn reload_log(&mut self, world: &mut World<'_>) -> Result<Vec<Source>, Failure> {
-        if self.log.rewrite.is_running() {
-            self.kill_rewrite(world);
-            self.log.rewrite.schedule();
+    /// Empties the dataset for `DEBUG LOADAOF` and returns the files to load. A running rewrite is killed and
+    /// rescheduled, because it could delete the files being read or capture a partial dataset.
+    pub fn prepare_aof_reload(&mut self, ctx: &mut PersistCtx<'_>) -> Result<Vec<AofSource>, LoadFailure> {
+        if self.aof.rewrite.is_running() {
+            self.kill_rewrite(ctx);
+            self.aof.rewrite.schedule();
         }
-        if self.log.state == State::On {
-            self.flush_log_and_wait(world);
+        if self.aof.state == AofState::On {
+            self.flush_aof_blocking(ctx);
         }
-        if self.log.state == State::Off {
-            self.log.folder = self.log_folder(world)?;
+        if self.aof.state == AofState::Off {
+            self.aof.dir = self.configured_aof_dir(ctx)?;
         }
-        self.snapshots.note_reload();
-        let flushed = world.keyspace.flush(None);
+        self.rdb.mark_reloading();
+        let flushed = ctx.keyspace.flush(None);
         let weight = flushed.iter().map(Db::len).sum();
-        world.keyspace.drop_later(Box::new(flushed), weight);
-        drop(world.functions.flush());
-        self.log.manifest = self.read_manifest()?.unwrap_or_default();
-        self.delete_history(world);
-        self.log_sources()
+        ctx.keyspace.drop_later(Box::new(flushed), weight);
+        drop(ctx.functions.flush());
+        self.aof.manifest = self.read_manifest()?.unwrap_or_default();
+        self.delete_history(ctx);
+        self.aof_sources()
     }
 }
 
-/// The snapshot has taken the place of the log that this file is of.
-fn set_aside(path: &Path) -> std::io::Result<()> {
-    let to = replaced(path.to_owned());
+/// Renames a manifest or single-file AOF, so that the next start loads the RDB file instead.
+fn archive_file(path: &Path) -> std::io::Result<()> {
+    let to = archived_path(path.to_owned());
     file::rename_durably(path, &to)?;
     log::info!(
         target: "aikv",
-        "The snapshot has what the log lacks, so the next start reads that: {} was renamed to {}",
+        "The AOF is incomplete, so the next start will load the RDB file. Renamed {} to {}",
         path.display(),
         to.display()
     );
     Ok(())
 }
 
-/// Writes all data into a file and syncs it; gives its size.
+/// Writes the dataset as an AOF base, fsyncs it and returns its size in bytes.
 pub(super) fn write_base(
-    world: &World<'_>,
+    ctx: &PersistCtx<'_>,
     path: &std::path::Path,
-    form: Form,
-    observer: &mut dyn Observer,
+    format: BaseFormat,
+    observer: &mut dyn SaveObserver,
 ) -> std::io::Result<u64> {
-    let sending = match world.config.aof_rewrite_incremental_fsync {
-        true => Sending::Incremental,
-        false => Sending::AtEnd,
+    let writeback = match ctx.config.aof_rewrite_incremental_fsync {
+        true => WritebackMode::Incremental,
+        false => WritebackMode::AtEnd,
     };
-    let mut file = OutFile::create(path, sending)?;
-    let libraries = world.functions.sources();
-    let size = match form {
-        Form::Rdb => {
-            let mut options = snapshot_options(world, Purpose::LogBase);
-            options.facts = place_of(world.effects);
-            let (back, written) = rdb::write(file, world.keyspace, &libraries, &options, observer)?;
-            file = back;
+    let mut file = SequentialFile::create(path, writeback)?;
+    let libraries = ctx.functions.sources();
+    let size = match format {
+        BaseFormat::Rdb => {
+            let mut options = rdb_options(ctx, RdbPurpose::AofBase);
+            options.aux_fields = repl_aux_fields(ctx.repl_stream);
+            let (returned, written) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
+            file = returned;
             written.bytes
         }
-        Form::Commands => {
-            let options = commands::Options {
-                place: Origin {
-                    stream: world.effects.history().id.clone(),
-                    at: world.effects.end().0,
-                    db: world.effects.relays().then(|| world.effects.selected()),
+        BaseFormat::Commands => {
+            let options = commands::RewriteOptions {
+                repl_position: ReplAnnotation {
+                    replid: ctx.repl_stream.repl_ids().replid.clone(),
+                    offset: ctx.repl_stream.end_offset().0,
+                    db: ctx.repl_stream.is_forwarding().then(|| ctx.repl_stream.selected_db()),
                 },
-                unix_seconds: world.config.aof_timestamp_enabled.then_some(world.now.wall_ms / 1000),
-                checksums: world.config.aof_checksum,
+                unix_seconds: ctx.config.aof_timestamp_enabled.then_some(ctx.now.wall_ms / 1000),
+                checksums: ctx.config.aof_checksum,
             };
-            commands::write(&mut file, world.keyspace, &libraries, options, observer)?
+            commands::write(&mut file, ctx.keyspace, &libraries, options, observer)?
         }
     };
     file.finish()?;
     Ok(size)
 }
 
-impl Persist {
-    /// The log takes what is done from now on.
-    pub(super) fn join_effects(&mut self, world: &mut World<'_>) {
-        (self.log.selected, self.log.named) = (world.effects.selected(), None);
-        self.log.sink = Some(world.effects.join(Kind::Log, world.effects.end()).expect("the end is there"));
+impl Persistence {
+    /// Registers the AOF as a sink at the end of the replication stream.
+    pub(super) fn attach_aof_sink(&mut self, ctx: &mut PersistCtx<'_>) {
+        (self.aof.selected_db, self.aof.annotated_generation) = (ctx.repl_stream.selected_db(), None);
+        self.aof.sink = Some(
+            ctx.repl_stream
+                .add_sink(SinkKind::Aof, ctx.repl_stream.end_offset())
+                .expect("the end offset is always available"),
+        );
     }
 
-    /// The log takes nothing more; what it has not written is dropped.
-    pub(super) fn leave_effects(&mut self, world: &mut World<'_>) {
-        let aof = &mut self.log;
-        aof.file.iter().for_each(|file| file.release());
+    /// Closes the incr file and removes the AOF sink. Unwritten commands are discarded.
+    pub(super) fn detach_aof_sink(&mut self, ctx: &mut PersistCtx<'_>) {
+        let aof = &mut self.aof;
+        aof.file.iter().for_each(|file| file.unlock());
         (aof.file, aof.annotator) = (None, None);
-        aof.places.clear();
+        aof.offset_index.clear();
         aof.buffer.clear();
-        // What still ends in the thread says nothing of the next sink.
+        // Ignore jobs that are still running: their offsets would be wrong for a later sink.
         aof.jobs.clear();
-        (aof.holding, aof.answered) = (false, Position::default());
-        world.effects.write_late(false);
+        (aof.delaying_batch, aof.replied_offset) = (false, ReplOffset::default());
+        ctx.repl_stream.set_aof_write_deferred(false);
         if let Some(sink) = aof.sink.take() {
-            world.effects.confirm(sink, Report::Gone);
+            ctx.repl_stream.ack(sink, SinkAck::Closed);
         }
     }
 }
 
-impl Log {
-    /// From now on effects go to this file.
-    pub fn begin_file(&mut self, file: Arc<LogFile>, annotator: Annotator) {
-        assert!(self.buffer.is_empty(), "what was appended belongs to the file before");
+impl Aof {
+    /// Directs all further commands to `file`. The buffer must be empty.
+    pub fn set_file(&mut self, file: Arc<AofWriter>, annotator: Annotator) {
+        assert!(self.buffer.is_empty(), "buffered commands belong to the previous file");
         self.file = Some(file);
         self.annotator = Some(annotator);
     }

@@ -1,14 +1,16 @@
-//! Reading a log, in steps: its files one after the other, snapshots at the beginning of files straight into
-//! the keyspace, commands one by one for whoever runs them. It cuts off a torn end and tells damage. Knows no
-//! command's meaning.
+//! Loads an AOF incrementally, file by file. RDB content is inserted directly into the keyspace, and commands
+//! are returned one at a time for the server to execute. A truncated tail is removed if `aof-load-truncated`
+//! allows it; corruption fails the load.
 
-use super::load::{Duplicates, Loading};
-use super::{Persist, World};
-use crate::aof::manifest::{Kind, Part};
-use crate::aof::reader::{Fault, FaultKind, Item, Origin, Reader, Tail, Verify, examine_tail};
-use crate::aof::reread::learn_place;
-use crate::rdb::Progress;
-use crate::rdb::format::{MAGIC_LONGEST, is_snapshot};
+use super::load::{DuplicateKeyPolicy, RdbLoad};
+use super::{PersistCtx, Persistence};
+use crate::aof::manifest::{AofFile, AofFileKind};
+use crate::aof::reader::{
+    AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
+};
+use crate::aof::reread::record_loaded_offset;
+use crate::rdb::RdbLoadStatus;
+use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use crate::resp::{Args, OwnedArgs};
 use crate::sys::clock::Now;
 use crate::sys::file;
@@ -17,397 +19,405 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
-/// What a loading ended with: the line for the operator.
-pub type Failure = String;
+/// A fatal load error, as a message for the operator.
+pub type LoadFailure = String;
 
-/// A file to be loaded.
+/// An AOF file to be loaded.
 #[derive(Debug)]
-pub struct Source {
-    /// Where it is.
+pub struct AofSource {
     pub path: PathBuf,
-    /// Its length in bytes.
+    /// File size in bytes.
     pub length: u64,
-    /// Whether it is the last one.
+    /// True for the last file in the manifest.
     pub last: bool,
-    /// Whether its end may be torn: nothing stands in those behind it.
-    pub may_be_torn: bool,
-    /// What it is for.
-    pub kind: Kind,
+    /// True if all later files are empty, so that a crash may have truncated this one.
+    pub may_be_truncated: bool,
+    pub kind: AofFileKind,
 }
 
-/// A log that is being read.
-pub struct LogFiles {
-    left: VecDeque<Source>,
-    current: Option<Current>,
+/// An AOF load in progress.
+pub struct AofLoader {
+    remaining: VecDeque<AofSource>,
+    current: Option<OpenFile>,
     args: OwnedArgs,
-    /// Where the command begins that was read last.
-    command_at: u64,
+    /// File offset of the last command read.
+    command_offset: u64,
     in_transaction: bool,
-    /// Where the transaction that is being read began.
-    multi_at: u64,
-    /// The stream of effects and the place in it that was reached; no name: it is not known.
-    stream: (String, u64),
-    /// The database that is selected there.
+    /// File offset of the open transaction's `MULTI`.
+    multi_offset: u64,
+    /// The replication ID and offset reached so far. The ID is empty if unknown.
+    repl_position: (String, u64),
+    /// The database selected at that offset.
     stream_db: usize,
-    /// Whether that stream was another server's.
-    pub relayed: bool,
-    /// Whether the next command is no part of it: see [`Origin`].
-    aside: bool,
-    /// Bytes behind that place that belong to a transaction which has not ended.
-    unfinished_bytes: u64,
-    /// Where the stream lies in the file that is being read: positions and offsets.
-    places: Vec<(u64, u64)>,
-    /// Bytes of the files that are done.
+    /// True if the current commands were forwarded from a primary.
+    pub forwarded: bool,
+    /// True if the next command is the `SELECT` of a [`ReplAnnotation`], which does not count toward the
+    /// offset.
+    skip_next_in_offset: bool,
+    /// Bytes of the open transaction. They are added to the offset only after `EXEC`.
+    transaction_bytes: u64,
+    /// (replication offset, file offset) pairs for the current file, used to build the AOF offset index.
+    offsets: Vec<(u64, u64)>,
+    /// Total size of the files already loaded.
     done_bytes: u64,
-    /// Bytes of all files.
+    /// Total size of all files.
     pub total_bytes: u64,
-    /// When it began.
     pub started: Now,
-    /// Whether there is anything.
-    pub begun: bool,
+    /// True once a file has been opened.
+    pub opened_any: bool,
 }
 
-struct Current {
-    source: Source,
-    content: Content,
+struct OpenFile {
+    source: AofSource,
+    content: Section,
 }
 
-/// Where the reading of a file is.
-enum Content {
-    /// In the snapshot at its beginning.
-    Snapshot(Box<Loading>),
-    /// In commands.
-    Commands(Box<Reader<File>>),
+/// The parser for the current section of a file.
+enum Section {
+    /// An RDB base or preamble.
+    Rdb(Box<RdbLoad>),
+    Commands(Box<AofReader<File>>),
 }
 
-/// What was read.
+/// The result of one call to [`Persistence::step_aof_load`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
-    /// A file begins: database 0 is selected.
-    File,
-    /// A command, which is to be run now: [`LogFiles::args`].
+pub enum AofLoadStep {
+    /// A new file was opened. The caller must select database 0.
+    NewFile,
+    /// The caller must execute the command in [`AofLoader::args`].
     Command,
-    /// As much as was asked for.
-    Pause,
-    /// Everything.
-    End,
+    /// The byte limit for this step was reached.
+    Yield,
+    /// All files are loaded.
+    Done,
 }
 
-impl LogFiles {
-    /// Begins to read files.
-    pub fn new(sources: Vec<Source>, now: Now) -> LogFiles {
-        LogFiles {
+impl AofLoader {
+    pub fn new(sources: Vec<AofSource>, now: Now) -> AofLoader {
+        AofLoader {
             total_bytes: sources.iter().map(|source| source.length).sum(),
-            left: sources.into(),
+            remaining: sources.into(),
             current: None,
             args: OwnedArgs::default(),
-            command_at: 0,
+            command_offset: 0,
             in_transaction: false,
-            multi_at: 0,
-            stream: Default::default(),
+            multi_offset: 0,
+            repl_position: Default::default(),
             stream_db: 0,
-            relayed: false,
-            aside: false,
-            unfinished_bytes: 0,
-            places: Vec::new(),
+            forwarded: false,
+            skip_next_in_offset: false,
+            transaction_bytes: 0,
+            offsets: Vec::new(),
             done_bytes: 0,
             started: now,
-            begun: false,
+            opened_any: false,
         }
     }
 
-    /// Bytes loaded so far.
+    /// Returns the number of bytes loaded so far, over all files.
     pub fn loaded_bytes(&self) -> u64 {
         self.done_bytes
             + self.current.as_ref().map_or(0, |current| match &current.content {
-                Content::Snapshot(loading) => loading.position(),
-                Content::Commands(reader) => reader.position(),
+                Section::Rdb(rdb_load) => rdb_load.position(),
+                Section::Commands(reader) => reader.position(),
             })
     }
 
-    /// Bytes of memory that the base took where it was made, if it says so.
+    /// Returns the `used-mem` aux field of the RDB being loaded, or 0.
     pub fn used_memory(&self) -> u64 {
         match self.current.as_ref().map(|current| &current.content) {
-            Some(Content::Snapshot(loading)) => loading.used_memory(),
+            Some(Section::Rdb(rdb_load)) => rdb_load.used_memory(),
             _ => 0,
         }
     }
 
-    /// The stream of effects and the place in it that was reached; no name: it is not known.
-    pub fn stream(&self) -> (String, u64) {
-        self.stream.clone()
+    /// Returns the replication ID and offset reached so far. The ID is empty if unknown.
+    pub fn repl_position(&self) -> (String, u64) {
+        self.repl_position.clone()
     }
 
-    /// The database that is selected there.
+    /// Returns the database selected at that offset.
     pub fn stream_db(&self) -> usize {
         self.stream_db
     }
 
-    /// The command that was read last.
+    /// Returns the last command read.
     pub fn args(&self) -> Args<'_> {
         self.args.as_args()
     }
 
-    /// Where it stands: file and offset.
-    pub fn place(&self) -> (String, u64) {
+    /// Returns the file path and file offset of the last command read.
+    pub fn command_location(&self) -> (String, u64) {
         let path = self.current.as_ref().map(|current| current.source.path.display().to_string());
-        (path.unwrap_or_default(), self.command_at)
+        (path.unwrap_or_default(), self.command_offset)
     }
 
-    /// Notes that the command was run: which database is selected then, and whether a transaction is open.
-    pub fn ran(&mut self, db: usize, in_transaction: bool) {
-        let Some(Current { source, content: Content::Commands(reader) }) = &self.current else { return };
+    /// Advances the replication offset past the command just executed. `db` and `in_transaction` describe the
+    /// loading client after the command.
+    pub fn command_executed(&mut self, db: usize, in_transaction: bool) {
+        let Some(OpenFile { source, content: Section::Commands(reader) }) = &self.current else { return };
         self.stream_db = db;
-        if std::mem::take(&mut self.aside) {
-            return self.places.push((self.stream.1, reader.position()));
+        if std::mem::take(&mut self.skip_next_in_offset) {
+            return self.offsets.push((self.repl_position.1, reader.position()));
         }
-        self.unfinished_bytes += reader.position() - self.command_at;
+        self.transaction_bytes += reader.position() - self.command_offset;
         if in_transaction && !self.in_transaction {
-            self.multi_at = self.command_at;
+            self.multi_offset = self.command_offset;
         }
         self.in_transaction = in_transaction;
-        if !in_transaction && source.kind == Kind::Incr {
-            self.stream.1 += std::mem::take(&mut self.unfinished_bytes);
-            learn_place(&mut self.places, self.stream.1, reader.position());
+        if !in_transaction && source.kind == AofFileKind::Incr {
+            self.repl_position.1 += std::mem::take(&mut self.transaction_bytes);
+            record_loaded_offset(&mut self.offsets, self.repl_position.1, reader.position());
         }
     }
 
-    /// Behind a snapshot there may be commands: a log of an old version is one file.
-    fn leave_snapshot(&mut self) {
-        let is_over = |current: &mut Current| match &current.content {
-            Content::Snapshot(loading) => loading.is_done(),
-            Content::Commands(_) => false,
+    /// Switches to parsing commands once the RDB section is done. A single-file AOF has commands after its
+    /// preamble.
+    fn finish_rdb_section(&mut self) {
+        let is_done = |current: &mut OpenFile| match &current.content {
+            Section::Rdb(rdb_load) => rdb_load.is_done(),
+            Section::Commands(_) => false,
         };
-        let Some(Current { source, content: Content::Snapshot(loading) }) = self.current.take_if(is_over)
-        else {
+        let Some(OpenFile { source, content: Section::Rdb(rdb_load) }) = self.current.take_if(is_done) else {
             return;
         };
-        let offset = loading.position();
+        let offset = rdb_load.position();
         if offset < source.length {
             log::info!(target: "aikv", "Reading the remaining AOF tail...");
         }
-        let (file, read) = loading.into_source();
-        let content = Content::Commands(Box::new(Reader::behind(file, read, offset, source.length)));
-        self.current = Some(Current { source, content });
+        let (file, buffered) = rdb_load.into_source();
+        let content =
+            Section::Commands(Box::new(AofReader::starting_at(file, buffered, offset, source.length)));
+        self.current = Some(OpenFile { source, content });
     }
 }
 
-impl Persist {
-    /// Reads on, at most up to the position `until` in all files.
-    pub fn read_log(
+impl Persistence {
+    /// Continues loading until the caller has to act or `until` bytes of all files have been loaded.
+    pub fn step_aof_load(
         &mut self,
-        world: &mut World<'_>,
-        files: &mut LogFiles,
+        ctx: &mut PersistCtx<'_>,
+        loader: &mut AofLoader,
         until: u64,
-    ) -> Result<Next, Failure> {
+    ) -> Result<AofLoadStep, LoadFailure> {
         loop {
-            if files.loaded_bytes() >= until {
-                return Ok(Next::Pause);
+            if loader.loaded_bytes() >= until {
+                return Ok(AofLoadStep::Yield);
             }
-            let Some(current) = &mut files.current else {
-                return Ok(if open_next(world, files)? { Next::File } else { Next::End });
+            let Some(current) = &mut loader.current else {
+                return Ok(if open_next(ctx, loader)? { AofLoadStep::NewFile } else { AofLoadStep::Done });
             };
-            if let Content::Snapshot(loading) = &mut current.content {
-                self.load_base(world, loading, &current.source, until - files.done_bytes)?;
-                (files.stream, files.stream_db) = (loading.stream(), loading.stream_db());
-                files.leave_snapshot();
-            } else if self.read_command(world, files)? {
-                return Ok(Next::Command);
+            if let Section::Rdb(rdb_load) = &mut current.content {
+                self.load_rdb_section(ctx, rdb_load, &current.source, until - loader.done_bytes)?;
+                (loader.repl_position, loader.stream_db) = (rdb_load.repl_position(), rdb_load.stream_db());
+                loader.finish_rdb_section();
+            } else if self.read_command(ctx, loader)? {
+                return Ok(AofLoadStep::Command);
             }
         }
     }
 
-    /// Loads the snapshot at the beginning of a file on, up to a position.
-    fn load_base(
+    /// Continues loading the RDB section of a file, up to the file offset `until`.
+    fn load_rdb_section(
         &mut self,
-        world: &mut World<'_>,
-        loading: &mut Loading,
-        source: &Source,
+        ctx: &mut PersistCtx<'_>,
+        rdb_load: &mut RdbLoad,
+        source: &AofSource,
         until: u64,
-    ) -> Result<(), Failure> {
-        let budget = until.saturating_sub(loading.position()).max(1);
+    ) -> Result<(), LoadFailure> {
+        let budget = until.saturating_sub(rdb_load.position()).max(1);
         let path = source.path.display();
-        match loading.load_some(world, budget, Duplicates::Refuse) {
-            Ok(Progress::More) => Ok(()),
-            Ok(Progress::Done) => {
-                self.note_snapshot(loading);
+        match rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject) {
+            Ok(RdbLoadStatus::More) => Ok(()),
+            Ok(RdbLoadStatus::Done) => {
+                self.record_load_stats(rdb_load);
                 Ok(())
             }
             Err(error) => {
                 log::error!(
                     target: "aikv",
-                    "Bad file format reading the append only file {path}: its snapshot: {error}"
+                    "Bad file format reading the append only file {path}: RDB preamble: {error}"
                 );
                 Err(format!("Corrupted data file {path}: {error}"))
             }
         }
     }
 
-    /// Reads the next command of a file. False at its end.
-    fn read_command(&mut self, world: &World<'_>, files: &mut LogFiles) -> Result<bool, Failure> {
-        let Some(Current { source, content: Content::Commands(reader) }) = &mut files.current else {
-            unreachable!("a file of commands is open");
+    /// Reads the next command of the current file. Returns false at the end of the file.
+    fn read_command(&mut self, ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+        let Some(OpenFile { source, content: Section::Commands(reader) }) = &mut loader.current else {
+            unreachable!("the current section must contain commands");
         };
         loop {
             let at = reader.position();
-            match reader.read(&mut files.args) {
-                Ok(Item::Command) => {
-                    files.command_at = at;
+            match reader.read(&mut loader.args) {
+                Ok(AofItem::Command) => {
+                    loader.command_offset = at;
                     return Ok(true);
                 }
-                Ok(Item::Remark) => log::warn!(
+                Ok(AofItem::UnknownAnnotation) => log::warn!(
                     target: "aikv",
-                    "{}: an unknown line that begins with # is passed over at offset {at}",
+                    "{}: ignoring unknown annotation at offset {at}",
                     source.path.display()
                 ),
-                Ok(Item::Place(Origin { stream, at, db })) => {
-                    // What it was called before does not matter, but a gap does.
-                    if files.stream.1 < at {
-                        files.places.clear();
+                Ok(AofItem::ReplPosition(ReplAnnotation { replid: stream, offset: at, db })) => {
+                    // The index stays valid across a change of replication ID, but not across a gap in the
+                    // offsets.
+                    if loader.repl_position.1 < at {
+                        loader.offsets.clear();
                     }
-                    files.places.retain(|(before, _)| *before < at);
-                    files.aside = db.is_some();
+                    loader.offsets.retain(|(before, _)| *before < at);
+                    loader.skip_next_in_offset = db.is_some();
                     match db {
-                        Some(db) => files.stream_db = db,
-                        None => files.places.push((at, reader.position())),
+                        Some(db) => loader.stream_db = db,
+                        None => loader.offsets.push((at, reader.position())),
                     }
-                    (files.stream, files.relayed, files.unfinished_bytes) = ((stream, at), db.is_some(), 0);
+                    (loader.repl_position, loader.forwarded, loader.transaction_bytes) =
+                        ((stream, at), db.is_some(), 0);
                 }
-                Ok(Item::Time(_) | Item::Checksum) => {}
-                Ok(Item::End) if files.in_transaction => {
-                    let kind = FaultKind::Ended;
-                    let fault = Fault { offset: files.multi_at, at, line: reader.line(), kind };
-                    return self.end_at_fault(world, files, &fault).map(|()| false);
+                Ok(AofItem::Timestamp(_) | AofItem::Checksum) => {}
+                Ok(AofItem::Eof) if loader.in_transaction => {
+                    let kind = AofErrorKind::UnexpectedEof;
+                    let error = AofError {
+                        valid_up_to: loader.multi_offset,
+                        detected_at: at,
+                        line: reader.line(),
+                        kind,
+                    };
+                    return self.handle_parse_error(ctx, loader, &error).map(|()| false);
                 }
-                Ok(Item::End) => {
-                    let (length, sum) = (reader.position(), reader.checksum());
-                    files.done_bytes += source.length;
-                    self.note_replayed(source, length, sum, std::mem::take(&mut files.places));
-                    files.current = None;
+                Ok(AofItem::Eof) => {
+                    let (length, checksum) = (reader.position(), reader.checksum());
+                    loader.done_bytes += source.length;
+                    self.record_loaded_file(source, length, checksum, std::mem::take(&mut loader.offsets));
+                    loader.current = None;
                     return Ok(false);
                 }
-                Err(fault) => return self.end_at_fault(world, files, &fault).map(|()| false),
+                Err(error) => return self.handle_parse_error(ctx, loader, &error).map(|()| false),
             }
         }
     }
 
-    /// A file ends with something that is not whole: a torn end of the last file may be cut off.
-    fn end_at_fault(
+    /// Handles a parse error. Removes a truncated tail from the last non-empty file if `aof-load-truncated`
+    /// is set, including any incomplete transaction. Every other error fails the load.
+    fn handle_parse_error(
         &mut self,
-        world: &World<'_>,
-        files: &mut LogFiles,
-        fault: &Fault,
-    ) -> Result<(), Failure> {
-        let Current { source, .. } = files.current.take().expect("a file is open");
-        let in_transaction = std::mem::take(&mut files.in_transaction);
-        let offset = if in_transaction { files.multi_at.min(fault.offset) } else { fault.offset };
+        ctx: &PersistCtx<'_>,
+        loader: &mut AofLoader,
+        error: &AofError,
+    ) -> Result<(), LoadFailure> {
+        let OpenFile { source, .. } = loader.current.take().expect("a file is open");
+        let in_transaction = std::mem::take(&mut loader.in_transaction);
+        let offset =
+            if in_transaction { loader.multi_offset.min(error.valid_up_to) } else { error.valid_up_to };
         let path = source.path.display();
-        let tail = File::open(&source.path).and_then(|file| examine_tail(file, fault));
-        let torn = matches!(tail, Ok(Tail::Torn));
-        if torn && source.may_be_torn && world.config.aof_load_truncated {
+        let tail = File::open(&source.path).and_then(|file| classify_tail(file, error));
+        let truncated = matches!(tail, Ok(TailState::Truncated));
+        if truncated && source.may_be_truncated && ctx.config.aof_load_truncated {
             let (cut, whole) = (source.length - offset, offset);
             log::warn!(target: "aikv", "!!! Warning: short read while loading the AOF file {path}!!!");
-            cut_file(&source.path, offset).map_err(|e| format!("cutting {path} to {offset} bytes: {e}"))?;
+            truncate_file(&source.path, offset)
+                .map_err(|e| format!("truncating {path} to {offset} bytes: {e}"))?;
             log::warn!(
                 target: "aikv",
                 "AOF loaded anyway because aof-load-truncated is enabled: the last {cut} bytes of {path} \
-                 were an unfinished {} and were cut off; the first {whole} bytes are kept.",
+                 contained an incomplete {} and were removed; the first {whole} bytes were kept.",
                 if in_transaction { "transaction" } else { "command" }
             );
-            files.done_bytes += source.length;
-            let places = std::mem::take(&mut files.places);
-            self.note_replayed(&source, offset, checksum_of(&source.path).ok(), places);
+            loader.done_bytes += source.length;
+            let offsets = std::mem::take(&mut loader.offsets);
+            self.record_loaded_file(&source, offset, checksum_of(&source.path).ok(), offsets);
             return Ok(());
         }
-        let manifest = self.log.folder.manifest();
+        let manifest = self.aof.dir.manifest_path();
         let repair =
-            format!("Make a backup of the log, then use aikv --check-aof --fix {}", manifest.display());
-        match fault.kind {
-            FaultKind::Io(_) => {
-                log::error!(target: "aikv", "Unrecoverable error reading the AOF file {path}: {fault}");
+            format!("Make a backup of the AOF, then run aikv --check-aof --fix {}", manifest.display());
+        match error.kind {
+            AofErrorKind::Io(_) => {
+                log::error!(target: "aikv", "Unrecoverable error reading the AOF file {path}: {error}");
             }
-            _ if torn => log::error!(
+            _ if truncated => log::error!(
                 target: "aikv",
-                "Unexpected end of file reading the append only file {path}: {fault}. {repair}; or set \
+                "Unexpected end of file reading the append only file {path}: {error}. {repair}; or set \
                  aof-load-truncated to yes and start again."
             ),
             _ => log::error!(
                 target: "aikv",
-                "Bad file format reading the append only file {path}: {fault}. {repair}"
+                "Bad file format reading the append only file {path}: {error}. {repair}"
             ),
         }
-        Err(format!("Corrupted data file {path}: {fault}"))
+        Err(format!("Corrupted data file {path}: {error}"))
     }
 }
 
-/// Opens the next file. False if there is none.
-fn open_next(world: &World<'_>, files: &mut LogFiles) -> Result<bool, Failure> {
-    let Some(source) = files.left.pop_front() else { return Ok(false) };
+/// Opens the next file. Returns false if there is none.
+fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+    let Some(source) = loader.remaining.pop_front() else { return Ok(false) };
     let file = File::open(&source.path).map_err(|e| cannot_open(&source.path, &e))?;
-    file::note_use(&file);
-    let verify = if world.config.debug.skip_checksums || !world.config.aof_checksum {
-        Verify::Nothing
+    file::mark_in_use(&file);
+    let verify = if ctx.config.debug.skip_checksums || !ctx.config.aof_checksum {
+        AofChecksumMode::Skip
     } else {
-        Verify::Checksums
+        AofChecksumMode::Verify
     };
-    let content = match starts_with_snapshot(&file).map_err(|e| cannot_open(&source.path, &e))? {
-        true => Content::Snapshot(Box::new(
-            Loading::open(&source.path, world).map_err(|e| cannot_open(&source.path, &e))?,
+    let content = match starts_with_rdb(&file).map_err(|e| cannot_open(&source.path, &e))? {
+        true => Section::Rdb(Box::new(
+            RdbLoad::open(&source.path, ctx).map_err(|e| cannot_open(&source.path, &e))?,
         )),
-        false => Content::Commands(Box::new(Reader::new(file, source.length, verify))),
+        false => Section::Commands(Box::new(AofReader::new(file, source.length, verify))),
     };
-    files.current = Some(Current { source, content });
-    files.begun = true;
+    loader.current = Some(OpenFile { source, content });
+    loader.opened_any = true;
     Ok(true)
 }
 
-/// The files of a log with their sizes. The error says which one is missing.
+/// Returns the files to load, with their sizes. Fails with the name of any file that is missing.
 pub fn sources<'a>(
-    parts: impl Iterator<Item = &'a Part>,
+    entries: impl Iterator<Item = &'a AofFile>,
     file: impl Fn(&str) -> PathBuf,
-) -> Result<Vec<Source>, Failure> {
+) -> Result<Vec<AofSource>, LoadFailure> {
     let mut sources = Vec::new();
-    for part in parts {
-        let path = file(&part.name);
+    for entry in entries {
+        let path = file(&entry.name);
         let length = std::fs::metadata(&path).map_err(|e| cannot_open(&path, &e))?.len();
-        sources.push(Source { path, length, last: false, may_be_torn: false, kind: part.kind });
+        sources.push(AofSource { path, length, last: false, may_be_truncated: false, kind: entry.kind });
     }
     if let Some(last) = sources.last_mut() {
         last.last = true;
     }
-    let begun = sources.iter().rposition(|source| source.length > 0).unwrap_or(0);
-    sources.iter_mut().skip(begun).for_each(|source| source.may_be_torn = true);
+    let last_nonempty = sources.iter().rposition(|source| source.length > 0).unwrap_or(0);
+    sources.iter_mut().skip(last_nonempty).for_each(|source| source.may_be_truncated = true);
     Ok(sources)
 }
 
-fn cannot_open(path: &Path, error: &io::Error) -> Failure {
-    let text = crate::util::text::plain_error(error);
+fn cannot_open(path: &Path, error: &io::Error) -> LoadFailure {
+    let text = crate::util::text::io_error_text(error);
     format!("Fatal error: can't open the append log file {} for reading: {text}", path.display())
 }
 
-/// Whether a file begins like a snapshot.
-fn starts_with_snapshot(mut file: &File) -> io::Result<bool> {
+/// Returns true if the file starts with an RDB signature, and rewinds the file.
+fn starts_with_rdb(mut file: &File) -> io::Result<bool> {
     let mut head = Vec::new();
-    file.take(MAGIC_LONGEST as u64).read_to_end(&mut head)?;
+    file.take(MAGIC_MAX_LEN as u64).read_to_end(&mut head)?;
     file.rewind()?;
-    Ok(is_snapshot(&head))
+    Ok(has_rdb_signature(&head))
 }
 
-fn cut_file(path: &Path, length: u64) -> io::Result<()> {
+fn truncate_file(path: &Path, length: u64) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     file::truncate(&file, length)?;
     file::fsync(&file)
 }
 
-/// The checksum of a whole file.
+/// Computes the CRC-64 of an entire file.
 fn checksum_of(path: &Path) -> io::Result<u64> {
-    let mut sum = crate::util::crc::Crc64::new();
+    let mut checksum = crate::util::crc::Crc64::new();
     let mut source = File::open(path)?;
     let mut chunk = vec![0; 1 << 20];
     loop {
         match Read::read(&mut source, &mut chunk)? {
-            0 => return Ok(sum.value()),
-            n => sum.update(&chunk[..n]),
+            0 => return Ok(checksum.value()),
+            n => checksum.update(&chunk[..n]),
         }
     }
 }

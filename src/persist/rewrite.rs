@@ -1,170 +1,176 @@
-//! The rewrite: a child writes all data into a new base while effects go to a new increment; at its end both
-//! take the place of what was there.
+//! AOF rewrite: a fork child writes the dataset to a new base while new commands go to a new incr file. The
+//! two then replace all older files. A rewrite has three phases:
 //!
-//! Phases: idle -> (the manifest names a new increment) preparing -> (a child writes the base) running
-//!              -> (the manifest names the new base, old files go) finishing -> idle
-//! Preparing and finishing sync files, so the thread that syncs does it; the log is complete at every moment:
-//! a new increment is named before anything is written to it, an old file goes after its successor is named.
-//! While the log waits for its first base ([`State::WaitRewrite`]) its increment is a temporary file that the
-//! manifest names only together with the base.
+//! 1. `Preparing`: create the new incr file and add it to the manifest.
+//! 2. `Running`: the child writes the base.
+//! 3. `Finishing`: add the base to the manifest and delete the old files.
+//!
+//! The first and last phases fsync files, so they run on the fsync thread. The AOF on disk is complete at
+//! every moment: an incr file is in the manifest before anything is written to it, and an old file is deleted
+//! only after the manifest lists its replacement.
+//!
+//! In [`AofState::WaitRewrite`] there is no valid base yet. Commands then go to a temporary incr file, which
+//! enters the manifest together with the base.
 
-use super::child::{self, Job};
+use super::child::{self, ChildKind};
 use super::open::write_base;
-use super::{Failure, LOCK_FILE, Log, Outcome, Persist, State, World};
-use crate::aof::log::{Annotator, LogFile};
-use crate::aof::manifest::{Folder, Form, Kind, Manifest};
+use super::{Aof, AofFailure, AofState, LOCK_FILE, PersistCtx, PersistEvent, Persistence};
+use crate::aof::log::{Annotator, AofWriter};
+use crate::aof::manifest::{AofDir, AofFileKind, BaseFormat, Manifest};
 use crate::config::{Appendfsync, Engine};
-use crate::effects::{Position, Report};
-use crate::sys::fork::{ChildEnd, Pid};
+use crate::effects::{ReplOffset, SinkAck};
+use crate::sys::fork::{ChildExit, Pid};
 use crate::sys::{file, process};
-use crate::util::text::plain_error;
+use crate::util::text::io_error_text;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Rewrites that fail in a row before the next ones are held back.
-const FAILURES_MAX: u32 = 3;
-/// Longest time between two attempts, in minutes.
-const DELAY_MAX_MINUTES: i64 = 60;
-/// Seconds between two attempts while writes are refused until one succeeds.
-const URGENT_DELAY_S: u64 = 10;
+/// Number of consecutive failures after which automatic rewrites back off.
+const FAILURES_BEFORE_BACKOFF: u32 = 3;
+/// Upper limit of the exponential backoff.
+const MAX_BACKOFF_MINUTES: i64 = 60;
+/// Retry interval used instead of the backoff while writes are rejected until a rewrite succeeds.
+const URGENT_RETRY_INTERVAL_S: u64 = 10;
 
-/// The state of the rewrite.
-pub struct Rewrite {
-    /// It is to begin as soon as it can.
+/// The scheduling state, progress and statistics of AOF rewrites.
+pub struct AofRewrite {
+    /// True if a rewrite should start as soon as possible.
     pub scheduled: bool,
-    /// Whether the next one that succeeds, or the one that runs, brings data that the log has nothing of:
-    /// what clients wrote while this server was a replica.
-    pub(super) brings_missing: bool,
-    /// Whether the last one came to a good end.
+    /// True if the running or next rewrite captures writes that are missing from the AOF: those that clients
+    /// made while this server was a writable replica.
+    pub(super) captures_unlogged_writes: bool,
+    /// True if the last rewrite succeeded.
     pub last_ok: bool,
-    /// Seconds the last one took.
+    /// Duration of the last rewrite.
     pub last_seconds: Option<i64>,
-    /// Rewrites that came to a good end (INFO `aof_rewrites`).
+    /// Number of successful rewrites (`aof_rewrites` in `INFO`).
     pub count: u64,
-    /// Bytes of private memory the last child took.
+    /// Peak copy-on-write size of the last child.
     pub last_cow_bytes: u64,
-    /// Failures since the last good end, the manual start or the switch.
+    /// Consecutive failures since the last success or [`AofRewrite::reset_backoff`].
     failures: u32,
-    /// When the next attempt is due after too many failures, in seconds since 1970, and the pause before it.
-    next_try: Option<i64>,
+    /// Unix time in seconds at which the current backoff of `delay_minutes` ends.
+    retry_at_s: Option<i64>,
     delay_minutes: i64,
-    phase: Phase,
+    phase: RewritePhase,
     started_ms: i64,
-    /// Clients who are told when the child runs.
-    waiting: Vec<u64>,
+    /// IDs of the clients blocked in `BGREWRITEAOF` until the child is forked.
+    blocked_clients: Vec<u64>,
 }
 
-impl Default for Rewrite {
+impl Default for AofRewrite {
     fn default() -> Self {
-        Rewrite {
+        AofRewrite {
             scheduled: false,
-            brings_missing: false,
+            captures_unlogged_writes: false,
             last_ok: true,
             last_seconds: None,
             count: 0,
             last_cow_bytes: 0,
             failures: 0,
-            next_try: None,
+            retry_at_s: None,
             delay_minutes: 0,
-            phase: Phase::Idle,
+            phase: RewritePhase::Idle,
             started_ms: 0,
-            waiting: Vec::new(),
+            blocked_clients: Vec::new(),
         }
     }
 }
 
-enum Phase {
+enum RewritePhase {
     Idle,
-    /// The new increment and the manifest that names it.
+    /// The fsync thread is creating the new incr file and storing `manifest`, which lists it.
     Preparing {
         token: u64,
         manifest: Manifest,
-        file: Opened,
+        file: SharedWriter,
     },
-    Running(Running),
-    /// The manifest with the new base, as far as it was stored.
+    Running(PendingBase),
+    /// The fsync thread is installing the new base and storing `manifest`, from which it then removes the
+    /// history.
     Finishing {
         token: u64,
         manifest: Arc<Mutex<Manifest>>,
-        position: Position,
+        fork_offset: ReplOffset,
         size: u64,
     },
 }
 
-type Opened = Arc<Mutex<Option<LogFile>>>;
+type SharedWriter = Arc<Mutex<Option<AofWriter>>>;
 
-/// What the child writes.
-struct Running {
-    temporary: PathBuf,
-    form: Form,
-    /// The log's position when it was forked: what came before is in the base.
-    position: Position,
+/// The base that the child is writing.
+struct PendingBase {
+    temp_path: PathBuf,
+    format: BaseFormat,
+    /// The replication offset at the fork. The base contains all earlier writes.
+    fork_offset: ReplOffset,
 }
 
-/// Whether a rewrite began.
+/// The result of a successful rewrite request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scheduled {
-    /// It runs, or is about to.
+pub enum RewriteStatus {
+    /// The rewrite is running or being prepared.
     Started,
-    /// It begins when the child that runs now has ended.
-    Later,
+    /// The rewrite will start after the current child or execution unit has finished.
+    Scheduled,
 }
 
-impl Rewrite {
-    /// Lets it begin as soon as it can.
+impl AofRewrite {
+    /// Requests a rewrite as soon as possible.
     pub fn schedule(&mut self) {
         self.scheduled = true;
     }
 
-    /// Lets earlier failures hold up nothing.
-    pub(super) fn forgive(&mut self) {
+    /// Clears the failure count, so that the next rewrite is not delayed.
+    pub(super) fn reset_backoff(&mut self) {
         self.failures = 0;
     }
 
-    /// Its child was killed; `again`: it is still wanted.
-    pub(super) fn was_stopped(&mut self, again: bool) {
-        (self.phase, self.scheduled) = (Phase::Idle, again);
+    /// Returns to the idle phase after the child was killed.
+    pub(super) fn on_child_killed(&mut self, reschedule: bool) {
+        (self.phase, self.scheduled) = (RewritePhase::Idle, reschedule);
     }
 
-    /// Whether it is under way.
+    /// Returns true in every phase except idle.
     pub fn is_running(&self) -> bool {
-        !matches!(self.phase, Phase::Idle)
+        !matches!(self.phase, RewritePhase::Idle)
     }
 
-    /// Failures since the last good end.
+    /// Returns the number of consecutive failures.
     pub fn failures(&self) -> u32 {
         self.failures
     }
 
-    /// Whether a child works.
+    /// Returns true while the child is writing the base.
     pub fn has_child(&self) -> bool {
-        matches!(self.phase, Phase::Running(_))
+        matches!(self.phase, RewritePhase::Running(_))
     }
 
-    /// Seconds since it began, while it runs.
-    pub fn seconds(&self, now_ms: i64) -> Option<i64> {
+    /// Returns the seconds since the rewrite started, or `None` if none is running. `now_ms` is Unix time.
+    pub fn elapsed_seconds(&self, now_ms: i64) -> Option<i64> {
         self.is_running().then(|| (now_ms - self.started_ms) / 1000)
     }
 
-    /// Whether it failed so often that it has to wait. `urgent`: writes are refused until it succeeds.
-    fn is_held_back(&mut self, now_s: i64, urgent: bool) -> bool {
-        if self.failures < FAILURES_MAX {
-            (self.next_try, self.delay_minutes) = (None, 0);
+    /// Returns true if the next attempt must wait after repeated failures (`aofRewriteLimited` in Redis).
+    /// `urgent` means that writes are rejected until a rewrite succeeds.
+    fn is_backing_off(&mut self, now_s: i64, urgent: bool) -> bool {
+        if self.failures < FAILURES_BEFORE_BACKOFF {
+            (self.retry_at_s, self.delay_minutes) = (None, 0);
             return false;
         }
         if urgent {
-            // A clock that was set back holds up nobody.
-            return now_s.abs_diff(self.started_ms / 1000) < URGENT_DELAY_S;
+            // `abs_diff` keeps a backward clock step from extending the delay.
+            return now_s.abs_diff(self.started_ms / 1000) < URGENT_RETRY_INTERVAL_S;
         }
-        if let Some(at) = self.next_try {
+        if let Some(at) = self.retry_at_s {
             if now_s >= at {
-                self.next_try = None;
+                self.retry_at_s = None;
             }
             return now_s < at;
         }
-        self.delay_minutes = (self.delay_minutes * 2).clamp(1, DELAY_MAX_MINUTES);
-        self.next_try = Some(now_s + self.delay_minutes * 60);
+        self.delay_minutes = (self.delay_minutes * 2).clamp(1, MAX_BACKOFF_MINUTES);
+        self.retry_at_s = Some(now_s + self.delay_minutes * 60);
         log::warn!(
             target: "aikv",
             "Background AOF rewrite has repeatedly failed and triggered the limit, will retry in {} minutes",
@@ -174,35 +180,35 @@ impl Rewrite {
     }
 }
 
-/// The base that the process of a number writes, until it is whole; it is in the data directory.
-fn unfinished(pid: Pid) -> PathBuf {
+/// Returns the name of a child's temporary base file in the data directory.
+fn temp_base_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-rewriteaof-bg-{pid}.aof"))
 }
 
-// ---- beginning ----
+// ---- starting a rewrite ----
 
-/// Deletes the bases that children of killed servers did not finish.
-pub(super) fn sweep_rewrites() {
-    file::sweep(Path::new("."), |pid| unfinished(pid as Pid));
+/// Deletes the temporary base files left by crashed servers.
+pub(super) fn remove_stale_temp_bases() {
+    file::remove_stale_temp_files(Path::new("."), |pid| temp_base_path(pid as Pid));
 }
 
-impl Persist {
-    /// BGREWRITEAOF. The error is for the client.
-    pub fn ask_for_rewrite(&mut self, world: &mut World<'_>) -> Result<Scheduled, &'static str> {
-        if self.log.rewrite.is_running() {
+impl Persistence {
+    /// Implements `BGREWRITEAOF`. The error is the text of the reply.
+    pub fn request_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<RewriteStatus, &'static str> {
+        if self.aof.rewrite.is_running() {
             return Err("Background append only file rewriting already in progress");
         }
-        if self.backup.needs_log() {
-            return Err("A backup is in progress that needs the append only file as it is");
+        if self.backup.blocks_rewrite() {
+            return Err("AOF rewrite is not allowed while a backup is in progress");
         }
-        if self.has_child() || world.halfway {
-            // Who asks wants it as soon as it can be.
-            self.log.rewrite.forgive();
-            self.log.rewrite.schedule();
-            return Ok(Scheduled::Later);
+        if self.has_child() || ctx.in_execution_unit {
+            // An explicit request bypasses the backoff.
+            self.aof.rewrite.reset_backoff();
+            self.aof.rewrite.schedule();
+            return Ok(RewriteStatus::Scheduled);
         }
-        match self.start_rewrite(world) {
-            Ok(()) => Ok(Scheduled::Started),
+        match self.start_rewrite(ctx) {
+            Ok(()) => Ok(RewriteStatus::Started),
             Err(_) => {
                 Err("Can't execute an AOF background rewriting. Please check the server logs for more \
                            information.")
@@ -210,414 +216,440 @@ impl Persist {
         }
     }
 
-    /// Begins a rewrite. The error was logged.
-    pub(super) fn start_rewrite(&mut self, world: &mut World<'_>) -> Result<(), ()> {
-        self.log.rewrite.scheduled = false;
-        self.log.rewrite.brings_missing |= std::mem::take(&mut self.log.missing);
-        self.log.rewrite.started_ms = world.now.wall_ms;
-        self.return_to_data_dir(world).map_err(|error| self.rewrite_failed(world, &error))?;
-        let aof = &mut self.log;
-        let begun = match aof.state {
-            State::On => self.write_what_failed(world).map(|()| self.prepare_incr(world)),
-            State::Off => self.adopt_folder(world).and_then(|()| self.fork_rewrite(world)),
-            State::WaitRewrite => self.begin_temporary_incr(world).and_then(|()| self.fork_rewrite(world)),
+    /// Starts a rewrite. A failure has already been logged and counted when this returns.
+    pub(super) fn start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), ()> {
+        self.aof.rewrite.scheduled = false;
+        self.aof.rewrite.captures_unlogged_writes |= std::mem::take(&mut self.aof.has_unlogged_writes);
+        self.aof.rewrite.started_ms = ctx.now.wall_ms;
+        self.reenter_data_dir(ctx).map_err(|error| self.rewrite_failed(ctx, &error))?;
+        let aof = &mut self.aof;
+        let started = match aof.state {
+            AofState::On => self.require_successful_write(ctx).map(|()| self.prepare_incr(ctx)),
+            AofState::Off => self.prepare_aof_dir(ctx).and_then(|()| self.fork_rewrite(ctx)),
+            AofState::WaitRewrite => self.open_temporary_incr(ctx).and_then(|()| self.fork_rewrite(ctx)),
         };
-        begun.map_err(|error| self.rewrite_failed(world, &error))
+        started.map_err(|error| self.rewrite_failed(ctx, &error))
     }
 
-    /// The data directory was deleted under the server. Whoever has made it anew wants the data there, unless
-    /// another server has it by now.
-    fn return_to_data_dir(&mut self, world: &World<'_>) -> Result<(), String> {
-        let dir = &self.log.folder.data_dir;
+    /// Re-enters the data directory if it was deleted and recreated while the server was running. Fails if
+    /// another server has locked the new directory.
+    fn reenter_data_dir(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
+        let dir = &self.aof.dir.data_dir;
         if std::env::current_dir().is_ok() || dir.as_os_str().is_empty() {
             return Ok(());
         }
-        let failed = |error: io::Error| format!("{}: {}", dir.display(), plain_error(&error));
-        if world.config.storage_engine == Engine::Aidb {
+        let failed = |error: io::Error| format!("{}: {}", dir.display(), io_error_text(&error));
+        if ctx.config.storage_engine == Engine::Aidb {
             let lock = file::try_lock(&dir.join(LOCK_FILE)).map_err(failed)?;
             self.lock = Some(lock.ok_or_else(|| format!("{} is in use by another server", dir.display()))?);
         }
         process::chdir(dir).map_err(failed)
     }
 
-    /// A write that failed is tried again before the next increment begins: what the old one lacks then could
-    /// only be made good by the new base, and a disk that has no room for the write has none for that.
-    fn write_what_failed(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        self.retry_write(world);
-        match &self.log.failure {
-            Some(Failure::Write(error)) => Err(format!("the log is not whole: {}", plain_error(error))),
+    /// Retries a failed write before switching to a new incr file. After the switch, only a new base could
+    /// restore the missing commands, and a disk too full for the write cannot hold a base either.
+    fn require_successful_write(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        self.retry_write(ctx);
+        match &self.aof.failure {
+            Some(AofFailure::Write(error)) => {
+                Err(format!("an earlier AOF write is still failing: {}", io_error_text(error)))
+            }
             _ => Ok(()),
         }
     }
 
-    /// Without a log there may still be files of one, or that of another server.
-    pub(super) fn adopt_folder(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        let folder = self.log_folder(world)?;
-        folder.check_unused().map_err(|e| e.to_string())?;
-        self.log.folder = folder;
-        self.log.manifest = self.adopt_manifest(world)?;
-        self.log.folder.create().map_err(|e| e.to_string())
+    /// Prepares the AOF directory while the AOF is disabled. The directory may contain an earlier AOF, whose
+    /// manifest is loaded, or the AOF of another running server, which is an error.
+    pub(super) fn prepare_aof_dir(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        let aof_dir = self.configured_aof_dir(ctx)?;
+        aof_dir.check_unused().map_err(|e| e.to_string())?;
+        self.aof.dir = aof_dir;
+        self.aof.manifest = self.load_or_init_manifest(ctx)?;
+        self.aof.dir.create().map_err(|e| e.to_string())
     }
 
-    /// Has the thread create the next increment and name it in the manifest.
-    fn prepare_incr(&mut self, world: &mut World<'_>) {
-        let aof = &mut self.log;
+    /// Has the fsync thread create the next incr file and add it to the manifest.
+    fn prepare_incr(&mut self, ctx: &mut PersistCtx<'_>) {
+        let aof = &mut self.aof;
         let mut manifest = aof.manifest.clone();
-        let name = manifest.new_incr(&aof.folder.log_name);
-        let (path, stored) = (aof.folder.file(&name), aof.folder.manifest());
+        let name = manifest.new_incr(&aof.dir.aof_name);
+        let (path, manifest_path) = (aof.dir.file(&name), aof.dir.manifest_path());
         log::info!(target: "aikv", "Creating AOF incr file {name} on background rewrite");
-        let opened: Opened = Arc::default();
-        let (give, named) = (Arc::clone(&opened), manifest.clone());
-        let folder = aof.folder.clone();
+        let opened: SharedWriter = Arc::default();
+        let (shared_writer, new_manifest) = (Arc::clone(&opened), manifest.clone());
+        let aof_dir = aof.dir.clone();
         let work = move || {
-            folder.create()?;
-            let file = LogFile::create(&path)?;
-            if let Err(error) = named.store(&stored) {
-                if !named.is_at(&stored) {
+            aof_dir.create()?;
+            let file = AofWriter::create(&path)?;
+            if let Err(error) = new_manifest.store(&manifest_path) {
+                if !new_manifest.is_stored_at(&manifest_path) {
                     drop(file::remove(&path));
                     return Err(error);
                 }
-                // The file is named, but perhaps not for good: nothing may be promised of it.
-                file.give_up();
+                // The manifest lists the file but may not be durable, so writes to the file cannot be
+                // acknowledged.
+                file.mark_broken();
             }
-            *give.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+            *shared_writer.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
             Ok(())
         };
         aof.next_token += 1;
         let token = aof.next_token;
-        aof.rewrite.phase = Phase::Preparing { token, manifest, file: opened };
-        self.give_file_work(world, Box::new(work), token);
+        aof.rewrite.phase = RewritePhase::Preparing { token, manifest, file: opened };
+        self.submit_file_job(ctx, Box::new(work), token);
     }
 
-    /// Gives work on files to the thread that syncs.
-    fn give_file_work(
+    /// Submits a file operation to the fsync thread.
+    fn submit_file_job(
         &mut self,
-        world: &mut World<'_>,
+        ctx: &mut PersistCtx<'_>,
         work: Box<dyn FnOnce() -> io::Result<()> + Send>,
         token: u64,
     ) {
-        world.keyspace.background().work_later(work, token);
-        if world.keyspace.background().pending_syncs() == 0 {
-            self.woke(world);
+        ctx.keyspace.background().submit_io(work, token);
+        if ctx.keyspace.background().pending_syncs() == 0 {
+            self.handle_completions(ctx);
         }
     }
 
-    /// A step of the rewrite that the thread did has ended.
-    pub(super) fn rewrite_step_ended(&mut self, world: &mut World<'_>, token: u64, result: io::Result<()>) {
-        match std::mem::replace(&mut self.log.rewrite.phase, Phase::Idle) {
-            Phase::Preparing { token: own, manifest, file } if own == token => {
+    /// Advances the rewrite when the fsync thread completes the `Preparing` or `Finishing` phase.
+    pub(super) fn on_rewrite_job_done(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        token: u64,
+        result: io::Result<()>,
+    ) {
+        match std::mem::replace(&mut self.aof.rewrite.phase, RewritePhase::Idle) {
+            RewritePhase::Preparing { token: expected, manifest, file } if expected == token => {
                 let file = file.lock().unwrap_or_else(PoisonError::into_inner).take();
-                let begun = match (result, file) {
+                let started = match (result, file) {
                     (Ok(()), Some(file)) => {
-                        self.log.manifest = manifest;
+                        self.aof.manifest = manifest;
                         let is_broken = file.is_broken();
-                        self.switch_file(world, file);
+                        self.switch_file(ctx, file);
                         if is_broken {
-                            self.log_failed(world, Failure::Broken(io::Error::from_raw_os_error(libc::EIO)));
+                            self.on_aof_failure(
+                                ctx,
+                                AofFailure::Broken(io::Error::from_raw_os_error(libc::EIO)),
+                            );
                         }
-                        if self.backup.is_sealing() { Ok(()) } else { self.fork_rewrite(world) }
+                        if self.backup.is_sealing() { Ok(()) } else { self.fork_rewrite(ctx) }
                     }
-                    (result, _) => Err(format!("a new increment: {}", text_of(result))),
+                    (result, _) => Err(format!("creating a new incr file: {}", error_text_of(result))),
                 };
-                if let Err(error) = begun {
-                    self.rewrite_failed(world, &error);
+                if let Err(error) = started {
+                    self.rewrite_failed(ctx, &error);
                 }
             }
-            Phase::Finishing { token: own, manifest, position, size } if own == token => {
+            RewritePhase::Finishing { token: expected, manifest, fork_offset: position, size }
+                if expected == token =>
+            {
                 let manifest = manifest.lock().unwrap_or_else(PoisonError::into_inner).clone();
                 match result {
-                    Ok(()) => self.rewrite_succeeded(world, manifest, position, size),
+                    Ok(()) => self.rewrite_succeeded(ctx, manifest, position, size),
                     Err(error) => {
-                        if manifest.is_at(&self.log.folder.manifest()) {
-                            self.log.manifest = manifest;
+                        if manifest.is_stored_at(&self.aof.dir.manifest_path()) {
+                            self.aof.manifest = manifest;
                         }
-                        self.rewrite_failed(world, &format!("taking the new files over: {error}"));
+                        self.rewrite_failed(ctx, &format!("installing the new files: {error}"));
                     }
                 }
             }
-            other => self.log.rewrite.phase = other,
+            other => self.aof.rewrite.phase = other,
         }
     }
 
-    /// Begins the next increment without a rewrite, and waits until all of the one before is on disk.
-    pub(super) fn begin_incr(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        self.write_what_failed(world)?;
-        let before = self.log.manifest.incrs.len();
-        self.prepare_incr(world);
-        self.wait_for_file_work(world);
-        self.wait_for_threads(world);
-        match self.log.manifest.incrs.len() > before && self.log.failure.is_none() {
+    /// Switches to a new incr file without a rewrite, and blocks until the previous file is fsynced.
+    pub(super) fn rotate_incr(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        self.require_successful_write(ctx)?;
+        let before = self.aof.manifest.incrs.len();
+        self.prepare_incr(ctx);
+        self.wait_for_rewrite_jobs(ctx);
+        self.wait_for_threads(ctx);
+        match self.aof.manifest.incrs.len() > before && self.aof.failure.is_none() {
             true => Ok(()),
-            false => Err("the log is not whole; the server's log says why".to_owned()),
+            false => Err("failed to switch to a new AOF incr file; check server logs".to_owned()),
         }
     }
 
-    /// From now on effects go to the next increment; what is left goes to the old one.
-    fn switch_file(&mut self, world: &mut World<'_>, file: LogFile) {
-        self.gather_effects(world);
-        if world.config.aof_checksum {
-            self.log.mark();
+    /// Flushes the remaining commands to the old incr file and directs new ones to `file`.
+    fn switch_file(&mut self, ctx: &mut PersistCtx<'_>, file: AofWriter) {
+        self.fill_aof_buffer(ctx);
+        if ctx.config.aof_checksum {
+            self.aof.append_checksum();
         }
-        let broken = matches!(self.log.failure, Some(Failure::Broken(_)));
-        let always = world.config.appendfsync == Appendfsync::Always && !self.syncs_suspended(world);
+        let broken = matches!(self.aof.failure, Some(AofFailure::Broken(_)));
+        let always = ctx.config.appendfsync == Appendfsync::Always && !self.is_fsync_suspended(ctx);
         match () {
-            () if broken || self.log.file.is_none() => {}
-            () if always || self.log.is_shipping() => self.ship_now(world),
+            () if broken || self.aof.file.is_none() => {}
+            () if always || self.aof.has_write_in_flight() => self.submit_batch(ctx),
             () => {
-                self.write_log(world);
-                self.sync_later(world);
+                self.write_aof(ctx);
+                self.submit_fsync(ctx);
             }
         }
-        let aof = &mut self.log;
+        let aof = &mut self.aof;
         if !aof.buffer.is_empty() {
-            // The old file does not take it: only the base will hold it.
+            // The old file could not be written. Only the new base will contain these writes.
             aof.buffer.clear();
-            aof.places.clear();
+            aof.offset_index.clear();
             match aof.failure.take() {
-                Some(Failure::Write(error)) => self.log_failed(world, Failure::Broken(error)),
+                Some(AofFailure::Write(error)) => self.on_aof_failure(ctx, AofFailure::Broken(error)),
                 failure => aof.failure = failure,
             }
         }
-        let aof = &mut self.log;
-        aof.earlier_size += aof.annotator.as_ref().map_or(0, |a| a.length);
-        aof.begin_file(Arc::new(file), Annotator::new(0, Some(0)));
-        world.effects.forget_selected();
-        self.log.named = None;
+        let aof = &mut self.aof;
+        aof.closed_files_size += aof.annotator.as_ref().map_or(0, |a| a.length);
+        aof.set_file(Arc::new(file), Annotator::new(0, Some(0)));
+        ctx.repl_stream.reset_selected_db();
+        self.aof.annotated_generation = None;
     }
 
-    /// A log that was just switched on keeps its effects in a temporary file until there is a base.
-    fn begin_temporary_incr(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        // A rewrite that was stopped has left one.
-        self.drop_temporary_incr(world);
-        let folder = &self.log.folder;
-        let path = folder.temporary_incr();
-        let file = folder.create().and_then(|()| LogFile::create(&path));
+    /// Creates the temporary incr file that a newly enabled AOF uses until it has a base.
+    fn open_temporary_incr(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        // A killed rewrite may have left one open.
+        self.drop_temporary_incr(ctx);
+        let aof_dir = &self.aof.dir;
+        let path = aof_dir.temporary_incr();
+        let file = aof_dir.create().and_then(|()| AofWriter::create(&path));
         let file = file.map_err(|e| format!("{}: {e}", path.display()))?;
         log::info!(target: "aikv", "Creating the temp incr aof file {}", path.display());
-        self.log.earlier_size = 0;
-        self.log.buffer.clear();
-        self.log.begin_file(Arc::new(file), Annotator::new(0, Some(0)));
-        self.join_effects(world);
-        self.update_durability(world);
+        self.aof.closed_files_size = 0;
+        self.aof.buffer.clear();
+        self.aof.set_file(Arc::new(file), Annotator::new(0, Some(0)));
+        self.attach_aof_sink(ctx);
+        self.update_durability(ctx);
         Ok(())
     }
 
     // ---- the child ----
 
-    fn fork_rewrite(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        if self.has_child() || world.halfway {
-            // A snapshot or a long script began meanwhile.
-            self.log.rewrite.schedule();
-            self.tell_rewrite_began();
+    fn fork_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        if self.has_child() || ctx.in_execution_unit {
+            // Another child or a busy script started during the `Preparing` phase.
+            self.aof.rewrite.schedule();
+            self.notify_rewrite_clients();
             return Ok(());
         }
-        let form = self.rewrite_form(world);
-        // Not where the process works: `dir` may have been changed since the log began.
-        let data_dir = self.log.folder.data_dir.clone();
-        let temporary = |pid| data_dir.join(unfinished(pid));
-        let started = self.start_child(world, Job::LogRewrite, temporary, &[], |world, reporter| {
-            let path = temporary(process::pid() as Pid);
-            let written = write_base(world, &path, form, reporter).map(drop);
+        let format = self.base_format(ctx);
+        // Do not use the working directory: `dir` may have changed since the AOF was opened.
+        let data_dir = self.aof.dir.data_dir.clone();
+        let temp_path_for = |pid| data_dir.join(temp_base_path(pid));
+        let started = self.start_child(ctx, ChildKind::AofRewrite, temp_path_for, &[], |ctx, reporter| {
+            let path = temp_path_for(process::pid() as Pid);
+            let written = write_base(ctx, &path, format, reporter).map(drop);
             if written.is_err() {
-                file::remove_if_there(&path);
+                file::remove_if_exists(&path);
             }
             written
         });
         started.map_err(|e| format!("Can't rewrite append only file in background: fork: {e}"))?;
-        let child = self.child.as_ref().expect("it was started");
+        let child = self.child.as_ref().expect("the child was just started");
         log::info!(target: "aikv", "Background append only file rewriting started by pid {}", child.pid);
-        let temporary = child.file.clone();
-        let position = world.effects.end();
-        self.log.rewrite.phase = Phase::Running(Running { temporary, form, position });
-        self.tell_rewrite_began();
+        let temp_path = child.temp_file.clone();
+        let fork_offset = ctx.repl_stream.end_offset();
+        self.aof.rewrite.phase = RewritePhase::Running(PendingBase { temp_path, format, fork_offset });
+        self.notify_rewrite_clients();
         Ok(())
     }
 
-    /// The child has ended.
-    pub(super) fn rewrite_child_ended(&mut self, world: &mut World<'_>, child: &child::Child, end: ChildEnd) {
-        self.log.rewrite.last_cow_bytes = child.cow_peak;
-        let Phase::Running(running) = std::mem::replace(&mut self.log.rewrite.phase, Phase::Idle) else {
+    /// Handles the exit of the rewrite child.
+    pub(super) fn on_rewrite_child_exit(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        child: &child::Child,
+        end: ChildExit,
+    ) {
+        self.aof.rewrite.last_cow_bytes = child.cow_peak;
+        let RewritePhase::Running(pending) =
+            std::mem::replace(&mut self.aof.rewrite.phase, RewritePhase::Idle)
+        else {
             return;
         };
         match end {
-            ChildEnd::Exited(0) => {
+            ChildExit::Exited(0) => {
                 log::info!(target: "aikv", "Background AOF rewrite terminated with success");
-                self.finish_rewrite(world, running);
+                self.finish_rewrite(ctx, pending);
             }
-            ChildEnd::Killed(signal) => {
-                self.rewrite_failed(world, &format!("Background AOF rewrite terminated by signal {signal}"));
+            ChildExit::Killed(signal) => {
+                self.rewrite_failed(ctx, &format!("Background AOF rewrite terminated by signal {signal}"));
             }
-            ChildEnd::Exited(_) => self.rewrite_failed(world, "Background AOF rewrite terminated with error"),
+            ChildExit::Exited(_) => self.rewrite_failed(ctx, "Background AOF rewrite terminated with error"),
         }
     }
 
-    // ---- the end ----
+    // ---- finishing a rewrite ----
 
-    /// Has the thread take the new base over.
-    fn finish_rewrite(&mut self, world: &mut World<'_>, running: Running) {
-        let aof = &mut self.log;
-        let folder = aof.folder.clone();
+    /// Has the fsync thread install the new base, store the manifest and delete the history files.
+    fn finish_rewrite(&mut self, ctx: &mut PersistCtx<'_>, pending: PendingBase) {
+        let aof = &mut self.aof;
+        let aof_dir = aof.dir.clone();
         let mut manifest = aof.manifest.clone();
-        let base = folder.file(&manifest.new_base(&folder.log_name, running.form));
+        let base = aof_dir.file(&manifest.new_base(&aof_dir.aof_name, pending.format));
         let mut incr = None;
-        if aof.state == State::WaitRewrite {
-            let file = Arc::clone(aof.file.as_ref().expect("effects are kept for the end"));
-            incr = Some((file, folder.temporary_incr(), folder.file(&manifest.new_incr(&folder.log_name))));
+        if aof.state == AofState::WaitRewrite {
+            let file = Arc::clone(aof.file.as_ref().expect("the temporary incr file is open"));
+            incr =
+                Some((file, aof_dir.temporary_incr(), aof_dir.file(&manifest.new_incr(&aof_dir.aof_name))));
         }
-        manifest.retire_incrs(usize::from(aof.state != State::Off));
-        let keep_history = world.config.aof_disable_auto_gc;
+        manifest.retire_incrs(usize::from(aof.state != AofState::Off));
+        let keep_history = ctx.config.aof_disable_auto_gc;
         let manifest = Arc::new(Mutex::new(manifest));
         let shared = Arc::clone(&manifest);
-        let size = std::fs::metadata(&running.temporary).map_or(0, |m| m.len());
+        let size = std::fs::metadata(&pending.temp_path).map_or(0, |m| m.len());
         let work = move || {
             let mut manifest = shared.lock().unwrap_or_else(PoisonError::into_inner);
-            let renamed = file::rename(&running.temporary, &base)
+            let renamed = file::rename(&pending.temp_path, &base)
                 .and_then(|()| incr.iter().try_for_each(|(file, _, to)| file.rename(to)))
-                .and_then(|()| manifest.store(&folder.manifest()));
-            if renamed.is_err() && manifest.is_at(&folder.manifest()) {
-                // It may be the old one again after a power failure: the files of both stay.
+                .and_then(|()| manifest.store(&aof_dir.manifest_path()));
+            if renamed.is_err() && manifest.is_stored_at(&aof_dir.manifest_path()) {
+                // A power failure could bring back the old manifest, so keep the files of both.
                 return renamed;
             }
             if renamed.is_err() {
-                drop(file::remove(&running.temporary));
+                drop(file::remove(&pending.temp_path));
                 drop(file::remove(&base));
-                // The temporary increment goes on under its own name.
+                // Restore the temporary name of the incr file.
                 incr.iter().for_each(|(file, from, _)| drop(file.rename(from)));
                 return renamed;
             }
             if !keep_history {
-                remove_history(&mut manifest, &folder);
+                remove_history(&mut manifest, &aof_dir);
             }
             Ok(())
         };
         aof.next_token += 1;
         let token = aof.next_token;
-        aof.rewrite.phase = Phase::Finishing { token, manifest, position: running.position, size };
-        self.give_file_work(world, Box::new(work), token);
+        aof.rewrite.phase =
+            RewritePhase::Finishing { token, manifest, fork_offset: pending.fork_offset, size };
+        self.submit_file_job(ctx, Box::new(work), token);
     }
 
     fn rewrite_succeeded(
         &mut self,
-        world: &mut World<'_>,
+        ctx: &mut PersistCtx<'_>,
         manifest: Manifest,
-        position: Position,
+        fork_offset: ReplOffset,
         size: u64,
     ) {
-        let aof = &mut self.log;
+        let aof = &mut self.aof;
         aof.manifest = manifest;
-        aof.places.keep_only(aof.file.as_ref());
-        (aof.base_size, aof.earlier_size) = (size, size);
+        aof.offset_index.retain_file(aof.file.as_ref());
+        (aof.base_size, aof.closed_files_size) = (size, size);
         let rewrite = &mut aof.rewrite;
-        (rewrite.failures, rewrite.brings_missing) = (0, false);
+        (rewrite.failures, rewrite.captures_unlogged_writes) = (0, false);
         rewrite.count += 1;
         rewrite.last_ok = true;
-        rewrite.last_seconds = Some((world.now.wall_ms - rewrite.started_ms) / 1000);
-        if aof.state == State::WaitRewrite {
-            (aof.state, aof.cannot_begin) = (State::On, false);
+        rewrite.last_seconds = Some((ctx.now.wall_ms - rewrite.started_ms) / 1000);
+        if aof.state == AofState::WaitRewrite {
+            (aof.state, aof.start_failed) = (AofState::On, false);
         }
-        // Auto rewrites look at the growth since now.
+        // Automatic rewrites measure growth from this size.
         aof.rewrite_base_size = aof.current_size();
         log::info!(target: "aikv", "Background AOF rewrite finished successfully");
-        self.confirm_log(world, Report::Synced(position));
-        let aof = &mut self.log;
-        if matches!(aof.failure, Some(Failure::Broken(_))) {
+        self.ack_aof(ctx, SinkAck::Fsynced(fork_offset));
+        let aof = &mut self.aof;
+        if matches!(aof.failure, Some(AofFailure::Broken(_))) {
             match aof.file.as_ref().is_some_and(|file| file.is_broken()) {
                 true => aof.rewrite.schedule(),
                 false => {
-                    log::warn!(target: "aikv", "All data was written anew: writes are taken again.");
-                    self.log_recovered(world);
+                    log::warn!(target: "aikv", "AOF rewrite replaced the broken file. Writes are accepted again.");
+                    self.clear_aof_failure(ctx);
                 }
             }
         }
-        self.backup_has_base(world);
-        self.update_durability(world);
-        self.flush_log(world);
+        self.link_backup_base(ctx);
+        self.update_durability(ctx);
+        self.flush_aof(ctx);
     }
 
-    /// A rewrite came to no good end: the log goes on as it is.
-    fn rewrite_failed(&mut self, world: &mut World<'_>, error: &str) {
-        log::error!(target: "aikv", "Failed to persist data: rewriting the append-only log: {error}");
-        let rewrite = &mut self.log.rewrite;
-        rewrite.phase = Phase::Idle;
+    /// Records a failed rewrite. The existing AOF stays in use, and another rewrite is scheduled if that AOF
+    /// is incomplete or broken.
+    fn rewrite_failed(&mut self, ctx: &mut PersistCtx<'_>, error: &str) {
+        log::error!(target: "aikv", "Failed to persist data: AOF rewrite failed: {error}");
+        let rewrite = &mut self.aof.rewrite;
+        rewrite.phase = RewritePhase::Idle;
         rewrite.last_ok = false;
         rewrite.failures += 1;
-        rewrite.last_seconds = Some((world.now.wall_ms - rewrite.started_ms) / 1000);
-        self.fail_backup(world, error.to_owned());
-        self.tell_rewrite_began();
-        self.drop_temporary_incr(world);
-        let broken = matches!(self.log.failure, Some(Failure::Broken(_)));
-        self.log.cannot_begin |= self.log.state == State::WaitRewrite;
-        if self.log.state == State::WaitRewrite || broken || self.log.lacks_data() {
-            self.log.rewrite.schedule();
+        rewrite.last_seconds = Some((ctx.now.wall_ms - rewrite.started_ms) / 1000);
+        self.fail_backup(ctx, error.to_owned());
+        self.notify_rewrite_clients();
+        self.drop_temporary_incr(ctx);
+        let broken = matches!(self.aof.failure, Some(AofFailure::Broken(_)));
+        self.aof.start_failed |= self.aof.state == AofState::WaitRewrite;
+        if self.aof.state == AofState::WaitRewrite || broken || self.aof.is_missing_writes() {
+            self.aof.rewrite.schedule();
         }
-        self.update_durability(world);
+        self.update_durability(ctx);
     }
 
-    /// What a log without a base gathered is in the next base.
-    pub(super) fn drop_temporary_incr(&mut self, world: &mut World<'_>) {
-        let aof = &mut self.log;
-        if aof.state != State::WaitRewrite || aof.file.is_none() {
+    /// Closes and deletes the temporary incr file, if any. The next base will contain its writes.
+    pub(super) fn drop_temporary_incr(&mut self, ctx: &mut PersistCtx<'_>) {
+        let aof = &mut self.aof;
+        if aof.state != AofState::WaitRewrite || aof.file.is_none() {
             return;
         }
-        let path = aof.folder.temporary_incr();
-        self.leave_effects(world);
+        let path = aof.dir.temporary_incr();
+        self.detach_aof_sink(ctx);
         log::info!(target: "aikv", "Removing the temp incr aof file {} in the background", path.display());
         drop(file::remove(&path));
     }
 
-    /// Tells those who asked that the child runs, or that it does not.
-    fn tell_rewrite_began(&mut self) {
-        let how = match self.log.rewrite.has_child() {
-            true => Some(Scheduled::Started),
-            false => self.log.rewrite.scheduled.then_some(Scheduled::Later),
+    /// Queues the reply for the clients blocked in `BGREWRITEAOF`.
+    fn notify_rewrite_clients(&mut self) {
+        let status = match self.aof.rewrite.has_child() {
+            true => Some(RewriteStatus::Started),
+            false => self.aof.rewrite.scheduled.then_some(RewriteStatus::Scheduled),
         };
-        let clients = std::mem::take(&mut self.log.rewrite.waiting);
+        let clients = std::mem::take(&mut self.aof.rewrite.blocked_clients);
         if !clients.is_empty() {
-            self.outcomes.push(Outcome::RewriteBegan { clients, how });
+            self.events.push(PersistEvent::RewriteStarted { clients, status });
         }
     }
 
-    /// Lets a client wait until the child runs. False if it runs already.
+    /// Registers a client to be unblocked when the child is forked. Returns false if the rewrite is not in
+    /// the `Preparing` phase, in which case the caller replies immediately.
     pub fn wait_for_rewrite(&mut self, id: u64) -> bool {
-        let waits = matches!(self.log.rewrite.phase, Phase::Preparing { .. });
-        if waits {
-            self.log.rewrite.waiting.push(id);
+        let must_wait = matches!(self.aof.rewrite.phase, RewritePhase::Preparing { .. });
+        if must_wait {
+            self.aof.rewrite.blocked_clients.push(id);
         }
-        waits
+        must_wait
     }
 
-    /// Begins a rewrite that was put off, or that the growth of the log asks for.
-    pub(super) fn rewrite_if_due(&mut self, world: &mut World<'_>) {
-        let (full, urgent) = match &self.log.failure {
-            Some(Failure::Write(_)) => (true, false),
-            failure => (false, failure.is_some() || self.log.cannot_begin),
+    /// Starts a rewrite that was scheduled or that the AOF's growth calls for. Also retries enabling an AOF
+    /// that failed to start.
+    pub(super) fn maybe_start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) {
+        let (write_failed, urgent) = match &self.aof.failure {
+            Some(AofFailure::Write(_)) => (true, false),
+            failure => (false, failure.is_some() || self.aof.start_failed),
         };
-        if full || self.has_child() || self.log.rewrite.is_running() || world.loading {
+        if write_failed || self.has_child() || self.aof.rewrite.is_running() || ctx.loading {
             return;
         }
-        let now_s = world.now.wall_ms / 1000;
-        if self.log.state == State::Off && self.log.cannot_begin {
-            if now_s.abs_diff(self.log.rewrite.started_ms / 1000) >= URGENT_DELAY_S {
-                self.log.rewrite.started_ms = world.now.wall_ms;
-                self.end_sync(world);
+        let now_s = ctx.now.wall_ms / 1000;
+        if self.aof.state == AofState::Off && self.aof.start_failed {
+            if now_s.abs_diff(self.aof.rewrite.started_ms / 1000) >= URGENT_RETRY_INTERVAL_S {
+                self.aof.rewrite.started_ms = ctx.now.wall_ms;
+                self.restart_aof_after_resync(ctx);
             }
             return;
         }
-        if !(self.log.rewrite.scheduled || self.log_has_grown(world)) {
+        if !(self.aof.rewrite.scheduled || self.has_aof_outgrown_limit(ctx)) {
             return;
         }
-        if !self.log.rewrite.is_held_back(now_s, urgent) {
-            // A failure is counted and logged; it is tried again.
-            let _logged = self.start_rewrite(world);
+        if !self.aof.rewrite.is_backing_off(now_s, urgent) {
+            // A failure is counted and logged, and the rewrite is retried later.
+            let _logged = self.start_rewrite(ctx);
         }
     }
 
-    fn log_has_grown(&self, world: &World<'_>) -> bool {
-        let (aof, config) = (&self.log, &world.config);
+    fn has_aof_outgrown_limit(&self, ctx: &PersistCtx<'_>) -> bool {
+        let (aof, config) = (&self.aof, &ctx.config);
         let size = aof.current_size();
         let percentage = u64::from(config.auto_aof_rewrite_percentage);
-        if self.backup.needs_log()
-            || aof.state != State::On
+        if self.backup.blocks_rewrite()
+            || aof.state != AofState::On
             || percentage == 0
             || size <= config.auto_aof_rewrite_min_size
         {
@@ -626,60 +658,63 @@ impl Persist {
         let base = aof.rewrite_base_size.max(1);
         let growth = (size as i128 * 100 / i128::from(base)) - 100;
         let due = growth >= i128::from(percentage);
-        if due && aof.rewrite.next_try.is_none() {
+        if due && aof.rewrite.retry_at_s.is_none() {
             log::info!(target: "aikv", "Starting automatic rewriting of AOF on {growth}% growth");
         }
         due
     }
 
-    /// Ends the child, if there is one.
-    pub(super) fn kill_rewrite(&mut self, world: &mut World<'_>) {
-        self.wait_for_file_work(world);
-        let Phase::Running(_) = &self.log.rewrite.phase else { return };
+    /// Kills the rewrite child, if any, after waiting for the rewrite's file operations.
+    pub(super) fn kill_rewrite(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.wait_for_rewrite_jobs(ctx);
+        let RewritePhase::Running(_) = &self.aof.rewrite.phase else { return };
         let pid = self.child.as_ref().map_or(0, |child| child.pid);
         log::info!(target: "aikv", "Killing running AOF rewrite child: {pid}");
         self.kill_child_now();
-        self.log.rewrite.phase = Phase::Idle;
-        self.drop_temporary_incr(world);
-        self.update_durability(world);
+        self.aof.rewrite.phase = RewritePhase::Idle;
+        self.drop_temporary_incr(ctx);
+        self.update_durability(ctx);
     }
 
-    /// Waits for preparing or finishing to end.
-    fn wait_for_file_work(&mut self, world: &mut World<'_>) {
-        while matches!(self.log.rewrite.phase, Phase::Preparing { .. } | Phase::Finishing { .. }) {
-            self.wait_for_threads(world);
+    /// Blocks until the `Preparing` or `Finishing` phase is over.
+    fn wait_for_rewrite_jobs(&mut self, ctx: &mut PersistCtx<'_>) {
+        while matches!(
+            self.aof.rewrite.phase,
+            RewritePhase::Preparing { .. } | RewritePhase::Finishing { .. }
+        ) {
+            self.wait_for_threads(ctx);
         }
     }
 
-    /// Deletes the files that are history.
-    pub fn delete_history(&mut self, world: &mut World<'_>) {
-        let Log { manifest, folder, rewrite, .. } = &mut self.log;
-        if !world.config.aof_disable_auto_gc && !rewrite.is_running() {
+    /// Deletes the history files, unless `aof-disable-auto-gc` is set or a rewrite is running.
+    pub fn delete_history(&mut self, ctx: &mut PersistCtx<'_>) {
+        let Aof { manifest, dir: folder, rewrite, .. } = &mut self.aof;
+        if !ctx.config.aof_disable_auto_gc && !rewrite.is_running() {
             remove_history(manifest, folder);
         }
     }
 }
 
-fn text_of(result: io::Result<()>) -> String {
-    result.err().map_or_else(String::new, |error| plain_error(&error))
+fn error_text_of(result: io::Result<()>) -> String {
+    result.err().map_or_else(String::new, |error| io_error_text(&error))
 }
 
-/// Takes the files that are history out of the manifest and deletes them.
-fn remove_history(manifest: &mut Manifest, folder: &Folder) {
+/// Removes the history files from the manifest, then deletes them.
+fn remove_history(manifest: &mut Manifest, aof_dir: &AofDir) {
     if manifest.history.is_empty() {
         return;
     }
     let history = std::mem::take(&mut manifest.history);
-    if let Err(error) = manifest.store(&folder.manifest()) {
-        log::warn!(target: "aikv", "Writing the AOF manifest: {error}");
+    if let Err(error) = manifest.store(&aof_dir.manifest_path()) {
+        log::warn!(target: "aikv", "Failed to write the AOF manifest: {error}");
         manifest.history = history;
         return;
     }
-    for part in history {
-        debug_assert_eq!(part.kind, Kind::History);
-        log::info!(target: "aikv", "Removing the history file {} in the background", part.name);
-        if let Err(error) = file::remove(&folder.file(&part.name)) {
-            log::warn!(target: "aikv", "Removing {}: {error}", part.name);
+    for entry in history {
+        debug_assert_eq!(entry.kind, AofFileKind::History);
+        log::info!(target: "aikv", "Removing the history file {} in the background", entry.name);
+        if let Err(error) = file::remove(&aof_dir.file(&entry.name)) {
+            log::warn!(target: "aikv", "Failed to remove AOF history file {}: {error}", entry.name);
         }
     }
 }

@@ -1,17 +1,18 @@
-//! Snapshots: SAVE, BGSAVE, save points, and what happens when one fails. The format is `rdb`'s, the process
-//! that writes in the background `child`'s, reading them again `load`'s.
+//! RDB saving: `SAVE`, `BGSAVE`, save points, diskless transfers to replicas and Raft snapshots. The file
+//! format is in `crate::rdb`.
 
-use super::child::{self, Child, Job, plain};
-use super::{Outcome, Persist, World};
+use super::child::{self, Child, ChildKind, error_text};
+use super::{PersistCtx, PersistEvent, Persistence};
 use crate::config::{Config, MaxmemoryPolicy};
-use crate::effects::Effects;
+use crate::effects::ReplStream;
 use crate::keyspace::Keyspace;
-use crate::rdb::format::{
-    VERSION_ACTIVE_CONSUMERS, VERSION_FIELD_EXPIRY, VERSION_GIVEN_BACK, VERSION_LOWEST,
+use crate::rdb::format::{VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK};
+use crate::rdb::{
+    self, AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, RdbWriteStats, SaveObserver,
+    Unseekable, VersionPolicy,
 };
-use crate::rdb::{self, Ages, Compression, Content, Observer, Options, Purpose, Stream, Version, Written};
-use crate::sys::file::{self, OutFile, Sending, rename_durably, sweep};
-use crate::sys::fork::{self, ChildEnd, Pid};
+use crate::sys::file::{self, SequentialFile, WritebackMode, remove_stale_temp_files, rename_durably};
+use crate::sys::fork::{self, ChildExit, Pid};
 use crate::sys::{alloc, process, signals};
 use crate::util::version::REDIS_VERSION;
 use std::io::{self, PipeReader, Write};
@@ -19,343 +20,351 @@ use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// After a failed snapshot, save points wait so long before they try again, in seconds.
-const RETRY_SECONDS: u64 = 5;
+/// Delay after a failed `BGSAVE` before the next automatic attempt (`CONFIG_BGSAVE_RETRY_DELAY` in Redis).
+const BGSAVE_RETRY_INTERVAL_S: u64 = 5;
 
-/// What is known of snapshots.
+/// The scheduling state and statistics of RDB saves.
 #[derive(Default)]
-pub struct Snapshots {
-    /// Whether save points act, and FLUSHALL and SHUTDOWN save: not in a server that only tests know.
+pub struct RdbState {
+    /// Enables save points and the saves on `FLUSHALL` and `SHUTDOWN`. False for in-process test servers.
     pub automatic: bool,
-    /// A BGSAVE waits for the end of a child.
+    /// True if a `BGSAVE` is waiting for the current child or transaction to finish.
     pub scheduled: bool,
-    /// Seconds since 1970 of the last snapshot, or of the start.
+    /// Unix time of the last successful save, or of the server start.
     pub last_save_s: i64,
-    /// How the last one in the background ended.
+    /// True if the last background save failed and no save has succeeded since.
     pub last_failed: bool,
-    /// Seconds it took.
+    /// Duration of the last background save.
     pub last_duration_s: Option<u64>,
-    /// Bytes that copy-on-write cost it.
-    pub last_cow: u64,
-    /// Snapshots since the start.
+    /// Peak copy-on-write size of the last child, in bytes.
+    pub last_cow_bytes: u64,
+    /// Number of saves attempted since the server started.
     pub saves: u64,
-    /// Figures of the last loading.
-    pub loaded: super::load::Loaded,
-    /// Changes there were at the last snapshot.
+    /// Key counts of the last load.
+    pub loaded: super::load::LoadedKeyCounts,
+    /// The keyspace's dirty counter as of the last save.
     saved_dirty: u64,
-    /// Changes there were when the child was started.
+    /// The dirty counter when the current child was forked.
     child_dirty: u64,
-    /// Seconds since 1970 when one was tried last.
+    /// Unix time of the last `BGSAVE` attempt.
     last_try_s: i64,
-    /// The data was emptied to be loaded again, which is no FLUSHALL.
+    /// True if the next flush is part of a reload and must not trigger the save that `FLUSHALL` does.
     reloading: bool,
 }
 
-impl Snapshots {
-    /// Says that the data is emptied now to be loaded again.
-    pub fn note_reload(&mut self) {
+impl RdbState {
+    /// Marks the next flush of the keyspace as part of a reload.
+    pub fn mark_reloading(&mut self) {
         self.reloading = true;
     }
 
-    /// It stays after all.
-    pub fn call_off_reload(&mut self) {
+    /// Undoes [`RdbState::mark_reloading`] when the flush does not happen.
+    pub fn cancel_reload(&mut self) {
         self.reloading = false;
     }
 }
 
-/// The reply to writes while the last snapshot could not be written.
+/// The error for writes under `stop-writes-on-bgsave-error`.
 pub const MISCONF: &str = "MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
                        persist to disk. Commands that may modify the data set are disabled, because this \
                        instance is configured to report errors during writes if RDB snapshotting fails \
                        (stop-writes-on-bgsave-error option). Please check the Redis logs for details about \
                        the RDB error.";
 
-/// Where the snapshot of a process is until it is whole.
-fn unfinished(pid: Pid) -> PathBuf {
+/// Returns the name under which a process writes its RDB file until the file is complete.
+fn temp_rdb_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-{pid}.rdb"))
 }
 
-/// Waits for each key as rdb-key-save-delay says.
-struct Slowly(i32);
+/// An observer that applies `rdb-key-save-delay` to a foreground save.
+struct KeySaveDelay(i32);
 
-impl Observer for Slowly {
+impl SaveObserver for KeySaveDelay {
     fn key_saved(&mut self, saved: u64) -> ControlFlow<()> {
         child::delay(self.0, saved);
         ControlFlow::Continue(())
     }
 }
 
-/// How snapshots are written now.
-pub(super) fn snapshot_options(world: &World<'_>, purpose: Purpose) -> Options {
-    let policy = world.config.maxmemory_policy;
+/// Returns the RDB writer options for the current configuration.
+pub(super) fn rdb_options(ctx: &PersistCtx<'_>, purpose: RdbPurpose) -> RdbWriteOptions {
+    let policy = ctx.config.maxmemory_policy;
     let ages = match policy {
         MaxmemoryPolicy::AllkeysLru
         | MaxmemoryPolicy::VolatileLru
         | MaxmemoryPolicy::AllkeysLrm
-        | MaxmemoryPolicy::VolatileLrm => Ages::Idle,
-        MaxmemoryPolicy::AllkeysLfu | MaxmemoryPolicy::VolatileLfu => Ages::Frequency,
-        _ => Ages::None,
+        | MaxmemoryPolicy::VolatileLrm => AccessInfoKind::Idle,
+        MaxmemoryPolicy::AllkeysLfu | MaxmemoryPolicy::VolatileLfu => AccessInfoKind::Frequency,
+        _ => AccessInfoKind::None,
     };
-    Options {
-        compression: Compression::wanted(world.config.rdbcompression),
-        checksum: world.config.rdbchecksum,
-        version: match world.config.rdb_version {
-            0 => Version::Lowest,
-            version => Version::Pinned(version),
+    RdbWriteOptions {
+        compression: Compression::from_enabled(ctx.config.rdbcompression),
+        checksum: ctx.config.rdbchecksum,
+        version: match ctx.config.rdb_version {
+            0 => VersionPolicy::Lowest,
+            version => VersionPolicy::Pinned(version),
         },
         purpose,
-        content: Content::ALL,
-        ages,
+        content: RdbContent::ALL,
+        access_info: ages,
         server_version: REDIS_VERSION,
-        created_s: world.clock.wall_ms() / 1000,
+        created_s: ctx.clock.wall_ms() / 1000,
         used_memory: alloc::used_memory() as u64,
-        facts: Vec::new(),
+        aux_fields: Vec::new(),
     }
 }
 
-/// The stream of effects and the place in it that the data is of.
-pub(super) fn place_of(effects: &Effects) -> Vec<(&'static str, String)> {
+/// Returns the aux fields that record the replication ID, offset and selected database.
+pub(super) fn repl_aux_fields(repl_stream: &ReplStream) -> Vec<(&'static str, String)> {
     vec![
-        ("repl-stream-db", effects.selected().to_string()),
-        ("repl-id", effects.history().id.clone()),
-        ("repl-offset", effects.end().0.to_string()),
+        ("repl-stream-db", repl_stream.selected_db().to_string()),
+        ("repl-id", repl_stream.repl_ids().replid.clone()),
+        ("repl-offset", repl_stream.end_offset().0.to_string()),
     ]
 }
 
-/// The same, where others know the stream.
-fn shared_place(effects: &Effects) -> Vec<(&'static str, String)> {
-    if effects.is_shared() { place_of(effects) } else { Vec::new() }
+/// Returns the replication aux fields, or none if no other server knows the replication ID.
+fn repl_aux_fields_if_shared(repl_stream: &ReplStream) -> Vec<(&'static str, String)> {
+    if repl_stream.is_shared() { repl_aux_fields(repl_stream) } else { Vec::new() }
 }
 
-/// The version of a snapshot that goes out as it is written, so that its head has to be right at once.
-fn version_ahead(world: &World<'_>) -> u16 {
-    let keyspace = &world.keyspace;
-    match world.config.rdb_version {
-        0 if crate::value::stream::new_ones_were_made() => VERSION_GIVEN_BACK,
-        0 if (0..keyspace.databases()).any(|db| keyspace.db(db).with_volatile_parts() > 0) => {
+/// Chooses the RDB version for a diskless transfer. A streamed header cannot be patched afterward, so the
+/// version must cover every feature that the dataset might use.
+fn streaming_rdb_version(ctx: &PersistCtx<'_>) -> u16 {
+    let keyspace = &ctx.keyspace;
+    match ctx.config.rdb_version {
+        0 if crate::value::stream::were_idmp_or_xnack_used() => VERSION_XNACK,
+        0 if (0..keyspace.databases()).any(|db| keyspace.db(db).with_volatile_fields() > 0) => {
             VERSION_FIELD_EXPIRY
         }
-        0 if crate::value::stream::were_made() => VERSION_ACTIVE_CONSUMERS,
-        0 => VERSION_LOWEST,
+        0 if crate::value::stream::were_streams_used() => VERSION_ACTIVE_CONSUMERS,
+        0 => VERSION_DEFAULT,
         version => version,
     }
 }
 
-/// Writes a snapshot to a file that replaces the one at `path` when it is whole and on disk.
-fn write_snapshot(
-    world: &World<'_>,
+/// Writes an RDB to `temp`, fsyncs it and renames it to `path`.
+fn write_rdb_file(
+    ctx: &PersistCtx<'_>,
     path: &Path,
     temp: &Path,
-    observer: &mut dyn Observer,
-) -> io::Result<Written> {
-    let sending = match world.config.rdb_save_incremental_fsync {
-        true => Sending::Incremental,
-        false => Sending::AtEnd,
+    observer: &mut dyn SaveObserver,
+) -> io::Result<RdbWriteStats> {
+    let writeback = match ctx.config.rdb_save_incremental_fsync {
+        true => WritebackMode::Incremental,
+        false => WritebackMode::AtEnd,
     };
-    let written = OutFile::create(temp, sending).and_then(|file| {
-        let libraries = world.functions.sources();
-        let mut options = snapshot_options(world, Purpose::Snapshot);
-        options.facts = shared_place(world.effects);
-        let (file, written) = rdb::write(file, world.keyspace, &libraries, &options, observer)?;
+    let written = SequentialFile::create(temp, writeback).and_then(|file| {
+        let libraries = ctx.functions.sources();
+        let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
+        options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
+        let (file, written) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
         file.finish()?;
         rename_durably(temp, path)?;
         Ok(written)
     });
     if written.is_err() {
-        file::remove_if_there(temp);
+        file::remove_if_exists(temp);
     }
     written
 }
 
-impl Persist {
-    /// Lets save points act: this server keeps its data.
-    pub fn begin_saving(&mut self, world: &mut World<'_>) {
-        sweep(Path::new("."), |pid| unfinished(pid as Pid));
-        super::rewrite::sweep_rewrites();
-        self.snapshots.automatic = true;
-        self.snapshots.last_save_s = world.now.wall_ms / 1000;
-        signals::set_doomed_file(&unfinished(process::pid() as Pid));
+impl Persistence {
+    /// Enables automatic saves and deletes the temporary files of crashed servers. Called at startup.
+    pub fn enable_saving(&mut self, ctx: &mut PersistCtx<'_>) {
+        remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
+        super::rewrite::remove_stale_temp_bases();
+        self.rdb.automatic = true;
+        self.rdb.last_save_s = ctx.now.wall_ms / 1000;
+        signals::set_temp_file_to_unlink(&temp_rdb_path(process::pid() as Pid));
     }
 
-    /// Changes since the last snapshot.
+    /// Returns `rdb_changes_since_last_save`.
     pub fn unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
-        keyspace.changes.dirty - self.snapshots.saved_dirty
+        keyspace.changes.dirty - self.rdb.saved_dirty
     }
 
-    /// Forgets what the snapshot had to hold: the data was loaded just now.
-    pub fn mark_saved(&mut self, world: &mut World<'_>, dirty: u64) {
-        self.snapshots.saved_dirty = dirty;
-        self.snapshots.last_save_s = world.clock.wall_ms() / 1000;
+    /// Records that the dataset was saved or loaded when the dirty counter had the value `dirty`.
+    pub fn mark_saved(&mut self, ctx: &mut PersistCtx<'_>, dirty: u64) {
+        self.rdb.saved_dirty = dirty;
+        self.rdb.last_save_s = ctx.clock.wall_ms() / 1000;
     }
 
-    /// SAVE: writes a snapshot while everybody waits.
-    pub fn save_now(&mut self, world: &mut World<'_>) -> io::Result<()> {
-        let temp = unfinished(process::pid() as Pid);
-        let path = PathBuf::from(&world.config.dbfilename);
-        let mut observer = Slowly(world.config.rdb_key_save_delay);
-        self.snapshots.saves += 1;
-        match write_snapshot(world, &path, &temp, &mut observer) {
+    /// Saves the RDB file on the main thread, blocking all clients (`SAVE`).
+    pub fn save_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
+        let temp = temp_rdb_path(process::pid() as Pid);
+        let path = PathBuf::from(&ctx.config.dbfilename);
+        let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
+        self.rdb.saves += 1;
+        match write_rdb_file(ctx, &path, &temp, &mut observer) {
             Ok(_) => {
                 log::info!(target: "aikv", "DB saved on disk");
-                self.mark_saved(world, world.keyspace.changes.dirty);
-                self.snapshots.last_failed = false;
+                self.mark_saved(ctx, ctx.keyspace.changes.dirty);
+                self.rdb.last_failed = false;
                 Ok(())
             }
             Err(error) => {
-                log::error!(target: "aikv", "Failed to persist data: {}", plain(&error));
+                log::error!(target: "aikv", "Failed to persist data: {}", error_text(&error));
                 Err(error)
             }
         }
     }
 
-    /// BGSAVE: starts a child that writes a snapshot.
-    pub fn save_in_background(&mut self, world: &mut World<'_>) -> io::Result<()> {
-        self.snapshots.saves += 1;
-        self.snapshots.last_try_s = world.now.wall_ms / 1000;
-        self.snapshots.child_dirty = world.keyspace.changes.dirty;
-        let path = PathBuf::from(&world.config.dbfilename);
-        let started = self.start_child(world, Job::Snapshot, unfinished, &[], |world, reporter| {
-            let temp = unfinished(process::pid() as Pid);
-            write_snapshot(world, &path, &temp, reporter).map(drop)
+    /// Forks a child that saves the RDB file (`BGSAVE`).
+    pub fn save_in_background(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
+        self.rdb.saves += 1;
+        self.rdb.last_try_s = ctx.now.wall_ms / 1000;
+        self.rdb.child_dirty = ctx.keyspace.changes.dirty;
+        let path = PathBuf::from(&ctx.config.dbfilename);
+        let started = self.start_child(ctx, ChildKind::Rdb, temp_rdb_path, &[], |ctx, reporter| {
+            let temp = temp_rdb_path(process::pid() as Pid);
+            write_rdb_file(ctx, &path, &temp, reporter).map(drop)
         });
         match &started {
             Ok(()) => {
-                self.snapshots.scheduled = false;
+                self.rdb.scheduled = false;
                 let pid = self.child.as_ref().map_or(0, |child| child.pid);
                 log::info!(target: "aikv", "Background saving started by pid {pid}");
             }
             Err(error) => {
-                log::error!(target: "aikv", "Failed to persist data: can't fork: {}", plain(error));
-                self.snapshots.last_failed = true;
+                log::error!(target: "aikv", "Failed to persist data: can't fork: {}", error_text(error));
+                self.rdb.last_failed = true;
             }
         }
         started
     }
 
-    /// Starts a child that writes a snapshot to a file for the group of a cluster's shard.
-    pub fn save_for_group(&mut self, world: &mut World<'_>, path: &Path) -> io::Result<()> {
-        // Beside it, whatever the working directory is: a file moves only within its file system.
+    /// Forks a child that writes the shard's Raft snapshot to `path`.
+    pub fn save_raft_snapshot(&mut self, ctx: &mut PersistCtx<'_>, path: &Path) -> io::Result<()> {
+        // Keep the temporary file in the target directory, because a rename cannot cross file systems.
         let temp = path.with_extension("part.rdb");
         let temp_of = |_| temp.clone();
-        self.start_child(world, Job::Group, temp_of, &[], |world, reporter| {
-            write_snapshot(world, path, &temp, reporter).map(drop)
+        self.start_child(ctx, ChildKind::RaftSnapshot, temp_of, &[], |ctx, reporter| {
+            write_rdb_file(ctx, path, &temp, reporter).map(drop)
         })
     }
 
-    /// The child that wrote a snapshot came to its end.
-    pub(super) fn snapshot_ended(&mut self, world: &mut World<'_>, child: &Child, end: ChildEnd) {
-        let seconds = world.now.mono_ms().saturating_sub(child.started_ms) / 1000;
-        self.snapshots.last_duration_s = Some(seconds);
-        self.snapshots.last_cow = child.cow_peak;
-        self.outcomes.push(Outcome::Saved(end == ChildEnd::Exited(0) && !child.killed));
+    /// Handles the exit of a `BGSAVE` child.
+    pub(super) fn on_bgsave_exit(&mut self, ctx: &mut PersistCtx<'_>, child: &Child, end: ChildExit) {
+        let seconds = ctx.now.mono_ms().saturating_sub(child.started_ms) / 1000;
+        self.rdb.last_duration_s = Some(seconds);
+        self.rdb.last_cow_bytes = child.cow_peak;
+        self.events.push(PersistEvent::RdbSaved(end == ChildExit::Exited(0) && !child.killed));
         match end {
-            // It may have come to its end just before: what was saved meanwhile counts.
+            // The child may have finished just before the kill. Ignore its result, so that it cannot override
+            // a more recent save.
             _ if child.killed => log::warn!(target: "aikv", "Background saving was stopped"),
-            ChildEnd::Exited(0) => {
+            ChildExit::Exited(0) => {
                 log::info!(target: "aikv", "Background saving terminated with success");
-                self.mark_saved(world, self.snapshots.child_dirty);
-                self.snapshots.last_failed = false;
+                self.mark_saved(ctx, self.rdb.child_dirty);
+                self.rdb.last_failed = false;
             }
-            ChildEnd::Exited(_) => {
+            ChildExit::Exited(_) => {
                 log::error!(target: "aikv", "Background saving error");
-                self.snapshots.last_failed = true;
+                self.rdb.last_failed = true;
             }
-            ChildEnd::Killed(signal) => {
+            ChildExit::Killed(signal) => {
                 log::warn!(target: "aikv", "Background saving terminated by signal {signal}");
-                self.snapshots.last_failed = true;
+                self.rdb.last_failed = true;
             }
         }
     }
 
-    /// Starts a child that writes a snapshot for replicas; what comes out of the pipe is for them. `mark`
-    /// ends it: its length is not known.
-    pub fn send_in_background(
+    /// Forks a child that writes an RDB for a diskless full resync, and returns the pipe to read it from. The
+    /// length is not known in advance, so the child appends `eof_mark`.
+    pub fn start_diskless_transfer(
         &mut self,
-        world: &mut World<'_>,
-        content: Content,
-        mark: &str,
+        ctx: &mut PersistCtx<'_>,
+        content: RdbContent,
+        eof_mark: &str,
     ) -> io::Result<PipeReader> {
         let (reader, mut writer) = fork::report_pipe()?;
-        let none = |pid| PathBuf::from(format!("temp-{pid}.none"));
-        self.start_child(world, Job::Transfer, none, &[writer.as_raw_fd()], |world, reporter| {
-            let mut options = snapshot_options(world, Purpose::Snapshot);
-            (options.content, options.facts) = (content, shared_place(world.effects));
-            options.version = Version::Pinned(version_ahead(world));
-            let (keyspace, libraries) = (&*world.keyspace, world.functions.sources());
-            rdb::write(Stream(&mut writer), keyspace, &libraries, &options, reporter)?;
-            writer.write_all(mark.as_bytes())
-        })?;
+        let unused_path = |pid| PathBuf::from(format!("temp-{pid}.none"));
+        self.start_child(
+            ctx,
+            ChildKind::RdbToReplicas,
+            unused_path,
+            &[writer.as_raw_fd()],
+            |ctx, reporter| {
+                let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
+                (options.content, options.aux_fields) = (content, repl_aux_fields_if_shared(ctx.repl_stream));
+                options.version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
+                let (keyspace, libraries) = (&*ctx.keyspace, ctx.functions.sources());
+                rdb::write(Unseekable(&mut writer), keyspace, &libraries, &options, reporter)?;
+                writer.write_all(eof_mark.as_bytes())
+            },
+        )?;
         let pid = self.child.as_ref().map_or(0, |child| child.pid);
         log::info!(target: "aikv", "Background RDB transfer started by pid {pid}");
         Ok(reader)
     }
 
-    /// The child that wrote a snapshot for replicas came to its end.
-    pub(super) fn transfer_ended(&mut self, child: &Child, end: ChildEnd) {
-        self.snapshots.last_cow = child.cow_peak;
+    /// Handles the exit of a diskless transfer child.
+    pub(super) fn on_transfer_exit(&mut self, child: &Child, end: ChildExit) {
+        self.rdb.last_cow_bytes = child.cow_peak;
         match end {
-            ChildEnd::Exited(0) => {
+            ChildExit::Exited(0) => {
                 log::info!(target: "aikv", "Background RDB transfer terminated with success")
             }
-            ChildEnd::Exited(_) => log::error!(target: "aikv", "Background transfer error"),
-            ChildEnd::Killed(signal) => {
+            ChildExit::Exited(_) => log::error!(target: "aikv", "Background transfer error"),
+            ChildExit::Killed(signal) => {
                 log::warn!(target: "aikv", "Background transfer terminated by signal {signal}");
             }
         }
     }
 
-    /// Starts a snapshot that a save point or BGSAVE SCHEDULE asks for.
-    pub fn save_if_due(&mut self, world: &mut World<'_>) {
-        if self.child.is_some() || world.loading {
+    /// Starts a background save if a save point is reached or `BGSAVE SCHEDULE` is pending.
+    pub fn maybe_start_bgsave(&mut self, ctx: &mut PersistCtx<'_>) {
+        if self.child.is_some() || ctx.loading {
             return;
         }
-        let now_s = world.now.wall_ms / 1000;
-        let patient =
-            !self.snapshots.last_failed || now_s.abs_diff(self.snapshots.last_try_s) > RETRY_SECONDS;
-        if !patient {
+        let now_s = ctx.now.wall_ms / 1000;
+        let can_try = !self.rdb.last_failed || now_s.abs_diff(self.rdb.last_try_s) > BGSAVE_RETRY_INTERVAL_S;
+        if !can_try {
             return;
         }
-        let (changes, age_s) = (self.unsaved_changes(world.keyspace), now_s - self.snapshots.last_save_s);
+        let (changes, age_s) = (self.unsaved_changes(ctx.keyspace), now_s - self.rdb.last_save_s);
         let reached =
             |point: &&crate::config::SavePoint| changes >= point.changes && age_s > point.seconds as i64;
-        let due = world.config.save.iter().find(reached).filter(|_| self.snapshots.automatic && changes > 0);
+        let due = ctx.config.save.iter().find(reached).filter(|_| self.rdb.automatic && changes > 0);
         if let Some(point) = due {
             log::info!(target: "aikv", "{changes} changes in {} seconds. Saving...", point.seconds);
         }
-        // While writes are refused, no further changes would make one due.
-        if due.is_some() || self.snapshots.scheduled || self.snapshot_refusal(world.config) {
-            // It is logged, and tried again.
-            let _ = self.save_in_background(world);
+        // While writes are rejected, no new change can trigger a save point, so retry unconditionally.
+        if due.is_some() || self.rdb.scheduled || self.is_stopped_by_bgsave_error(ctx.config) {
+            // A failure is logged, and the save is retried later.
+            let _ = self.save_in_background(ctx);
         }
     }
 
-    /// Whether the configuration asks for snapshots.
+    /// Returns true if automatic saves are enabled and `save` is not empty.
     pub fn has_save_points(&self, config: &Config) -> bool {
-        self.snapshots.automatic && !config.save.is_empty()
+        self.rdb.automatic && !config.save.is_empty()
     }
 
-    /// Whether writes are refused because the last snapshot could not be written.
-    pub(super) fn snapshot_refusal(&self, config: &Config) -> bool {
-        self.snapshots.last_failed && config.stop_writes_on_bgsave_error && self.has_save_points(config)
+    /// Returns true if `stop-writes-on-bgsave-error` currently rejects writes.
+    pub(super) fn is_stopped_by_bgsave_error(&self, config: &Config) -> bool {
+        self.rdb.last_failed && config.stop_writes_on_bgsave_error && self.has_save_points(config)
     }
 
-    /// FLUSHALL: a snapshot of what is gone is of no use; one of nothing is.
-    pub fn flushed_all(&mut self, world: &mut World<'_>) {
-        if std::mem::take(&mut self.snapshots.reloading) || world.loading {
+    /// Handles `FLUSHALL`: kills a child that is saving the old dataset and, if there are save points, saves
+    /// the empty one.
+    pub fn on_flushall(&mut self, ctx: &mut PersistCtx<'_>) {
+        if std::mem::take(&mut self.rdb.reloading) || ctx.loading {
             return;
         }
-        let saving = self.child.as_ref().is_some_and(|child| child.job == Job::Snapshot);
-        if saving && !self.has_save_points(world.config) {
-            self.kill_child(Job::Snapshot);
+        let saving = self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb);
+        if saving && !self.has_save_points(ctx.config) {
+            self.kill_child(ChildKind::Rdb);
         }
-        self.kill_child(Job::Transfer);
-        if self.has_save_points(world.config) {
+        self.kill_child(ChildKind::RdbToReplicas);
+        if self.has_save_points(ctx.config) {
             if saving {
-                // Its snapshot must not replace the one that is written now.
+                // Wait for the child to exit, so that its file cannot replace the new one.
                 self.kill_child_now();
             }
-            // The failure is in the log; the data is gone all the same.
-            let _ = self.save_now(world);
+            // A failure is logged. The flush succeeds regardless.
+            let _ = self.save_blocking(ctx);
         }
     }
 }

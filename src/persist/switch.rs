@@ -1,102 +1,104 @@
-//! CONFIG SET appendonly: the log is switched on and off while the server runs.
+//! Enables and disables the AOF at run time, for `CONFIG SET appendonly` and around a full resync.
 
-use super::State;
-use super::{Persist, World};
+use super::AofState;
+use super::{PersistCtx, Persistence};
 use crate::config::Engine;
 
-impl Persist {
-    /// Puts the option `appendonly` into effect. The error is for the client.
-    pub fn apply_appendonly(&mut self, world: &mut World<'_>) -> Result<(), String> {
-        match (world.config.appendonly, self.log.state) {
-            (true, State::Off) => self.switch_log_on(world),
-            (true, State::On | State::WaitRewrite) => self.adopt_log_of_backup(),
-            (false, State::On | State::WaitRewrite) if world.config.storage_engine == Engine::Aidb => {
-                Err("engine aidb keeps an append-only log".to_owned())
+impl Persistence {
+    /// Applies a change of `appendonly`. The error is the text of the reply.
+    pub fn apply_appendonly(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+        match (ctx.config.appendonly, self.aof.state) {
+            (true, AofState::Off) => self.start_aof(ctx),
+            (true, AofState::On | AofState::WaitRewrite) => self.make_temp_aof_permanent(),
+            (false, AofState::On | AofState::WaitRewrite) if ctx.config.storage_engine == Engine::Aidb => {
+                Err("the AOF cannot be disabled with engine aidb".to_owned())
             }
-            (false, State::On | State::WaitRewrite) => {
-                self.switch_log_off(world);
+            (false, AofState::On | AofState::WaitRewrite) => {
+                self.stop_aof(ctx);
                 Ok(())
             }
-            (false, State::Off) => {
-                self.log.cannot_begin = false;
+            (false, AofState::Off) => {
+                self.aof.start_failed = false;
                 Ok(())
             }
         }
     }
 
-    /// The log begins with a rewrite; until its end, effects are kept for it.
-    pub(super) fn switch_log_on(&mut self, world: &mut World<'_>) -> Result<(), String> {
+    /// Enables the AOF by starting or scheduling the rewrite that creates its base (`startAppendOnly` in
+    /// Redis).
+    pub(super) fn start_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         let failed = |error: String| {
-            log::error!(target: "aikv", "Failed to persist data: switching the append-only log on: {error}");
+            log::error!(target: "aikv", "Failed to persist data: enabling the AOF: {error}");
             "Unable to turn on AOF. Check server logs.".to_owned()
         };
-        if self.log.rewrite.is_running() {
+        if self.aof.rewrite.is_running() {
             log::warn!(
                 target: "aikv",
                 "AOF was enabled but there is already an AOF rewriting in background. Stopping background \
                  AOF and starting a rewrite now."
             );
-            self.kill_rewrite(world);
+            self.kill_rewrite(ctx);
         }
-        self.adopt_folder(world).map_err(failed)?;
-        self.log.state = State::WaitRewrite;
-        // Who switches it on wants it as soon as it can be.
-        self.log.rewrite.forgive();
-        if self.has_child() || world.halfway {
+        self.prepare_aof_dir(ctx).map_err(failed)?;
+        self.aof.state = AofState::WaitRewrite;
+        // Enabling the AOF bypasses the rewrite backoff.
+        self.aof.rewrite.reset_backoff();
+        if self.has_child() || ctx.in_execution_unit {
             log::warn!(
                 target: "aikv",
-                "AOF was enabled while it cannot begin at once (a background save, a transaction). An AOF \
-                 background was scheduled to start when possible."
+                "AOF was enabled during another background operation or a transaction. An AOF background was \
+                 scheduled to start when possible."
             );
-            self.log.rewrite.schedule();
+            self.aof.rewrite.schedule();
             return Ok(());
         }
-        let could_not_before = self.log.cannot_begin;
-        if self.start_rewrite(world).is_err() {
-            self.log.cannot_begin = could_not_before;
-            self.log.state = State::Off;
-            self.log.rewrite.scheduled = false;
+        let failed_before = self.aof.start_failed;
+        if self.start_rewrite(ctx).is_err() {
+            self.aof.start_failed = failed_before;
+            self.aof.state = AofState::Off;
+            self.aof.rewrite.scheduled = false;
             return Err("Unable to turn on AOF. Check server logs.".to_owned());
         }
         Ok(())
     }
 
-    /// All data is about to be replaced by a primary's: the log ends, and children stop that write the old
-    /// data.
-    pub fn begin_sync(&mut self, world: &mut World<'_>) {
-        if self.log.state != State::Off {
-            self.switch_log_off(world);
+    /// Prepares for the dataset to be replaced by a full resync: disables the AOF and kills any child that is
+    /// writing the old dataset.
+    pub fn stop_for_full_resync(&mut self, ctx: &mut PersistCtx<'_>) {
+        if self.aof.state != AofState::Off {
+            self.stop_aof(ctx);
         }
-        self.log.cannot_begin = false;
+        self.aof.start_failed = false;
         if self.has_child() {
-            log::info!(target: "aikv", "Stopping the child that writes the old data");
+            log::info!(target: "aikv", "Killing the fork child because the dataset is about to be replaced");
             self.kill_child_now();
         }
-        self.snapshots.note_reload();
+        self.rdb.mark_reloading();
     }
 
-    /// The data of a primary is there: the log begins anew with it, if there is to be one. False if that
-    /// failed: it is tried again.
-    pub fn end_sync(&mut self, world: &mut World<'_>) -> bool {
-        if !world.config.appendonly || self.log.state != State::Off {
+    /// Re-enables the AOF after a full resync if `appendonly` is set (`restartAOFAfterSYNC` in Redis).
+    /// Returns false on failure, after which the cron retries.
+    pub fn restart_aof_after_resync(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
+        if !ctx.config.appendonly || self.aof.state != AofState::Off {
             return true;
         }
-        let begun = self.switch_log_on(world).is_ok();
-        self.log.cannot_begin |= !begun;
-        begun
+        let started = self.start_aof(ctx).is_ok();
+        self.aof.start_failed |= !started;
+        started
     }
 
-    /// Everything appended is brought to disk; the files stay.
-    pub(super) fn switch_log_off(&mut self, world: &mut World<'_>) {
-        self.fail_backup(world, "the log has ended".to_owned());
-        self.kill_rewrite(world);
-        self.drop_temporary_incr(world);
-        self.flush_log_and_wait(world);
-        self.leave_effects(world);
-        let aof = &mut self.log;
-        aof.state = State::Off;
-        (aof.failure, aof.cannot_begin) = (None, false);
-        (aof.missing, aof.rewrite.brings_missing, aof.rewrite.scheduled) = (false, false, false);
-        self.update_durability(world);
+    /// Flushes, fsyncs and closes the AOF (`stopAppendOnly` in Redis). The files remain on disk.
+    pub(super) fn stop_aof(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.fail_backup(ctx, "the AOF was disabled".to_owned());
+        self.kill_rewrite(ctx);
+        self.drop_temporary_incr(ctx);
+        self.flush_aof_blocking(ctx);
+        self.detach_aof_sink(ctx);
+        let aof = &mut self.aof;
+        aof.state = AofState::Off;
+        (aof.failure, aof.start_failed) = (None, false);
+        (aof.has_unlogged_writes, aof.rewrite.captures_unlogged_writes, aof.rewrite.scheduled) =
+            (false, false, false);
+        self.update_durability(ctx);
     }
 }

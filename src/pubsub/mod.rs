@@ -1,266 +1,286 @@
-//! Publish/subscribe: who listens to which channels, patterns and shard channels. It knows no server, no
-//! socket and no protocol: subscribers are slots, and what they are sent is written by `server/push.rs`.
+//! The pub/sub registry: which clients are subscribed to which channels, patterns and shard channels.
+//! Subscribers are identified by client index. Delivery is in `server::notify`.
 
-use crate::collections::relocate::{rebuild_set, relocate_vec};
-use crate::sys::defrag::Mover;
+use crate::collections::relocate::{defrag_vec, rebuild_set};
+use crate::sys::defrag::Defragger;
 use crate::util::glob::{self, Case};
-use crate::util::roomy::give_back;
+use crate::util::roomy::shrink_if_sparse;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The name of a channel or a pattern, shared by the registry and the subscribers.
-pub type Name = Arc<[u8]>;
+/// A channel name or pattern, shared between the registry and its subscribers.
+pub type ChannelName = Arc<[u8]>;
 
-/// What is subscribed to.
+/// The three pub/sub namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// A channel.
+pub enum SubscriptionKind {
+    /// SUBSCRIBE.
     Channel,
-    /// All channels whose name matches a pattern.
+    /// PSUBSCRIBE: all channels that match a glob pattern.
     Pattern,
-    /// A shard channel: a name space of its own, spread over a cluster by slot.
+    /// SSUBSCRIBE: a shard channel, which belongs to a hash slot.
     Shard,
 }
 
 /// The subscriptions of one client.
 #[derive(Default)]
 pub struct Subscriptions {
-    names: [BTreeSet<Name>; 3],
+    names: [BTreeSet<ChannelName>; 3],
     bytes: usize,
 }
 
-/// Bytes that a subscription takes beside its name, about: its place in two sets and the name's counters.
+/// Approximate overhead of a subscription: its entries in two sets and the name's reference counts.
 const SUBSCRIPTION_BYTES: usize = 64;
 
 impl Subscriptions {
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.names.iter().all(BTreeSet::is_empty)
     }
 
-    /// Number of subscriptions of a kind.
-    pub fn len(&self, kind: Kind) -> usize {
+    pub fn len(&self, kind: SubscriptionKind) -> usize {
         self.names[kind as usize].len()
     }
 
-    /// The count that replies to subscribing and unsubscribing give: channels and patterns are counted
-    /// together, shard channels by themselves.
-    pub fn count_shown(&self, kind: Kind) -> usize {
+    /// Returns the count used in subscribe and unsubscribe replies. Channels and patterns are counted
+    /// together, shard channels separately.
+    pub fn reply_count(&self, kind: SubscriptionKind) -> usize {
         match kind {
-            Kind::Channel | Kind::Pattern => self.len(Kind::Channel) + self.len(Kind::Pattern),
-            Kind::Shard => self.len(Kind::Shard),
+            SubscriptionKind::Channel | SubscriptionKind::Pattern => {
+                self.len(SubscriptionKind::Channel) + self.len(SubscriptionKind::Pattern)
+            }
+            SubscriptionKind::Shard => self.len(SubscriptionKind::Shard),
         }
     }
 
-    /// The names of a kind, sorted.
-    pub fn iter(&self, kind: Kind) -> impl Iterator<Item = &Name> {
+    /// Iterates over the subscribed names in sorted order.
+    pub fn iter(&self, kind: SubscriptionKind) -> impl Iterator<Item = &ChannelName> {
         self.names[kind as usize].iter()
     }
 
-    /// Heap bytes.
+    /// Returns the approximate heap usage.
     pub fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Up to `max` names of a kind behind one (or from the first on), sorted.
-    pub fn names_after(&self, kind: Kind, after: Option<&Name>, max: usize) -> Vec<Name> {
+    /// Returns up to `max` names in sorted order, starting past `after`, or from the first if it is `None`.
+    pub fn names_after(
+        &self,
+        kind: SubscriptionKind,
+        after: Option<&ChannelName>,
+        max: usize,
+    ) -> Vec<ChannelName> {
         let from = after.map_or(Bound::Unbounded, |name| Bound::Excluded(&**name));
         let names = self.names[kind as usize].range::<[u8], _>((from, Bound::Unbounded));
         names.take(max).cloned().collect()
     }
 
-    /// Shares a name that [`Pubsub::relocate_name`] gave, if it is subscribed to.
-    pub fn share(&mut self, kind: Kind, name: &Name) {
+    /// Switches to the new allocation returned by `Pubsub::defrag_name`, if the client is subscribed to that
+    /// name.
+    pub fn replace_name(&mut self, kind: SubscriptionKind, name: &ChannelName) {
         let names = &mut self.names[kind as usize];
         if names.contains(name) {
             names.replace(name.clone());
         }
     }
 
-    /// Builds the sets of names anew, if they are small, for active defragmentation.
-    pub fn relocate(&mut self, mover: &mut Mover) {
-        self.names.iter_mut().for_each(|names| rebuild_set(names, mover));
+    /// Rebuilds the name sets, if they are small, for active defrag.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
+        self.names.iter_mut().for_each(|names| rebuild_set(names, defragger));
     }
 }
 
-/// Names with more subscribers stay where they are: all would have to be told.
-const MOVED_SUBSCRIBERS_MAX: usize = 64;
+/// Names with more subscribers are not defragmented, because every subscriber would have to be updated.
+const DEFRAG_MAX_SUBSCRIBERS: usize = 64;
 
-/// More subscribers than this are kept in a tree: taking one out of a long row would cost as much as the row
-/// is long, and often all leave together.
-const ROW_MAX: usize = 256;
+/// Larger subscriber sets are stored in a tree. Removal from a vector is O(n), and subscribers often all
+/// leave at once.
+const SMALL_MAX: usize = 256;
 
-/// The subscribers of one name, sorted: sending walks slots in order. Most names have one or two, and then a
-/// row of exact size is a tenth of a tree's.
+/// The client indexes subscribed to one name, sorted so that delivery visits clients in order. Most names
+/// have one or two subscribers, and an exactly sized vector then takes a tenth of the memory of a tree.
 #[derive(Default)]
 pub struct Subscribers {
-    /// All of them, unless there are many.
-    row: Vec<usize>,
-    many: BTreeSet<usize>,
+    /// Holds all subscribers while `large` is empty.
+    small: Vec<usize>,
+    large: BTreeSet<usize>,
 }
 
 impl Subscribers {
-    /// Their slots.
-    pub fn slots(&self) -> impl Iterator<Item = usize> + Clone {
-        self.row.iter().chain(&self.many).copied()
+    /// Iterates over the client indexes in ascending order.
+    pub fn indexes(&self) -> impl Iterator<Item = usize> + Clone {
+        self.small.iter().chain(&self.large).copied()
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
-        self.row.len() + self.many.len()
+        self.small.len() + self.large.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds a slot. False if it is there.
-    fn insert(&mut self, slot: usize) -> bool {
-        if !self.many.is_empty() {
-            return self.many.insert(slot);
+    /// Adds a client. Returns false if it was already present.
+    fn insert(&mut self, index: usize) -> bool {
+        if !self.large.is_empty() {
+            return self.large.insert(index);
         }
-        let Err(place) = self.row.binary_search(&slot) else { return false };
-        if self.row.is_empty() {
-            self.row.reserve_exact(1);
+        let Err(pos) = self.small.binary_search(&index) else { return false };
+        if self.small.is_empty() {
+            self.small.reserve_exact(1);
         }
-        self.row.insert(place, slot);
-        if self.row.len() > ROW_MAX {
-            self.many = std::mem::take(&mut self.row).into_iter().collect();
+        self.small.insert(pos, index);
+        if self.small.len() > SMALL_MAX {
+            self.large = std::mem::take(&mut self.small).into_iter().collect();
         }
         true
     }
 
-    /// Takes a slot out. False if it is not there.
-    fn remove(&mut self, slot: usize) -> bool {
-        if self.many.remove(&slot) {
-            if self.many.len() < ROW_MAX / 2 {
-                self.row = std::mem::take(&mut self.many).into_iter().collect();
+    /// Removes a client. Returns false if it was not present.
+    fn remove(&mut self, index: usize) -> bool {
+        if self.large.remove(&index) {
+            if self.large.len() < SMALL_MAX / 2 {
+                self.small = std::mem::take(&mut self.large).into_iter().collect();
             }
             return true;
         }
-        let Ok(place) = self.row.binary_search(&slot) else { return false };
-        self.row.remove(place);
-        if self.row.len() < self.row.capacity() / 4 {
-            self.row.shrink_to(self.row.capacity() / 2);
+        let Ok(pos) = self.small.binary_search(&index) else { return false };
+        self.small.remove(pos);
+        if self.small.len() < self.small.capacity() / 4 {
+            self.small.shrink_to(self.small.capacity() / 2);
         }
         true
     }
 }
 
-/// Everyone's subscriptions.
+/// The subscriptions of all clients, indexed by name.
 #[derive(Default)]
 pub struct Pubsub {
-    names: [HashMap<Name, Subscribers>; 3],
+    names: [HashMap<ChannelName, Subscribers>; 3],
     clients: usize,
 }
 
 impl Pubsub {
-    /// Whether nobody listens to channels or patterns, on which events are published.
-    pub fn is_silent(&self) -> bool {
-        self.names[Kind::Channel as usize].is_empty() && self.names[Kind::Pattern as usize].is_empty()
+    /// Returns true if no client is subscribed to a channel or pattern, so that keyspace events have no
+    /// receiver.
+    pub fn has_no_event_subscribers(&self) -> bool {
+        self.names[SubscriptionKind::Channel as usize].is_empty()
+            && self.names[SubscriptionKind::Pattern as usize].is_empty()
     }
 
-    /// Number of clients with a subscription.
-    pub fn clients(&self) -> usize {
+    /// Returns the number of clients with at least one subscription.
+    pub fn client_count(&self) -> usize {
         self.clients
     }
 
-    /// Number of names of a kind that have subscribers.
-    pub fn len(&self, kind: Kind) -> usize {
+    /// Returns the number of names that have subscribers.
+    pub fn len(&self, kind: SubscriptionKind) -> usize {
         self.names[kind as usize].len()
     }
 
-    /// Number of subscribers of a name.
-    pub fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
+    /// Returns the number of subscribers of a name.
+    pub fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
         self.get(kind, name).map_or(0, Subscribers::len)
     }
 
-    /// The subscribers of a name.
-    pub fn get(&self, kind: Kind, name: &[u8]) -> Option<&Subscribers> {
+    pub fn get(&self, kind: SubscriptionKind, name: &[u8]) -> Option<&Subscribers> {
         self.names[kind as usize].get(name)
     }
 
-    /// The patterns that match a channel, each with its subscribers.
-    pub fn matching<'a>(&'a self, channel: &'a [u8]) -> impl Iterator<Item = (&'a Name, &'a Subscribers)> {
-        let patterns = self.names[Kind::Pattern as usize].iter();
+    /// Returns the patterns that match a channel, each with its subscribers.
+    pub fn matching<'a>(
+        &'a self,
+        channel: &'a [u8],
+    ) -> impl Iterator<Item = (&'a ChannelName, &'a Subscribers)> {
+        let patterns = self.names[SubscriptionKind::Pattern as usize].iter();
         patterns.filter(move |(pattern, _)| glob::matches(pattern, channel, Case::Sensitive))
     }
 
-    /// The names of a kind that have subscribers and match a pattern, sorted.
-    pub fn active(&self, kind: Kind, pattern: Option<&[u8]>) -> Vec<&Name> {
-        let wanted = |name: &&Name| pattern.is_none_or(|p| glob::matches(p, name, Case::Sensitive));
-        let mut names: Vec<&Name> = self.names[kind as usize].keys().filter(wanted).collect();
+    /// Returns the names that have subscribers and match `pattern`, sorted.
+    pub fn active(&self, kind: SubscriptionKind, pattern: Option<&[u8]>) -> Vec<&ChannelName> {
+        let is_match = |name: &&ChannelName| pattern.is_none_or(|p| glob::matches(p, name, Case::Sensitive));
+        let mut names: Vec<&ChannelName> = self.names[kind as usize].keys().filter(is_match).collect();
         names.sort_unstable();
         names
     }
 
-    /// Adds a subscription. False if the client had it already.
-    pub fn subscribe(&mut self, own: &mut Subscriptions, slot: usize, kind: Kind, name: &[u8]) -> bool {
-        if own.names[kind as usize].contains(name) {
+    /// Adds a subscription to both the registry and the client's set. Returns false if it already existed.
+    pub fn subscribe(
+        &mut self,
+        subscriptions: &mut Subscriptions,
+        index: usize,
+        kind: SubscriptionKind,
+        name: &[u8],
+    ) -> bool {
+        if subscriptions.names[kind as usize].contains(name) {
             return false;
         }
-        self.clients += usize::from(own.is_empty());
-        let listeners = &mut self.names[kind as usize];
-        let shared = match listeners.get_key_value(name) {
+        self.clients += usize::from(subscriptions.is_empty());
+        let by_name = &mut self.names[kind as usize];
+        let shared = match by_name.get_key_value(name) {
             Some((shared, _)) => shared.clone(),
-            None => Name::from(name),
+            None => ChannelName::from(name),
         };
-        own.names[kind as usize].insert(shared.clone());
-        own.bytes += name.len() + SUBSCRIPTION_BYTES;
-        let is_new = listeners.entry(shared).or_default().insert(slot);
+        subscriptions.names[kind as usize].insert(shared.clone());
+        subscriptions.bytes += name.len() + SUBSCRIPTION_BYTES;
+        let is_new = by_name.entry(shared).or_default().insert(index);
         assert!(is_new, "a client's subscriptions and the registry agree");
         true
     }
 
-    /// Ends a subscription. False if there was none.
-    pub fn unsubscribe(&mut self, own: &mut Subscriptions, slot: usize, kind: Kind, name: &[u8]) -> bool {
-        if !own.names[kind as usize].remove(name) {
+    /// Removes a subscription from both the registry and the client's set. Returns false if it did not exist.
+    pub fn unsubscribe(
+        &mut self,
+        subscriptions: &mut Subscriptions,
+        index: usize,
+        kind: SubscriptionKind,
+        name: &[u8],
+    ) -> bool {
+        if !subscriptions.names[kind as usize].remove(name) {
             return false;
         }
-        own.bytes -= name.len() + SUBSCRIPTION_BYTES;
-        let listeners = &mut self.names[kind as usize];
-        let subscribers = listeners.get_mut(name).expect("a subscribed name is registered");
-        let was_there = subscribers.remove(slot);
-        assert!(was_there, "a client's subscriptions and the registry agree");
+        subscriptions.bytes -= name.len() + SUBSCRIPTION_BYTES;
+        let by_name = &mut self.names[kind as usize];
+        let subscribers = by_name.get_mut(name).expect("a subscribed name is registered");
+        let was_present = subscribers.remove(index);
+        assert!(was_present, "a client's subscriptions and the registry agree");
         if subscribers.is_empty() {
-            listeners.remove(name);
-            give_back(listeners);
+            by_name.remove(name);
+            shrink_if_sparse(by_name);
         }
-        self.clients -= usize::from(own.is_empty());
+        self.clients -= usize::from(subscriptions.is_empty());
         true
     }
 
-    /// Moves a name, if that is wanted, for active defragmentation: its copy at a better place, and the slots
-    /// of the subscribers, which [`Subscriptions::share`] it. Names are shared by counting, so whoever keeps
-    /// the old one only keeps its memory.
-    pub fn relocate_name(
+    /// Reallocates a name if active defrag selects it. Returns the new allocation and the indexes of the
+    /// subscribers, on which the caller must call `Subscriptions::replace_name`. Names are reference counted,
+    /// so a missed subscriber only keeps the old allocation alive.
+    pub fn defrag_name(
         &mut self,
-        kind: Kind,
+        kind: SubscriptionKind,
         name: &[u8],
-        mover: &mut Mover,
-    ) -> Option<(Name, Vec<usize>)> {
-        let listeners = &mut self.names[kind as usize];
-        relocate_vec(&mut listeners.get_mut(name)?.row, mover);
-        let (shared, subscribers) = listeners.get_key_value(name)?;
-        if subscribers.len() > MOVED_SUBSCRIBERS_MAX || !mover.wants(shared.as_ptr()) {
-            mover.misses += 1;
+        defragger: &mut Defragger,
+    ) -> Option<(ChannelName, Vec<usize>)> {
+        let by_name = &mut self.names[kind as usize];
+        defrag_vec(&mut by_name.get_mut(name)?.small, defragger);
+        let (shared, subscribers) = by_name.get_key_value(name)?;
+        if subscribers.len() > DEFRAG_MAX_SUBSCRIBERS || !defragger.should_move(shared.as_ptr()) {
+            defragger.misses += 1;
             return None;
         }
-        let slots = subscribers.slots().collect();
-        let (old, subscribers) = listeners.remove_entry(name)?;
-        let new = Name::from(&*old);
-        listeners.insert(new.clone(), subscribers);
-        mover.note_rebuilt();
-        Some((new, slots))
+        let indexes = subscribers.indexes().collect();
+        let (old, subscribers) = by_name.remove_entry(name)?;
+        let new = ChannelName::from(&*old);
+        by_name.insert(new.clone(), subscribers);
+        defragger.record_rebuild();
+        Some((new, indexes))
     }
 
-    /// Ends all subscriptions of a client.
-    pub fn unsubscribe_all(&mut self, own: &mut Subscriptions, slot: usize) {
-        for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
-            while let Some(name) = own.names[kind as usize].first().cloned() {
-                self.unsubscribe(own, slot, kind, &name);
+    /// Removes all subscriptions of a client.
+    pub fn unsubscribe_all(&mut self, subscriptions: &mut Subscriptions, index: usize) {
+        for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
+            while let Some(name) = subscriptions.names[kind as usize].first().cloned() {
+                self.unsubscribe(subscriptions, index, kind, &name);
             }
         }
     }
@@ -269,49 +289,55 @@ impl Pubsub {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::defrag::Select;
+    use crate::sys::defrag::DefragSelection;
     use crate::util::rng::Rng;
 
-    const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
+    const KINDS: [SubscriptionKind; 3] =
+        [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
 
     #[test]
-    fn random_subscriptions_agree_with_a_plain_list() {
+    fn random_subscriptions_match_model() {
         for seed in 0..20 {
             let mut rng = Rng::from_seed(seed);
             let mut registry = Pubsub::default();
-            let mut mover = Mover::new(Select::Everything);
+            let mut defragger = Defragger::new(DefragSelection::All);
             let mut clients: Vec<Subscriptions> = (0..5).map(|_| Subscriptions::default()).collect();
             let mut model: BTreeSet<(usize, usize, Vec<u8>)> = BTreeSet::new();
             for _ in 0..2000 {
-                let slot = rng.below(5) as usize;
+                let index = rng.below(5) as usize;
                 let kind = KINDS[rng.below(3) as usize];
                 let name = format!("n{}", rng.below(8)).into_bytes();
-                let entry = (kind as usize, slot, name.clone());
+                let entry = (kind as usize, index, name.clone());
                 match rng.below(20) {
                     1 => {
-                        if let Some((new, slots)) = registry.relocate_name(kind, &name, &mut mover) {
-                            slots.iter().for_each(|slot| clients[*slot].share(kind, &new));
-                            assert_eq!(Arc::strong_count(&new), slots.len() + 2, "nobody keeps the old one");
+                        if let Some((new, indexes)) = registry.defrag_name(kind, &name, &mut defragger) {
+                            indexes.iter().for_each(|index| clients[*index].replace_name(kind, &new));
+                            assert_eq!(
+                                Arc::strong_count(&new),
+                                indexes.len() + 2,
+                                "the old name is unreferenced"
+                            );
                         }
-                        clients[slot].relocate(&mut mover);
+                        clients[index].defrag(&mut defragger);
                     }
                     0 => {
-                        registry.unsubscribe_all(&mut clients[slot], slot);
-                        model.retain(|(_, s, _)| *s != slot);
+                        registry.unsubscribe_all(&mut clients[index], index);
+                        model.retain(|(_, s, _)| *s != index);
                     }
                     2..=9 => {
-                        let removed = registry.unsubscribe(&mut clients[slot], slot, kind, &name);
+                        let removed = registry.unsubscribe(&mut clients[index], index, kind, &name);
                         assert_eq!(removed, model.remove(&entry), "seed {seed}");
                     }
                     _ => {
-                        let added = registry.subscribe(&mut clients[slot], slot, kind, &name);
+                        let added = registry.subscribe(&mut clients[index], index, kind, &name);
                         assert_eq!(added, model.insert(entry), "seed {seed}");
                     }
                 }
-                let wanted = model.iter().filter(|(k, _, n)| *k == kind as usize && *n == name).count();
-                assert_eq!(registry.subscribers(kind, &name), wanted, "seed {seed}");
-                let own = model.iter().filter(|(k, s, _)| *k == kind as usize && *s == slot).count();
-                assert_eq!(clients[slot].len(kind), own, "seed {seed}");
+                let expected = model.iter().filter(|(k, _, n)| *k == kind as usize && *n == name).count();
+                assert_eq!(registry.subscriber_count(kind, &name), expected, "seed {seed}");
+                let client_count =
+                    model.iter().filter(|(k, s, _)| *k == kind as usize && *s == index).count();
+                assert_eq!(clients[index].len(kind), client_count, "seed {seed}");
                 let names: BTreeSet<&Vec<u8>> =
                     model.iter().filter(|(k, ..)| *k == kind as usize).map(|(.., n)| n).collect();
                 assert_eq!(registry.len(kind), names.len(), "seed {seed}");
@@ -320,40 +346,42 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_a_crowd_moves_few_others() {
+    fn large_subscriber_set_switches_to_tree() {
         let (mut subscribers, mut model) = (Subscribers::default(), BTreeSet::new());
         let mut rng = Rng::from_seed(3);
         for growing in [true, false, true, false] {
             for _ in 0..6000 {
-                let slot = rng.below(2000) as usize;
+                let index = rng.below(2000) as usize;
                 if growing == (rng.below(5) > 0) {
-                    assert_eq!(subscribers.insert(slot), model.insert(slot));
+                    assert_eq!(subscribers.insert(index), model.insert(index));
                 } else {
-                    assert_eq!(subscribers.remove(slot), model.remove(&slot));
+                    assert_eq!(subscribers.remove(index), model.remove(&index));
                 }
-                // What a removal moves is the rest of the row.
-                assert!(subscribers.row.len() <= ROW_MAX);
-                assert!(subscribers.row.is_empty() || subscribers.many.is_empty());
+                // The vector's length bounds the cost of a removal.
+                assert!(subscribers.small.len() <= SMALL_MAX);
+                assert!(subscribers.small.is_empty() || subscribers.large.is_empty());
                 assert_eq!(subscribers.len(), model.len());
             }
-            assert!(subscribers.slots().eq(model.iter().copied()));
+            assert!(subscribers.indexes().eq(model.iter().copied()));
         }
     }
 
     #[test]
     fn patterns_match_channels() {
         let mut registry = Pubsub::default();
-        let mut own = Subscriptions::default();
+        let mut subscriptions = Subscriptions::default();
         for pattern in ["news.*", "news.??", "other"] {
-            registry.subscribe(&mut own, 3, Kind::Pattern, pattern.as_bytes());
+            registry.subscribe(&mut subscriptions, 3, SubscriptionKind::Pattern, pattern.as_bytes());
         }
         let mut matching: Vec<&[u8]> = registry.matching(b"news.it").map(|(name, _)| &**name).collect();
         matching.sort_unstable();
         assert_eq!(matching, [&b"news.*"[..], b"news.??"]);
-        assert_eq!(own.count_shown(Kind::Channel), 3);
-        assert_eq!(own.count_shown(Kind::Shard), 0);
-        assert!(!registry.is_silent());
-        registry.unsubscribe_all(&mut own, 3);
-        assert!(registry.is_silent() && own.is_empty() && registry.clients() == 0);
+        assert_eq!(subscriptions.reply_count(SubscriptionKind::Channel), 3);
+        assert_eq!(subscriptions.reply_count(SubscriptionKind::Shard), 0);
+        assert!(!registry.has_no_event_subscribers());
+        registry.unsubscribe_all(&mut subscriptions, 3);
+        assert!(
+            registry.has_no_event_subscribers() && subscriptions.is_empty() && registry.client_count() == 0
+        );
     }
 }

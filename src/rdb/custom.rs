@@ -1,43 +1,43 @@
-//! The values of types that Redis has as modules: the id of the type, then parts that tell of themselves what
-//! they are. Those of types that are not known can be passed over.
+//! RDB encoding of module type values (`RDB_TYPE_MODULE_2`): a module type ID followed by fields that each
+//! start with an opcode. The opcodes make it possible to skip values of unknown types.
 
-use super::Fault;
+use super::RdbErrorKind;
 use super::format::module;
-use super::input::{Input, Reading};
-use super::output::Output;
+use super::input::{RdbInput, RdbResult};
+use super::output::RdbOutput;
 use crate::collections::entry::NewPayload;
-use crate::value::custom::{CustomType, Part};
-use crate::value::{CUSTOM_TYPES, Entry, Fresh, custom, kind};
+use crate::value::custom::{ModuleField, ModuleType};
+use crate::value::{Entry, MODULE_TYPES, NewKey, custom, entry_type};
 use std::io::{Read, Write};
 
-/// Bits of the version below the letters of an id.
+/// Number of low bits of a module type ID that hold the encoding version.
 const VERSION_BITS: u32 = 10;
 
-/// Writes the value of an entry.
-pub(super) fn put<W: Write>(out: &mut Output<W>, entry: &Entry) {
-    let of_type = CUSTOM_TYPES.iter().find(|of_type| of_type.kind == kind(entry));
-    let (Some(of_type), Some(value)) = (of_type, custom::of(entry)) else {
-        unreachable!("a value that has no form of its own is of such a type")
+/// Writes the value of an entry that holds a module type.
+pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry) {
+    let module_type = MODULE_TYPES.iter().find(|module_type| module_type.kind == entry_type(entry));
+    let (Some(module_type), Some(value)) = (module_type, custom::module_value(entry)) else {
+        unreachable!("a value without an RDB type of its own must be a module type")
     };
-    out.length(module_id(of_type.kind.name(), of_type.version));
-    value.save(&mut |part| match part {
-        Part::Signed(n) => {
+    out.length(module_id(module_type.kind.name(), module_type.version));
+    value.save(&mut |field| match field {
+        ModuleField::Signed(n) => {
             out.length(module::SIGNED);
             out.length(n as u64);
         }
-        Part::Unsigned(n) => {
+        ModuleField::Unsigned(n) => {
             out.length(module::UNSIGNED);
             out.length(n);
         }
-        Part::Float(n) => {
+        ModuleField::Float(n) => {
             out.length(module::FLOAT);
             out.bytes(&n.to_le_bytes());
         }
-        Part::Double(n) => {
+        ModuleField::Double(n) => {
             out.length(module::DOUBLE);
             out.fixed64(n.to_bits());
         }
-        Part::String(bytes) => {
+        ModuleField::String(bytes) => {
             out.length(module::STRING);
             out.string(&bytes);
         }
@@ -45,45 +45,47 @@ pub(super) fn put<W: Write>(out: &mut Output<W>, entry: &Entry) {
     out.length(module::END);
 }
 
-/// The type of an id, if it is known.
-pub(super) fn find(id: u64) -> Option<&'static CustomType> {
+/// Returns the module type with this ID, or `None` if AiKv does not implement it.
+pub(super) fn find(id: u64) -> Option<&'static ModuleType> {
     let name = module_name(id);
-    CUSTOM_TYPES.iter().find(|of_type| of_type.kind.name() == name)
+    MODULE_TYPES.iter().find(|module_type| module_type.kind.name() == name)
 }
 
-/// Reads a value of the type with this id.
-pub(super) fn read<R: Read>(input: &mut Input<R>, id: u64, fresh: Fresh<'_>) -> Reading<Entry> {
-    let Some(of_type) = find(id) else {
-        let text = format!("The value is of the module type '{}', which is not known", module_name(id));
-        return Err(input.fault(Fault::Refused(text)));
+/// Reads a value of the module type with this ID.
+pub(super) fn read<R: Read>(input: &mut RdbInput<R>, id: u64, new_key: NewKey<'_>) -> RdbResult<Entry> {
+    let Some(module_type) = find(id) else {
+        let text = format!("Unknown module type '{}'", module_name(id));
+        return Err(input.error(RdbErrorKind::Rejected(text)));
     };
-    let mut parts = Vec::new();
-    while let Some(part) = next(input)? {
-        parts.push(part);
+    let mut fields = Vec::new();
+    while let Some(field) = read_field(input)? {
+        fields.push(field);
     }
     let version = id as u16 & ((1 << VERSION_BITS) - 1);
-    let value = (of_type.load)(version, &parts).ok_or_else(|| {
-        let name = of_type.kind.name();
-        input.fault(Fault::Corrupt(format!("Not a value of type {name}, version {version}").into()))
+    let value = (module_type.load)(version, &fields).ok_or_else(|| {
+        let name = module_type.kind.name();
+        input.error(RdbErrorKind::Corrupt(
+            format!("Invalid value of module type {name}, encoding version {version}").into(),
+        ))
     })?;
-    Ok(fresh.entry(of_type.kind, NewPayload::Object(Box::new(value))))
+    Ok(new_key.entry(module_type.kind, NewPayload::Object(Box::new(value))))
 }
 
-/// The next part of a value; none at its end.
-fn next<R: Read>(input: &mut Input<R>) -> Reading<Option<Part<'static>>> {
+/// Reads the next field of a value. Returns `None` at the end marker.
+fn read_field<R: Read>(input: &mut RdbInput<R>) -> RdbResult<Option<ModuleField<'static>>> {
     Ok(Some(match input.length()? {
         module::END => return Ok(None),
-        module::SIGNED => Part::Signed(input.length()? as i64),
-        module::UNSIGNED => Part::Unsigned(input.length()?),
-        module::FLOAT => Part::Float(f32::from_le_bytes(input.array()?)),
-        module::DOUBLE => Part::Double(f64::from_bits(input.fixed64()?)),
-        module::STRING => Part::String(input.string()?.bytes().into_owned().into()),
-        unknown => return Err(input.fault(Fault::unknown("module opcode", unknown))),
+        module::SIGNED => ModuleField::Signed(input.length()? as i64),
+        module::UNSIGNED => ModuleField::Unsigned(input.length()?),
+        module::FLOAT => ModuleField::Float(f32::from_le_bytes(input.array()?)),
+        module::DOUBLE => ModuleField::Double(f64::from_bits(input.fixed64()?)),
+        module::STRING => ModuleField::String(input.string()?.bytes().into_owned().into()),
+        unknown => return Err(input.error(RdbErrorKind::unknown("module opcode", unknown))),
     }))
 }
 
-/// Passes over the data of a module.
-pub(super) fn skip<R: Read>(input: &mut Input<R>) -> Reading<()> {
+/// Skips module data up to and including the end marker.
+pub(super) fn skip<R: Read>(input: &mut RdbInput<R>) -> RdbResult<()> {
     loop {
         match input.length()? {
             module::END => return Ok(()),
@@ -91,23 +93,23 @@ pub(super) fn skip<R: Read>(input: &mut Input<R>) -> Reading<()> {
             module::FLOAT => drop(input.take(4)?),
             module::DOUBLE => drop(input.take(8)?),
             module::STRING => input.skip_string()?,
-            unknown => return Err(input.fault(Fault::unknown("module opcode", unknown))),
+            unknown => return Err(input.error(RdbErrorKind::unknown("module opcode", unknown))),
         }
     }
 }
 
-const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+const NAME_CHARSET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// The nine letters of a module's type, of six bits each, above the bits of a version.
+/// Decodes the type name from a module type ID: nine characters of six bits each, above the version bits.
 pub(super) fn module_name(id: u64) -> String {
-    let letter = |i: u32| LETTERS[(id >> (VERSION_BITS + 6 * (8 - i)) & 63) as usize];
-    (0..9).map(|i| char::from(letter(i))).collect()
+    let char_at = |i: u32| NAME_CHARSET[(id >> (VERSION_BITS + 6 * (8 - i)) & 63) as usize];
+    (0..9).map(|i| char::from(char_at(i))).collect()
 }
 
-/// The id of a type of this name, and a version.
+/// Encodes a type name and an encoding version as a module type ID.
 fn module_id(name: &str, version: u16) -> u64 {
-    let place = |letter| LETTERS.iter().position(|other| *other == letter).unwrap_or(0) as u64;
-    name.bytes().fold(0, |id, letter| id << 6 | place(letter)) << VERSION_BITS | u64::from(version)
+    let index_of = |ch| NAME_CHARSET.iter().position(|other| *other == ch).unwrap_or(0) as u64;
+    name.bytes().fold(0, |id, ch| id << 6 | index_of(ch)) << VERSION_BITS | u64::from(version)
 }
 
 #[cfg(test)]
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn module_ids_have_names() {
+    fn module_id_round_trips_type_name() {
         for name in ["ReJSON-RL", "MBbloom--", "A23456789"] {
             assert_eq!(module_name(module_id(name, 3)), name);
         }

@@ -1,187 +1,209 @@
-//! Reading values, in steps: a value of many elements is built over several turns of the loop. Every length,
-//! order and duplicate is checked here or by the `load` functions of the types, whatever
-//! `sanitize-dump-payload` says: what was taken in can be trusted from then on.
+//! Decodes RDB values incrementally, so that a large collection can be built over several event-loop
+//! iterations. Lengths, ordering and duplicates are always validated, either here or in each type's `load`
+//! function, regardless of `sanitize-dump-payload`. The rest of the server can therefore trust loaded values.
 
-use super::format::{Family, Type, container, kind as types, score};
-use super::input::{Input, Reading, Text};
-use super::{Fault, custom, legacy};
+use super::format::{RdbFlavor, RdbType, container, kind as types, score};
+use super::input::{RdbInput, RdbResult, RdbString};
+use super::{RdbErrorKind, custom, legacy};
 use crate::collections::entry::NewPayload;
 use crate::collections::hash::hash_bytes;
 use crate::collections::listpack;
 use crate::util::num;
 use crate::value::{
-    self, Entry, Fresh, Kind, Limits, Object, PackedKind, Stage, Value, hash, list, load, set, stream,
-    string, zset,
+    self, EncodingLimits, Entry, ListpackValue, NewKey, Object, PackedKind, PrefetchStage, ValueType, hash,
+    list, load, set, stream, string, zset,
 };
 use std::io::Read;
 
-/// Deadlines of fields have 48 bits, in milliseconds since 1970.
+/// The largest hash field expire time: 48 bits of Unix time in ms.
 const FIELD_EXPIRY_MAX: u64 = (1 << 48) - 1;
 
-/// A value that is being read.
-pub(super) struct Draft {
+/// A partly decoded value.
+pub(super) struct PartialValue {
     entry: Entry,
-    elements: Elements,
-    left: u64,
-    of_type: u8,
-    /// The string that was read last.
-    text: Vec<u8>,
-    /// Members that were read and are to be added, and their strings.
-    parts: Vec<Part>,
+    elements: ElementLayout,
+    remaining: u64,
+    rdb_type: u8,
+    /// Scratch buffer that holds the most recently read string.
+    scratch: Vec<u8>,
+    /// The current batch of members, read but not yet inserted. Their bytes are in `strings`.
+    batch: Vec<BufferedMember>,
     strings: Vec<u8>,
 }
 
-/// A member of a set, a sorted set or a hash. Its strings lie in `Draft::strings`, one behind the other.
-struct Part {
-    /// Where its name ends.
-    name: usize,
-    /// Where its value ends, if it has one.
-    value: usize,
-    with: With,
+/// A buffered member of a set, sorted set or hash. Its strings are stored back to back in
+/// `PartialValue::strings`.
+struct BufferedMember {
+    /// End offset of the name.
+    name_end: usize,
+    /// End offset of the value. Equal to `name_end` if the member has no value.
+    value_end: usize,
+    extra: MemberExtra,
 }
 
-/// What a member has besides strings.
-enum With {
-    Nothing,
+/// The non-string data of a buffered member.
+enum MemberExtra {
+    None,
     Score(f64),
     Ttl(hash::FieldTtl),
 }
 
-/// Members that are read before they are added, so that the cache misses of their places overlap.
-const TOGETHER: usize = 32;
-/// Bytes of their strings from which on they are fewer.
-const STRINGS_TOGETHER: usize = 16 << 10;
-/// What is wrong with a sorted set that has a member twice.
-const DUPLICATE_IN_ZSET: &str = "Duplicate zset fields detected";
+/// Maximum number of members read before any is inserted, so that the cache misses of the insertions overlap.
+const BATCH_MAX_MEMBERS: usize = 32;
+/// A batch also ends once its strings reach this many bytes.
+const BATCH_MAX_BYTES: usize = 16 << 10;
+const ZSET_DUPLICATE_ERROR: &str = "Duplicate zset fields detected";
 
-/// What the elements of the value are.
+/// The layout of the elements that follow a value's element count.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Elements {
-    /// There are none to come.
+enum ElementLayout {
+    /// The value has no separately encoded elements.
     None,
-    /// Strings of a list.
+    /// List elements, each a string.
     List,
-    /// Nodes of a list that are ziplists.
+    /// Quicklist nodes, each a ziplist.
     Ziplists,
-    /// Nodes of a list of either kind.
+    /// Quicklist nodes, each a listpack or a plain element.
     Nodes,
-    /// Members of a set.
+    /// Set members.
     Members,
-    /// Members and scores as text.
+    /// Sorted set members with scores as text.
     TextScores,
-    /// Members and scores as doubles.
+    /// Sorted set members with scores as binary doubles.
     BinaryScores,
-    /// Fields and values.
+    /// Hash fields and values.
     Fields,
-    /// Fields, values and deadlines (milliseconds since 1970, -1: none).
-    FieldsWithDeadlines,
-    /// Nodes of a stream; more is behind them.
+    /// Valkey's hash layout: field, value and expire time (Unix time in ms, or -1 for none).
+    ValkeyExpiringFields,
+    /// Stream nodes. The stream's metadata and consumer groups follow them.
     StreamNodes,
-    /// Deadlines, fields and values; deadlines are relative to this one, if there is one.
-    ExpiringFields { since: Option<u64> },
+    /// Redis' hash layout: expire time, field and value. If `base` is set, expire times are relative to it.
+    ExpiringFields { base: Option<u64> },
 }
 
-impl Elements {
-    /// Whether they have names, by which a table finds them.
-    fn are_members(self) -> bool {
-        self.have_values() || self.have_scores() || self == Elements::Members
+impl ElementLayout {
+    /// Returns true if the elements are looked up by name, as in a set, sorted set or hash.
+    fn has_members(self) -> bool {
+        self.has_values() || self.has_scores() || self == ElementLayout::Members
     }
 
-    fn have_scores(self) -> bool {
-        matches!(self, Elements::TextScores | Elements::BinaryScores)
+    fn has_scores(self) -> bool {
+        matches!(self, ElementLayout::TextScores | ElementLayout::BinaryScores)
     }
 
-    /// Whether they have a string besides their name.
-    fn have_values(self) -> bool {
-        matches!(self, Elements::Fields | Elements::FieldsWithDeadlines | Elements::ExpiringFields { .. })
+    /// Returns true if each element has a value string in addition to its name.
+    fn has_values(self) -> bool {
+        matches!(
+            self,
+            ElementLayout::Fields
+                | ElementLayout::ValkeyExpiringFields
+                | ElementLayout::ExpiringFields { .. }
+        )
     }
 }
 
-impl Draft {
-    /// Begins with the value of a type, under a key.
-    pub(super) fn begin<R: Read>(
-        input: &mut Input<R>,
-        of_type: Type,
-        fresh: Fresh<'_>,
-        limits: &Limits,
-    ) -> Reading<Draft> {
-        if of_type.number == types::MODULE_2 {
+impl PartialValue {
+    /// Starts decoding a value of `rdb_type`. Strings, packed encodings and module values are read
+    /// completely; other values continue in [`PartialValue::step`].
+    pub(super) fn start<R: Read>(
+        input: &mut RdbInput<R>,
+        rdb_type: RdbType,
+        new_key: NewKey<'_>,
+        limits: &EncodingLimits,
+    ) -> RdbResult<PartialValue> {
+        if rdb_type.number == types::MODULE_2 {
             let id = input.length()?;
-            return Ok(Draft::whole(custom::read(input, id, fresh)?, of_type.number));
+            return Ok(PartialValue::complete(custom::read(input, id, new_key)?, rdb_type.number));
         }
-        let Some((kind, elements)) = elements_of(of_type) else {
-            return Err(input.fault(Fault::unknown("encoding type", of_type.number)));
+        let Some((kind, elements)) = layout_of(rdb_type) else {
+            return Err(input.error(RdbErrorKind::unknown("encoding type", rdb_type.number)));
         };
-        let of_type = of_type.number;
+        let rdb_type = rdb_type.number;
         let entry = match (kind, elements) {
-            (Kind::String, _) => read_string(input, fresh)?,
-            (_, Elements::None) => read_packed(input, of_type, fresh, limits)?,
-            (kind, _) => fresh.entry(kind, nothing(kind)),
+            (ValueType::String, _) => read_string(input, new_key)?,
+            (_, ElementLayout::None) => read_packed(input, rdb_type, new_key, limits)?,
+            (kind, _) => new_key.entry(kind, empty_payload(kind)),
         };
-        let mut draft = Draft { elements, ..Draft::whole(entry, of_type) };
-        if elements != Elements::None {
-            draft.read_count(input, of_type, limits)?;
+        let mut partial = PartialValue { elements, ..PartialValue::complete(entry, rdb_type) };
+        if elements != ElementLayout::None {
+            partial.read_count(input, rdb_type, limits)?;
         }
-        if elements == Elements::Nodes && draft.left == 1 {
-            draft.read_short_list(input, fresh, limits)?;
+        if elements == ElementLayout::Nodes && partial.remaining == 1 {
+            partial.read_single_node_list(input, new_key, limits)?;
         }
-        Ok(draft)
+        Ok(partial)
     }
 
-    /// A value that needs no more elements.
-    pub(super) fn whole(entry: Entry, of_type: u8) -> Draft {
-        let (text, parts, strings) = (Vec::new(), Vec::new(), Vec::new());
-        Draft { entry, elements: Elements::None, left: 0, of_type, text, parts, strings }
+    /// Wraps a value that has no elements left to read.
+    pub(super) fn complete(entry: Entry, rdb_type: u8) -> PartialValue {
+        let (text, batch, strings) = (Vec::new(), Vec::new(), Vec::new());
+        PartialValue {
+            entry,
+            elements: ElementLayout::None,
+            remaining: 0,
+            rdb_type,
+            scratch: text,
+            batch,
+            strings,
+        }
     }
 
-    /// Reads elements until all are there or the input is at `until`; true when the value is whole.
+    /// Reads elements until the value is complete or the input reaches offset `until`. Returns true if the
+    /// value is complete.
     pub(super) fn step<R: Read>(
         &mut self,
-        input: &mut Input<R>,
-        limits: &Limits,
+        input: &mut RdbInput<R>,
+        limits: &EncodingLimits,
         until: u64,
-    ) -> Reading<bool> {
-        while self.left > 0 {
-            if self.elements.are_members() {
+    ) -> RdbResult<bool> {
+        while self.remaining > 0 {
+            if self.elements.has_members() {
                 self.read_members(input, limits)?;
             } else {
-                self.left -= 1;
+                self.remaining -= 1;
                 self.read_element(input, limits)?;
             }
-            if self.left > 0 && input.position() >= until {
+            if self.remaining > 0 && input.position() >= until {
                 return Ok(false);
             }
         }
-        if self.elements == Elements::StreamNodes {
-            super::stream::read_rest(input, stream::view_mut(&mut self.entry), self.of_type)?;
+        if self.elements == ElementLayout::StreamNodes {
+            super::stream::read_metadata(input, stream::view_mut(&mut self.entry), self.rdb_type)?;
         }
-        if matches!(self.elements, Elements::List | Elements::Ziplists | Elements::Nodes) {
-            list::fit(&mut self.entry, &limits.list);
+        if matches!(self.elements, ElementLayout::List | ElementLayout::Ziplists | ElementLayout::Nodes) {
+            list::finish_load(&mut self.entry, &limits.list);
         }
         Ok(true)
     }
 
-    /// The entry; its value may be a collection of nothing.
+    /// Returns the entry, which may hold an empty collection.
     pub(super) fn into_entry(self) -> Entry {
         self.entry
     }
 
-    fn read_count<R: Read>(&mut self, input: &mut Input<R>, of_type: u8, limits: &Limits) -> Reading<()> {
-        if of_type == types::HASH_METADATA {
-            let since = input.fixed64()?;
-            if since > FIELD_EXPIRY_MAX + 1 {
-                return Err(input.corrupt("Hash with an invalid earliest deadline"));
+    fn read_count<R: Read>(
+        &mut self,
+        input: &mut RdbInput<R>,
+        rdb_type: u8,
+        limits: &EncodingLimits,
+    ) -> RdbResult<()> {
+        if rdb_type == types::HASH_METADATA {
+            let base = input.fixed64()?;
+            if base > FIELD_EXPIRY_MAX + 1 {
+                return Err(input.corrupt("Hash has an invalid minimum field expire time"));
             }
-            self.elements = Elements::ExpiringFields { since: Some(since) };
+            self.elements = ElementLayout::ExpiringFields { base: Some(base) };
         }
-        self.left = input.length()?;
-        let count = usize::try_from(self.left).unwrap_or(usize::MAX);
-        // Only the encoding is chosen ahead; memory is taken as elements come.
+        self.remaining = input.length()?;
+        let count = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+        // The count is untrusted, so it only selects the encoding. Memory is allocated as elements arrive.
         match self.elements {
-            Elements::TextScores | Elements::BinaryScores => {
+            ElementLayout::TextScores | ElementLayout::BinaryScores => {
                 zset::prepare(&mut self.entry, &limits.zset, count, 0);
             }
-            Elements::Fields | Elements::FieldsWithDeadlines | Elements::ExpiringFields { .. } => {
+            ElementLayout::Fields
+            | ElementLayout::ValkeyExpiringFields
+            | ElementLayout::ExpiringFields { .. } => {
                 hash::prepare(&mut self.entry, &limits.hash, count, std::iter::empty());
             }
             _ => {}
@@ -189,227 +211,240 @@ impl Draft {
         Ok(())
     }
 
-    fn read_element<R: Read>(&mut self, input: &mut Input<R>, limits: &Limits) -> Reading<()> {
+    fn read_element<R: Read>(&mut self, input: &mut RdbInput<R>, limits: &EncodingLimits) -> RdbResult<()> {
         match self.elements {
-            Elements::List => {
-                input.string_into(&mut self.text)?;
-                list::push(&mut self.entry, &limits.list, list::End::Back, std::iter::once(&self.text[..]));
+            ElementLayout::List => {
+                input.string_into(&mut self.scratch)?;
+                list::push(
+                    &mut self.entry,
+                    &limits.list,
+                    list::ListEnd::Back,
+                    std::iter::once(&self.scratch[..]),
+                );
             }
-            Elements::Ziplists => {
-                input.string_into(&mut self.text)?;
-                let values = legacy::ziplist(&self.text);
+            ElementLayout::Ziplists => {
+                input.string_into(&mut self.scratch)?;
+                let values = legacy::parse_ziplist(&self.scratch);
                 let values = values.ok_or_else(|| input.corrupt("Ziplist integrity check failed."))?;
-                let node = listpack::from_values(values.into_iter().map(settled));
+                let node = listpack::from_values(values.into_iter().map(canonicalize));
                 list::make_quicklist(&mut self.entry).push_listpack(node);
             }
-            Elements::Nodes => {
+            ElementLayout::Nodes => {
                 let form = input.length()?;
                 self.read_node(input, form)?;
             }
-            Elements::StreamNodes => {
-                super::stream::read_node(input, stream::view_mut(&mut self.entry), &mut self.text)?;
+            ElementLayout::StreamNodes => {
+                super::stream::read_node(input, stream::view_mut(&mut self.entry), &mut self.scratch)?;
             }
-            _ => unreachable!("members are read together, and others do not come one by one"),
+            _ => unreachable!("members are read in batches, and other layouts have no separate elements"),
         }
         Ok(())
     }
 
-    /// A list of one node: it needs no row of nodes if that is a listpack.
-    fn read_short_list<R: Read>(
+    /// Reads a list that has a single node. If that node is a listpack, no quicklist is needed.
+    fn read_single_node_list<R: Read>(
         &mut self,
-        input: &mut Input<R>,
-        fresh: Fresh<'_>,
-        limits: &Limits,
-    ) -> Reading<()> {
-        self.left = 0;
+        input: &mut RdbInput<R>,
+        new_key: NewKey<'_>,
+        limits: &EncodingLimits,
+    ) -> RdbResult<()> {
+        self.remaining = 0;
         let form = input.length()?;
         if form != container::PACKED {
             return self.read_node(input, form);
         }
-        let loaded = input.unpacked(|bytes| load(fresh, limits, PackedKind::List, bytes))?;
+        let loaded = input.with_string(|bytes| load(new_key, limits, PackedKind::List, bytes))?;
         self.entry = loaded.map_err(|_| input.corrupt("Listpack integrity check failed."))?;
         Ok(())
     }
 
-    /// A node of this form.
-    fn read_node<R: Read>(&mut self, input: &mut Input<R>, form: u64) -> Reading<()> {
+    /// Reads a quicklist node whose container type is `form`.
+    fn read_node<R: Read>(&mut self, input: &mut RdbInput<R>, form: u64) -> RdbResult<()> {
         if form != container::PLAIN && form != container::PACKED {
             return Err(input.corrupt("Quicklist integrity check failed."));
         }
-        input.string_into(&mut self.text)?;
-        if form == container::PLAIN && !self.text.is_empty() {
-            list::make_quicklist(&mut self.entry).push_plain(&self.text);
+        input.string_into(&mut self.scratch)?;
+        if form == container::PLAIN && !self.scratch.is_empty() {
+            list::make_quicklist(&mut self.entry).push_plain(&self.scratch);
             return Ok(());
         }
-        let node = listpack::adopt(&self.text).filter(|_| form == container::PACKED);
+        let node = listpack::validate_and_normalize(&self.scratch).filter(|_| form == container::PACKED);
         let node = node.ok_or_else(|| input.corrupt("Listpack integrity check failed."))?;
         list::make_quicklist(&mut self.entry).push_listpack(node.into_owned());
         Ok(())
     }
 
-    /// Reads some members and adds them.
-    fn read_members<R: Read>(&mut self, input: &mut Input<R>, limits: &Limits) -> Reading<()> {
-        let count = usize::try_from(self.left).unwrap_or(usize::MAX);
+    /// Reads one batch of members and inserts them.
+    fn read_members<R: Read>(&mut self, input: &mut RdbInput<R>, limits: &EncodingLimits) -> RdbResult<()> {
+        let count = usize::try_from(self.remaining).unwrap_or(usize::MAX);
         self.strings.clear();
-        self.parts.clear();
-        while self.left > 0 && self.parts.len() < TOGETHER && self.strings.len() < STRINGS_TOGETHER {
-            self.left -= 1;
-            let part = self.read_part(input)?;
-            self.parts.push(part);
+        self.batch.clear();
+        while self.remaining > 0
+            && self.batch.len() < BATCH_MAX_MEMBERS
+            && self.strings.len() < BATCH_MAX_BYTES
+        {
+            self.remaining -= 1;
+            let member = self.read_member(input)?;
+            self.batch.push(member);
         }
-        if self.elements == Elements::Members && set::view(&self.entry).is_empty() {
-            set::prepare(&mut self.entry, &limits.set, &self.strings[..self.parts[0].name], count);
+        if self.elements == ElementLayout::Members && set::view(&self.entry).is_empty() {
+            set::prepare(&mut self.entry, &limits.set, &self.strings[..self.batch[0].name_end], count);
         }
-        // Each member is a byte at least: no more are expected than those that have come can be.
-        value::expect_members(&mut self.entry, count.min(TOGETHER + input.buffered()));
-        if let Some(table) = value::member_table(value::kind(&self.entry), self.entry.payload()) {
+        // The count is untrusted. Each member takes at least one byte, so reserve no more than the buffered
+        // input can contain.
+        value::reserve_members(&mut self.entry, count.min(BATCH_MAX_MEMBERS + input.buffered()));
+        if let Some(table) = value::member_table(value::entry_type(&self.entry), self.entry.payload()) {
             let mut from = 0;
-            for part in &self.parts {
-                let name = &self.strings[from..part.name];
-                table.prefetch(Stage::Insertion, name, hash_bytes(name));
-                from = part.value;
+            for member in &self.batch {
+                let name = &self.strings[from..member.name_end];
+                table.prefetch(PrefetchStage::Insertion, name, hash_bytes(name));
+                from = member.value_end;
             }
         }
-        if self.elements.have_scores() && matches!(zset::view(&self.entry), zset::View::Skiplist(_)) {
+        if self.elements.has_scores() && matches!(zset::view(&self.entry), zset::ZsetView::Skiplist(_)) {
             return self.load_into_tree(input);
         }
         let mut from = 0;
-        for part in &self.parts {
-            let (name, value) = (&self.strings[from..part.name], &self.strings[part.name..part.value]);
-            from = part.value;
-            let (new, complaint) = match part.with {
-                With::Nothing => {
+        for member in &self.batch {
+            let (name, value) =
+                (&self.strings[from..member.name_end], &self.strings[member.name_end..member.value_end]);
+            from = member.value_end;
+            let (new, error_text) = match member.extra {
+                MemberExtra::None => {
                     let new = set::add(&mut self.entry, &limits.set, &set::Probe::new(name));
                     (new, "Duplicate set members detected")
                 }
-                With::Score(score) => {
+                MemberExtra::Score(score) => {
                     let old = zset::set(&mut self.entry, &limits.zset, name, score);
-                    (old.is_none(), DUPLICATE_IN_ZSET)
+                    (old.is_none(), ZSET_DUPLICATE_ERROR)
                 }
-                With::Ttl(ttl) => {
+                MemberExtra::Ttl(ttl) => {
                     let new = hash::set(&mut self.entry, &limits.hash, name, value, ttl);
                     (new, "Duplicate hash fields detected")
                 }
             };
             if !new {
-                return Err(input.corrupt(complaint));
+                return Err(input.corrupt(error_text));
             }
         }
         Ok(())
     }
 
-    /// Adds the members that were read to a sorted set that is a tree.
-    fn load_into_tree<R: Read>(&mut self, input: &Input<R>) -> Reading<()> {
+    /// Inserts the current batch into a sorted set that uses the B+ tree encoding.
+    fn load_into_tree<R: Read>(&mut self, input: &RdbInput<R>) -> RdbResult<()> {
         let mut from = 0;
-        let members = self.parts.iter().filter_map(|part| {
-            let name = &self.strings[std::mem::replace(&mut from, part.value)..part.name];
-            if let With::Score(score) = part.with { Some((name, score)) } else { None }
+        let members = self.batch.iter().filter_map(|member| {
+            let name = &self.strings[std::mem::replace(&mut from, member.value_end)..member.name_end];
+            if let MemberExtra::Score(score) = member.extra { Some((name, score)) } else { None }
         });
         match zset::make_tree(&mut self.entry).load(members) {
             true => Ok(()),
-            false => Err(input.corrupt(DUPLICATE_IN_ZSET)),
+            false => Err(input.corrupt(ZSET_DUPLICATE_ERROR)),
         }
     }
 
-    fn read_part<R: Read>(&mut self, input: &mut Input<R>) -> Reading<Part> {
-        let with = match self.elements {
-            Elements::ExpiringFields { since } => match input.length()? {
-                0 => With::Ttl(hash::FieldTtl::Clear),
-                // Before the first release the deadline itself stood here.
+    fn read_member<R: Read>(&mut self, input: &mut RdbInput<R>) -> RdbResult<BufferedMember> {
+        let extra = match self.elements {
+            ElementLayout::ExpiringFields { base: since } => match input.length()? {
+                0 => MemberExtra::Ttl(hash::FieldTtl::Clear),
+                // Release candidates of Redis 7.4 store the absolute time. Later versions store the offset
+                // from `base` plus one.
                 ttl => {
-                    let at = since.map_or(Some(ttl), |since| (ttl - 1).checked_add(since));
-                    With::Ttl(deadline(input, at)?)
+                    let at = since.map_or(Some(ttl), |base| (ttl - 1).checked_add(base));
+                    MemberExtra::Ttl(validate_field_expiry(input, at)?)
                 }
             },
-            _ => With::Nothing,
+            _ => MemberExtra::None,
         };
         self.read_string(input)?;
-        let name = self.strings.len();
-        if self.elements.have_values() {
+        let name_end = self.strings.len();
+        if self.elements.has_values() {
             self.read_string(input)?;
         }
-        let with = match self.elements {
-            Elements::TextScores => With::Score(read_text_score(input)?),
-            Elements::BinaryScores => With::Score(f64::from_bits(input.fixed64()?)),
-            Elements::Fields => With::Ttl(hash::FieldTtl::Clear),
-            Elements::FieldsWithDeadlines => match input.fixed64()? {
-                u64::MAX => With::Ttl(hash::FieldTtl::Clear),
-                at => With::Ttl(deadline(input, Some(at))?),
+        let extra = match self.elements {
+            ElementLayout::TextScores => MemberExtra::Score(read_text_score(input)?),
+            ElementLayout::BinaryScores => MemberExtra::Score(f64::from_bits(input.fixed64()?)),
+            ElementLayout::Fields => MemberExtra::Ttl(hash::FieldTtl::Clear),
+            ElementLayout::ValkeyExpiringFields => match input.fixed64()? {
+                u64::MAX => MemberExtra::Ttl(hash::FieldTtl::Clear),
+                at => MemberExtra::Ttl(validate_field_expiry(input, Some(at))?),
             },
-            _ => with,
+            _ => extra,
         };
-        if matches!(with, With::Score(score) if score.is_nan()) {
+        if matches!(extra, MemberExtra::Score(score) if score.is_nan()) {
             return Err(input.corrupt("Zset with NAN score detected"));
         }
-        Ok(Part { name, value: self.strings.len(), with })
+        Ok(BufferedMember { name_end, value_end: self.strings.len(), extra })
     }
 
-    /// Adds a string to those of the members.
+    /// Reads a string and appends it to `strings`.
     #[inline]
-    fn read_string<R: Read>(&mut self, input: &mut Input<R>) -> Reading<()> {
+    fn read_string<R: Read>(&mut self, input: &mut RdbInput<R>) -> RdbResult<()> {
         match input.string()? {
-            Text::Bytes(bytes) => self.strings.extend_from_slice(bytes),
-            Text::Integer(n) => num::push_i64(&mut self.strings, n),
+            RdbString::Bytes(bytes) => self.strings.extend_from_slice(bytes),
+            RdbString::Integer(n) => num::push_i64(&mut self.strings, n),
         }
         Ok(())
     }
 }
 
-/// What a type is and holds.
-fn elements_of(of_type: Type) -> Option<(Kind, Elements)> {
-    if of_type.family == Family::Valkey && of_type.number >= types::VALKEY_OWN {
-        let known = of_type.number == types::VALKEY_HASH_2;
-        return known.then_some((Kind::Hash, Elements::FieldsWithDeadlines));
+/// Returns the value type and element layout of an RDB type, or `None` if the type is unknown.
+fn layout_of(rdb_type: RdbType) -> Option<(ValueType, ElementLayout)> {
+    if rdb_type.flavor == RdbFlavor::Valkey && rdb_type.number >= types::VALKEY_FIRST_DIVERGENT {
+        let known = rdb_type.number == types::VALKEY_HASH_2;
+        return known.then_some((ValueType::Hash, ElementLayout::ValkeyExpiringFields));
     }
-    Some(match of_type.number {
-        types::STRING => (Kind::String, Elements::None),
-        types::LIST => (Kind::List, Elements::List),
-        types::LIST_ZIPLIST => (Kind::List, Elements::None),
-        types::LIST_QUICKLIST => (Kind::List, Elements::Ziplists),
-        types::LIST_QUICKLIST_2 => (Kind::List, Elements::Nodes),
-        types::SET => (Kind::Set, Elements::Members),
-        types::SET_INTSET | types::SET_LISTPACK => (Kind::Set, Elements::None),
-        types::ZSET => (Kind::Zset, Elements::TextScores),
-        types::ZSET_2 => (Kind::Zset, Elements::BinaryScores),
-        types::ZSET_ZIPLIST | types::ZSET_LISTPACK => (Kind::Zset, Elements::None),
-        types::HASH => (Kind::Hash, Elements::Fields),
+    Some(match rdb_type.number {
+        types::STRING => (ValueType::String, ElementLayout::None),
+        types::LIST => (ValueType::List, ElementLayout::List),
+        types::LIST_ZIPLIST => (ValueType::List, ElementLayout::None),
+        types::LIST_QUICKLIST => (ValueType::List, ElementLayout::Ziplists),
+        types::LIST_QUICKLIST_2 => (ValueType::List, ElementLayout::Nodes),
+        types::SET => (ValueType::Set, ElementLayout::Members),
+        types::SET_INTSET | types::SET_LISTPACK => (ValueType::Set, ElementLayout::None),
+        types::ZSET => (ValueType::Zset, ElementLayout::TextScores),
+        types::ZSET_2 => (ValueType::Zset, ElementLayout::BinaryScores),
+        types::ZSET_ZIPLIST | types::ZSET_LISTPACK => (ValueType::Zset, ElementLayout::None),
+        types::HASH => (ValueType::Hash, ElementLayout::Fields),
         types::HASH_METADATA | types::HASH_METADATA_PRE_GA => {
-            (Kind::Hash, Elements::ExpiringFields { since: None })
+            (ValueType::Hash, ElementLayout::ExpiringFields { base: None })
         }
         types::STREAM_LISTPACKS
         | types::STREAM_LISTPACKS_2
         | types::STREAM_LISTPACKS_3
         | types::STREAM_LISTPACKS_4
-        | types::STREAM_LISTPACKS_5 => (Kind::Stream, Elements::StreamNodes),
-        types::HASH_ZIPMAP | types::HASH_ZIPLIST | types::HASH_LISTPACK => (Kind::Hash, Elements::None),
-        types::HASH_LISTPACK_EX | types::HASH_LISTPACK_EX_PRE_GA => (Kind::Hash, Elements::None),
+        | types::STREAM_LISTPACKS_5 => (ValueType::Stream, ElementLayout::StreamNodes),
+        types::HASH_ZIPMAP | types::HASH_ZIPLIST | types::HASH_LISTPACK => {
+            (ValueType::Hash, ElementLayout::None)
+        }
+        types::HASH_LISTPACK_EX | types::HASH_LISTPACK_EX_PRE_GA => (ValueType::Hash, ElementLayout::None),
         _ => return None,
     })
 }
 
-/// The deadline of a field, if it can be one.
-fn deadline<R: Read>(input: &Input<R>, at: Option<u64>) -> Reading<hash::FieldTtl> {
+/// Validates a field's expire time. `None` means that computing the time overflowed.
+fn validate_field_expiry<R: Read>(input: &RdbInput<R>, at: Option<u64>) -> RdbResult<hash::FieldTtl> {
     match at {
         Some(at @ 1..=FIELD_EXPIRY_MAX) => Ok(hash::FieldTtl::At(at as i64)),
-        _ => Err(input.corrupt("Hash field with an invalid deadline")),
+        _ => Err(input.corrupt("Hash field has an invalid expire time")),
     }
 }
 
-/// A collection of nothing.
-fn nothing(kind: Kind) -> NewPayload<'static, Object> {
+/// Returns the payload of an empty value of this type.
+fn empty_payload(kind: ValueType) -> NewPayload<'static, Object> {
     match kind {
-        Kind::Set => set::empty(),
-        Kind::Zset => zset::empty(),
-        Kind::Hash => hash::empty(),
-        Kind::List => list::empty(),
-        Kind::Stream => stream::payload(stream::Stream::default()),
+        ValueType::Set => set::empty(),
+        ValueType::Zset => zset::empty(),
+        ValueType::Hash => hash::empty(),
+        ValueType::List => list::empty(),
+        ValueType::Stream => stream::payload(stream::Stream::default()),
         _ => NewPayload::Inline(b""),
     }
 }
 
-/// What is said of packed bytes that are not what they should be.
-fn complaint(of_type: u8) -> &'static str {
-    match of_type {
+/// Returns the error text for a packed encoding that fails validation.
+fn integrity_error_text(rdb_type: u8) -> &'static str {
+    match rdb_type {
         types::HASH_ZIPMAP => "Zipmap integrity check failed.",
         types::LIST_ZIPLIST => "List ziplist integrity check failed.",
         types::ZSET_ZIPLIST => "Zset ziplist integrity check failed.",
@@ -424,64 +459,69 @@ fn complaint(of_type: u8) -> &'static str {
     }
 }
 
-fn read_string<R: Read>(input: &mut Input<R>, fresh: Fresh<'_>) -> Reading<Entry> {
+fn read_string<R: Read>(input: &mut RdbInput<R>, new_key: NewKey<'_>) -> RdbResult<Entry> {
     let payload = match input.string_or_blob()? {
-        Ok(Text::Integer(n)) => NewPayload::Int(n),
-        Ok(Text::Bytes(bytes)) => string::payload(bytes, None),
+        Ok(RdbString::Integer(n)) => NewPayload::Int(n),
+        Ok(RdbString::Bytes(bytes)) => string::payload(bytes, None),
         Err(blob) => NewPayload::Blob(blob),
     };
-    Ok(fresh.entry(Kind::String, payload))
+    Ok(new_key.entry(ValueType::String, payload))
 }
 
-/// A value that is one string of packed bytes.
+/// Reads a value that is stored as a single packed string.
 fn read_packed<R: Read>(
-    input: &mut Input<R>,
-    of_type: u8,
-    fresh: Fresh<'_>,
-    limits: &Limits,
-) -> Reading<Entry> {
-    if of_type == types::HASH_LISTPACK_EX {
-        // The earliest deadline, which the listpack tells as well.
+    input: &mut RdbInput<R>,
+    rdb_type: u8,
+    new_key: NewKey<'_>,
+    limits: &EncodingLimits,
+) -> RdbResult<Entry> {
+    if rdb_type == types::HASH_LISTPACK_EX {
+        // Skip the minimum expire time, which can be derived from the listpack.
         input.fixed64()?;
     }
-    let as_it_is = |kind, bytes: &[u8]| load(fresh, limits, kind, bytes).ok();
-    let done = input.unpacked(|bytes| match of_type {
-        types::HASH_ZIPMAP => from_zipmap(fresh, limits, bytes),
-        types::LIST_ZIPLIST => from_ziplist(fresh, limits, PackedKind::List, bytes),
-        types::ZSET_ZIPLIST => from_ziplist(fresh, limits, PackedKind::Zset, bytes),
-        types::HASH_ZIPLIST => from_ziplist(fresh, limits, PackedKind::Hash, bytes),
-        types::SET_INTSET => as_it_is(PackedKind::Intset, bytes),
-        types::SET_LISTPACK => as_it_is(PackedKind::Set, bytes),
-        types::ZSET_LISTPACK => as_it_is(PackedKind::Zset, bytes),
-        types::HASH_LISTPACK => as_it_is(PackedKind::Hash, bytes),
-        _ => as_it_is(PackedKind::HashWithExpiry, bytes),
+    let load_packed = |kind, bytes: &[u8]| load(new_key, limits, kind, bytes).ok();
+    let loaded = input.with_string(|bytes| match rdb_type {
+        types::HASH_ZIPMAP => from_zipmap(new_key, limits, bytes),
+        types::LIST_ZIPLIST => from_ziplist(new_key, limits, PackedKind::List, bytes),
+        types::ZSET_ZIPLIST => from_ziplist(new_key, limits, PackedKind::Zset, bytes),
+        types::HASH_ZIPLIST => from_ziplist(new_key, limits, PackedKind::Hash, bytes),
+        types::SET_INTSET => load_packed(PackedKind::Intset, bytes),
+        types::SET_LISTPACK => load_packed(PackedKind::Set, bytes),
+        types::ZSET_LISTPACK => load_packed(PackedKind::Zset, bytes),
+        types::HASH_LISTPACK => load_packed(PackedKind::Hash, bytes),
+        _ => load_packed(PackedKind::HashWithExpiry, bytes),
     })?;
-    done.ok_or_else(|| input.corrupt(complaint(of_type)))
+    loaded.ok_or_else(|| input.corrupt(integrity_error_text(rdb_type)))
 }
 
-fn read_text_score<R: Read>(input: &mut Input<R>) -> Reading<f64> {
+fn read_text_score<R: Read>(input: &mut RdbInput<R>) -> RdbResult<f64> {
     match input.byte()? {
         score::NAN => Ok(f64::NAN),
-        score::INFINITE => Ok(f64::INFINITY),
-        score::MINUS_INFINITE => Ok(f64::NEG_INFINITY),
+        score::INFINITY => Ok(f64::INFINITY),
+        score::NEG_INFINITY => Ok(f64::NEG_INFINITY),
         len => {
             let text = num::parse_f64(input.take(usize::from(len))?);
-            text.ok_or_else(|| input.corrupt("Zset with a score that is no number"))
+            text.ok_or_else(|| input.corrupt("Zset score is not a valid number"))
         }
     }
 }
 
-/// Makes a value from the elements of a ziplist; none when it is not a whole one.
-fn from_ziplist(fresh: Fresh<'_>, limits: &Limits, kind: PackedKind, bytes: &[u8]) -> Option<Entry> {
-    let values = legacy::ziplist(bytes)?;
-    let lp = listpack::from_values(values.into_iter().map(settled));
-    load(fresh, limits, kind, &lp).ok()
+/// Builds a value from a ziplist. Returns `None` if the ziplist or its contents are invalid.
+fn from_ziplist(
+    new_key: NewKey<'_>,
+    limits: &EncodingLimits,
+    kind: PackedKind,
+    bytes: &[u8],
+) -> Option<Entry> {
+    let values = legacy::parse_ziplist(bytes)?;
+    let lp = listpack::from_values(values.into_iter().map(canonicalize));
+    load(new_key, limits, kind, &lp).ok()
 }
 
-/// Makes a hash from a zipmap; none when it is not a whole one, or a field comes twice.
-fn from_zipmap(fresh: Fresh<'_>, limits: &Limits, bytes: &[u8]) -> Option<Entry> {
-    let mut entry = fresh.entry(Kind::Hash, hash::empty());
-    for (field, value) in legacy::zipmap(bytes)? {
+/// Builds a hash from a zipmap. Returns `None` if the zipmap is invalid or has a duplicate field.
+fn from_zipmap(new_key: NewKey<'_>, limits: &EncodingLimits, bytes: &[u8]) -> Option<Entry> {
+    let mut entry = new_key.entry(ValueType::Hash, hash::empty());
+    for (field, value) in legacy::parse_zipmap(bytes)? {
         if !hash::set(&mut entry, &limits.hash, field, value, hash::FieldTtl::Clear) {
             return None;
         }
@@ -489,10 +529,10 @@ fn from_zipmap(fresh: Fresh<'_>, limits: &Limits, bytes: &[u8]) -> Option<Entry>
     Some(entry)
 }
 
-/// The value as a listpack keeps it: what looks like an integer is one.
-fn settled(value: Value<'_>) -> Value<'_> {
+/// Converts a string that is a canonical integer to the integer encoding, as listpacks require.
+fn canonicalize(value: ListpackValue<'_>) -> ListpackValue<'_> {
     match value {
-        Value::Str(bytes) => Value::new(bytes),
+        ListpackValue::Str(bytes) => ListpackValue::new(bytes),
         int => int,
     }
 }

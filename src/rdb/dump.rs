@@ -1,96 +1,100 @@
-//! The payloads of DUMP and RESTORE: a value as in a snapshot, the version (u16), and a checksum over both,
-//! lowest bytes first.
+//! `DUMP` and `RESTORE` payloads: an RDB-encoded value, followed by the RDB version (`u16`) and a CRC-64 of
+//! both. The footer is little-endian.
 
-use super::decode::Draft;
-use super::encode::{put, type_of};
-use super::format::{Family, Format, Type, VERSION_LOWEST, kind, opcode};
-use super::input::Input;
-use super::output::{Compression, Output};
-use super::{Fault, RdbError};
+use super::decode::PartialValue;
+use super::encode::{rdb_type_for, write_value};
+use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode};
+use super::input::RdbInput;
+use super::output::{Compression, RdbOutput};
+use super::{RdbError, RdbErrorKind};
 use crate::util::crc::crc64;
-use crate::value::{Entry, Fresh, Limits, is_empty};
+use crate::value::{EncodingLimits, Entry, NewKey, is_empty};
 
-/// Bytes of version and checksum.
-const FOOTER: usize = 10;
-/// Whether the checksum of a payload counts.
+/// Size of the version and the checksum, in bytes.
+const FOOTER_BYTES: usize = 10;
+/// Whether the checksum of a `DUMP` payload is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Checksum {
-    /// It has to be right.
+pub enum PayloadChecksum {
     Verify,
-    /// Nobody looks (DEBUG SET-SKIP-CHECKSUM-VALIDATION).
+    /// Set by `DEBUG SET-SKIP-CHECKSUM-VALIDATION`.
     Skip,
 }
 
-/// The payload of an entry's value, in the lowest version that holds it.
+/// Serializes an entry's value, using the lowest RDB version that can represent it.
 pub fn dump(entry: &Entry, compression: Compression) -> Vec<u8> {
-    let mut out = Output::new(Vec::new(), compression);
-    let of_type = type_of(entry, VERSION_LOWEST);
-    out.byte(of_type);
-    put(&mut out, entry, of_type);
-    out.bytes(&kind::version(of_type).to_le_bytes());
-    let (mut payload, checksum) = out.finish().expect("memory takes everything");
+    let mut out = RdbOutput::new(Vec::new(), compression);
+    let rdb_type = rdb_type_for(entry, VERSION_DEFAULT);
+    out.byte(rdb_type);
+    write_value(&mut out, entry, rdb_type);
+    out.bytes(&kind::min_version(rdb_type).to_le_bytes());
+    let (mut payload, checksum) = out.finish().expect("writing to a Vec cannot fail");
     payload.extend_from_slice(&checksum.value().to_le_bytes());
     payload
 }
 
-/// The payload of FUNCTION DUMP: the sources of libraries.
+/// Serializes the source code of function libraries for `FUNCTION DUMP`.
 pub fn dump_libraries(sources: &[&[u8]], compression: Compression) -> Vec<u8> {
-    let mut out = Output::new(Vec::new(), compression);
+    let mut out = RdbOutput::new(Vec::new(), compression);
     for source in sources {
         out.byte(opcode::FUNCTION);
         out.string(source);
     }
-    out.bytes(&VERSION_LOWEST.to_le_bytes());
-    let (mut payload, checksum) = out.finish().expect("memory takes everything");
+    out.bytes(&VERSION_DEFAULT.to_le_bytes());
+    let (mut payload, checksum) = out.finish().expect("writing to a Vec cannot fail");
     payload.extend_from_slice(&checksum.value().to_le_bytes());
     payload
 }
 
-/// The sources of libraries in a payload that was verified.
-pub fn libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
-    let mut input = Input::of_payload(&payload[..payload.len().saturating_sub(FOOTER)]);
+/// Extracts the library sources from a `FUNCTION DUMP` payload that has passed [`verify`].
+pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
+    let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
     let mut sources = Vec::new();
     while !input.is_at_end()? {
         match input.byte()? {
             opcode::FUNCTION => sources.push(input.string()?.bytes().into_owned()),
             opcode::FUNCTION_PRE_GA => {
-                return Err(input.fault(Fault::Refused("Pre-GA function format not supported".to_owned())));
+                return Err(
+                    input.error(RdbErrorKind::Rejected("Pre-GA function format not supported".to_owned()))
+                );
             }
-            _ => return Err(input.fault(Fault::Refused("given type is not a function".to_owned()))),
+            _ => return Err(input.error(RdbErrorKind::Rejected("given type is not a function".to_owned()))),
         }
     }
     Ok(sources)
 }
 
-/// Whether a payload is whole and of a version that can be read.
-pub fn verify(payload: &[u8], checksum: Checksum) -> bool {
+/// Returns true if a payload has a supported version and a matching checksum. Redis: `verifyDumpPayload`.
+pub fn verify(payload: &[u8], checksum: PayloadChecksum) -> bool {
     let Some((body, sum)) = payload.split_last_chunk::<8>() else { return false };
     let Some((_, version)) = body.split_last_chunk::<2>() else { return false };
-    // A later version may hold what is not known here.
-    !Format::of_payload(u16::from_le_bytes(*version)).is_newer()
-        && (checksum == Checksum::Skip || u64::from_le_bytes(*sum) == crc64(body))
+    // A newer version may contain encodings that this build cannot decode.
+    !RdbFormat::from_payload_version(u16::from_le_bytes(*version)).is_newer_than_known()
+        && (checksum == PayloadChecksum::Skip || u64::from_le_bytes(*sum) == crc64(body))
 }
 
-/// Whose a payload is: its version tells.
-fn family_of(payload: &[u8]) -> Family {
-    let version = payload.len().checked_sub(FOOTER).and_then(|at| payload[at..].first_chunk());
-    version.map_or(Family::Redis, |version| Format::of_payload(u16::from_le_bytes(*version)).family)
+/// Infers the flavor of a payload from its version.
+fn flavor_of(payload: &[u8]) -> RdbFlavor {
+    let version = payload.len().checked_sub(FOOTER_BYTES).and_then(|at| payload[at..].first_chunk());
+    version.map_or(RdbFlavor::Redis, |version| {
+        RdbFormat::from_payload_version(u16::from_le_bytes(*version)).flavor
+    })
 }
 
-/// The value of a payload that was verified, under a key. None when it is a collection of nothing.
+/// Decodes a payload that has passed [`verify`] into an entry for `key`. Returns `None` if the value is an
+/// empty collection.
 pub fn restore(
     payload: &[u8],
     key: &[u8],
     expiry: Option<i64>,
-    limits: &Limits,
+    limits: &EncodingLimits,
 ) -> Result<Option<Entry>, RdbError> {
-    let mut input = Input::of_payload(&payload[..payload.len().saturating_sub(FOOTER)]);
-    let of_type = Type { number: input.byte()?, family: family_of(payload) };
-    let mut draft = Draft::begin(&mut input, of_type, Fresh { key, expiry }, limits)?;
-    let whole = draft.step(&mut input, limits, u64::MAX)?;
-    debug_assert!(whole, "a step without end comes to the end");
+    let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
+    let rdb_type = RdbType { number: input.byte()?, flavor: flavor_of(payload) };
+    let mut partial = PartialValue::start(&mut input, rdb_type, NewKey { key, expiry }, limits)?;
+    let complete = partial.step(&mut input, limits, u64::MAX)?;
+    debug_assert!(complete, "a step without a byte limit completes the value");
     if !input.is_at_end()? {
-        return Err(input.corrupt("Bytes behind the value"));
+        return Err(input.corrupt("Trailing bytes after the value"));
     }
-    Ok(Some(draft.into_entry()).filter(|entry| !is_empty(entry)))
+    Ok(Some(partial.into_entry()).filter(|entry| !is_empty(entry)))
 }

@@ -1,109 +1,109 @@
-//! Writing values. Each is written in the form of the lowest version that holds it without loss, unless a
-//! later version is asked for. Packed encodings are written as they are.
+//! Encodes values as RDB. Each value uses the type of the lowest RDB version that represents it without loss,
+//! unless the caller allows a later version. Packed encodings are written verbatim.
 
 use super::format::{
-    VERSION_ACTIVE_CONSUMERS, VERSION_FIELD_EXPIRY, VERSION_LOWEST, container, kind as types,
+    VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, container, kind as types,
 };
-use super::output::Output;
+use super::output::RdbOutput;
 use crate::collections::entry::Payload;
 use crate::collections::listpack;
-use crate::collections::quicklist::{Node, Quicklist};
-use crate::value::{Direction, Entry, Kind, Value, hash, kind, list, set, stream, zset};
+use crate::collections::quicklist::{Quicklist, QuicklistNode};
+use crate::value::{Direction, Entry, ListpackValue, ValueType, entry_type, hash, list, set, stream, zset};
 use std::io::Write;
 
-/// The type that an entry's value is written as, for readers of `version` at least.
-pub(super) fn type_of(entry: &Entry, version: u16) -> u8 {
-    match kind(entry) {
-        Kind::String => types::STRING,
-        Kind::List => types::LIST_QUICKLIST_2,
-        Kind::Set => match set::view(entry) {
-            set::View::Intset(_) => types::SET_INTSET,
-            set::View::Listpack(_) if version >= VERSION_ACTIVE_CONSUMERS => types::SET_LISTPACK,
-            set::View::Listpack(_) | set::View::Table(_) => types::SET,
+/// Returns the RDB type to use for an entry's value, given that readers support at least `version`.
+pub(super) fn rdb_type_for(entry: &Entry, version: u16) -> u8 {
+    match entry_type(entry) {
+        ValueType::String => types::STRING,
+        ValueType::List => types::LIST_QUICKLIST_2,
+        ValueType::Set => match set::view(entry) {
+            set::SetView::Intset(_) => types::SET_INTSET,
+            set::SetView::Listpack(_) if version >= VERSION_ACTIVE_CONSUMERS => types::SET_LISTPACK,
+            set::SetView::Listpack(_) | set::SetView::Table(_) => types::SET,
         },
-        Kind::Zset => match zset::view(entry) {
-            zset::View::Listpack(_) => types::ZSET_LISTPACK,
-            zset::View::Skiplist(_) => types::ZSET_2,
+        ValueType::Zset => match zset::view(entry) {
+            zset::ZsetView::Listpack(_) => types::ZSET_LISTPACK,
+            zset::ZsetView::Skiplist(_) => types::ZSET_2,
         },
-        Kind::Hash => {
+        ValueType::Hash => {
             let view = hash::view(entry, i64::MIN);
             match (view.repr(), view.next_expiry()) {
-                (hash::Repr::Table(_), None) => types::HASH,
-                (hash::Repr::Table(_), Some(_)) => types::HASH_METADATA,
-                (hash::Repr::ListpackEx(_), Some(_)) => types::HASH_LISTPACK_EX,
+                (hash::HashRepr::Table(_), None) => types::HASH,
+                (hash::HashRepr::Table(_), Some(_)) => types::HASH_METADATA,
+                (hash::HashRepr::ListpackEx(_), Some(_)) => types::HASH_LISTPACK_EX,
                 _ => types::HASH_LISTPACK,
             }
         }
-        Kind::Stream => super::stream::type_of(stream::view(entry)),
+        ValueType::Stream => super::stream::rdb_type_for(stream::view(entry)),
         _ => types::MODULE_2,
     }
 }
 
-/// Writes an entry's value in the form of a type that `type_of` gave.
-pub(super) fn put<W: Write>(out: &mut Output<W>, entry: &Entry, as_type: u8) {
-    match kind(entry) {
-        Kind::String => put_string(out, entry),
-        Kind::List => put_list(out, list::view(entry)),
-        Kind::Set => put_set(out, set::view(entry), as_type),
-        Kind::Zset => put_zset(out, zset::view(entry)),
-        Kind::Hash => put_hash(out, hash::view(entry, i64::MIN)),
-        Kind::Stream => super::stream::put(out, stream::view(entry), as_type),
-        _ => super::custom::put(out, entry),
+/// Writes an entry's value as `rdb_type`, which must come from [`rdb_type_for`].
+pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_type: u8) {
+    match entry_type(entry) {
+        ValueType::String => write_string(out, entry),
+        ValueType::List => write_list(out, list::view(entry)),
+        ValueType::Set => write_set(out, set::view(entry), rdb_type),
+        ValueType::Zset => write_zset(out, zset::view(entry)),
+        ValueType::Hash => write_hash(out, hash::view(entry, i64::MIN)),
+        ValueType::Stream => super::stream::write_stream(out, stream::view(entry), rdb_type),
+        _ => super::custom::write_value(out, entry),
     }
 }
 
-fn put_string<W: Write>(out: &mut Output<W>, entry: &Entry) {
+fn write_string<W: Write>(out: &mut RdbOutput<W>, entry: &Entry) {
     match entry.payload() {
         Payload::Int(n) => out.integer(n),
         Payload::Inline(bytes) => out.string(bytes),
         Payload::Blob(blob) => out.string(blob.as_slice()),
-        Payload::Object(_) => unreachable!("a string is no object"),
+        Payload::Object(_) => unreachable!("a string is never stored as an object"),
     }
 }
 
-fn put_list<W: Write>(out: &mut Output<W>, list: list::View<'_>) {
+fn write_list<W: Write>(out: &mut RdbOutput<W>, list: list::ListView<'_>) {
     match list {
-        list::View::Listpack(bytes) => {
+        list::ListView::Listpack(bytes) => {
             out.length(1);
             out.length(container::PACKED);
             out.string(bytes);
         }
-        list::View::Quicklist(list) => put_quicklist(out, list),
+        list::ListView::Quicklist(list) => write_quicklist(out, list),
     }
 }
 
-fn put_quicklist<W: Write>(out: &mut Output<W>, list: &Quicklist) {
+fn write_quicklist<W: Write>(out: &mut RdbOutput<W>, list: &Quicklist) {
     out.length(list.node_count() as u64);
     for node in list.nodes() {
         out.length(if node.is_plain() { container::PLAIN } else { container::PACKED });
-        put_node(out, node);
+        write_node(out, node);
     }
 }
 
-fn put_node<W: Write>(out: &mut Output<W>, node: &Node) {
+fn write_node<W: Write>(out: &mut RdbOutput<W>, node: &QuicklistNode) {
     match node.lzf() {
         Some((data, len)) => out.lzf(data, len),
         None => out.string(node.contents(&mut Vec::new())),
     }
 }
 
-fn put_set<W: Write>(out: &mut Output<W>, set: set::View<'_>, as_type: u8) {
+fn write_set<W: Write>(out: &mut RdbOutput<W>, set: set::SetView<'_>, rdb_type: u8) {
     match set {
-        set::View::Intset(bytes) => out.string(bytes),
-        set::View::Listpack(bytes) if as_type == types::SET_LISTPACK => out.string(bytes),
-        set::View::Listpack(_) | set::View::Table(_) => {
+        set::SetView::Intset(bytes) => out.string(bytes),
+        set::SetView::Listpack(bytes) if rdb_type == types::SET_LISTPACK => out.string(bytes),
+        set::SetView::Listpack(_) | set::SetView::Table(_) => {
             out.length(set.len() as u64);
             set.iter().for_each(|member| out.value(member));
         }
     }
 }
 
-fn put_zset<W: Write>(out: &mut Output<W>, zset: zset::View<'_>) {
+fn write_zset<W: Write>(out: &mut RdbOutput<W>, zset: zset::ZsetView<'_>) {
     match zset {
-        zset::View::Listpack(bytes) => out.string(bytes),
-        zset::View::Skiplist(set) => {
+        zset::ZsetView::Listpack(bytes) => out.string(bytes),
+        zset::ZsetView::Skiplist(set) => {
             out.length(set.len() as u64);
-            // The highest first: Redis inserts fastest at the head.
+            // Write in descending order, because Redis inserts fastest at the head of its skiplist.
             for (member, score) in set.range(0..set.len(), Direction::Backward) {
                 out.string(member);
                 out.fixed64(score.to_bits());
@@ -112,26 +112,27 @@ fn put_zset<W: Write>(out: &mut Output<W>, zset: zset::View<'_>) {
     }
 }
 
-fn put_hash<W: Write>(out: &mut Output<W>, hash: hash::View<'_>) {
+fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
     match (hash.repr(), hash.next_expiry()) {
-        (hash::Repr::Listpack(bytes), _) => out.string(bytes),
-        (hash::Repr::Shaped(shaped), _) => out.string(&shaped.to_listpack()),
-        (hash::Repr::ListpackEx(bytes), Some(next)) => {
+        (hash::HashRepr::Listpack(bytes), _) => out.string(bytes),
+        (hash::HashRepr::Shaped(shaped), _) => out.string(&shaped.to_listpack()),
+        (hash::HashRepr::ListpackEx(bytes), Some(next)) => {
             out.fixed64(next as u64);
             out.string(bytes);
         }
-        (hash::Repr::ListpackEx(_), None) => {
-            let pairs: Vec<Value<'_>> = hash.iter().flat_map(|item| [item.field, item.value]).collect();
+        (hash::HashRepr::ListpackEx(_), None) => {
+            let pairs: Vec<ListpackValue<'_>> =
+                hash.iter().flat_map(|item| [item.field, item.value]).collect();
             out.string(&listpack::from_values(pairs));
         }
-        (hash::Repr::Table(_), next) => {
+        (hash::HashRepr::Table(_), next) => {
             if let Some(next) = next {
                 out.fixed64(next as u64);
             }
             out.length(hash.len() as u64);
             for item in hash.iter() {
                 if let Some(next) = next {
-                    // Relative to the earliest, and 0 stands for none.
+                    // Store the offset from the earliest expire time plus one. Zero means no TTL.
                     out.length(item.expiry.map_or(0, |at| (at - next) as u64 + 1));
                 }
                 out.value(item.field);
@@ -142,4 +143,4 @@ fn put_hash<W: Write>(out: &mut Output<W>, hash: hash::View<'_>) {
 }
 
 const _: () =
-    assert!(VERSION_LOWEST < VERSION_ACTIVE_CONSUMERS && VERSION_ACTIVE_CONSUMERS < VERSION_FIELD_EXPIRY);
+    assert!(VERSION_DEFAULT < VERSION_ACTIVE_CONSUMERS && VERSION_ACTIVE_CONSUMERS < VERSION_FIELD_EXPIRY);

@@ -1,27 +1,27 @@
-//! A snapshot whose bytes come when they come: a reader that stops where bytes are missing and goes on with
-//! the next ones. It runs on a stack of its own (a coroutine), so that the code that reads files need not
-//! know. What it has read waits here until a [`Sink`] takes it.
+//! Loads an RDB that arrives in chunks, as in diskless replication. The ordinary pull-based loader runs in a
+//! coroutine, which suspends when it runs out of input and resumes after the next chunk. Decoded items are
+//! queued until they are passed to an [`RdbVisitor`].
 
-use super::format::{Format, Type};
-use super::read::{Loader, Refusal, Verify};
-use super::{Age, Fault, Progress, RdbError, Sink};
-use crate::value::{Entry, Limits};
+use super::format::{RdbFormat, RdbType};
+use super::read::{ChecksumMode, RdbLoader, RejectReason};
+use super::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbVisitor};
+use crate::value::{EncodingLimits, Entry};
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::rc::Rc;
 
-/// Things that are read ahead of the sink.
-const AHEAD_MAX: usize = 64;
+/// Maximum number of decoded items queued for the visitor.
+const MAX_QUEUED_ITEMS: usize = 64;
 
-/// What was read.
+/// A recorded visitor callback.
 enum Item {
-    Format(Format),
-    Fact(Vec<u8>, Vec<u8>),
+    Format(RdbFormat),
+    AuxField(Vec<u8>, Vec<u8>),
     Select(u64),
     Sizes(u64, u64),
-    Entry(Entry, Age),
+    Entry(Entry, AccessInfo),
     Empty(Vec<u8>),
     Library(Vec<u8>),
     ModuleAux(String),
@@ -29,292 +29,306 @@ enum Item {
 }
 
 impl Item {
-    fn give(self, sink: &mut impl Sink) -> Result<(), Refusal> {
+    fn dispatch(self, visitor: &mut impl RdbVisitor) -> Result<(), RejectReason> {
         match self {
-            Item::Format(format) => sink.format(format),
-            Item::Fact(name, value) => sink.fact(&name, &value),
-            Item::Select(db) => return sink.select(db),
-            Item::Sizes(keys, volatile) => sink.sizes(keys, volatile),
-            Item::Entry(entry, age) => return sink.entry(entry, age),
-            Item::Empty(key) => sink.empty(&key),
-            Item::Library(source) => return sink.library(&source),
-            Item::ModuleAux(module) => return sink.module_aux(&module),
-            Item::ModuleValue(module, key) => return sink.module_value(&module, &key),
+            Item::Format(format) => visitor.on_header(format),
+            Item::AuxField(name, value) => visitor.on_aux_field(&name, &value),
+            Item::Select(db) => return visitor.on_select_db(db),
+            Item::Sizes(keys, volatile) => visitor.on_resize_db(keys, volatile),
+            Item::Entry(entry, age) => return visitor.on_entry(entry, age),
+            Item::Empty(key) => visitor.on_empty_key(&key),
+            Item::Library(source) => return visitor.on_function_library(&source),
+            Item::ModuleAux(module) => return visitor.on_module_aux(&module),
+            Item::ModuleValue(module, key) => return visitor.on_unknown_module_value(&module, &key),
         }
         Ok(())
     }
 }
 
-/// What lies between the reader and its owner.
+/// State shared between the coroutine and its [`StreamingLoader`].
 #[derive(Default)]
-struct Table {
+struct Shared {
     bytes: Vec<u8>,
-    /// How many of them were taken.
-    at: usize,
+    /// Number of bytes at the start of `bytes` that the coroutine has consumed.
+    consumed: usize,
     items: VecDeque<Item>,
-    /// Whether no more bytes come.
-    ended: bool,
+    /// Set when no more input will arrive.
+    eof: bool,
 }
 
-/// Why the reader stops.
-enum Stop {
-    /// It lacks bytes.
-    Hungry,
-    /// Enough waits for the sink.
-    Ahead,
+/// The reason why the coroutine suspended.
+enum SuspendReason {
+    NeedsInput,
+    /// The item queue has reached `MAX_QUEUED_ITEMS`.
+    QueueFull,
 }
 
-type Reading = Result<Vec<u8>, RdbError>;
+type CoroutineOutput = Result<Vec<u8>, RdbError>;
 
-/// A snapshot that is fed.
-pub struct Feed {
-    table: Rc<RefCell<Table>>,
-    reader: Coroutine<(), Stop, Reading>,
-    /// Bytes that came so far.
-    pub fed: u64,
-    /// Bytes behind the end of the snapshot, once it was reached.
-    rest: Option<Vec<u8>>,
+/// A push-style RDB loader: supply input with [`StreamingLoader::push`], then call [`StreamingLoader::step`].
+pub struct StreamingLoader {
+    shared: Rc<RefCell<Shared>>,
+    reader: Coroutine<(), SuspendReason, CoroutineOutput>,
+    pub received_bytes: u64,
+    /// Bytes received after the end of the RDB. `None` until the end is reached.
+    trailing: Option<Vec<u8>>,
 }
 
-impl Feed {
-    /// Nothing has come yet. Values get the encodings of `limits`.
-    pub fn new(limits: Limits, verify: Verify) -> Feed {
-        let table = Rc::<RefCell<Table>>::default();
-        let own = Rc::clone(&table);
-        let reader = Coroutine::new(move |yielder: &Yielder<(), Stop>, ()| -> Reading {
-            let source = Source { table: Rc::clone(&own), yielder, gave: false };
-            let mut loader = Loader::new(source, limits, verify);
-            let mut collector = Collector { table: own, yielder };
-            while loader.step(&mut collector, u64::MAX)? == Progress::More {}
+impl StreamingLoader {
+    /// Creates a loader. `limits` selects the encodings of the loaded values.
+    pub fn new(limits: EncodingLimits, verify: ChecksumMode) -> StreamingLoader {
+        let shared = Rc::<RefCell<Shared>>::default();
+        let inner = Rc::clone(&shared);
+        let reader = Coroutine::new(move |yielder: &Yielder<(), SuspendReason>, ()| -> CoroutineOutput {
+            let source = ChunkSource { shared: Rc::clone(&inner), yielder, returned_data: false };
+            let mut loader = RdbLoader::new(source, limits, verify);
+            let mut collector = Collector { shared: inner, yielder };
+            while loader.step(&mut collector, u64::MAX)? == RdbLoadStatus::More {}
             Ok(loader.into_source().1)
         });
-        Feed { table, reader, fed: 0, rest: None }
+        StreamingLoader { shared, reader, received_bytes: 0, trailing: None }
     }
 
-    /// Adds bytes.
+    /// Appends a chunk of input.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.fed += bytes.len() as u64;
-        if let Some(rest) = &mut self.rest {
+        self.received_bytes += bytes.len() as u64;
+        if let Some(rest) = &mut self.trailing {
             return rest.extend_from_slice(bytes);
         }
-        let mut table = self.table.borrow_mut();
-        let at = std::mem::take(&mut table.at);
-        table.bytes.drain(..at);
-        table.bytes.extend_from_slice(bytes);
+        let mut shared = self.shared.borrow_mut();
+        let at = std::mem::take(&mut shared.consumed);
+        shared.bytes.drain(..at);
+        shared.bytes.extend_from_slice(bytes);
     }
 
-    /// Says that no more bytes come: what is not whole by then is an error.
-    pub fn end(&mut self) {
-        self.table.borrow_mut().ended = true;
+    /// Marks the end of the input. If the RDB is incomplete, [`StreamingLoader::step`] then returns an error.
+    pub fn end_input(&mut self) {
+        self.shared.borrow_mut().eof = true;
     }
 
-    /// Bytes that were not read yet.
-    pub fn unread(&self) -> usize {
-        let table = self.table.borrow();
-        table.bytes.len() - table.at
+    /// Returns the number of pushed bytes that have not been consumed yet.
+    pub fn unread_bytes(&self) -> usize {
+        let shared = self.shared.borrow();
+        shared.bytes.len() - shared.consumed
     }
 
-    /// Whether something was read that no sink has taken.
+    /// Returns true if decoded items are waiting for the visitor.
     pub fn has_items(&self) -> bool {
-        !self.table.borrow().items.is_empty()
+        !self.shared.borrow().items.is_empty()
     }
 
-    /// What stands behind the end of the snapshot, as far as it has come.
-    pub fn rest(&self) -> &[u8] {
-        self.rest.as_deref().unwrap_or_default()
+    /// Returns the bytes received so far after the end of the RDB.
+    pub fn trailing_bytes(&self) -> &[u8] {
+        self.trailing.as_deref().unwrap_or_default()
     }
 
-    /// Reads on, and gives what was read to the sink, until bytes are missing or `enough` says so.
+    /// Decodes the available input and passes the items to `visitor`. Stops when the input runs out, the RDB
+    /// ends, or `should_yield`, which is called after each item, returns true.
     pub fn step(
         &mut self,
-        sink: &mut impl Sink,
-        mut enough: impl FnMut() -> bool,
-    ) -> Result<Progress, RdbError> {
+        visitor: &mut impl RdbVisitor,
+        mut should_yield: impl FnMut() -> bool,
+    ) -> Result<RdbLoadStatus, RdbError> {
         loop {
-            while let Some(item) = { self.table.borrow_mut().items.pop_front() } {
-                let given = item.give(sink);
-                given.map_err(|why| RdbError { offset: self.fed, fault: Fault::Refused(why) })?;
-                if enough() {
-                    return Ok(Progress::More);
+            while let Some(item) = { self.shared.borrow_mut().items.pop_front() } {
+                let result = item.dispatch(visitor);
+                result.map_err(|reason| RdbError {
+                    offset: self.received_bytes,
+                    kind: RdbErrorKind::Rejected(reason),
+                })?;
+                if should_yield() {
+                    return Ok(RdbLoadStatus::More);
                 }
             }
-            if self.rest.is_some() {
-                return Ok(Progress::Done);
+            if self.trailing.is_some() {
+                return Ok(RdbLoadStatus::Done);
             }
             match self.reader.resume(()) {
-                CoroutineResult::Yield(Stop::Hungry) if !self.has_items() => return Ok(Progress::More),
+                CoroutineResult::Yield(SuspendReason::NeedsInput) if !self.has_items() => {
+                    return Ok(RdbLoadStatus::More);
+                }
                 CoroutineResult::Yield(_) => {}
                 CoroutineResult::Return(read) => {
                     let mut rest = read?;
-                    let mut table = self.table.borrow_mut();
-                    rest.extend_from_slice(&table.bytes[table.at..]);
-                    table.at = table.bytes.len();
-                    self.rest = Some(rest);
+                    let mut shared = self.shared.borrow_mut();
+                    rest.extend_from_slice(&shared.bytes[shared.consumed..]);
+                    shared.consumed = shared.bytes.len();
+                    self.trailing = Some(rest);
                 }
             }
         }
     }
 }
 
-impl Drop for Feed {
-    /// Lets the reader come to its end: its stack is left in order.
+impl Drop for StreamingLoader {
+    /// Runs the coroutine to completion, so that the values on its stack are dropped normally.
     fn drop(&mut self) {
-        self.end();
+        self.end_input();
         while !self.reader.done() {
-            self.table.borrow_mut().items.clear();
+            self.shared.borrow_mut().items.clear();
             drop(self.reader.resume(()));
         }
     }
 }
 
-/// Where the reader gets its bytes.
-struct Source<'a> {
-    table: Rc<RefCell<Table>>,
-    yielder: &'a Yielder<(), Stop>,
-    /// Whether bytes were given since the last pause. Who asks for a lot is content with what there is.
-    gave: bool,
+/// The coroutine's input, backed by the shared buffer.
+struct ChunkSource<'a> {
+    shared: Rc<RefCell<Shared>>,
+    yielder: &'a Yielder<(), SuspendReason>,
+    /// True if the previous read returned data. The next read without data then returns `WouldBlock` instead
+    /// of suspending, so that a caller filling a large buffer can proceed with what it has.
+    returned_data: bool,
 }
 
-impl Read for Source<'_> {
+impl Read for ChunkSource<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         loop {
-            let mut table = self.table.borrow_mut();
-            let left = &table.bytes[table.at..];
+            let mut shared = self.shared.borrow_mut();
+            let left = &shared.bytes[shared.consumed..];
             let n = left.len().min(buf.len());
             if n > 0 {
                 buf[..n].copy_from_slice(&left[..n]);
-                table.at += n;
-                self.gave = true;
+                shared.consumed += n;
+                self.returned_data = true;
                 return Ok(n);
             }
-            if table.ended {
+            if shared.eof {
                 return Ok(0);
             }
-            if std::mem::take(&mut self.gave) {
+            if std::mem::take(&mut self.returned_data) {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            drop(table);
-            self.yielder.suspend(Stop::Hungry);
+            drop(shared);
+            self.yielder.suspend(SuspendReason::NeedsInput);
         }
     }
 }
 
-/// Keeps what was read for the real sink.
+/// A visitor that queues items for the real visitor.
 struct Collector<'a> {
-    table: Rc<RefCell<Table>>,
-    yielder: &'a Yielder<(), Stop>,
+    shared: Rc<RefCell<Shared>>,
+    yielder: &'a Yielder<(), SuspendReason>,
 }
 
 impl Collector<'_> {
-    fn keep(&mut self, item: Item) {
-        let waiting = {
-            let mut table = self.table.borrow_mut();
-            table.items.push_back(item);
-            table.items.len()
+    fn enqueue(&mut self, item: Item) {
+        let queued = {
+            let mut shared = self.shared.borrow_mut();
+            shared.items.push_back(item);
+            shared.items.len()
         };
-        if waiting >= AHEAD_MAX {
-            self.yielder.suspend(Stop::Ahead);
+        if queued >= MAX_QUEUED_ITEMS {
+            self.yielder.suspend(SuspendReason::QueueFull);
         }
     }
 }
 
-impl Sink for Collector<'_> {
-    fn format(&mut self, format: Format) {
-        self.keep(Item::Format(format));
+impl RdbVisitor for Collector<'_> {
+    fn on_header(&mut self, format: RdbFormat) {
+        self.enqueue(Item::Format(format));
     }
 
-    fn fact(&mut self, name: &[u8], value: &[u8]) {
-        self.keep(Item::Fact(name.to_vec(), value.to_vec()));
+    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
+        self.enqueue(Item::AuxField(name.to_vec(), value.to_vec()));
     }
 
-    fn select(&mut self, db: u64) -> Result<(), Refusal> {
-        self.keep(Item::Select(db));
+    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
+        self.enqueue(Item::Select(db));
         Ok(())
     }
 
-    fn sizes(&mut self, keys: u64, volatile: u64) {
-        self.keep(Item::Sizes(keys, volatile));
+    fn on_resize_db(&mut self, keys: u64, volatile: u64) {
+        self.enqueue(Item::Sizes(keys, volatile));
     }
 
-    fn begin(&mut self, _: Type, _: &[u8]) {}
+    fn on_key_start(&mut self, _: RdbType, _: &[u8]) {}
 
-    fn entry(&mut self, entry: Entry, age: Age) -> Result<(), Refusal> {
-        self.keep(Item::Entry(entry, age));
+    fn on_entry(&mut self, entry: Entry, age: AccessInfo) -> Result<(), RejectReason> {
+        self.enqueue(Item::Entry(entry, age));
         Ok(())
     }
 
-    fn empty(&mut self, key: &[u8]) {
-        self.keep(Item::Empty(key.to_vec()));
+    fn on_empty_key(&mut self, key: &[u8]) {
+        self.enqueue(Item::Empty(key.to_vec()));
     }
 
-    fn library(&mut self, source: &[u8]) -> Result<(), Refusal> {
-        self.keep(Item::Library(source.to_vec()));
+    fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason> {
+        self.enqueue(Item::Library(source.to_vec()));
         Ok(())
     }
 
-    fn module_aux(&mut self, module: &str) -> Result<(), Refusal> {
-        self.keep(Item::ModuleAux(module.to_owned()));
+    fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
+        self.enqueue(Item::ModuleAux(module.to_owned()));
         Ok(())
     }
 
-    fn module_value(&mut self, module: &str, key: &[u8]) -> Result<(), Refusal> {
-        self.keep(Item::ModuleValue(module.to_owned(), key.to_vec()));
+    fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason> {
+        self.enqueue(Item::ModuleValue(module.to_owned(), key.to_vec()));
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{Into, contents, filled, keyspace, limits, options, saved};
+    use super::super::tests::{KeyspaceVisitor, contents, keyspace, limits, options, random_keyspace, save};
     use super::*;
     use crate::util::rng::Rng;
 
-    /// Feeds bytes in pieces of random size, up to this one; what is loaded goes to the sink.
-    fn fed(bytes: &[u8], piece_max: u64, rng: &mut Rng, sink: &mut Into<'_>) -> Result<Feed, RdbError> {
-        let mut feed = Feed::new(limits(), Verify::Checksum);
+    /// Pushes `bytes` in random chunks of up to `max_chunk` bytes and loads them into `visitor`.
+    fn load_in_chunks(
+        bytes: &[u8],
+        max_chunk: u64,
+        rng: &mut Rng,
+        visitor: &mut KeyspaceVisitor<'_>,
+    ) -> Result<StreamingLoader, RdbError> {
+        let mut loader = StreamingLoader::new(limits(), ChecksumMode::Verify);
         let mut left = bytes;
         while !left.is_empty() {
-            let (piece, rest) = left.split_at(left.len().min(1 + rng.below(piece_max) as usize));
-            feed.push(piece);
+            let (chunk, rest) = left.split_at(left.len().min(1 + rng.below(max_chunk) as usize));
+            loader.push(chunk);
             left = rest;
-            // The sink has had enough now and then.
-            while feed.step(sink, || rng.below(10) == 0)? == Progress::More && feed.has_items() {}
+            // Yield at random points.
+            while loader.step(visitor, || rng.below(10) == 0)? == RdbLoadStatus::More && loader.has_items() {}
         }
-        feed.end();
-        while feed.step(sink, || false)? == Progress::More {}
-        Ok(feed)
+        loader.end_input();
+        while loader.step(visitor, || false)? == RdbLoadStatus::More {}
+        Ok(loader)
     }
 
     #[test]
-    fn a_snapshot_may_come_in_pieces_of_any_size() {
+    fn loads_from_chunks_of_any_size() {
         let mut rng = Rng::from_seed(21);
-        let ks = filled(&mut rng, 400);
-        let (file, _) = saved(&ks, &options());
-        for piece_max in [1, 50, 5_000, 1 << 20] {
-            let mut back = keyspace();
-            let with_rest = [&file[..], b"behind it"].concat();
-            let feed = fed(&with_rest, piece_max, &mut rng, &mut Into::new(&mut back)).unwrap();
-            assert_eq!(feed.rest(), b"behind it");
-            assert_eq!(contents(&back), contents(&ks), "pieces of up to {piece_max}");
+        let ks = random_keyspace(&mut rng, 400);
+        let (file, _) = save(&ks, &options());
+        for max_chunk in [1, 50, 5_000, 1 << 20] {
+            let mut loaded = keyspace();
+            let with_trailer = [&file[..], b"trailing bytes"].concat();
+            let loader =
+                load_in_chunks(&with_trailer, max_chunk, &mut rng, &mut KeyspaceVisitor::new(&mut loaded))
+                    .unwrap();
+            assert_eq!(loader.trailing_bytes(), b"trailing bytes");
+            assert_eq!(contents(&loaded), contents(&ks), "chunks of up to {max_chunk} bytes");
         }
     }
 
     #[test]
-    fn half_a_snapshot_and_a_wrong_byte_are_errors() {
+    fn truncated_or_corrupted_input_is_an_error() {
         let mut rng = Rng::from_seed(22);
-        let (file, _) = saved(&filled(&mut rng, 40), &options());
+        let (file, _) = save(&random_keyspace(&mut rng, 40), &options());
         for _ in 0..300 {
             let at = rng.below(file.len() as u64) as usize;
-            let cut = fed(&file[..at], 4_000, &mut rng, &mut Into::new(&mut keyspace()));
-            assert!(cut.is_err(), "cut at {at}");
-            let mut wrong = file.clone();
-            wrong[at] ^= 0xff;
-            let wrong = fed(&wrong, 4_000, &mut rng, &mut Into::new(&mut keyspace()));
-            assert!(wrong.is_err(), "byte {at} is wrong");
+            let truncated =
+                load_in_chunks(&file[..at], 4_000, &mut rng, &mut KeyspaceVisitor::new(&mut keyspace()));
+            assert!(truncated.is_err(), "truncated at {at}");
+            let mut corrupted = file.clone();
+            corrupted[at] ^= 0xff;
+            let corrupted =
+                load_in_chunks(&corrupted, 4_000, &mut rng, &mut KeyspaceVisitor::new(&mut keyspace()));
+            assert!(corrupted.is_err(), "byte {at} corrupted");
         }
-        // One that nobody feeds any more leaves nothing behind.
-        let mut feed = Feed::new(limits(), Verify::Checksum);
-        feed.push(&file[..file.len() / 2]);
-        drop(feed);
+        // Dropping an unfinished loader must clean up its coroutine.
+        let mut loader = StreamingLoader::new(limits(), ChecksumMode::Verify);
+        loader.push(&file[..file.len() / 2]);
+        drop(loader);
     }
 }

@@ -1,178 +1,177 @@
-//! The numbers of the RDB format: opcodes, types of values, encodings of lengths and strings, versions.
-//! Source: Redis' rdb.h, versions 1 to 17, and Valkey's, version 80; the numbers are part of the format.
+//! Constants of the RDB format: versions, opcodes, value types, and the encodings of lengths and strings. The
+//! numbers come from `rdb.h` in Redis (versions 1 to 17) and Valkey (version 80) and must not change.
 
 use crate::util::num;
 use std::fmt;
 
-/// The oldest version there is.
+/// The oldest RDB version.
 pub const VERSION_MIN: u16 = 1;
-/// The version written when the data needs no later one: that of Redis 7.0.
-pub const VERSION_LOWEST: u16 = 10;
-/// The version that knows when consumers were active, and packed sets: that of Redis 7.2.
+/// The version written unless the data needs a later one (Redis 7.0).
+pub const VERSION_DEFAULT: u16 = 10;
+/// Adds consumer active times and listpack sets (Redis 7.2).
 pub const VERSION_ACTIVE_CONSUMERS: u16 = 11;
-/// The version that knows deadlines of fields of hashes: that of Redis 7.4.
+/// Adds hash field TTLs (Redis 7.4).
 pub const VERSION_FIELD_EXPIRY: u16 = 12;
-/// The version that knows messages of producers to streams: that of Redis 8.6.
+/// Adds idempotency records to streams (Redis 8.6).
 pub const VERSION_IDMP: u16 = 13;
-/// The version that knows pending entries that are nobody's: that of Redis 8.8.
-pub const VERSION_GIVEN_BACK: u16 = 14;
-/// The newest version whose files are written.
+/// Adds pending stream entries without an owner, created by `XNACK` (Redis 8.8).
+pub const VERSION_XNACK: u16 = 14;
+/// The newest version that AiKv writes.
 pub const VERSION_MAX: u16 = 14;
-/// The newest version that is known: that of Redis 8.12. What is not known of it is told where it is met.
+/// The newest recognized version (Redis 8.12). Unsupported types and opcodes are reported when encountered.
 const VERSION_KNOWN: u16 = 17;
 
-/// The first version with a checksum at the end.
+/// The first version that ends with a checksum.
 pub const VERSION_CHECKSUM: u16 = 5;
 
-/// The oldest version of Valkey's own, that of Valkey 9.0; and the newest that is known.
+/// The first Valkey-specific version (Valkey 9.0), which is also the newest one recognized.
 pub const VERSION_VALKEY: u16 = 80;
 
-/// What a file begins with that is written here; four digits follow.
+/// The signature of Redis files and of the files that AiKv writes. Four version digits follow.
 pub const MAGIC: &[u8] = b"REDIS";
-/// What a file of Valkey 9.0 and later begins with; three digits follow. (Until 8.1 it writes the files of
-/// Redis 7.2.)
+/// The signature used since Valkey 9.0. Three version digits follow. Valkey 8.1 and earlier write the Redis
+/// 7.2 format.
 const VALKEY_MAGIC: &[u8] = b"VALKEY";
-/// So many bytes of a file tell whether it is a snapshot.
-pub const MAGIC_LONGEST: usize = VALKEY_MAGIC.len();
-/// Bytes of magic and version.
-pub const HEADER: usize = 9;
+/// Number of leading bytes that [`has_rdb_signature`] needs.
+pub const MAGIC_MAX_LEN: usize = VALKEY_MAGIC.len();
+/// Size of the signature and the version digits, in bytes.
+pub const HEADER_BYTES: usize = 9;
 
-/// Whether a file that begins like this is a snapshot.
-pub fn is_snapshot(head: &[u8]) -> bool {
+/// Returns true if `head`, the first bytes of a file, starts with an RDB signature.
+pub fn has_rdb_signature(head: &[u8]) -> bool {
     head.starts_with(MAGIC) || head.starts_with(VALKEY_MAGIC)
 }
 
-/// Whose format it is. Valkey's went its own way after version 11, and gives other meanings to numbers that
-/// Redis has used since.
+/// The Redis or Valkey dialect of RDB. The two diverged after version 11 and assign different meanings to
+/// some type numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
-    /// Redis, and Valkey until 8.1.
+pub enum RdbFlavor {
+    /// Redis, and Valkey up to 8.1.
     Redis,
-    /// Valkey from 9.0 on.
+    /// Valkey 9.0 and later.
     Valkey,
 }
 
-/// The format of a file or payload.
+/// The flavor and version of an RDB file or `DUMP` payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Format {
-    /// Whose it is.
-    pub family: Family,
-    /// Its version.
+pub struct RdbFormat {
+    pub flavor: RdbFlavor,
     pub version: u16,
 }
 
-impl Format {
-    /// What the head of a file says, if it is one; in the error are the digits that are no version.
-    pub fn of_head(head: &[u8; HEADER]) -> Option<Result<Format, String>> {
-        let (family, oldest, digits) = match head.strip_prefix(VALKEY_MAGIC) {
-            Some(digits) => (Family::Valkey, VERSION_VALKEY, digits),
-            None => (Family::Redis, VERSION_MIN, head.strip_prefix(MAGIC)?),
+impl RdbFormat {
+    /// Parses a file header. Returns `None` if the signature is wrong, and an error that holds the version
+    /// digits if they are not a valid version.
+    pub fn from_header(head: &[u8; HEADER_BYTES]) -> Option<Result<RdbFormat, String>> {
+        let (flavor, oldest, digits) = match head.strip_prefix(VALKEY_MAGIC) {
+            Some(digits) => (RdbFlavor::Valkey, VERSION_VALKEY, digits),
+            None => (RdbFlavor::Redis, VERSION_MIN, head.strip_prefix(MAGIC)?),
         };
-        let unknown = || format!("{}{}", String::from_utf8_lossy(digits), family.mark());
-        // What later versions add is known by its own number; what is not known is told where it is met.
+        let unknown = || format!("{}{}", String::from_utf8_lossy(digits), flavor.suffix());
+        // Accept newer versions. Their additions have new type numbers or opcodes, which are reported when
+        // encountered.
         let version = num::parse_u64_lax(digits).filter(|version| *version >= u64::from(oldest));
-        Some(version.map(|version| Format { family, version: version as u16 }).ok_or_else(unknown))
+        Some(version.map(|version| RdbFormat { flavor, version: version as u16 }).ok_or_else(unknown))
     }
 
-    /// The format of a payload of this version: they say no family, but the versions are not the same.
-    pub fn of_payload(version: u16) -> Format {
-        let family = if version < VERSION_VALKEY { Family::Redis } else { Family::Valkey };
-        Format { family, version }
+    /// Returns the format of a `DUMP` payload. Payloads have no signature, but the version ranges of the two
+    /// flavors do not overlap.
+    pub fn from_payload_version(version: u16) -> RdbFormat {
+        let flavor = if version < VERSION_VALKEY { RdbFlavor::Redis } else { RdbFlavor::Valkey };
+        RdbFormat { flavor, version }
     }
 
-    /// Whether it is later than those that are known whole.
-    pub fn is_newer(self) -> bool {
-        let newest = match self.family {
-            Family::Redis => VERSION_KNOWN,
-            Family::Valkey => VERSION_VALKEY,
+    /// Returns true if the version is newer than the latest recognized version of its flavor.
+    pub fn is_newer_than_known(self) -> bool {
+        let newest = match self.flavor {
+            RdbFlavor::Redis => VERSION_KNOWN,
+            RdbFlavor::Valkey => VERSION_VALKEY,
         };
         self.version > newest
     }
 }
 
-impl Family {
-    /// What stands behind the number of a version.
-    fn mark(self) -> &'static str {
+impl RdbFlavor {
+    /// Returns the text that follows the version number in messages.
+    fn suffix(self) -> &'static str {
         match self {
-            Family::Redis => "",
-            Family::Valkey => " of Valkey",
+            RdbFlavor::Redis => "",
+            RdbFlavor::Valkey => " of Valkey",
         }
     }
 }
 
-impl fmt::Display for Format {
+impl fmt::Display for RdbFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.version, self.family.mark())
+        write!(f, "{}{}", self.version, self.flavor.suffix())
     }
 }
 
-/// A type of values in a file of a family.
+/// An RDB value type. The meaning of the number depends on the flavor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Type {
-    /// Its number, see [`kind`].
+pub struct RdbType {
+    /// One of the constants in [`kind`].
     pub number: u8,
-    /// Whose number it is.
-    pub family: Family,
+    pub flavor: RdbFlavor,
 }
 
-impl Type {
-    /// The type in words, for reports.
+impl RdbType {
+    /// Returns the name used in `--check-rdb` reports.
     pub fn name(self) -> &'static str {
         match self {
-            Type { number: kind::VALKEY_HASH_2, family: Family::Valkey } => "hash-v2",
-            Type { number: kind::VALKEY_OWN.., family: Family::Valkey } => "unknown",
-            Type { number, .. } => kind::name(number),
+            RdbType { number: kind::VALKEY_HASH_2, flavor: RdbFlavor::Valkey } => "hash-v2",
+            RdbType { number: kind::VALKEY_FIRST_DIVERGENT.., flavor: RdbFlavor::Valkey } => "unknown",
+            RdbType { number, .. } => kind::name(number),
         }
     }
 }
 
-/// Opcodes, which stand where the type of the next value would.
+/// Opcodes (`RDB_OPCODE_*`). An opcode appears in place of the type byte of the next key.
 pub mod opcode {
-    /// Slots that were moving into the node (Valkey).
+    /// Slots that were being imported into the node (Valkey).
     pub const VALKEY_SLOT_IMPORT: u8 = 243;
-    /// Number and sizes of a slot of a cluster.
+    /// A hash slot number and its key counts.
     pub const SLOT_INFO: u8 = 244;
-    /// The source of a function library.
+    /// The source code of a function library.
     pub const FUNCTION: u8 = 245;
-    /// The same, from release candidates of Redis 7.0.
+    /// A function in the format of the Redis 7.0 release candidates.
     pub const FUNCTION_PRE_GA: u8 = 246;
-    /// Data of a module that is no key's.
+    /// Module data that is not attached to a key.
     pub const MODULE_AUX: u8 = 247;
-    /// Seconds since the next key was used.
+    /// LRU idle time of the next key, in seconds.
     pub const IDLE: u8 = 248;
-    /// Use counter of the next key.
+    /// LFU counter of the next key.
     pub const FREQUENCY: u8 = 249;
-    /// A name and a value about the file.
+    /// An aux field: a name and a value that describe the file.
     pub const AUX: u8 = 250;
-    /// Numbers of keys and of volatile keys in the database.
-    pub const SIZES: u8 = 251;
-    /// Deadline of the next key in milliseconds.
+    /// Number of keys and of keys with a TTL in the database (`RDB_OPCODE_RESIZEDB`).
+    pub const RESIZE_DB: u8 = 251;
+    /// Expire time of the next key, as Unix time in ms.
     pub const EXPIRE_MS: u8 = 252;
-    /// Deadline of the next key in seconds.
+    /// Expire time of the next key, as Unix time in seconds.
     pub const EXPIRE_SECONDS: u8 = 253;
-    /// The database of the next keys.
+    /// Selects the database for the following keys.
     pub const SELECT: u8 = 254;
-    /// The end; a checksum follows.
-    pub const END: u8 = 255;
+    /// End of file. A checksum follows.
+    pub const EOF: u8 = 255;
 }
 
-/// Types of values.
+/// Value type numbers (`RDB_TYPE_*`).
 pub mod kind {
-    /// A string.
     pub const STRING: u8 = 0;
-    /// A list as strings.
+    /// A list as a sequence of strings.
     pub const LIST: u8 = 1;
-    /// A set as strings.
+    /// A set as a sequence of strings.
     pub const SET: u8 = 2;
     /// A sorted set with scores as text.
     pub const ZSET: u8 = 3;
-    /// A hash as strings.
+    /// A hash as a sequence of strings.
     pub const HASH: u8 = 4;
     /// A sorted set with scores as doubles.
     pub const ZSET_2: u8 = 5;
-    /// A value of a module, of a time before Redis 4.0.
+    /// A module value in the format used before Redis 4.0.
     pub const MODULE_PRE_GA: u8 = 6;
-    /// A value of a module.
+    /// A module value.
     pub const MODULE_2: u8 = 7;
     /// A small hash as a zipmap.
     pub const HASH_ZIPMAP: u8 = 9;
@@ -186,7 +185,7 @@ pub mod kind {
     pub const HASH_ZIPLIST: u8 = 13;
     /// A list as ziplists.
     pub const LIST_QUICKLIST: u8 = 14;
-    /// A stream without the marks of deleted entries.
+    /// A stream without deletion metadata.
     pub const STREAM_LISTPACKS: u8 = 15;
     /// A small hash as a listpack.
     pub const HASH_LISTPACK: u8 = 16;
@@ -194,43 +193,43 @@ pub mod kind {
     pub const ZSET_LISTPACK: u8 = 17;
     /// A list as listpacks and plain elements.
     pub const LIST_QUICKLIST_2: u8 = 18;
-    /// A stream with first id, deleted entries and counters of groups.
+    /// Adds the first ID, the maximum deleted ID and the entry counters of the stream and its groups.
     pub const STREAM_LISTPACKS_2: u8 = 19;
     /// A small set as a listpack.
     pub const SET_LISTPACK: u8 = 20;
-    /// A stream with active times of consumers.
+    /// Adds consumer active times.
     pub const STREAM_LISTPACKS_3: u8 = 21;
-    /// A hash with deadlines, from release candidates of Redis 7.4.
+    /// A hash with field TTLs, as written by the Redis 7.4 release candidates.
     pub const HASH_METADATA_PRE_GA: u8 = 22;
-    /// A small hash with deadlines, from release candidates of Redis 7.4.
+    /// A listpack hash with field TTLs, as written by the Redis 7.4 release candidates.
     pub const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
-    /// A hash with deadlines.
+    /// A hash with field TTLs.
     pub const HASH_METADATA: u8 = 24;
-    /// A small hash with deadlines, as a listpack.
+    /// A small hash with field TTLs, as a listpack.
     pub const HASH_LISTPACK_EX: u8 = 25;
 
-    /// A stream with the messages of its producers.
+    /// A stream with idempotency (IDMP) records.
     pub const STREAM_LISTPACKS_4: u8 = 26;
-    /// A stream with pending entries that were given back.
+    /// A stream with pending entries released by `XNACK`.
     pub const STREAM_LISTPACKS_5: u8 = 27;
 
-    /// The first number that Valkey uses in its own way.
-    pub const VALKEY_OWN: u8 = 22;
-    /// A hash with deadlines (Valkey): fields, values and deadlines.
+    /// The first type number whose meaning differs in Valkey.
+    pub const VALKEY_FIRST_DIVERGENT: u8 = 22;
+    /// A Valkey hash with field TTLs: field, value and expire time.
     pub const VALKEY_HASH_2: u8 = 22;
 
-    /// The version that brought the type, as far as types are written.
-    pub fn version(kind: u8) -> u16 {
+    /// Returns the lowest version that AiKv can write for a value of this type.
+    pub fn min_version(kind: u8) -> u16 {
         match kind {
-            STREAM_LISTPACKS_5 => super::VERSION_GIVEN_BACK,
+            STREAM_LISTPACKS_5 => super::VERSION_XNACK,
             STREAM_LISTPACKS_4 => super::VERSION_IDMP,
             HASH_METADATA | HASH_LISTPACK_EX => super::VERSION_FIELD_EXPIRY,
             SET_LISTPACK | STREAM_LISTPACKS_3 => super::VERSION_ACTIVE_CONSUMERS,
-            _ => super::VERSION_LOWEST,
+            _ => super::VERSION_DEFAULT,
         }
     }
 
-    /// A type in words, as Redis numbers them.
+    /// Returns the name of a Redis type number.
     pub(super) fn name(kind: u8) -> &'static str {
         match kind {
             STRING => "string",
@@ -264,17 +263,17 @@ pub mod kind {
     }
 }
 
-/// What the two top bits, or the whole first byte, of a length say.
+/// Length encodings, identified by the top two bits of the first byte or by the entire byte.
 pub mod length {
-    /// Six bits in the byte itself.
+    /// The low six bits hold the length.
     pub const BITS_6: u8 = 0;
-    /// Six bits and a further byte.
+    /// The low six bits and the next byte hold the length.
     pub const BITS_14: u8 = 1;
-    /// Four bytes follow, highest first (the whole byte).
+    /// The entire first byte. A big-endian `u32` follows.
     pub const BITS_32: u8 = 0x80;
-    /// Eight bytes follow, highest first (the whole byte).
+    /// The entire first byte. A big-endian `u64` follows.
     pub const BITS_64: u8 = 0x81;
-    /// Not a length but a specially encoded string.
+    /// A specially encoded string follows instead of a length.
     pub const SPECIAL: u8 = 3;
 }
 
@@ -282,44 +281,35 @@ pub mod length {
 pub mod special {
     /// A signed byte.
     pub const INT8: u8 = 0;
-    /// Two bytes, lowest first.
+    /// A little-endian `i16`.
     pub const INT16: u8 = 1;
-    /// Four bytes, lowest first.
+    /// A little-endian `i32`.
     pub const INT32: u8 = 2;
-    /// Compressed length, length, LZF data.
+    /// The compressed length, the uncompressed length and the LZF data.
     pub const LZF: u8 = 3;
 }
 
-/// What a list of nodes says of each.
+/// Container types of quicklist nodes.
 pub mod container {
-    /// One element as it is.
+    /// A single element, stored verbatim.
     pub const PLAIN: u64 = 1;
     /// A listpack.
     pub const PACKED: u64 = 2;
 }
 
-/// Marks in the data of modules.
+/// Field opcodes in module data (`RDB_MODULE_OPCODE_*`).
 pub mod module {
-    /// The end.
     pub const END: u64 = 0;
-    /// A signed integer.
     pub const SIGNED: u64 = 1;
-    /// An unsigned integer.
     pub const UNSIGNED: u64 = 2;
-    /// Four bytes.
     pub const FLOAT: u64 = 3;
-    /// Eight bytes.
     pub const DOUBLE: u64 = 4;
-    /// A string.
     pub const STRING: u64 = 5;
 }
 
-/// Lengths of a text score: not a number, and the infinities.
+/// Reserved length bytes that encode the non-finite values of a text score.
 pub mod score {
-    /// Not a number.
     pub const NAN: u8 = 253;
-    /// Infinity.
-    pub const INFINITE: u8 = 254;
-    /// Minus infinity.
-    pub const MINUS_INFINITE: u8 = 255;
+    pub const INFINITY: u8 = 254;
+    pub const NEG_INFINITY: u8 = 255;
 }

@@ -1,163 +1,157 @@
-//! Reading the primitives of the format: lengths, integers, strings. Buffers, decompresses and keeps the
-//! checksum; knows neither values nor files. Nothing that the bytes say makes it take more memory than there
-//! are bytes (times what LZF can save).
+//! Reads RDB primitives: lengths, integers and strings. Handles buffering, LZF decompression and the running
+//! checksum. Length fields are untrusted: memory use stays proportional to the bytes actually received, times
+//! the maximum LZF expansion.
 
 use super::format::{length, special};
-use super::{Fault, RdbError};
+use super::{RdbError, RdbErrorKind};
 use crate::collections::blob::Blob;
 use crate::util::crc::Crc64;
 use crate::util::lzf;
 use std::borrow::Cow;
 use std::io::{self, Read};
 
-/// Bytes asked of the source at once.
-const CHUNK: usize = 64 << 10;
-/// A buffer that had to hold a bigger string than this is given back behind it.
-const BUFFER_KEPT: usize = 1 << 20;
-/// Strings from this length on are read straight to where they stay.
-pub const LONG: u64 = 1 << 20;
+/// Minimum number of bytes requested from the source at a time.
+const CHUNK_BYTES: usize = 64 << 10;
+/// A buffer that grew beyond this capacity for a large string is shrunk afterwards.
+const MAX_RETAINED_BUFFER: usize = 1 << 20;
+/// Uncompressed strings of at least this many bytes are read into their final [`Blob`] chunk by chunk.
+pub const BLOB_MIN_LEN: u64 = 1 << 20;
 
-/// A reader of primitives.
-pub struct Input<R: Read> {
+/// A buffered reader of RDB primitives.
+pub struct RdbInput<R: Read> {
     source: R,
     buffer: Vec<u8>,
-    /// Where in the buffer the next byte is.
-    at: usize,
-    /// Up to where the checksum has seen the buffer.
-    summed: usize,
-    /// Bytes before the buffer.
-    before: u64,
+    /// Offset of the next unread byte in `buffer`.
+    pos: usize,
+    /// Offset in `buffer` up to which the checksum has been updated.
+    checksummed: usize,
+    /// Offset of `buffer[0]` in the input.
+    buffer_offset: u64,
     checksum: Option<Crc64>,
-    unpacked: Vec<u8>,
+    decompressed: Vec<u8>,
 }
 
-/// A string as it stands in the file.
+/// A decoded RDB string, which may have been stored in an integer encoding.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Text<'a> {
-    /// As an integer.
+pub enum RdbString<'a> {
     Integer(i64),
-    /// As bytes.
     Bytes(&'a [u8]),
 }
 
-impl<'a> Text<'a> {
-    /// Its bytes.
+impl<'a> RdbString<'a> {
+    /// Returns the bytes, formatting an integer in decimal.
     pub fn bytes(self) -> Cow<'a, [u8]> {
         match self {
-            Text::Integer(n) => Cow::Owned(n.to_string().into_bytes()),
-            Text::Bytes(bytes) => Cow::Borrowed(bytes),
+            RdbString::Integer(n) => Cow::Owned(n.to_string().into_bytes()),
+            RdbString::Bytes(bytes) => Cow::Borrowed(bytes),
         }
     }
 }
 
-/// A length, or what stands in its place.
+/// A length, or the special string encoding that replaces it.
 enum Length {
     Plain(u64),
     Special(u8),
 }
 
-/// The result of reading.
-pub type Reading<T> = Result<T, RdbError>;
+pub type RdbResult<T> = Result<T, RdbError>;
 
-impl<R: Read> Input<R> {
-    /// Reads from `source`, which needs no buffer of its own.
+impl<R: Read> RdbInput<R> {
+    /// Creates a reader. `source` does not need its own buffering.
     pub fn new(source: R) -> Self {
-        Input {
+        RdbInput {
             source,
             buffer: Vec::new(),
-            at: 0,
-            summed: 0,
-            before: 0,
+            pos: 0,
+            checksummed: 0,
+            buffer_offset: 0,
             checksum: Some(Crc64::new()),
-            unpacked: Vec::new(),
+            decompressed: Vec::new(),
         }
     }
 
-    /// Reads these bytes, and then `source`.
+    /// Creates a reader that returns `bytes` before the contents of `source`.
     pub fn with_bytes(bytes: Vec<u8>, source: R) -> Self {
-        Input { buffer: bytes, ..Input::new(source) }
+        RdbInput { buffer: bytes, ..RdbInput::new(source) }
     }
 
-    /// Forgets the checksum, which nobody will ask for.
+    /// Disables the checksum computation.
     pub fn without_checksum(mut self) -> Self {
         self.checksum = None;
         self
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes consumed so far.
     #[inline]
     pub fn position(&self) -> u64 {
-        self.before + self.at as u64
+        self.buffer_offset + self.pos as u64
     }
 
-    /// Bytes that are here already and not taken.
+    /// Returns the number of buffered bytes that have not been consumed.
     pub fn buffered(&self) -> usize {
-        self.buffer.len() - self.at
+        self.buffer.len() - self.pos
     }
 
-    /// An error at this place.
-    pub fn fault(&self, fault: Fault) -> RdbError {
-        RdbError { offset: self.position(), fault }
+    /// Returns an error at the current offset.
+    pub fn error(&self, error: RdbErrorKind) -> RdbError {
+        RdbError { offset: self.position(), kind: error }
     }
 
-    /// An error at this place: the bytes are not what they should be.
-    pub fn corrupt(&self, what: &'static str) -> RdbError {
-        self.fault(Fault::Corrupt(Cow::Borrowed(what)))
+    /// Returns a corruption error at the current offset.
+    pub fn corrupt(&self, message: &'static str) -> RdbError {
+        self.error(RdbErrorKind::Corrupt(Cow::Borrowed(message)))
     }
 
-    /// The checksum of all bytes read so far.
+    /// Returns the CRC-64 of the bytes consumed so far, or 0 if the checksum is disabled.
     pub fn checksum(&mut self) -> u64 {
-        self.sum_up();
+        self.update_checksum();
         self.checksum.as_ref().map_or(0, Crc64::value)
     }
 
-    /// Whether there is a checksum to compare with.
-    pub fn counts(&self) -> bool {
+    pub fn is_checksum_enabled(&self) -> bool {
         self.checksum.is_some()
     }
 
-    /// Whether the source has no more bytes.
-    pub fn is_at_end(&mut self) -> Reading<bool> {
+    /// Returns true if the source is exhausted.
+    pub fn is_at_end(&mut self) -> RdbResult<bool> {
         Ok(self.fill(1)? == 0)
     }
 
-    /// The source, and the bytes that were read from it but not taken.
+    /// Returns the source and the bytes that were buffered but not consumed.
     pub fn into_source(self) -> (R, Vec<u8>) {
-        let Input { source, mut buffer, at, .. } = self;
+        let RdbInput { source, mut buffer, pos: at, .. } = self;
         buffer.drain(..at);
         (source, buffer)
     }
 
-    /// The next `n` bytes.
+    /// Consumes the next `n` bytes.
     #[inline]
-    pub fn take(&mut self, n: usize) -> Reading<&[u8]> {
-        if self.buffer.len() - self.at < n && self.fill(n)? < n {
-            return Err(self.fault(Fault::Ended));
+    pub fn take(&mut self, n: usize) -> RdbResult<&[u8]> {
+        if self.buffer.len() - self.pos < n && self.fill(n)? < n {
+            return Err(self.error(RdbErrorKind::UnexpectedEof));
         }
-        self.at += n;
-        Ok(&self.buffer[self.at - n..self.at])
+        self.pos += n;
+        Ok(&self.buffer[self.pos - n..self.pos])
     }
 
-    /// The next byte.
     #[inline]
-    pub fn byte(&mut self) -> Reading<u8> {
+    pub fn byte(&mut self) -> RdbResult<u8> {
         Ok(self.take(1)?[0])
     }
 
-    /// The next bytes as an array.
     #[inline]
-    pub fn array<const N: usize>(&mut self) -> Reading<[u8; N]> {
-        Ok(*self.take(N)?.first_chunk().expect("so many bytes were taken"))
+    pub fn array<const N: usize>(&mut self) -> RdbResult<[u8; N]> {
+        Ok(*self.take(N)?.first_chunk().expect("take returned N bytes"))
     }
 
-    /// Eight bytes, lowest first.
-    pub fn fixed64(&mut self) -> Reading<u64> {
+    /// Reads a little-endian `u64`.
+    pub fn fixed64(&mut self) -> RdbResult<u64> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// A length, or another number that is often small.
+    /// Reads a length-encoded integer. Redis: `rdbLoadLen`.
     #[inline]
-    pub fn length(&mut self) -> Reading<u64> {
+    pub fn length(&mut self) -> RdbResult<u64> {
         match self.length_or_special()? {
             Length::Plain(n) => Ok(n),
             Length::Special(_) => Err(self.corrupt("A length was expected, not an encoded string")),
@@ -165,7 +159,7 @@ impl<R: Read> Input<R> {
     }
 
     #[inline]
-    fn length_or_special(&mut self) -> Reading<Length> {
+    fn length_or_special(&mut self) -> RdbResult<Length> {
         let first = self.byte()?;
         let low = first & 0x3f;
         Ok(Length::Plain(match first >> 6 {
@@ -175,35 +169,35 @@ impl<R: Read> Input<R> {
             _ => match first {
                 length::BITS_32 => u64::from(u32::from_be_bytes(self.array()?)),
                 length::BITS_64 => u64::from_be_bytes(self.array()?),
-                _ => return Err(self.fault(Fault::unknown("length encoding", first))),
+                _ => return Err(self.error(RdbErrorKind::unknown("length encoding", first))),
             },
         }))
     }
 
-    /// A string.
+    /// Reads a string in any encoding.
     #[inline]
-    pub fn string(&mut self) -> Reading<Text<'_>> {
+    pub fn string(&mut self) -> RdbResult<RdbString<'_>> {
         match self.length_or_special()? {
             Length::Plain(n) => {
-                let n = usize::try_from(n).map_err(|_| self.fault(Fault::Ended))?;
-                Ok(Text::Bytes(self.take(n)?))
+                let n = usize::try_from(n).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
+                Ok(RdbString::Bytes(self.take(n)?))
             }
             Length::Special(encoding) => self.special_string(encoding),
         }
     }
 
-    /// A string, copied to the end of `out`, whose old content goes.
+    /// Reads a string into `out`, replacing its contents.
     #[inline]
-    pub fn string_into(&mut self, out: &mut Vec<u8>) -> Reading<()> {
+    pub fn string_into(&mut self, out: &mut Vec<u8>) -> RdbResult<()> {
         out.clear();
         match self.length_or_special()? {
             Length::Plain(n) => {
-                let n = usize::try_from(n).map_err(|_| self.fault(Fault::Ended))?;
+                let n = usize::try_from(n).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
                 out.extend_from_slice(self.take(n)?);
             }
-            Length::Special(special::LZF) => self.unpack(out)?,
+            Length::Special(special::LZF) => self.decompress(out)?,
             Length::Special(encoding) => {
-                if let Text::Integer(n) = self.special_string(encoding)? {
+                if let RdbString::Integer(n) = self.special_string(encoding)? {
                     crate::util::num::push_i64(out, n);
                 }
             }
@@ -211,104 +205,104 @@ impl<R: Read> Input<R> {
         Ok(())
     }
 
-    /// Shows the bytes of a string, and gives back what is made of them.
+    /// Reads a string and returns the result of calling `make` on its bytes.
     #[inline]
-    pub fn unpacked<T>(&mut self, make: impl FnOnce(&[u8]) -> T) -> Reading<T> {
+    pub fn with_string<T>(&mut self, make: impl FnOnce(&[u8]) -> T) -> RdbResult<T> {
         Ok(match self.string()? {
-            Text::Bytes(bytes) => make(bytes),
+            RdbString::Bytes(bytes) => make(bytes),
             integer => make(&integer.bytes()),
         })
     }
 
-    /// A string that may be long: a long one that is not compressed comes as a blob.
+    /// Reads a string. An uncompressed string of at least [`BLOB_MIN_LEN`] bytes is returned as the inner
+    /// `Err(blob)`, which is not a failure.
     #[inline]
-    pub fn string_or_blob(&mut self) -> Reading<Result<Text<'_>, Blob>> {
+    pub fn string_or_blob(&mut self) -> RdbResult<Result<RdbString<'_>, Blob>> {
         match self.length_or_special()? {
-            Length::Plain(n) if n >= LONG => self.blob(n).map(Err),
-            Length::Plain(n) => Ok(Ok(Text::Bytes(self.take(n as usize)?))),
+            Length::Plain(n) if n >= BLOB_MIN_LEN => self.blob(n).map(Err),
+            Length::Plain(n) => Ok(Ok(RdbString::Bytes(self.take(n as usize)?))),
             Length::Special(encoding) => self.special_string(encoding).map(Ok),
         }
     }
 
-    /// Passes over a string.
-    pub fn skip_string(&mut self) -> Reading<()> {
+    pub fn skip_string(&mut self) -> RdbResult<()> {
         self.string_or_blob().map(drop)
     }
 
-    fn special_string(&mut self, encoding: u8) -> Reading<Text<'_>> {
+    fn special_string(&mut self, encoding: u8) -> RdbResult<RdbString<'_>> {
         Ok(match encoding {
-            special::INT8 => Text::Integer(i64::from(i8::from_le_bytes(self.array()?))),
-            special::INT16 => Text::Integer(i64::from(i16::from_le_bytes(self.array()?))),
-            special::INT32 => Text::Integer(i64::from(i32::from_le_bytes(self.array()?))),
+            special::INT8 => RdbString::Integer(i64::from(i8::from_le_bytes(self.array()?))),
+            special::INT16 => RdbString::Integer(i64::from(i16::from_le_bytes(self.array()?))),
+            special::INT32 => RdbString::Integer(i64::from(i32::from_le_bytes(self.array()?))),
             special::LZF => {
-                let mut unpacked = std::mem::take(&mut self.unpacked);
-                let done = self.unpack(&mut unpacked);
-                self.unpacked = unpacked;
-                done?;
-                Text::Bytes(&self.unpacked)
+                let mut decompressed = std::mem::take(&mut self.decompressed);
+                let result = self.decompress(&mut decompressed);
+                self.decompressed = decompressed;
+                result?;
+                RdbString::Bytes(&self.decompressed)
             }
-            unknown => return Err(self.fault(Fault::unknown("string encoding", unknown))),
+            unknown => return Err(self.error(RdbErrorKind::unknown("string encoding", unknown))),
         })
     }
 
-    /// A compressed string, behind the byte that says so.
-    fn unpack(&mut self, out: &mut Vec<u8>) -> Reading<()> {
-        let (packed, len) = (self.length()?, self.length()?);
-        let packed = usize::try_from(packed).map_err(|_| self.fault(Fault::Ended))?;
+    /// Decompresses an LZF string whose encoding byte has already been consumed.
+    fn decompress(&mut self, out: &mut Vec<u8>) -> RdbResult<()> {
+        let (compressed_len, len) = (self.length()?, self.length()?);
+        let compressed_len =
+            usize::try_from(compressed_len).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
         let len = usize::try_from(len).unwrap_or(usize::MAX);
-        let done = lzf::decompress_into(self.take(packed)?, len, out);
-        done.ok_or_else(|| self.corrupt("Invalid LZF compressed string"))
+        let result = lzf::decompress_into(self.take(compressed_len)?, len, out);
+        result.ok_or_else(|| self.corrupt("Invalid LZF compressed string"))
     }
 
-    fn blob(&mut self, len: u64) -> Reading<Blob> {
-        let mut blob = Blob::with_capacity(len.min(16 * LONG) as usize);
-        let mut left = len;
-        while left > 0 {
-            let some = left.min(CHUNK as u64) as usize;
-            blob.extend_from_slice(self.take(some)?);
-            left -= some as u64;
+    fn blob(&mut self, len: u64) -> RdbResult<Blob> {
+        let mut blob = Blob::with_capacity(len.min(16 * BLOB_MIN_LEN) as usize);
+        let mut remaining = len;
+        while remaining > 0 {
+            let chunk_len = remaining.min(CHUNK_BYTES as u64) as usize;
+            blob.extend_from_slice(self.take(chunk_len)?);
+            remaining -= chunk_len as u64;
         }
         Ok(blob)
     }
 
-    /// Gets at least `n` bytes into the buffer, fewer at the end; says how many are there.
-    fn fill(&mut self, n: usize) -> Reading<usize> {
-        self.sum_up();
-        self.before += self.at as u64;
-        self.buffer.drain(..self.at);
-        (self.at, self.summed) = (0, 0);
-        if self.buffer.capacity() > BUFFER_KEPT && n <= CHUNK {
-            self.buffer.shrink_to(CHUNK);
+    /// Buffers at least `n` bytes, or fewer at the end of the input. Returns the number of buffered bytes.
+    fn fill(&mut self, n: usize) -> RdbResult<usize> {
+        self.update_checksum();
+        self.buffer_offset += self.pos as u64;
+        self.buffer.drain(..self.pos);
+        (self.pos, self.checksummed) = (0, 0);
+        if self.buffer.capacity() > MAX_RETAINED_BUFFER && n <= CHUNK_BYTES {
+            self.buffer.shrink_to(CHUNK_BYTES);
         }
         while self.buffer.len() < n {
             let len = self.buffer.len();
-            // No more is taken than the bytes that came so far vouch for.
-            let wanted = (n - len).clamp(CHUNK, CHUNK.max(len));
+            // `n` may come from a corrupt length, so at most double the buffer with each read.
+            let wanted = (n - len).clamp(CHUNK_BYTES, CHUNK_BYTES.max(len));
             self.buffer.reserve(wanted);
             let read = (&mut self.source).take(wanted as u64).read_to_end(&mut self.buffer);
             match read {
                 Ok(0) => break,
                 Ok(_) => {}
-                // That is all there is at the moment; the next read waits.
+                // The source has no more data for now. The next read waits for more.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(self.fault(Fault::Io(error))),
+                Err(error) => return Err(self.error(RdbErrorKind::Io(error))),
             }
         }
         Ok(self.buffer.len())
     }
 
-    /// Brings the checksum up to date.
-    fn sum_up(&mut self) {
+    fn update_checksum(&mut self) {
         if let Some(checksum) = &mut self.checksum {
-            checksum.update(&self.buffer[self.summed..self.at]);
-            self.summed = self.at;
+            checksum.update(&self.buffer[self.checksummed..self.pos]);
+            self.checksummed = self.pos;
         }
     }
 }
 
-impl Input<io::Empty> {
-    /// Reads a payload.
-    pub fn of_payload(bytes: &[u8]) -> Self {
-        Input::with_bytes(bytes.to_vec(), io::empty()).without_checksum()
+impl RdbInput<io::Empty> {
+    /// Creates a reader over a copy of a `DUMP` payload, with the checksum disabled.
+    pub fn from_payload(bytes: &[u8]) -> Self {
+        RdbInput::with_bytes(bytes.to_vec(), io::empty()).without_checksum()
     }
 }

@@ -1,12 +1,12 @@
-//! RDB: the snapshot format of Redis, and the payloads of DUMP, which are values in the same form. Knows the
-//! keyspace and its values; knows no file, no server and no clock: it writes to any `Write` and reads from
-//! any `Read`, in steps.
+//! The RDB snapshot format of Redis, and `DUMP` payloads, which encode a single value in the same way. This
+//! module writes to any `Write` and reads incrementally from any `Read`. Files, forking and scheduling are
+//! handled by `persistence`.
 //!
-//! - `format`: the numbers. `output`, `input`: lengths and strings.
-//! - `encode`, `decode`: values; `stream`: those of streams; `custom`: those of types that Redis has as
-//!   modules. `legacy`: the packed encodings of old versions.
-//! - `write`, `read`: whole snapshots; `feed`: one that comes in pieces. `dump`: payloads. `check`: the
-//!   report of `--check-rdb`.
+//! - `format`: opcodes, type numbers and versions. `output`, `input`: lengths and strings.
+//! - `encode`, `decode`: values. `stream`: stream values. `module_value`: values of module types. `legacy`:
+//!   ziplists and zipmaps.
+//! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
+//! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
 
 pub mod check;
 mod custom;
@@ -26,58 +26,61 @@ mod stream;
 mod tests;
 pub mod write;
 
-pub use feed::Feed;
+pub use feed::StreamingLoader;
 pub use output::Compression;
-pub use read::{Age, Loader, Progress, Sink, read};
-pub use write::{Ages, Content, Observer, Options, Purpose, Stream, Version, Written, write};
+pub use read::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor, read};
+pub use write::{
+    AccessInfoKind, RdbContent, RdbPurpose, RdbWriteOptions, RdbWriteStats, SaveObserver, Unseekable,
+    VersionPolicy, write,
+};
 
 use std::borrow::Cow;
 use std::fmt;
 use std::io;
 
-/// What is wrong with a snapshot or payload, and where.
+/// An error in an RDB file or `DUMP` payload, with its location.
 #[derive(Debug)]
 pub struct RdbError {
-    /// Bytes before the place at which it was noticed.
+    /// Byte offset at which the error was detected.
     pub offset: u64,
-    /// What is wrong.
-    pub fault: Fault,
+    pub kind: RdbErrorKind,
 }
 
-/// What can be wrong.
+/// The cause of an [`RdbError`].
 #[derive(Debug)]
-pub enum Fault {
-    /// The source cannot be read.
+pub enum RdbErrorKind {
+    /// Reading from the source failed.
     Io(io::Error),
-    /// It ends too early.
-    Ended,
-    /// The bytes are not what they should be.
+    /// The data is truncated.
+    UnexpectedEof,
+    /// The data is malformed.
     Corrupt(Cow<'static, str>),
-    /// The bytes may be right, but cannot be taken in: a module's data, too many databases, a later version.
-    Refused(String),
+    /// The data may be valid but cannot be loaded, for example because it needs an unknown module, too many
+    /// databases or a newer version.
+    Rejected(String),
 }
 
-impl Fault {
-    /// Something that nobody knows.
-    fn unknown(what: &str, number: impl fmt::Display) -> Fault {
-        Fault::Corrupt(Cow::Owned(format!("Unknown RDB {what} {number}")))
+impl RdbErrorKind {
+    /// Returns the error for an unknown opcode, type, encoding or version.
+    fn unknown(what: &str, number: impl fmt::Display) -> RdbErrorKind {
+        RdbErrorKind::Corrupt(Cow::Owned(format!("Unknown RDB {what} {number}")))
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for RdbErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Fault::Io(error) => write!(f, "Read error: {error}"),
-            Fault::Ended => f.write_str("Unexpected end of the data"),
-            Fault::Corrupt(text) => f.write_str(text),
-            Fault::Refused(text) => f.write_str(text),
+            RdbErrorKind::Io(error) => write!(f, "Read error: {error}"),
+            RdbErrorKind::UnexpectedEof => f.write_str("Unexpected end of the data"),
+            RdbErrorKind::Corrupt(text) => f.write_str(text),
+            RdbErrorKind::Rejected(text) => f.write_str(text),
         }
     }
 }
 
 impl fmt::Display for RdbError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at offset {}", self.fault, self.offset)
+        write!(f, "{} at offset {}", self.kind, self.offset)
     }
 }
 

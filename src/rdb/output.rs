@@ -1,72 +1,73 @@
-//! Writing the primitives of the format: lengths, integers, strings. Buffers, compresses and keeps the
-//! checksum; knows neither values nor files. An error of the sink is kept and given at the end: what is
-//! written after it goes nowhere.
+//! Writes RDB primitives: lengths, integers and strings. Handles buffering, LZF compression and the running
+//! checksum. The first I/O error is saved and returned by [`RdbOutput::finish`]; output after it is
+//! discarded.
 
 use super::format::{length, special};
-use crate::collections::listpack::Value;
+use crate::collections::listpack::ListpackValue;
 use crate::util::crc::Crc64;
 use crate::util::lzf::Compressor;
 use crate::util::num;
 use std::io::{self, Write};
 
-/// The buffer is given to the sink when it has so many bytes.
-const BUFFER: usize = 64 << 10;
+/// The buffer is flushed when it reaches this many bytes.
+const BUFFER_BYTES: usize = 64 << 10;
 /// Strings up to this length are not worth compressing.
 const COMPRESS_MIN: usize = 20;
-/// What compressing has to save at least, in bytes.
+/// Minimum number of bytes that compression must save.
 const COMPRESS_GAIN_MIN: usize = 4;
-/// Digits of the longest integer that is written as one.
+/// Maximum length of a string that can use an integer encoding.
 const INTEGER_DIGITS_MAX: usize = 11;
 
-/// Whether strings are compressed: the option rdbcompression.
+/// String compression in RDB output, set by `rdbcompression`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// By LZF, where that makes them shorter.
+    /// Use LZF for strings that it makes shorter.
     Lzf,
-    /// Never.
     Off,
 }
 
 impl Compression {
-    /// What the option says.
-    pub fn wanted(wanted: bool) -> Compression {
-        if wanted { Compression::Lzf } else { Compression::Off }
+    /// Converts the value of `rdbcompression`.
+    pub fn from_enabled(enabled: bool) -> Compression {
+        if enabled { Compression::Lzf } else { Compression::Off }
     }
 }
 
-/// A writer of primitives.
-pub struct Output<W: Write> {
+/// A buffered writer of RDB primitives.
+pub struct RdbOutput<W: Write> {
     sink: W,
     buffer: Vec<u8>,
     checksum: Crc64,
     written: u64,
     error: Option<io::Error>,
     compressor: Option<Compressor>,
-    packed: Vec<u8>,
+    compress_buf: Vec<u8>,
 }
 
-impl<W: Write> Output<W> {
-    /// Writes to `sink`.
+impl<W: Write> RdbOutput<W> {
     pub fn new(sink: W, compression: Compression) -> Self {
         let compressor = match compression {
             Compression::Lzf => Some(Compressor::default()),
             Compression::Off => None,
         };
-        let (checksum, packed) = (Crc64::new(), Vec::new());
-        Output { sink, buffer: Vec::new(), checksum, written: 0, error: None, compressor, packed }
+        let (checksum, compress_buf) = (Crc64::new(), Vec::new());
+        RdbOutput { sink, buffer: Vec::new(), checksum, written: 0, error: None, compressor, compress_buf }
     }
 
-    /// Whether the sink has failed: there is no use in going on.
+    /// Returns true if a write to the sink has failed, so that the caller can stop early.
     pub fn has_failed(&self) -> bool {
         self.error.is_some()
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes written so far, including buffered bytes.
     pub fn position(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
 
-    /// Ends writing: the sink, and the checksum of all bytes.
+    /// Flushes the buffer and returns the sink and the checksum of all output.
+    ///
+    /// # Errors
+    /// Returns the first error from any write to the sink.
     pub fn finish(mut self) -> io::Result<(W, Crc64)> {
         self.flush();
         match self.error {
@@ -75,7 +76,7 @@ impl<W: Write> Output<W> {
         }
     }
 
-    /// Gives the buffer to the sink.
+    /// Writes the buffer to the sink.
     pub fn flush(&mut self) {
         self.checksum.update(&self.buffer);
         self.written += self.buffer.len() as u64;
@@ -85,11 +86,11 @@ impl<W: Write> Output<W> {
         self.buffer.clear();
     }
 
-    /// Bytes as they are.
+    /// Writes raw bytes without a length prefix.
     #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) {
-        if bytes.len() >= BUFFER {
-            // Not copied: big strings go to the sink as they are.
+        if bytes.len() >= BUFFER_BYTES {
+            // Large strings bypass the buffer to avoid a copy.
             self.flush();
             self.checksum.update(bytes);
             self.written += bytes.len() as u64;
@@ -99,23 +100,22 @@ impl<W: Write> Output<W> {
             return;
         }
         self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= BUFFER {
+        if self.buffer.len() >= BUFFER_BYTES {
             self.flush();
         }
     }
 
-    /// One byte.
     #[inline]
     pub fn byte(&mut self, byte: u8) {
         self.bytes(&[byte]);
     }
 
-    /// Eight bytes, lowest first: a time in milliseconds or the bits of a double.
+    /// Writes a little-endian `u64`, such as a time in ms or the bits of a double.
     pub fn fixed64(&mut self, bits: u64) {
         self.bytes(&bits.to_le_bytes());
     }
 
-    /// A length, or another number that is often small.
+    /// Writes a length-encoded integer. Redis: `rdbSaveLen`.
     #[inline]
     pub fn length(&mut self, n: u64) {
         match n {
@@ -132,7 +132,7 @@ impl<W: Write> Output<W> {
         }
     }
 
-    /// A string, in the shortest form.
+    /// Writes a string in its shortest encoding. Redis: `rdbSaveRawString`.
     #[inline]
     pub fn string(&mut self, bytes: &[u8]) {
         if bytes.len() <= INTEGER_DIGITS_MAX
@@ -141,14 +141,14 @@ impl<W: Write> Output<W> {
         {
             return self.small_integer(n);
         }
-        if bytes.len() > COMPRESS_MIN && self.compressed(bytes) {
+        if bytes.len() > COMPRESS_MIN && self.try_write_compressed(bytes) {
             return;
         }
         self.length(bytes.len() as u64);
         self.bytes(bytes);
     }
 
-    /// An integer as a string.
+    /// Writes an integer as an RDB string.
     pub fn integer(&mut self, n: i64) {
         match i32::try_from(n) {
             Ok(n) => self.small_integer(n),
@@ -161,16 +161,16 @@ impl<W: Write> Output<W> {
         }
     }
 
-    /// An element of a packed encoding as a string.
+    /// Writes a listpack element as an RDB string.
     #[inline]
-    pub fn value(&mut self, value: Value<'_>) {
+    pub fn value(&mut self, value: ListpackValue<'_>) {
         match value {
-            Value::Int(n) => self.integer(n),
-            Value::Str(bytes) => self.string(bytes),
+            ListpackValue::Int(n) => self.integer(n),
+            ListpackValue::Str(bytes) => self.string(bytes),
         }
     }
 
-    /// A string that is compressed already.
+    /// Writes a string that is already LZF-compressed. `len` is its uncompressed length.
     pub fn lzf(&mut self, data: &[u8], len: usize) {
         self.byte(length::SPECIAL << 6 | special::LZF);
         self.length(data.len() as u64);
@@ -192,14 +192,14 @@ impl<W: Write> Output<W> {
         }
     }
 
-    fn compressed(&mut self, bytes: &[u8]) -> bool {
+    fn try_write_compressed(&mut self, bytes: &[u8]) -> bool {
         let Some(compressor) = &mut self.compressor else { return false };
-        let mut packed = std::mem::take(&mut self.packed);
-        let fits = compressor.compress(bytes, bytes.len() - COMPRESS_GAIN_MIN, &mut packed);
+        let mut compress_buf = std::mem::take(&mut self.compress_buf);
+        let fits = compressor.compress(bytes, bytes.len() - COMPRESS_GAIN_MIN, &mut compress_buf);
         if fits {
-            self.lzf(&packed, bytes.len());
+            self.lzf(&compress_buf, bytes.len());
         }
-        self.packed = packed;
+        self.compress_buf = compress_buf;
         fits
     }
 }

@@ -1,151 +1,163 @@
-//! Reading whole snapshots, in steps: what is read goes to a `Sink`, which may refuse it. A reader of the
-//! format comes here for its outline, `Loader::next`.
+//! Loads a complete RDB incrementally and passes its contents to an [`RdbVisitor`], which may reject them.
+//! `RdbLoader::read_record` shows the top-level structure of the format.
 
 use super::custom::{self, module_name};
-use super::decode::Draft;
-use super::format::{Family, Format, HEADER, Type, VERSION_CHECKSUM, kind as types, module, opcode};
-use super::input::{Input, Reading};
-use super::{Fault, RdbError};
-use crate::value::{Entry, Fresh, Limits, is_empty};
+use super::decode::PartialValue;
+use super::format::{
+    HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module, opcode,
+};
+use super::input::{RdbInput, RdbResult};
+use super::{RdbError, RdbErrorKind};
+use crate::value::{EncodingLimits, Entry, NewKey, is_empty};
 use std::io::Read;
 
-/// Refused by the sink: the reason.
-pub type Refusal = String;
+/// The reason why a visitor rejected an item. A rejection aborts the load.
+pub type RejectReason = String;
 
-/// Access clocks of a key that is read, if they are in the file.
+/// The LRU or LFU data stored with a key, if the RDB has any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Age {
-    /// Seconds since the last use.
+pub struct AccessInfo {
+    /// LRU idle time.
     pub idle_seconds: Option<u64>,
-    /// The counter of uses.
+    /// LFU counter.
     pub frequency: Option<u8>,
 }
 
-/// Takes what is read. The defaults pass over what is not data.
-pub trait Sink {
-    /// The head was read.
-    fn format(&mut self, _format: Format) {}
+/// Receives the contents of an RDB in file order. Callbacks for metadata do nothing by default.
+pub trait RdbVisitor {
+    /// Called after the header is read.
+    fn on_header(&mut self, _format: RdbFormat) {}
 
-    /// A fact about the file.
-    fn fact(&mut self, _name: &[u8], _value: &[u8]) {}
+    /// Called for each aux field.
+    fn on_aux_field(&mut self, _name: &[u8], _value: &[u8]) {}
 
-    /// The next keys are of this database.
-    fn select(&mut self, db: u64) -> Result<(), Refusal>;
+    /// Selects the database for the following keys.
+    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason>;
 
-    /// A hint: numbers of keys and of volatile keys in the database.
-    fn sizes(&mut self, _keys: u64, _volatile: u64) {}
+    /// Provides the number of keys and of keys with a TTL in the current database, as a sizing hint.
+    fn on_resize_db(&mut self, _keys: u64, _volatile: u64) {}
 
-    /// A key begins: its type, for reports.
-    fn begin(&mut self, _of_type: Type, _key: &[u8]) {}
+    /// Called before a key's value is decoded, so that an error report can name the key.
+    fn on_key_start(&mut self, _rdb_type: RdbType, _key: &[u8]) {}
 
-    /// A key, as it is; its deadline may be over.
-    fn entry(&mut self, entry: Entry, age: Age) -> Result<(), Refusal>;
+    /// Receives a decoded key, which may already be expired.
+    fn on_entry(&mut self, on_entry: Entry, access: AccessInfo) -> Result<(), RejectReason>;
 
-    /// A key with a collection of nothing, which old versions could write: it is passed over.
-    fn empty(&mut self, key: &[u8]);
+    /// Called for a key that is skipped because it holds an empty collection. Old Redis versions could write
+    /// such keys.
+    fn on_empty_key(&mut self, key: &[u8]);
 
-    /// The source of a function library.
-    fn library(&mut self, source: &[u8]) -> Result<(), Refusal>;
+    /// Receives the source code of a function library.
+    fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason>;
 
-    /// Data of a module that belong to no key.
-    fn module_aux(&mut self, module: &str) -> Result<(), Refusal>;
+    /// Called for skipped module data that is not attached to a key.
+    fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason>;
 
-    /// A key of a type that a module brought: it cannot be taken in. An error ends the reading.
-    fn module_value(&mut self, module: &str, key: &[u8]) -> Result<(), Refusal>;
+    /// Called for a skipped key of an unknown module type. Returning an error aborts the load.
+    fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason>;
 }
 
-/// How far reading is.
+/// The result of one step of loading an RDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
-    /// There is more.
+pub enum RdbLoadStatus {
+    /// The end of the RDB has not been reached.
     More,
-    /// Everything was read, and the checksum was right.
+    /// The RDB was read to its end and passed the checksum verification, if any.
     Done,
 }
 
-/// Whether the checksum at the end counts: the option rdbchecksum.
+/// Whether the checksum at the end of an RDB is verified, set by `rdbchecksum`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verify {
-    /// It has to be right, if there is one.
-    Checksum,
-    /// Nobody looks.
-    Nothing,
+pub enum ChecksumMode {
+    /// Verify the checksum if the file has one.
+    Verify,
+    Skip,
 }
 
-/// A snapshot that is being read.
-pub struct Loader<R: Read> {
-    input: Input<R>,
-    limits: Limits,
-    /// What the head says; none before it was read.
-    format: Option<Format>,
+/// An incremental, pull-style RDB loader. Redis: `rdbLoadRio`.
+pub struct RdbLoader<R: Read> {
+    input: RdbInput<R>,
+    limits: EncodingLimits,
+    /// `None` until the header has been read.
+    format: Option<RdbFormat>,
     expiry: Option<i64>,
-    age: Age,
-    draft: Option<Draft>,
+    access: AccessInfo,
+    partial: Option<PartialValue>,
     key: Vec<u8>,
     has_checksum: bool,
 }
 
-impl<R: Read> Loader<R> {
-    /// Reads from `source`, which needs no buffer of its own. Values get the encodings of `limits`.
-    pub fn new(source: R, limits: Limits, verify: Verify) -> Self {
-        let input = Input::new(source);
-        let input = if verify == Verify::Nothing { input.without_checksum() } else { input };
-        let (expiry, age) = (None, Age::default());
-        Loader { input, limits, format: None, expiry, age, draft: None, key: Vec::new(), has_checksum: false }
+impl<R: Read> RdbLoader<R> {
+    /// Creates a loader. `source` does not need its own buffering, and `limits` selects the encodings of the
+    /// loaded values.
+    pub fn new(source: R, limits: EncodingLimits, verify: ChecksumMode) -> Self {
+        let input = RdbInput::new(source);
+        let input = if verify == ChecksumMode::Skip { input.without_checksum() } else { input };
+        let (expiry, access) = (None, AccessInfo::default());
+        RdbLoader {
+            input,
+            limits,
+            format: None,
+            expiry,
+            access,
+            partial: None,
+            key: Vec::new(),
+            has_checksum: false,
+        }
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes consumed so far.
     pub fn position(&self) -> u64 {
         self.input.position()
     }
 
-    /// Whether the end that was read had a checksum.
+    /// Returns true if the RDB ended with a nonzero checksum. Meaningful only after loading has finished.
     pub fn has_checksum(&self) -> bool {
         self.has_checksum
     }
 
-    /// Gives the source back, with what was read from it behind the end of the snapshot.
+    /// Returns the source and the bytes that were buffered past the end of the RDB.
     pub fn into_source(self) -> (R, Vec<u8>) {
         self.input.into_source()
     }
 
-    /// Reads on for about `budget` bytes. After an error there is no going on.
-    pub fn step(&mut self, sink: &mut impl Sink, budget: u64) -> Reading<Progress> {
+    /// Loads about `budget` bytes. The loader must not be used after an error.
+    pub fn step(&mut self, visitor: &mut impl RdbVisitor, budget: u64) -> RdbResult<RdbLoadStatus> {
         let until = self.position().saturating_add(budget);
         if self.format.is_none() {
-            let format = self.head()?;
+            let format = self.read_header()?;
             self.format = Some(format);
-            sink.format(format);
+            visitor.on_header(format);
         }
         loop {
-            if self.next(sink, until)? == Progress::Done {
-                return Ok(Progress::Done);
+            if self.read_record(visitor, until)? == RdbLoadStatus::Done {
+                return Ok(RdbLoadStatus::Done);
             }
             if self.position() >= until {
-                return Ok(Progress::More);
+                return Ok(RdbLoadStatus::More);
             }
         }
     }
 
-    fn head(&mut self) -> Reading<Format> {
-        let head: [u8; HEADER] = self.input.array()?;
-        match Format::of_head(&head) {
+    fn read_header(&mut self) -> RdbResult<RdbFormat> {
+        let header: [u8; HEADER_BYTES] = self.input.array()?;
+        match RdbFormat::from_header(&header) {
             None => Err(self.input.corrupt("Wrong signature trying to load DB from file")),
             Some(format) => {
-                format.map_err(|digits| self.input.fault(Fault::unknown("format version", digits)))
+                format.map_err(|digits| self.input.error(RdbErrorKind::unknown("format version", digits)))
             }
         }
     }
 
-    fn family(&self) -> Family {
-        self.format.map_or(Family::Redis, |format| format.family)
+    fn flavor(&self) -> RdbFlavor {
+        self.format.map_or(RdbFlavor::Redis, |format| format.flavor)
     }
 
-    /// Reads up to the end of one key or opcode.
-    fn next(&mut self, sink: &mut impl Sink, until: u64) -> Reading<Progress> {
-        if self.draft.is_some() {
-            self.go_on(sink, until)?;
-            return Ok(Progress::More);
+    /// Reads one opcode or key. A large value is suspended at offset `until` and resumed by the next call.
+    fn read_record(&mut self, visitor: &mut impl RdbVisitor, until: u64) -> RdbResult<RdbLoadStatus> {
+        if self.partial.is_some() {
+            self.resume_value(visitor, until)?;
+            return Ok(RdbLoadStatus::More);
         }
         let input = &mut self.input;
         match input.byte()? {
@@ -153,13 +165,13 @@ impl<R: Read> Loader<R> {
                 self.expiry = Some(i64::from(i32::from_le_bytes(input.array()?)) * 1000);
             }
             opcode::EXPIRE_MS => self.expiry = Some(input.fixed64()? as i64),
-            opcode::FREQUENCY => self.age.frequency = Some(input.byte()?),
-            opcode::IDLE => self.age.idle_seconds = Some(input.length()?),
+            opcode::FREQUENCY => self.access.frequency = Some(input.byte()?),
+            opcode::IDLE => self.access.idle_seconds = Some(input.length()?),
             opcode::SELECT => {
                 let db = input.length()?;
-                sink.select(db).map_err(|reason| input.fault(Fault::Refused(reason)))?;
+                visitor.on_select_db(db).map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;
             }
-            opcode::SIZES => sink.sizes(input.length()?, input.length()?),
+            opcode::RESIZE_DB => visitor.on_resize_db(input.length()?, input.length()?),
             opcode::SLOT_INFO => {
                 for _ in 0..3 {
                     input.length()?;
@@ -168,120 +180,123 @@ impl<R: Read> Loader<R> {
             opcode::AUX => {
                 input.string_into(&mut self.key)?;
                 let value = input.string()?;
-                sink.fact(&self.key, &value.bytes());
+                visitor.on_aux_field(&self.key, &value.bytes());
             }
             opcode::FUNCTION => {
-                let refused = sink.library(&input.string()?.bytes());
-                refused.map_err(|reason| input.fault(Fault::Refused(reason)))?;
+                let result = visitor.on_function_library(&input.string()?.bytes());
+                result.map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;
             }
             opcode::FUNCTION_PRE_GA => {
-                let text = "Functions in the form of release candidates of Redis 7.0 are not supported";
-                return Err(input.fault(Fault::Refused(text.to_string())));
+                let text = "Functions saved by release candidates of Redis 7.0 are not supported";
+                return Err(input.error(RdbErrorKind::Rejected(text.to_string())));
             }
-            opcode::MODULE_AUX => self.module_aux(sink)?,
-            opcode::VALKEY_SLOT_IMPORT if self.family() == Family::Valkey => {
-                let text = "Slots of a cluster were being imported when the snapshot was made, so their data \
-                            is not whole: take one when the import is over";
-                return Err(self.input.fault(Fault::Refused(text.to_string())));
+            opcode::MODULE_AUX => self.read_module_aux(visitor)?,
+            opcode::VALKEY_SLOT_IMPORT if self.flavor() == RdbFlavor::Valkey => {
+                let text = "The RDB was saved during a slot import and has incomplete slots; save a new one \
+                            after the import completes";
+                return Err(self.input.error(RdbErrorKind::Rejected(text.to_string())));
             }
-            opcode::END => {
-                self.end()?;
-                return Ok(Progress::Done);
+            opcode::EOF => {
+                self.read_footer()?;
+                return Ok(RdbLoadStatus::Done);
             }
-            of_type => self.begin(sink, of_type, until)?,
+            rdb_type => self.start_key(visitor, rdb_type, until)?,
         }
-        Ok(Progress::More)
+        Ok(RdbLoadStatus::More)
     }
 
-    fn begin(&mut self, sink: &mut impl Sink, number: u8, until: u64) -> Reading<()> {
-        let of_type = Type { number, family: self.family() };
-        let Loader { input, key, limits, .. } = self;
+    fn start_key(&mut self, visitor: &mut impl RdbVisitor, number: u8, until: u64) -> RdbResult<()> {
+        let rdb_type = RdbType { number, flavor: self.flavor() };
+        let RdbLoader { input, key, limits, .. } = self;
         input.string_into(key)?;
-        sink.begin(of_type, key);
+        visitor.on_key_start(rdb_type, key);
         if matches!(number, types::MODULE_PRE_GA | types::MODULE_2) {
-            return self.module_value(sink, number);
+            return self.read_module_value(visitor, number);
         }
-        self.draft = Some(Draft::begin(input, of_type, Fresh { key, expiry: self.expiry }, limits)?);
-        self.go_on(sink, until)
+        self.partial =
+            Some(PartialValue::start(input, rdb_type, NewKey { key, expiry: self.expiry }, limits)?);
+        self.resume_value(visitor, until)
     }
 
-    fn go_on(&mut self, sink: &mut impl Sink, until: u64) -> Reading<()> {
-        let Some(draft) = &mut self.draft else { return Ok(()) };
-        if !draft.step(&mut self.input, &self.limits, until)? {
+    fn resume_value(&mut self, visitor: &mut impl RdbVisitor, until: u64) -> RdbResult<()> {
+        let Some(partial) = &mut self.partial else { return Ok(()) };
+        if !partial.step(&mut self.input, &self.limits, until)? {
             return Ok(());
         }
-        let (_, age) = self.take_attributes();
-        let entry = self.draft.take().expect("it was there").into_entry();
+        let (_, access) = self.take_attributes();
+        let entry = self.partial.take().expect("it was there").into_entry();
         if is_empty(&entry) {
-            sink.empty(entry.key());
+            visitor.on_empty_key(entry.key());
             return Ok(());
         }
-        sink.entry(entry, age).map_err(|reason| self.input.fault(Fault::Refused(reason)))
+        visitor.on_entry(entry, access).map_err(|reason| self.input.error(RdbErrorKind::Rejected(reason)))
     }
 
-    /// What was said of the key that ends here holds for no other.
-    fn take_attributes(&mut self) -> (Option<i64>, Age) {
-        (self.expiry.take(), std::mem::take(&mut self.age))
+    /// Takes the expire time and access info, which apply to one key only.
+    fn take_attributes(&mut self) -> (Option<i64>, AccessInfo) {
+        (self.expiry.take(), std::mem::take(&mut self.access))
     }
 
-    fn module_aux(&mut self, sink: &mut impl Sink) -> Reading<()> {
+    fn read_module_aux(&mut self, visitor: &mut impl RdbVisitor) -> RdbResult<()> {
         let input = &mut self.input;
         let name = module_name(input.length()?);
         if input.length()? != module::UNSIGNED {
-            return Err(input.corrupt("Module aux data without a time"));
+            return Err(input.corrupt("Module aux data has an invalid 'when' opcode"));
         }
         input.length()?;
         custom::skip(input)?;
-        sink.module_aux(&name).map_err(|reason| input.fault(Fault::Refused(reason)))
+        visitor.on_module_aux(&name).map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))
     }
 
-    fn module_value(&mut self, sink: &mut impl Sink, of_type: u8) -> Reading<()> {
+    fn read_module_value(&mut self, visitor: &mut impl RdbVisitor, rdb_type: u8) -> RdbResult<()> {
         let input = &mut self.input;
-        if of_type == types::MODULE_PRE_GA {
-            let text = "Values of modules from before Redis 4.0 are not supported";
-            return Err(input.fault(Fault::Refused(text.to_string())));
+        if rdb_type == types::MODULE_PRE_GA {
+            let text = "Module values saved before Redis 4.0 are not supported";
+            return Err(input.error(RdbErrorKind::Rejected(text.to_string())));
         }
         let id = input.length()?;
         if custom::find(id).is_some() {
-            let fresh = Fresh { key: &self.key, expiry: self.expiry };
-            self.draft = Some(Draft::whole(custom::read(input, id, fresh)?, of_type));
-            return self.go_on(sink, u64::MAX);
+            let new_key = NewKey { key: &self.key, expiry: self.expiry };
+            self.partial = Some(PartialValue::complete(custom::read(input, id, new_key)?, rdb_type));
+            return self.resume_value(visitor, u64::MAX);
         }
         let name = module_name(id);
         custom::skip(input)?;
-        sink.module_value(&name, &self.key).map_err(|reason| input.fault(Fault::Refused(reason)))?;
+        visitor
+            .on_unknown_module_value(&name, &self.key)
+            .map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;
         self.take_attributes();
         Ok(())
     }
 
-    fn end(&mut self) -> Reading<()> {
+    fn read_footer(&mut self) -> RdbResult<()> {
         if self.format.is_some_and(|format| format.version < VERSION_CHECKSUM) {
-            // Where there is a checksum, a damaged version number must not hide it.
+            // Require EOF here. Otherwise a corrupted version number could disable checksum verification.
             return match self.input.is_at_end()? {
                 true => Ok(()),
-                false => Err(self.input.corrupt("Bytes behind the end of the snapshot")),
+                false => Err(self.input.corrupt("Trailing bytes after the end of the RDB")),
             };
         }
-        let counted = self.input.checksum();
-        let wanted = self.input.fixed64()?;
-        // Zero says that the writer did not count.
-        self.has_checksum = wanted != 0;
-        if wanted == 0 || !self.input.counts() || wanted == counted {
+        let computed = self.input.checksum();
+        let stored = self.input.fixed64()?;
+        // A zero checksum means that the writer had checksums disabled.
+        self.has_checksum = stored != 0;
+        if stored == 0 || !self.input.is_checksum_enabled() || stored == computed {
             return Ok(());
         }
-        let text = format!("RDB CRC error: the checksum is {counted:016x}, the file says {wanted:016x}");
-        Err(self.input.fault(Fault::Corrupt(text.into())))
+        let text = format!("RDB CRC error: computed {computed:016x}, but the file has {stored:016x}");
+        Err(self.input.error(RdbErrorKind::Corrupt(text.into())))
     }
 }
 
-/// Reads a whole snapshot.
+/// Loads a complete RDB in one call.
 pub fn read<R: Read>(
     source: R,
-    limits: Limits,
-    verify: Verify,
-    sink: &mut impl Sink,
+    limits: EncodingLimits,
+    verify: ChecksumMode,
+    visitor: &mut impl RdbVisitor,
 ) -> Result<(), RdbError> {
-    let mut loader = Loader::new(source, limits, verify);
-    while loader.step(sink, u64::MAX)? == Progress::More {}
+    let mut loader = RdbLoader::new(source, limits, verify);
+    while loader.step(visitor, u64::MAX)? == RdbLoadStatus::More {}
     Ok(())
 }

@@ -1,28 +1,28 @@
-//! FAILOVER: a primary hands its role to a replica that has everything. States: it waits until a replica has
-//! caught up, with writes paused -> it asks that replica to take over, as its own replica -> done.
+//! State of the `FAILOVER` command. The primary pauses writes and waits for a replica to catch up. It then
+//! becomes a replica of that server and promotes it with `PSYNC ... FAILOVER`.
 
-/// The address of a replica.
-pub type Address = (String, u16);
+/// A replica's host and listening port.
+pub type ReplicaAddress = (String, u16);
 
-/// A failover under way.
+/// A `FAILOVER` in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failover {
-    /// Who is to take over; None: whoever has caught up first.
-    pub target: Option<Address>,
-    /// When waiting ends, in monotonic milliseconds; None: never.
-    pub until_ms: Option<u64>,
-    /// Whether the target takes over then though it lacks something.
+    /// The replica to promote; `None` selects the first one that catches up.
+    pub target: Option<ReplicaAddress>,
+    /// End of the wait for the replica, in monotonic milliseconds; `None` waits indefinitely.
+    pub deadline_ms: Option<u64>,
+    /// True to promote the target at the deadline even if it still lags.
     pub force: bool,
-    /// Whether the target is being asked.
-    pub asking: bool,
+    /// True once this server has become the target's replica and is requesting its promotion.
+    pub promoting: bool,
 }
 
 impl Failover {
-    /// As INFO names the state.
-    pub fn name(failover: Option<&Failover>) -> &'static str {
+    /// Returns `master_failover_state` for `INFO`.
+    pub fn state_name(failover: Option<&Failover>) -> &'static str {
         match failover {
             None => "no-failover",
-            Some(Failover { asking: true, .. }) => "failover-in-progress",
+            Some(Failover { promoting: true, .. }) => "failover-in-progress",
             Some(_) => "waiting-for-sync",
         }
     }

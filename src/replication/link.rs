@@ -1,236 +1,244 @@
-//! The link of a replica to its primary: what is said on it until the stream of effects begins, without any
-//! socket. Phases:
+//! A replica's link to its primary and the replication handshake, as a state machine without I/O
+//! (`syncWithMaster` in Redis).
 //!
-//! down -> connecting -> talking (an answer is awaited) -> up: the primary goes on where this server stands
-//!                                                      -> receiving (a snapshot) -> loading -> up
-//! Whatever fails leads back to `down`; the data stays as it is until a new snapshot is loaded.
+//! ```text
+//! Down -> Connecting -> Handshake -> Up                          (partial resync)
+//!                                 -> Receiving -> Loading -> Up  (full resync)
+//! ```
+//!
+//! Any failure returns to `Down`. The dataset is unchanged until a new RDB is loaded.
 
 use super::ID_LENGTH;
-use super::incoming::Incoming;
-use crate::effects::{HistoryId, Position};
+use super::incoming::RdbReceiver;
+use crate::effects::{ReplId, ReplOffset};
 use crate::resp::push_request;
 
-/// The version of Valkey whose snapshots are understood. To a replica that names none, Valkey sends those of
-/// Redis 7.2, and fails if there are fields with times. Redis refuses the word, which does no harm.
+/// The Valkey version whose RDB format AiKv understands, sent as `REPLCONF version`. Without it, Valkey sends
+/// the Redis 7.2 format and fails if any hash field has a TTL. Redis rejects the option, which is harmless.
 const VALKEY_VERSION: &[u8] = b"9.0.0";
 
-/// Where the link stands.
-pub enum Phase {
-    /// There is no connection; the next is tried then (monotonic milliseconds).
+/// The state of a replica's link to its primary (`repl_state` in Redis).
+pub enum LinkState {
+    /// Disconnected. Holds the time of the next attempt in monotonic milliseconds.
     Down(u64),
-    /// The connection is not made yet.
     Connecting,
-    /// The primary was asked something.
-    Talking(Question),
-    /// It sends a snapshot.
-    Receiving(Box<Incoming>),
-    /// The snapshot is being loaded.
+    /// Waiting for the reply to a handshake command.
+    Handshake(HandshakeStep),
+    /// Receiving the RDB of a full resync. A diskless load also runs in this state.
+    Receiving(Box<RdbReceiver>),
+    /// Loading the received RDB file.
     Loading,
-    /// It sends what it does.
+    /// Applying the replication stream.
     Up,
 }
 
-/// What the primary was asked, in this order.
+/// The handshake command whose reply is expected next, in protocol order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Question {
-    /// Whether it is there.
+pub enum HandshakeStep {
     Ping,
-    /// To let this server in.
-    Login,
-    /// To note the port.
+    /// `AUTH`, sent only if `masterauth` is set.
+    Auth,
+    /// `REPLCONF listening-port`.
     Port,
-    /// To note the address.
+    /// `REPLCONF ip-address`.
     Address,
-    /// To note what this server can.
-    Abilities,
-    /// To note which snapshots this server takes.
+    /// `REPLCONF capa`.
+    Capa,
+    /// `REPLCONF version`.
     Version,
-    /// For the stream.
-    Sync,
-    /// For the stream of a server that has become the primary already.
-    SyncOfSuccessor,
+    /// `PSYNC`, with the `FAILOVER` option during a failover.
+    Psync,
+    /// A plain `PSYNC`, sent after `PSYNC ... FAILOVER` found the target already promoted.
+    PsyncAfterFailover,
 }
 
-/// What this server says of itself.
+/// The values that a replica sends during the handshake.
 #[derive(Clone, Debug, Default)]
-pub struct Introduction {
-    /// The arguments of AUTH; none: there is no need.
-    pub login: Vec<Vec<u8>>,
-    /// The port at which it is reached.
+pub struct HandshakeParams {
+    /// Arguments of `AUTH`; empty to skip authentication.
+    pub auth_args: Vec<Vec<u8>>,
+    /// The listening port to announce.
     pub port: u16,
-    /// Its address; empty: that of the connection.
+    /// The IP address to announce. If empty, the primary uses the connection's address.
     pub address: String,
-    /// Whether the other one is to become the primary (FAILOVER).
-    pub hands_over: bool,
+    /// True to promote the other server with `PSYNC ... FAILOVER`.
+    pub failover: bool,
 }
 
-/// What a line of the primary's means.
+/// The action that a handshake reply calls for.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Heard {
-    /// Nothing that has to be answered.
-    Nothing,
-    /// This is to be sent.
-    Say(Vec<u8>),
-    /// The stream goes on, perhaps under another name.
-    Continue(Option<HistoryId>),
-    /// A snapshot follows.
-    Snapshot,
-    /// It cannot be now: the reason, and whether the primary refused to hand out its stream.
+pub enum HandshakeEvent {
+    /// Wait for the next reply.
+    Pending,
+    /// Send these bytes to the primary.
+    Send(Vec<u8>),
+    /// The primary accepted a partial resync, optionally under a new replication ID.
+    Continue(Option<ReplId>),
+    /// An RDB transfer follows.
+    FullResync,
+    /// The handshake failed, with the message to log.
     Failed(String),
 }
 
-/// The link.
-pub struct Link {
-    /// Where it stands.
-    pub phase: Phase,
-    /// The client that stands for the connection.
+/// A replica's connection to its primary, including the state that survives a reconnect.
+pub struct PrimaryLink {
+    pub state: LinkState,
+    /// ID of the client that represents the connection.
     pub client: Option<u64>,
-    /// When something came last, in monotonic milliseconds.
-    pub heard_ms: u64,
-    /// Since when it is not up, in seconds since 1970.
+    /// Monotonic time of the last input from the primary.
+    pub last_io_ms: u64,
+    /// Unix time since which the link has been down; `None` while it is up.
     pub down_since_s: Option<i64>,
-    /// The stream that this server has, and up to where: it can go on from there.
-    pub have: Option<(HistoryId, Position)>,
-    /// The stream of the snapshot that comes, and its place; nothing for a primary that tells none.
-    pub coming: Option<(HistoryId, Position)>,
-    /// A transaction of the stream that has not ended.
-    pub open_unit: Vec<u8>,
-    /// Whether what has come waits for the disk.
-    pub stuck: bool,
-    /// Whether the primary wants to know how far this server is.
-    pub asked: bool,
-    /// When it was told last, in monotonic milliseconds.
-    pub told_ms: u64,
-    /// Whether the primary is of before Redis 2.8: it has no offsets.
-    pub is_old: bool,
-    /// How often in a row what the primary sent could not be taken.
+    /// The replication ID and offset from which to request a partial resync. `None` forces a full resync.
+    pub resume_from: Option<(ReplId, ReplOffset)>,
+    /// The replication ID and offset from `+FULLRESYNC`; `None` if the primary supports only `SYNC`.
+    pub full_resync_point: Option<(ReplId, ReplOffset)>,
+    /// The received bytes of an incomplete transaction, which are forwarded after its `EXEC`.
+    pub partial_unit: Vec<u8>,
+    /// True while applying is suspended by a local disk error.
+    pub stalled_on_disk: bool,
+    /// True if the primary sent `REPLCONF GETACK` and the acknowledgment is still to be sent.
+    pub ack_requested: bool,
+    /// Monotonic time of the last periodic `REPLCONF ACK` or keepalive.
+    pub last_ack_ms: u64,
+    /// True if the primary predates Redis 2.8 and has no replication offsets.
+    pub pre_psync: bool,
+    /// Number of consecutive failures to receive, load or apply the primary's data.
     pub failures: u32,
-    /// Milliseconds for which the next try has to wait, from the end of the connection on.
-    pub wait_ms: u64,
+    /// Delay between the end of this connection and the next attempt.
+    pub backoff_ms: u64,
 }
 
-/// Milliseconds between two tries to reach a primary.
-pub const RETRY_MS: u64 = 1000;
+/// Base interval between attempts to connect to the primary.
+pub const RECONNECT_INTERVAL_MS: u64 = 1000;
 
-impl Link {
-    /// A link that is to be made at once.
-    pub fn new(have: Option<(HistoryId, Position)>, now_ms: u64, now_s: i64) -> Link {
-        Link {
-            phase: Phase::Down(now_ms),
+impl PrimaryLink {
+    /// Creates a link in the `Down` state, due to connect immediately.
+    pub fn new(resume_from: Option<(ReplId, ReplOffset)>, now_ms: u64, now_s: i64) -> PrimaryLink {
+        PrimaryLink {
+            state: LinkState::Down(now_ms),
             client: None,
-            heard_ms: now_ms,
+            last_io_ms: now_ms,
             down_since_s: Some(now_s),
-            have,
-            coming: None,
-            open_unit: Vec::new(),
-            stuck: false,
-            asked: false,
-            told_ms: 0,
-            is_old: false,
+            resume_from,
+            full_resync_point: None,
+            partial_unit: Vec::new(),
+            stalled_on_disk: false,
+            ack_requested: false,
+            last_ack_ms: 0,
+            pre_psync: false,
             failures: 0,
-            wait_ms: 0,
+            backoff_ms: 0,
         }
     }
 
-    /// What the primary sends cannot be taken: all of it would be sent again. The next try waits, twice as
-    /// long each time, half a minute at most.
-    pub fn put_off(&mut self) {
-        self.wait_ms = RETRY_MS << self.failures.min(5);
+    /// Delays the next attempt after a failure that would make the primary resend the same data. The delay
+    /// doubles with each failure, up to 32 seconds.
+    pub fn back_off(&mut self) {
+        self.backoff_ms = RECONNECT_INTERVAL_MS << self.failures.min(5);
         self.failures += 1;
     }
 
-    /// Whether the stream is flowing.
+    /// Returns true if the replica is applying the replication stream.
     #[inline]
     pub fn is_up(&self) -> bool {
-        matches!(self.phase, Phase::Up)
+        matches!(self.state, LinkState::Up)
     }
 
-    /// Whether a snapshot is coming, or being loaded.
+    /// Returns true during a full resync.
     pub fn is_syncing(&self) -> bool {
-        matches!(self.phase, Phase::Receiving(_) | Phase::Loading)
+        matches!(self.state, LinkState::Receiving(_) | LinkState::Loading)
     }
 
-    /// The phase as ROLE names it.
+    /// Returns the state as reported by `ROLE`.
     pub fn state_name(&self) -> &'static str {
-        match self.phase {
-            Phase::Down(_) => "connect",
-            Phase::Connecting => "connecting",
-            Phase::Talking(_) => "handshake",
-            Phase::Receiving(_) | Phase::Loading => "sync",
-            Phase::Up => "connected",
+        match self.state {
+            LinkState::Down(_) => "connect",
+            LinkState::Connecting => "connecting",
+            LinkState::Handshake(_) => "handshake",
+            LinkState::Receiving(_) | LinkState::Loading => "sync",
+            LinkState::Up => "connected",
         }
     }
 
-    /// The connection is there: what is said first.
-    pub fn greet(&mut self) -> Vec<u8> {
-        self.phase = Phase::Talking(Question::Ping);
+    /// Starts the handshake on a new connection and returns the `PING` to send.
+    pub fn start_handshake(&mut self) -> Vec<u8> {
+        self.state = LinkState::Handshake(HandshakeStep::Ping);
         request(&[b"PING"])
     }
 
-    /// Takes a line of the primary, without its end.
-    pub fn hear(&mut self, line: &[u8], me: &Introduction) -> Heard {
-        let Phase::Talking(question) = self.phase else { return Heard::Nothing };
+    /// Advances the handshake with one reply line, without its line ending.
+    pub fn handle_reply(&mut self, line: &[u8], params: &HandshakeParams) -> HandshakeEvent {
+        let LinkState::Handshake(step) = self.state else { return HandshakeEvent::Pending };
         if line.is_empty() {
-            // It says only that it is still there.
-            return Heard::Nothing;
+            // An empty line is a keepalive.
+            return HandshakeEvent::Pending;
         }
         let text = String::from_utf8_lossy(line).into_owned();
-        let refused = line.starts_with(b"-");
-        let next = match question {
-            Question::Ping => return self.introduce(&text, me),
-            Question::Login if refused => {
-                return Heard::Failed(format!("Unable to AUTH to MASTER: {text}"));
+        let is_error = line.starts_with(b"-");
+        let next = match step {
+            HandshakeStep::Ping => return self.handle_ping_reply(&text, params),
+            HandshakeStep::Auth if is_error => {
+                return HandshakeEvent::Failed(format!("Unable to AUTH to MASTER: {text}"));
             }
-            Question::Login => Question::Port,
-            Question::Port if me.address.is_empty() => Question::Abilities,
-            Question::Port => Question::Address,
-            Question::Address => Question::Abilities,
-            Question::Abilities => Question::Version,
-            Question::Version => Question::Sync,
-            // It may have taken over, and the connection broke before it could say so.
-            Question::Sync if me.hands_over && text.contains("can't be sent to a master") => {
-                self.phase = Phase::Talking(Question::SyncOfSuccessor);
-                return Heard::Say(self.ask_for_stream(false));
+            HandshakeStep::Auth => HandshakeStep::Port,
+            HandshakeStep::Port if params.address.is_empty() => HandshakeStep::Capa,
+            HandshakeStep::Port => HandshakeStep::Address,
+            HandshakeStep::Address => HandshakeStep::Capa,
+            HandshakeStep::Capa => HandshakeStep::Version,
+            HandshakeStep::Version => HandshakeStep::Psync,
+            // An earlier attempt may have promoted the target and lost the connection before the reply.
+            HandshakeStep::Psync if params.failover && text.contains("can't be sent to a master") => {
+                self.state = LinkState::Handshake(HandshakeStep::PsyncAfterFailover);
+                return HandshakeEvent::Send(self.psync_request(false));
             }
-            Question::SyncOfSuccessor if !text.starts_with("+CONTINUE") => {
-                return Heard::Failed(format!("It is a master, but did not take over from here: {text}"));
+            HandshakeStep::PsyncAfterFailover if !text.starts_with("+CONTINUE") => {
+                return HandshakeEvent::Failed(format!(
+                    "Failover target is a master but refused to continue: {text}"
+                ));
             }
-            Question::Sync | Question::SyncOfSuccessor => return self.hear_sync(&text),
+            HandshakeStep::Psync | HandshakeStep::PsyncAfterFailover => {
+                return self.handle_psync_reply(&text);
+            }
         };
-        if refused {
+        if is_error {
             log::info!(target: "aikv", "(Non critical) Master does not understand REPLCONF: {text}");
         }
-        self.phase = Phase::Talking(next);
-        if next == Question::Sync { Heard::Say(self.ask_for_stream(me.hands_over)) } else { Heard::Nothing }
+        self.state = LinkState::Handshake(next);
+        if next == HandshakeStep::Psync {
+            HandshakeEvent::Send(self.psync_request(params.failover))
+        } else {
+            HandshakeEvent::Pending
+        }
     }
 
-    /// The primary has answered PING: it is told everything at once.
-    fn introduce(&mut self, answer: &str, me: &Introduction) -> Heard {
-        const FINE: [&str; 4] = ["+", "-NOAUTH", "-NOPERM", "-ERR operation not permitted"];
-        if !FINE.iter().any(|fine| answer.starts_with(fine)) {
-            return Heard::Failed(format!("Error reply to PING from master: '{answer}'"));
+    /// Handles the reply to `PING` and pipelines `AUTH` and all `REPLCONF` commands.
+    fn handle_ping_reply(&mut self, reply: &str, params: &HandshakeParams) -> HandshakeEvent {
+        const ACCEPTED: [&str; 4] = ["+", "-NOAUTH", "-NOPERM", "-ERR operation not permitted"];
+        if !ACCEPTED.iter().any(|prefix| reply.starts_with(prefix)) {
+            return HandshakeEvent::Failed(format!("Error reply to PING from master: '{reply}'"));
         }
         log::info!(target: "aikv", "Master replied to PING, replication can continue...");
-        let mut say = Vec::new();
-        if !me.login.is_empty() {
-            let login = std::iter::once(&b"AUTH"[..]).chain(me.login.iter().map(Vec::as_slice));
-            push_request(&mut say, login.collect::<Vec<_>>().into_iter());
+        let mut out = Vec::new();
+        if !params.auth_args.is_empty() {
+            let auth = std::iter::once(&b"AUTH"[..]).chain(params.auth_args.iter().map(Vec::as_slice));
+            push_request(&mut out, auth.collect::<Vec<_>>().into_iter());
         }
-        say.extend(request(&[b"REPLCONF", b"listening-port", me.port.to_string().as_bytes()]));
-        if !me.address.is_empty() {
-            say.extend(request(&[b"REPLCONF", b"ip-address", me.address.as_bytes()]));
+        out.extend(request(&[b"REPLCONF", b"listening-port", params.port.to_string().as_bytes()]));
+        if !params.address.is_empty() {
+            out.extend(request(&[b"REPLCONF", b"ip-address", params.address.as_bytes()]));
         }
-        say.extend(request(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]));
-        say.extend(request(&[b"REPLCONF", b"version", VALKEY_VERSION]));
-        let first = if me.login.is_empty() { Question::Port } else { Question::Login };
-        self.phase = Phase::Talking(first);
-        Heard::Say(say)
+        out.extend(request(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]));
+        out.extend(request(&[b"REPLCONF", b"version", VALKEY_VERSION]));
+        let first = if params.auth_args.is_empty() { HandshakeStep::Port } else { HandshakeStep::Auth };
+        self.state = LinkState::Handshake(first);
+        HandshakeEvent::Send(out)
     }
 
-    fn ask_for_stream(&self, hands_over: bool) -> Vec<u8> {
-        let (id, offset) = match &self.have {
-            Some((id, have)) => {
-                let offset = (have.0 + 1).to_string();
+    fn psync_request(&self, failover: bool) -> Vec<u8> {
+        let (id, offset) = match &self.resume_from {
+            Some((id, applied)) => {
+                let offset = (applied.0 + 1).to_string();
                 log::info!(target: "aikv", "Trying a partial resynchronization (request {id}:{offset}).");
                 (id.as_str(), offset)
             }
@@ -239,53 +247,56 @@ impl Link {
                 ("?", "-1".to_owned())
             }
         };
-        let words: &[&[u8]] = &[b"PSYNC", id.as_bytes(), offset.as_bytes(), b"FAILOVER"];
-        request(&words[..if hands_over { 4 } else { 3 }])
+        let args: &[&[u8]] = &[b"PSYNC", id.as_bytes(), offset.as_bytes(), b"FAILOVER"];
+        request(&args[..if failover { 4 } else { 3 }])
     }
 
-    fn hear_sync(&mut self, answer: &str) -> Heard {
-        let mut words = answer.split_whitespace();
-        match words.next() {
+    fn handle_psync_reply(&mut self, reply: &str) -> HandshakeEvent {
+        let mut tokens = reply.split_whitespace();
+        match tokens.next() {
             Some("+FULLRESYNC") => {
-                let id = words.next().filter(|id| id.len() == ID_LENGTH);
-                // Offsets are signed numbers on the wire.
-                let place = words.next().and_then(|offset| u64::try_from(offset.parse::<i64>().ok()?).ok());
-                match id.zip(place) {
-                    Some((id, place)) => {
-                        log::info!(target: "aikv", "Full resync from master: {id}:{place}");
-                        self.expect_snapshot(Some((id.to_owned(), Position(place))))
+                let id = tokens.next().filter(|id| id.len() == ID_LENGTH);
+                // Offsets are signed integers in the protocol.
+                let start_offset =
+                    tokens.next().and_then(|offset| u64::try_from(offset.parse::<i64>().ok()?).ok());
+                match id.zip(start_offset) {
+                    Some((id, start_offset)) => {
+                        log::info!(target: "aikv", "Full resync from master: {id}:{start_offset}");
+                        self.expect_rdb(Some((id.to_owned(), ReplOffset(start_offset))))
                     }
-                    None => Heard::Failed("Master replied with wrong +FULLRESYNC syntax.".to_owned()),
+                    None => {
+                        HandshakeEvent::Failed("Master replied with wrong +FULLRESYNC syntax.".to_owned())
+                    }
                 }
             }
-            Some("+CONTINUE") if self.have.is_some() => {
+            Some("+CONTINUE") if self.resume_from.is_some() => {
                 log::info!(target: "aikv", "Successful partial resynchronization with master.");
-                Heard::Continue(words.next().filter(|id| id.len() == ID_LENGTH).map(str::to_owned))
+                HandshakeEvent::Continue(tokens.next().filter(|id| id.len() == ID_LENGTH).map(str::to_owned))
             }
-            Some("-NOMASTERLINK" | "-LOADING" | "-MASTERDOWN") => Heard::Failed(format!(
-                "Master is currently unable to PSYNC but should be in the future: {answer}"
+            Some("-NOMASTERLINK" | "-LOADING" | "-MASTERDOWN") => HandshakeEvent::Failed(format!(
+                "Master is currently unable to PSYNC but should be in the future: {reply}"
             )),
-            Some("-ERR") if answer.contains("unknown command") => {
-                log::info!(target: "aikv", "Master does not support PSYNC (reply: {answer})");
+            Some("-ERR") if reply.contains("unknown command") => {
+                log::info!(target: "aikv", "Master does not support PSYNC (reply: {reply})");
                 log::info!(target: "aikv", "Retrying with SYNC...");
-                self.expect_snapshot(None);
-                Heard::Say(b"SYNC\r\n".to_vec())
+                self.expect_rdb(None);
+                HandshakeEvent::Send(b"SYNC\r\n".to_vec())
             }
-            _ => Heard::Failed(format!("Unexpected reply to PSYNC from master: {answer}")),
+            _ => HandshakeEvent::Failed(format!("Unexpected reply to PSYNC from master: {reply}")),
         }
     }
 
-    fn expect_snapshot(&mut self, coming: Option<(HistoryId, Position)>) -> Heard {
-        self.is_old = coming.is_none();
-        self.coming = coming;
-        self.phase = Phase::Receiving(Box::default());
-        Heard::Snapshot
+    fn expect_rdb(&mut self, full_resync_point: Option<(ReplId, ReplOffset)>) -> HandshakeEvent {
+        self.pre_psync = full_resync_point.is_none();
+        self.full_resync_point = full_resync_point;
+        self.state = LinkState::Receiving(Box::default());
+        HandshakeEvent::FullResync
     }
 }
 
-fn request(words: &[&[u8]]) -> Vec<u8> {
+fn request(args: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    push_request(&mut bytes, words.iter().copied());
+    push_request(&mut bytes, args.iter().copied());
     bytes
 }
 
@@ -293,51 +304,58 @@ fn request(words: &[&[u8]]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn link(have: Option<(HistoryId, Position)>) -> Link {
-        let mut link = Link::new(have, 0, 0);
-        assert_eq!(link.greet(), b"*1\r\n$4\r\nPING\r\n");
+    fn link(resume_from: Option<(ReplId, ReplOffset)>) -> PrimaryLink {
+        let mut link = PrimaryLink::new(resume_from, 0, 0);
+        assert_eq!(link.start_handshake(), b"*1\r\n$4\r\nPING\r\n");
         link
     }
 
     #[test]
-    fn a_talk_leads_to_the_stream() {
+    fn handshake_with_auth_ends_in_partial_resync() {
         let id = "a".repeat(ID_LENGTH);
-        let me = Introduction { login: vec![b"secret".to_vec()], port: 7, ..Introduction::default() };
-        let mut link = link(Some((id.clone(), Position(99))));
-        let Heard::Say(said) = link.hear(b"-NOAUTH Authentication required.", &me) else { panic!() };
-        assert!(said.starts_with(b"*2\r\n$4\r\nAUTH\r\n$6\r\nsecret\r\n*3\r\n$8\r\nREPLCONF\r\n"));
-        assert_eq!(link.hear(b"+OK", &me), Heard::Nothing);
-        assert_eq!(link.hear(b"-ERR what port", &me), Heard::Nothing);
-        assert_eq!(link.hear(b"-ERR what version", &me), Heard::Nothing);
-        let asks = format!("*3\r\n$5\r\nPSYNC\r\n$40\r\n{id}\r\n$3\r\n100\r\n");
-        assert_eq!(link.hear(b"+OK", &me), Heard::Say(asks.into_bytes()));
-        assert_eq!(link.hear(b"", &me), Heard::Nothing);
-        let other = "b".repeat(ID_LENGTH);
-        let answer = format!("+CONTINUE {other}");
-        assert_eq!(link.hear(answer.as_bytes(), &me), Heard::Continue(Some(other)));
-    }
-
-    #[test]
-    fn who_has_taken_over_already_is_followed() {
-        let id = "a".repeat(ID_LENGTH);
-        let me = Introduction { hands_over: true, ..Introduction::default() };
-        let plain = format!("*3\r\n$5\r\nPSYNC\r\n$40\r\n{id}\r\n$3\r\n100\r\n").into_bytes();
-        let is_taken = |answer: &str| {
-            let mut link = link(Some((id.clone(), Position(99))));
-            ["+PONG", "+OK", "+OK", "+OK"].iter().for_each(|answer| drop(link.hear(answer.as_bytes(), &me)));
-            let refused = b"-ERR PSYNC FAILOVER can't be sent to a master.";
-            assert_eq!(link.hear(refused, &me), Heard::Say(plain.clone()));
-            matches!(link.hear(answer.as_bytes(), &me), Heard::Continue(_))
+        let params =
+            HandshakeParams { auth_args: vec![b"secret".to_vec()], port: 7, ..HandshakeParams::default() };
+        let mut link = link(Some((id.clone(), ReplOffset(99))));
+        let HandshakeEvent::Send(sent) = link.handle_reply(b"-NOAUTH Authentication required.", &params)
+        else {
+            panic!()
         };
-        assert!(is_taken("+CONTINUE"));
-        // Its data are not those that were here: two primaries are better than none.
-        assert!(!is_taken(&format!("+FULLRESYNC {id} 5")));
+        assert!(sent.starts_with(b"*2\r\n$4\r\nAUTH\r\n$6\r\nsecret\r\n*3\r\n$8\r\nREPLCONF\r\n"));
+        assert_eq!(link.handle_reply(b"+OK", &params), HandshakeEvent::Pending);
+        assert_eq!(link.handle_reply(b"-ERR what port", &params), HandshakeEvent::Pending);
+        assert_eq!(link.handle_reply(b"-ERR what version", &params), HandshakeEvent::Pending);
+        let psync = format!("*3\r\n$5\r\nPSYNC\r\n$40\r\n{id}\r\n$3\r\n100\r\n");
+        assert_eq!(link.handle_reply(b"+OK", &params), HandshakeEvent::Send(psync.into_bytes()));
+        assert_eq!(link.handle_reply(b"", &params), HandshakeEvent::Pending);
+        let other = "b".repeat(ID_LENGTH);
+        let reply = format!("+CONTINUE {other}");
+        assert_eq!(link.handle_reply(reply.as_bytes(), &params), HandshakeEvent::Continue(Some(other)));
     }
 
     #[test]
-    fn nonsense_ends_the_talk() {
-        let me = Introduction::default();
-        for (answers, expected) in [
+    fn failover_accepts_already_promoted_target_only_with_continue() {
+        let id = "a".repeat(ID_LENGTH);
+        let params = HandshakeParams { failover: true, ..HandshakeParams::default() };
+        let plain_psync = format!("*3\r\n$5\r\nPSYNC\r\n$40\r\n{id}\r\n$3\r\n100\r\n").into_bytes();
+        let is_accepted = |reply: &str| {
+            let mut link = link(Some((id.clone(), ReplOffset(99))));
+            ["+PONG", "+OK", "+OK", "+OK"]
+                .iter()
+                .for_each(|reply| drop(link.handle_reply(reply.as_bytes(), &params)));
+            let rejection = b"-ERR PSYNC FAILOVER can't be sent to a master.";
+            assert_eq!(link.handle_reply(rejection, &params), HandshakeEvent::Send(plain_psync.clone()));
+            matches!(link.handle_reply(reply.as_bytes(), &params), HandshakeEvent::Continue(_))
+        };
+        assert!(is_accepted("+CONTINUE"));
+        // A full resync would replace this server's data with a different history. Abort instead: two
+        // primaries are better than none.
+        assert!(!is_accepted(&format!("+FULLRESYNC {id} 5")));
+    }
+
+    #[test]
+    fn invalid_replies_fail_handshake() {
+        let params = HandshakeParams::default();
+        for (replies, expected) in [
             (&["-ERR no"][..], "Error reply to PING"),
             (&["+PONG", "+OK", "+OK", "+OK", "+FULLRESYNC short 5"], "wrong +FULLRESYNC"),
             (&["+PONG", "+OK", "+OK", "+OK", "+FULLRESYNC"], "wrong +FULLRESYNC"),
@@ -346,9 +364,9 @@ mod tests {
             (&["+PONG", "+OK", "+OK", "+OK", "-LOADING wait"], "currently unable"),
         ] {
             let mut link = link(None);
-            let last = answers.iter().map(|answer| link.hear(answer.as_bytes(), &me)).last();
-            let Some(Heard::Failed(why)) = last else { panic!("{answers:?}: {last:?}") };
-            assert!(why.contains(expected), "{why}");
+            let last = replies.iter().map(|reply| link.handle_reply(reply.as_bytes(), &params)).last();
+            let Some(HandshakeEvent::Failed(reason)) = last else { panic!("{replies:?}: {last:?}") };
+            assert!(reason.contains(expected), "{reason}");
         }
     }
 }

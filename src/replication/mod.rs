@@ -1,12 +1,12 @@
-//! Replication as far as it is state: the replicas of this server and how far each is, the link to the
-//! primary that it copies, a failover under way. A part: it knows the stream of effects by positions only,
-//! no client, no data and no way to run a command. Offsets in the protocol count from 1: the offset that a
-//! replica asks for is that of the first byte it lacks, which is one more than its
-//! [`Position`](crate::effects::Position).
+//! State of Redis-style (`PSYNC`) replication: this server's replicas, its link to a primary, and a
+//! `FAILOVER` in progress. `server::replication` connects this state to clients and the keyspace.
 //!
-//! - `replicas`: who copies this server. `outgoing`: the snapshot on its way to them.
-//! - `link`: whom this server copies, and the talk up to the stream. `incoming`: the snapshot that comes.
-//! - `failover`: the planned change of roles.
+//! The offset in a `PSYNC` request is one-based: it identifies the first missing byte, so it is one more than
+//! the replica's [`ReplOffset`].
+//!
+//! - `replicas` and `rdb_pipe`: the primary's side.
+//! - `primary_link`, `handshake` and `rdb_receiver`: the replica's side.
+//! - `failover`: the `FAILOVER` command.
 
 pub mod failover;
 pub mod incoming;
@@ -14,64 +14,62 @@ pub mod link;
 pub mod outgoing;
 pub mod replicas;
 
-use crate::effects::Position;
+use crate::effects::ReplOffset;
 pub use failover::Failover;
-pub use link::Link;
-use outgoing::Outgoing;
+pub use link::PrimaryLink;
+use outgoing::RdbPipe;
 use replicas::Replicas;
 use std::collections::BTreeSet;
 
-/// Characters of the name of a stream, and of the mark that ends a snapshot of unknown length.
+/// Length of a replication ID, and of the EOF mark that ends a diskless RDB transfer.
 pub const ID_LENGTH: usize = 40;
 
-/// How synchronizations began, since the start or CONFIG RESETSTAT.
+/// Replication counters for `INFO stats`. `CONFIG RESETSTAT` clears them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
-    /// With all data.
-    pub full: u64,
-    /// With what a replica lacked.
-    pub partial: u64,
-    /// Replicas that wanted to go on and could not.
-    pub refused: u64,
-    /// Bytes that came from the primary.
+pub struct ReplStats {
+    /// Full resyncs served.
+    pub sync_full: u64,
+    /// Partial resyncs accepted.
+    pub sync_partial_ok: u64,
+    /// Partial resyncs requested but not possible.
+    pub sync_partial_err: u64,
+    /// Bytes received from the primary.
     pub input_bytes: u64,
-    /// Bytes that were sent to replicas.
+    /// Bytes sent to replicas.
     pub output_bytes: u64,
 }
 
-/// The part.
+/// The replication state of a server, which can be a replica and have replicas at the same time.
 #[derive(Default)]
 pub struct Replication {
-    /// Who copies this server.
     pub replicas: Replicas,
-    /// The snapshot that a child writes for them.
-    pub outgoing: Option<Outgoing>,
-    /// The way to the primary; None: this server is one.
-    pub link: Option<Link>,
-    /// The planned change of roles.
+    /// The diskless RDB transfer in progress.
+    pub rdb_pipe: Option<RdbPipe>,
+    /// The link to the primary; `None` if this server is a primary.
+    pub link: Option<PrimaryLink>,
+    /// The `FAILOVER` in progress.
     pub failover: Option<Failover>,
-    /// Counters.
-    pub counts: Counts,
-    /// Keys that a writable replica got from its own clients, by their deadlines: no primary will remove
-    /// them.
-    pub local: BTreeSet<(i64, usize, Box<[u8]>)>,
-    /// Whether clients have written here while it was a replica: the log has nothing of that.
-    pub wrote_itself: bool,
-    /// Whether somebody waits for what replicas have: they are to be asked.
-    pub ask: bool,
-    /// What the log on disk has from before this position is of no use to replicas.
-    pub unreadable: Position,
-    /// Whether the last snapshot file was made for replicas alone.
-    pub made_file: bool,
-    /// Since when there are no replicas, in monotonic milliseconds.
-    pub alone_since_ms: u64,
-    /// When the last PING was sent, in monotonic milliseconds.
-    pub pinged_ms: u64,
+    pub stats: ReplStats,
+    /// Keys with a TTL that clients wrote to this writable replica, as (expire time, database, key). The
+    /// primary will never delete them, so the replica must (`slaveKeysWithExpire` in Redis).
+    pub local_expires: BTreeSet<(i64, usize, Box<[u8]>)>,
+    /// True if clients wrote to this server while it was a replica. Those writes are not in the AOF.
+    pub has_local_writes: bool,
+    /// True if `REPLCONF GETACK` should be sent to the replicas.
+    pub getack_pending: bool,
+    /// AOF catch-up is not offered before this offset, because an earlier attempt failed there.
+    pub min_catch_up_offset: ReplOffset,
+    /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
+    pub rdb_is_for_sync: bool,
+    /// Monotonic time at which the server last had a replica.
+    pub no_replicas_since_ms: u64,
+    /// Monotonic time of the last `PING` to the replicas.
+    pub last_ping_ms: u64,
 }
 
 impl Replication {
-    /// Whether the data is as new as that of the primary, but for the way here.
-    pub fn is_current(&self) -> bool {
-        self.link.as_ref().is_none_or(Link::is_up)
+    /// Returns true on a primary, and on a replica whose link is up.
+    pub fn is_primary_or_connected(&self) -> bool {
+        self.link.as_ref().is_none_or(PrimaryLink::is_up)
     }
 }

@@ -1,72 +1,72 @@
-//! The snapshot that a child writes for replicas without a file: it comes through a pipe and goes to all that
-//! wait for it, piece by piece, no faster than the slowest takes it. Knows a pipe, no client and no child.
+//! The parent's end of the pipe for a diskless full resync. The fork child writes the RDB to the pipe, and
+//! the event loop copies each chunk to all participating replicas, at the pace of the slowest one.
 
 use bytes::Bytes;
 use std::io::{self, PipeReader, Read};
 use std::os::fd::{AsRawFd, RawFd};
 
-/// Bytes read at once.
-const PIECE_BYTES: usize = 256 * 1024;
+/// Maximum size of one read from the pipe.
+const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A snapshot on its way.
-pub struct Outgoing {
+/// The pipe from which the primary reads a diskless RDB transfer.
+pub struct RdbPipe {
     pipe: PipeReader,
-    /// What ends it: characters that nobody could foresee.
-    mark: String,
-    /// The last bytes that came.
+    /// The random string that ends the transfer.
+    eof_mark: String,
+    /// The most recent bytes, kept to detect the EOF mark.
     tail: Vec<u8>,
-    /// Whether the pipe may have something.
+    /// True from a readiness event until a read would block.
     pub readable: bool,
 }
 
-/// What a read gave.
-pub enum Flow {
-    /// Bytes.
-    Bytes(Bytes),
-    /// Nothing now.
-    Nothing,
-    /// Nothing ever again.
-    End,
+/// The result of [`RdbPipe::read`].
+pub enum PipeRead {
+    /// The next chunk of the RDB.
+    Data(Bytes),
+    /// No data is available now.
+    WouldBlock,
+    /// The child closed the pipe.
+    Closed,
 }
 
-impl Outgoing {
-    /// A snapshot that comes through a pipe, which must not block. It is not read before an event says that
-    /// it may be: the pipe must live until somebody waits for its events.
-    pub fn new(pipe: PipeReader, mark: String) -> Outgoing {
-        Outgoing { pipe, mark, tail: Vec::new(), readable: false }
+impl RdbPipe {
+    /// Wraps a non-blocking pipe. Reading starts only after the first readiness event, which ensures that the
+    /// pipe stays open until the event loop has registered it.
+    pub fn new(pipe: PipeReader, eof_mark: String) -> RdbPipe {
+        RdbPipe { pipe, eof_mark, tail: Vec::new(), readable: false }
     }
 
-    /// What a replica is told before the snapshot: how it ends.
-    pub fn head(&self) -> String {
-        format!("$EOF:{}\r\n", self.mark)
+    /// Returns the header that precedes the RDB and announces its EOF mark.
+    pub fn header(&self) -> String {
+        format!("$EOF:{}\r\n", self.eof_mark)
     }
 
-    /// The pipe, for whoever waits for events.
+    /// Returns the descriptor to register with the event loop.
     pub fn fd(&self) -> RawFd {
         self.pipe.as_raw_fd()
     }
 
-    /// Whether all of it has come: the child writes the mark when everything else is written.
-    pub fn is_whole(&self) -> bool {
-        self.tail == self.mark.as_bytes()
+    /// Returns true if the last bytes read were the EOF mark, which the child writes after the complete RDB.
+    pub fn is_complete(&self) -> bool {
+        self.tail == self.eof_mark.as_bytes()
     }
 
-    /// Reads on.
-    pub fn read(&mut self) -> io::Result<Flow> {
-        let mut piece = vec![0; PIECE_BYTES];
-        match self.pipe.read(&mut piece) {
-            Ok(0) => Ok(Flow::End),
+    /// Reads the next chunk without blocking.
+    pub fn read(&mut self) -> io::Result<PipeRead> {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        match self.pipe.read(&mut chunk) {
+            Ok(0) => Ok(PipeRead::Closed),
             Ok(n) => {
-                piece.truncate(n);
-                self.tail.extend_from_slice(&piece[n.saturating_sub(self.mark.len())..]);
-                self.tail.drain(..self.tail.len().saturating_sub(self.mark.len()));
-                Ok(Flow::Bytes(piece.into()))
+                chunk.truncate(n);
+                self.tail.extend_from_slice(&chunk[n.saturating_sub(self.eof_mark.len())..]);
+                self.tail.drain(..self.tail.len().saturating_sub(self.eof_mark.len()));
+                Ok(PipeRead::Data(chunk.into()))
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.readable = false;
-                Ok(Flow::Nothing)
+                Ok(PipeRead::WouldBlock)
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(Flow::Nothing),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(PipeRead::WouldBlock),
             Err(error) => Err(error),
         }
     }
@@ -78,15 +78,15 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn it_ends_with_its_mark_however_that_comes() {
+    fn eof_mark_is_detected_across_reads() {
         let (reader, mut writer) = io::pipe().unwrap();
-        let mark = "m".repeat(40);
-        let mut outgoing = Outgoing::new(reader, mark.clone());
-        let (half, rest) = mark.split_at(15);
-        for (text, whole) in [("REDIS", false), (half, false), (rest, true)] {
+        let eof_mark = "m".repeat(40);
+        let mut pipe = RdbPipe::new(reader, eof_mark.clone());
+        let (half, rest) = eof_mark.split_at(15);
+        for (text, complete) in [("REDIS", false), (half, false), (rest, true)] {
             writer.write_all(text.as_bytes()).unwrap();
-            assert!(matches!(outgoing.read(), Ok(Flow::Bytes(_))));
-            assert_eq!(outgoing.is_whole(), whole, "{text}");
+            assert!(matches!(pipe.read(), Ok(PipeRead::Data(_))));
+            assert_eq!(pipe.is_complete(), complete, "{text}");
         }
     }
 }

@@ -1,132 +1,130 @@
-//! The replicas of this server. States of one:
+//! The primary's record of each replica.
 //!
-//! new (it has said who it is) -> waiting (for a snapshot to begin) -> saving (a child writes it)
-//!   -> sending (the file is on its way) -> online; a snapshot without a file goes out while it is saved.
-//! One that lacks only what is still kept is online at once, or when it was sent what the log on disk has.
+//! ```text
+//! full resync, file:      Handshake -> WaitBgsaveStart -> WaitBgsaveEnd -> SendBulk -> Online
+//! full resync, diskless:  Handshake -> WaitBgsaveStart -> WaitBgsaveEnd -> Online
+//! partial resync:         Handshake -> [AofCatchUp ->] Online
+//! ```
 //!
-//! From `saving` on it has a place in the stream of effects, which keeps for it what it has not taken. What
-//! it acknowledges is known by the stream alone (`effects/`).
+//! From `WaitBgsaveEnd` on, a replica is a sink of the [`ReplStream`], which retains its unread bytes and
+//! stores its acknowledged offsets. During AOF catch-up, the replica has no sink.
 
-use crate::aof::reread::Reread;
-use crate::effects::{Effects, Position, SinkId};
+use crate::aof::reread::AofCatchUp;
+use crate::effects::{ReplOffset, ReplStream, SinkId};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 
-/// The number of a client.
 pub type ClientId = u64;
 
-/// What a replica said it can do.
+/// The capabilities that a replica announced with `REPLCONF capa`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Abilities {
-    /// It takes a snapshot whose length is not known.
-    pub streamed: bool,
-    /// It takes another name of the stream when it goes on.
-    pub renamed: bool,
+pub struct ReplicaCapa {
+    /// The replica accepts an RDB that ends with an EOF mark instead of having a length.
+    pub eof: bool,
+    /// The replica accepts a new replication ID in `+CONTINUE`.
+    pub psync2: bool,
 }
 
-/// What a replica wants.
+/// The data that a replica requested with `REPLCONF rdb-only` and `rdb-filter-only`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wants {
-    /// Keys.
+pub struct SyncFilter {
     pub keys: bool,
-    /// Function libraries.
     pub functions: bool,
-    /// What comes behind the snapshot.
+    /// True to send the replication stream after the RDB.
     pub stream: bool,
 }
 
-impl Default for Wants {
-    fn default() -> Wants {
-        Wants { keys: true, functions: true, stream: true }
+impl Default for SyncFilter {
+    fn default() -> SyncFilter {
+        SyncFilter { keys: true, functions: true, stream: true }
     }
 }
 
-impl Wants {
-    /// Whether the snapshot is one as others are.
-    pub fn everything(self) -> bool {
+impl SyncFilter {
+    /// Returns true if the RDB is unfiltered.
+    pub fn is_unfiltered(self) -> bool {
         self.keys && self.functions
     }
 }
 
-/// Where a replica stands.
+/// A replica's state as seen by its primary (`replstate` in Redis).
 #[derive(Debug, Default)]
-pub enum State {
-    /// It has said who it is, and not asked for data.
+pub enum ReplicaState {
+    /// The client has sent `REPLCONF`, but not yet `PSYNC` or `SYNC`.
     #[default]
-    New,
-    /// It waits for a snapshot to begin, since then (monotonic milliseconds).
-    Waiting(u64),
-    /// A child writes a snapshot: to a file, or straight to the replica.
-    Saving(Target),
-    /// It is sent a file, of which so many bytes are left.
-    Sending(File, u64),
-    /// It is sent the stream from the log on disk, until memory has what it lacks.
-    Rereading(Box<Reread>),
-    /// It has the data and takes the stream; not before it has said so, if that is how the snapshot ends.
+    Handshake,
+    /// Waiting for the RDB child to be forked. Holds the start of the wait in monotonic milliseconds.
+    WaitBgsaveStart(u64),
+    /// The child is writing the RDB. In a diskless transfer, the replica receives it at the same time.
+    WaitBgsaveEnd(RdbTarget),
+    /// The RDB file is being sent. Holds the file and the number of bytes remaining.
+    SendBulk(File, u64),
+    /// The stream is sent from the AOF until the replica's offset is within the in-memory buffer.
+    AofCatchUp(Box<AofCatchUp>),
+    /// The replica has been sent the dataset.
     Online {
-        /// Whether it is sent the stream.
+        /// True if the stream is being sent. After a diskless transfer, this waits for the first `REPLCONF
+        /// ACK`, so that the EOF mark is the last thing that the replica receives.
         streaming: bool,
     },
 }
 
-/// Where a snapshot for replicas goes.
+/// The destination of the RDB for a full resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
-    /// To a file, which is sent when it is whole.
+pub enum RdbTarget {
+    /// The RDB file, which is sent once it is complete.
     File,
-    /// Straight to the replicas.
+    /// The replicas' connections, through a pipe (diskless).
     Sockets,
 }
 
-/// A replica.
+/// A replica connected to this server.
 #[derive(Debug, Default)]
 pub struct Replica {
-    /// Where it stands.
-    pub state: State,
-    /// The slot of its client.
-    pub slot: usize,
-    /// The port at which it listens, as it says.
+    pub state: ReplicaState,
+    /// Index of the replica's client in the client registry.
+    pub client_index: usize,
+    /// The port from `REPLCONF listening-port`, or 0.
     pub port: u16,
-    /// Its address, if it says one.
+    /// The address from `REPLCONF ip-address`.
     pub address: Option<String>,
-    /// Its address as its connection has it.
-    pub peer: String,
-    /// What it can.
-    pub abilities: Abilities,
-    /// What it wants.
-    pub wants: Wants,
-    /// Whether it speaks the protocol of before Redis 2.8: it acknowledges nothing.
-    pub is_old: bool,
-    /// Its place in the stream.
+    /// The remote `host:port` of the connection.
+    pub peer_addr: String,
+    pub capa: ReplicaCapa,
+    pub filter: SyncFilter,
+    /// True if the replica used `SYNC` (before Redis 2.8) and therefore sends no acknowledgments.
+    pub pre_psync: bool,
+    /// The replica's registration with the replication stream.
     pub sink: Option<SinkId>,
-    /// Where it goes on in the log on disk once it has the snapshot: it was too far behind for memory then.
-    pub later: Option<Box<Reread>>,
-    /// What is to be sent before anything else.
-    pub greeting: Vec<u8>,
-    /// The position of the snapshot it was given.
-    pub begun_at: Position,
-    /// When it last acknowledged something, in monotonic milliseconds.
-    pub acked_ms: u64,
-    /// How many bytes had come from it when it was last heard, and when that was.
-    pub heard: (u64, u64),
-    /// Since when it is above the soft limit, in monotonic milliseconds.
-    pub over_since_ms: Option<u64>,
-    /// The lag in bytes that was last told of in the log.
-    pub told_lag_bytes: u64,
+    /// The AOF catch-up to start after the RDB, if the replica exceeded its output buffer limit during the
+    /// transfer.
+    pub pending_catch_up: Option<Box<AofCatchUp>>,
+    /// Bytes to send before any other output: the `PSYNC` reply, the RDB header or a keepalive.
+    pub psync_reply: Vec<u8>,
+    /// The offset at which the resync started. During AOF catch-up, also the last acknowledged offset.
+    pub start_offset: ReplOffset,
+    /// Monotonic time of the last `REPLCONF ACK`.
+    pub last_ack_ms: u64,
+    /// The connection's input byte count, and the monotonic time in milliseconds at which it last changed.
+    pub last_input: (u64, u64),
+    /// Monotonic time since which the replica has exceeded the soft output buffer limit.
+    pub over_soft_limit_since_ms: Option<u64>,
+    /// The lag in the last warning, or 0 if the replica has since caught up.
+    pub logged_lag_bytes: u64,
 }
 
 impl Replica {
-    /// Its address, as others reach it.
+    /// Returns the announced address, or else the connection's remote host.
     pub fn host(&self) -> &str {
-        self.address.as_deref().unwrap_or_else(|| host_of(&self.peer))
+        self.address.as_deref().unwrap_or_else(|| host_of(&self.peer_addr))
     }
 
-    /// Whether others reach it there.
-    pub fn is_at(&self, host: &str, port: u16) -> bool {
+    /// Returns true if the replica listens on this host and port.
+    pub fn has_address(&self, host: &str, port: u16) -> bool {
         self.port == port && self.host().eq_ignore_ascii_case(host)
     }
 
-    /// As log lines name it.
+    /// Returns `host:port` for log messages.
     pub fn name(&self) -> String {
         match self.port {
             0 => format!("{}:<unknown-replica-port>", self.host()),
@@ -134,153 +132,159 @@ impl Replica {
         }
     }
 
-    /// Whether it has all data and takes the stream.
+    /// Returns true in the `Online` state, which excludes AOF catch-up.
     pub fn is_online(&self) -> bool {
-        matches!(self.state, State::Online { .. })
+        matches!(self.state, ReplicaState::Online { .. })
     }
 
-    /// It has the snapshot: what follows may follow.
-    pub fn begin_stream(&mut self) {
-        self.state = match self.later.take() {
-            Some(reread) => State::Rereading(reread),
-            None => State::Online { streaming: true },
+    /// Starts sending the replication stream, from the AOF if a catch-up is pending.
+    pub fn start_streaming(&mut self) {
+        self.state = match self.pending_catch_up.take() {
+            Some(catch_up) => ReplicaState::AofCatchUp(catch_up),
+            None => ReplicaState::Online { streaming: true },
         };
     }
 
-    /// Whether a child writes a snapshot for it.
-    pub fn is_saving(&self, target: Target) -> bool {
-        matches!(self.state, State::Saving(to) if to == target)
+    /// Returns true if a child is writing this replica's RDB to `target`.
+    pub fn is_waiting_for_rdb(&self, target: RdbTarget) -> bool {
+        matches!(self.state, ReplicaState::WaitBgsaveEnd(to) if to == target)
     }
 
-    /// The state as INFO names it.
+    /// Returns the state as reported by `INFO replication`.
     pub fn state_name(&self) -> &'static str {
         match self.state {
-            State::New => "none",
-            State::Waiting(_) | State::Saving(_) => "wait_bgsave",
-            State::Sending(..) => "send_bulk",
-            State::Rereading(_) | State::Online { .. } => "online",
+            ReplicaState::Handshake => "none",
+            ReplicaState::WaitBgsaveStart(_) | ReplicaState::WaitBgsaveEnd(_) => "wait_bgsave",
+            ReplicaState::SendBulk(..) => "send_bulk",
+            ReplicaState::AofCatchUp(_) | ReplicaState::Online { .. } => "online",
         }
     }
 
-    /// Up to where it has acknowledged the stream.
-    pub fn acked(&self, effects: &Effects) -> Position {
+    /// Returns the offset that the replica has acknowledged.
+    pub fn acked_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
         match self.state {
-            State::Rereading(_) => self.begun_at,
-            _ => self.sink.map_or(Position::default(), |sink| effects.written(sink)),
+            ReplicaState::AofCatchUp(_) => self.start_offset,
+            _ => self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink)),
         }
     }
 }
 
-/// The host of `host:port`.
+/// Returns the host part of `host:port`, without IPv6 brackets.
 fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host.trim_matches(['[', ']']))
 }
 
-/// All replicas, by the numbers of their clients.
+/// All replicas of this server, by client ID.
 #[derive(Default)]
 pub struct Replicas {
     all: BTreeMap<ClientId, Replica>,
-    /// Clients among them that asked for data.
+    /// Number of entries that are past the `Handshake` state.
     attached: usize,
-    /// When the stream was how long: what tells milliseconds of a lag.
-    marks: VecDeque<(u64, Position)>,
+    /// (monotonic milliseconds, end offset) samples, used to convert a lag in bytes to a lag in time.
+    offset_samples: VecDeque<(u64, ReplOffset)>,
 }
 
-/// Milliseconds between two marks.
-const MARK_MS: u64 = 100;
-/// Marks that are kept: an hour of them, thinned out with age.
-const MARKS_MAX: usize = 1024;
+/// Minimum interval between offset samples.
+const SAMPLE_INTERVAL_MS: u64 = 100;
+/// Maximum number of offset samples. Older samples are thinned out, so that they can cover long lags.
+const MAX_SAMPLES: usize = 1024;
 
 impl Replicas {
-    /// Whether nobody has asked for data.
+    /// Returns true if no replica is attached. A client is attached once it has sent `PSYNC` or `SYNC`.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.attached == 0
     }
 
-    /// Number of those who have.
+    /// Returns the number of attached replicas.
     pub fn len(&self) -> usize {
         self.attached
     }
 
-    /// Those who have, in the order in which they connected.
+    /// Iterates over the attached replicas in connection order.
     pub fn iter(&self) -> impl Iterator<Item = (ClientId, &Replica)> {
-        self.all.iter().filter(|(_, r)| !matches!(r.state, State::New)).map(|(id, replica)| (*id, replica))
+        self.all
+            .iter()
+            .filter(|(_, r)| !matches!(r.state, ReplicaState::Handshake))
+            .map(|(id, replica)| (*id, replica))
     }
 
-    /// The same, to be changed.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (ClientId, &mut Replica)> {
-        let all = self.all.iter_mut().filter(|(_, r)| !matches!(r.state, State::New));
+        let all = self.all.iter_mut().filter(|(_, r)| !matches!(r.state, ReplicaState::Handshake));
         all.map(|(id, replica)| (*id, replica))
     }
 
-    /// Their numbers.
+    /// Returns the client IDs of the attached replicas.
     pub fn ids(&self) -> Vec<ClientId> {
         self.iter().map(|(id, _)| id).collect()
     }
 
-    /// A replica.
     pub fn get(&self, id: ClientId) -> Option<&Replica> {
         self.all.get(&id)
     }
 
-    /// A replica, to be changed.
     pub fn get_mut(&mut self, id: ClientId) -> Option<&mut Replica> {
         self.all.get_mut(&id)
     }
 
-    /// A client that says something of itself as a replica.
-    pub fn introduce(&mut self, id: ClientId) -> &mut Replica {
+    /// Returns a client's entry, creating it in the `Handshake` state if needed.
+    pub fn get_or_insert(&mut self, id: ClientId) -> &mut Replica {
         self.all.entry(id).or_default()
     }
 
-    /// A client asks for data: it counts from now on.
-    pub fn attach(&mut self, id: ClientId, state: State) -> &mut Replica {
+    /// Attaches a client that has sent `PSYNC` or `SYNC`. Must be called only once per client.
+    pub fn attach(&mut self, id: ClientId, state: ReplicaState) -> &mut Replica {
         self.attached += 1;
         let replica = self.all.entry(id).or_default();
         replica.state = state;
         replica
     }
 
-    /// A client has gone.
+    /// Removes and returns a client's entry.
     pub fn remove(&mut self, id: ClientId) -> Option<Replica> {
         let replica = self.all.remove(&id)?;
-        self.attached -= usize::from(!matches!(replica.state, State::New));
+        self.attached -= usize::from(!matches!(replica.state, ReplicaState::Handshake));
         Some(replica)
     }
 
-    /// How many replicas have been heard of within so many milliseconds.
-    pub fn good(&self, lag_ms_max: u64, now_ms: u64) -> usize {
-        let good =
-            |replica: &Replica| replica.is_online() && now_ms.saturating_sub(replica.acked_ms) <= lag_ms_max;
-        self.iter().filter(|(_, replica)| good(replica)).count()
+    /// Counts the online replicas that sent an acknowledgment within `max_lag_ms`, for
+    /// `min-replicas-to-write`.
+    pub fn count_good(&self, max_lag_ms: u64, now_ms: u64) -> usize {
+        let is_good = |replica: &Replica| {
+            replica.is_online() && now_ms.saturating_sub(replica.last_ack_ms) <= max_lag_ms
+        };
+        self.iter().filter(|(_, replica)| is_good(replica)).count()
     }
 
-    /// The replica that others reach at an address.
-    pub fn at(&self, host: &str, port: u16) -> Option<(ClientId, &Replica)> {
-        self.iter().find(|(_, replica)| replica.is_at(host, port))
+    /// Finds the attached replica that listens on this host and port.
+    pub fn find_by_address(&self, host: &str, port: u16) -> Option<(ClientId, &Replica)> {
+        self.iter().find(|(_, replica)| replica.has_address(host, port))
     }
 
-    /// Notes how long the stream is now.
-    pub fn mark(&mut self, now_ms: u64, end: Position) {
-        if self.marks.back().is_some_and(|(at, last)| *last == end || now_ms - at < MARK_MS) {
+    /// Samples the stream's end offset for [`Replicas::lag_ms`].
+    pub fn sample_offset(&mut self, now_ms: u64, end: ReplOffset) {
+        if self
+            .offset_samples
+            .back()
+            .is_some_and(|(at, last)| *last == end || now_ms - at < SAMPLE_INTERVAL_MS)
+        {
             return;
         }
-        if self.marks.len() == MARKS_MAX {
-            // Every second one of the older half goes: what is long ago need not be told to the tick.
+        if self.offset_samples.len() == MAX_SAMPLES {
+            // Drop every second sample of the older half. A long lag does not need fine resolution.
             let mut at = 0;
-            self.marks.retain(|_| {
+            self.offset_samples.retain(|_| {
                 at += 1;
-                at > MARKS_MAX / 2 || at % 2 == 0
+                at > MAX_SAMPLES / 2 || at % 2 == 0
             });
         }
-        self.marks.push_back((now_ms, end));
+        self.offset_samples.push_back((now_ms, end));
     }
 
-    /// For how many milliseconds there has been something behind a position.
-    pub fn lag_ms(&self, acked: Position, now_ms: u64) -> u64 {
-        let later = self.marks.partition_point(|(_, end)| *end <= acked);
-        self.marks.get(later).map_or(0, |(at, _)| now_ms.saturating_sub(*at))
+    /// Returns the approximate age of the oldest write after `acked`, or 0 if there is none.
+    pub fn lag_ms(&self, acked: ReplOffset, now_ms: u64) -> u64 {
+        let first_unacked = self.offset_samples.partition_point(|(_, end)| *end <= acked);
+        self.offset_samples.get(first_unacked).map_or(0, |(at, _)| now_ms.saturating_sub(*at))
     }
 }
 
@@ -289,28 +293,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_only_introduced_itself_is_no_replica_yet() {
+    fn client_counts_as_replica_only_after_attach() {
         let mut replicas = Replicas::default();
-        replicas.introduce(5).port = 7000;
+        replicas.get_or_insert(5).port = 7000;
         assert!(replicas.is_empty() && replicas.ids().is_empty());
-        replicas.attach(5, State::Waiting(0)).peer = "[::1]:4000".to_owned();
+        replicas.attach(5, ReplicaState::WaitBgsaveStart(0)).peer_addr = "[::1]:4000".to_owned();
         assert_eq!((replicas.len(), replicas.get(5).unwrap().name()), (1, "::1:7000".to_owned()));
-        assert!(replicas.at("::1", 7000).is_some() && replicas.at("::1", 7001).is_none());
+        assert!(
+            replicas.find_by_address("::1", 7000).is_some()
+                && replicas.find_by_address("::1", 7001).is_none()
+        );
         assert!(replicas.remove(5).is_some() && replicas.remove(5).is_none() && replicas.is_empty());
     }
 
     #[test]
-    fn a_lag_is_told_in_time_too() {
+    fn lag_ms_is_derived_from_offset_samples() {
         let mut replicas = Replicas::default();
         for i in 1..=3000u64 {
-            replicas.mark(i * MARK_MS, Position(i * 10));
+            replicas.sample_offset(i * SAMPLE_INTERVAL_MS, ReplOffset(i * 10));
         }
-        let now_ms = 3000 * MARK_MS;
-        assert!(replicas.marks.len() <= MARKS_MAX);
-        assert_eq!(replicas.lag_ms(Position(30_000), now_ms), 0);
-        assert_eq!(replicas.lag_ms(Position(29_990), now_ms + 5), 5);
-        assert_eq!(replicas.lag_ms(Position(29_900), now_ms), 9 * MARK_MS);
-        let long = replicas.lag_ms(Position(15_000), now_ms);
+        let now_ms = 3000 * SAMPLE_INTERVAL_MS;
+        assert!(replicas.offset_samples.len() <= MAX_SAMPLES);
+        assert_eq!(replicas.lag_ms(ReplOffset(30_000), now_ms), 0);
+        assert_eq!(replicas.lag_ms(ReplOffset(29_990), now_ms + 5), 5);
+        assert_eq!(replicas.lag_ms(ReplOffset(29_900), now_ms), 9 * SAMPLE_INTERVAL_MS);
+        let long = replicas.lag_ms(ReplOffset(15_000), now_ms);
         assert!((140_000..=150_000).contains(&long), "{long}");
     }
 }

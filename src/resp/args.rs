@@ -1,11 +1,11 @@
-//! The arguments of one request as ranges into the buffer they arrived in: nothing is allocated or
-//! counted per argument. Knows nothing of how the buffer was filled.
+//! The arguments of a request, stored as ranges into the query buffer. Parsing needs no allocation or
+//! reference count per argument.
 
 use crate::collections::blob::Blob;
 use std::ops::Range;
 
-/// One argument: a range of the input buffer, or (start == [`Arg::BIG`]) an index into the list of
-/// arguments that were read into buffers of their own.
+/// The location of one argument: a range of the query buffer or, if `start` is [`Arg::BIG`], an index into
+/// the list of big arguments, which have their own buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arg {
     /// Offset of the first byte, or [`Arg::BIG`].
@@ -19,7 +19,7 @@ impl Arg {
     pub const BIG: u32 = u32::MAX;
 }
 
-/// The arguments of a request, the command's name first.
+/// A borrowed view of a request's arguments. Argument 0 is the command name.
 #[derive(Clone, Copy)]
 pub struct Args<'a> {
     buf: &'a [u8],
@@ -28,23 +28,25 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    /// Joins a buffer with the ranges that were found in it.
+    /// Creates a view from a buffer, the argument locations and the big arguments that they refer to.
     pub fn new(buf: &'a [u8], args: &'a [Arg], big: &'a [Blob]) -> Self {
         Args { buf, args, big }
     }
 
-    /// Number of arguments, the command's name included.
+    /// Returns the number of arguments, including the command name.
     #[inline]
     pub fn len(&self) -> usize {
         self.args.len()
     }
 
-    /// Whether there is not even a name.
     pub fn is_empty(&self) -> bool {
         self.args.is_empty()
     }
 
-    /// Argument `i`. Panics past the end: arity was checked before a command runs.
+    /// Returns argument `i`.
+    ///
+    /// # Panics
+    /// Panics if `i` is out of range. Arity is checked before a command runs.
     #[inline]
     pub fn get(&self, i: usize) -> &'a [u8] {
         let arg = self.args[i];
@@ -54,34 +56,34 @@ impl<'a> Args<'a> {
         &self.buf[arg.start as usize..arg.start as usize + arg.len as usize]
     }
 
-    /// Argument `i`, or nothing past the end.
+    /// Returns argument `i`, or `None` if it is out of range.
     pub fn try_get(&self, i: usize) -> Option<&'a [u8]> {
         (i < self.args.len()).then(|| self.get(i))
     }
 
-    /// Argument `i` as the shared buffer it was read into, when it was long enough to get one.
+    /// Returns the shared buffer of argument `i` if it is a big argument, so that it can be stored without a
+    /// copy.
     #[inline]
     pub fn blob(&self, i: usize) -> Option<&'a Blob> {
         let arg = self.args[i];
         (arg.start == Arg::BIG).then(|| &self.big[arg.len as usize])
     }
 
-    /// All arguments in order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &'a [u8]> + '_ {
         (0..self.args.len()).map(|i| self.get(i))
     }
 
-    /// The arguments from `i` on (the view of a subcommand, or of a command inside another).
+    /// Returns the arguments from index `i` onward, for a subcommand or a nested command.
     pub fn skip(&self, i: usize) -> Args<'a> {
         Args { buf: self.buf, args: &self.args[i.min(self.args.len())..], big: self.big }
     }
 
-    /// Bytes of all arguments together.
+    /// Returns the total length of all arguments in bytes.
     pub fn bytes(&self) -> usize {
         self.iter().map(<[u8]>::len).sum()
     }
 
-    /// A copy that outlives the input buffer (queued, blocked and propagated commands).
+    /// Returns a copy that outlives the query buffer, for queued, blocked and propagated commands.
     pub fn to_owned(&self) -> OwnedArgs {
         let mut owned = OwnedArgs::default();
         owned.extend(self);
@@ -96,7 +98,7 @@ impl std::ops::Index<usize> for Args<'_> {
     }
 }
 
-/// Arguments that own their bytes: one buffer for all, big ones shared.
+/// An owned argument list. Small arguments are copied into one buffer, and big ones are shared.
 #[derive(Clone, Default)]
 pub struct OwnedArgs {
     buf: Vec<u8>,
@@ -113,7 +115,7 @@ impl OwnedArgs {
         owned
     }
 
-    /// Forgets all arguments and keeps their memory.
+    /// Removes all arguments and keeps the allocations.
     pub fn clear(&mut self) {
         self.buf.clear();
         self.args.clear();
@@ -121,22 +123,20 @@ impl OwnedArgs {
         self.big_bytes = 0;
     }
 
-    /// Number of arguments.
     pub fn len(&self) -> usize {
         self.args.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.args.is_empty()
     }
 
-    /// Bytes of all arguments.
+    /// Returns the total length of all arguments in bytes.
     pub fn bytes(&self) -> usize {
         self.buf.len() + self.big_bytes
     }
 
-    /// Adds copies of arguments.
+    /// Appends all of `args`.
     pub fn extend(&mut self, args: &Args<'_>) {
         let copied = args.args.iter().filter(|arg| arg.start != Arg::BIG);
         self.buf.reserve(copied.map(|arg| arg.len as usize).sum());
@@ -144,7 +144,7 @@ impl OwnedArgs {
         (0..args.len()).for_each(|i| self.push_from(args, i));
     }
 
-    /// Adds an argument that is written in its place.
+    /// Appends an argument that `write` produces directly in the buffer.
     pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let start = self.buf.len();
         write(&mut self.buf);
@@ -156,7 +156,7 @@ impl OwnedArgs {
         self.args.push(Arg { start: start as u32, len: (self.buf.len() - start) as u32 });
     }
 
-    /// Adds an argument by copy.
+    /// Appends a copy of `bytes`.
     #[inline]
     pub fn push(&mut self, bytes: &[u8]) {
         let start = self.buf.len();
@@ -167,7 +167,7 @@ impl OwnedArgs {
         self.args.push(Arg { start: start as u32, len: bytes.len() as u32 });
     }
 
-    /// Adds argument `i` of others; a long one is shared.
+    /// Appends argument `i` of `args`. A big argument is shared instead of copied.
     pub fn push_from(&mut self, args: &Args<'_>, i: usize) {
         match args.blob(i) {
             Some(blob) => self.push_blob(blob.clone()),
@@ -175,24 +175,24 @@ impl OwnedArgs {
         }
     }
 
-    /// Adds an argument that is already a shared buffer.
+    /// Appends a shared buffer without copying it.
     pub fn push_blob(&mut self, blob: Blob) {
         self.args.push(Arg { start: Arg::BIG, len: self.big.len() as u32 });
         self.big_bytes += blob.len();
         self.big.push(blob);
     }
 
-    /// The view that commands take.
+    /// Returns a borrowed view of all arguments.
     pub fn as_args(&self) -> Args<'_> {
-        self.part(0..self.args.len())
+        self.slice(0..self.args.len())
     }
 
-    /// The view of some of them.
-    pub fn part(&self, range: Range<usize>) -> Args<'_> {
+    /// Returns a borrowed view of the arguments in `range`.
+    pub fn slice(&self, range: Range<usize>) -> Args<'_> {
         Args::new(&self.buf, &self.args[range], &self.big)
     }
 
-    /// Heap bytes held (for client memory accounting).
+    /// Returns the heap usage in bytes, for client memory accounting.
     pub fn memory_bytes(&self) -> usize {
         self.buf.capacity() + self.args.capacity() * size_of::<Arg>() + self.big_bytes
     }

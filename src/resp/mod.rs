@@ -1,5 +1,5 @@
-//! The wire: requests in, replies out, for RESP2 and RESP3. Knows bytes and limits; knows no command,
-//! no client and no socket. A reader comes here to see how a frame is cut up or written.
+//! The Redis serialization protocol (RESP2 and RESP3): request parsing, request encoding and the reply
+//! writer.
 
 pub mod args;
 pub mod encode;
@@ -7,6 +7,6 @@ pub mod reply;
 pub mod request;
 
 pub use args::{Arg, Args, OwnedArgs};
-pub use encode::{push_arg, push_head, push_request, request_len};
-pub use reply::{Mark, Proto, Reply};
-pub use request::{Input, Limits, ProtocolError, Request, TLS_UNEXPECTED};
+pub use encode::{push_arg, push_header, push_request, request_len};
+pub use reply::{Proto, Reply, ReplyMark};
+pub use request::{ProtocolError, QueryBuffer, Request, RequestLimits, TLS_UNEXPECTED};

@@ -1,5 +1,5 @@
-//! The reply writer: RESP2 and RESP3 straight into a client's output buffer. Long values are shared, not
-//! copied: they lie beside the buffer with the position at which they belong. Knows no command.
+//! The reply writer, which encodes RESP2 or RESP3 directly into a client's output buffer. Large values are
+//! not copied: they are kept in a separate list, each with the buffer offset at which it is to be sent.
 
 use super::encode::{push_arg, push_line};
 use crate::sys::cache::{LINE, prefetch};
@@ -7,24 +7,24 @@ use crate::util::num;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Values from this size on are shared with the keyspace instead of copied into the buffer.
+/// Values of at least this size are shared with the keyspace instead of copied into the buffer.
 pub const SHARED_BYTES_MIN: usize = 16 * 1024;
 
-/// Pushes below this size are copied always: it costs less than to keep a place for them.
+/// Pushes below this size are always copied, which is cheaper than tracking a shared reference.
 const PUSH_SHARED_BYTES_MIN: usize = 128;
 
-/// The protocol version a client speaks.
+/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Proto {
-    /// RESP2, what every connection starts with.
+    /// The default for new connections.
     #[default]
     Resp2,
-    /// RESP3, after HELLO 3.
+    /// Selected by `HELLO 3`.
     Resp3,
 }
 
 impl Proto {
-    /// 2 or 3.
+    /// Returns the version as HELLO reports it: 2 or 3.
     pub fn number(self) -> u64 {
         match self {
             Proto::Resp2 => 2,
@@ -33,121 +33,119 @@ impl Proto {
     }
 }
 
-/// A place in a reply to rewind to; by default its beginning.
+/// A position in a [`Reply`] to rewind to or measure from. The default is the start of the buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct ReplyMark {
     len: usize,
     shared: usize,
 }
 
-/// Bytes to be sent to one client.
+/// A client's output buffer, with methods that append RESP values.
 #[derive(Default)]
 pub struct Reply {
     buf: Vec<u8>,
     /// Bytes of `buf` already sent.
     sent: usize,
-    /// Shared values: each belongs in front of `buf[position]`.
+    /// Shared values as `(offset, value)`. Each is sent immediately before `buf[offset]`.
     shared: VecDeque<(usize, Bytes)>,
     shared_bytes: usize,
-    /// The protocol to write.
     pub proto: Proto,
 }
 
 impl Reply {
-    /// An empty reply that will be written in `proto`.
     pub fn new(proto: Proto) -> Self {
         Reply { proto, ..Reply::default() }
     }
 
-    /// Bytes not yet sent.
+    /// Returns the number of unsent bytes.
     #[inline]
     pub fn pending_bytes(&self) -> usize {
         self.buf.len() - self.sent + self.shared_bytes
     }
 
-    /// Where the next byte goes, for fetching that memory ahead.
+    /// Returns the address of the next byte to be written, for CPU prefetch.
     #[inline]
-    pub fn end(&self) -> *const u8 {
+    pub fn write_ptr(&self) -> *const u8 {
         self.buf.as_ptr_range().end
     }
 
-    /// Whether everything was sent.
     pub fn is_empty(&self) -> bool {
         self.pending_bytes() == 0
     }
 
-    /// Heap bytes held.
+    /// Returns the heap usage in bytes, including shared values.
     pub fn memory_bytes(&self) -> usize {
         self.buf.capacity() + self.shared_bytes
     }
 
-    /// Capacity of the plain buffer.
+    /// Returns the capacity of the inline buffer in bytes.
     pub fn buffer_capacity(&self) -> usize {
         self.buf.capacity()
     }
 
-    /// Bytes of shared values not yet sent; the rest of [`Reply::pending_bytes`] is in the plain buffer.
+    /// Returns the unsent bytes of shared values. The rest of [`Reply::pending_bytes`] is in the inline
+    /// buffer.
     pub fn shared_bytes(&self) -> usize {
         self.shared_bytes
     }
 
-    /// Number of shared values waiting.
+    /// Returns the number of shared values that are not completely sent.
     pub fn shared_count(&self) -> usize {
         self.shared.len()
     }
 
-    /// Remembers this place.
+    /// Returns the current write position.
     #[inline]
-    pub fn mark(&self) -> Mark {
-        Mark { len: self.buf.len(), shared: self.shared.len() }
+    pub fn mark(&self) -> ReplyMark {
+        ReplyMark { len: self.buf.len(), shared: self.shared.len() }
     }
 
-    /// Whether anything was written since `mark`.
-    pub fn wrote_since(&self, mark: Mark) -> bool {
+    /// Returns true if anything was written since `mark`.
+    pub fn wrote_since(&self, mark: ReplyMark) -> bool {
         self.buf.len() != mark.len || self.shared.len() != mark.shared
     }
 
-    /// Number of bytes written since `mark`.
-    pub fn bytes_since(&self, mark: Mark) -> usize {
+    /// Returns the number of bytes written since `mark`.
+    pub fn bytes_since(&self, mark: ReplyMark) -> usize {
         let shared: usize = self.shared.iter().skip(mark.shared).map(|(_, bytes)| bytes.len()).sum();
         self.buf.len().saturating_sub(mark.len) + shared
     }
 
-    /// Whether what was written since `mark` is an error.
-    pub fn is_error_since(&self, mark: Mark) -> bool {
+    /// Returns true if the first reply written since `mark` is an error.
+    pub fn is_error_since(&self, mark: ReplyMark) -> bool {
         self.buf.get(mark.len) == Some(&b'-')
     }
 
-    /// Takes back everything written since `mark`.
-    pub fn rewind(&mut self, mark: Mark) {
+    /// Discards everything written since `mark`.
+    pub fn rewind(&mut self, mark: ReplyMark) {
         self.buf.truncate(mark.len);
         while self.shared.len() > mark.shared {
-            let (_, bytes) = self.shared.pop_back().expect("longer than the mark");
+            let (_, bytes) = self.shared.pop_back().expect("the queue is longer than the mark");
             self.shared_bytes -= bytes.len();
         }
     }
 
-    /// What was written since `mark`, as one run of bytes (shared values copied in).
-    pub fn since(&self, mark: Mark) -> Vec<u8> {
+    /// Returns a contiguous copy of everything written since `mark`, including shared values.
+    pub fn copy_since(&self, mark: ReplyMark) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.buf.len() - mark.len);
-        let mut at = mark.len;
+        let mut offset = mark.len;
         for (position, bytes) in self.shared.iter().skip(mark.shared) {
-            out.extend_from_slice(&self.buf[at..*position]);
+            out.extend_from_slice(&self.buf[offset..*position]);
             out.extend_from_slice(bytes);
-            at = *position;
+            offset = *position;
         }
-        out.extend_from_slice(&self.buf[at..]);
+        out.extend_from_slice(&self.buf[offset..]);
         out
     }
 
-    /// Takes all pending bytes (tests, scripts).
+    /// Removes and returns all pending bytes. Used by scripts and tests.
     pub fn take(&mut self) -> Vec<u8> {
-        let out = self.since(Mark { len: self.sent, shared: 0 });
+        let out = self.copy_since(ReplyMark { len: self.sent, shared: 0 });
         self.clear();
         out
     }
 
-    /// Drops everything.
+    /// Discards all pending output and keeps the buffer's capacity.
     pub fn clear(&mut self) {
         self.buf.clear();
         self.sent = 0;
@@ -155,7 +153,7 @@ impl Reply {
         self.shared_bytes = 0;
     }
 
-    /// The first `limit` pending bytes as up to `max` slices, in order.
+    /// Appends the first `limit` pending bytes to `out` as at most `max` slices, for `writev`.
     pub fn slices<'a>(&'a self, max: usize, mut limit: usize, out: &mut Vec<std::io::IoSlice<'a>>) {
         let mut add = |out: &mut Vec<_>, bytes: &'a [u8]| {
             let bytes = &bytes[..bytes.len().min(limit)];
@@ -164,29 +162,29 @@ impl Reply {
                 out.push(std::io::IoSlice::new(bytes));
             }
         };
-        let mut at = self.sent;
+        let mut offset = self.sent;
         for (position, bytes) in &self.shared {
             if out.len() + 2 > max {
                 return;
             }
-            if *position > at {
-                add(out, &self.buf[at..*position]);
-                at = *position;
+            if *position > offset {
+                add(out, &self.buf[offset..*position]);
+                offset = *position;
             }
             add(out, bytes);
         }
-        if self.buf.len() > at && out.len() < max {
-            add(out, &self.buf[at..]);
+        if self.buf.len() > offset && out.len() < max {
+            add(out, &self.buf[offset..]);
         }
     }
 
-    /// The pending bytes when they are one run.
+    /// Returns the pending bytes as one slice, or `None` if there are shared values.
     #[inline]
-    pub fn plain(&self) -> Option<&[u8]> {
+    pub fn as_contiguous(&self) -> Option<&[u8]> {
         self.shared.is_empty().then(|| &self.buf[self.sent..])
     }
 
-    /// Notes that `n` pending bytes were sent.
+    /// Marks the first `n` pending bytes as sent.
     pub fn advance(&mut self, mut n: usize) {
         while n > 0 {
             let Some((position, bytes)) = self.shared.front_mut() else {
@@ -208,7 +206,7 @@ impl Reply {
                 bytes::Buf::advance(bytes, step);
             }
         }
-        assert!(self.sent <= self.buf.len(), "sent more than there was");
+        assert!(self.sent <= self.buf.len(), "advanced past the end of the output");
         if self.sent == self.buf.len() && self.shared.is_empty() {
             self.buf.clear();
             self.sent = 0;
@@ -217,7 +215,7 @@ impl Reply {
         }
     }
 
-    /// Moves the unsent rest to the front of the buffer.
+    /// Moves the unsent bytes to the front of the buffer.
     fn reclaim(&mut self) {
         self.buf.drain(..self.sent);
         for (position, _) in &mut self.shared {
@@ -226,7 +224,10 @@ impl Reply {
         self.sent = 0;
     }
 
-    /// Gives an empty reply a buffer of `capacity` bytes.
+    /// Replaces the buffer with one of `capacity` bytes.
+    ///
+    /// # Panics
+    /// Panics if output is pending.
     pub fn resize_buffer(&mut self, capacity: usize) {
         assert!(self.is_empty(), "only an empty buffer is replaced");
         self.clear();
@@ -235,22 +236,23 @@ impl Reply {
 
     // ---- writing ----
 
-    /// Bytes that are already in the protocol.
+    /// Appends bytes that are already RESP-encoded.
     #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         self.buf.extend_from_slice(bytes);
     }
 
-    /// Bytes that are already in the protocol and go to many: long ones are shared, and those for which the
-    /// buffer would have to grow, so that however many wait, and for however many clients, they lie in
-    /// memory once and are gone when they were sent.
+    /// Appends an encoded push that is sent to many clients. The push is shared if it is large or if copying
+    /// it would grow the buffer. A backlog of pushes is then stored once for all clients and freed as soon as
+    /// it is sent.
     pub fn encoded(&mut self, bytes: &Bytes) {
-        let room = self.buf.capacity() - self.buf.len();
-        if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= room && bytes.len() < SHARED_BYTES_MIN {
+        let spare = self.buf.capacity() - self.buf.len();
+        if bytes.len() < PUSH_SHARED_BYTES_MIN || bytes.len() <= spare && bytes.len() < SHARED_BYTES_MIN {
             if !self.buf.is_empty() {
-                // More may follow, after all others had theirs: a sixth of a pipelined PUBLISH to 100.
-                let next = self.end().wrapping_add(bytes.len());
-                [LINE, 2 * LINE].into_iter().for_each(|ahead| prefetch(next.wrapping_add(ahead)));
+                // Prefetch for the next push, which comes after all other subscribers have been served. This
+                // saves a sixth of the time of a pipelined PUBLISH to 100 subscribers.
+                let next = self.write_ptr().wrapping_add(bytes.len());
+                [LINE, 2 * LINE].into_iter().for_each(|distance| prefetch(next.wrapping_add(distance)));
             }
             return self.raw(bytes);
         }
@@ -258,13 +260,13 @@ impl Reply {
         self.shared.push_back((self.buf.len(), bytes.clone()));
     }
 
-    /// `+OK`.
+    /// Appends `+OK`.
     #[inline]
     pub fn ok(&mut self) {
         self.raw(b"+OK\r\n");
     }
 
-    /// A simple string; it must hold no line end.
+    /// Appends a simple string. `text` must not contain CR or LF.
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']));
         self.buf.push(b'+');
@@ -272,18 +274,18 @@ impl Reply {
         self.raw(b"\r\n");
     }
 
-    /// A status line with a text that is not ours.
+    /// Appends a simple string from untrusted text. CR and LF are replaced with spaces.
     pub fn status(&mut self, text: &[u8]) {
-        self.line_of(b'+', text);
+        self.sanitized_line(b'+', text);
     }
 
-    /// An error line, given with its code and without `-`.
+    /// Appends an error. `text` includes the error code but not the leading `-`.
     pub fn error(&mut self, text: &[u8]) {
-        self.line_of(b'-', text);
+        self.sanitized_line(b'-', text);
     }
 
-    /// Line ends in the text become spaces, so that text of the client's can never forge a reply.
-    fn line_of(&mut self, first: u8, text: &[u8]) {
+    /// Appends a line with CR and LF replaced by spaces, so that client-supplied text cannot forge a reply.
+    fn sanitized_line(&mut self, first: u8, text: &[u8]) {
         self.buf.push(first);
         let start = self.buf.len();
         self.raw(text);
@@ -295,25 +297,24 @@ impl Reply {
         self.raw(b"\r\n");
     }
 
-    /// An integer.
     #[inline]
     pub fn int(&mut self, n: i64) {
         self.header(b':', n);
     }
 
-    /// A length as an integer reply.
+    /// Appends a length or count as an integer.
     #[inline]
     pub fn len_int(&mut self, n: usize) {
         self.int(n as i64);
     }
 
-    /// A string of bytes, copied.
+    /// Appends a bulk string by copying it.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         push_arg(&mut self.buf, bytes);
     }
 
-    /// A string of bytes that is shared when it is long.
+    /// Appends a bulk string, without copying it if it has at least [`SHARED_BYTES_MIN`] bytes.
     pub fn bulk_shared(&mut self, bytes: Bytes) {
         if bytes.len() < SHARED_BYTES_MIN {
             return self.bulk(&bytes);
@@ -324,18 +325,17 @@ impl Reply {
         self.raw(b"\r\n");
     }
 
-    /// An integer as a string of bytes.
+    /// Appends an integer formatted as a bulk string.
     pub fn bulk_int(&mut self, n: i64) {
         let mut digits = itoa::Buffer::new();
         self.bulk(digits.format(n).as_bytes());
     }
 
-    /// A text as a string of bytes.
     pub fn bulk_str(&mut self, text: &str) {
         self.bulk(text.as_bytes());
     }
 
-    /// Nothing.
+    /// Appends a null (RESP2: a null bulk string).
     #[inline]
     pub fn null(&mut self) {
         match self.proto {
@@ -344,7 +344,7 @@ impl Reply {
         }
     }
 
-    /// Nothing, where RESP2 has a null array.
+    /// Appends a null (RESP2: a null array).
     pub fn null_array(&mut self) {
         match self.proto {
             Proto::Resp2 => self.raw(b"*-1\r\n"),
@@ -352,12 +352,12 @@ impl Reply {
         }
     }
 
-    /// Head of an array of `n` elements.
+    /// Appends the header of an array of `n` elements.
     pub fn array(&mut self, n: usize) {
         self.header(b'*', n as i64);
     }
 
-    /// Head of a map of `n` pairs (RESP2: an array of 2n).
+    /// Appends the header of a map of `n` pairs (RESP2: an array of `2 * n` elements).
     pub fn map(&mut self, n: usize) {
         match self.proto {
             Proto::Resp2 => self.header(b'*', 2 * n as i64),
@@ -365,7 +365,7 @@ impl Reply {
         }
     }
 
-    /// Head of a set.
+    /// Appends the header of a set of `n` elements (RESP2: an array).
     pub fn set(&mut self, n: usize) {
         match self.proto {
             Proto::Resp2 => self.array(n),
@@ -373,13 +373,13 @@ impl Reply {
         }
     }
 
-    /// Head of an attribute of `n` pairs (RESP3 only).
+    /// Appends the header of an attribute of `n` pairs. RESP3 only.
     pub fn attribute(&mut self, n: usize) {
         debug_assert_eq!(self.proto, Proto::Resp3);
         self.header(b'|', n as i64);
     }
 
-    /// Head of an out-of-band push.
+    /// Appends the header of a push of `n` elements (RESP2: an array).
     pub fn push(&mut self, n: usize) {
         match self.proto {
             Proto::Resp2 => self.array(n),
@@ -387,14 +387,14 @@ impl Reply {
         }
     }
 
-    /// A floating point number.
+    /// Appends a double (RESP2: a bulk string).
     pub fn double(&mut self, value: f64) {
         if self.proto == Proto::Resp3 {
             self.buf.push(b',');
             num::push_f64(&mut self.buf, value);
             return self.raw(b"\r\n");
         }
-        // The text is written behind the room for the longest head of a text of two digits' length.
+        // Reserve a two-digit length, format the number in place, then patch the length.
         let start = self.buf.len();
         self.raw(b"$00\r\n");
         let text = self.buf.len();
@@ -410,7 +410,7 @@ impl Reply {
         }
     }
 
-    /// A number whose text is made elsewhere, with more digits than a `f64` has.
+    /// Appends a preformatted double, which may have more precision than an `f64` (RESP2: a bulk string).
     pub fn number_text(&mut self, text: &[u8]) {
         if self.proto == Proto::Resp2 {
             return self.bulk(text);
@@ -420,7 +420,7 @@ impl Reply {
         self.raw(b"\r\n");
     }
 
-    /// A truth value (RESP2: 0 or 1).
+    /// Appends a boolean (RESP2: the integer 0 or 1).
     pub fn bool(&mut self, value: bool) {
         self.raw(match (self.proto, value) {
             (Proto::Resp2, true) => b":1\r\n",
@@ -430,15 +430,15 @@ impl Reply {
         });
     }
 
-    /// A big number given by its digits.
+    /// Appends a big number from its decimal digits (RESP2: a bulk string).
     pub fn big_number(&mut self, digits: &[u8]) {
         match self.proto {
             Proto::Resp2 => self.bulk(digits),
-            Proto::Resp3 => self.line_of(b'(', digits),
+            Proto::Resp3 => self.sanitized_line(b'(', digits),
         }
     }
 
-    /// A text with a three-letter format (`txt`, `mkd`).
+    /// Appends a verbatim string with a three-character format such as `txt` (RESP2: a bulk string).
     pub fn verbatim(&mut self, format: &str, text: &[u8]) {
         match self.proto {
             Proto::Resp2 => self.bulk(text),
@@ -452,9 +452,9 @@ impl Reply {
         }
     }
 
-    /// Puts the head of an aggregate in front of what was written since `mark`, for aggregates whose
-    /// length is known only at the end. `head` writes it.
-    pub fn insert_head(&mut self, mark: Mark, head: impl FnOnce(&mut Reply)) {
+    /// Inserts the header that `head` writes at `mark`, for an aggregate whose length is known only after its
+    /// elements are written. The counterpart of Redis' `setDeferredArrayLen`.
+    pub fn insert_header(&mut self, mark: ReplyMark, head: impl FnOnce(&mut Reply)) {
         let mut tmp = Reply::new(self.proto);
         head(&mut tmp);
         let added = tmp.buf.len();
@@ -464,12 +464,12 @@ impl Reply {
         }
     }
 
-    /// A type byte, a number and a line end.
+    /// Appends a type byte, a number and CRLF.
     #[inline]
     fn header(&mut self, kind: u8, n: i64) {
         push_line(&mut self.buf, kind, n);
     }
 }
 
-/// Sent bytes are cut off the front of a long buffer only from this size on.
+/// Minimum number of sent bytes before they are removed from the front of a partly sent buffer.
 const RECLAIM_SENT_BYTES: usize = 64 * 1024;

@@ -1,137 +1,142 @@
-//! Scripts and functions as the server keeps them: the cache of EVAL, the libraries of FUNCTION, and what is
-//! known of the one that runs. Lua itself is in `sys/lua`; how a script's commands run is the server's part
-//! (`server/script.rs`). Knows no server and no client.
+//! Scripting state: the EVAL script cache, the function libraries and the currently running script. The Lua
+//! VM is in the `aikv-lua` crate, and `server::scripting` executes the commands that scripts call.
 
 pub mod cache;
 pub mod debugger;
 pub mod functions;
 
 use crate::command::script_flags::ScriptFlags;
-use crate::sys::lua::{Returned, Step, Vm, Written};
-use cache::{Cache, ScriptId};
+use crate::sys::lua::{ScriptOutcome, Vm, WriteProgress};
+use cache::{ScriptCache, ScriptId};
 use functions::Functions;
 
-pub use crate::sys::lua::{Arg, Failure, Out, Returned as Ended, Step as ScriptStep, Vm as Machine};
+pub use crate::sys::lua::{CallArg, ReplyWriter, ScriptError, ScriptStep};
 
-/// What becomes of a value without end.
-const TOO_LONG: &[u8] = b"ERR The reply of the script is longer than lua-memory-limit allows";
+/// The error for a return value whose reply would exceed `lua-memory-limit`.
+const REPLY_TOO_LONG: &[u8] = b"ERR Script reply exceeds lua-memory-limit";
 
-/// What runs.
+/// Identifies the script or function being run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
-    /// A script of the cache.
+pub enum ScriptTarget {
+    /// A script in the EVAL cache.
     Script(ScriptId),
-    /// A function, by its name.
+    /// A function, by name.
     Function(Vec<u8>),
 }
 
-/// The running script or function.
+/// The state of the script or function that is currently running.
 #[derive(Debug)]
-pub struct Run {
-    /// What runs.
-    pub what: What,
-    /// Whether commands that write are refused.
+pub struct RunningScript {
+    pub target: ScriptTarget,
+    /// Write commands are rejected.
     pub read_only: bool,
-    /// Whether commands that need memory run although there is none.
+    /// `DENYOOM` commands are allowed even above `maxmemory`.
     pub allow_oom: bool,
-    /// Whether all keys that it touches have to be of one slot, in a cluster.
-    pub one_slot: bool,
-    /// That slot, if it is known.
+    /// In cluster mode, all accessed keys must be in one hash slot.
+    pub single_slot: bool,
+    /// The hash slot of the script's keys, once known.
     pub slot: Option<u16>,
-    /// The keys that it has named, if others of their slot may be elsewhere.
+    /// The declared keys. Recorded only if other keys of the slot may be on another node.
     pub keys: Vec<Box<[u8]>>,
-    /// Whether it has run a command that writes: it cannot be stopped any more.
+    /// The script has run a write command and can no longer be killed.
     pub wrote: bool,
-    /// Monotonic nanoseconds at which it began.
-    pub since_ns: u64,
-    /// Whether other clients are told that it runs.
+    /// Start time on the monotonic clock.
+    pub start_ns: u64,
+    /// The script has run too long, and other clients get BUSY errors.
     pub busy: bool,
-    /// Why it has to end, if it has.
-    pub kill: Option<&'static str>,
+    /// The error with which to kill the script when it is next resumed.
+    pub kill_reason: Option<&'static str>,
 }
 
-/// All scripts and functions.
+/// All cached scripts and function libraries, and the one that is running.
 pub struct Scripts {
-    /// Scripts of EVAL and SCRIPT LOAD.
-    pub cache: Cache,
-    /// Libraries of FUNCTION LOAD.
+    /// Scripts added by EVAL and SCRIPT LOAD.
+    pub cache: ScriptCache,
+    /// Libraries added by FUNCTION LOAD.
     pub functions: Functions,
-    /// What runs, from its start to its end.
-    pub run: Option<Run>,
+    /// Set from the start of a script to its end, including while it is suspended.
+    pub run: Option<RunningScript>,
 }
 
 impl Scripts {
-    /// Nothing yet. Scripts may hold `limit` bytes (0: any number); `seed` is that of their random numbers.
+    /// Creates empty state. `limit` is the memory limit of each VM in bytes (0 for none), and `seed` seeds
+    /// `math.random`.
     pub fn new(limit: usize, seed: u64) -> Scripts {
-        Scripts { cache: Cache::new(limit, seed), functions: Functions::new(limit, seed), run: None }
+        Scripts { cache: ScriptCache::new(limit, seed), functions: Functions::new(limit, seed), run: None }
     }
 
-    /// Changes the bytes that scripts may hold; 0: any number.
+    /// Sets the memory limit of each VM. 0 means no limit.
     pub fn set_limit(&mut self, bytes: usize) {
         self.cache.set_limit(bytes);
         self.functions.set_limit(bytes);
     }
 
-    /// Whether a script runs or waits to go on.
+    /// Returns true if a script is running or suspended.
     pub fn is_running(&self) -> bool {
         self.run.is_some()
     }
 
-    /// Whether other clients are told that a script runs.
+    /// Returns true if other clients get BUSY errors because of the running script.
     pub fn is_busy(&self) -> bool {
         self.run.as_ref().is_some_and(|run| run.busy)
     }
 
-    /// Notes what begins to run.
-    pub fn begin(&mut self, what: What, flags: ScriptFlags, read_only: bool, since_ns: u64) {
+    /// Records the start of a script.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a script is already running.
+    pub fn start(&mut self, target: ScriptTarget, flags: ScriptFlags, read_only: bool, start_ns: u64) {
         assert!(self.run.is_none(), "one script runs at a time");
         let declared = !flags.has(ScriptFlags::UNDECLARED);
-        self.run = Some(Run {
-            what,
+        self.run = Some(RunningScript {
+            target,
             read_only: read_only || (declared && flags.has(ScriptFlags::NO_WRITES)),
             allow_oom: declared && flags.has(ScriptFlags::ALLOW_OOM),
-            one_slot: declared && !flags.has(ScriptFlags::ALLOW_CROSS_SLOT),
+            single_slot: declared && !flags.has(ScriptFlags::ALLOW_CROSS_SLOT),
             slot: None,
             keys: Vec::new(),
             wrote: false,
-            since_ns,
+            start_ns,
             busy: false,
-            kill: None,
+            kill_reason: None,
         });
     }
 
-    /// The machine of what runs.
+    /// Returns the VM of the running script or function, or the EVAL VM if none is running.
     pub fn vm(&mut self) -> &mut Vm {
-        match self.run.as_ref().map(|run| &run.what) {
-            Some(What::Function(_)) => &mut self.functions.vm,
+        match self.run.as_ref().map(|run| &run.target) {
+            Some(ScriptTarget::Function(_)) => &mut self.functions.vm,
             _ => &mut self.cache.vm,
         }
     }
 
-    /// The name of what runs, as errors show it: the digest of a script, the name of a function.
+    /// Returns the SHA1 digest of the running script or the name of the running function, as shown in errors.
     pub fn running_name(&self) -> Vec<u8> {
-        match self.run.as_ref().map(|run| &run.what) {
-            Some(What::Script(id)) => self.cache.get(*id).sha.to_vec(),
-            Some(What::Function(name)) => name.clone(),
+        match self.run.as_ref().map(|run| &run.target) {
+            Some(ScriptTarget::Script(id)) => self.cache.get(*id).sha.to_vec(),
+            Some(ScriptTarget::Function(name)) => name.clone(),
             None => Vec::new(),
         }
     }
 
-    /// Ends the run: what it came to. The value, if there is one, is written to `out` in parts: nothing is
-    /// ended, and nothing given, while there is more of it.
-    pub fn end(&mut self, out: &mut dyn Out) -> Option<Result<(), Failure>> {
-        let failure = match self.vm().returned() {
-            Returned::Value => match self.vm().write_result(out) {
-                Written::Part => return None,
-                Written::All => {
-                    self.forget_run();
+    /// Writes the next chunk of the script's return value to `out`. Returns `None` if more remains, in which
+    /// case the caller must call again. Otherwise ends the run and returns its result.
+    pub fn finish(&mut self, out: &mut dyn ReplyWriter) -> Option<Result<(), ScriptError>> {
+        let failure = match self.vm().outcome() {
+            ScriptOutcome::Value => match self.vm().write_result(out) {
+                WriteProgress::Partial => return None,
+                WriteProgress::Complete => {
+                    self.clear_run();
                     return Some(Ok(()));
                 }
-                Written::TooLong => Failure { text: TOO_LONG.to_vec(), ..Failure::default() },
+                WriteProgress::TooLong => {
+                    ScriptError { text: REPLY_TOO_LONG.to_vec(), ..ScriptError::default() }
+                }
             },
-            Returned::Error(failure) => failure,
-            Returned::Raised(mut failure) => {
-                if let Some((source, line)) = failure.place.take() {
+            ScriptOutcome::Error(failure) => failure,
+            ScriptOutcome::Raised(mut failure) => {
+                if let Some((source, line)) = failure.location.take() {
                     let name = self.running_name();
                     failure.text.extend_from_slice(
                         &[b" script: ", name.as_slice(), b", on ", &source, b":", &line, b"."].concat(),
@@ -139,30 +144,31 @@ impl Scripts {
                 }
                 failure
             }
-            Returned::Broken(why) => {
-                let (name, why) = (self.running_name(), &why[..why.len().min(100)]);
-                let text = [b"ERR Error running script ", name.as_slice(), b", ", why].concat();
-                Failure { text, ..Failure::default() }
+            ScriptOutcome::Fatal(message) => {
+                let (name, message) = (self.running_name(), &message[..message.len().min(100)]);
+                let text = [b"ERR Error running script ", name.as_slice(), b", ", message].concat();
+                ScriptError { text, ..ScriptError::default() }
             }
         };
-        self.forget_run();
+        self.clear_run();
         Some(Err(failure))
     }
 
-    fn forget_run(&mut self) {
-        self.vm().end();
+    fn clear_run(&mut self) {
+        self.vm().reset();
         self.run = None;
     }
 }
 
-/// Runs a machine that calls no command: the code of a library. `is_over` tells when it has run too long.
-fn run_alone(vm: &mut Vm, too_long: &'static str, mut is_over: impl FnMut() -> bool) {
+/// Runs code that cannot call commands, namely a library being loaded. Kills it with `timeout_error` once
+/// `is_timed_out` returns true.
+fn run_without_commands(vm: &mut Vm, timeout_error: &'static str, mut is_timed_out: impl FnMut() -> bool) {
     let mut step = vm.start();
-    while step != Step::Done {
+    while step != ScriptStep::Done {
         step = match step {
-            Step::Call => vm.reply(b"-ERR commands cannot be called here\r\n"),
-            Step::MayRun => vm.answer(None),
-            _ if is_over() => vm.kill(too_long),
+            ScriptStep::Call => vm.reply(b"-ERR commands cannot be called here\r\n"),
+            ScriptStep::AclCheck => vm.reply_acl_check(None),
+            _ if is_timed_out() => vm.kill(timeout_error),
             _ => vm.proceed(),
         };
     }

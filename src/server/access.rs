@@ -1,192 +1,202 @@
-//! Access control on the server: which user a client is, whether its commands may run, and what becomes of
-//! clients whose user changes. Users and rules are in `acl/`, the commands in `commands/acl.rs`.
+//! Authentication and ACL enforcement: which user a client runs as, whether its commands are allowed, and
+//! what happens to clients when their user changes. Users and rules are in the `acl` module.
 
 use super::Server;
-use super::gate::Reject;
-use crate::acl::{Context, Denied, Reason, Refusal, User, Users};
+use super::gate::Rejection;
+use crate::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
 use crate::command::error::{self, CmdError};
 use crate::command::table::Command;
 use crate::config::AclPubsubDefault;
 use crate::resp::Args;
-use crate::session::client::{Client, Close};
-use crate::session::describe::{Around, Running, flags, push_line};
+use crate::session::client::{Client, CloseMode};
+use crate::session::describe::{ClientInfoCtx, RunningCommand, flags, push_line};
 use crate::util::quote::join_args;
 use std::sync::Arc;
 
-/// How much an error says.
+/// The level of detail of a permission error.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Detail {
-    /// It does not name keys and channels.
+pub(super) enum DenialDetail {
+    /// Omits the key or channel name.
     Short,
-    /// It does (ACL DRYRUN).
+    /// Includes the key or channel name (ACL DRYRUN).
     Full,
 }
 
-/// What is told of a refused command, without a code.
-pub(super) fn describe(
+/// Formats the message for a denied command, without an error code.
+pub(super) fn denial_message(
     user: &User,
     command: &Command,
     args: &Args<'_>,
-    denied: Denied,
-    detail: Detail,
+    denied: Denial,
+    detail: DenialDetail,
 ) -> Vec<u8> {
     let kind = match denied.reason {
-        Reason::Key => "key",
-        Reason::Channel => "channel",
-        Reason::Command | Reason::Auth => {
+        DenialReason::Key => "key",
+        DenialReason::Channel => "channel",
+        DenialReason::Command | DenialReason::Auth => {
             let name = command.spec.name;
             let text = format!(" has no permissions to run the '{name}' command");
             return [b"User ", user.name.as_slice(), text.as_bytes()].concat();
         }
     };
     match detail {
-        Detail::Short => format!("No permissions to access a {kind}").into_bytes(),
-        Detail::Full => {
+        DenialDetail::Short => format!("No permissions to access a {kind}").into_bytes(),
+        DenialDetail::Full => {
             let (user, name) = (user.name.as_slice(), args.get(denied.index));
-            let behind = format!("' {kind}");
-            [b"User ", user, b" has no permissions to access the '", name, behind.as_bytes()].concat()
+            let suffix = format!("' {kind}");
+            [b"User ", user, b" has no permissions to access the '", name, suffix.as_bytes()].concat()
         }
     }
 }
 
-/// The gate: a user may run only what its rules allow.
-pub(super) fn permitted(
+/// Admission check: rejects a command that the client's user may not run.
+pub(super) fn check_acl(
     server: &mut Server,
     client: &Client,
     command: &Command,
     args: &Args<'_>,
-) -> Result<(), Reject> {
-    let context = if client.multi.is_some() { Context::Multi } else { Context::Toplevel };
-    match server.refused(client, command, args, context) {
+) -> Result<(), Rejection> {
+    let context = if client.multi.is_some() { DenialContext::Multi } else { DenialContext::Toplevel };
+    match server.find_acl_denial(client, command, args, context) {
         None => Ok(()),
         Some(denied) => {
-            let user = client.user.as_ref().expect("only users are refused");
-            let text = describe(user, command, args, denied, Detail::Short);
-            Err(Reject::Error(CmdError::text([&b"NOPERM "[..], &text].concat())))
+            let user = client.user.as_ref().expect("a denied client has a user");
+            let text = denial_message(user, command, args, denied, DenialDetail::Short);
+            Err(Rejection::Error(CmdError::text([&b"NOPERM "[..], &text].concat())))
         }
     }
 }
 
-/// The same for a command of a transaction that is about to run: its user may have changed since.
-pub(super) fn still_permitted(
+/// Checks a queued command again during EXEC, because the user may have changed since it was queued.
+pub(super) fn check_acl_in_exec(
     server: &mut Server,
     client: &Client,
     command: &Command,
     args: &Args<'_>,
-) -> Result<(), Reject> {
-    let Some(denied) = server.refused(client, command, args, Context::Multi) else { return Ok(()) };
-    let reason = match denied.reason {
-        Reason::Command => "no permission to execute the command or subcommand",
-        Reason::Key => "no permission to touch the specified keys",
-        Reason::Channel => "no permission to access one of the channels used as arguments",
-        Reason::Auth => "no permission",
+) -> Result<(), Rejection> {
+    let Some(denied) = server.find_acl_denial(client, command, args, DenialContext::Multi) else {
+        return Ok(());
     };
-    Err(Reject::Error(CmdError::text(format!(
+    let reason = match denied.reason {
+        DenialReason::Command => "no permission to execute the command or subcommand",
+        DenialReason::Key => "no permission to touch the specified keys",
+        DenialReason::Channel => "no permission to access one of the channels used as arguments",
+        DenialReason::Auth => "no permission",
+    };
+    Err(Rejection::Error(CmdError::text(format!(
         "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
          This command is no longer allowed for the following reason: {reason}"
     ))))
 }
 
-/// The same for a command of a script.
-pub(super) fn permitted_in_script(
+/// Checks the permissions for a command called from a script.
+pub(super) fn check_acl_in_script(
     server: &mut Server,
     client: &Client,
     command: &Command,
     args: &Args<'_>,
-) -> Result<(), Reject> {
-    let Some(denied) = server.refused(client, command, args, Context::Lua) else { return Ok(()) };
-    let user = client.user.as_ref().expect("only users are refused");
-    let text = describe(user, command, args, denied, Detail::Short);
-    Err(Reject::Error(CmdError::text([&b"ERR ACL failure in script: "[..], &text].concat())))
+) -> Result<(), Rejection> {
+    let Some(denied) = server.find_acl_denial(client, command, args, DenialContext::Lua) else {
+        return Ok(());
+    };
+    let user = client.user.as_ref().expect("a denied client has a user");
+    let text = denial_message(user, command, args, denied, DenialDetail::Short);
+    Err(Rejection::Error(CmdError::text([&b"ERR ACL failure in script: "[..], &text].concat())))
 }
 
-/// Bytes that ACL LOG keeps of a name or a client's line: clients choose them.
-const LOGGED_MAX: usize = 1024;
+/// Maximum length of each string in an ACL log entry. Clients control their contents.
+const LOG_FIELD_MAX_BYTES: usize = 1024;
 
 impl Server {
-    /// Asks the rules of a client's user about a command; a refusal is counted and logged.
-    pub(super) fn refused(
+    /// Checks a command against the client's user. Returns the denial, after counting and logging it, or
+    /// `None` if the command is allowed.
+    pub(super) fn find_acl_denial(
         &mut self,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
-        context: Context,
-    ) -> Option<Denied> {
+        context: DenialContext,
+    ) -> Option<Denial> {
         let user = client.user.as_ref()?;
         let denied = user.check(command.id, command.spec, args).err()?;
         let object = match denied.reason {
-            Reason::Key | Reason::Channel => args.get(denied.index),
-            Reason::Command | Reason::Auth => command.spec.name.as_bytes(),
+            DenialReason::Key | DenialReason::Channel => args.get(denied.index),
+            DenialReason::Command | DenialReason::Auth => command.spec.name.as_bytes(),
         };
         let (object, user) = (object.to_vec(), user.name.clone());
-        self.log_refusal(client, args, (denied.reason, context), object, user);
+        self.log_denial(client, args, (denied.reason, context), object, user);
         Some(denied)
     }
 
-    fn log_refusal(
+    fn log_denial(
         &mut self,
         client: &Client,
         args: &Args<'_>,
-        (reason, context): (Reason, Context),
+        (reason, context): (DenialReason, DenialContext),
         object: Vec<u8>,
         user: Vec<u8>,
     ) {
         let counters = &mut self.stats.counters;
         *match reason {
-            Reason::Command => &mut counters.denied_command,
-            Reason::Key => &mut counters.denied_key,
-            Reason::Channel => &mut counters.denied_channel,
-            Reason::Auth => &mut counters.denied_auth,
+            DenialReason::Command => &mut counters.denied_command,
+            DenialReason::Key => &mut counters.denied_key,
+            DenialReason::Channel => &mut counters.denied_channel,
+            DenialReason::Auth => &mut counters.denied_auth,
         } += 1;
         let mut line = Vec::new();
-        self.push_client_line(&mut line, client, Some(Running { argv_bytes: args.bytes() }));
+        self.push_client_line(&mut line, client, Some(RunningCommand { argv_bytes: args.bytes() }));
         line.truncate(line.trim_ascii_end().len());
         let clip = |mut text: Vec<u8>| {
-            text.truncate(LOGGED_MAX);
+            text.truncate(LOG_FIELD_MAX_BYTES);
             text.shrink_to_fit();
             text
         };
         let (object, user, client) = (clip(object), clip(user), clip(line));
-        let refusal = Refusal { reason, context, object, user, client };
-        self.acl.log.add(refusal, self.time.now.wall_ms, self.config.acllog_max_len);
+        let event = DenialEvent { reason, context, object, user, client };
+        self.acl.log.add(event, self.time.now.wall_ms, self.config.acllog_max_len);
     }
 
-    /// Appends the line of CLIENT LIST for a client; `running` is given for the one whose command runs.
-    pub(super) fn push_client_line(&self, line: &mut Vec<u8>, client: &Client, running: Option<Running>) {
-        let around = Around {
+    /// Appends the client's CLIENT LIST line. Pass `running` if the client's command is executing.
+    pub(super) fn push_client_line(
+        &self,
+        line: &mut Vec<u8>,
+        client: &Client,
+        running: Option<RunningCommand>,
+    ) {
+        let ctx = ClientInfoCtx {
             running,
             now_ms: self.time.now.mono_ms(),
             tracker: self.tracking.get(client.id),
-            watching: self.waits.watching(client.id),
-            sending: self.clients.is_sending(client.slot),
+            watching: self.blocked.watching(client.id),
+            write_pending: self.clients.is_write_pending(client.index),
         };
-        push_line(line, client, around);
+        push_line(line, client, ctx);
     }
 
-    /// The letters of its flags there.
-    pub(super) fn letters_of(&self, client: &Client) -> String {
-        flags(client, self.tracking.get(client.id), self.waits.watching(client.id))
+    /// Returns the client's `flags` field in CLIENT LIST.
+    pub(super) fn client_flags(&self, client: &Client) -> String {
+        flags(client, self.tracking.get(client.id), self.blocked.watching(client.id))
     }
 
-    /// Whether a client may let a command read keys that are not among its arguments.
-    pub(super) fn reads_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
-        client.user.as_ref().is_none_or(|user| user.reads_all_keys_in(command.id, command.spec, args))
+    /// Returns true if the client's command may read keys that are not among its arguments.
+    pub(super) fn can_read_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
+        client.user.as_ref().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
     }
 
-    // ---- who a client is ----
+    // ---- Authentication ----
 
-    /// Whether clients have to authenticate before they may do anything.
+    /// Returns true if new connections must authenticate.
     pub(super) fn must_authenticate(&self) -> bool {
         self.acl.must_authenticate()
     }
 
-    /// Makes a client the default user, as which it may or may not have to authenticate.
-    pub(super) fn be_default_user(&self, client: &mut Client) {
+    /// Switches a client to the default user. It counts as authenticated if that user needs no password.
+    pub(super) fn set_default_user(&self, client: &mut Client) {
         client.set_user(self.acl.default_user().clone());
         client.set_authenticated(!self.must_authenticate());
     }
 
-    /// Checks a name and password. A refusal leaves the client as it was.
+    /// Logs the client in. On failure, records the attempt in the ACL log and leaves the client unchanged.
     pub(super) fn authenticate(
         &mut self,
         client: &mut Client,
@@ -198,103 +208,105 @@ impl Server {
             client.set_authenticated(true);
             return Ok(());
         }
-        let context = if client.multi.is_some() { Context::Multi } else { Context::Toplevel };
-        self.log_refusal(client, &args, (Reason::Auth, context), args.get(0).to_vec(), name.to_vec());
+        let context = if client.multi.is_some() { DenialContext::Multi } else { DenialContext::Toplevel };
+        self.log_denial(client, &args, (DenialReason::Auth, context), args.get(0).to_vec(), name.to_vec());
         Err(error::WRONG_PASSWORD)
     }
 
-    // ---- changes of users ----
+    // ---- Changing users ----
 
-    /// Whether new users and selectors may use all channels.
+    /// Returns true if `acl-pubsub-default` grants all channels to new users and selectors.
     pub(super) fn new_users_have_all_channels(&self) -> bool {
         self.config.acl_pubsub_default == AclPubsubDefault::Allchannels
     }
 
-    /// Puts a changed user in its place: its clients get the new rules, and those go that are subscribed to
-    /// what they may not hear any more. The running client is given if there is one.
+    /// Stores a modified user and applies it to its clients. Clients subscribed to a channel that is no
+    /// longer allowed are disconnected. `running` is the checked-out client, if any.
     pub(super) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
         let old = self.acl.user(&user.name).cloned();
         let new = self.acl.replace(user);
         let Some(old) = old else { return };
-        let replaced = |name: &[u8]| (name == old.name.as_slice()).then(|| Some((old.clone(), new.clone())));
-        self.refresh_users(running, &replaced);
+        let change_of = |name: &[u8]| (name == old.name.as_slice()).then(|| Some((old.clone(), new.clone())));
+        self.refresh_users(running, &change_of);
     }
 
-    /// Puts all users in the place of the present ones (ACL LOAD).
+    /// Replaces all users (ACL LOAD) and updates or disconnects their clients.
     pub(super) fn change_all_users(&mut self, users: Users, running: &mut Client) {
         let old = self.acl.users().clone();
         self.acl.replace_all(users, self.config.requirepass.reveal().as_bytes());
         let new = self.acl.users().clone();
-        let replaced = |name: &[u8]| {
+        let change_of = |name: &[u8]| {
             let old = old.get(name)?.clone();
             Some(new.get(name).map(|new| (old, new.clone())))
         };
-        self.refresh_users(Some(running), &replaced);
+        self.refresh_users(Some(running), &change_of);
     }
 
-    /// Removes a user and closes its clients. False if there is none of this name.
+    /// Removes a user and disconnects its clients. Returns false if the user does not exist.
     pub(super) fn remove_user(&mut self, name: &[u8], running: &mut Client) -> bool {
         if !self.acl.remove(name) {
             return false;
         }
-        self.refresh_users(Some(running), &|of: &[u8]| (of == name).then_some(None));
+        self.refresh_users(Some(running), &|other: &[u8]| (other == name).then_some(None));
         true
     }
 
-    /// Gives clients their users' new rules. `replaced` says for the name of a user: nothing, if it is as it
-    /// was; else what it was and is now, or that it is gone.
-    fn refresh_users(&mut self, running: Option<&mut Client>, replaced: &Replaced<'_>) {
+    /// Applies user changes to all clients. The running client is closed only after its reply is sent.
+    fn refresh_users(&mut self, running: Option<&mut Client>, change_of: &UserChanges<'_>) {
         if let Some(client) = running
-            && self.refresh_user(client, replaced) == Kept::No
+            && self.refresh_user(client, change_of) == KeepClient::No
         {
-            client.close = Some(Close::AfterReply);
+            client.close = Some(CloseMode::AfterReply);
         }
-        for slot in self.clients.slots() {
-            let Some(mut client) = self.clients.take(slot) else { continue };
-            let kept = self.refresh_user(&mut client, replaced);
-            self.clients.put(client);
-            if kept == Kept::No {
-                self.close_client(slot, Close::Now);
+        for index in self.clients.indexes() {
+            let Some(mut client) = self.clients.check_out(index) else { continue };
+            let keep = self.refresh_user(&mut client, change_of);
+            self.clients.check_in(client);
+            if keep == KeepClient::No {
+                self.close_client(index, CloseMode::Now);
             }
         }
-        // What strangers may hold depends on the default user.
-        self.rearm();
+        // The limits for unauthenticated clients depend on the default user.
+        self.refresh_derived_state();
     }
 
-    fn refresh_user(&mut self, client: &mut Client, replaced: &Replaced<'_>) -> Kept {
-        let Some(user) = &client.user else { return Kept::Yes };
-        match replaced(&user.name) {
-            None => Kept::Yes,
+    fn refresh_user(&mut self, client: &mut Client, change_of: &UserChanges<'_>) -> KeepClient {
+        let Some(user) = &client.user else { return KeepClient::Yes };
+        match change_of(&user.name) {
+            None => KeepClient::Yes,
             Some(Some((old, new))) => {
-                let loses = client.subscriptions.as_ref().is_some_and(|s| old.loses_channels(&new, s));
+                let loses_channels =
+                    client.subscriptions.as_ref().is_some_and(|s| old.loses_channels(&new, s));
                 client.set_user(new);
-                if loses { Kept::No } else { Kept::Yes }
+                if loses_channels { KeepClient::No } else { KeepClient::Yes }
             }
             Some(None) => {
-                // Whatever it still does before it is closed, it does as somebody who may not.
+                // Any command that still runs before the client is closed runs unauthenticated.
                 client.set_user(self.acl.default_user().clone());
                 client.set_authenticated(false);
-                Kept::No
+                KeepClient::No
             }
         }
     }
 
-    /// Puts `requirepass` into effect: it is the password of the default user.
+    /// Applies `requirepass`, which is the password of the default user.
     pub(super) fn apply_password(&mut self, running: Option<&mut Client>) {
         let user = self.acl.default_with_password(self.config.requirepass.reveal().as_bytes());
         self.change_user(user, running);
     }
 
-    /// The users of the configuration and of the ACL file, at start.
+    /// Loads the users from the configuration or the ACL file at startup.
     pub(super) fn load_users(&mut self) -> Result<(), String> {
         if !self.config.requirepass.is_empty() {
             self.apply_password(None);
         }
         let all_channels = self.new_users_have_all_channels();
         if !self.config.aclfile.is_empty() && !self.config.users.is_empty() {
-            return Err("users are defined both in the configuration and in an ACL file (aclfile): define \
-                        them either there or here"
-                .into());
+            return Err(
+                "users are defined both in the configuration and in an ACL file (aclfile): use only \
+                        one of the two"
+                    .into(),
+            );
         }
         let lines = self.config.users.clone();
         self.acl.add_configured(&lines, all_channels)?;
@@ -306,7 +318,7 @@ impl Server {
         Ok(())
     }
 
-    /// The users of the ACL file.
+    /// Reads and parses the ACL file.
     pub(super) fn read_acl_file(&self) -> Result<Users, String> {
         let file = &self.config.aclfile;
         let text =
@@ -314,28 +326,29 @@ impl Server {
         self.acl.parse_file(file, &text, self.new_users_have_all_channels())
     }
 
-    /// The `user` lines that CONFIG REWRITE writes: none while the users are what the options make them.
+    /// Returns the `user` directives for CONFIG REWRITE. There are none if the only user is the default user
+    /// as `requirepass` defines it.
     pub(super) fn user_lines(&self) -> Vec<String> {
         let unchanged = self.config.users.is_empty() && self.acl.users().len() == 1 && {
             let default = self.acl.default_user();
-            let plain = self.acl.default_with_password(self.config.requirepass.reveal().as_bytes());
-            default.is_unrestricted() && default.enabled && **default == plain
+            let expected = self.acl.default_with_password(self.config.requirepass.reveal().as_bytes());
+            default.is_unrestricted() && default.enabled && **default == expected
         };
         let line = |user: &Arc<User>| {
             let rules = user.describe();
-            let words = std::iter::once(&user.name[..]).chain(rules.split(|byte| *byte == b' '));
-            String::from_utf8(join_args(words)).expect("what is not ASCII is escaped")
+            let tokens = std::iter::once(&user.name[..]).chain(rules.split(|byte| *byte == b' '));
+            String::from_utf8(join_args(tokens)).expect("non-ASCII bytes are escaped")
         };
         if unchanged { Vec::new() } else { self.acl.users().values().map(line).collect() }
     }
 }
 
-/// What became of a user: nothing, old and new rules, or its end.
-type Replaced<'a> = dyn Fn(&[u8]) -> Option<Option<(Arc<User>, Arc<User>)>> + 'a;
+/// Maps a user name to its change: `None` if unchanged, `Some(None)` if deleted, or `Some(Some((old, new)))`.
+type UserChanges<'a> = dyn Fn(&[u8]) -> Option<Option<(Arc<User>, Arc<User>)>> + 'a;
 
-/// Whether a client stays.
+/// Whether a client stays connected after its user has changed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kept {
+enum KeepClient {
     Yes,
     No,
 }

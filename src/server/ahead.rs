@@ -1,91 +1,96 @@
-//! Looking ahead: the commands of a batch are looked up together, and the memory of their keys and members is
-//! fetched, so that the cache misses of a pipeline overlap. Runs nothing.
+//! CPU prefetching for pipelines. Commands are looked up in batches, and the hash buckets, entries and
+//! collection members that they name are prefetched, so that their cache misses overlap.
 
 use super::Server;
-use super::running::Prepared;
-use crate::collections::dict::{LOOKUPS_AHEAD, Ref};
+use super::running::ResolvedCommand;
+use crate::collections::dict::{DictRef, PREFETCH_BATCH_SIZE};
 use crate::collections::hash::{hash_bytes, hash_key};
-use crate::command::Hashed;
-use crate::resp::Input;
+use crate::command::KeyHashHint;
+use crate::resp::QueryBuffer;
 use crate::resp::request::Request;
-use crate::value::{self, Entry, MemberTable, Stage};
+use crate::value::{self, Entry, MemberTable, PrefetchStage};
 
-/// For how many clients with single requests memory is fetched together.
-pub const CLIENTS_AHEAD: usize = LOOKUPS_AHEAD;
+/// Maximum number of non-pipelining clients whose keys are prefetched together.
+pub const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;
 
 impl Server {
-    /// Fetches the memory of the keys that up to [`CLIENTS_AHEAD`] clients are likely to ask for next.
-    pub fn prefetch_for(&self, slots: &[usize]) {
-        if slots.len() < 2 {
+    /// Prefetches the likely next key of each of up to `PREFETCH_CLIENTS` clients.
+    pub fn prefetch_for(&self, indexes: &[usize]) {
+        if indexes.len() < 2 {
             return;
         }
-        let mut keys = [None; CLIENTS_AHEAD];
-        for (key, client) in keys.iter_mut().zip(slots.iter().filter_map(|slot| self.clients.get(*slot))) {
-            *key = client.input.likely_key().map(|key| (client.db, hash_key(key)));
+        let mut keys = [None; PREFETCH_CLIENTS];
+        for (key, client) in keys.iter_mut().zip(indexes.iter().filter_map(|index| self.clients.get(*index)))
+        {
+            *key = client.query_buf.peek_key().map(|key| (client.db, hash_key(key)));
         }
         self.keyspace.prefetch(keys.iter().flatten().copied());
     }
 
-    /// Takes the next request, which is number `at` of `batch`, with what was found out of it.
+    /// Takes the next request, which has index `at` in `batch`, together with its resolved command. Extends
+    /// `batch` if needed.
     #[inline(always)]
-    pub(super) fn next_prepared(
+    pub(super) fn next_resolved(
         &self,
         db: usize,
-        input: &mut Input,
-        batch: &mut Vec<Prepared>,
+        input: &mut QueryBuffer,
+        batch: &mut Vec<ResolvedCommand>,
         at: usize,
-    ) -> Option<(Prepared, Request)> {
-        if at == batch.len() && !input.ready().is_empty() {
-            self.prepare(db, input, batch);
+    ) -> Option<(ResolvedCommand, Request)> {
+        if at == batch.len() && !input.parsed_requests().is_empty() {
+            self.resolve_batch(db, input, batch);
         }
         Some((*batch.get(at)?, input.next_request()?))
     }
 
-    /// Adds the commands of the next requests to `batch`, and brings the memory of their keys into the cache.
+    /// Resolves the commands of the next requests, appends them to `batch`, and prefetches their first keys.
     #[inline(never)]
-    fn prepare(&self, db: usize, input: &Input, batch: &mut Vec<Prepared>) {
-        let (ready, known) = (&input.ready()[..input.ready().len().min(LOOKUPS_AHEAD)], batch.len());
-        let (mut hashes, mut keys, mut with_members) = ([0; LOOKUPS_AHEAD], 0, false);
+    fn resolve_batch(&self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
+        let (ready, batch_start) =
+            (&input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)], batch.len());
+        let (mut hashes, mut keys, mut with_members) = ([0; PREFETCH_BATCH_SIZE], 0, false);
         for request in ready {
             let args = input.args(*request);
-            let mut prepared = Prepared { command: self.table.resolve(&args), hashed: Hashed::default() };
-            if let Some(command) = prepared.command.filter(|command| ready.len() > 1 && command.first_key > 0)
+            let mut resolved =
+                ResolvedCommand { command: self.table.resolve(&args), hash_hint: KeyHashHint::default() };
+            if let Some(command) = resolved.command.filter(|command| ready.len() > 1 && command.first_key > 0)
                 && let Some(key) = args.try_get(command.first_key)
             {
-                prepared.hashed = Hashed { index: command.first_key as u32, hash: hash_key(key) };
-                (hashes[keys], keys) = (prepared.hashed.hash, keys + 1);
+                resolved.hash_hint = KeyHashHint { index: command.first_key as u32, hash: hash_key(key) };
+                (hashes[keys], keys) = (resolved.hash_hint.hash, keys + 1);
                 with_members |= command.spec.member > 0;
             }
-            batch.push(prepared);
+            batch.push(resolved);
         }
         if keys > 0 {
             let entries = self.keyspace.prefetch(hashes[..keys].iter().map(|hash| (db, *hash)));
             if with_members {
-                prefetch_members(input, &batch[known..], &entries);
+                prefetch_members(input, &batch[batch_start..], &entries);
             }
         }
     }
 }
 
-/// Where the next requests name members of collections, their tables and elements are misses as well.
-/// `entries` are those of the requests that have a key.
-fn prefetch_members(input: &Input, next: &[Prepared], entries: &[Option<Ref<'_, Entry>>]) {
-    let mut found = [None::<(MemberTable<'_>, &[u8], u64)>; LOOKUPS_AHEAD];
-    let mut places = found.iter_mut();
-    let with_key = next.iter().zip(input.ready()).filter(|(prepared, _)| prepared.hashed.index > 0);
-    for ((prepared, request), entry) in with_key.zip(entries) {
-        if let (Some(entry), Some(index @ 1..)) = (entry, prepared.command.map(|command| command.spec.member))
-            && let Some(table) = value::member_table(value::kind(entry), entry.into_payload())
+/// Prefetches the collection members that the next requests name. `entries` has one element for each request
+/// that has a key.
+fn prefetch_members(input: &QueryBuffer, next: &[ResolvedCommand], entries: &[Option<DictRef<'_, Entry>>]) {
+    let mut found = [None::<(MemberTable<'_>, &[u8], u64)>; PREFETCH_BATCH_SIZE];
+    let mut free = found.iter_mut();
+    let with_key =
+        next.iter().zip(input.parsed_requests()).filter(|(resolved, _)| resolved.hash_hint.index > 0);
+    for ((resolved, request), entry) in with_key.zip(entries) {
+        if let (Some(entry), Some(index @ 1..)) = (entry, resolved.command.map(|command| command.spec.member))
+            && let Some(table) = value::member_table(value::entry_type(entry), entry.into_payload())
             && let Some(member) = input.args(*request).try_get(index)
         {
             let hash = if table.is_hashed() { hash_bytes(member) } else { 0 };
-            table.prefetch(Stage::Directory, member, hash);
+            table.prefetch(PrefetchStage::Directory, member, hash);
             if !matches!(table, MemberTable::Short(_)) {
-                *places.next().expect("there is one for each request") = Some((table, member, hash));
+                *free.next().expect("one element per request") = Some((table, member, hash));
             }
         }
     }
     let found = || found.iter().map_while(Option::as_ref);
-    found().for_each(|(table, member, hash)| table.prefetch(Stage::Bucket, member, *hash));
-    found().for_each(|(table, member, hash)| table.prefetch(Stage::Member, member, *hash));
+    found().for_each(|(table, member, hash)| table.prefetch(PrefetchStage::Bucket, member, *hash));
+    found().for_each(|(table, member, hash)| table.prefetch(PrefetchStage::Member, member, *hash));
 }

@@ -1,243 +1,264 @@
-//! Data that is on disk, back into memory, in steps: between two steps the loop turns, and clients are told
-//! that data is being loaded. The commands of a log run in the one `call` like everyone's, for a client
-//! without a connection. Used at start and by DEBUG LOADAOF.
+//! Drives the loading of an RDB or AOF, at startup, for `DEBUG LOADAOF` and during a full resync. Loading
+//! runs in steps, and the event loop replies to clients with `-LOADING` between them. AOF commands execute
+//! through the normal `call` path, on behalf of a client without a connection.
 
 use super::Server;
-use super::copy::unfinished;
+use super::copy::temp_sync_path;
 use super::host::NetOp;
-use super::life::What;
-use super::load::{Asked, From, Load};
-use super::replicas::new_id;
+use super::life::LoadSource;
+use super::load::{LoadInput, LoadJob, LoadRequester};
+use super::replicas::new_repl_id;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
-use crate::command::{Hashed, Outcome};
-use crate::effects::{History, Position};
-use crate::persist::load::{Duplicates, Loading};
-use crate::persist::read::{Failure, LogFiles, Next, Source};
-use crate::persist::{Found, Persist, child};
-use crate::rdb::Progress;
-use crate::resp::{Args, Mark, OwnedArgs};
+use crate::command::{KeyHashHint, Outcome};
+use crate::effects::{ReplIds, ReplOffset};
+use crate::persist::load::{DuplicateKeyPolicy, RdbLoad};
+use crate::persist::read::{AofLoadStep, AofLoader, AofSource, LoadFailure};
+use crate::persist::{Persistence, StartupAof, child};
+use crate::rdb::RdbLoadStatus;
+use crate::resp::{Args, OwnedArgs, ReplyMark};
 use crate::session::Clients;
-use crate::session::client::{Blocked, Client, ClientId, Role};
+use crate::session::client::{BlockReason, Client, ClientId, ClientRole};
 use crate::sys::file;
-use crate::sys::signals::{self, Urgency};
+use crate::sys::signals::{self, SignalMode};
 use std::io;
 use std::path::Path;
 
-/// What a primary asks its replicas stands in its stream, and so in the logs of replicas (REPLCONF GETACK).
-const TO_REPLICAS: &[u8] = b"replconf";
+/// A replica's AOF contains the primary's stream verbatim, including `REPLCONF GETACK`. Loading skips it.
+const REPLCONF: &[u8] = b"replconf";
 
 impl Server {
-    /// Begins to serve with the data of the log or snapshot, if there is one; `on_ready` is called when it is
-    /// loaded. From now on save points act.
+    /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
+    /// loading has finished.
     pub fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
-        self.disk(Persist::begin_saving);
-        file::sweep(Path::new("."), unfinished);
-        if self.starts_as_node() {
-            // The groups of a node have its data.
-            return match self.beginning(self.config.cluster_enabled) {
-                Ok(beginning) => {
-                    self.become_node(beginning);
+        self.with_persistence(Persistence::enable_saving);
+        file::remove_stale_temp_files(Path::new("."), temp_sync_path);
+        if self.should_start_in_cluster_mode() {
+            // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
+            return match self.prepare_node_bootstrap(self.config.cluster_enabled) {
+                Ok(bootstrap) => {
+                    self.enable_cluster_mode(bootstrap);
                     on_ready();
                 }
-                Err(error) => self.fail(error),
+                Err(error) => self.exit_with_error(error),
             };
         }
-        let asked = Asked::Start(Box::new(on_ready));
+        let requester = LoadRequester::Startup(Box::new(on_ready));
         if self.config.appendonly {
-            match self.disk(Persist::load_log_at_start) {
-                Ok(Found::Log(sources)) => return self.load_log(asked, sources),
-                Ok(Found::Nothing) => {}
-                Err(failure) => return self.fail(failure),
+            match self.with_persistence(Persistence::find_aof_at_startup) {
+                Ok(StartupAof::Files(sources)) => return self.start_aof_load(requester, sources),
+                Ok(StartupAof::NotFound) => {}
+                Err(failure) => return self.exit_with_error(failure),
             }
         }
         let path = self.config.dbfilename.clone();
-        match self.disk(|_, world| Loading::open(Path::new(&path), world)) {
-            Ok(loading) => {
-                self.begin_load(What::Snapshot, Load { from: From::Snapshot(Box::new(loading)), asked })
-            }
+        match self.with_persistence(|_, world| RdbLoad::open(Path::new(&path), world)) {
+            Ok(rdb_load) => self.start_load(
+                LoadSource::Rdb,
+                LoadJob { input: LoadInput::Rdb(Box::new(rdb_load)), requester },
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let nothing = self.log_load(asked, Vec::new());
-                self.end_loading(nothing);
+                let empty_load = self.new_aof_load(requester, Vec::new());
+                self.finish_loading(empty_load);
             }
             Err(error) => {
-                let text = format!("{}: {}", self.config.dir.join(path).display(), child::plain(&error));
+                let text = format!("{}: {}", self.config.dir.join(path).display(), child::error_text(&error));
                 log::error!(target: "aikv", "Fatal error loading the DB, check server logs. Exiting: {text}");
-                self.host.ask(NetOp::Fail(format!("Cannot read {text}")));
+                self.env.request(NetOp::Fail(format!("Cannot read {text}")));
             }
         }
     }
 
-    /// DEBUG LOADAOF: forgets all data and loads the log again.
-    pub(super) fn reload_log(&mut self, id: ClientId) -> Result<(), Failure> {
-        let sources = self.disk(Persist::reload_log)?;
-        self.load_log(Asked::Client(id), sources);
+    /// Implements `DEBUG LOADAOF`: empties the dataset and starts reloading the AOF.
+    pub(super) fn reload_aof(&mut self, id: ClientId) -> Result<(), LoadFailure> {
+        let sources = self.with_persistence(Persistence::prepare_aof_reload)?;
+        self.start_aof_load(LoadRequester::Client(id), sources);
         Ok(())
     }
 
-    /// Begins to load files. With none, it ends at once.
-    fn load_log(&mut self, asked: Asked, sources: Vec<Source>) {
-        let load = self.log_load(asked, sources);
-        self.begin_load(What::Log, load);
+    /// Starts loading AOF files. An empty list completes in the first step.
+    fn start_aof_load(&mut self, requester: LoadRequester, sources: Vec<AofSource>) {
+        let load = self.new_aof_load(requester, sources);
+        self.start_load(LoadSource::Aof, load);
     }
 
-    fn log_load(&self, asked: Asked, sources: Vec<Source>) -> Load {
+    fn new_aof_load(&self, requester: LoadRequester, sources: Vec<AofSource>) -> LoadJob {
         let client = Clients::internal(self.time.now.mono_ms());
-        let files = Box::new(LogFiles::new(sources, self.time.now));
-        Load { from: From::Log(files, client), asked }
+        let loader = Box::new(AofLoader::new(sources, self.time.now));
+        LoadJob { input: LoadInput::Aof(loader, client), requester }
     }
 
-    pub(super) fn begin_load(&mut self, what: What, load: Load) {
+    pub(super) fn start_load(&mut self, source: LoadSource, load: LoadJob) {
         self.load = Some(load);
-        self.life.load(what);
-        signals::set_urgency(Urgency::Loading);
-        self.rearm();
+        self.lifecycle.start_loading(source);
+        signals::set_mode(SignalMode::Loading);
+        self.refresh_derived_state();
     }
 
-    /// Loads on for a while; the clients have their turn in between.
-    pub(super) fn load_on(&mut self) {
+    /// Runs one step of the current load. Called once per event-loop iteration.
+    pub(super) fn step_load(&mut self) {
         let Some(mut load) = self.load.take() else { return };
-        let ended = match &mut load.from {
-            From::Snapshot(loading) => self.load_snapshot_on(loading),
-            From::Log(files, client) => self.load_log_on(files, client),
-            From::Primary(fed) => self.load_fed_on(fed),
+        let finished = match &mut load.input {
+            LoadInput::Rdb(rdb_load) => self.step_rdb_load(rdb_load),
+            LoadInput::Aof(loader, client) => self.step_aof_replay(loader, client),
+            LoadInput::Diskless(diskless) => self.step_diskless_load(diskless),
         };
-        match ended {
+        match finished {
             Ok(false) => self.load = Some(load),
-            Ok(true) => self.end_loading(load),
-            Err(failure) if matches!(load.asked, Asked::Primary) => {
+            Ok(true) => self.finish_loading(load),
+            Err(failure) if matches!(load.requester, LoadRequester::FullResync) => {
                 log::warn!(target: "aikv", "Internal error in RDB: {failure}");
                 log::warn!(target: "aikv", "Failed trying to load the MASTER synchronization DB");
-                self.sync_failed(load);
+                self.on_full_resync_failed(load);
             }
             Err(failure) => {
-                if matches!(load.from, From::Snapshot(_)) {
+                if matches!(load.input, LoadInput::Rdb(_)) {
                     log::error!(target: "aikv", "Terminating server after rdb file reading failure.");
                 }
-                self.fail(failure);
+                self.exit_with_error(failure);
             }
         }
     }
 
-    /// True when everything is loaded.
-    fn load_snapshot_on(&mut self, loading: &mut Loading) -> Result<bool, Failure> {
+    /// Loads part of an RDB file. Returns true when the load is complete.
+    fn step_rdb_load(&mut self, rdb_load: &mut RdbLoad) -> Result<bool, LoadFailure> {
         let budget = match self.config.loading_process_events_interval_bytes {
             0 => u64::MAX,
             bytes => bytes,
         };
-        match self.disk(|_, world| loading.load_some(world, budget, Duplicates::Refuse)) {
-            Ok(Progress::More) => Ok(false),
-            Ok(Progress::Done) => {
-                self.disk(|persist, world| persist.note_loaded(world, loading));
+        match self.with_persistence(|_, world| rdb_load.step(world, budget, DuplicateKeyPolicy::Reject)) {
+            Ok(RdbLoadStatus::More) => Ok(false),
+            Ok(RdbLoadStatus::Done) => {
+                self.with_persistence(|persist, world| persist.finish_rdb_load(world, rdb_load));
                 Ok(true)
             }
-            Err(error) => Err(loading.failure(&error, &self.config.dir)),
+            Err(error) => Err(rdb_load.log_failure(&error, &self.config.dir)),
         }
     }
 
-    /// True when everything is loaded.
-    fn load_log_on(&mut self, files: &mut LogFiles, client: &mut Box<Client>) -> Result<bool, Failure> {
-        let until = files.loaded_bytes() + self.config.loading_process_events_interval_bytes;
+    /// Loads part of an AOF. Returns true when the load is complete.
+    fn step_aof_replay(
+        &mut self,
+        loader: &mut AofLoader,
+        client: &mut Box<Client>,
+    ) -> Result<bool, LoadFailure> {
+        let until = loader.loaded_bytes() + self.config.loading_process_events_interval_bytes;
         loop {
-            match self.disk(|persist, world| persist.read_log(world, files, until))? {
-                Next::File => client.db = 0,
-                Next::Command => {
-                    self.replay(client, files)?;
-                    files.ran(client.db, client.multi.is_some());
-                    if self.runner.is_parked() {
+            match self.with_persistence(|persist, world| persist.step_aof_load(world, loader, until))? {
+                AofLoadStep::NewFile => client.db = 0,
+                AofLoadStep::Command => {
+                    self.replay_aof_command(client, loader)?;
+                    loader.command_executed(client.db, client.multi.is_some());
+                    if self.scripting.is_suspended() {
                         return Ok(false);
                     }
                 }
-                Next::Pause => return Ok(false),
-                Next::End => {
-                    self.note_log_loaded(files);
+                AofLoadStep::Yield => return Ok(false),
+                AofLoadStep::Done => {
+                    self.finish_aof_load(loader);
                     return Ok(true);
                 }
             }
         }
     }
 
-    fn note_log_loaded(&mut self, files: &LogFiles) {
-        self.disk(|persist, world| persist.mark_saved(world, world.keyspace.changes.dirty));
-        if files.begun {
-            let ns = self.time.clock.mono_ns() - files.started.mono_ns;
+    fn finish_aof_load(&mut self, loader: &AofLoader) {
+        self.with_persistence(|persist, world| persist.mark_saved(world, world.keyspace.changes.dirty));
+        if loader.opened_any {
+            let ns = self.time.clock.mono_ns() - loader.started.mono_ns;
             log::info!(target: "aikv", "DB loaded from append only file: {:.3} seconds", ns as f64 / 1e9);
         }
     }
 
-    /// The data is of a place in a stream that others may know: they can go on from there. A stream to which
-    /// somebody listens already goes on as it is.
-    fn take_up_stream(&mut self, (id, place): (String, u64), db: usize, late: Vec<(usize, Box<[u8]>)>) {
-        if id.is_empty() || self.effects.is_heard() {
+    /// Restores the replication ID and offset stored with the loaded data, so that partial resyncs work
+    /// across a restart. Does nothing if no ID was stored or the stream already has a sink.
+    fn restore_repl_ids(
+        &mut self,
+        (id, offset): (String, u64),
+        db: usize,
+        expired_keys: Vec<(usize, Box<[u8]>)>,
+    ) {
+        if id.is_empty() || self.repl_stream.has_sinks() {
             return;
         }
-        let (place, follows) = (Position(place), self.life.follows());
-        // Also for whoever is followed later.
-        self.effects.relay(&[], db);
-        if follows {
-            self.effects.follow(History { id, before: None }, place);
-            self.effects.share();
+        let (offset, is_replica) = (ReplOffset(offset), self.lifecycle.is_replica());
+        // Restore the selected database even on a primary, which may become a replica later.
+        self.repl_stream.forward(&[], db);
+        if is_replica {
+            self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, offset);
+            self.repl_stream.mark_shared();
         } else {
-            // Others may have had more of it than was on disk here: what is done now must not look the same.
-            let before = Some((id, place));
-            self.effects.follow(History { id: new_id(), before }, place);
+            // Replicas may have received writes that never reached this server's disk. Use a new ID, so that
+            // new writes at those offsets cannot be mistaken for the lost ones.
+            let previous = Some((id, offset));
+            self.repl_stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous }, offset);
         }
-        self.effects.keep_backlog(self.config.repl_backlog_size);
-        self.replication.alone_since_ms = self.time.now.mono_ms();
-        self.listen();
-        if late.is_empty() || follows {
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
+        self.replication.no_replicas_since_ms = self.time.now.mono_ms();
+        self.refresh_change_observers();
+        if expired_keys.is_empty() || is_replica {
             return;
         }
-        // Replicas still have what was over when it was loaded here.
+        // Replicas still have the keys that were skipped as expired, so propagate their deletion.
         let command = self.keyspace.expire_command();
-        for (db, key) in late {
+        for (db, key) in expired_keys {
             self.enter_unit();
-            self.effects.note_also(db, OwnedArgs::from_slices(&[command, &key]));
+            self.repl_stream.also_propagate(db, OwnedArgs::from_slices(&[command, &key]));
             self.leave_unit();
         }
     }
 
-    /// The data is there: clients may come.
-    fn end_loading(&mut self, load: Load) {
-        signals::set_urgency(Urgency::Normal);
-        self.life.serve();
-        let Load { mut from, asked } = load;
-        let (stream, late, db) = match &mut from {
-            From::Snapshot(loading) => (loading.stream(), loading.take_late(), loading.stream_db()),
-            From::Log(files, _) => (files.stream(), Vec::new(), files.stream_db()),
-            From::Primary(_) => Default::default(),
+    /// Leaves the loading state and notifies the requester of the load.
+    fn finish_loading(&mut self, load: LoadJob) {
+        signals::set_mode(SignalMode::Normal);
+        self.lifecycle.finish_loading();
+        let LoadJob { input: mut from, requester: asked } = load;
+        let (repl_position, expired_keys, db) = match &mut from {
+            LoadInput::Rdb(rdb_load) => {
+                (rdb_load.repl_position(), rdb_load.take_expired_keys(), rdb_load.stream_db())
+            }
+            LoadInput::Aof(loader, _) => (loader.repl_position(), Vec::new(), loader.stream_db()),
+            LoadInput::Diskless(_) => Default::default(),
         };
         match asked {
-            Asked::Primary => self.take_up_data(from),
-            Asked::Group => self.shard_loaded(stream),
-            Asked::Start(ready) => {
-                self.take_up_stream(stream, db, late);
-                self.begin_to_follow();
-                if let Err(failure) = self.disk(Persist::open_log) {
-                    return self.fail(failure);
+            LoadRequester::FullResync => self.finish_full_resync(from),
+            LoadRequester::RaftGroup => self.on_raft_snapshot_loaded(repl_position),
+            LoadRequester::Startup(ready) => {
+                self.restore_repl_ids(repl_position, db, expired_keys);
+                self.connect_to_configured_primary();
+                if let Err(failure) = self.with_persistence(Persistence::open_aof) {
+                    return self.exit_with_error(failure);
                 }
-                self.rearm();
+                self.refresh_derived_state();
                 ready();
             }
-            Asked::Client(id) => {
-                self.rearm();
-                self.answer(id, |what| matches!(what, Blocked::Loading), |_, client, _| client.reply.ok());
+            LoadRequester::Client(id) => {
+                self.refresh_derived_state();
+                self.unblock_with_reply(
+                    id,
+                    |blocked| matches!(blocked, BlockReason::Loading),
+                    |_, client, _| client.reply.ok(),
+                );
             }
         }
     }
 
-    /// Runs a command of the log.
-    fn replay(&mut self, client: &mut Box<Client>, files: &LogFiles) -> Result<(), Failure> {
-        let args = files.args();
-        if args.get(0).eq_ignore_ascii_case(TO_REPLICAS) {
+    /// Executes one command from the AOF, or queues it if a transaction is open.
+    fn replay_aof_command(
+        &mut self,
+        client: &mut Box<Client>,
+        loader: &AofLoader,
+    ) -> Result<(), LoadFailure> {
+        let args = loader.args();
+        if args.get(0).eq_ignore_ascii_case(REPLCONF) {
             return Ok(());
         }
-        let found = self.table.resolve(&args).or_else(|| self.table.original(&args));
+        let found = self.table.resolve(&args).or_else(|| self.table.resolve_original(&args));
         let Some(command) = found.filter(|command| self.is_runnable(command, &args)) else {
-            let (name, (path, at)) = (String::from_utf8_lossy(args.get(0)), files.place());
-            if files.relayed {
-                // So it was when the primary sent it.
-                self.note_unknown(Role::Internal, &name);
+            let (name, (path, at)) = (String::from_utf8_lossy(args.get(0)), loader.command_location());
+            if loader.forwarded {
+                // The command was also unknown when the primary sent it, so the file is not corrupt.
+                self.report_unknown_command(ClientRole::Internal, &name);
                 return Ok(());
             }
             log::error!(
@@ -246,75 +267,80 @@ impl Server {
             );
             return Err(format!("Corrupted data file {path}: unknown command '{name}' at offset {at}"));
         };
-        if self.selects_nothing(&args) {
-            let (db, (path, at)) = (String::from_utf8_lossy(args.get(1)), files.place());
+        if self.selects_missing_db(&args) {
+            let (db, (path, at)) = (String::from_utf8_lossy(args.get(1)), loader.command_location());
             let databases = self.keyspace.databases();
             return Err(format!(
                 "Corrupted data file {path}: database {db} at offset {at}, but there are only {databases}"
             ));
         }
-        if command.is(Flags::PUBSUB) {
-            // A message that was on its way to replicas: it is not news any more.
+        if command.has_flag(Flags::PUBSUB) {
+            // Messages are in the AOF only because they were propagated to replicas. Do not publish them
+            // again.
             return Ok(());
         }
         if let Some(multi) = &mut client.multi
-            && !command.is(Flags::IMMEDIATE_IN_MULTI)
+            && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
         {
-            multi.queue.push(command, &args, Hashed::default());
+            multi.queue.push(command, &args, KeyHashHint::default());
             return Ok(());
         }
-        self.replay_now(client, command, args);
+        self.execute_aof_command(client, command, args);
         Ok(())
     }
 
-    fn replay_now(&mut self, client: &mut Box<Client>, command: &'static Command, args: Args<'_>) {
-        let outer = std::mem::replace(&mut self.unit.no_waiting, true);
+    fn execute_aof_command(&mut self, client: &mut Box<Client>, command: &'static Command, args: Args<'_>) {
+        let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
         self.enter_unit();
         client.last_command = Some(command);
-        // What it would wait for or free later is of no interest here.
-        let parked = matches!(self.call(client, command, args, Hashed::default()), Outcome::Park);
-        if parked {
-            self.unit.hold();
+        // Blocking and lazy-free outcomes are irrelevant during loading.
+        let suspended = matches!(self.call(client, command, args, KeyHashHint::default()), Outcome::Suspend);
+        if suspended {
+            self.unit.keep_open();
         }
         self.leave_unit();
-        self.unit.no_waiting = outer;
-        if parked {
-            // The script gets a share of each turn until it ends; then the log goes on. Another client stands
-            // in its place until it is back.
-            let mut idle = Clients::internal(self.time.now.mono_ms());
-            idle.db = client.db;
-            self.keep_parked(std::mem::replace(client, idle));
+        self.unit.deny_blocking = outer;
+        if suspended {
+            // The script is busy and runs a slice per iteration; loading resumes when it ends. The script
+            // owns the loading client until then, so leave a placeholder.
+            let mut placeholder = Clients::internal(self.time.now.mono_ms());
+            placeholder.db = client.db;
+            self.store_suspended_client(std::mem::replace(client, placeholder));
         } else {
-            self.note_command_replayed(client);
+            self.finish_aof_command(client);
         }
     }
 
-    /// Goes on with the log: the script that was parked has ended.
+    /// Restores the loading client after a busy script from the AOF has finished.
     #[cold]
-    pub(super) fn replay_behind_script(&mut self, mut client: Box<Client>) {
-        self.note_command_replayed(&mut client);
-        match self.load.as_mut().map(|load| &mut load.from) {
-            Some(From::Log(_, place)) => *place = client,
-            _ => unreachable!("the log waits for its script"),
+    pub(super) fn resume_aof_load_after_script(&mut self, mut client: Box<Client>) {
+        self.finish_aof_command(&mut client);
+        match self.load.as_mut().map(|load| &mut load.input) {
+            Some(LoadInput::Aof(_, placeholder)) => *placeholder = client,
+            _ => unreachable!("AOF loading is suspended while its script runs"),
         }
     }
 
-    fn note_command_replayed(&mut self, client: &mut Client) {
-        if client.reply.is_error_since(Mark::default()) {
-            let reply = client.reply.since(Mark::default());
+    fn finish_aof_command(&mut self, client: &mut Client) {
+        if client.reply.is_error_since(ReplyMark::default()) {
+            let reply = client.reply.copy_since(ReplyMark::default());
             let error = String::from_utf8_lossy(&reply[1..]).trim_end().to_owned();
-            self.note_divergence(Role::Internal, &error, client.last_command.map_or("", |c| c.spec.name));
+            self.report_divergence(
+                ClientRole::Internal,
+                &error,
+                client.last_command.map_or("", |c| c.spec.name),
+            );
         }
         client.reply.clear();
-        self.waits.unwatch(client.id);
+        self.blocked.unwatch(client.id);
         if self.config.key_load_delay > 0 {
             self.time.clock.sleep(self.config.key_load_delay as u64 * 1000);
         }
     }
 
-    /// Ends the process for a reason that the operator is told, in the log and on standard error.
-    pub(super) fn fail(&mut self, failure: Failure) {
+    /// Requests process exit with an error, which is written to the server log and to standard error.
+    pub(super) fn exit_with_error(&mut self, failure: LoadFailure) {
         log::error!(target: "aikv", "{failure}");
-        self.host.ask(NetOp::Fail(failure));
+        self.env.request(NetOp::Fail(failure));
     }
 }

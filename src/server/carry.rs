@@ -1,125 +1,142 @@
-//! Slots that go to another shard as a whole. Their primary sends the keys as requests that make them, and
-//! from then on what is done to them, while it serves them as ever; the other one does the same to its own
-//! data, which its shard agrees to and nobody sees. When there is next to nothing left, requests for these
-//! slots wait for a moment, the other one asks for the slots, and the map changes. Read it for what holds
-//! when either fails in between; what the map takes for a hand-over is in `cluster/transfer.rs`.
+//! Atomic slot migration: the server moves whole slots to another shard, without ASK redirects.
+//!
+//! 1. The source primary streams each key as a RESTORE command, followed by later writes to the keys it has
+//!    sent. It keeps serving the slots.
+//! 2. The target primary records `BeginImport` in the topology and applies the stream. Its shard commits
+//!    these writes like any others, but the keys are hidden from clients.
+//! 3. When little is left to send, the source postpones requests for the slots and sends a final chunk.
+//! 4. Once its shard has committed the whole stream, the target proposes the cutover. The topology accepts it
+//!    only if the attempt is still current and the source's primary has not changed.
+//!
+//! A failure before the cutover is applied leaves the slots with the source. If the cutover takes too long,
+//! the source invalidates the attempt in the topology before it resumes serving, so the two shards never
+//! serve a slot at the same time. The topology's side is in `aikv_cluster::topology::slot_migration`.
 
 use super::Server;
-use super::carried::{Arrival, Carry, Departure, Stand, WINDOW};
-use super::life::Why;
-use crate::cluster::group::log::ENTRY_BYTES_MAX;
-use crate::cluster::map::Change;
-use crate::cluster::packet::Packet;
-use crate::cluster::peer::{NO_QUORUM, Told};
-use crate::cluster::transfer::{ANEW, Hand, Piece, REFUSED, Transfer};
-use crate::command::keys::{FoundKey, find_keys};
-use crate::effects::Position;
-use crate::keyspace::Key;
-use crate::keyspace::change::Change as DataChange;
+use super::carried::{ExportState, SlotExport, SlotImport, SlotMigrationState, WINDOW_BYTES};
+use super::life::PauseReason;
+use crate::cluster::group::log::MAX_ENTRY_BYTES;
+use crate::cluster::map::TopologyChange;
+use crate::cluster::packet::ClusterMessage;
+use crate::cluster::peer::{ClusterRequest, NO_QUORUM};
+use crate::cluster::transfer::{ACK_REJECTED, ACK_RESTART, Cutover, MigrationChunk, SlotMigration};
+use crate::command::keys::{KeyRef, find_keys};
+use crate::effects::ReplOffset;
+use crate::keyspace::HashedKey;
+use crate::keyspace::change::KeyspaceChange as DataChange;
 use crate::rdb::{Compression, dump};
-use crate::resp::{Input, Limits, OwnedArgs};
+use crate::resp::{OwnedArgs, QueryBuffer, RequestLimits};
 use crate::session::Clients;
-use crate::session::client::Role;
+use crate::session::client::ClientRole;
 use bytes::Buf;
 
-/// Bytes of one piece.
-const PIECE: usize = 64 * 1024;
-/// Bytes of keys that one turn adds.
-const TURN: usize = 128 * 1024;
-/// With so many bytes of requests behind the last key the other side is too slow, or gone: the stream begins
-/// anew.
-const BEHIND_MAX: u64 = 256 * 1024 * 1024;
-/// With so few bytes left requests wait for the rest; it doubles with each second in which there are more.
-const LITTLE: u64 = 64 * 1024;
-/// Milliseconds after which the end of a transfer is asked for again.
-const CANCEL_MS: u64 = 10_000;
-/// What a request that makes a key takes besides key and value, at most.
-const REQUEST_BYTES: usize = 4096;
-/// Milliseconds without an answer after which something is sent again.
-const AGAIN_MS: u64 = 300;
-/// Milliseconds for which requests wait before the attempt is given up.
-const HOLD_MS: u64 = 1_000;
-/// Times that the pause before the next attempt doubles.
-const DOUBLINGS: u64 = 6;
+/// Maximum size of one chunk of the stream.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Key data added to the stream per event loop iteration.
+const BYTES_PER_ITERATION: usize = 128 * 1024;
+/// If the target lags by this many bytes of forwarded commands, it is too slow or unreachable, and the export
+/// restarts.
+const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The cutover starts when at most this many bytes are unacknowledged. The threshold doubles for each second
+/// in which it is not reached.
+const CUTOVER_THRESHOLD_BYTES: u64 = 64 * 1024;
+/// Interval between repeated proposals to cancel a migration.
+const CANCEL_RETRY_INTERVAL_MS: u64 = 10_000;
+/// Upper bound on the size of a RESTORE command without its key and payload.
+const RESTORE_OVERHEAD_BYTES: usize = 4096;
+/// Unacknowledged chunks are retransmitted after this long.
+const RETRANSMIT_INTERVAL_MS: u64 = 300;
+/// Maximum time for which requests are postponed before a cutover attempt is aborted.
+const CUTOVER_TIMEOUT_MS: u64 = 1_000;
+/// Maximum number of times that the delay between cutover attempts doubles.
+const BACKOFF_DOUBLINGS_MAX: u64 = 6;
 
-// ---- both sides ----
+// ---- source and target ----
 
 impl Server {
-    /// The map has changed: what does not go on any more ends, and what is not served is not shown.
-    pub(super) fn review_carry(&mut self) {
-        let Some(seat) = &mut self.seat else { return };
-        let is_moving = |id: u64| seat.map.moving().any(|transfer| transfer.id == id);
-        if self.carry.departure.as_ref().is_some_and(|own| !is_moving(own.id)) {
-            self.carry.departure = None;
-            seat.held.clear();
+    /// Reconciles the migration state with the topology: drops migrations that have ended, hides the slots
+    /// that are not served here and applies buffered chunks.
+    pub(super) fn reconcile_slot_migrations(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let is_moving = |id: u64| cluster.topology.active_migrations().any(|migration| migration.id == id);
+        if self.slot_migrations.export.as_ref().is_some_and(|export| !is_moving(export.id)) {
+            self.slot_migrations.export = None;
+            cluster.paused_slots.clear();
         }
-        if self.carry.arrival.as_ref().is_some_and(|own| !is_moving(own.id)) {
-            self.carry.arrival = None;
-            seat.settles = false;
+        if self.slot_migrations.import.as_ref().is_some_and(|import| !is_moving(import.id)) {
+            self.slot_migrations.import = None;
+            cluster.import_cutover_pending = false;
         }
-        let coming = |own: &Arrival| seat.map.moving().find(|transfer| transfer.id == own.id);
-        let is_new = |slot: u16| !seat.map.is_copy(slot, seat.shard);
-        if let Some(transfer) = self.carry.arrival.as_deref().and_then(coming)
-            && transfer.each_slot().any(is_new)
+        let migration_of = |import: &SlotImport| {
+            cluster.topology.active_migrations().find(|migration| migration.id == import.id)
+        };
+        let is_new = |slot: u16| !cluster.topology.can_trim_slot(slot, cluster.shard);
+        if let Some(migration) = self.slot_migrations.import.as_deref().and_then(migration_of)
+            && migration.iter_slots().any(is_new)
         {
-            // The cluster has joined another one, which took in its map before that was noted there.
-            let take = Change::Take(transfer.id);
-            seat.tell(Told::Ask(0, take));
+            // This cluster merged into another one, which copied the topology before `BeginImport` was
+            // applied.
+            let change = TopologyChange::BeginImport(migration.id);
+            cluster.send(ClusterRequest::Propose(0, change));
         }
-        self.keyspace.hide_slots(&seat.hidden_slots());
-        for (from, piece) in std::mem::take(&mut self.carry.early) {
-            self.take_piece(&from, piece);
-        }
-    }
-
-    /// All keys went: what is under way begins anew. While slots change hands, who wants that waits.
-    pub(super) fn carry_flushed(&mut self) {
-        if !std::mem::take(&mut self.carry.trims) {
-            self.drop_carry();
+        self.keyspace.set_invisible_slots(&cluster.invisible_slots());
+        for (from, chunk) in std::mem::take(&mut self.slot_migrations.early_chunks) {
+            self.handle_import_chunk(&from, chunk);
         }
     }
 
-    /// This server is no primary any more, or has no keys: nothing is under way.
-    pub(super) fn drop_carry(&mut self) {
-        self.carry = Carry::default();
-        if let Some(seat) = &mut self.seat {
-            seat.held.clear();
-            seat.settles = false;
+    /// Restarts the migrations after the keyspace was flushed. Flushes are postponed during a cutover, so
+    /// none can be in progress here.
+    pub(super) fn on_flush_restart_migrations(&mut self) {
+        if !std::mem::take(&mut self.slot_migrations.is_trimming) {
+            self.reset_slot_migrations();
         }
     }
 
-    /// What became of a request.
-    pub(super) fn carry_answered(&mut self, token: u64, result: &Result<(), String>) {
-        let unknown = result.as_ref().is_err_and(|error| error == NO_QUORUM);
-        let Some(seat) = &mut self.seat else { return };
-        if let Some(own) = self.carry.arrival.as_mut()
-            && let Some((_, hand)) = own.asked.take_if(|(asked, _)| *asked == token)
+    /// Discards all local migration state, because this node is no longer primary or its data was flushed.
+    pub(super) fn reset_slot_migrations(&mut self) {
+        self.slot_migrations = SlotMigrationState::default();
+        if let Some(cluster) = &mut self.cluster {
+            cluster.paused_slots.clear();
+            cluster.import_cutover_pending = false;
+        }
+    }
+
+    /// Handles the result of a cutover proposal (on the target) or an abort proposal (on the source).
+    pub(super) fn on_migration_proposal_result(&mut self, proposal_id: u64, result: &Result<(), String>) {
+        let is_unknown = result.as_ref().is_err_and(|error| error == NO_QUORUM);
+        let Some(cluster) = &mut self.cluster else { return };
+        if let Some(import) = self.slot_migrations.import.as_mut()
+            && let Some((_, cutover)) =
+                import.proposed_cutover.take_if(|(cutover_id, _)| *cutover_id == proposal_id)
         {
-            // If nobody knows what became of it, it is asked again.
-            own.last = unknown.then(|| (Position::default(), hand));
-            seat.settles = unknown;
-            self.settle_arrival();
+            // Without a quorum the outcome is unknown, so propose the cutover again.
+            import.pending_cutover = is_unknown.then(|| (ReplOffset::default(), cutover));
+            cluster.import_cutover_pending = is_unknown;
+            self.maybe_propose_cutover();
         }
-        let asked = |own: &mut Box<Departure>| matches!(own.stand, Stand::GivesUp(of) if of == token);
-        let Some(mut own) = self.carry.departure.take_if(asked) else { return };
-        if unknown {
-            self.give_up(&mut own);
-            self.carry.departure = Some(own);
+        let is_aborted = |export: &mut Box<SlotExport>| matches!(export.state, ExportState::Aborting(pending_id) if pending_id == proposal_id);
+        let Some(mut export) = self.slot_migrations.export.take_if(is_aborted) else { return };
+        if is_unknown {
+            self.abort_cutover(&mut export);
+            self.slot_migrations.export = Some(export);
             return;
         }
-        own.attempt += 1;
-        // The other side may have no room for long.
-        own.stand = Stand::Sends(self.time.now.mono_ms() + (HOLD_MS << own.attempt.min(DOUBLINGS)));
-        if !own.is_lost {
-            self.carry.departure = Some(own);
+        export.attempt += 1;
+        // Back off exponentially, because the target may remain unable to finish for a long time.
+        export.state = ExportState::Streaming(
+            self.time.now.mono_ms() + (CUTOVER_TIMEOUT_MS << export.attempt.min(BACKOFF_DOUBLINGS_MAX)),
+        );
+        if !export.needs_restart {
+            self.slot_migrations.export = Some(export);
         }
-        if let Some(seat) = &mut self.seat {
-            seat.held.clear();
+        if let Some(cluster) = &mut self.cluster {
+            cluster.paused_slots.clear();
         }
-        self.end_postponing();
+        self.resume_postponed_clients();
     }
 
-    /// Removes all keys of slots, here and at who does the same.
+    /// Deletes all keys in `slots` and propagates the deletion as `CLUSTER TRIMSLOTS`.
     pub(super) fn trim_slots(&mut self, slots: &[u16]) {
         let has_keys = |slot: &&u16| self.keyspace.db(0).slot_len(**slot) > 0;
         let slots: Vec<u16> = slots.iter().filter(has_keys).copied().collect();
@@ -127,134 +144,150 @@ impl Server {
             return;
         }
         self.enter_unit();
-        self.drop_slots(&slots);
+        self.delete_slot_keys(&slots);
         let numbers = slots.iter().flat_map(|slot| [slot, slot]).map(u16::to_string);
         let head = ["CLUSTER", "TRIMSLOTS", "RANGES"].map(str::to_owned);
-        let words: Vec<String> = head.into_iter().chain([slots.len().to_string()]).chain(numbers).collect();
-        let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
-        self.effects.note_also(0, OwnedArgs::from_slices(&words));
+        let args: Vec<String> = head.into_iter().chain([slots.len().to_string()]).chain(numbers).collect();
+        let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
+        self.repl_stream.also_propagate(0, OwnedArgs::from_slices(&args));
         self.leave_unit();
     }
 
-    /// Removes all keys of slots. Who tracks keys, or watches one, is told as if all were gone.
-    pub(super) fn drop_slots(&mut self, slots: &[u16]) {
+    /// Deletes all keys in `slots` without propagating. For client tracking and WATCH, this counts as a flush
+    /// of the database.
+    pub(super) fn delete_slot_keys(&mut self, slots: &[u16]) {
         for slot in slots {
-            let weight = self.keyspace.db(0).slot_len(*slot);
+            let key_count = self.keyspace.db(0).slot_len(*slot);
             let table = self.keyspace.db_mut(0).take_slot(*slot);
-            self.keyspace.drop_later(Box::new(table), weight);
-            self.keyspace.changes.dirty += weight as u64;
+            self.keyspace.drop_later(Box::new(table), key_count);
+            self.keyspace.changes.dirty += key_count as u64;
         }
-        self.carry.trims = true;
-        self.keyspace.changes.record_other(DataChange::Flush(Some(0)));
+        self.slot_migrations.is_trimming = true;
+        self.keyspace.changes.record_db_change(DataChange::Flush(Some(0)));
     }
 }
 
-// ---- the side that gives ----
+// ---- export ----
 
 impl Server {
-    /// Goes on with slots that go away. Called once a turn, behind what the turn has done.
-    pub(super) fn carry_on(&mut self) {
-        let may = self.seat.as_ref().is_some_and(|seat| seat.leads() && !seat.map.transfers.is_empty());
-        if !may || self.runner.is_parked() {
+    /// Starts or advances the export. Called once per event loop iteration, after the iteration's writes have
+    /// been tracked.
+    pub(super) fn advance_slot_export(&mut self) {
+        let has_migrations = self
+            .cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.is_primary() && !cluster.topology.migrations.is_empty());
+        if !has_migrations || self.scripting.is_suspended() {
             return;
         }
-        if self.carry.departure.is_none() {
-            self.depart();
+        if self.slot_migrations.export.is_none() {
+            self.start_slot_export();
         }
-        let Some(mut own) = self.carry.departure.take() else { return };
-        let until = (own.stream.len() + TURN).min(WINDOW);
-        while own.stream.len() < until
-            && !own.is_stuck
-            && let Some(key) = self.next_key(&mut own)
+        let Some(mut export) = self.slot_migrations.export.take() else { return };
+        let target_len = (export.stream.len() + BYTES_PER_ITERATION).min(WINDOW_BYTES);
+        while export.stream.len() < target_len
+            && !export.has_failed
+            && let Some(key) = self.next_export_key(&mut export)
         {
-            self.put_key(&mut own, &key);
+            self.export_key(&mut export, &key);
         }
-        if own.has_all_keys() && own.stream.len() < WINDOW {
-            // All at once: commands that name two of them would put the first one back for ever.
-            for key in std::mem::take(&mut own.anew) {
-                if !own.is_stuck {
-                    self.put_key(&mut own, &key);
+        if export.has_sent_all_keys() && export.stream.len() < WINDOW_BYTES {
+            // Resend these keys in one step. Otherwise multi-key commands could keep marking them again
+            // forever.
+            for key in std::mem::take(&mut export.keys_to_resend) {
+                if !export.has_failed {
+                    self.export_key(&mut export, &key);
                 }
             }
         }
-        if own.is_stuck {
-            self.cancel(&mut own);
-            self.carry.departure = Some(own);
+        if export.has_failed {
+            self.propose_cancel_export(&mut export);
+            self.slot_migrations.export = Some(export);
             return;
         }
-        self.ship(&mut own);
-        if own.behind() < BEHIND_MAX || !matches!(own.stand, Stand::Sends(_)) {
-            self.carry.departure = Some(own);
+        self.send_export_chunks(&mut export);
+        if export.lag_bytes() < LAG_BYTES_MAX || !matches!(export.state, ExportState::Streaming(_)) {
+            self.slot_migrations.export = Some(export);
         }
     }
 
-    /// Asks for the end of a transfer, now and then until the map says that it is over.
-    fn cancel(&mut self, own: &mut Departure) {
+    /// Proposes canceling the migration. Repeats the proposal periodically until the topology shows that the
+    /// migration has ended.
+    fn propose_cancel_export(&mut self, export: &mut SlotExport) {
         let now = self.time.now;
-        if let Some(seat) = &mut self.seat
-            && own.cancelled_ms.is_none_or(|ms| now.mono_ms() >= ms + CANCEL_MS)
+        if let Some(cluster) = &mut self.cluster
+            && export.cancel_proposed_ms.is_none_or(|ms| now.mono_ms() >= ms + CANCEL_RETRY_INTERVAL_MS)
         {
-            own.cancelled_ms = Some(now.mono_ms());
-            seat.tell(Told::Ask(0, Change::Cancel(vec![own.id], now.wall_ms)));
+            export.cancel_proposed_ms = Some(now.mono_ms());
+            cluster.send(ClusterRequest::Propose(
+                0,
+                TopologyChange::CancelMigrations(vec![export.id], now.wall_ms),
+            ));
         }
     }
 
-    /// Begins with the first transfer that is neither behind another one here nor at the other side.
-    fn depart(&mut self) {
+    /// Starts the first migration from this shard that is also first in line at its target.
+    fn start_slot_export(&mut self) {
         let now_ms = self.time.now.mono_ms();
-        let Some(seat) = &mut self.seat else { return };
-        let map = std::sync::Arc::clone(&seat.map);
-        let is_first = |transfer: &&Transfer| {
-            transfer.from.0 == seat.shard
-                && map.moving().find(|other| other.to.0 == transfer.to.0).is_some_and(|t| t.id == transfer.id)
+        let Some(cluster) = &mut self.cluster else { return };
+        let topology = std::sync::Arc::clone(&cluster.topology);
+        let is_first = |migration: &&SlotMigration| {
+            migration.source.0 == cluster.shard
+                && topology
+                    .active_migrations()
+                    .find(|other| other.target.0 == migration.target.0)
+                    .is_some_and(|t| t.id == migration.id)
         };
-        if let Some(transfer) = map.moving().find(is_first) {
-            self.carry.departure = Some(Box::new(Departure::new(transfer, seat.new_number(), now_ms)));
+        if let Some(migration) = topology.active_migrations().find(is_first) {
+            self.slot_migrations.export =
+                Some(Box::new(SlotExport::new(migration, cluster.random_id(), now_ms)));
         }
     }
 
-    fn next_key(&self, own: &mut Departure) -> Option<Box<[u8]>> {
-        while own.sent_keys == own.keys.len() {
-            let slot = own.slots.pop_front()?;
-            own.keys = self.keyspace.db(0).slot_keys(slot, usize::MAX);
-            own.keys.sort_unstable();
-            (own.slot, own.sent_keys) = (Some(slot), 0);
+    fn next_export_key(&self, export: &mut SlotExport) -> Option<Box<[u8]>> {
+        while export.sent_keys == export.keys.len() {
+            let slot = export.pending_slots.pop_front()?;
+            export.keys = self.keyspace.db(0).slot_keys(slot, usize::MAX);
+            export.keys.sort_unstable();
+            (export.current_slot, export.sent_keys) = (Some(slot), 0);
         }
-        own.sent_keys += 1;
-        Some(own.keys[own.sent_keys - 1].clone())
+        export.sent_keys += 1;
+        Some(export.keys[export.sent_keys - 1].clone())
     }
 
-    /// Adds a request that makes a key what it is now.
-    fn put_key(&self, own: &mut Departure, key: &[u8]) {
-        let Some(entry) = self.keyspace.peek(0, Key::new(key)) else {
-            return own.push_key([&b"DEL"[..], key].into_iter());
+    /// Appends a command that recreates the current state of `key` on the target: RESTORE, or DEL if the key
+    /// no longer exists.
+    fn export_key(&self, export: &mut SlotExport, key: &[u8]) {
+        let Some(entry) = self.keyspace.peek(0, HashedKey::new(key)) else {
+            return export.push_key([&b"DEL"[..], key].into_iter());
         };
         let expiry = entry.expiry().unwrap_or(0).to_string();
-        let payload = dump::dump(&entry, Compression::wanted(false));
-        if payload.len() + key.len() > ENTRY_BYTES_MAX - REQUEST_BYTES {
+        let payload = dump::dump(&entry, Compression::from_enabled(false));
+        if payload.len() + key.len() > MAX_ENTRY_BYTES - RESTORE_OVERHEAD_BYTES {
             let name = String::from_utf8_lossy(key);
-            log::error!(target: "aikv", "Slots cannot be moved: the key {name} is too long for a cluster");
-            return own.is_stuck = true;
+            log::error!(target: "aikv", "Cannot migrate slots: key {name} exceeds the Raft entry size limit");
+            return export.has_failed = true;
         }
-        let words: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
-        own.push_key(words.into_iter());
+        let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
+        export.push_key(args.into_iter());
     }
 
-    /// What was done to the data since the last turn: what concerns keys that were sent is sent, too.
-    pub(super) fn follow_effects(&mut self, effects: &[u8]) {
-        let Some(own) = &mut self.carry.departure else { return };
-        let (mut input, mut found) = (Input::new(), Vec::<FoundKey>::new());
-        input.feed(effects);
+    /// Passes newly propagated commands to the export, which forwards those that affect keys it has already
+    /// sent.
+    pub(super) fn track_writes_for_export(&mut self, commands: &[u8]) {
+        let Some(export) = &mut self.slot_migrations.export else { return };
+        let (mut input, mut found) = (QueryBuffer::new(), Vec::<KeyRef>::new());
+        input.feed(commands);
         loop {
-            input.parse(Limits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
+            input.parse(RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
             while let Some(request) = input.next_request() {
                 let args = input.args(request);
-                let command = self.table.resolve(&args).or_else(|| self.table.original(&args));
+                let command = self.table.resolve(&args).or_else(|| self.table.resolve_original(&args));
                 let Some(command) = command else { continue };
                 found.clear();
                 find_keys(command.spec, &args, &mut found);
                 let keys: Vec<&[u8]> = found.iter().map(|(index, _)| args.get(*index)).collect();
-                own.follow(&keys, args.iter());
+                export.track_write(&keys, args.iter());
             }
             if !input.has_more() {
                 break;
@@ -262,187 +295,243 @@ impl Server {
         }
     }
 
-    /// Sends what there is room for, and hands over when next to nothing is left.
-    fn ship(&mut self, own: &mut Departure) {
+    /// Sends as many chunks as the window allows, and starts, repeats or aborts the cutover.
+    fn send_export_chunks(&mut self, export: &mut SlotExport) {
         let now_ms = self.time.now.mono_ms();
-        let Some(seat) = &mut self.seat else { return };
-        let map = std::sync::Arc::clone(&seat.map);
-        let to = map.moving().find(|transfer| transfer.id == own.id);
-        let Some(to) = to.and_then(|transfer| map.primary_of(transfer.to.0)) else { return };
-        if own.sent > own.taken && now_ms >= own.moved_ms + AGAIN_MS {
-            (own.sent, own.moved_ms) = (own.taken, now_ms);
+        let Some(cluster) = &mut self.cluster else { return };
+        let topology = std::sync::Arc::clone(&cluster.topology);
+        let to = topology.active_migrations().find(|migration| migration.id == export.id);
+        let Some(to) = to.and_then(|migration| topology.primary_of(migration.target.0)) else { return };
+        if export.sent_offset > export.acked_offset
+            && now_ms >= export.last_progress_ms + RETRANSMIT_INTERVAL_MS
+        {
+            (export.sent_offset, export.last_progress_ms) = (export.acked_offset, now_ms);
         }
-        while own.sent < own.end() && own.sent < own.taken + WINDOW as u64 {
-            let from = (own.sent - own.taken) as usize;
-            let bytes = own.stream[from..(from + PIECE).min(own.stream.len())].to_vec();
-            let piece = Piece { id: own.id, run: own.run, at: own.sent, bytes, last: None };
-            own.sent += piece.bytes.len() as u64;
-            seat.tell(Told::Send(to.clone(), Packet::Carry(piece)));
+        while export.sent_offset < export.end_offset()
+            && export.sent_offset < export.acked_offset + WINDOW_BYTES as u64
+        {
+            let from = (export.sent_offset - export.acked_offset) as usize;
+            let bytes = export.stream[from..(from + CHUNK_BYTES).min(export.stream.len())].to_vec();
+            let chunk = MigrationChunk {
+                migration_id: export.id,
+                stream_id: export.stream_id,
+                offset: export.sent_offset,
+                bytes,
+                cutover: None,
+            };
+            export.sent_offset += chunk.bytes.len() as u64;
+            cluster.send(ClusterRequest::Send(to.clone(), ClusterMessage::MigrationChunk(chunk)));
         }
-        let (left, has_all_keys) = (own.stream.len() as u64, own.has_all_keys());
-        match &mut own.stand {
-            Stand::Sends(from_ms) => {
-                let patience = now_ms.saturating_sub(*from_ms) / 1_000;
-                if !has_all_keys || !own.anew.is_empty() {
+        let (left, has_sent_all_keys) = (export.stream.len() as u64, export.has_sent_all_keys());
+        match &mut export.state {
+            ExportState::Streaming(from_ms) => {
+                let waited_s = now_ms.saturating_sub(*from_ms) / 1_000;
+                if !has_sent_all_keys || !export.keys_to_resend.is_empty() {
                     *from_ms = now_ms.max(*from_ms);
-                } else if now_ms >= *from_ms && left <= LITTLE << patience.min(20) {
-                    own.stand = Stand::Holds(now_ms, 0);
-                    seat.held.clone_from(&own.ranges);
-                    self.say_last(own, to);
+                } else if now_ms >= *from_ms && left <= CUTOVER_THRESHOLD_BYTES << waited_s.min(20) {
+                    export.state = ExportState::Paused(now_ms, 0);
+                    cluster.paused_slots.clone_from(&export.ranges);
+                    self.send_final_chunk(export, to);
                 }
             }
-            Stand::Holds(since_ms, _) if own.is_lost || now_ms > *since_ms + HOLD_MS => {
-                self.give_up(own);
+            ExportState::Paused(since_ms, _)
+                if export.needs_restart || now_ms > *since_ms + CUTOVER_TIMEOUT_MS =>
+            {
+                self.abort_cutover(export);
             }
-            Stand::Holds(_, said_ms) if now_ms >= *said_ms + AGAIN_MS => self.say_last(own, to),
-            Stand::Holds(..) | Stand::GivesUp(_) => {}
+            ExportState::Paused(_, final_sent_ms) if now_ms >= *final_sent_ms + RETRANSMIT_INTERVAL_MS => {
+                self.send_final_chunk(export, to)
+            }
+            ExportState::Paused(..) | ExportState::Aborting(_) => {}
         }
     }
 
-    /// Says that everything was sent.
-    fn say_last(&mut self, own: &mut Departure, to: &str) {
+    /// Sends the empty final chunk, which allows the target to propose the cutover.
+    fn send_final_chunk(&mut self, export: &mut SlotExport, to: &str) {
         let now_ms = self.time.now.mono_ms();
-        let Some(seat) = &mut self.seat else { return };
-        let (Stand::Holds(_, said_ms), Some(term)) = (&mut own.stand, seat.term()) else { return };
-        *said_ms = now_ms;
-        let last = Some(Hand { attempt: own.attempt, member: seat.member, term });
-        let piece = Piece { id: own.id, run: own.run, at: own.end(), bytes: Vec::new(), last };
-        seat.tell(Told::Send(to.to_owned(), Packet::Carry(piece)));
-    }
-
-    /// Sees to it that the attempt does not count any more; until that is sure, requests go on waiting.
-    fn give_up(&mut self, own: &mut Departure) {
-        if let Some(seat) = &mut self.seat {
-            let token = seat.new_token();
-            own.stand = Stand::GivesUp(token);
-            seat.tell(Told::Ask(token, Change::Attempt(own.id, own.attempt + 1)));
-        }
-    }
-
-    /// The other side has the stream up to here, or says why it has not.
-    pub(super) fn piece_taken(&mut self, id: u64, run: u64, upto: u64) {
-        let now_ms = self.time.now.mono_ms();
-        let Some(own) = self.carry.departure.as_mut().filter(|own| (own.id, own.run) == (id, run)) else {
+        let Some(cluster) = &mut self.cluster else { return };
+        let (ExportState::Paused(_, final_sent_ms), Some(term)) = (&mut export.state, cluster.term()) else {
             return;
         };
-        if own.is_stuck {
-            // Of what was under way the other side knows nothing any more: nothing begins anew for that.
+        *final_sent_ms = now_ms;
+        let last = Some(Cutover { attempt: export.attempt, member: cluster.member, term });
+        let chunk = MigrationChunk {
+            migration_id: export.id,
+            stream_id: export.stream_id,
+            offset: export.end_offset(),
+            bytes: Vec::new(),
+            cutover: last,
+        };
+        cluster.send(ClusterRequest::Send(to.to_owned(), ClusterMessage::MigrationChunk(chunk)));
+    }
+
+    /// Proposes invalidating the current cutover attempt. Requests stay postponed until the result is known,
+    /// because the target's cutover may still win.
+    fn abort_cutover(&mut self, export: &mut SlotExport) {
+        if let Some(cluster) = &mut self.cluster {
+            let proposal_id = cluster.next_proposal_id();
+            export.state = ExportState::Aborting(proposal_id);
+            cluster.send(ClusterRequest::Propose(
+                proposal_id,
+                TopologyChange::NewCutoverAttempt(export.id, export.attempt + 1),
+            ));
+        }
+    }
+
+    /// Handles the target's acknowledgment. `offset` is the number of stream bytes received, or a special
+    /// value that requests a restart or rejects the migration.
+    pub(super) fn handle_import_ack(&mut self, id: u64, stream_id: u64, offset: u64) {
+        let now_ms = self.time.now.mono_ms();
+        let Some(export) = self
+            .slot_migrations
+            .export
+            .as_mut()
+            .filter(|export| (export.id, export.stream_id) == (id, stream_id))
+        else {
+            return;
+        };
+        if export.has_failed {
+            // The target responds to the chunks that were still in flight with restart requests. Ignore them.
             return;
         }
-        if upto == ANEW {
-            own.is_lost = true;
-            if matches!(own.stand, Stand::Sends(_)) {
-                self.carry.departure = None;
+        if offset == ACK_RESTART {
+            export.needs_restart = true;
+            if matches!(export.state, ExportState::Streaming(_)) {
+                self.slot_migrations.export = None;
             }
-        } else if upto == REFUSED {
-            log::error!(target: "aikv", "Slots cannot be moved: the log of the node that gets them says why");
-            own.is_stuck = true;
-        } else if (own.taken + 1..=own.end()).contains(&upto) {
-            own.stream.advance((upto - own.taken) as usize);
-            (own.taken, own.sent, own.moved_ms) = (upto, own.sent.max(upto), now_ms);
+        } else if offset == ACK_REJECTED {
+            log::error!(target: "aikv", "Slot migration {id:040x} rejected; see the target's server log");
+            export.has_failed = true;
+        } else if (export.acked_offset + 1..=export.end_offset()).contains(&offset) {
+            export.stream.advance((offset - export.acked_offset) as usize);
+            (export.acked_offset, export.sent_offset, export.last_progress_ms) =
+                (offset, export.sent_offset.max(offset), now_ms);
         }
     }
 }
 
-// ---- the side that gets ----
+// ---- import ----
 
 impl Server {
-    /// Some of the slots come from another node.
-    pub(super) fn take_piece(&mut self, from: &str, piece: Piece) {
-        let Some(seat) = self.seat.as_ref().filter(|seat| seat.leads()) else { return };
-        let transfer = seat.map.moving().find(|transfer| transfer.to.0 == seat.shard);
-        let Some(transfer) = transfer.filter(|transfer| transfer.id == piece.id) else { return };
-        if self.runner.is_parked() || self.life.is_paused_for(Why::Backlog) {
-            // It comes again.
+    /// Applies a chunk of a migration stream from node `from` and acknowledges it.
+    pub(super) fn handle_import_chunk(&mut self, from: &str, chunk: MigrationChunk) {
+        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_primary()) else { return };
+        let migration =
+            cluster.topology.active_migrations().find(|migration| migration.target.0 == cluster.shard);
+        let Some(migration) = migration.filter(|migration| migration.id == chunk.migration_id) else {
+            return;
+        };
+        if self.scripting.is_suspended() || self.lifecycle.is_paused_for(PauseReason::Backpressure) {
+            // The source will retransmit the chunk.
             return;
         }
-        let known = |own: &Arrival| (own.id, own.run) == (piece.id, piece.run);
-        if !self.carry.arrival.as_deref().is_some_and(known) {
-            if seat.settles {
-                // The slots may be this shard's already: nothing is begun anew before that is known.
+        let is_same_stream =
+            |import: &SlotImport| (import.id, import.stream_id) == (chunk.migration_id, chunk.stream_id);
+        if !self.slot_migrations.import.as_deref().is_some_and(is_same_stream) {
+            if cluster.import_cutover_pending {
+                // The cutover may already have succeeded. Do not restart the import until its result is
+                // known.
                 return;
             }
-            let slots: Vec<u16> = transfer.each_slot().collect();
-            let is_new = |slot: &u16| !seat.map.is_copy(*slot, seat.shard);
-            let new: Vec<u16> = slots.iter().copied().filter(is_new).collect();
-            if !new.is_empty() {
-                return self.begin_to_take(from, piece, &new);
+            let slots: Vec<u16> = migration.iter_slots().collect();
+            let is_new = |slot: &u16| !cluster.topology.can_trim_slot(*slot, cluster.shard);
+            let new_slots: Vec<u16> = slots.iter().copied().filter(is_new).collect();
+            if !new_slots.is_empty() {
+                return self.propose_begin_import(from, chunk, &new_slots);
             }
-            if piece.at > 0 {
-                return self.say_taken(from, &piece, ANEW);
+            if chunk.offset > 0 {
+                return self.send_import_ack(from, &chunk, ACK_RESTART);
             }
             self.trim_slots(&slots);
-            self.arrive(&piece);
+            self.start_slot_import(&chunk);
         }
-        let Some(mut own) = self.carry.arrival.take() else { return };
-        if piece.at == own.upto {
+        let Some(mut import) = self.slot_migrations.import.take() else { return };
+        if chunk.offset == import.received_offset {
             let errors = self.stats.counters.unexpected_error_replies;
-            own.upto += piece.bytes.len() as u64;
-            own.input.feed(&piece.bytes);
-            while !piece.bytes.is_empty() {
-                self.repeat_batch(&mut own.client, &mut own.input);
-                if own.client.close.is_some() || !own.input.has_more() {
+            import.received_offset += chunk.bytes.len() as u64;
+            import.input.feed(&chunk.bytes);
+            while !chunk.bytes.is_empty() {
+                self.apply_replicated_batch(&mut import.client, &mut import.input);
+                if import.client.close.is_some() || !import.input.has_more() {
                     break;
                 }
             }
-            if own.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
-                // With the slots asked for, the old primary would remove keys that are not here.
-                return self.say_taken(from, &piece, REFUSED);
+            if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
+                // Reject the migration. After a cutover, the source would delete keys that are missing here.
+                return self.send_import_ack(from, &chunk, ACK_REJECTED);
             }
-            if piece.last.is_some() && own.asked.is_none() {
-                own.last = piece.last.map(|hand| (self.effects.end(), hand));
+            if chunk.cutover.is_some() && import.proposed_cutover.is_none() {
+                import.pending_cutover =
+                    chunk.cutover.map(|cutover| (self.repl_stream.end_offset(), cutover));
             }
         }
-        self.say_taken(from, &piece, own.upto);
-        self.carry.arrival = Some(own);
-        self.settle_arrival();
+        self.send_import_ack(from, &chunk, import.received_offset);
+        self.slot_migrations.import = Some(import);
+        self.maybe_propose_cutover();
     }
 
-    /// What has come of slots goes if the rest does not, or begins anew. So the map has to know first that it
-    /// is no more than a copy. Where there are keys already that may be nowhere else, nothing comes.
-    fn begin_to_take(&mut self, from: &str, piece: Piece, new: &[u16]) {
-        if piece.at == 0 {
-            self.carry.early.clear();
-            if let Some(slot) = new.iter().find(|slot| self.keyspace.db(0).slot_len(**slot) > 0) {
+    /// Proposes `BeginImport` and buffers chunks until it is applied. Imported keys are deleted if the
+    /// migration fails or restarts, so the topology must first record that they are only copies. The
+    /// migration is rejected if `new_slots` already have keys here, because those may exist nowhere else.
+    fn propose_begin_import(&mut self, from: &str, chunk: MigrationChunk, new_slots: &[u16]) {
+        if chunk.offset == 0 {
+            self.slot_migrations.early_chunks.clear();
+            if let Some(slot) = new_slots.iter().find(|slot| self.keyspace.db(0).slot_len(**slot) > 0) {
                 log::error!(
                     target: "aikv",
-                    "Slot {slot} cannot be moved here as a whole: there are keys of it that may be nowhere \
-                     else. Send them to the node that has the slot first (docs/cluster.md, Moving slots)"
+                    "Cannot import slot {slot}: this node has keys in it that may exist nowhere else. Move \
+                    them to the slot's owner first (see Moving slots in docs/cluster.md)"
                 );
-                return self.say_taken(from, &piece, REFUSED);
+                return self.send_import_ack(from, &chunk, ACK_REJECTED);
             }
-            if let Some(seat) = &mut self.seat {
-                seat.tell(Told::Ask(0, Change::Take(piece.id)));
+            if let Some(cluster) = &mut self.cluster {
+                cluster.send(ClusterRequest::Propose(0, TopologyChange::BeginImport(chunk.migration_id)));
             }
-        } else if self.carry.early.is_empty() {
-            // It is sent again, behind the first one.
+        } else if self.slot_migrations.early_chunks.is_empty() {
+            // The first chunk is missing. The source will retransmit both in order.
             return;
         }
-        self.carry.early.push((from.to_owned(), piece));
+        self.slot_migrations.early_chunks.push((from.to_owned(), chunk));
     }
 
-    fn arrive(&mut self, piece: &Piece) {
+    fn start_slot_import(&mut self, chunk: &MigrationChunk) {
         let mut client = Clients::internal(self.time.now.mono_ms());
-        client.role = Role::Primary;
-        let (id, run) = (piece.id, piece.run);
-        let arrival = Arrival { id, run, upto: 0, client, input: Input::new(), last: None, asked: None };
-        self.carry.arrival = Some(Box::new(arrival));
+        client.role = ClientRole::Primary;
+        let (id, stream_id) = (chunk.migration_id, chunk.stream_id);
+        let import = SlotImport {
+            id,
+            stream_id,
+            received_offset: 0,
+            client,
+            input: QueryBuffer::new(),
+            pending_cutover: None,
+            proposed_cutover: None,
+        };
+        self.slot_migrations.import = Some(Box::new(import));
     }
 
-    fn say_taken(&mut self, to: &str, piece: &Piece, upto: u64) {
-        if let Some(seat) = &mut self.seat {
-            seat.tell(Told::Send(to.to_owned(), Packet::Carried(piece.id, piece.run, upto)));
+    fn send_import_ack(&mut self, to: &str, chunk: &MigrationChunk, offset: u64) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.send(ClusterRequest::Send(
+                to.to_owned(),
+                ClusterMessage::MigrationAck(chunk.migration_id, chunk.stream_id, offset),
+            ));
         }
     }
 
-    /// Asks for the slots when this shard has agreed to all of their keys.
-    pub(super) fn settle_arrival(&mut self) {
-        let (Some(seat), Some(own)) = (&mut self.seat, &mut self.carry.arrival) else { return };
-        let Some(agreed) = seat.sink.map(|sink| self.effects.synced(sink)) else { return };
-        if let Some((_, hand)) = own.last.take_if(|(position, _)| *position <= agreed) {
-            let token = seat.new_token();
-            (own.asked, seat.settles) = (Some((token, hand)), true);
-            seat.tell(Told::Ask(token, Change::Hand(own.id, hand, self.time.now.wall_ms)));
+    /// Proposes the cutover once this shard has committed all imported keys.
+    pub(super) fn maybe_propose_cutover(&mut self) {
+        let (Some(cluster), Some(import)) = (&mut self.cluster, &mut self.slot_migrations.import) else {
+            return;
+        };
+        let Some(committed) = cluster.sink.map(|sink| self.repl_stream.fsynced_offset(sink)) else { return };
+        if let Some((_, cutover)) = import.pending_cutover.take_if(|(offset, _)| *offset <= committed) {
+            let proposal_id = cluster.next_proposal_id();
+            (import.proposed_cutover, cluster.import_cutover_pending) = (Some((proposal_id, cutover)), true);
+            cluster.send(ClusterRequest::Propose(
+                proposal_id,
+                TopologyChange::Cutover(import.id, cutover, self.time.now.wall_ms),
+            ));
         }
     }
 }
@@ -450,15 +539,15 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::disk::Identity;
-    use crate::cluster::group::Settings;
-    use crate::cluster::group::rules::Rules;
-    use crate::cluster::seat::Part;
-    use crate::cluster::transfer::Stage;
+    use crate::cluster::disk::NodeIdentity;
+    use crate::cluster::group::RaftConfig;
+    use crate::cluster::group::rules::SafetyRules;
+    use crate::cluster::seat::ShardRole;
+    use crate::cluster::transfer::MigrationState;
     use crate::config::{Config, WriteAcks};
-    use crate::effects::{Kind, Report};
+    use crate::effects::{SinkAck, SinkKind};
     use crate::resp::push_request;
-    use crate::server::member::Beginning;
+    use crate::server::member::NodeBootstrap;
     use crate::sys::background::Background;
     use crate::sys::clock::Clock;
     use crate::util::crc::SLOTS;
@@ -468,169 +557,228 @@ mod tests {
     fn node(config: Config) -> Server {
         let clock = Clock::fake(1_767_225_600_000);
         let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
-        let identity = Identity { name: "a".to_owned(), key: String::new(), boot: 1, machine: String::new() };
-        let (settings, rules, dir) = (Settings::default(), Rules::default(), "none".into());
-        server.take_seat(Beginning { identity, found: Vec::new(), dir, settings, rules, seed: 7 });
+        let identity = NodeIdentity {
+            node_id: "a".to_owned(),
+            cluster_secret: String::new(),
+            incarnation: 1,
+            boot_id: String::new(),
+        };
+        let (settings, rules, dir) = (RaftConfig::default(), SafetyRules::default(), "none".into());
+        server.start_cluster_node(NodeBootstrap {
+            identity,
+            recovered: Vec::new(),
+            dir,
+            settings,
+            rules,
+            seed: 7,
+        });
         server
     }
 
     fn requests(lines: &[&str]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let words = |line: &&str| line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
-        for words in lines.iter().map(words) {
-            push_request(&mut bytes, words.iter().map(Vec::as_slice));
+        let args = |line: &&str| line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
+        for args in lines.iter().map(args) {
+            push_request(&mut bytes, args.iter().map(Vec::as_slice));
         }
         bytes
     }
 
-    /// A transfer of all slots from one shard to another.
-    fn transfer(from: u64, to: u64) -> Transfer {
+    /// Returns a migration of all slots between two shards.
+    fn all_slots_migration(from: u64, to: u64) -> SlotMigration {
         let (from, to, slots) = ((from, "a".to_owned()), (to, "b".to_owned()), vec![(0, SLOTS - 1)]);
-        Transfer { id: 1, from, to, slots, attempt: 0, stage: Stage::Moving, began_ms: 0, ended_ms: 0 }
-    }
-
-    /// All slots come to this server, which leads its shard.
-    fn receive(server: &mut Server) -> Transfer {
-        let seat = server.seat.as_mut().unwrap();
-        let transfer = transfer(seat.shard + 2, seat.shard);
-        let map = Arc::make_mut(&mut seat.map);
-        map.owners.fill(transfer.from.0);
-        map.transfers.push(transfer.clone());
-        seat.part = Part::Leads(1);
-        transfer
-    }
-
-    /// The map knows that what comes is a copy.
-    fn begin_to_take(server: &mut Server) {
-        let map = Arc::make_mut(&mut server.seat.as_mut().unwrap().map);
-        map.apply(map.at + 1, &Change::Take(1)).expect("it is under way");
-        server.review_carry();
-    }
-
-    fn has_taken(server: &mut Server, upto: u64) -> bool {
-        let mail = server.seat.as_mut().unwrap().mail();
-        mail.iter().any(|told| matches!(told, Told::Send(_, Packet::Carried(1, _, at)) if *at == upto))
-    }
-
-    #[test]
-    fn slots_come_when_the_map_knows_that_they_are_copies() {
-        let mut server = node(Config::default());
-        receive(&mut server);
-        let bytes = requests(&["SET a 1", "SET b 1"]);
-        let piece = |from: usize, upto: usize| Piece {
+        SlotMigration {
             id: 1,
-            run: 1,
-            at: from as u64,
-            bytes: bytes[from..upto].to_vec(),
-            last: None,
-        };
-        server.take_piece("b", piece(10, bytes.len()));
-        assert!(server.seat.as_mut().unwrap().mail().is_empty(), "the first one is missing");
-        server.take_piece("b", piece(0, 10));
-        server.take_piece("b", piece(10, bytes.len()));
-        let mail = server.seat.as_mut().unwrap().mail();
-        assert!(matches!(mail[..], [Told::Ask(_, Change::Take(1))]), "{mail:?}");
-        assert!(server.carry.arrival.is_none());
-        begin_to_take(&mut server);
-        assert!(has_taken(&mut server, bytes.len() as u64));
-        assert!(server.keyspace.peek(0, Key::new(b"b")).is_some());
-    }
-
-    /// The old map had noted it, and the greater cluster had taken that in before.
-    #[test]
-    fn a_cluster_that_was_joined_is_told_that_what_comes_is_a_copy() {
-        let mut server = node(Config::default());
-        receive(&mut server);
-        begin_to_take(&mut server);
-        server.take_piece("b", Piece { id: 1, run: 1, at: 0, bytes: requests(&["SET a 1"]), last: None });
-        let asks = |server: &mut Server| {
-            server.review_carry();
-            let mail = server.seat.as_mut().unwrap().mail();
-            mail.iter().any(|told| matches!(told, Told::Ask(_, Change::Take(1))))
-        };
-        assert!(!asks(&mut server));
-        let seat = server.seat.as_mut().unwrap();
-        Arc::make_mut(&mut seat.map).shards.get_mut(&seat.shard).unwrap().copies.clear();
-        assert!(asks(&mut server));
-        begin_to_take(&mut server);
-        assert!(!asks(&mut server));
-    }
-
-    #[test]
-    fn slots_are_asked_for_when_their_shard_has_the_keys() {
-        let mut server = node(Config { cluster_write_acks: WriteAcks::Local, ..Config::default() });
-        let sink = server.add_sink(Kind::Group);
-        server.arrive(&Piece { id: 1, run: 1, at: 0, bytes: Vec::new(), last: None });
-        server.effects.say(&[b"SET", b"key", b"value"]);
-        let end = server.effects.end();
-        server.seat.as_mut().unwrap().sink = Some(sink);
-        server.carry.arrival.as_mut().unwrap().last = Some((end, Hand::default()));
-        let asks = |server: &mut Server| {
-            server.settle_arrival();
-            let mail = server.seat.as_mut().unwrap().mail();
-            mail.iter().any(|told| matches!(told, Told::Ask(_, Change::Hand(..))))
-        };
-        assert!(!asks(&mut server), "nobody else has the key");
-        server.effects.confirm(sink, Report::Synced(end));
-        assert!(asks(&mut server));
-    }
-
-    #[test]
-    fn slots_stay_where_they_are_if_a_key_is_refused() {
-        let mut server = node(Config::default());
-        let transfer = receive(&mut server);
-        begin_to_take(&mut server);
-        for (run, payload, refused) in [(1, "SET key 1", false), (2, "RESTORE key 0 damaged REPLACE", true)] {
-            let bytes = requests(&[payload]);
-            let (upto, last) = (bytes.len() as u64, Some(Hand::default()));
-            server.take_piece("b", Piece { id: 1, run, at: 0, bytes, last });
-            assert!(has_taken(&mut server, if refused { REFUSED } else { upto }), "{payload}");
-            assert_eq!(server.carry.arrival.is_none(), refused);
+            source: from,
+            target: to,
+            slots,
+            attempt: 0,
+            state: MigrationState::InProgress,
+            start_ms: 0,
+            end_ms: 0,
         }
-        // The other side does not send it again, and has the transfer ended.
-        let departure = Departure::new(&transfer, 2, 0);
-        server.carry.departure = Some(Box::new(departure));
-        server.piece_taken(1, 2, REFUSED);
-        // What was under way behind it.
-        server.piece_taken(1, 2, ANEW);
-        server.carry_on();
-        let mail = server.seat.as_mut().unwrap().mail();
-        assert!(mail.iter().any(|told| matches!(told, Told::Ask(_, Change::Cancel(..)))), "{mail:?}");
     }
 
-    /// Requests for these slots would wait every other second.
+    /// Makes the server a primary that is the target of a migration of all slots.
+    fn prepare_import(server: &mut Server) -> SlotMigration {
+        let cluster = server.cluster.as_mut().unwrap();
+        let migration = all_slots_migration(cluster.shard + 2, cluster.shard);
+        let topology = Arc::make_mut(&mut cluster.topology);
+        topology.slot_owners.fill(migration.source.0);
+        topology.migrations.push(migration.clone());
+        cluster.role = ShardRole::Primary(1);
+        migration
+    }
+
+    /// Applies `BeginImport` to the topology.
+    fn apply_begin_import(server: &mut Server) {
+        let topology = Arc::make_mut(&mut server.cluster.as_mut().unwrap().topology);
+        topology
+            .apply(topology.version + 1, &TopologyChange::BeginImport(1))
+            .expect("the migration is in progress");
+        server.reconcile_slot_migrations();
+    }
+
+    fn has_acked(server: &mut Server, offset: u64) -> bool {
+        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        outbox.iter().any(|request| matches!(request, ClusterRequest::Send(_, ClusterMessage::MigrationAck(1, _, at)) if *at == offset))
+    }
+
     #[test]
-    fn who_cannot_hand_over_waits_longer_each_time() {
+    fn import_waits_for_begin_import_in_topology() {
         let mut server = node(Config::default());
-        server.carry.departure = Some(Box::new(Departure::new(&transfer(1, 3), 1, 0)));
+        prepare_import(&mut server);
+        let bytes = requests(&["SET a 1", "SET b 1"]);
+        let chunk = |from: usize, upto: usize| MigrationChunk {
+            migration_id: 1,
+            stream_id: 1,
+            offset: from as u64,
+            bytes: bytes[from..upto].to_vec(),
+            cutover: None,
+        };
+        server.handle_import_chunk("b", chunk(10, bytes.len()));
+        assert!(server.cluster.as_mut().unwrap().take_outbox().is_empty(), "the first chunk is missing");
+        server.handle_import_chunk("b", chunk(0, 10));
+        server.handle_import_chunk("b", chunk(10, bytes.len()));
+        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        assert!(
+            matches!(outbox[..], [ClusterRequest::Propose(_, TopologyChange::BeginImport(1))]),
+            "{outbox:?}"
+        );
+        assert!(server.slot_migrations.import.is_none());
+        apply_begin_import(&mut server);
+        assert!(has_acked(&mut server, bytes.len() as u64));
+        assert!(server.keyspace.peek(0, HashedKey::new(b"b")).is_some());
+    }
+
+    /// The larger cluster copied the topology before the smaller one recorded `BeginImport`.
+    #[test]
+    fn begin_import_is_proposed_again_after_cluster_merge() {
+        let mut server = node(Config::default());
+        prepare_import(&mut server);
+        apply_begin_import(&mut server);
+        server.handle_import_chunk(
+            "b",
+            MigrationChunk {
+                migration_id: 1,
+                stream_id: 1,
+                offset: 0,
+                bytes: requests(&["SET a 1"]),
+                cutover: None,
+            },
+        );
+        let proposes = |server: &mut Server| {
+            server.reconcile_slot_migrations();
+            let outbox = server.cluster.as_mut().unwrap().take_outbox();
+            outbox
+                .iter()
+                .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::BeginImport(1))))
+        };
+        assert!(!proposes(&mut server));
+        let cluster = server.cluster.as_mut().unwrap();
+        Arc::make_mut(&mut cluster.topology).shards.get_mut(&cluster.shard).unwrap().migrated_slots.clear();
+        assert!(proposes(&mut server));
+        apply_begin_import(&mut server);
+        assert!(!proposes(&mut server));
+    }
+
+    #[test]
+    fn cutover_is_proposed_only_after_keys_are_committed() {
+        let mut server = node(Config { cluster_write_acks: WriteAcks::Local, ..Config::default() });
+        let sink = server.add_sink(SinkKind::RaftGroup);
+        server.start_slot_import(&MigrationChunk {
+            migration_id: 1,
+            stream_id: 1,
+            offset: 0,
+            bytes: Vec::new(),
+            cutover: None,
+        });
+        server.repl_stream.append_control_command(&[b"SET", b"key", b"value"]);
+        let end = server.repl_stream.end_offset();
+        server.cluster.as_mut().unwrap().sink = Some(sink);
+        server.slot_migrations.import.as_mut().unwrap().pending_cutover = Some((end, Cutover::default()));
+        let proposes = |server: &mut Server| {
+            server.maybe_propose_cutover();
+            let outbox = server.cluster.as_mut().unwrap().take_outbox();
+            outbox
+                .iter()
+                .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::Cutover(..))))
+        };
+        assert!(!proposes(&mut server), "the key is not committed yet");
+        server.repl_stream.ack(sink, SinkAck::Fsynced(end));
+        assert!(proposes(&mut server));
+    }
+
+    #[test]
+    fn rejected_key_cancels_migration() {
+        let mut server = node(Config::default());
+        let migration = prepare_import(&mut server);
+        apply_begin_import(&mut server);
+        for (stream_id, payload, is_rejected) in
+            [(1, "SET key 1", false), (2, "RESTORE key 0 damaged REPLACE", true)]
+        {
+            let bytes = requests(&[payload]);
+            let (upto, last) = (bytes.len() as u64, Some(Cutover::default()));
+            server.handle_import_chunk(
+                "b",
+                MigrationChunk { migration_id: 1, stream_id, offset: 0, bytes, cutover: last },
+            );
+            assert!(has_acked(&mut server, if is_rejected { ACK_REJECTED } else { upto }), "{payload}");
+            assert_eq!(server.slot_migrations.import.is_none(), is_rejected);
+        }
+        // The source does not resend the stream and cancels the migration.
+        let export = SlotExport::new(&migration, 2, 0);
+        server.slot_migrations.export = Some(Box::new(export));
+        server.handle_import_ack(1, 2, ACK_REJECTED);
+        // The response to a chunk that was still in flight.
+        server.handle_import_ack(1, 2, ACK_RESTART);
+        server.advance_slot_export();
+        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        assert!(
+            outbox.iter().any(|request| matches!(
+                request,
+                ClusterRequest::Propose(_, TopologyChange::CancelMigrations(..))
+            )),
+            "{outbox:?}"
+        );
+    }
+
+    /// Without backoff, requests for the slots would be postponed every other second.
+    #[test]
+    fn aborted_cutover_backs_off_exponentially() {
+        let mut server = node(Config::default());
+        server.slot_migrations.export = Some(Box::new(SlotExport::new(&all_slots_migration(1, 3), 1, 0)));
         let now_ms = server.time.now.mono_ms();
-        let pauses = (1..9).map(|token| {
-            let own = server.carry.departure.as_mut().unwrap();
-            own.stand = Stand::GivesUp(token);
-            server.carry_answered(token, &Ok(()));
-            match server.carry.departure.as_ref().unwrap().stand {
-                Stand::Sends(from_ms) => (from_ms - now_ms) / HOLD_MS,
+        let pauses = (1..9).map(|proposal_id| {
+            let export = server.slot_migrations.export.as_mut().unwrap();
+            export.state = ExportState::Aborting(proposal_id);
+            server.on_migration_proposal_result(proposal_id, &Ok(()));
+            match server.slot_migrations.export.as_ref().unwrap().state {
+                ExportState::Streaming(from_ms) => (from_ms - now_ms) / CUTOVER_TIMEOUT_MS,
                 _ => 0,
             }
         });
         assert_eq!(pauses.collect::<Vec<_>>(), [2, 4, 8, 16, 32, 64, 64, 64]);
     }
 
-    /// When a key expires, its server says DEL.
+    /// The server itself propagates DEL when a key expires, even if `rename-command` has disabled it.
     #[test]
-    fn what_clients_may_not_use_is_done_all_the_same() {
+    fn disabled_commands_are_still_applied_and_forwarded() {
         let renamed_commands = vec![("DEL".to_owned(), String::new())];
         let mut server = node(Config { renamed_commands, ..Config::default() });
         let mut client = Clients::internal(0);
-        client.role = Role::Primary;
-        let mut input = Input::new();
+        client.role = ClientRole::Primary;
+        let mut input = QueryBuffer::new();
         input.feed(&requests(&["SET a 1", "SET b 1", "DEL a"]));
-        server.repeat_batch(&mut client, &mut input);
-        let has = |key: &[u8]| server.keyspace.peek(0, Key::new(key)).is_some();
+        server.apply_replicated_batch(&mut client, &mut input);
+        let has = |key: &[u8]| server.keyspace.peek(0, HashedKey::new(key)).is_some();
         assert!(!has(b"a") && has(b"b"));
-        let departure = Departure { slots: VecDeque::new(), ..Departure::new(&transfer(1, 3), 1, 0) };
-        server.carry.departure = Some(Box::new(departure));
-        server.follow_effects(&requests(&["DEL a"]));
-        assert_eq!(server.carry.departure.unwrap().stream, requests(&["DEL a"]));
+        let export = SlotExport {
+            pending_slots: VecDeque::new(),
+            ..SlotExport::new(&all_slots_migration(1, 3), 1, 0)
+        };
+        server.slot_migrations.export = Some(Box::new(export));
+        server.track_writes_for_export(&requests(&["DEL a"]));
+        assert_eq!(server.slot_migrations.export.unwrap().stream, requests(&["DEL a"]));
     }
 }

@@ -1,12 +1,12 @@
-//! How a client comes and goes: who is let in, and what a client that leaves is taken out of.
+//! Accepting and closing client connections.
 
 use super::Server;
-use crate::session::client::{Client, Close, Peer, Role};
+use crate::session::client::{Client, ClientRole, CloseMode, ConnInfo};
 
-/// Why a connection is refused: the bytes to send before it is closed.
-pub type Refused = &'static [u8];
+/// The error reply to send before closing a rejected connection.
+pub type RejectionReply = &'static [u8];
 
-/// Sent to a remote client when neither a password nor an open mode was configured.
+/// Sent to a remote client when `protected-mode` is on and the default user has no password.
 const PROTECTED_MODE: &[u8] =
     b"-DENIED Redis is running in protected mode because protected mode is enabled \
 and no password is set for the default user. In this mode connections are only accepted from the loopback \
@@ -15,48 +15,53 @@ machine with CONFIG SET protected-mode no, or in the configuration file, or star
 --protected-mode no.\r\n";
 
 impl Server {
-    /// A client connects. Refusals are the bytes it is sent before it is closed.
-    pub fn accept(&mut self, peer: Peer) -> Result<usize, Refused> {
-        if self.clients.len() >= self.config.maxclients as usize && !self.drop_one_who_left() {
+    /// Registers a new connection and returns its client index.
+    ///
+    /// # Errors
+    /// Returns the reply to send if `maxclients` or protected mode rejects the connection.
+    pub fn accept(&mut self, conn: ConnInfo) -> Result<usize, RejectionReply> {
+        if self.clients.len() >= self.config.maxclients as usize && !self.close_lingering_client() {
             self.stats.counters.rejected_connections += 1;
             return Err(b"-ERR max number of clients reached\r\n");
         }
-        // Over TLS nothing can be said yet: see `secured`.
-        if !peer.is_tls && self.is_protected_from(&peer) {
+        // A TLS client cannot receive a reply before the handshake. `on_tls_established` checks it.
+        if !conn.is_tls && self.is_denied_by_protected_mode(&conn) {
             self.stats.counters.rejected_connections += 1;
             return Err(PROTECTED_MODE);
         }
-        self.stats.counters.connections += u64::from(!peer.is_tls);
-        log::debug!(target: "aikv", "New connection from {}", peer.addr);
-        let slot = self.clients.add(peer, self.time.now.mono_ms());
-        let mut client = self.clients.take(slot).expect("just added");
-        self.be_default_user(&mut client);
-        self.clients.put(client);
-        Ok(slot)
+        self.stats.counters.connections += u64::from(!conn.is_tls);
+        log::debug!(target: "aikv", "New connection from {}", conn.addr);
+        let index = self.clients.add(conn, self.time.now.mono_ms());
+        let mut client = self.clients.check_out(index).expect("just added");
+        self.set_default_user(&mut client);
+        self.clients.check_in(client);
+        Ok(index)
     }
 
-    /// Closes a client that has sent its last and waits for a disk: it may be gone, and others want in.
-    fn drop_one_who_left(&mut self) -> bool {
-        let has_left = |client: &&Client| client.close == Some(Close::AfterReply) && !client.held.is_empty();
-        let slot = self.clients.iter().find(has_left).map(|client| client.slot);
-        slot.is_some_and(|slot| {
-            self.close_client(slot, Close::Now);
+    /// Frees a connection by closing a client that is only waiting for a held reply before it closes. Such a
+    /// client may already be gone. Returns false if there is none.
+    fn close_lingering_client(&mut self) -> bool {
+        let is_lingering =
+            |client: &&Client| client.close == Some(CloseMode::AfterReply) && !client.held.is_empty();
+        let index = self.clients.iter().find(is_lingering).map(|client| client.index);
+        index.is_some_and(|index| {
+            self.close_client(index, CloseMode::Now);
             true
         })
     }
 
-    fn is_protected_from(&self, peer: &Peer) -> bool {
-        self.config.protected_mode && self.acl.default_user().nopass && !peer.is_local && !peer.is_unix
+    fn is_denied_by_protected_mode(&self, conn: &ConnInfo) -> bool {
+        self.config.protected_mode && self.acl.default_user().nopass && !conn.is_local && !conn.is_unix
     }
 
-    /// A client that connects over TLS can talk from now on. It is the user whose name its certificate bears,
-    /// if that is wanted and there is one.
-    pub fn secured(&mut self, slot: usize, name: Option<Vec<u8>>) {
-        let Some(mut client) = self.clients.take(slot) else { return };
-        if self.is_protected_from(&client.peer) {
+    /// Finishes accepting a TLS client after its handshake. If `name`, taken from the client certificate, is
+    /// an enabled ACL user, the client is authenticated as that user.
+    pub fn on_tls_established(&mut self, index: usize, name: Option<Vec<u8>>) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        if self.is_denied_by_protected_mode(&client.conn) {
             self.stats.counters.rejected_connections += 1;
             client.reply.raw(PROTECTED_MODE);
-            client.close = Some(Close::AfterReply);
+            client.close = Some(CloseMode::AfterReply);
         } else {
             self.stats.counters.connections += 1;
         }
@@ -64,38 +69,39 @@ impl Server {
             client.set_user(user.clone());
             client.set_authenticated(true);
         }
-        self.clients.put(client);
+        self.clients.check_in(client);
     }
 
-    /// Closes a client that is not running. From now on it takes part in nothing: a key it waited for goes
-    /// to the next client, and no command is shown to it.
-    pub fn close_client(&mut self, slot: usize, how: Close) {
-        let Some(mut client) = self.clients.take(slot) else { return };
-        client.close = Some(how);
-        if how == Close::Now || client.reply.is_empty() {
+    /// Schedules a client that is not checked out for closing. Unless it still has a reply to send, it is
+    /// unblocked and unsubscribed immediately, so that it cannot consume an element that another blocked
+    /// client should get.
+    pub fn close_client(&mut self, index: usize, mode: CloseMode) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        client.close = Some(mode);
+        if mode == CloseMode::Now || client.reply.is_empty() {
             client.close_now();
-            self.release(&mut client);
+            self.clear_blocked_state(&mut client);
             self.end_monitoring(&mut client);
             self.end_subscriptions(&mut client);
         }
-        self.clients.put(client);
+        self.clients.check_in(client);
     }
 
-    /// A client's connection ended: it is taken out of everything that refers to it.
-    pub fn closed(&mut self, slot: usize) {
-        let Some(mut client) = self.clients.take(slot) else { return };
-        log::debug!(target: "aikv", "Closed connection from {}", client.peer.addr);
-        self.release(&mut client);
-        self.waits.unwatch(client.id);
+    /// Removes a client, and every reference to it, after its connection has been closed.
+    pub fn on_connection_closed(&mut self, index: usize) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        log::debug!(target: "aikv", "Closed connection from {}", client.conn.addr);
+        self.clear_blocked_state(&mut client);
+        self.blocked.unwatch(client.id);
         self.end_monitoring(&mut client);
         self.end_subscriptions(&mut client);
         self.end_tracking(&mut client);
         match client.role {
-            Role::Primary => self.primary_gone(&client),
-            // Who only said that it is one is forgotten, too.
-            _ => self.forget_replica(client.id),
+            ClientRole::Primary => self.on_primary_disconnected(&client),
+            // This also covers a client that only sent REPLCONF and never became a replica.
+            _ => self.remove_replica(client.id),
         }
         self.clients.remove(client);
-        self.listen();
+        self.refresh_change_observers();
     }
 }

@@ -1,211 +1,216 @@
-//! What a primary sends, taken in by its replica: the talk before, a snapshot, and then the stream of what
-//! the primary did. A command of the stream runs in `call` like everyone's, as if keys had no deadlines,
-//! and its bytes are handed on as they came, so that all servers behind one primary have the same stream.
+//! The replica's handling of input from its primary: handshake replies, the RDB of a full resync, and the
+//! replication stream.
 //!
-//! The old data is served, or not, as the options say, until the new data is to take its place.
+//! Commands from the primary execute through the normal `call` path, with expiry ignored. Their bytes are
+//! then forwarded unchanged, so that every server in a replication chain has the same stream and offsets.
+//!
+//! Until a full resync replaces the old dataset, `replica-serve-stale-data` decides whether clients can read
+//! it.
 
 use super::Server;
-use super::life::What;
-use super::load::{Asked, Fed, From, Load};
-use super::running::Prepared;
+use super::life::LoadSource;
+use super::load::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
+use super::running::ResolvedCommand;
 use crate::command::Outcome;
-use crate::command::args::{db_index, is};
+use crate::command::args::{db_index, is_keyword};
 use crate::command::error::DB_OUT_OF_RANGE;
 use crate::command::spec::Flags;
-use crate::config::{DisklessLoad, PropagationErrorBehavior};
-use crate::effects::{History, HistoryId, Position};
-use crate::keyspace::access::{AccessClock, Policy};
-use crate::keyspace::{Db, Expiry, Keyspace};
-use crate::persist::Persist;
-use crate::persist::load::{Duplicates, Loading};
-use crate::rdb::Progress;
-use crate::replication::incoming::{End, First, Taken};
-use crate::replication::link::{Heard, Phase};
-use crate::resp::request::Limits;
-use crate::resp::{Args, Input};
-use crate::script::functions::Policy as LibraryPolicy;
-use crate::server::request::Turn;
-use crate::session::client::{Blocked, Client, Role};
+use crate::config::{DisklessLoadMode, PropagationErrorBehavior};
+use crate::effects::{ReplId, ReplIds, ReplOffset};
+use crate::keyspace::access::{AccessClock, AccessPolicy};
+use crate::keyspace::{Db, ExpirePolicy, Keyspace};
+use crate::persist::Persistence;
+use crate::persist::load::{DuplicateKeyPolicy, RdbLoad};
+use crate::rdb::RdbLoadStatus;
+use crate::replication::incoming::{HeaderLine, RdbFraming, ReceiveProgress};
+use crate::replication::link::{HandshakeEvent, LinkState};
+use crate::resp::request::RequestLimits;
+use crate::resp::{Args, QueryBuffer};
+use crate::script::functions::RestorePolicy as LibraryPolicy;
+use crate::server::request::BatchResult;
+use crate::session::client::{BlockReason, Client, ClientRole};
 use crate::session::gates;
 use crate::sys::background::Background;
 use crate::sys::file::{self, rename_durably};
 use crate::sys::process;
-use crate::sys::signals::{self, Urgency};
+use crate::sys::signals::{self, SignalMode};
 use std::path::{Path, PathBuf};
 
-/// Longest line that a primary says before it sends data, in bytes.
-const LINE_BYTES_MAX: usize = 64 * 1024;
-/// Room for what comes at once while a snapshot does, in bytes.
-const BULK_BYTES: usize = 256 * 1024;
-/// Bytes of a snapshot that may wait to be loaded.
-const UNREAD_MAX: usize = 4 << 20;
+/// Length limit for a handshake reply or RDB header.
+const MAX_LINE_BYTES: usize = 64 * 1024;
+/// Query buffer capacity during an RDB transfer.
+const TRANSFER_BUFFER_BYTES: usize = 256 * 1024;
+/// In a diskless load, reading from the socket pauses while more than this many bytes await parsing.
+const MAX_UNPARSED_BYTES: usize = 4 << 20;
 
-/// Whether there is more to do with what has come.
+/// Whether `process_primary_input` should take another step with the buffered input.
 #[derive(PartialEq, Eq)]
-enum Step {
-    Again,
-    Enough,
+enum LinkStep {
+    Continue,
+    Stop,
 }
 
 impl Server {
-    /// The turn of the client that stands for the primary.
+    /// Processes the buffered input of the client that represents the primary.
     #[cold]
-    pub(super) fn run_link(&mut self, mut client: Box<Client>) -> Turn {
-        client.active_ms = self.time.now.mono_ms();
-        self.keyspace.touching = true;
-        if self.runner.is_parked() {
-            // Nothing else may touch the data.
-            client.input.hold(true);
-            self.clients.put(client);
-            return Turn::More;
+    pub(super) fn process_primary_input(&mut self, mut client: Box<Client>) -> BatchResult {
+        client.last_active_ms = self.time.now.mono_ms();
+        self.keyspace.touch_on_access = true;
+        if self.scripting.is_suspended() {
+            // Nothing else may access the keyspace while a script is busy.
+            client.query_buf.set_read_paused(true);
+            self.clients.check_in(client);
+            return BatchResult::More;
         }
-        while client.close.is_none() && client.blocked.is_none() && self.link_step(&mut client) == Step::Again
-        {
-        }
-        let is_stuck = self.replication.link.as_ref().is_some_and(|link| link.stuck);
-        let may_go_on = client.close.is_none() && client.blocked.is_none() && !is_stuck;
-        let more = may_go_on && client.input.has_more();
-        self.clients.put(client);
-        if more { Turn::More } else { Turn::Done }
+        while client.close.is_none()
+            && client.blocked.is_none()
+            && self.step_primary_link(&mut client) == LinkStep::Continue
+        {}
+        let is_stalled = self.replication.link.as_ref().is_some_and(|link| link.stalled_on_disk);
+        let can_continue = client.close.is_none() && client.blocked.is_none() && !is_stalled;
+        let more = can_continue && client.query_buf.has_more();
+        self.clients.check_in(client);
+        if more { BatchResult::More } else { BatchResult::Done }
     }
 
-    fn link_step(&mut self, client: &mut Client) -> Step {
-        let heard_ms = self.time.now.mono_ms();
-        let stuck = self.cannot_write_down();
-        let Some(link) = &mut self.replication.link else { return Step::Enough };
+    fn step_primary_link(&mut self, client: &mut Client) -> LinkStep {
+        let now_ms = self.time.now.mono_ms();
+        let has_disk_error = self.is_replica_stalled_on_disk();
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         if link.client != Some(client.id) {
-            return Step::Enough;
+            return LinkStep::Stop;
         }
-        link.heard_ms = heard_ms;
-        match &link.phase {
-            Phase::Talking(_) => self.hear_line(client),
-            Phase::Receiving(_) => self.receive(client),
-            Phase::Up if self.life.paused().is_some() => {
-                client.input.hold(true);
-                self.waits.wait(client, Blocked::Postponed);
-                Step::Enough
+        link.last_io_ms = now_ms;
+        match &link.state {
+            LinkState::Handshake(_) => self.handle_handshake_reply(client),
+            LinkState::Receiving(_) => self.receive_rdb(client),
+            LinkState::Up if self.lifecycle.current_pause().is_some() => {
+                client.query_buf.set_read_paused(true);
+                self.blocked.block(client, BlockReason::Postponed);
+                LinkStep::Stop
             }
-            Phase::Up if stuck => {
-                if !std::mem::replace(&mut link.stuck, true) {
+            LinkState::Up if has_disk_error => {
+                if !std::mem::replace(&mut link.stalled_on_disk, true) {
                     log::warn!(
                         target: "aikv",
-                        "Replica is unable to write to disk: it does nothing more until it can \
-                         (replica-ignore-disk-write-errors)"
+                        "Replica is unable to write to disk. Replication is paused until the error is \
+                         resolved (see replica-ignore-disk-write-errors)"
                     );
                 }
-                client.input.hold(true);
-                Step::Enough
+                client.query_buf.set_read_paused(true);
+                LinkStep::Stop
             }
-            Phase::Up => self.apply_stream(client),
-            // What follows the snapshot waits until that is loaded.
-            Phase::Loading | Phase::Down(_) | Phase::Connecting => {
-                client.input.hold(true);
-                Step::Enough
+            LinkState::Up => self.apply_repl_stream(client),
+            // Any input after the RDB stays buffered until loading has finished.
+            LinkState::Loading | LinkState::Down(_) | LinkState::Connecting => {
+                client.query_buf.set_read_paused(true);
+                LinkStep::Stop
             }
         }
     }
 
-    /// Whether what the primary does would not be on this server's disk, as it should.
-    pub(super) fn cannot_write_down(&self) -> bool {
-        self.armed & gates::DISK != 0 && !self.config.replica_ignore_disk_write_errors
+    /// Returns true if a persistence error must stop the replica from applying the primary's writes.
+    pub(super) fn is_replica_stalled_on_disk(&self) -> bool {
+        self.active_checks & gates::DISK != 0 && !self.config.replica_ignore_disk_write_errors
     }
 
-    // ---- before any data ----
+    // ---- handshake ----
 
-    fn hear_line(&mut self, client: &mut Client) -> Step {
-        let Some(line) = take_line(client) else { return Step::Enough };
-        let me = self.introduction();
-        let Some(link) = &mut self.replication.link else { return Step::Enough };
-        match link.hear(&line, &me) {
-            Heard::Nothing => {}
-            Heard::Say(bytes) => client.reply.raw(&bytes),
-            Heard::Continue(id) => {
-                self.failover_answered(true);
-                client.db = self.effects.selected();
-                self.continue_stream(id);
-                self.effects.relay(&[], client.db);
+    fn handle_handshake_reply(&mut self, client: &mut Client) -> LinkStep {
+        let Some(line) = take_line(client) else { return LinkStep::Stop };
+        let params = self.handshake_params();
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        match link.handle_reply(&line, &params) {
+            HandshakeEvent::Pending => {}
+            HandshakeEvent::Send(bytes) => client.reply.raw(&bytes),
+            HandshakeEvent::Continue(id) => {
+                self.on_failover_psync_result(true);
+                client.db = self.repl_stream.selected_db();
+                self.finish_partial_resync(id);
+                self.repl_stream.forward(&[], client.db);
             }
-            Heard::Snapshot => self.failover_answered(true),
-            Heard::Failed(why) => {
-                log::warn!(target: "aikv", "{why}");
+            HandshakeEvent::FullResync => self.on_failover_psync_result(true),
+            HandshakeEvent::Failed(reason) => {
+                log::warn!(target: "aikv", "{reason}");
                 client.close_now();
-                self.failover_answered(false);
+                self.on_failover_psync_result(false);
             }
         }
-        Step::Again
+        LinkStep::Continue
     }
 
-    /// The primary goes on where this server stands.
-    fn continue_stream(&mut self, id: Option<HistoryId>) {
+    /// Completes a partial resync after `+CONTINUE`. `id` is the primary's replication ID, if the reply
+    /// included one.
+    fn finish_partial_resync(&mut self, id: Option<ReplId>) {
         let Some(link) = &mut self.replication.link else { return };
-        let Some((asked, at)) = link.have.clone() else { return };
-        (link.phase, link.down_since_s) = (Phase::Up, None);
-        let id = id.unwrap_or_else(|| asked.clone());
-        if id != self.effects.history().id {
+        let Some((requested_id, offset)) = link.resume_from.clone() else { return };
+        (link.state, link.down_since_s) = (LinkState::Up, None);
+        let id = id.unwrap_or_else(|| requested_id.clone());
+        if id != self.repl_stream.repl_ids().replid {
             log::info!(target: "aikv", "Master replication ID changed to {id}");
-            // Replicas have to hear of it: they come back at once and lack nothing.
+            // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
             self.close_replicas();
-            let before = (asked != id).then_some((asked, at));
-            self.effects.follow(History { id, before }, at);
+            let previous = (requested_id != id).then_some((requested_id, offset));
+            self.repl_stream.set_repl_ids(ReplIds { replid: id, previous }, offset);
         }
-        self.effects.share();
-        self.effects.keep_backlog(self.config.repl_backlog_size);
+        self.repl_stream.mark_shared();
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         log::info!(
             target: "aikv",
             "MASTER <-> REPLICA sync: Master accepted a Partial Resynchronization."
         );
-        self.rearm();
-        self.resume_log();
+        self.refresh_derived_state();
+        self.restart_aof_if_stopped();
     }
 
-    // ---- a snapshot ----
+    // ---- full resync ----
 
-    fn receive(&mut self, client: &mut Client) -> Step {
-        let Some(Phase::Receiving(incoming)) = self.replication.link.as_mut().map(|link| &mut link.phase)
+    fn receive_rdb(&mut self, client: &mut Client) -> LinkStep {
+        let Some(LinkState::Receiving(receiver)) = self.replication.link.as_mut().map(|link| &mut link.state)
         else {
-            return Step::Enough;
+            return LinkStep::Stop;
         };
-        if incoming.end.is_some() {
-            return if incoming.has_file() {
-                self.receive_to_file(client)
+        if receiver.framing.is_some() {
+            return if receiver.has_file() {
+                self.receive_rdb_to_file(client)
             } else {
-                self.receive_to_memory(client)
+                self.receive_rdb_diskless(client)
             };
         }
-        let Some(line) = take_line(client) else { return Step::Enough };
-        match incoming.begin(&line) {
-            First::Alive => Step::Again,
-            First::Begins => self.begin_receiving(client),
-            First::Failed(why) => {
-                log::warn!(target: "aikv", "{why}");
+        let Some(line) = take_line(client) else { return LinkStep::Stop };
+        match receiver.parse_header(&line) {
+            HeaderLine::Keepalive => LinkStep::Continue,
+            HeaderLine::Start => self.start_rdb_receive(client),
+            HeaderLine::Failed(reason) => {
+                log::warn!(target: "aikv", "{reason}");
                 if let Some(link) = &mut self.replication.link {
-                    link.put_off();
+                    link.back_off();
                 }
                 client.close_now();
-                Step::Enough
+                LinkStep::Stop
             }
         }
     }
 
-    /// Whether a snapshot is loaded as it comes.
-    fn loads_at_once(&self) -> bool {
+    /// Returns true if the RDB should be loaded directly from the socket (`repl-diskless-load`).
+    fn should_load_diskless(&self) -> bool {
         match self.config.repl_diskless_load {
-            DisklessLoad::Disabled => false,
-            DisklessLoad::Swapdb => true,
-            DisklessLoad::OnEmptyDb => {
+            DisklessLoadMode::Disabled => false,
+            DisklessLoadMode::Swapdb => true,
+            DisklessLoadMode::OnEmptyDb => {
                 (0..self.keyspace.databases()).all(|db| self.keyspace.db(db).is_empty())
             }
         }
     }
 
-    fn begin_receiving(&mut self, client: &mut Client) -> Step {
-        client.input.widen(BULK_BYTES);
-        let at_once = self.loads_at_once();
-        let Some(link) = &mut self.replication.link else { return Step::Enough };
-        let Phase::Receiving(incoming) = &mut link.phase else { return Step::Enough };
-        let (to, total) = (if at_once { "to parser" } else { "to disk" }, incoming.total);
-        match &incoming.end {
-            Some(End::Mark(_)) => log::info!(
+    fn start_rdb_receive(&mut self, client: &mut Client) -> LinkStep {
+        client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
+        let diskless = self.should_load_diskless();
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let LinkState::Receiving(receiver) = &mut link.state else { return LinkStep::Stop };
+        let (to, total) = (if diskless { "to parser" } else { "to disk" }, receiver.total);
+        match &receiver.framing {
+            Some(RdbFraming::EofMark(_)) => log::info!(
                 target: "aikv",
                 "MASTER <-> REPLICA sync: receiving streamed RDB from master with EOF {to}"
             ),
@@ -214,65 +219,70 @@ impl Server {
                 "MASTER <-> REPLICA sync: receiving {total} bytes from master {to}"
             ),
         }
-        if !at_once {
-            if let Err(error) = incoming.write_to(unfinished(process::pid())) {
+        if !diskless {
+            if let Err(error) = receiver.write_to(temp_sync_path(process::pid())) {
                 log::warn!(
                     target: "aikv",
                     "Opening the temp file needed for MASTER <-> REPLICA synchronization: {error}"
                 );
-                link.put_off();
+                link.back_off();
                 client.close_now();
             }
-            return Step::Again;
+            return LinkStep::Continue;
         }
-        // The same stream at another time: until the new data is there, the old may be read.
-        let same = link.coming.as_ref().is_some_and(|(id, _)| *id == self.effects.history().id);
-        let swap = self.config.repl_diskless_load == DisklessLoad::Swapdb;
+        // If the replication ID is unchanged, the old dataset is only an earlier state of the same history,
+        // so `swapdb` can serve reads from it during the load.
+        let same_replid =
+            link.full_resync_point.as_ref().is_some_and(|(id, _)| *id == self.repl_stream.repl_ids().replid);
+        let swap = self.config.repl_diskless_load == DisklessLoadMode::Swapdb;
         if !swap {
-            self.empty_for_sync();
+            self.empty_for_full_resync();
         }
-        let spare = swap.then(|| self.spare_keyspace());
-        let loading = Box::new(self.disk(|_, world| Loading::fed(total, world)));
+        let temp_keyspace = swap.then(|| self.new_temp_keyspace());
+        let rdb_load = Box::new(self.with_persistence(|_, world| RdbLoad::diskless(total, world)));
         log::info!(target: "aikv", "MASTER <-> REPLICA sync: Loading DB in memory");
-        let load = Load { from: From::Primary(Fed { loading, spare }), asked: Asked::Primary };
-        match swap && same {
+        let load = LoadJob {
+            input: LoadInput::Diskless(DisklessLoadState { rdb_load, temp_keyspace }),
+            requester: LoadRequester::FullResync,
+        };
+        match swap && same_replid {
             true => {
                 self.load = Some(load);
-                self.life.load_aside();
-                self.rearm();
+                self.lifecycle.start_async_loading();
+                self.refresh_derived_state();
             }
-            false => self.begin_load(What::Sync, load),
+            false => self.start_load(LoadSource::FullResync, load),
         }
-        Step::Again
+        LinkStep::Continue
     }
 
-    fn spare_keyspace(&self) -> Box<Keyspace> {
-        let access = AccessClock::new(Policy::from_config(&self.config), self.time.now.wall_ms);
-        // It only takes in: nothing is dropped there.
+    fn new_temp_keyspace(&self) -> Box<Keyspace> {
+        let access = AccessClock::new(AccessPolicy::from_config(&self.config), self.time.now.wall_ms);
+        // This keyspace only receives inserts, so it needs no lazy-free thread.
         let (seed, background) = (process::os_random_u64(), Background::inline());
-        let mut spare = Keyspace::new(self.keyspace.databases(), access, seed, background);
-        spare.expiry = Expiry::Ignore;
-        spare.begin(self.time.now.wall_ms);
-        Box::new(spare)
+        let mut temp_keyspace = Keyspace::new(self.keyspace.databases(), access, seed, background);
+        temp_keyspace.expire_policy = ExpirePolicy::Ignore;
+        temp_keyspace.begin(self.time.now.wall_ms);
+        Box::new(temp_keyspace)
     }
 
-    fn receive_to_file(&mut self, client: &mut Client) -> Step {
-        let Some(link) = &mut self.replication.link else { return Step::Enough };
-        let Phase::Receiving(incoming) = &mut link.phase else { return Step::Enough };
-        let bytes = client.input.unparsed();
+    fn receive_rdb_to_file(&mut self, client: &mut Client) -> LinkStep {
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let LinkState::Receiving(receiver) = &mut link.state else { return LinkStep::Stop };
+        let bytes = client.query_buf.unparsed();
         let length = bytes.len();
-        let taken = incoming.take(bytes);
-        self.replication.counts.input_bytes += length as u64;
+        let taken = receiver.write_chunk(bytes);
+        self.replication.stats.input_bytes += length as u64;
         match taken {
-            Ok(Taken::All) => {
-                client.input.pass(length);
-                client.input.widen(BULK_BYTES);
-                Step::Enough
+            Ok(ReceiveProgress::NeedMore) => {
+                client.query_buf.consume(length);
+                client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
+                LinkStep::Stop
             }
-            Ok(Taken::Whole(length)) => {
-                client.input.pass(length);
-                client.input.hold(true);
-                self.load_received(client)
+            Ok(ReceiveProgress::Complete(length)) => {
+                client.query_buf.consume(length);
+                client.query_buf.set_read_paused(true);
+                self.load_received_rdb(client)
             }
             Err(error) => {
                 log::warn!(
@@ -280,34 +290,37 @@ impl Server {
                     "Write error or short write writing to the DB dump file needed for MASTER <-> REPLICA \
                      synchronization: {error}"
                 );
-                link.put_off();
+                link.back_off();
                 client.close_now();
-                Step::Enough
+                LinkStep::Stop
             }
         }
     }
 
-    /// The file is whole: it becomes the snapshot of this server and is loaded.
-    fn load_received(&mut self, client: &mut Client) -> Step {
-        let Some(link) = &mut self.replication.link else { return Step::Enough };
-        let Phase::Receiving(incoming) = std::mem::replace(&mut link.phase, Phase::Loading) else {
-            return Step::Enough;
+    /// Installs the completely received file as this server's RDB file and starts loading it.
+    fn load_received_rdb(&mut self, client: &mut Client) -> LinkStep {
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        let LinkState::Receiving(receiver) = std::mem::replace(&mut link.state, LinkState::Loading) else {
+            return LinkStep::Stop;
         };
         let path = PathBuf::from(&self.config.dbfilename);
-        let opened = incoming.finish().and_then(|temporary| {
-            // A child that saves the old data must not take the place of the new.
-            self.disk(Persist::begin_sync);
+        let opened = receiver.finish().and_then(|temporary| {
+            // Kill a running `BGSAVE` first, so that it cannot overwrite the new file with the old dataset.
+            self.with_persistence(Persistence::stop_for_full_resync);
             rename_durably(&temporary, &path)
                 .inspect_err(|_| drop(file::remove(&temporary)))
-                .and_then(|()| self.disk(|_, world| Loading::open(&path, world)))
-                .inspect_err(|_| self.persist.snapshots.call_off_reload())
+                .and_then(|()| self.with_persistence(|_, world| RdbLoad::open(&path, world)))
+                .inspect_err(|_| self.persistence.rdb.cancel_reload())
         });
         match opened {
-            Ok(loading) => {
-                self.empty_for_sync();
+            Ok(rdb_load) => {
+                self.empty_for_full_resync();
                 log::info!(target: "aikv", "MASTER <-> REPLICA sync: Loading DB in memory");
-                let load = Load { from: From::Snapshot(Box::new(loading)), asked: Asked::Primary };
-                self.begin_load(What::Sync, load);
+                let load = LoadJob {
+                    input: LoadInput::Rdb(Box::new(rdb_load)),
+                    requester: LoadRequester::FullResync,
+                };
+                self.start_load(LoadSource::FullResync, load);
             }
             Err(error) => {
                 log::warn!(
@@ -316,93 +329,97 @@ impl Server {
                 );
                 client.close_now();
                 if let Some(link) = &mut self.replication.link {
-                    link.put_off();
+                    link.back_off();
                 }
-                self.resume_log();
+                self.restart_aof_if_stopped();
             }
         }
-        Step::Enough
+        LinkStep::Stop
     }
 
-    fn receive_to_memory(&mut self, client: &mut Client) -> Step {
-        let Some(Phase::Receiving(incoming)) = self.replication.link.as_mut().map(|link| &mut link.phase)
+    fn receive_rdb_diskless(&mut self, client: &mut Client) -> LinkStep {
+        let Some(LinkState::Receiving(receiver)) = self.replication.link.as_mut().map(|link| &mut link.state)
         else {
-            return Step::Enough;
+            return LinkStep::Stop;
         };
-        let Some(From::Primary(fed)) = self.load.as_mut().map(|load| &mut load.from) else {
-            return Step::Enough;
+        let Some(LoadInput::Diskless(diskless)) = self.load.as_mut().map(|load| &mut load.input) else {
+            return LinkStep::Stop;
         };
-        let feed = fed.loading.feed();
-        if feed.unread() > UNREAD_MAX || feed.has_items() {
-            // It is loaded more slowly than it comes.
-            client.input.hold(true);
-            return Step::Enough;
+        let loader = diskless.rdb_load.streaming_loader();
+        if loader.unread_bytes() > MAX_UNPARSED_BYTES || loader.has_items() {
+            // The data arrives faster than it is loaded. Apply backpressure.
+            client.query_buf.set_read_paused(true);
+            return LinkStep::Stop;
         }
-        let bytes = client.input.unparsed();
-        let length = match &mut incoming.end {
-            Some(End::Length(left)) => {
+        let bytes = client.query_buf.unparsed();
+        let length = match &mut receiver.framing {
+            Some(RdbFraming::Length(left)) => {
                 let length = bytes.len().min(usize::try_from(*left).unwrap_or(usize::MAX));
                 *left -= length as u64;
                 length
             }
             _ => bytes.len(),
         };
-        feed.push(&bytes[..length]);
-        if incoming.end == Some(End::Length(0)) {
-            // It would else wait for the rest of a snapshot that is longer than the primary said.
-            feed.end();
+        loader.push(&bytes[..length]);
+        if receiver.framing == Some(RdbFraming::Length(0)) {
+            // Signal the end of input. Otherwise the loader would wait forever for the rest of an RDB that is
+            // longer than announced.
+            loader.end_input();
         }
-        incoming.received += length as u64;
-        self.replication.counts.input_bytes += length as u64;
-        client.input.pass(length);
-        client.input.hold(matches!(incoming.end, Some(End::Length(0))));
-        client.input.widen(BULK_BYTES);
-        Step::Enough
+        receiver.received += length as u64;
+        self.replication.stats.input_bytes += length as u64;
+        client.query_buf.consume(length);
+        client.query_buf.set_read_paused(matches!(receiver.framing, Some(RdbFraming::Length(0))));
+        client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
+        LinkStep::Stop
     }
 
-    /// Loads on what a primary sends. True when all of it is there, with its mark.
-    pub(super) fn load_fed_on(&mut self, fed: &mut Fed) -> Result<bool, String> {
-        let Fed { loading, spare } = fed;
-        let stepped = self.disk(|_, world| {
-            if let Some(spare) = spare {
-                std::mem::swap(world.keyspace, spare);
+    /// Runs one step of a diskless load. Returns true once the RDB is loaded and its EOF mark or length is
+    /// verified.
+    pub(super) fn step_diskless_load(&mut self, diskless: &mut DisklessLoadState) -> Result<bool, String> {
+        let DisklessLoadState { rdb_load: loading, temp_keyspace: spare } = diskless;
+        let stepped = self.with_persistence(|_, world| {
+            if let Some(temp_keyspace) = spare {
+                std::mem::swap(world.keyspace, temp_keyspace);
             }
-            let stepped = loading.load_some(world, u64::MAX, Duplicates::Refuse);
-            if let Some(spare) = spare {
-                std::mem::swap(world.keyspace, spare);
+            let stepped = loading.step(world, u64::MAX, DuplicateKeyPolicy::Reject);
+            if let Some(temp_keyspace) = spare {
+                std::mem::swap(world.keyspace, temp_keyspace);
             }
             stepped
         });
-        if stepped.map_err(|error| error.to_string())? == Progress::More {
+        if stepped.map_err(|error| error.to_string())? == RdbLoadStatus::More {
             return Ok(false);
         }
-        let Some(Phase::Receiving(incoming)) = self.replication.link.as_mut().map(|link| &mut link.phase)
+        let Some(LinkState::Receiving(receiver)) = self.replication.link.as_mut().map(|link| &mut link.state)
         else {
-            return Err("the connection with the primary has ended".to_owned());
+            return Err("lost the connection to the primary".to_owned());
         };
-        let rest = loading.feed().rest();
-        match &incoming.end {
-            Some(End::Mark(mark)) if rest.len() < mark.len() && mark.starts_with(rest) => Ok(false),
-            Some(End::Mark(mark)) if rest == &mark[..] => Ok(true),
-            Some(End::Length(0)) if rest.is_empty() => Ok(true),
+        let rest = loading.streaming_loader().trailing_bytes();
+        match &receiver.framing {
+            Some(RdbFraming::EofMark(mark)) if rest.len() < mark.len() && mark.starts_with(rest) => Ok(false),
+            Some(RdbFraming::EofMark(mark)) if rest == &mark[..] => Ok(true),
+            Some(RdbFraming::Length(0)) if rest.is_empty() => Ok(true),
             _ => Err("Replication stream EOF marker is broken".to_owned()),
         }
     }
 
-    /// The data is about to be replaced by a primary's: nobody may go on with the old stream.
-    pub(super) fn empty_for_sync(&mut self) {
+    /// Empties the dataset for a full resync. Also disconnects sub-replicas and stops the AOF, which cannot
+    /// continue from the old stream.
+    pub(super) fn empty_for_full_resync(&mut self) {
         self.close_replicas();
-        self.disk(Persist::begin_sync);
+        self.with_persistence(Persistence::stop_for_full_resync);
         log::info!(target: "aikv", "MASTER <-> REPLICA sync: Flushing old data");
         self.enter_unit();
         let flushed = self.keyspace.flush(None);
         self.drop_databases(flushed);
-        drop(self.runner.scripts.functions.flush());
+        drop(self.scripting.scripts.functions.flush());
         self.leave_unit();
-        // What is here until the new data is whole is no part of any stream: nobody may go on from it.
-        self.rename_stream();
+        // Until loading completes, the dataset matches no replication history. Change the ID, so that no
+        // partial resync can start from it in either direction.
+        self.change_repl_id();
         if let Some(link) = &mut self.replication.link {
-            link.have = None;
+            link.resume_from = None;
         }
     }
 
@@ -411,304 +428,327 @@ impl Server {
         self.keyspace.drop_later(Box::new(databases), weight);
     }
 
-    /// A loading for the primary's sake has failed, or its end will not come. What was there is kept,
-    /// unless it had to make room.
-    pub(super) fn abandon_sync(&mut self) {
-        let Some(load) = self.load.take_if(|load| matches!(load.asked, Asked::Primary)) else { return };
+    /// Aborts the load of a full resync, if there is one, because the connection is gone. Only `swapdb`
+    /// preserves the old dataset.
+    pub(super) fn abort_full_resync(&mut self) {
+        let Some(load) = self.load.take_if(|load| matches!(load.requester, LoadRequester::FullResync)) else {
+            return;
+        };
         log::warn!(
             target: "aikv",
-            "Internal error in RDB reading offset {}: the connection with the primary has ended",
+            "Internal error in RDB reading offset {}: lost the connection to the primary",
             load.progress().loaded_bytes
         );
-        self.sync_failed(load);
+        self.on_full_resync_failed(load);
     }
 
-    pub(super) fn sync_failed(&mut self, load: Load) {
-        if let From::Primary(Fed { spare: Some(mut spare), .. }) = load.from {
+    pub(super) fn on_full_resync_failed(&mut self, load: LoadJob) {
+        if let LoadInput::Diskless(DisklessLoadState { temp_keyspace: Some(mut temp_keyspace), .. }) =
+            load.input
+        {
             log::info!(target: "aikv", "MASTER <-> REPLICA sync: Discarding temporary DB in background");
-            self.drop_databases(spare.flush(None));
+            self.drop_databases(temp_keyspace.flush(None));
         } else {
-            self.empty_for_sync();
+            self.empty_for_full_resync();
         }
-        self.life.serve();
-        signals::set_urgency(Urgency::Normal);
-        let Some(link) = &mut self.replication.link else { return self.rearm() };
+        self.lifecycle.finish_loading();
+        signals::set_mode(SignalMode::Normal);
+        let Some(link) = &mut self.replication.link else { return self.refresh_derived_state() };
         if link.client.is_some() {
-            // It has come as it is, and would not be better at once.
-            link.put_off();
+            // The connection is intact, so the RDB itself is the problem and an immediate retry would fail
+            // too.
+            link.back_off();
         }
-        link.phase = Phase::Down(self.time.now.mono_ms() + std::mem::take(&mut link.wait_ms));
-        if let Some(slot) = link.client.take().and_then(|id| self.clients.slot_of(id)) {
-            self.close_client(slot, crate::session::client::Close::Now);
+        link.state = LinkState::Down(self.time.now.mono_ms() + std::mem::take(&mut link.backoff_ms));
+        if let Some(index) = link.client.take().and_then(|id| self.clients.index_of(id)) {
+            self.close_client(index, crate::session::client::CloseMode::Now);
         }
-        self.rearm();
+        self.refresh_derived_state();
     }
 
-    /// The data of the primary is there.
-    pub(super) fn take_up_data(&mut self, from: From) {
-        let (stream_db, libraries) = match from {
-            From::Snapshot(loading) => {
+    /// Completes a full resync: activates the loaded data, adopts the primary's replication ID and offset,
+    /// and restarts the AOF.
+    pub(super) fn finish_full_resync(&mut self, input: LoadInput) {
+        let (stream_db, libraries) = match input {
+            LoadInput::Rdb(rdb_load) => {
                 self.remove_sync_file();
-                (loading.stream_db(), None)
+                (rdb_load.stream_db(), None)
             }
-            From::Primary(Fed { mut loading, spare }) => {
-                if let Some(spare) = spare {
-                    self.swap_in(*spare);
+            LoadInput::Diskless(DisklessLoadState { rdb_load: mut loading, temp_keyspace: spare }) => {
+                if let Some(temp_keyspace) = spare {
+                    self.swap_in_temp_keyspace(*temp_keyspace);
                 }
                 (loading.stream_db(), Some(loading.take_libraries()))
             }
-            From::Log(..) => unreachable!("a primary sends no log"),
+            LoadInput::Aof(..) => unreachable!("a full resync never loads an AOF"),
         };
         if let Some(libraries) = libraries {
-            drop(self.runner.scripts.functions.flush());
+            drop(self.scripting.scripts.functions.flush());
             for source in libraries {
-                let functions = &mut self.runner.scripts.functions;
+                let functions = &mut self.scripting.scripts.functions;
                 let loaded = functions.without_limit(|f| f.load(&source, LibraryPolicy::Append, || false));
                 if let Err(error) = loaded {
                     let error = String::from_utf8_lossy(error.as_bytes()).into_owned();
-                    log::warn!(target: "aikv", "A library of the primary cannot be loaded: {error}");
+                    log::warn!(target: "aikv", "Failed to load a function library from the primary: {error}");
                 }
             }
         }
         let Some(link) = &mut self.replication.link else { return };
-        let (id, at) = link.coming.take().unwrap_or_else(|| (super::replicas::new_id(), Position::default()));
-        (link.phase, link.down_since_s, link.failures) = (Phase::Up, None, 0);
-        let client = link.client.and_then(|id| self.clients.slot_of(id));
-        self.replace_stream(id, at);
-        self.effects.relay(&[], stream_db);
-        self.effects.share();
-        self.effects.keep_backlog(self.config.repl_backlog_size);
+        let (id, offset) = link
+            .full_resync_point
+            .take()
+            .unwrap_or_else(|| (super::replicas::new_repl_id(), ReplOffset::default()));
+        (link.state, link.down_since_s, link.failures) = (LinkState::Up, None, 0);
+        let client = link.client.and_then(|id| self.clients.index_of(id));
+        self.reset_repl_stream(id, offset);
+        self.repl_stream.forward(&[], stream_db);
+        self.repl_stream.mark_shared();
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         log::info!(target: "aikv", "MASTER <-> REPLICA sync: Finished with success");
         self.keyspace.changes.dirty += 1;
-        self.replication.wrote_itself = false;
+        self.replication.has_local_writes = false;
         if client.is_none() {
-            // The primary went while its data was being loaded.
-            let (have, now) = (self.effects.known_place(), self.time.now);
+            // The connection closed during the load. Keep the data and reconnect with a partial resync.
+            let (resume_from, now) = (self.repl_stream.psync_point(), self.time.now);
             if let Some(link) = &mut self.replication.link {
-                (link.phase, link.have) = (Phase::Down(now.mono_ms()), have);
+                (link.state, link.resume_from) = (LinkState::Down(now.mono_ms()), resume_from);
                 link.down_since_s = Some(now.wall_ms / 1000);
             }
         }
-        if let Some(mut client) = client.and_then(|slot| self.clients.take(slot)) {
+        if let Some(mut client) = client.and_then(|index| self.clients.check_out(index)) {
             client.db = stream_db;
             client.woken = true;
-            self.clients.put(client);
+            self.clients.check_in(client);
         }
-        self.rearm();
-        self.report_progress();
-        self.resume_log();
-        self.wake_for_new_data();
+        self.refresh_derived_state();
+        self.send_ack_to_primary();
+        self.restart_aof_if_stopped();
+        self.serve_blocked_after_load();
     }
 
-    /// Other data are here, and their stream goes on at this position.
-    pub(super) fn replace_stream(&mut self, id: HistoryId, at: Position) {
-        self.effects.replace(History { id, before: None }, at);
-        self.clients.begin_at(at);
+    /// Restarts the replication stream at the given ID and offset after the dataset was replaced.
+    pub(super) fn reset_repl_stream(&mut self, id: ReplId, offset: ReplOffset) {
+        self.repl_stream.reset(ReplIds { replid: id, previous: None }, offset);
+        self.clients.clamp_write_offsets(offset);
     }
 
-    /// Who waits for keys may find them in the new data.
-    pub(super) fn wake_for_new_data(&mut self) {
-        self.waits.replaced();
-        self.serve_ready();
+    /// Serves the blocked clients whose keys exist in a newly loaded dataset.
+    pub(super) fn serve_blocked_after_load(&mut self) {
+        self.blocked.on_dataset_replaced();
+        self.serve_ready_keys();
     }
 
-    /// Lets data that was loaded beside the old take its place.
-    fn swap_in(&mut self, spare: Keyspace) {
+    /// Replaces the dataset with the one loaded under `repl-diskless-load swapdb`.
+    fn swap_in_temp_keyspace(&mut self, temp_keyspace: Keyspace) {
         self.close_replicas();
-        self.disk(Persist::begin_sync);
+        self.with_persistence(Persistence::stop_for_full_resync);
         log::info!(target: "aikv", "MASTER <-> REPLICA sync: Swapping active DB with loaded DB");
         self.enter_unit();
-        let old = self.keyspace.take_over(spare);
+        let old = self.keyspace.replace_data(temp_keyspace);
         self.drop_databases(old);
         self.leave_unit();
         log::info!(target: "aikv", "MASTER <-> REPLICA sync: Discarding old DB in background");
     }
 
-    // ---- the stream ----
+    // ---- applying the stream ----
 
-    /// Does what the primary did, as far as it has come, and hands it on.
-    fn apply_stream(&mut self, client: &mut Client) -> Step {
-        let mut input = std::mem::take(&mut client.input);
-        let whole = self.repeat_batch(client, &mut input);
-        let taken = input.taken();
-        self.replication.counts.input_bytes += taken.len() as u64;
-        self.hand_on(client.db, &taken[..whole], &taken[whole..]);
+    /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
+    /// GETACK`.
+    fn apply_repl_stream(&mut self, client: &mut Client) -> LinkStep {
+        let mut input = std::mem::take(&mut client.query_buf);
+        let complete_len = self.apply_replicated_batch(client, &mut input);
+        let taken = input.taken_bytes();
+        self.replication.stats.input_bytes += taken.len() as u64;
+        self.forward_repl_bytes(client.db, &taken[..complete_len], &taken[complete_len..]);
         if let Some(error) = input.take_error() {
             log::warn!(target: "aikv", "Protocol error from the primary: {}", error.0);
             client.close_now();
         }
-        client.input = input;
-        if self.replication.link.as_ref().is_some_and(|link| link.asked) {
-            client.reply.raw(&self.progress());
+        client.query_buf = input;
+        if self.replication.link.as_ref().is_some_and(|link| link.ack_requested) {
+            client.reply.raw(&self.encode_replconf_ack());
             if let Some(link) = &mut self.replication.link {
-                link.asked = false;
+                link.ack_requested = false;
             }
         }
-        Step::Enough
+        LinkStep::Stop
     }
 
-    /// Does a batch of what a primary did. Gives the bytes of the input up to the end of the last whole unit.
-    pub(super) fn repeat_batch(&mut self, client: &mut Client, input: &mut Input) -> usize {
-        input.parse(Limits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
+    /// Applies one batch of replicated commands. Returns the number of input bytes up to the end of the last
+    /// complete execution unit.
+    pub(super) fn apply_replicated_batch(&mut self, client: &mut Client, input: &mut QueryBuffer) -> usize {
+        input.parse(RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
         self.set_applying(true);
-        if self.armed & gates::MEMORY != 0 {
-            self.make_room();
+        if self.active_checks & gates::MEMORY != 0 {
+            self.perform_evictions();
         }
-        let outer = std::mem::replace(&mut self.unit.no_waiting, true);
-        let mut whole = 0;
-        for at in 0.. {
-            let Some((prepared, request)) = self.next_prepared(client.db, input, &mut batch, at) else {
+        let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
+        let mut complete_len = 0;
+        for index in 0.. {
+            let Some((resolved, request)) = self.next_resolved(client.db, input, &mut batch, index) else {
                 break;
             };
-            if !self.repeat(client, prepared, input.args(request)) {
+            if !self.apply_replicated_command(client, resolved, input.args(request)) {
                 client.close_now();
                 break;
             }
             if client.multi.is_none() {
-                whole = input.taken().len();
+                complete_len = input.taken_bytes().len();
             }
             if client.close.is_some() {
                 break;
             }
         }
-        self.unit.no_waiting = outer;
+        self.unit.deny_blocking = outer;
         self.set_applying(false);
         self.batch = batch;
-        whole
+        complete_len
     }
 
-    /// Whole units go into the stream as they came; the beginning of one waits for its end.
-    fn hand_on(&mut self, db: usize, whole: &[u8], begun: &[u8]) {
+    /// Appends complete execution units to this server's stream unchanged. An incomplete transaction is
+    /// buffered until its `EXEC`, so that the offset never points inside one.
+    fn forward_repl_bytes(&mut self, db: usize, complete: &[u8], partial: &[u8]) {
         let Some(link) = &mut self.replication.link else { return };
-        if !whole.is_empty() {
-            if link.open_unit.is_empty() {
-                self.effects.relay(whole, db);
+        if !complete.is_empty() {
+            if link.partial_unit.is_empty() {
+                self.repl_stream.forward(complete, db);
             } else {
-                let mut unit = std::mem::take(&mut link.open_unit);
-                unit.extend_from_slice(whole);
-                self.effects.relay(&unit, db);
+                let mut unit = std::mem::take(&mut link.partial_unit);
+                unit.extend_from_slice(complete);
+                self.repl_stream.forward(&unit, db);
             }
-            self.effects.release();
+            self.repl_stream.trim();
         }
-        link.open_unit.extend_from_slice(begun);
+        link.partial_unit.extend_from_slice(partial);
     }
 
-    /// Does again what the primary did. False if the stream cannot be followed from here on.
-    fn repeat(&mut self, client: &mut Client, prepared: Prepared, args: Args<'_>) -> bool {
-        // What clients may not use, or by another name, a server does itself: when a key expires, say.
-        let command = prepared.command.or_else(|| self.table.original(&args));
+    /// Applies one replicated command. Returns false if the rest of the stream cannot be applied safely.
+    fn apply_replicated_command(
+        &mut self,
+        client: &mut Client,
+        resolved: ResolvedCommand,
+        args: Args<'_>,
+    ) -> bool {
+        // Fall back to the original name of a renamed or disabled command. The primary generates such
+        // commands itself, for example `DEL` when a key expires.
+        let command = resolved.command.or_else(|| self.table.resolve_original(&args));
         client.last_command = command;
         client.commands += 1;
         let Some(command) = command.filter(|command| self.is_runnable(command, &args)) else {
-            self.note_unknown(Role::Primary, &String::from_utf8_lossy(args.get(0)));
+            self.report_unknown_command(ClientRole::Primary, &String::from_utf8_lossy(args.get(0)));
             return true;
         };
         if let Some(multi) = &mut client.multi
-            && !command.is(Flags::IMMEDIATE_IN_MULTI)
+            && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
         {
-            let fits = !self.selects_nothing(&args);
-            if fits {
-                multi.queue.push(command, &args, prepared.hashed);
+            let db_exists = !self.selects_missing_db(&args);
+            if db_exists {
+                multi.queue.push(command, &args, resolved.hash_hint);
             } else {
-                self.lacks_database();
+                self.on_missing_db();
             }
-            return fits;
+            return db_exists;
         }
-        let (begun, errors) = (self.begin(client), self.stats.counters.error_replies);
-        // What it would wait for is of no interest here.
-        if let Outcome::Free(garbage) = self.call(client, command, args, prepared.hashed) {
-            self.keyspace.background().drop_later(garbage.value, garbage.weight);
+        let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
+        // Replicated commands never block, so only the lazy-free outcome needs handling.
+        if let Outcome::FreeThenReply(garbage) = self.call(client, command, args, resolved.hash_hint) {
+            self.keyspace.background().drop_later(garbage.value, garbage.free_effort);
         }
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);
         }
-        let mut fits = true;
+        let mut db_exists = true;
         if errors != self.stats.counters.error_replies
-            && let Some(error) = first_error(&client.reply.since(begun.mark))
+            && let Some(error) = first_error(&client.reply.copy_since(call_start.mark))
         {
-            self.note_divergence(Role::Primary, &error, command.spec.name);
-            fits = error.as_bytes() != DB_OUT_OF_RANGE.as_bytes();
+            self.report_divergence(ClientRole::Primary, &error, command.spec.name);
+            db_exists = error.as_bytes() != DB_OUT_OF_RANGE.as_bytes();
         }
-        client.reply.rewind(begun.mark);
-        self.finish(client, command, Some(&args), begun);
-        if !fits {
-            self.lacks_database();
+        client.reply.rewind(call_start.mark);
+        self.finish_command(client, command, Some(&args), call_start);
+        if !db_exists {
+            self.on_missing_db();
         }
-        fits
+        db_exists
     }
 
-    /// Whether a command selects a database that is not here: what comes behind it would change another one.
-    pub(super) fn selects_nothing(&self, args: &Args<'_>) -> bool {
-        is(args.get(0), "select") && db_index(args.get(1), self.keyspace.databases()).is_err()
+    /// Returns true for a `SELECT` of a database that does not exist here. Continuing after it would apply
+    /// the following commands to the wrong database.
+    pub(super) fn selects_missing_db(&self, args: &Args<'_>) -> bool {
+        is_keyword(args.get(0), "select") && db_index(args.get(1), self.keyspace.databases()).is_err()
     }
 
-    /// What comes next is meant for a database that is not here, and would change another one.
-    fn lacks_database(&mut self) {
-        log::error!(target: "aikv", "The primary uses more databases than `databases` allows here");
+    /// Logs that the primary selected a database that does not exist here, and delays the reconnect.
+    fn on_missing_db(&mut self) {
+        log::error!(target: "aikv", "The primary selected a database that does not exist here; raise `databases`");
         if let Some(link) = &mut self.replication.link {
-            link.put_off();
+            link.back_off();
         }
     }
 
-    /// The primary used a command that is not here.
-    pub(super) fn note_unknown(&mut self, role: Role, name: &str) {
-        self.note_divergence(role, &format!("ERR unknown command '{name}'"), name);
+    /// Reports an unknown command from the primary or the AOF as a divergence.
+    pub(super) fn report_unknown_command(&mut self, role: ClientRole, name: &str) {
+        self.report_divergence(role, &format!("ERR unknown command '{name}'"), name);
     }
 
-    /// Something that the primary did, or the log holds, cannot be done here: the data is not the same.
+    /// Reports that a command from the primary or the AOF failed, so that the dataset may have diverged.
+    /// Exits if `propagation-error-behavior` requires it.
     #[cold]
-    pub(super) fn note_divergence(&mut self, role: Role, error: &str, command: &str) {
-        let (me, other) = match role {
-            Role::Primary => ("replica", "master"),
+    pub(super) fn report_divergence(&mut self, role: ClientRole, error: &str, command: &str) {
+        let (this_role, other) = match role {
+            ClientRole::Primary => ("replica", "master"),
             _ => ("server", "AOF-loading-client"),
         };
         self.stats.counters.unexpected_error_replies += 1;
         let after = format!("'{error}' after processing the command '{command}'");
         log::warn!(
             target: "aikv",
-            "== CRITICAL == This {me} is sending an error to its {other}: {after}"
+            "== CRITICAL == This {this_role} is sending an error to its {other}: {after}"
         );
-        let ends = match self.config.propagation_error_behavior {
+        let should_exit = match self.config.propagation_error_behavior {
             PropagationErrorBehavior::Ignore => false,
-            PropagationErrorBehavior::Panic => role != Role::Primary || self.config.replica_read_only,
+            PropagationErrorBehavior::Panic => role != ClientRole::Primary || self.config.replica_read_only,
             PropagationErrorBehavior::PanicOnReplicas => {
-                role == Role::Primary && self.config.replica_read_only
+                role == ClientRole::Primary && self.config.replica_read_only
             }
         };
-        if ends {
-            self.fail(format!("This {me} panicked sending an error to its {other} after {after}"));
+        if should_exit {
+            self.exit_with_error(format!(
+                "This {this_role} panicked sending an error to its {other} after {after}"
+            ));
         }
     }
 }
 
-/// Bytes of an error that are logged: a script can make one of any length.
-const LOGGED_BYTES_MAX: usize = 4096;
+/// Limit on the logged part of an error reply. A script can produce errors of any length.
+const MAX_LOGGED_ERROR_BYTES: usize = 4096;
 
-/// The first error in a reply, which may be that of a transaction.
+/// Returns the first error in a reply, including one nested in the reply to `EXEC`.
 pub(super) fn first_error(reply: &[u8]) -> Option<String> {
     let line = reply.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"-"))?;
-    let logged = &line[..line.len().min(LOGGED_BYTES_MAX)];
+    let logged = &line[..line.len().min(MAX_LOGGED_ERROR_BYTES)];
     Some(String::from_utf8_lossy(logged).trim_end().to_owned())
 }
 
-/// The next line of what has come, without its end. A line that does not end closes the connection.
+/// Consumes one line of input and returns it without the line ending, or `None` if it is incomplete. Closes
+/// the connection if the line exceeds [`MAX_LINE_BYTES`].
 fn take_line(client: &mut Client) -> Option<Vec<u8>> {
-    let bytes = client.input.unparsed();
+    let bytes = client.query_buf.unparsed();
     let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else {
-        if bytes.len() > LINE_BYTES_MAX {
-            log::warn!(target: "aikv", "The primary sends a line that does not end: disconnecting");
+        if bytes.len() > MAX_LINE_BYTES {
+            log::warn!(target: "aikv", "The primary sent an overlong reply line; disconnecting");
             client.close_now();
         }
         return None;
     };
     let line = bytes[..end].strip_suffix(b"\r").unwrap_or(&bytes[..end]).to_vec();
-    client.input.pass(end + 1);
+    client.query_buf.consume(end + 1);
     Some(line)
 }
 
-/// Where a snapshot that this process receives is until it is whole.
-pub(super) fn unfinished(pid: u32) -> PathBuf {
+/// Returns the temporary file in which a process receives the RDB of a full resync.
+pub(super) fn temp_sync_path(pid: u32) -> PathBuf {
     Path::new(".").join(format!("temp-sync-{pid}.rdb"))
 }

@@ -1,71 +1,72 @@
-//! Two servers get the same requests; in one of them everything is moved all the time.
+//! Differential test of active defragmentation: two servers receive the same requests, and one of them
+//! constantly moves every allocation.
 
 use super::Server;
-use crate::collections::hash::exchange_secrets;
+use crate::collections::hash::swap_table_seed_counter;
 use crate::config::Config;
-use crate::session::client::Peer;
+use crate::session::client::ConnInfo;
 use crate::sys::background::Background;
 use crate::sys::clock::Clock;
-use crate::sys::defrag::{Mover, Select};
-use crate::upkeep::defrag::Work;
+use crate::sys::defrag::{DefragSelection, Defragger};
+use crate::upkeep::defrag::DefragPass;
 use crate::util::rng::{Rng, test_seed};
 
 const CLIENTS: u64 = 5;
 
 /// A server without sockets.
-struct World {
+struct TestServer {
     server: Server,
-    slots: Vec<usize>,
-    work: Option<Work>,
-    secrets: u64,
+    client_indexes: Vec<usize>,
+    defrag: Option<DefragPass>,
+    seed_counter: u64,
 }
 
-impl World {
-    /// With `select`, blocks are moved between the commands.
-    fn new(select: Option<Select>) -> World {
+impl TestServer {
+    /// If `select` is set, defrag steps run between commands.
+    fn new(select: Option<DefragSelection>) -> TestServer {
         let server = Server::new(Config::default(), Clock::fake(1 << 40), 7, Background::inline());
         let mut server = server.unwrap();
-        let slots = (0..CLIENTS)
-            .map(|_| server.accept(Peer { is_local: true, ..Peer::default() }).unwrap())
+        let client_indexes = (0..CLIENTS)
+            .map(|_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap())
             .collect();
-        let work = select.map(|select| Work::new(Mover::new(select), &server.config, 0));
-        World { server, slots, work, secrets: 0 }
+        let defrag = select.map(|select| DefragPass::new(Defragger::new(select), &server.config, 0));
+        TestServer { server, client_indexes, defrag, seed_counter: 0 }
     }
 
-    /// Runs a request and gives what all clients are sent.
+    /// Runs a request and returns the output of every client.
     fn run(&mut self, client: usize, request: &str, wait_ms: u64) -> Vec<Vec<u8>> {
-        exchange_secrets(&mut self.secrets);
-        let outputs = self.run_alone(client, request, wait_ms);
-        exchange_secrets(&mut self.secrets);
+        swap_table_seed_counter(&mut self.seed_counter);
+        let outputs = self.run_request(client, request, wait_ms);
+        swap_table_seed_counter(&mut self.seed_counter);
         outputs
     }
 
-    fn run_alone(&mut self, client: usize, request: &str, wait_ms: u64) -> Vec<Vec<u8>> {
+    fn run_request(&mut self, client: usize, request: &str, wait_ms: u64) -> Vec<Vec<u8>> {
         self.server.time.clock.advance(wait_ms * 1_000_000);
-        self.server.begin_turn();
-        let slot = self.slots[client];
-        let words: Vec<&str> = request.split_whitespace().collect();
-        let mut frame = format!("*{}\r\n", words.len());
-        words.iter().for_each(|word| frame.push_str(&format!("${}\r\n{word}\r\n", word.len())));
-        self.server.clients.get_mut(slot).unwrap().input.feed(frame.as_bytes());
-        self.server.run(slot);
+        self.server.begin_iteration();
+        let index = self.client_indexes[client];
+        let args: Vec<&str> = request.split_whitespace().collect();
+        let mut frame = format!("*{}\r\n", args.len());
+        args.iter().for_each(|word| frame.push_str(&format!("${}\r\n{word}\r\n", word.len())));
+        self.server.clients.get_mut(index).unwrap().query_buf.feed(frame.as_bytes());
+        self.server.process_input(index);
         self.server.run_cron();
         while self.server.before_sleep() {}
-        for slot in self.server.clients.take_woken() {
-            self.server.run(slot);
+        for index in self.server.clients.take_woken() {
+            self.server.process_input(index);
         }
-        if let Some(work) = &mut self.work {
-            let (_, mut parts) = self.server.defrag_parts();
+        if let Some(defrag) = &mut self.defrag {
+            let (_, mut ctx) = self.server.defrag_targets();
             for _ in 0..25 {
-                work.step(&mut parts);
+                defrag.step(&mut ctx);
             }
         }
-        self.slots.iter().map(|slot| output(&mut self.server, *slot)).collect()
+        self.client_indexes.iter().map(|index| output(&mut self.server, *index)).collect()
     }
 }
 
-fn output(server: &mut Server, slot: usize) -> Vec<u8> {
-    let reply = &mut server.clients.get_mut(slot).unwrap().reply;
+fn output(server: &mut Server, index: usize) -> Vec<u8> {
+    let reply = &mut server.clients.get_mut(index).unwrap().reply;
     let (pending, mut slices) = (reply.pending_bytes(), Vec::new());
     reply.slices(1000, pending, &mut slices);
     let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.to_vec()).collect();
@@ -73,9 +74,9 @@ fn output(server: &mut Server, slot: usize) -> Vec<u8> {
     bytes
 }
 
-/// A request with keys, members and values from small ranges; `?` stands for a number below 40, `*` for a
-/// text of up to 300 bytes.
-fn some_request(rng: &mut Rng) -> String {
+/// Generates a request from a template, in which `?` becomes a number below 40 and `*` a string of up to 300
+/// bytes.
+fn random_request(rng: &mut Rng) -> String {
     const REQUESTS: &[&str] = &[
         "SET s? *",
         "SET s? * PX ?",
@@ -135,54 +136,57 @@ fn some_request(rng: &mut Rng) -> String {
     out
 }
 
-/// Who asks for what: commands, transactions, waiting, subscriptions.
-fn some_turn(rng: &mut Rng) -> (usize, String) {
+/// Picks a client and its next request: a data command, transaction, blocking command or subscription.
+fn random_client_request(rng: &mut Rng) -> (usize, String) {
     let number = rng.below(8);
     match rng.below(20) {
         0 => (1, format!("WATCH s{number} l{number}")),
         1 => (1, ["MULTI", "EXEC", "DISCARD"][rng.below(3) as usize].to_owned()),
-        2 => (1, some_request(rng)),
+        2 => (1, random_request(rng)),
         3 => (2, format!("BLPOP l{number} l{} 0.02", rng.below(8))),
         4 => (3, format!("{} c{number}", ["SUBSCRIBE", "UNSUBSCRIBE"][rng.below(2) as usize])),
         5 => (3, format!("{}{number}", ["SSUBSCRIBE c", "PSUBSCRIBE *"][rng.below(2) as usize])),
         6 => (4, format!("BZPOPMIN z{number} 0.02")),
-        _ => (0, some_request(rng)),
+        _ => (0, random_request(rng)),
     }
 }
 
-/// Two servers get the same requests; in one of them everything is moved all the time.
 #[test]
-fn clients_do_not_notice_moves() {
+fn defrag_does_not_change_replies() {
     let mut rng = Rng::from_seed(test_seed());
-    let mut still = World::new(None);
-    let mut moving = World::new(Some(Select::Everything));
+    let mut baseline = TestServer::new(None);
+    let mut defragged = TestServer::new(Some(DefragSelection::All));
     let options = "CONFIG SET hash-max-listpack-entries 8 set-max-listpack-entries 8 \
         set-max-intset-entries 8 zset-max-listpack-entries 8 list-max-listpack-size 4 \
         stream-node-max-entries 5 active-defrag-max-scan-fields 20 notify-keyspace-events KEA \
         list-compress-depth 1";
-    for world in [&mut still, &mut moving] {
-        assert_eq!(world.run(0, options, 0)[0], b"+OK\r\n");
+    for node in [&mut baseline, &mut defragged] {
+        assert_eq!(node.run(0, options, 0)[0], b"+OK\r\n");
     }
     let (mut errors, mut replies) = (0, 0);
     for round in 0..6_000 {
-        let (client, request) = some_turn(&mut rng);
+        let (client, request) = random_client_request(&mut rng);
         let wait_ms = [0, 0, 0, 7, 60][rng.below(5) as usize];
-        let wanted = still.run(client, &request, wait_ms);
-        let got = moving.run(client, &request, wait_ms);
-        errors += got.iter().filter(|reply| reply.starts_with(b"-")).count();
-        replies += got.iter().filter(|reply| !reply.is_empty()).count();
-        if got != wanted {
+        let expected = baseline.run(client, &request, wait_ms);
+        let actual = defragged.run(client, &request, wait_ms);
+        errors += actual.iter().filter(|reply| reply.starts_with(b"-")).count();
+        replies += actual.iter().filter(|reply| !reply.is_empty()).count();
+        if actual != expected {
             let text = |replies: &[Vec<u8>]| String::from_utf8_lossy(&replies.concat()).into_owned();
-            panic!("round {round}: {request}\nmoving: {}\nstill: {}", text(&got), text(&wanted));
+            panic!(
+                "round {round}: {request}\nwith defrag: {}\nwithout defrag: {}",
+                text(&actual),
+                text(&expected)
+            );
         }
     }
-    for world in [&mut still, &mut moving] {
-        world.server.keyspace.check_invariants();
+    for node in [&mut baseline, &mut defragged] {
+        node.server.keyspace.check_invariants();
     }
-    let digest = moving.run(0, "DEBUG DIGEST", 0);
-    assert!(digest == still.run(0, "DEBUG DIGEST", 0) && digest[0].len() == 43, "{digest:?}");
+    let digest = defragged.run(0, "DEBUG DIGEST", 0);
+    assert!(digest == baseline.run(0, "DEBUG DIGEST", 0) && digest[0].len() == 43, "{digest:?}");
     println!("{replies} replies, {errors} errors");
-    assert!(replies > 5_000 && errors < replies / 4, "the requests make sense");
-    let work = moving.work.unwrap();
-    assert!(work.mover.hits > 10_000, "{} hits", work.mover.hits);
+    assert!(replies > 5_000 && errors < replies / 4, "most requests must succeed");
+    let defrag = defragged.defrag.unwrap();
+    assert!(defrag.defragger.hits > 10_000, "{} hits", defrag.defragger.hits);
 }

@@ -1,124 +1,134 @@
-//! Between the server and what it keeps on disk (`crate::persist`): that part is handed the data here, and
-//! what comes out of its work is acted on here and nowhere else: clients that are cut off, answers that may
-//! leave, waits that end, writes that are refused.
+//! Connects the server to [`Persistence`]. Operations run through `Server::with_persistence`, which lends the
+//! server state and then handles the consequences in one place: releasing held replies, unblocking or
+//! disconnecting clients, and rejecting writes after a disk error.
 
 use super::Server;
 use crate::command::error::CmdError;
-use crate::effects::Position;
-use crate::persist::{Outcome, Persist, Scheduled, World};
-use crate::session::client::{Blocked, Close};
+use crate::effects::ReplOffset;
+use crate::persist::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
+use crate::session::client::{BlockReason, CloseMode};
 use crate::session::gates;
 
-/// What others see of the stream of effects.
+/// The properties of the replication stream that are compared before and after a persistence operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct StreamStatus {
     holding: bool,
-    heard: bool,
-    open: Position,
+    has_sinks: bool,
+    durable: ReplOffset,
 }
 
-/// The error of a BGREWRITEAOF that could not begin.
+/// The reply to a `BGREWRITEAOF` that failed to start.
 const CANNOT_REWRITE: CmdError = CmdError::new(
     "ERR Can't execute an AOF background rewriting. Please check the server logs for more information.",
 );
 
 impl Server {
-    /// Lets the part that keeps data on disk work.
-    pub(super) fn disk<R>(&mut self, work: impl FnOnce(&mut Persist, &mut World<'_>) -> R) -> R {
-        let (before, halfway) = (self.seen(), self.unit.no_waiting || self.runner.is_parked());
-        let mut world = World {
+    /// Runs a persistence operation and handles the events and state changes that it caused.
+    pub(super) fn with_persistence<R>(
+        &mut self,
+        work: impl FnOnce(&mut Persistence, &mut PersistCtx<'_>) -> R,
+    ) -> R {
+        let (before, in_execution_unit) =
+            (self.repl_stream_status(), self.unit.deny_blocking || self.scripting.is_suspended());
+        let mut ctx = PersistCtx {
             keyspace: &mut self.keyspace,
-            functions: &mut self.runner.scripts.functions,
-            effects: &mut self.effects,
+            functions: &mut self.scripting.scripts.functions,
+            repl_stream: &mut self.repl_stream,
             stats: &mut self.stats,
             config: &self.config,
             clock: &self.time.clock,
             now: self.time.now,
-            loading: self.life.is_loading(),
-            halfway,
-            oom_base: self.host.process.oom_base,
+            loading: self.lifecycle.is_loading(),
+            in_execution_unit,
+            oom_base: self.env.process.oom_base,
         };
-        let result = work(&mut self.persist, &mut world);
-        self.act_on_disk(before);
+        let result = work(&mut self.persistence, &mut ctx);
+        self.after_persistence(before);
         result
     }
 
-    fn seen(&self) -> Seen {
-        let effects = &self.effects;
-        Seen { holding: effects.is_holding(), heard: effects.is_heard(), open: effects.open() }
+    fn repl_stream_status(&self) -> StreamStatus {
+        let stream = &self.repl_stream;
+        StreamStatus {
+            holding: stream.is_holding_replies(),
+            has_sinks: stream.has_sinks(),
+            durable: stream.durable_offset(),
+        }
     }
 
-    /// Does what follows from the part's work.
-    fn act_on_disk(&mut self, before: Seen) {
-        for outcome in self.persist.outcomes() {
-            self.act_on(outcome);
+    /// Handles the queued events and any change in the stream's state since `before`.
+    fn after_persistence(&mut self, before: StreamStatus) {
+        for event in self.persistence.take_events() {
+            self.handle_persist_event(event);
         }
-        let now = self.seen();
-        if before.heard && !now.heard {
-            // What is done from now on is not in the stream.
-            self.rename_stream();
+        let after = self.repl_stream_status();
+        if before.has_sinks && !after.has_sinks {
+            // Writes are no longer recorded in the stream, so its ID must not be used for a partial resync.
+            self.change_repl_id();
         }
-        let refuses = self.persist.refuses(&self.config);
-        if refuses != (self.armed & gates::DISK != 0) {
-            self.rearm();
-        } else if (now.holding, now.heard) != (before.holding, before.heard) {
-            self.listen();
+        let rejects_writes = self.persistence.should_reject_writes(&self.config);
+        if rejects_writes != (self.active_checks & gates::DISK != 0) {
+            self.refresh_derived_state();
+        } else if (after.holding, after.has_sinks) != (before.holding, before.has_sinks) {
+            self.refresh_change_observers();
         }
-        if now.open != before.open {
-            self.clients.open(now.open);
+        if after.durable != before.durable {
+            self.clients.release_held_replies(after.durable);
         }
-        self.answer_log_waits();
+        self.process_aof_waits();
     }
 
     #[cold]
-    fn act_on(&mut self, outcome: Outcome) {
-        match outcome {
-            // Nobody can tell them what became of their writes.
-            Outcome::Failed { open, written } => {
-                for slot in self.clients.unanswered_writers(open, written) {
-                    self.close_client(slot, Close::Now);
+    fn handle_persist_event(&mut self, event: PersistEvent) {
+        match event {
+            // The fate of these clients' writes is unknown, so neither a success nor an error reply would be
+            // correct.
+            PersistEvent::AofFailed { durable: open, written } => {
+                for index in self.clients.unacknowledged_writers(open, written) {
+                    self.close_client(index, CloseMode::Now);
                 }
             }
-            Outcome::RewriteBegan { clients, how } => {
+            PersistEvent::RewriteStarted { clients, status: how } => {
                 for id in clients {
-                    self.answer(
+                    self.unblock_with_reply(
                         id,
-                        |what| matches!(what, Blocked::Rewrite),
+                        |blocked| matches!(blocked, BlockReason::AofRewrite),
                         |server, client, _| match how {
-                            Some(how) => client.reply.simple(rewriting(how)),
+                            Some(status) => client.reply.simple(rewrite_status_reply(status)),
                             None => server.reply_error(client, &CANNOT_REWRITE),
                         },
                     );
                 }
             }
-            Outcome::Waited => self.answer_freed(),
-            Outcome::Saved(saved) => self.snapshot_saved(saved),
-            Outcome::GroupSaved(saved) => self.shard_saved(saved),
+            PersistEvent::BackgroundJobsDone => self.unblock_lazy_free_clients(),
+            PersistEvent::RdbSaved(saved) => self.on_bgsave_done(saved),
+            PersistEvent::RaftSnapshotSaved(saved) => self.on_raft_snapshot_saved(saved),
         }
     }
 
-    /// Brings what was done to the log, as the policy has it. Called once per turn, before the replies leave.
-    pub(super) fn flush_log(&mut self) {
-        if self.seat.is_some() {
-            self.report_effects();
-            self.carry_on();
+    /// Passes new commands to the Raft thread in cluster mode, and flushes the AOF. Called once per
+    /// event-loop iteration, before replies are sent.
+    pub(super) fn flush_propagated(&mut self) {
+        if self.cluster.is_some() {
+            self.submit_executed_writes();
+            self.advance_slot_export();
         }
-        if self.persist.log.has_work(&self.effects) {
-            self.disk(Persist::flush_log_of_turn);
+        if self.persistence.aof.has_work(&self.repl_stream) {
+            self.with_persistence(Persistence::flush_aof_before_sleep);
         }
     }
 
-    /// The background threads have finished something.
-    pub fn background_woke(&mut self) {
-        self.disk(Persist::woke);
-        self.answer_freed();
+    /// Handles the jobs that the background threads have completed.
+    pub fn on_background_jobs_done(&mut self) {
+        self.with_persistence(Persistence::handle_completions);
+        self.unblock_lazy_free_clients();
     }
 }
 
-/// What who asked for a rewrite is told.
-pub(super) fn rewriting(how: Scheduled) -> &'static str {
-    match how {
-        Scheduled::Started => "Background append only file rewriting started",
-        Scheduled::Later => "Background append only file rewriting scheduled",
+/// Returns the status reply of `BGREWRITEAOF`.
+pub(super) fn rewrite_status_reply(status: RewriteStatus) -> &'static str {
+    match status {
+        RewriteStatus::Started => "Background append only file rewriting started",
+        RewriteStatus::Scheduled => "Background append only file rewriting scheduled",
     }
 }

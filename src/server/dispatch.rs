@@ -1,36 +1,36 @@
-//! Joins the rows of the server's commands with their functions: the one file that names `commands/`. The
-//! table of commands knows a number, the server the list of functions.
+//! Builds the command table, including the server commands. The table is defined in a lower layer and cannot
+//! name their handlers, so it stores indexes into a handler list that the server keeps.
 
 use super::commands;
-use super::{Run, ServerFn};
+use super::{ServerFn, ServerHandler};
 use crate::command::spec::Spec;
-use crate::command::table::{Handler, RenameError, Table};
+use crate::command::table::{CommandTable, Handler, RenameError};
 
-/// The table of all commands, and the functions that the numbers of server commands stand for. `renames` are
-/// the rename-command directives; the error says what is wrong with one.
-pub(super) fn join(renames: &[(String, String)]) -> Result<(Table, Vec<ServerFn>), String> {
-    let mut functions = Vec::new();
-    let mut number_of = |function: ServerFn| {
-        functions.push(function);
-        u16::try_from(functions.len() - 1).expect("there are not so many commands")
+/// Returns the command table and the handler list. `renames` holds the `rename-command` directives; the error
+/// describes an invalid one.
+pub(super) fn build_table(renames: &[(String, String)]) -> Result<(CommandTable, Vec<ServerFn>), String> {
+    let mut handlers = Vec::new();
+    let mut register = |function: ServerFn| {
+        handlers.push(function);
+        u16::try_from(handlers.len() - 1).expect("the handler index fits in u16")
     };
-    let mut handler = |run: Run| match run {
-        Run::Server(function) => Handler::Server(number_of(function)),
-        Run::Script(function, source) => Handler::Script(number_of(function), source),
-        Run::Container => Handler::Container,
+    let mut handler = |run: ServerHandler| match run {
+        ServerHandler::Server(function) => Handler::Server(register(function)),
+        ServerHandler::Script(function, source) => Handler::Script(register(function), source),
+        ServerHandler::Container => Handler::Container,
     };
-    let rows = commands::FAMILIES.iter().copied().flatten();
-    let rows: Vec<(&'static Spec, Handler)> = rows.map(|(spec, run)| (spec, handler(*run))).collect();
-    let table = Table::new(rows.into_iter(), renames).map_err(|(name, error)| match error {
+    let specs = commands::GROUPS.iter().copied().flatten();
+    let specs: Vec<(&'static Spec, Handler)> = specs.map(|(spec, run)| (spec, handler(*run))).collect();
+    let table = CommandTable::new(specs.into_iter(), renames).map_err(|(name, error)| match error {
         RenameError::Unknown => format!("No such command in rename-command: {name}"),
         RenameError::Taken => format!("Target command name already exists: {name}"),
     })?;
-    Ok((table, functions))
+    Ok((table, handlers))
 }
 
-/// The table of all commands under their own names, for those who write about them.
-pub fn command_table() -> Table {
-    join(&[]).expect("nothing is renamed").0
+/// Returns the command table without renames, for documentation and tests.
+pub fn command_table() -> CommandTable {
+    build_table(&[]).expect("nothing is renamed").0
 }
 
 #[cfg(test)]
@@ -38,9 +38,9 @@ mod tests {
     use crate::command::table::subcommand;
 
     #[test]
-    fn every_row_is_found_by_its_name() {
+    fn every_command_is_found_by_name() {
         let table = super::command_table();
-        for command in table.rows() {
+        for command in table.commands() {
             match command.spec.container() {
                 None => {
                     let upper = command.spec.name.to_ascii_uppercase();
@@ -53,7 +53,7 @@ mod tests {
                 }
             }
         }
-        // A zero byte at the end is a letter like any other.
+        // A trailing NUL byte is part of the name.
         for name in [&b"nosuch"[..], b"get\0", b"GET\0\0", b"\0", b"\0get", b"config\0", b""] {
             assert!(table.get(name).is_none(), "{name:?}");
         }

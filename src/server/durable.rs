@@ -1,110 +1,120 @@
-//! Which replies wait for the log, and for which of its positions: a reply leaves only when that position is
-//! as durable as the configuration promises. The waiting runs of output ([`Held`]) are kept, and released, in
-//! `session/clients.rs`; who reports durable positions is the business of `effects/`.
+//! Holds replies until the writes that they depend on are as durable as the configuration requires. This
+//! module decides which replication offset a reply depends on. `Clients` stores and releases the held output,
+//! and `ReplStream` tracks the durable offset.
 //!
-//! What a reply depends on: a write on its own effects; a read on the unsynced writes of the keys it names; a
-//! command that names no keys (KEYS, EXEC, a script) on everything. Other commands depend on nothing. A push
-//! depends on all that was written up to the end of the unit it arose in: it may tell of that. But a message
-//! that a client publishes was made before it came: it tells of nothing newer than that client's writes.
+//! - The reply to a write depends on that write.
+//! - The reply to a read depends on the non-durable writes to the keys that it names.
+//! - A data command that names no keys (KEYS), EXEC and scripts depend on all writes. Other commands depend
+//!   on none.
+//! - A push depends on all writes up to the end of its execution unit, because it may reveal them.
+//! - A message from a top-level PUBLISH depends only on the publisher's own writes. The client composed it
+//!   before the command arrived, so it cannot reveal anything newer.
 
 use super::Server;
-use super::running::Begun;
-use crate::command::keys::{FoundKey, find_keys, only_key};
+use super::running::CallStart;
+use crate::command::keys::{KeyRef, find_keys, single_key_index};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
-use crate::effects::Position;
+use crate::effects::ReplOffset;
 use crate::resp::Args;
-use crate::session::client::{Client, Held};
+use crate::session::client::{Client, HeldReply};
 
-/// Whether the reply of a command tells of keys or what they hold.
-pub(super) fn tells_of_data(command: &Command) -> bool {
-    let of_data = Flags::READONLY | Flags::WRITE | Flags::EXEC | Flags::SCRIPT_RUNNER;
-    command.spec.flags.any(of_data) || command.spec.name.ends_with("keysinslot")
+/// Returns true if the command's reply can reveal keys or values.
+pub(super) fn reveals_data(command: &Command) -> bool {
+    let data_flags = Flags::READONLY | Flags::WRITE | Flags::EXEC | Flags::SCRIPT_RUNNER;
+    command.spec.flags.any(data_flags) || command.spec.name.ends_with("keysinslot")
 }
 
 impl Server {
-    /// After a command of a client: its reply waits for what it depends on. Without arguments that is what
-    /// the client wrote last.
-    pub(super) fn gate_reply(
+    /// Holds the reply of a finished command until the offset that it depends on is durable. If `args` is
+    /// `None`, the reply depends on the client's last write.
+    pub(super) fn hold_reply(
         &mut self,
         client: &mut Client,
         command: &Command,
         args: Option<&Args<'_>>,
-        begun: &Begun,
+        call_start: &CallStart,
     ) {
-        let start = begun.start;
+        let start = call_start.output_offset;
         if client.output_end() <= start {
             return;
         }
-        let wrote = self.has_written(command, begun);
-        let (position, wrote) = match args {
-            _ if wrote => (self.effects.end(), !command.is(Flags::READONLY)),
-            Some(args) => (self.depends_on(client.db, command, args), false),
-            None => (client.log_position, true),
+        let wrote = self.has_written(command, call_start);
+        let (offset, wrote) = match args {
+            _ if wrote => (self.repl_stream.end_offset(), !command.has_flag(Flags::READONLY)),
+            Some(args) => (self.read_dependency(client.db, command, args), false),
+            None => (client.write_offset, true),
         };
-        self.gate_from(client, Held { start, position, wrote });
+        self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote });
     }
 
-    /// Whether a command has written. A message has its place in the stream, too, but is no data.
+    /// Returns true if the command wrote data. Published messages are also propagated, but do not count.
     #[inline]
-    pub(super) fn has_written(&self, command: &Command, begun: &Begun) -> bool {
-        self.effects.end() != begun.before && !command.is(Flags::PUBSUB)
+    pub(super) fn has_written(&self, command: &Command, call_start: &CallStart) -> bool {
+        self.repl_stream.end_offset() != call_start.repl_offset && !command.has_flag(Flags::PUBSUB)
     }
 
-    /// Lets a client's output from a place on wait for a position.
-    pub(super) fn gate_from(&mut self, client: &mut Client, gate: Held) {
-        if self.effects.is_holding() && gate.position > self.effects.open() {
-            self.clients.hold(client, gate);
+    /// Holds the client's output from `held.start` on, unless its offset is already durable.
+    pub(super) fn hold_output(&mut self, client: &mut Client, held: HeldReply) {
+        if self.repl_stream.is_holding_replies() && held.repl_offset > self.repl_stream.durable_offset() {
+            self.clients.hold(client, held);
         }
     }
 
-    /// While slots move away, a refusal may say that a key is elsewhere: it waits until the key is gone from
-    /// here for good.
+    /// Holds a rejection while slots are migrating away. A redirect may reveal that a key has moved, so it
+    /// must wait until the key's deletion here is durable.
     #[cold]
-    pub(super) fn gate_redirect(&mut self, client: &mut Client, start: u64) {
-        if self.seat.as_ref().is_some_and(|seat| !seat.map.migrating.is_empty()) {
-            self.gate_from(client, Held { start, position: self.effects.end(), wrote: false });
+    pub(super) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
+        if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology.migrating.is_empty()) {
+            self.hold_output(
+                client,
+                HeldReply { output_offset: start, repl_offset: self.repl_stream.end_offset(), wrote: false },
+            );
         }
     }
 
-    /// Lets a push, which begins at `start` of a client's output, wait for what the running unit writes.
+    /// Holds a push, which starts at offset `start` of the client's output, until the writes of the current
+    /// execution unit are durable.
     #[cold]
-    pub(super) fn gate_push(&mut self, slot: usize, start: u64) {
-        self.unit.pushed.push((slot, start));
+    pub(super) fn hold_push(&mut self, index: usize, start: u64) {
+        self.unit.pushes_to_hold.push((index, start));
         if self.unit.depth == 0 {
-            self.gate_pushes(self.effects.end());
+            self.hold_pushes(self.repl_stream.end_offset());
         }
     }
 
-    /// What was pushed in the unit tells of nothing behind this position, and waits for it.
-    pub(super) fn gate_pushes(&mut self, position: Position) {
-        for (slot, start) in std::mem::take(&mut self.unit.pushed) {
-            if let Some(mut client) = self.clients.take(slot) {
-                self.gate_from(&mut client, Held { start, position, wrote: false });
-                self.clients.put(client);
+    /// Holds all pushes recorded in the current execution unit until `offset` is durable.
+    pub(super) fn hold_pushes(&mut self, offset: ReplOffset) {
+        for (index, start) in std::mem::take(&mut self.unit.pushes_to_hold) {
+            if let Some(mut client) = self.clients.check_out(index) {
+                self.hold_output(
+                    &mut client,
+                    HeldReply { output_offset: start, repl_offset: offset, wrote: false },
+                );
+                self.clients.check_in(client);
             }
         }
     }
 
-    /// The position that the reply of a command that changed nothing depends on.
-    fn depends_on(&self, db: usize, command: &Command, args: &Args<'_>) -> Position {
-        let end = self.effects.end();
-        if self.effects.open() >= end {
-            return Position::default();
+    /// Returns the replication offset that the reply of a non-writing command depends on.
+    fn read_dependency(&self, db: usize, command: &Command, args: &Args<'_>) -> ReplOffset {
+        let end = self.repl_stream.end_offset();
+        if self.repl_stream.durable_offset() >= end {
+            return ReplOffset::default();
         }
-        if !tells_of_data(command) {
-            return Position::default();
+        if !reveals_data(command) {
+            return ReplOffset::default();
         }
-        if command.is(Flags::EXEC) || command.is(Flags::SCRIPT_RUNNER) {
+        if command.has_flag(Flags::EXEC) || command.has_flag(Flags::SCRIPT_RUNNER) {
             return end;
         }
-        if let Some(key) = only_key(command.spec).and_then(|index| args.try_get(index)) {
-            return self.effects.depends(db, std::iter::once(key));
+        if let Some(key) = single_key_index(command.spec).and_then(|index| args.try_get(index)) {
+            return self.repl_stream.read_dependency(db, std::iter::once(key));
         }
-        let mut keys: Vec<FoundKey> = Vec::new();
+        let mut keys: Vec<KeyRef> = Vec::new();
         if !find_keys(command.spec, args, &mut keys) {
             return end;
         }
-        self.effects.depends(db, keys.iter().map(|(index, _)| args.get(*index)))
+        self.repl_stream.read_dependency(db, keys.iter().map(|(index, _)| args.get(*index)))
     }
 }

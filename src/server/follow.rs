@@ -1,301 +1,325 @@
-//! This server as a replica: whom it copies, and the connection there. REPLICAOF changes roles here. What
-//! comes over the connection is taken in `copy.rs`; what may be said on it is known by
-//! `replication/link.rs`.
+//! The replica's side of replication: role changes through `REPLICAOF`, the connection to the primary,
+//! acknowledgments, and the expiry of keys written locally. The `full_resync` and `apply` modules process the
+//! primary's data.
 
 use super::Server;
-use super::host::{Address, NetOp};
-use super::replicas::new_id;
+use super::host::{NetOp, RemoteAddress};
+use super::replicas::new_repl_id;
 use crate::command::error::CmdError;
-use crate::config::Primary;
-use crate::effects::{History, HistoryId, Kept, Position, Promise};
-use crate::persist::{Persist, State};
-use crate::replication::Link;
-use crate::replication::link::{Introduction, Phase, RETRY_MS};
-use crate::session::client::{Blocked, Client, ClientId, Close, Peer, Role};
+use crate::config::PrimaryAddress;
+use crate::effects::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
+use crate::persist::{AofState, Persistence};
+use crate::replication::PrimaryLink;
+use crate::replication::link::{HandshakeParams, LinkState, RECONNECT_INTERVAL_MS};
+use crate::session::client::{BlockReason, Client, ClientId, ClientRole, CloseMode, ConnInfo};
 
-/// Milliseconds between two reports of how far this server is.
-const REPORT_MS: u64 = 1000;
-/// Told to clients whose wait ends because the server has another role.
+/// Interval between `REPLCONF ACK` messages.
+const ACK_INTERVAL_MS: u64 = 1000;
+/// The error for blocked clients when the server becomes a replica.
 const ROLE_CHANGED: CmdError = CmdError::new(
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
 );
 
 impl Server {
-    // ---- roles ----
+    // ---- role changes ----
 
-    /// Copies another server from now on. The data stays until that one has sent something.
-    pub(super) fn follow_primary(&mut self, primary: Primary) {
-        let have = match self.replication.link.take() {
+    /// Makes this server a replica of `primary` (`replicationSetMaster` in Redis). The dataset is kept until
+    /// a full resync replaces it.
+    pub(super) fn set_primary(&mut self, primary: PrimaryAddress) {
+        let resume_from = match self.replication.link.take() {
             Some(link) => {
-                let have = if link.is_up() { self.effects.known_place() } else { link.have.clone() };
-                self.drop_connection(link);
-                have
+                let resume_from =
+                    if link.is_up() { self.repl_stream.psync_point() } else { link.resume_from.clone() };
+                self.close_primary_link(link);
+                resume_from
             }
-            // What this unit has done so far has no place in the stream yet.
+            // Writes made earlier in this execution unit have no offset yet, so they rule out a partial
+            // resync.
             None => {
-                let is_empty = self.effects.is_unit_empty() && self.keyspace.changes.is_empty();
-                self.effects.known_place().filter(|_| is_empty)
+                let is_empty = self.repl_stream.is_pending_empty() && self.keyspace.changes.is_empty();
+                self.repl_stream.psync_point().filter(|_| is_empty)
             }
         };
-        self.end_waits_of_role();
+        self.unblock_clients_on_role_change();
         self.config.replicaof = Some(primary);
-        self.follow_with(have);
+        self.start_replicating(resume_from);
     }
 
-    fn follow_with(&mut self, have: Option<(HistoryId, Position)>) {
+    fn start_replicating(&mut self, resume_from: Option<(ReplId, ReplOffset)>) {
         let now = self.time.now;
-        self.life.follow(true);
-        self.replication.link = Some(Link::new(have, now.mono_ms(), now.wall_ms / 1000));
-        self.role_changed();
-        self.dial_primary();
+        self.lifecycle.set_replica(true);
+        self.replication.link = Some(PrimaryLink::new(resume_from, now.mono_ms(), now.wall_ms / 1000));
+        self.on_repl_role_change();
+        self.connect_to_primary();
     }
 
-    /// At the start, when the data was loaded: copies whom the configuration names.
-    pub(super) fn begin_to_follow(&mut self) {
+    /// Connects to the primary configured with `replicaof`, if any. Called at startup after loading.
+    pub(super) fn connect_to_configured_primary(&mut self) {
         if self.config.replicaof.is_none() {
             return;
         }
-        self.effects.relay(&[], self.effects.selected());
-        self.follow_with(self.effects.known_place());
+        self.repl_stream.forward(&[], self.repl_stream.selected_db());
+        self.start_replicating(self.repl_stream.psync_point());
     }
 
-    /// Copies nobody any more. The stream goes on under a new name, for from now on it is this server's.
-    pub(super) fn lead(&mut self) {
+    /// Promotes this replica to primary (`replicationUnsetMaster` in Redis). The stream continues under a new
+    /// replication ID, and the old ID stays valid for partial resyncs up to the current offset.
+    pub(super) fn promote_to_primary(&mut self) {
         let Some(link) = self.replication.link.take() else { return };
-        self.drop_connection(link);
-        // What came from the primary has to be named as its stream.
-        self.disk(Persist::flush_log);
+        self.close_primary_link(link);
+        // Flush first, so that the AOF records the primary's last commands under the primary's replication
+        // ID.
+        self.with_persistence(Persistence::flush_aof);
         self.config.replicaof = None;
-        self.life.follow(false);
-        let (old, end) = (self.effects.history().id.clone(), self.effects.end());
-        let id = new_id();
+        self.lifecycle.set_replica(false);
+        let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
+        let id = new_repl_id();
         log::info!(
             target: "aikv",
             "Setting secondary replication ID to {old}, valid up to offset: {}. New replication ID is {id}",
             end.0 + 1
         );
-        // Replicas have to hear of the new name: they come back at once and lack nothing.
+        // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
         self.close_replicas();
-        self.effects.follow(History { id, before: Some((old, end)) }, end);
-        self.effects.keep_backlog(self.config.repl_backlog_size);
-        self.replication.alone_since_ms = self.time.now.mono_ms();
-        self.replication.local.clear();
-        self.role_changed();
-        self.resume_log();
-        if std::mem::take(&mut self.replication.wrote_itself) && self.persist.log.state != State::Off {
-            self.persist.log.bring_missing();
+        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: Some((old, end)) }, end);
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
+        self.replication.no_replicas_since_ms = self.time.now.mono_ms();
+        self.replication.local_expires.clear();
+        self.on_repl_role_change();
+        self.restart_aof_if_stopped();
+        if std::mem::take(&mut self.replication.has_local_writes)
+            && self.persistence.aof.state != AofState::Off
+        {
+            self.persistence.aof.rewrite_for_unlogged_writes();
         }
     }
 
-    fn role_changed(&mut self) {
+    fn on_repl_role_change(&mut self) {
         if let Err(error) = self.apply_oom_score() {
             log::warn!(target: "aikv", "{error}");
         }
-        self.rearm();
+        self.refresh_derived_state();
     }
 
-    /// Who waits for something that only a primary can give is told so and cut off.
-    pub(super) fn end_waits_of_role(&mut self) {
-        let waits = |client: &&Client| client.blocked.as_deref().is_some_and(Blocked::is_own);
-        let waiting: Vec<(ClientId, usize)> =
-            self.clients.iter().filter(waits).map(|client| (client.id, client.slot)).collect();
-        for (id, slot) in waiting {
+    /// Replies with `-UNBLOCKED` to the clients whose blocking command needs a primary, and disconnects them.
+    pub(super) fn unblock_clients_on_role_change(&mut self) {
+        let is_blocked =
+            |client: &&Client| client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
+        let blocked: Vec<(ClientId, usize)> =
+            self.clients.iter().filter(is_blocked).map(|client| (client.id, client.index)).collect();
+        for (id, index) in blocked {
             if self.unblock(id, Some(&ROLE_CHANGED)) {
-                self.close_client(slot, Close::AfterReply);
+                self.close_client(index, CloseMode::AfterReply);
             }
         }
     }
 
-    // ---- the connection ----
+    // ---- connection to the primary ----
 
-    /// What this server says of itself to its primary.
-    pub(super) fn introduction(&self) -> Introduction {
+    /// Returns the credentials and announced address for the handshake.
+    pub(super) fn handshake_params(&self) -> HandshakeParams {
         let config = &self.config;
         let (user, password) = (config.masteruser.reveal().as_bytes(), config.masterauth.reveal().as_bytes());
-        let login = [user, password].into_iter().filter(|word| !word.is_empty()).map(<[u8]>::to_vec);
-        Introduction {
-            login: if password.is_empty() { Vec::new() } else { login.collect() },
+        let auth_args = [user, password].into_iter().filter(|arg| !arg.is_empty()).map(<[u8]>::to_vec);
+        HandshakeParams {
+            auth_args: if password.is_empty() { Vec::new() } else { auth_args.collect() },
             port: match config.replica_announce_port {
-                0 if config.tls_replication && config.tls_port > 0 => self.host.process.tls_port,
-                0 => self.host.process.port,
+                0 if config.tls_replication && config.tls_port > 0 => self.env.process.tls_port,
+                0 => self.env.process.port,
                 port => port,
             },
             address: config.replica_announce_ip.clone(),
-            hands_over: self.replication.failover.as_ref().is_some_and(|failover| failover.asking),
+            failover: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
         }
     }
 
-    /// Begins to connect to the primary.
-    fn dial_primary(&mut self) {
-        let Some(Primary { host, port }) = self.config.replicaof.clone() else { return };
+    /// Creates the client that represents the primary and requests a non-blocking connect.
+    fn connect_to_primary(&mut self) {
+        let Some(PrimaryAddress { host, port }) = self.config.replicaof.clone() else { return };
         let Some(link) = &mut self.replication.link else { return };
         log::info!(target: "aikv", "Connecting to MASTER {host}:{port}");
         let now_ms = self.time.now.mono_ms();
-        let slot =
-            self.clients.add(Peer { addr: format!("{host}:{port}"), fd: -1, ..Peer::default() }, now_ms);
-        let mut client = self.clients.take(slot).expect("just added");
-        client.role = Role::Primary;
+        let index = self
+            .clients
+            .add(ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() }, now_ms);
+        let mut client = self.clients.check_out(index).expect("just added");
+        client.role = ClientRole::Primary;
         client.set_authenticated(true);
-        (link.client, link.phase, link.heard_ms) = (Some(client.id), Phase::Connecting, now_ms);
-        self.clients.put(client);
+        (link.client, link.state, link.last_io_ms) = (Some(client.id), LinkState::Connecting, now_ms);
+        self.clients.check_in(client);
         let from = self.config.bind_source_addr.clone();
-        self.host.ask(NetOp::Connect(slot, Address { host, port, from, tls: self.config.tls_replication }));
+        self.env.request(NetOp::Connect(
+            index,
+            RemoteAddress { host, port, source_addr: from, tls: self.config.tls_replication },
+        ));
         log::info!(target: "aikv", "MASTER <-> REPLICA sync started");
     }
 
-    /// A connection that `net` was asked for is there.
-    pub fn connected(&mut self, slot: usize, peer: Peer) {
-        let Some(mut client) = self.clients.take(slot) else { return };
-        client.peer = peer;
+    /// Starts the handshake. The network layer calls this when the connection to the primary is established.
+    pub fn on_primary_connected(&mut self, index: usize, peer: ConnInfo) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        client.conn = peer;
         if let Some(link) = &mut self.replication.link
             && link.client == Some(client.id)
         {
             log::info!(target: "aikv", "Non blocking connect for SYNC fired the event.");
-            client.reply.raw(&link.greet());
+            client.reply.raw(&link.start_handshake());
         }
-        self.clients.put(client);
+        self.clients.check_in(client);
     }
 
-    /// A connection that `net` was asked for cannot be had.
-    pub fn not_connected(&mut self, slot: usize, error: &str) {
+    /// Closes the primary's client. The network layer calls this when the connection attempt fails.
+    pub fn on_primary_connect_failed(&mut self, index: usize, error: &str) {
         log::warn!(target: "aikv", "Error condition on socket for SYNC: {error}");
-        self.close_client(slot, Close::Now);
+        self.close_client(index, CloseMode::Now);
     }
 
-    /// The connection to the primary has ended.
-    pub(super) fn primary_gone(&mut self, client: &Client) {
+    /// Updates the link after its connection has closed, and schedules a reconnect.
+    pub(super) fn on_primary_disconnected(&mut self, client: &Client) {
         let Some(link) = &mut self.replication.link else { return };
         if link.client != Some(client.id) {
             return;
         }
         let now = self.time.now;
         link.client = None;
-        link.open_unit.clear();
-        if matches!(link.phase, Phase::Loading) && self.load.is_some() {
-            // All of its data is here: perhaps nobody else has it now.
+        link.partial_unit.clear();
+        if matches!(link.state, LinkState::Loading) && self.load.is_some() {
+            // The complete RDB is on disk and may be the only remaining copy of the data, so finish loading
+            // it.
             return;
         }
-        let next_ms = now.mono_ms() + std::mem::take(&mut link.wait_ms);
-        match std::mem::replace(&mut link.phase, Phase::Down(next_ms)) {
-            Phase::Up => {
+        let next_ms = now.mono_ms() + std::mem::take(&mut link.backoff_ms);
+        match std::mem::replace(&mut link.state, LinkState::Down(next_ms)) {
+            LinkState::Up => {
                 log::warn!(target: "aikv", "Connection with master lost.");
                 link.down_since_s = Some(now.wall_ms / 1000);
-                link.have = self.effects.known_place();
+                link.resume_from = self.repl_stream.psync_point();
             }
-            Phase::Receiving(_) | Phase::Loading => self.abandon_sync(),
-            _ => link.phase = Phase::Down(now.mono_ms() + RETRY_MS),
+            LinkState::Receiving(_) | LinkState::Loading => self.abort_full_resync(),
+            _ => link.state = LinkState::Down(now.mono_ms() + RECONNECT_INTERVAL_MS),
         }
-        self.rearm();
+        self.refresh_derived_state();
     }
 
-    /// Leaves a link: its client is closed, what it was receiving forgotten.
-    fn drop_connection(&mut self, mut link: Link) {
+    /// Closes a link's connection and aborts any full resync in progress.
+    fn close_primary_link(&mut self, mut link: PrimaryLink) {
         if link.is_syncing() {
-            self.abandon_sync();
+            self.abort_full_resync();
         }
-        if let Some(slot) = link.client.take().and_then(|id| self.clients.slot_of(id)) {
-            self.close_client(slot, Close::Now);
+        if let Some(index) = link.client.take().and_then(|id| self.clients.index_of(id)) {
+            self.close_client(index, CloseMode::Now);
         }
     }
 
-    /// What falls due on the link: another try, a report, an end because nothing is heard.
-    pub(super) fn tend_link(&mut self) {
+    /// Runs the replica's periodic tasks: expiring local keys, reconnecting, detecting timeouts and sending
+    /// acknowledgments.
+    pub(super) fn primary_link_cron(&mut self) {
         let now_ms = self.time.now.mono_ms();
-        self.remove_local_keys();
+        self.expire_local_keys();
         let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
-        let can_write = !self.cannot_write_down();
-        let is_paused = self.life.paused().is_some();
+        let can_write = !self.is_replica_stalled_on_disk();
+        let is_paused = self.lifecycle.current_pause().is_some();
         let Some(link) = &mut self.replication.link else { return };
-        if link.stuck && can_write {
-            (link.stuck, link.heard_ms) = (false, now_ms);
-            if let Some(mut client) = link.client.and_then(|id| self.clients.take_id(id)) {
+        if link.stalled_on_disk && can_write {
+            (link.stalled_on_disk, link.last_io_ms) = (false, now_ms);
+            if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
                 client.woken = true;
-                self.clients.put(client);
+                self.clients.check_in(client);
             }
         }
-        // What this server does not read is no silence.
-        let listens = !link.stuck && !is_paused;
-        let silent = listens && now_ms.saturating_sub(link.heard_ms) > timeout_ms;
-        let why = match &link.phase {
-            Phase::Down(at) if now_ms >= *at => return self.dial_primary(),
-            Phase::Connecting | Phase::Talking(_) if silent => "Timeout connecting to the MASTER...",
-            Phase::Receiving(_) if silent => {
+        // Suspend the timeout while this server is not reading from the connection.
+        let is_reading = !link.stalled_on_disk && !is_paused;
+        let timed_out = is_reading && now_ms.saturating_sub(link.last_io_ms) > timeout_ms;
+        let message = match &link.state {
+            LinkState::Down(at) if now_ms >= *at => return self.connect_to_primary(),
+            LinkState::Connecting | LinkState::Handshake(_) if timed_out => {
+                "Timeout connecting to the MASTER..."
+            }
+            LinkState::Receiving(_) if timed_out => {
                 "Timeout receiving bulk data from MASTER... If the problem persists try to set the \
                  'repl-timeout' parameter to a larger value."
             }
-            Phase::Up if silent => "MASTER timeout: no data nor PING received...",
-            Phase::Up | Phase::Loading if now_ms - link.told_ms >= REPORT_MS => {
-                return self.report_progress();
+            LinkState::Up if timed_out => "MASTER timeout: no data nor PING received...",
+            LinkState::Up | LinkState::Loading if now_ms - link.last_ack_ms >= ACK_INTERVAL_MS => {
+                return self.send_ack_to_primary();
             }
             _ => return,
         };
-        log::warn!(target: "aikv", "{why}");
-        if let Some(slot) = link.client.and_then(|id| self.clients.slot_of(id)) {
-            self.close_client(slot, Close::Now);
+        log::warn!(target: "aikv", "{message}");
+        if let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) {
+            self.close_client(index, CloseMode::Now);
         }
     }
 
-    /// Tells the primary how far this server is, or only that it is still there.
-    pub(super) fn report_progress(&mut self) {
+    /// Sends `REPLCONF ACK` to the primary, or a newline as a keepalive if the link is not up yet.
+    pub(super) fn send_ack_to_primary(&mut self) {
         let Some(link) = &mut self.replication.link else { return };
-        (link.told_ms, link.asked) = (self.time.now.mono_ms(), false);
-        let Some(slot) = link.client.and_then(|id| self.clients.slot_of(id)) else { return };
-        let report = match link.phase {
-            Phase::Up if link.is_old => return,
-            Phase::Up => self.progress(),
+        (link.last_ack_ms, link.ack_requested) = (self.time.now.mono_ms(), false);
+        let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
+        let ack = match link.state {
+            LinkState::Up if link.pre_psync => return,
+            LinkState::Up => self.encode_replconf_ack(),
             _ => b"\n".to_vec(),
         };
-        self.clients.send(slot, &report);
+        self.clients.send(index, &ack);
     }
 
-    /// What the primary is told: REPLCONF ACK, with what is on disk if there is a log.
-    pub(super) fn progress(&self) -> Vec<u8> {
-        let written = self.effects.end().0.to_string();
-        let mut words: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
-        let synced = self.effects.reach(Promise::here(Kept::Synced)).0.to_string();
-        if self.persist.log.state == State::On {
-            words.extend([&b"FACK"[..], synced.as_bytes()]);
+    /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on.
+    pub(super) fn encode_replconf_ack(&self) -> Vec<u8> {
+        let written = self.repl_stream.end_offset().0.to_string();
+        let mut args: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
+        let synced =
+            self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)).0.to_string();
+        if self.persistence.aof.state == AofState::On {
+            args.extend([&b"FACK"[..], synced.as_bytes()]);
         }
         let mut bytes = Vec::new();
-        crate::resp::push_request(&mut bytes, words.into_iter());
+        crate::resp::push_request(&mut bytes, args.into_iter());
         bytes
     }
 
-    /// The log begins again with the data that is here now, if there is to be one.
-    pub(super) fn resume_log(&mut self) {
-        if self.config.appendonly && self.persist.log.state == State::Off && !self.disk(Persist::end_sync) {
+    /// Restarts the AOF from the current dataset if a full resync stopped it.
+    pub(super) fn restart_aof_if_stopped(&mut self) {
+        if self.config.appendonly
+            && self.persistence.aof.state == AofState::Off
+            && !self.with_persistence(Persistence::restart_aof_after_resync)
+        {
             log::warn!(
                 target: "aikv",
-                "Failed enabling the AOF after successful master synchronization! It is tried again."
+                "Failed enabling the AOF after successful master synchronization! Will retry."
             );
         }
     }
 
-    // ---- what a writable replica keeps for itself ----
+    // ---- local writes on a writable replica ----
 
-    /// Whether clients may write here beside the primary. Not in a cluster: any replica there may take over.
+    /// Returns true if clients may write to this replica. Never true in a cluster, where any replica may be
+    /// promoted.
     pub(super) fn is_writable_replica(&self) -> bool {
-        self.life.follows() && self.seat.is_none() && !self.config.replica_read_only
+        self.lifecycle.is_replica() && self.cluster.is_none() && !self.config.replica_read_only
     }
 
-    /// Notes the deadline of a key that a client has written here.
-    pub(super) fn note_local_key(&mut self, db: usize, key: &[u8]) {
-        if let Some(at) = self.keyspace.deadline(db, key) {
-            self.replication.local.insert((at, db, key.into()));
+    /// Tracks the expire time of a key that a client wrote to this replica.
+    pub(super) fn track_local_expire(&mut self, db: usize, key: &[u8]) {
+        if let Some(at) = self.keyspace.expire_time(db, key) {
+            self.replication.local_expires.insert((at, db, key.into()));
         }
     }
 
-    /// Removes keys that were written here and are over: the primary does not know them.
-    fn remove_local_keys(&mut self) {
+    /// Deletes the locally written keys that have expired. The primary does not know them and will send no
+    /// `DEL`.
+    fn expire_local_keys(&mut self) {
         let now_ms = self.time.now.wall_ms;
-        if self.replication.local.first().is_none_or(|(at, ..)| *at > now_ms) || self.life.is_loading() {
+        if self.replication.local_expires.first().is_none_or(|(at, ..)| *at > now_ms)
+            || self.lifecycle.is_loading()
+        {
             return;
         }
         self.enter_unit();
-        while self.replication.local.first().is_some_and(|(at, ..)| *at <= now_ms)
-            && let Some((_, db, key)) = self.replication.local.pop_first()
+        while self.replication.local_expires.first().is_some_and(|(at, ..)| *at <= now_ms)
+            && let Some((_, db, key)) = self.replication.local_expires.pop_first()
         {
-            self.keyspace.remove_hidden(db, &key);
+            self.keyspace.force_expire(db, &key);
         }
         self.leave_unit();
     }

@@ -1,5 +1,5 @@
-//! Admission: what may keep a command from running, as one ordered table of small functions. A bit mask
-//! says which gates are armed; an unarmed gate costs nothing.
+//! Admission checks, which decide whether a command may run, like the checks in Redis' `processCommand`. They
+//! form one ordered table. A bit mask selects the active checks, so there is no cost while none is active.
 
 use super::Server;
 use super::access;
@@ -7,294 +7,337 @@ use super::route;
 use crate::command::error::{self, CmdError};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
-use crate::keyspace::Expiry;
+use crate::keyspace::ExpirePolicy;
 use crate::resp::{Args, Proto};
-use crate::session::client::{Client, Role};
+use crate::session::client::{Client, ClientRole};
 use crate::session::gates;
-use crate::session::queue::Queue;
+use crate::session::queue::MultiQueue;
 
-/// Why a command does not run now.
-pub enum Reject {
-    /// It is answered with an error.
+/// The result of a failed admission check.
+pub enum Rejection {
+    /// Reply with this error.
     Error(CmdError),
-    /// It is run later: the client's input waits.
+    /// Leave the request in the query buffer and block the client until it can be retried.
     Postpone,
 }
 
-type Gate = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Reject>;
+type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejection>;
 
-/// All gates in the order in which they are asked.
-const GATES: &[(u32, Gate)] = &[
-    (gates::AUTH, authenticated),
-    (gates::ACL, access::permitted),
+/// All checks with their mask bits, in the order in which they run.
+const CHECKS: &[(u32, Check)] = &[
+    (gates::AUTH, check_auth),
+    (gates::ACL, access::check_acl),
     (gates::CLUSTER, route::route),
-    (gates::REDIRECT, redirect),
-    (gates::IMPORT, import),
-    (gates::MEMORY, memory),
-    (gates::TRACKING, tracking_table),
-    (gates::DISK, disk),
-    (gates::WRITES, writes),
-    (gates::SUBSCRIBED, subscribed),
-    (gates::STALE, stale),
-    (gates::LOADING, loading),
-    (gates::LOADING_ASIDE, loading_aside),
-    (gates::BUSY, busy_script),
-    (gates::MONITORS, no_monitor),
-    (gates::PAUSE, paused),
+    (gates::REDIRECT, check_redirect),
+    (gates::IMPORT, apply_import_mode),
+    (gates::MEMORY, check_memory),
+    (gates::TRACKING, trim_tracking_table),
+    (gates::DISK, check_disk),
+    (gates::WRITES, check_writable),
+    (gates::SUBSCRIBED, check_subscribed),
+    (gates::STALE, check_stale),
+    (gates::LOADING, check_loading),
+    (gates::ASYNC_LOADING, check_async_loading),
+    (gates::BUSY, check_busy_script),
+    (gates::MONITORS, check_monitor_or_replica),
+    (gates::PAUSE, check_pause),
 ];
 
 impl Server {
-    /// Asks all armed gates.
+    /// Runs the checks that are active for the server or for this client.
     #[inline]
     pub(super) fn admit(
         &mut self,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
-    ) -> Result<(), Reject> {
-        self.ask_gates(self.armed | client.gates, client, command, args)
+    ) -> Result<(), Rejection> {
+        self.run_checks(self.active_checks | client.active_checks, client, command, args)
     }
 
-    /// Whether any gate is armed for this client.
+    /// Returns true if any check is active for this client.
     #[inline]
-    pub(super) fn has_gates(&self, client: &Client) -> bool {
-        self.armed | client.gates != 0
+    pub(super) fn has_active_checks(&self, client: &Client) -> bool {
+        self.active_checks | client.active_checks != 0
     }
 
-    /// Asks these gates, in the order of the table.
+    /// Runs the checks in the mask, in table order.
     #[inline]
-    fn ask_gates(
+    fn run_checks(
         &mut self,
-        armed: u32,
+        mask: u32,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
-    ) -> Result<(), Reject> {
-        if armed == 0 { Ok(()) } else { self.walk_gates(armed, client, command, args) }
+    ) -> Result<(), Rejection> {
+        if mask == 0 { Ok(()) } else { self.run_checks_slow(mask, client, command, args) }
     }
 
-    fn walk_gates(
+    fn run_checks_slow(
         &mut self,
-        armed: u32,
+        mask: u32,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
-    ) -> Result<(), Reject> {
-        for (bit, gate) in GATES {
-            if armed & bit != 0 {
-                gate(self, client, command, args)?;
+    ) -> Result<(), Rejection> {
+        for (bit, check) in CHECKS {
+            if mask & bit != 0 {
+                check(self, client, command, args)?;
             }
         }
         Ok(())
     }
 
-    /// Asks the gates that count for a command of a transaction when it runs.
+    /// Runs the checks that apply to a queued command during EXEC.
     pub(super) fn admit_queued(
         &mut self,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
-    ) -> Result<(), Reject> {
-        // What the log holds, or a primary has done, ran once, and was admitted then.
-        if matches!(client.role, Role::Internal | Role::Primary) {
+    ) -> Result<(), Rejection> {
+        // Commands from the AOF or a primary were admitted when they first ran.
+        if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
             return Ok(());
         }
-        if client.gates & gates::ACL != 0 {
-            access::still_permitted(self, client, command, args)?;
+        if client.active_checks & gates::ACL != 0 {
+            access::check_acl_in_exec(self, client, command, args)?;
         }
-        // The state of the server was asked about for the whole transaction, when EXEC came.
-        let for_exec = gates::CLUSTER
+        // The server's state was checked once for the whole transaction when EXEC was admitted.
+        let checked_by_exec = gates::CLUSTER
             | gates::PAUSE
             | gates::MEMORY
             | gates::MONITORS
             | gates::TRACKING
             | gates::SUBSCRIBED;
-        let of_server = gates::BUSY | gates::DISK | gates::WRITES | gates::STALE;
-        let when_run = self.armed & !(for_exec | of_server);
-        self.ask_gates(when_run, client, command, args)
+        let server_state = gates::BUSY | gates::DISK | gates::WRITES | gates::STALE;
+        let mask = self.active_checks & !(checked_by_exec | server_state);
+        self.run_checks(mask, client, command, args)
     }
 
-    /// Asks the gates that count for a command of a script. Those about the state of the server no longer
-    /// count once the script has written (`wrote`).
+    /// Runs the checks that apply to a command called from a script. Once the script has written (`wrote`),
+    /// the replica and disk checks no longer reject writes, which keeps the script atomic.
     pub(super) fn admit_in_script(
         &mut self,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
         wrote: bool,
-    ) -> Result<(), Reject> {
-        if client.gates & gates::ACL != 0 {
-            access::permitted_in_script(self, client, command, args)?;
+    ) -> Result<(), Rejection> {
+        if client.active_checks & gates::ACL != 0 {
+            access::check_acl_in_script(self, client, command, args)?;
         }
-        if self.armed & gates::CLUSTER != 0 {
-            self.route_in_script(client, command, args, wrote).map_err(Reject::Error)?;
+        if self.active_checks & gates::CLUSTER != 0 {
+            self.route_in_script(client, command, args, wrote).map_err(Rejection::Error)?;
         }
-        let armed = |gate: u32| self.armed & gate != 0 && !self.repeats();
-        if self.has_stale_data() && !command.is(Flags::STALE) {
-            return Err(Reject::Error(STALE_IN_SCRIPT));
+        let is_active = |bit: u32| self.active_checks & bit != 0 && !self.is_already_admitted();
+        if self.has_stale_data() && !command.has_flag(Flags::STALE) {
+            return Err(Rejection::Error(STALE_IN_SCRIPT));
         }
-        if wrote || !command.is(Flags::WRITE) {
+        if wrote || !command.has_flag(Flags::WRITE) {
             return Ok(());
         }
-        if armed(gates::WRITES)
-            && let Some(error) = self.write_refusal()
+        if is_active(gates::WRITES)
+            && let Some(error) = self.write_rejection()
         {
-            return Err(Reject::Error(error));
+            return Err(Rejection::Error(error));
         }
-        if armed(gates::DISK) { self.no_disk() } else { Ok(()) }
+        if is_active(gates::DISK) { self.check_persistence_error() } else { Ok(()) }
     }
 
-    /// Whether the data may be old and is not to be served then.
+    /// Returns true if this replica's data may be stale and `replica-serve-stale-data` forbids serving it.
     pub(super) fn has_stale_data(&self) -> bool {
-        self.armed & gates::STALE != 0 && !self.repeats()
+        self.active_checks & gates::STALE != 0 && !self.is_already_admitted()
     }
 
-    /// Whether what is done now was done before, by a primary or as the log says: it was admitted then.
-    fn repeats(&self) -> bool {
-        self.life.applies() || self.life.is_replaying()
+    /// Returns true while commands come from a primary or the AOF. They were admitted when they first ran.
+    fn is_already_admitted(&self) -> bool {
+        self.lifecycle.is_applying() || self.lifecycle.is_replaying()
     }
 
-    /// Why writes are refused because of replicas or a primary, if they are.
-    pub(super) fn write_refusal(&self) -> Option<CmdError> {
-        if self.life.follows() {
+    /// Returns the error for writes if this is a read-only replica or `min-replicas-to-write` is not met.
+    pub(super) fn write_rejection(&self) -> Option<CmdError> {
+        if self.lifecycle.is_replica() {
             return (!self.is_writable_replica()).then_some(READ_ONLY);
         }
-        let wanted = self.config.min_replicas_to_write as usize;
-        (self.config.wants_replicas() && self.good_replicas() < wanted).then_some(NO_REPLICAS)
+        let required = self.config.min_replicas_to_write as usize;
+        (self.config.requires_replicas() && self.good_replicas() < required).then_some(NO_REPLICAS)
     }
 
-    /// How many replicas were heard of within `min-replicas-max-lag`, which counts whole seconds.
+    /// Counts the replicas last seen within `min-replicas-max-lag`. Lag is rounded down to whole seconds.
     pub(super) fn good_replicas(&self) -> usize {
         let lag_ms = u64::from(self.config.min_replicas_max_lag) * 1000 + 999;
         let followers = self.shard_replicas();
-        let good =
-            followers.iter().filter(|replica| replica.is_online && replica.silent_ms <= lag_ms).count();
-        good + self.replication.replicas.good(lag_ms, self.time.now.mono_ms())
+        let good = followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= lag_ms).count();
+        good + self.replication.replicas.count_good(lag_ms, self.time.now.mono_ms())
     }
 
-    /// The refusal because of the disk, if there is a reason.
-    fn no_disk(&self) -> Result<(), Reject> {
-        match self.persist.refusal(&self.config) {
-            Some(reason) => Err(Reject::Error(CmdError::text(reason))),
+    /// Rejects the command if a persistence error currently blocks writes.
+    fn check_persistence_error(&self) -> Result<(), Rejection> {
+        match self.persistence.write_rejection(&self.config) {
+            Some(reason) => Err(Rejection::Error(CmdError::text(reason))),
             None => Ok(()),
         }
     }
 
-    /// Whether the client's user may run a command (`redis.acl_check_cmd`).
-    pub(super) fn may_run(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
+    /// Returns true if the client's user may run the command (`redis.acl_check_cmd`). A denial is not logged.
+    pub(super) fn is_allowed_by_acl(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
         let user = client.user.as_ref();
         user.is_none_or(|user| user.check(command.id, command.spec, args).is_ok())
     }
 
-    /// Asks the gates that count for a command that has waited: its user may have changed meanwhile, and who
-    /// may write here.
+    /// Runs the checks that apply when a blocked command is retried. The user's permissions or the server's
+    /// role may have changed while it was blocked.
     pub(super) fn admit_again(
         &mut self,
         client: &Client,
         command: &Command,
         args: Args<'_>,
-    ) -> Result<(), Reject> {
-        if self.armed & gates::WRITES != 0 {
-            writes(self, client, command, &args)?;
+    ) -> Result<(), Rejection> {
+        if self.active_checks & gates::WRITES != 0 {
+            check_writable(self, client, command, &args)?;
         }
-        if client.gates & gates::ACL == 0 { Ok(()) } else { access::permitted(self, client, command, &args) }
+        if client.active_checks & gates::ACL == 0 {
+            Ok(())
+        } else {
+            access::check_acl(self, client, command, &args)
+        }
     }
 }
 
-/// What the command would run if it is EXEC.
-pub(super) fn queue_of<'a>(client: &'a Client, command: &Command) -> Option<&'a Queue> {
-    client.multi.as_ref().filter(|_| command.is(Flags::EXEC)).map(|multi| &multi.queue)
+/// Returns the queued commands if `command` is an EXEC inside a transaction.
+pub(super) fn queued_commands<'a>(client: &'a Client, command: &Command) -> Option<&'a MultiQueue> {
+    client.multi.as_ref().filter(|_| command.has_flag(Flags::EXEC)).map(|multi| &multi.queue)
 }
 
-/// Whether the command is EXEC and would run such a one.
-pub(super) fn any_queued(client: &Client, command: &Command, is_one: impl Fn(&Command) -> bool) -> bool {
-    queue_of(client, command).is_some_and(|queue| queue.iter().any(|(command, _)| is_one(command)))
+/// Returns true if `command` is EXEC and any queued command satisfies `predicate`.
+pub(super) fn any_queued(client: &Client, command: &Command, predicate: impl Fn(&Command) -> bool) -> bool {
+    queued_commands(client, command).is_some_and(|queue| queue.iter().any(|(command, _)| predicate(command)))
 }
 
-fn authenticated(
+fn check_auth(
     server: &mut Server,
     client: &Client,
     command: &Command,
     _: &Args<'_>,
-) -> Result<(), Reject> {
-    if client.authenticated || command.is(Flags::NO_AUTH) || !server.must_authenticate() {
+) -> Result<(), Rejection> {
+    if client.authenticated || command.has_flag(Flags::NO_AUTH) || !server.must_authenticate() {
         return Ok(());
     }
-    Err(Reject::Error(error::NO_AUTH))
+    Err(Rejection::Error(error::NO_AUTH))
 }
 
-/// Sends clients that understand it from a replica to its primary, unless they only read and said READONLY.
-fn redirect(server: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    let primarys = if client.reads_replicas { Flags::WRITE } else { Flags::WRITE | Flags::READONLY };
-    let is_primarys = |command: &Command| command.spec.flags.any(primarys);
-    let asks = is_primarys(command) || any_queued(client, command, is_primarys);
+/// Redirects a client with the `redirect` capability from a replica to its primary. Reads are served locally
+/// after READONLY.
+fn check_redirect(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let primary_only = if client.readonly { Flags::WRITE } else { Flags::WRITE | Flags::READONLY };
+    let is_primary_only = |command: &Command| command.spec.flags.any(primary_only);
+    let needs_primary = is_primary_only(command) || any_queued(client, command, is_primary_only);
     match &server.config.replicaof {
-        // The replica that is to take over may still refuse.
-        Some(_) if asks && server.life.follows() && server.replication.failover.is_some() => {
-            Err(Reject::Postpone)
+        // The failover target may still reject the promotion.
+        Some(_)
+            if needs_primary && server.lifecycle.is_replica() && server.replication.failover.is_some() =>
+        {
+            Err(Rejection::Postpone)
         }
-        Some(primary) if asks && server.life.follows() => {
-            Err(Reject::Error(CmdError::text(format!("REDIRECT {}:{}", primary.host, primary.port))))
+        Some(primary) if needs_primary && server.lifecycle.is_replica() => {
+            Err(Rejection::Error(CmdError::text(format!("REDIRECT {}:{}", primary.host, primary.port))))
         }
         _ => Ok(()),
     }
 }
 
-/// Not a refusal: while data is imported no key goes, and who imports sees those whose time is over.
-fn import(server: &mut Server, client: &Client, _: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    if !server.repeats() {
-        server.keyspace.expiry = if client.imports { Expiry::Ignore } else { Expiry::Hide };
+/// Never rejects. In import mode, expired keys are not deleted; they are visible only to importing clients.
+fn apply_import_mode(
+    server: &mut Server,
+    client: &Client,
+    _: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if !server.is_already_admitted() {
+        server.keyspace.expire_policy =
+            if client.is_import_source { ExpirePolicy::Ignore } else { ExpirePolicy::Hide };
     }
     Ok(())
 }
 
-/// Makes room before commands that may need it, and refuses those that add data when there is none.
-fn memory(server: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    if server.runner.scripts.is_busy() {
-        // Nothing may change the data beside the script.
+/// Evicts keys if needed, and rejects DENYOOM commands if memory is still above `maxmemory`.
+fn check_memory(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if server.scripting.scripts.is_busy() {
+        // The dataset must not change while a busy script is suspended.
         return Ok(());
     }
-    let enough = server.make_room();
-    server.upkeep.room.exhausted = !enough;
+    let enough = server.perform_evictions();
+    server.memory.eviction.out_of_memory = !enough;
     if enough {
         return Ok(());
     }
-    if command.is(Flags::DENYOOM) || any_queued(client, command, |queued| queued.is(Flags::DENYOOM)) {
-        return Err(Reject::Error(error::OOM));
+    if command.has_flag(Flags::DENYOOM)
+        || any_queued(client, command, |queued| queued.has_flag(Flags::DENYOOM))
+    {
+        return Err(Rejection::Error(error::OOM));
     }
     Ok(())
 }
 
-/// Not a refusal: the table of tracked keys is kept at its limit.
-fn tracking_table(server: &mut Server, _: &Client, _: &Command, _: &Args<'_>) -> Result<(), Reject> {
+/// Never rejects. Enforces `tracking-table-max-keys`.
+fn trim_tracking_table(server: &mut Server, _: &Client, _: &Command, _: &Args<'_>) -> Result<(), Rejection> {
     server.limit_tracking_table();
     Ok(())
 }
 
-/// In RESP2 a subscribed client cannot tell a reply from a message: it may only change its subscriptions.
-fn subscribed(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    if client.reply.proto == Proto::Resp3 || command.is(Flags::PUBSUB_OK) {
+/// Restricts a subscribed RESP2 client to pub/sub commands, because it cannot distinguish replies from
+/// messages.
+fn check_subscribed(
+    _: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if client.reply.proto == Proto::Resp3 || command.has_flag(Flags::PUBSUB_OK) {
         return Ok(());
     }
-    Err(Reject::Error(CmdError::text(format!(
+    Err(Rejection::Error(CmdError::text(format!(
         "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
          this context",
         command.spec.name
     ))))
 }
 
-/// What writes is refused while the disk does not take it, and what asks whether the server is well.
-fn disk(server: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    let writes = command.is(Flags::WRITE) || any_queued(client, command, |queued| queued.is(Flags::WRITE));
-    if writes || command.is(Flags::ASKS_HEALTH) { server.no_disk() } else { Ok(()) }
+/// Rejects writes and health checks (PING) after a persistence error.
+fn check_disk(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let writes =
+        command.has_flag(Flags::WRITE) || any_queued(client, command, |queued| queued.has_flag(Flags::WRITE));
+    if writes || command.has_flag(Flags::HEALTH_CHECK) { server.check_persistence_error() } else { Ok(()) }
 }
 
-/// What writes is refused on a replica, and where too few replicas would get it.
-fn writes(server: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    if !(command.is(Flags::WRITE) || any_queued(client, command, |queued| queued.is(Flags::WRITE))) {
+/// Rejects writes on a read-only replica, or when there are too few good replicas.
+fn check_writable(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if !(command.has_flag(Flags::WRITE)
+        || any_queued(client, command, |queued| queued.has_flag(Flags::WRITE)))
+    {
         return Ok(());
     }
-    server.write_refusal().map_or(Ok(()), |error| Err(Reject::Error(error)))
+    server.write_rejection().map_or(Ok(()), |error| Err(Rejection::Error(error)))
 }
 
 const READ_ONLY: CmdError = CmdError::new("READONLY You can't write against a read only replica.");
@@ -303,67 +346,89 @@ pub(super) const STALE: CmdError =
     CmdError::new("MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.");
 const STALE_IN_SCRIPT: CmdError = CmdError::new("ERR Can not execute the command on a stale replica");
 
-/// Without its primary a replica may have old data.
-fn stale(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    let needs_data = |command: &Command| !command.is(Flags::STALE);
+/// Rejects commands that need data while the link to the primary is down.
+fn check_stale(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Rejection> {
+    let needs_data = |command: &Command| !command.has_flag(Flags::STALE);
     if needs_data(command) || any_queued(client, command, needs_data) {
-        return Err(Reject::Error(STALE));
+        return Err(Rejection::Error(STALE));
     }
     Ok(())
 }
 
-fn loading(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    let needs_data = |command: &Command| !command.is(Flags::LOADING);
+fn check_loading(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Rejection> {
+    let needs_data = |command: &Command| !command.has_flag(Flags::LOADING);
     if needs_data(command) || any_queued(client, command, needs_data) {
-        return Err(Reject::Error(LOADING));
+        return Err(Rejection::Error(LOADING));
     }
     Ok(())
 }
 
-/// What would meddle with the data that is coming has to wait; all else is served from the old.
-fn loading_aside(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    let meddles = |command: &Command| command.is(Flags::NO_ASYNC_LOADING);
-    if meddles(command) || any_queued(client, command, meddles) {
-        return Err(Reject::Error(LOADING));
+/// During async loading, rejects commands that would interfere with the load. Others are served from the old
+/// dataset.
+fn check_async_loading(
+    _: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let interferes = |command: &Command| command.has_flag(Flags::NO_ASYNC_LOADING);
+    if interferes(command) || any_queued(client, command, interferes) {
+        return Err(Rejection::Error(LOADING));
     }
     Ok(())
 }
 
-/// Data is not complete yet.
 pub(super) const LOADING: CmdError = CmdError::new("LOADING Redis is loading the dataset in memory");
 
-/// While a script runs for long, only what can end it is served, and what changes no data.
-fn busy_script(server: &mut Server, _: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    if command.is(Flags::ALLOW_BUSY) {
+/// While a script is busy, admits only commands with the ALLOW_BUSY flag, such as SCRIPT KILL.
+fn check_busy_script(
+    server: &mut Server,
+    _: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if command.has_flag(Flags::ALLOW_BUSY) {
         return Ok(());
     }
-    Err(Reject::Error(server.runner.busy_error()))
+    Err(Rejection::Error(server.scripting.busy_error()))
 }
 
-/// A client that monitors, or copies this server, is no client of the data any more.
-fn no_monitor(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    let on_data = Flags::WRITE | Flags::READONLY | Flags::MAY_REPLICATE;
-    if !matches!(client.role, Role::Monitor | Role::Replica) || !command.spec.flags.any(on_data) {
+/// Rejects data commands from monitors and replicas.
+fn check_monitor_or_replica(
+    _: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let data_flags = Flags::WRITE | Flags::READONLY | Flags::MAY_REPLICATE;
+    if !matches!(client.role, ClientRole::Monitor | ClientRole::Replica)
+        || !command.spec.flags.any(data_flags)
+    {
         return Ok(());
     }
-    Err(Reject::Error(MONITOR_ON_DATA))
+    Err(Rejection::Error(REPLICA_KEYSPACE_ACCESS))
 }
 
-/// A command on keys from such a client (Redis counts those that monitor among the replicas).
-const MONITOR_ON_DATA: CmdError = CmdError::new("ERR Replica can't interact with the keyspace");
+/// Redis treats monitors as replicas, so both get this error.
+const REPLICA_KEYSPACE_ACCESS: CmdError = CmdError::new("ERR Replica can't interact with the keyspace");
 
-fn paused(server: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Reject> {
-    let writes = |c: &Command| c.is(Flags::WRITE) || c.is(Flags::MAY_REPLICATE);
+fn check_pause(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let writes = |c: &Command| c.has_flag(Flags::WRITE) || c.has_flag(Flags::MAY_REPLICATE);
     let queued_writes = || any_queued(client, command, writes);
-    // Queuing does nothing yet; what counts is what EXEC runs.
-    let queuing = client.multi.is_some() && !command.is(Flags::IMMEDIATE_IN_MULTI);
-    if client.role == Role::Replica {
+    // Queuing a write has no effect yet. The pause applies to EXEC instead.
+    let queuing = client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI);
+    if client.role == ClientRole::Replica {
         return Ok(());
     }
-    let held = match server.life.paused() {
-        Some(pause) if pause.all => !command.is(Flags::PAUSE_OK),
+    let is_paused = match server.lifecycle.current_pause() {
+        Some(pause) if pause.all => !command.has_flag(Flags::PAUSE_OK),
         Some(_) => !queuing && (writes(command) || queued_writes()),
         None => false,
     };
-    if held { Err(Reject::Postpone) } else { Ok(()) }
+    if is_paused { Err(Rejection::Postpone) } else { Ok(()) }
 }

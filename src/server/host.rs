@@ -1,184 +1,181 @@
-//! What is around the server: its process, and the network as far as `net` (or a test) lets it in. A part: it
-//! knows no data and no other part.
+//! The server's environment: information about the process, and the requests and callbacks through which the
+//! server uses the network layer. Tests replace the callbacks.
 
-use super::outgoing::{Dial, Links, no_network};
-use crate::cluster::disk::Identity;
-use crate::cluster::map::Joining;
-use crate::cluster::peer::{Found, Gauges, Peer};
+use super::outgoing::{Dial, MigrateConnCache, no_network};
+use crate::cluster::disk::NodeIdentity;
+use crate::cluster::map::JoinTarget;
+use crate::cluster::peer::{MultiRaft, RecoveredMember, SharedRaftStatus};
 use crate::config::Config;
-use crate::script::debugger::Wire;
-use crate::tls::{Context, Watch};
+use crate::script::debugger::DebuggerConn;
+use crate::tls::{CertWatcher, TlsContext};
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// What `net` is asked to do.
+/// A request from the server to the network layer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NetOp {
-    /// Listeners change: `port`, `bind` or a socket option was set.
+    /// Reopen the listeners, because `port`, `bind` or a socket option has changed.
     Rebind,
-    /// The process ends with this status.
+    /// Exit the process with this status.
     Exit(i32),
-    /// The process ends because of this failure.
+    /// Exit the process with this error message.
     Fail(String),
-    /// A client in a slot is to be connected to a server.
-    Connect(usize, Address),
-    /// What is sent to the client in a slot may wait for more, so that packets are full.
-    Gather(usize),
-    /// This server becomes a node of a cluster: its groups get their thread.
-    Cluster(Box<Begun>),
-    /// Certificates, or what is encrypted, have changed: the nodes of the cluster speak accordingly.
-    Secrecy,
-    /// This server joins another cluster, or has met a node of its own one: it takes the cluster's key, and
-    /// speaks to that node.
-    JoinCluster(Joining),
-    /// This server forgets its cluster, and if this is set its own name. The number is for the answer.
+    /// Open an outgoing connection for the client with this index.
+    Connect(usize, RemoteAddress),
+    /// Let the kernel coalesce small writes to the client with this index into full packets.
+    Coalesce(usize),
+    /// Start the Raft thread.
+    StartRaftThread(Box<RaftStartParams>),
+    /// Apply changed certificates or TLS options to the cluster connections.
+    ReloadClusterTls,
+    /// Adopt the cluster secret and connect to the given node, after joining another cluster or meeting a
+    /// node of this one.
+    JoinCluster(JoinTarget),
+    /// Leave the cluster. Holds whether to also reset the node ID, and the request ID for the response.
     LeaveCluster(bool, u64),
-    /// Another server is asked to join, for the request with this number: its address, the words to log in
-    /// with, and what it is told.
-    Invite(u64, Address, Vec<Vec<u8>>, Vec<Vec<u8>>),
-    /// The server is to be told when this descriptor has something (a snapshot for replicas).
-    Watch(RawFd),
+    /// Send a CLUSTER MEET request to another server. Holds the request ID, the address, the login arguments
+    /// and the command's arguments.
+    Meet(u64, RemoteAddress, Vec<Vec<u8>>, Vec<Vec<u8>>),
+    /// Notify the server when this descriptor is readable. Used for the RDB pipe of a full resync.
+    WatchFd(RawFd),
 }
 
-/// The thread of a node's groups, before it runs.
-pub struct Begun {
-    /// This node among the others.
-    pub peer: Peer,
-    /// Who it is.
-    pub identity: Identity,
-    /// What its disk has.
-    pub found: Vec<Found>,
-    /// Where its files are.
+/// The parameters for starting the Raft thread.
+pub struct RaftStartParams {
+    /// This node's Raft groups.
+    pub multi_raft: MultiRaft,
+    pub identity: NodeIdentity,
+    /// The group members recovered from disk.
+    pub recovered: Vec<RecoveredMember>,
+    /// The directory of the cluster files.
     pub dir: PathBuf,
-    /// The port for other nodes.
-    pub link_port: u16,
-    /// What it shows the loop.
-    pub gauges: Arc<Gauges>,
-    /// Whether its logs are synced before anything is acknowledged.
-    pub syncs_always: Arc<AtomicBool>,
+    /// The port for node-to-node connections.
+    pub cluster_port: u16,
+    /// Status shared with the main thread.
+    pub status: Arc<SharedRaftStatus>,
+    /// Whether the WAL is fsynced before entries are acknowledged (`appendfsync always`).
+    pub fsync_always: Arc<AtomicBool>,
 }
 
-impl std::fmt::Debug for Begun {
+impl std::fmt::Debug for RaftStartParams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "node {}", self.identity.name)
+        write!(f, "node {}", self.identity.node_id)
     }
 }
 
-impl PartialEq for Begun {
-    fn eq(&self, other: &Begun) -> bool {
+impl PartialEq for RaftStartParams {
+    fn eq(&self, other: &RaftStartParams) -> bool {
         self.identity == other.identity
     }
 }
 
-impl Eq for Begun {}
+impl Eq for RaftStartParams {}
 
-/// Where another server is.
+/// The address of another server, and how to connect to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
-    /// Its name, IPv4 or IPv6 address.
+pub struct RemoteAddress {
+    /// A host name, or an IPv4 or IPv6 address.
     pub host: String,
-    /// Its port.
     pub port: u16,
-    /// The address of this machine to come from; empty: any.
-    pub from: String,
-    /// Whether it is spoken to over TLS.
+    /// The local source address. Empty means any.
+    pub source_addr: String,
+    /// Whether to connect with TLS.
     pub tls: bool,
 }
 
-/// What does not change while the process runs, or comes from outside.
+/// Information about the server process, mostly for INFO.
 #[derive(Clone, Debug, Default)]
-pub struct Process {
-    /// Forty hex digits, new at each start.
+pub struct ProcessInfo {
+    /// 40 random hex digits, regenerated at each start.
     pub run_id: String,
-    /// The executable.
     pub executable: String,
-    /// Its out-of-memory score before `oom-score-adj` changed it.
+    /// The original `oom_score_adj`, saved when `oom-score-adj` first changes it.
     pub oom_base: Option<i32>,
-    /// The name it was started by.
-    pub called_as: String,
-    /// The configuration file, or empty.
+    /// The name under which the binary was invoked.
+    pub argv0: String,
+    /// Path of the configuration file. Empty if there is none.
     pub config_file: String,
-    /// The TCP port that is listened on.
+    /// The bound plaintext port, or 0.
     pub port: u16,
-    /// The TCP port for TLS that is listened on.
+    /// The bound TLS port, or 0.
     pub tls_port: u16,
-    /// The port on which it listens for other nodes of its cluster; 0: on none yet.
-    pub link_port: u16,
-    /// Milliseconds since 1970 of the start.
+    /// The bound port for node-to-node connections, or 0.
+    pub cluster_port: u16,
+    /// Start time, as Unix time in ms.
     pub started_ms: i64,
-    /// Monotonic milliseconds of the start.
+    /// Start time on the monotonic clock.
     pub started_mono_ms: u64,
     /// Descriptions of the listeners for INFO.
     pub listeners: Vec<String>,
-    /// TCP addresses that are listened on.
+    /// The bound TCP addresses.
     pub addresses: Vec<SocketAddr>,
-    /// The option `bind` as it is in effect.
+    /// The value of `bind` that is currently in effect.
     pub bind: Vec<String>,
-    /// Why the process ends, when that is a failure.
+    /// The fatal error that is ending the process, if any.
     pub failure: Option<String>,
 }
 
-/// Tries whether addresses can be listened on; `net` gives it to the server.
+/// Tests whether the configured addresses can be bound, given those that are already bound. Provided by
+/// `net`.
 pub type ListenCheck = fn(&Config, &[SocketAddr]) -> std::io::Result<()>;
 
-/// The way past the event loop to a client, by its descriptor: the debugger of scripts talks over it.
-pub type OpenWire = fn(i32) -> Box<dyn Wire>;
+/// Opens a blocking socket on a client's descriptor, bypassing the event loop. Used by the Lua debugger.
+pub type OpenBlockingSocket = fn(i32) -> Box<dyn DebuggerConn>;
 
-/// What is around the server.
-pub struct Host {
-    /// The process.
-    pub process: Process,
-    asked: Vec<NetOp>,
-    /// Says whether the configured addresses can be listened on, given those that are listened on now.
+/// The server's interface to its process and to the network layer.
+pub struct Environment {
+    pub process: ProcessInfo,
+    net_requests: Vec<NetOp>,
+    /// Lets CONFIG SET validate new listener addresses.
     pub listen_check: ListenCheck,
-    /// None: clients have no connections of which anybody knows.
-    pub open_wire: Option<OpenWire>,
-    /// Ends a connection at once, by its descriptor: the other side is to know before the turn is over.
-    pub cut: fn(i32),
-    /// Connects to another server.
+    /// `None` if clients have no real sockets, as in tests.
+    pub open_blocking_socket: Option<OpenBlockingSocket>,
+    /// Shuts down a connection by descriptor, so that the other side notices before the iteration ends.
+    pub shutdown_socket: fn(i32),
+    /// Opens a blocking connection to another server.
     pub dial: Dial,
-    /// Certificates and keys, as long as an option asks for TLS.
-    pub tls: Option<Context>,
-    /// Sees when their files change.
-    pub tls_watch: Watch,
-    /// Connections to other servers that wait for their next use.
-    pub links: Links,
+    /// Certificates and keys. `None` unless an option enables TLS.
+    pub tls: Option<TlsContext>,
+    /// Detects changes to the TLS files.
+    pub tls_watch: CertWatcher,
+    /// Idle connections cached by MIGRATE.
+    pub migrate_conns: MigrateConnCache,
 }
 
-impl Default for Host {
-    fn default() -> Host {
-        Host {
-            process: Process::default(),
-            asked: Vec::new(),
+impl Default for Environment {
+    fn default() -> Environment {
+        Environment {
+            process: ProcessInfo::default(),
+            net_requests: Vec::new(),
             listen_check: |_, _| Ok(()),
-            open_wire: None,
-            cut: |_| {},
+            open_blocking_socket: None,
+            shutdown_socket: |_| {},
             dial: no_network,
             tls: None,
-            tls_watch: Watch::default(),
-            links: Links::default(),
+            tls_watch: CertWatcher::default(),
+            migrate_conns: MigrateConnCache::default(),
         }
     }
 }
 
-impl Process {
-    /// The port to tell of where there is room for one: the plain one before that for TLS.
+impl ProcessInfo {
+    /// Returns the port to report where only one fits: the plaintext port, or else the TLS port.
     pub fn any_port(&self) -> u16 {
         if self.port > 0 { self.port } else { self.tls_port }
     }
 }
 
-impl Host {
-    /// Asks `net` for something.
-    pub fn ask(&mut self, op: NetOp) {
-        self.asked.push(op);
+impl Environment {
+    /// Queues a request for the network layer.
+    pub fn request(&mut self, op: NetOp) {
+        self.net_requests.push(op);
     }
 
-    /// What `net` was asked for since the last call.
-    pub fn asked(&mut self) -> Vec<NetOp> {
-        std::mem::take(&mut self.asked)
+    /// Takes the queued requests.
+    pub fn take_net_requests(&mut self) -> Vec<NetOp> {
+        std::mem::take(&mut self.net_requests)
     }
 }

@@ -1,241 +1,284 @@
-//! How servers come to be in one cluster (CLUSTER MEET). The server that is asked speaks to the other one's
-//! port for clients, with `masteruser` and `masterauth`, and tells it the cluster's key. Who is alone joins
-//! the other's cluster; of two that are alone the one with the greater name does. Of two clusters all nodes
-//! of the smaller one join the other.
+//! The `CLUSTER MEET` handshake. The node that receives the command connects to the other server's client
+//! port, authenticates with `masteruser` and `masterauth`, and sends `CLUSTER INVITE` with its cluster
+//! secret.
+//!
+//! A single node joins the other side's cluster. If both are single nodes, the one with the greater node ID
+//! joins. If both clusters have several nodes, the smaller one merges into the larger.
 
 use super::Server;
-use super::host::{Address, NetOp};
-use crate::cluster::map::{Change, Joining, Map, Newcomer};
-use crate::cluster::peer::Told;
-use crate::cluster::unite::BUSY;
-use crate::config::Primary;
-use crate::session::client::{Blocked, Client, Close};
-use crate::session::waits::Watching;
+use super::host::{NetOp, RemoteAddress};
+use crate::cluster::map::{JoinTarget, JoiningNode, Topology, TopologyChange};
+use crate::cluster::peer::ClusterRequest;
+use crate::cluster::unite::JOIN_IN_PROGRESS;
+use crate::config::PrimaryAddress;
+use crate::session::client::{BlockReason, Client, CloseMode};
+use crate::session::waits::WatchedKeys;
 use crate::upkeep::big::BigKeys;
 use std::sync::atomic::Ordering;
 
-/// Milliseconds for which a node that has said that it joins a cluster joins no other.
-const JOINING_MS: u64 = 5_000;
-/// Milliseconds after which a node that is to be on the map is not waited for any more.
-const MEET_MS: u64 = 10_000;
-/// What who waited for it is told.
-const NOT_MET: &str =
-    "ERR The other node has agreed, but the two cannot reach each other: are their ports for nodes open?";
+/// After agreeing to join a cluster, a node rejects other handshakes for this long.
+const JOIN_EXCLUSION_MS: u64 = 5_000;
+/// How long `CLUSTER MEET` waits for the other node to appear in the topology.
+const MEET_TIMEOUT_MS: u64 = 10_000;
+/// The reply when [`MEET_TIMEOUT_MS`] expires.
+const MEET_TIMED_OUT: &str =
+    "ERR CLUSTER MEET timed out: check that the nodes can reach each other's cluster ports";
 
 impl Server {
-    /// Makes this server a node because a client wants it, if it is none: it must have no keys, for they are
-    /// kept differently then, and nothing may be under way that goes on with a plain server.
-    pub(super) fn become_node_for(&mut self, client: &mut Client) -> Result<(), String> {
-        if self.seat.is_some() {
+    /// Switches a standalone server to cluster mode on behalf of `client`. Does nothing in cluster mode.
+    ///
+    /// # Errors
+    /// Fails if the server has keys, because cluster mode stores keys by slot. Also fails inside a
+    /// transaction, on a replica, during FAILOVER, or if the cluster directory cannot be set up.
+    pub(super) fn try_enable_cluster_mode(&mut self, client: &mut Client) -> Result<(), String> {
+        if self.cluster.is_some() {
             return Ok(());
         }
         let has_keys = (0..self.keyspace.databases()).any(|db| !self.keyspace.db(db).is_empty());
         let reasons: [(bool, &str); 4] = [
-            (self.unit.no_waiting, "ERR A server does not become a node of a cluster inside a transaction"),
-            (self.config.replicaof.is_some(), "ERR This server is a replica: REPLICAOF NO ONE comes first"),
+            (self.unit.deny_blocking, "ERR Cannot switch to cluster mode inside a transaction"),
+            (self.config.replicaof.is_some(), "ERR This server is a replica; run REPLICAOF NO ONE first"),
             (self.replication.failover.is_some(), "ERR FAILOVER in progress."),
             (
                 has_keys,
-                "ERR This server has keys. To make it a node of a cluster, start an empty one with \
-                 'cluster-enabled yes', and move the keys with 'redis-cli --cluster import'",
+                "ERR Cannot switch to cluster mode: this server has keys. Start an empty server with \
+                'cluster-enabled yes' and move the keys with 'redis-cli --cluster import'",
             ),
         ];
         if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
             return Err((*reason).to_owned());
         }
-        let beginning = self.beginning(false).map_err(|error| format!("ERR {error}"))?;
-        self.leave_other_databases(client);
-        self.become_node(beginning);
+        let bootstrap = self.prepare_node_bootstrap(false).map_err(|error| format!("ERR {error}"))?;
+        self.disconnect_other_databases(client);
+        self.enable_cluster_mode(bootstrap);
         Ok(())
     }
 
-    /// Only database 0 is left. Who uses another one is cut off, and told when it selects that again; the
-    /// client that runs goes on in the one there is.
-    fn leave_other_databases(&mut self, client: &mut Client) {
-        let watches_others = |watching: &Watching| watching.databases().any(|db| db != 0);
+    /// Disconnects the clients that use or watch a database other than 0, because cluster mode has only that
+    /// one. They get an error if they select it again. The calling client is switched to database 0 instead.
+    fn disconnect_other_databases(&mut self, client: &mut Client) {
+        let watches_others = |watching: &WatchedKeys| watching.databases().any(|db| db != 0);
         let uses_others =
-            |other: &&Client| other.db != 0 || self.waits.watching(other.id).is_some_and(watches_others);
-        let slots: Vec<usize> = self.clients.iter().filter(uses_others).map(|other| other.slot).collect();
-        slots.into_iter().for_each(|slot| self.close_client(slot, Close::Now));
+            |other: &&Client| other.db != 0 || self.blocked.watching(other.id).is_some_and(watches_others);
+        let indexes: Vec<usize> = self.clients.iter().filter(uses_others).map(|other| other.index).collect();
+        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
         client.db = 0;
-        self.waits.unwatch(client.id);
-        self.upkeep.big_keys = BigKeys::default();
+        self.blocked.unwatch(client.id);
+        self.memory.big_keys = BigKeys::default();
     }
 
-    /// Keeps keys by slot from now on.
-    pub fn divide_keyspace(&mut self) {
-        crate::collections::hash::carry_slots();
+    /// Switches the keyspace to one database with a table per hash slot, and turns the AOF off.
+    pub fn partition_keyspace_by_slot(&mut self) {
+        crate::collections::hash::enable_slot_hashes();
         (self.config.cluster_enabled, self.config.appendonly) = (true, false);
         self.keyspace.set_databases(1);
-        self.keyspace.keep_by_slot();
+        self.keyspace.use_slot_tables();
         self.set_process_title();
     }
 
-    /// Asks another server to be with this one in one cluster. The client waits for what comes of it.
-    pub(super) fn invite(&mut self, client: &mut Client, to: Primary) {
-        let waits = !self.unit.no_waiting;
-        let Some(seat) = &mut self.seat else { return };
-        let token = seat.wait(if waits { client.id } else { 0 });
-        let until_ms = Some(self.time.now.mono_ms() + MEET_MS);
-        seat.waits.iter_mut().filter(|wait| wait.token == token).for_each(|wait| wait.until_ms = until_ms);
-        seat.inviting.push((token, to));
-        if waits {
-            self.waits.wait(client, Blocked::Cluster);
+    /// Starts a `CLUSTER MEET` handshake with the server at `to` and blocks the client until it completes.
+    /// Inside a transaction or script, replies OK at once.
+    pub(super) fn start_meet(&mut self, client: &mut Client, to: PrimaryAddress) {
+        let can_block = !self.unit.deny_blocking;
+        let Some(cluster) = &mut self.cluster else { return };
+        let proposal_id = cluster.add_pending_proposal(if can_block { client.id } else { 0 });
+        let deadline_ms = Some(self.time.now.mono_ms() + MEET_TIMEOUT_MS);
+        cluster
+            .pending_proposals
+            .iter_mut()
+            .filter(|pending| pending.id == proposal_id)
+            .for_each(|pending| pending.deadline_ms = deadline_ms);
+        cluster.pending_meets.push((proposal_id, to));
+        if can_block {
+            self.blocked.block(client, BlockReason::Cluster);
         } else {
             client.reply.ok();
         }
-        self.send_invitation(token);
+        self.send_meet_request(proposal_id);
     }
 
-    pub(super) fn send_invitation(&mut self, token: u64) {
-        let Some(seat) = &mut self.seat else { return };
-        let number = seat.new_number();
-        let to = seat.inviting.iter().find(|(own, _)| *own == token).map(|(_, to)| to.clone());
-        let Some(Primary { host, port }) = to else { return };
-        let Ok(newcomer) = seat.newcomer(number) else { return };
-        let nodes = seat.map.nodes.len();
-        let words = ["CLUSTER", "INVITE", &newcomer.text(), &seat.key, &nodes.to_string()];
-        let mut words = words.map(|word| word.as_bytes().to_vec()).to_vec();
+    pub(super) fn send_meet_request(&mut self, proposal_id: u64) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let member = cluster.random_id();
+        let to = cluster.pending_meets.iter().find(|(id, _)| *id == proposal_id).map(|(_, to)| to.clone());
+        let Some(PrimaryAddress { host, port }) = to else { return };
+        let Ok(joining_node) = cluster.to_joining_node(member) else { return };
+        let nodes = cluster.topology.nodes.len();
+        let args = ["CLUSTER", "INVITE", &joining_node.encode(), &cluster.cluster_secret, &nodes.to_string()];
+        let mut args = args.map(|word| word.as_bytes().to_vec()).to_vec();
         if nodes > 1 {
-            words.push(seat.guests().text().into_bytes());
+            args.push(cluster.topology_for_merge().encode().into_bytes());
         }
-        let address =
-            Address { host, port, from: self.config.bind_source_addr.clone(), tls: self.config.tls_cluster };
-        self.host.ask(NetOp::Invite(token, address, self.introduction().login, words));
+        let address = RemoteAddress {
+            host,
+            port,
+            source_addr: self.config.bind_source_addr.clone(),
+            tls: self.config.tls_cluster,
+        };
+        self.env.request(NetOp::Meet(proposal_id, address, self.handshake_params().auth_args, args));
     }
 
-    /// What the other one said: `join` and what it brings along, `come` with its key and name, or `known`
-    /// with its name and port for nodes.
-    pub(super) fn invited(&mut self, token: u64, result: Result<String, String>) {
-        let Some(seat) = &mut self.seat else { return };
-        let Some(at) = seat.inviting.iter().position(|(own, _)| *own == token) else { return };
-        let (_, to) = seat.inviting.swap_remove(at);
+    /// Handles the other server's response to `CLUSTER INVITE`:
+    ///
+    /// - `join`: the other node joins this cluster. Its description follows.
+    /// - `come`: this side must join the other cluster. That cluster's secret and contact node follow.
+    /// - `unite`: this cluster must first add the other cluster's nodes. Their topology follows.
+    /// - `known`: the other node already has this one in its topology. Its ID and cluster port follow.
+    pub(super) fn on_meet_response(&mut self, proposal_id: u64, result: Result<String, String>) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let Some(index) = cluster.pending_meets.iter().position(|(id, _)| *id == proposal_id) else { return };
+        let (_, to) = cluster.pending_meets.swap_remove(index);
         let result = match result {
             Err(error) if error.starts_with("TRYAGAIN") => {
-                seat.inviting.push((token, to));
-                let pause_ms = 100 + seat.new_number() % 200;
-                return seat.again.push((token, self.time.now.mono_ms() + pause_ms));
+                cluster.pending_meets.push((proposal_id, to));
+                let delay_ms = 100 + cluster.random_id() % 200;
+                return cluster.meet_retries.push((proposal_id, self.time.now.mono_ms() + delay_ms));
             }
-            Err(error) => Err(format!("ERR {}:{} does not join: {error}", to.host, to.port)),
-            Ok(answer) => {
-                let is_settled = answer.starts_with("come ") && seat.map.nodes.len() == 1;
-                if !is_settled && !answer.starts_with("known ") {
-                    // It is asked again, until it knows this node, too.
-                    seat.inviting.push((token, to.clone()));
+            Err(error) => Err(format!("ERR CLUSTER MEET with {}:{} failed: {error}", to.host, to.port)),
+            Ok(response) => {
+                let is_final = response.starts_with("come ") && cluster.topology.nodes.len() == 1;
+                if !is_final && !response.starts_with("known ") {
+                    // Repeat the handshake until the other node has this one in its topology too.
+                    cluster.pending_meets.push((proposal_id, to.clone()));
                 }
-                let until_ms = self.time.now.mono_ms() + MEET_MS;
-                seat.take_answer(token, &answer, &to.host, until_ms)
+                let deadline_ms = self.time.now.mono_ms() + MEET_TIMEOUT_MS;
+                cluster.handle_meet_response(proposal_id, &response, &to.host, deadline_ms)
             }
         };
         match result {
-            Ok(Some(joining)) => self.host.ask(NetOp::JoinCluster(joining)),
+            Ok(Some(joining)) => self.env.request(NetOp::JoinCluster(joining)),
             Ok(None) => {}
-            Err(error) => self.answer_cluster(Some(token), &Err(error)),
+            Err(error) => self.complete_proposals(Some(proposal_id), &Err(error)),
         }
-        self.answer_cluster(None, &Ok(()));
+        self.complete_proposals(None, &Ok(()));
     }
 
-    /// The cluster has decided on what another server's answer to an invitation asks for. True if that is
-    /// asked again, and the client goes on waiting: until each is on the other's map.
-    pub(super) fn goes_on_inviting(&mut self, token: u64, result: &Result<(), String>) -> bool {
+    /// Handles the result of a proposal made for a handshake. Returns true if the handshake is repeated and
+    /// the client stays blocked, which continues until each node is in the other's topology.
+    pub(super) fn maybe_retry_meet(&mut self, proposal_id: u64, result: &Result<(), String>) -> bool {
         let now_ms = self.time.now.mono_ms();
-        let Some(seat) = &mut self.seat else { return false };
-        let is_asked = seat.inviting.iter().any(|(own, _)| *own == token);
-        let goes_on = is_asked && result.as_ref().err().is_none_or(|error| error.starts_with("TRYAGAIN"));
-        if goes_on {
-            seat.again.push((token, now_ms));
+        let Some(cluster) = &mut self.cluster else { return false };
+        let is_meet = cluster.pending_meets.iter().any(|(id, _)| *id == proposal_id);
+        let should_retry = is_meet && result.as_ref().err().is_none_or(|error| error.starts_with("TRYAGAIN"));
+        if should_retry {
+            cluster.meet_retries.push((proposal_id, now_ms));
         } else {
-            seat.inviting.retain(|(own, _)| *own != token);
+            cluster.pending_meets.retain(|(id, _)| *id != proposal_id);
         }
-        goes_on
+        should_retry
     }
 
-    /// Sends invitations again to who was busy.
-    pub(super) fn invite_again(&mut self) {
+    /// Sends the scheduled handshake retries and fails the handshakes that have timed out.
+    pub(super) fn meet_cron(&mut self) {
         let now_ms = self.time.now.mono_ms();
-        let Some(seat) = &mut self.seat else { return };
-        let due: Vec<u64> =
-            seat.again.extract_if(.., |(_, at)| *at <= now_ms).map(|(token, _)| token).collect();
-        let overdue = seat.overdue(now_ms);
-        due.into_iter().for_each(|token| self.send_invitation(token));
-        for token in overdue {
-            self.answer_cluster(Some(token), &Err(NOT_MET.to_owned()));
+        let Some(cluster) = &mut self.cluster else { return };
+        let due: Vec<u64> = cluster
+            .meet_retries
+            .extract_if(.., |(_, retry_at_ms)| *retry_at_ms <= now_ms)
+            .map(|(proposal_id, _)| proposal_id)
+            .collect();
+        let timed_out = cluster.take_timed_out(now_ms);
+        due.into_iter().for_each(|proposal_id| self.send_meet_request(proposal_id));
+        for proposal_id in timed_out {
+            self.complete_proposals(Some(proposal_id), &Err(MEET_TIMED_OUT.to_owned()));
         }
     }
 
-    /// Another server asks this one: what it brings along, its cluster's key, and how many nodes that has; if
-    /// there are several, also their map.
-    pub(super) fn invited_by(
+    /// Handles `CLUSTER INVITE` from another server and returns the response. `args` holds that node's
+    /// description, its cluster secret and its cluster's node count. `topology` is present if that cluster
+    /// has more than one node.
+    pub(super) fn handle_meet_request(
         &mut self,
         client: &Client,
-        words: &[String; 3],
-        map: Option<String>,
+        args: &[String; 3],
+        topology: Option<String>,
     ) -> Result<String, String> {
         let now_ms = self.time.now.mono_ms();
-        let link_port = self.own_address().link_port;
-        let Some(seat) = &mut self.seat else { return Err("ERR This is no node".to_owned()) };
-        let [text, key, nodes] = words;
-        let (Some(mut other), Ok(nodes)) = (Newcomer::parse(text), nodes.parse::<usize>()) else {
-            return Err("ERR Invalid invitation: is the other node of another version?".to_owned());
+        let cluster_port = self.my_address().cluster_port;
+        let Some(cluster) = &mut self.cluster else {
+            return Err("ERR This server is not a cluster node".to_owned());
         };
-        if seat.gauges.is_forgotten.load(Ordering::Relaxed) {
-            return Err("ERR The node was forgotten by its cluster: CLUSTER RESET comes first".to_owned());
+        let [text, cluster_secret, nodes] = args;
+        let (Some(mut other), Ok(nodes)) = (JoiningNode::decode(text), nodes.parse::<usize>()) else {
+            return Err("ERR Invalid CLUSTER INVITE: check that both nodes run the same version".to_owned());
+        };
+        if cluster.raft_status.is_forgotten.load(Ordering::Relaxed) {
+            return Err(
+                "ERR This node was removed from its cluster; run CLUSTER RESET on it first".to_owned()
+            );
         }
-        if seat.map.nodes.contains_key(&other.name) && (nodes == 1 || *key == seat.key) {
-            return Ok(format!("known {} {link_port}", seat.name));
+        if cluster.topology.nodes.contains_key(&other.node_id)
+            && (nodes == 1 || *cluster_secret == cluster.cluster_secret)
+        {
+            return Ok(format!("known {} {cluster_port}", cluster.my_id));
         }
-        let host = client.peer.addr.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+        let host = client.conn.addr.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
         if other.address.host.is_empty() {
             other.address.host = host.to_owned();
         }
-        let (alone, they_are) = (seat.map.nodes.len() == 1, nodes == 1);
-        if alone && seat.joining_until_ms > now_ms {
-            return Err(BUSY.to_owned());
+        let (is_single, other_is_single) = (cluster.topology.nodes.len() == 1, nodes == 1);
+        if is_single && cluster.joining_until_ms > now_ms {
+            return Err(JOIN_IN_PROGRESS.to_owned());
         }
-        if alone && (!they_are || seat.name > other.name) {
-            let number = seat.new_number();
-            let newcomer = seat.newcomer(number)?;
-            seat.joining_until_ms = now_ms + JOINING_MS;
-            seat.tell(Told::Joins);
-            seat.key = key.clone();
-            let (node, link_port) = (other.name.clone(), other.address.link_port);
-            let at = other.address.host.clone();
-            self.host.ask(NetOp::JoinCluster(Joining { key: key.clone(), node, host: at, link_port }));
-            return Ok(format!("join {} {}", if host.is_empty() { "-" } else { host }, newcomer.text()));
+        if is_single && (!other_is_single || cluster.my_id > other.node_id) {
+            let member = cluster.random_id();
+            let joining_node = cluster.to_joining_node(member)?;
+            cluster.joining_until_ms = now_ms + JOIN_EXCLUSION_MS;
+            cluster.send(ClusterRequest::JoinPending);
+            cluster.cluster_secret = cluster_secret.clone();
+            let (node, cluster_port) = (other.node_id.clone(), other.address.cluster_port);
+            let other_host = other.address.host.clone();
+            self.env.request(NetOp::JoinCluster(JoinTarget {
+                cluster_secret: cluster_secret.clone(),
+                node_id: node,
+                host: other_host,
+                cluster_port,
+            }));
+            return Ok(format!(
+                "join {} {}",
+                if host.is_empty() { "-" } else { host },
+                joining_node.encode()
+            ));
         }
-        let own = client.peer.laddr.rsplit_once(':').map_or("", |(host, _)| host);
-        seat.note_own_host(own.trim_matches(['[', ']']));
-        let come = format!("come {} {} {link_port}", seat.key, seat.name);
-        if they_are {
-            seat.tell(Told::Ask(0, Change::Join(other)));
-            return Ok(format!("{come} 0"));
+        let my_host = client.conn.laddr.rsplit_once(':').map_or("", |(host, _)| host);
+        cluster.learn_my_host(my_host.trim_matches(['[', ']']));
+        let come_response = format!("come {} {} {cluster_port}", cluster.cluster_secret, cluster.my_id);
+        if other_is_single {
+            cluster.send(ClusterRequest::Propose(0, TopologyChange::AddNode(other)));
+            return Ok(format!("{come_response} 0"));
         }
-        let theirs = map.and_then(|map| Map::parse(&map)).ok_or("ERR Its cluster's map is missing")?;
-        let (host, link_port) = (other.address.host, other.address.link_port);
-        let joining = Joining { key: key.clone(), node: other.name, host, link_port };
-        seat.unite_with(theirs, joining, &come)
+        let other_topology = topology
+            .and_then(|topology| Topology::decode(&topology))
+            .ok_or("ERR Invalid CLUSTER INVITE: missing topology")?;
+        let (host, cluster_port) = (other.address.host, other.address.cluster_port);
+        let joining =
+            JoinTarget { cluster_secret: cluster_secret.clone(), node_id: other.node_id, host, cluster_port };
+        cluster.handle_merge_request(other_topology, joining, &come_response)
     }
 
-    /// Forgets the cluster, and with `hard` its own name: this server is alone from now on, with nothing.
-    /// Called when the thread of its groups has ended. Who wanted it so waits with this token; others get no
-    /// answer from the cluster any more.
-    pub fn begin_anew(&mut self, hard: bool, token: u64) {
+    /// Completes `CLUSTER RESET`: deletes this node's data and cluster state and restarts it as a single-node
+    /// cluster, with a new node ID if `hard` is set. The Raft thread must have exited.
+    ///
+    /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
+    /// error.
+    pub fn reset_cluster_state(&mut self, hard: bool, proposal_id: u64) {
         self.step_down(None);
-        self.end_postponing();
-        let Some(mut seat) = self.seat.take() else { return };
-        self.empty_for_sync();
-        let forgotten = crate::cluster::disk::forget(&seat.dir, hard);
-        let beginning =
-            forgotten.map_err(|error| error.to_string()).and_then(|()| self.beginning_in(seat.dir.clone()));
-        match beginning {
-            Ok(beginning) => self.take_seat(beginning),
-            Err(error) => self.fail(format!("Leaving the cluster: {error}")),
+        self.resume_postponed_clients();
+        let Some(mut cluster) = self.cluster.take() else { return };
+        self.empty_for_full_resync();
+        let removed = crate::cluster::disk::reset_cluster_state(&cluster.dir, hard);
+        let bootstrap = removed
+            .map_err(|error| error.to_string())
+            .and_then(|()| self.recover_node_bootstrap(cluster.dir.clone()));
+        match bootstrap {
+            Ok(bootstrap) => self.start_cluster_node(bootstrap),
+            Err(error) => self.exit_with_error(format!("CLUSTER RESET failed: {error}")),
         }
         self.end_moved_subscriptions();
-        for wait in std::mem::take(&mut seat.waits) {
+        for pending in std::mem::take(&mut cluster.pending_proposals) {
             let left = "ERR The node has left its cluster";
-            let result = if wait.token == token { Ok(()) } else { Err(left.to_owned()) };
-            self.answer_who_waits(wait.client, &result);
+            let result = if pending.id == proposal_id { Ok(()) } else { Err(left.to_owned()) };
+            self.reply_to_proposer(pending.client, &result);
         }
     }
 }

@@ -1,146 +1,137 @@
-//! Where the server stands: whether it loads, whether clients are paused, whether it is to end. From this
-//! alone follows what becomes of keys whose time is over. A part: it knows no other.
+//! The server's lifecycle state: loading, client pauses, replica mode and shutdown. This state determines how
+//! expired keys are treated.
 
 use crate::config::ShutdownFlags;
-use crate::keyspace::Expiry;
+use crate::keyspace::ExpirePolicy;
 use crate::sys::signals::Signal;
 
-/// What is being loaded.
+/// The source of the dataset that is being loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
-    /// A snapshot.
-    Snapshot,
-    /// A log: it holds the removals that there were.
-    Log,
-    /// The data of a primary, which tells by itself what goes.
-    Sync,
+pub enum LoadSource {
+    /// An RDB file.
+    Rdb,
+    /// The AOF, which records the deletion of each expired key.
+    Aof,
+    /// A full resync. The primary sends the deletions of expired keys.
+    FullResync,
 }
 
-/// Why clients are paused: each reason ends by itself.
+/// The reason for a client pause. Each reason starts and ends independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum PauseReason {
     /// CLIENT PAUSE.
     Client,
-    /// The process is about to end, and replicas are to have everything.
+    /// A shutdown is waiting for replicas to catch up.
     Shutdown,
-    /// FAILOVER: a replica is to catch up.
+    /// FAILOVER is waiting for a replica to catch up.
     Failover,
-    /// In a cluster: what was written waits in memory, for a slow disk or a majority.
-    Backlog,
+    /// Cluster write stall: too many writes are waiting for a slow disk or a quorum.
+    Backpressure,
 }
 
-/// A pause.
+/// The scope and duration of a client pause.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
-    /// All commands wait; else only writes.
+    /// Whether all commands are paused instead of only writes.
     pub all: bool,
-    /// Monotonic milliseconds at which it ends.
+    /// End of the pause on the monotonic clock.
     pub until_ms: u64,
 }
 
-/// A shutdown that waits until replicas have everything.
+/// A shutdown that is waiting for replicas to catch up.
 #[derive(Clone, Copy, Debug)]
-pub struct Leaving {
-    /// How it was asked for.
+pub struct PendingShutdown {
     pub flags: ShutdownFlags,
-    /// Monotonic milliseconds at which it waits no longer.
+    /// Monotonic time at which the shutdown proceeds anyway.
     pub until_ms: u64,
 }
 
-/// Where the server stands.
+/// Loading, pause, replica and shutdown state of the server.
 #[derive(Default)]
-pub struct Life {
-    /// The shutdown under way.
-    pub leaving: Option<Leaving>,
-    /// None: it serves.
-    loading: Option<What>,
-    /// By [`Why`].
+pub struct Lifecycle {
+    pub pending_shutdown: Option<PendingShutdown>,
+    /// `None` while the server is serving normally.
+    loading: Option<LoadSource>,
+    /// Indexed by `PauseReason`.
     pauses: [Option<Pause>; 4],
-    /// Whether new data is being loaded beside the old, which is served meanwhile.
-    loads_aside: bool,
-    /// Whether it copies another server.
-    follows: bool,
-    /// Whether something that its primary did is being done here.
-    applies: bool,
-    /// A signal that asked for the end of the process, until that is tried.
-    ending: Option<Signal>,
-    /// Whether the process ends with this turn: the files are as the next start is to find them.
-    pub is_over: bool,
+    /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
+    async_loading: bool,
+    /// Whether this server is a replica.
+    is_replica: bool,
+    /// Whether a command from the primary is executing.
+    is_applying: bool,
+    /// A shutdown signal that has not been acted on yet.
+    shutdown_signal: Option<Signal>,
+    /// Set once the files are in their final state. The process exits at the end of this iteration.
+    pub is_exiting: bool,
 }
 
-impl Life {
-    /// Data is being loaded from now on.
-    pub fn load(&mut self, what: What) {
-        self.loading = Some(what);
+impl Lifecycle {
+    pub fn start_loading(&mut self, source: LoadSource) {
+        self.loading = Some(source);
     }
 
-    /// New data is being loaded beside the old from now on.
-    pub fn load_aside(&mut self) {
-        self.loads_aside = true;
+    pub fn start_async_loading(&mut self) {
+        self.async_loading = true;
     }
 
-    /// Everything is loaded.
-    pub fn serve(&mut self) {
-        (self.loading, self.loads_aside) = (None, false);
+    /// Ends both normal and async loading.
+    pub fn finish_loading(&mut self) {
+        (self.loading, self.async_loading) = (None, false);
     }
 
-    /// Whether new data is being loaded beside the old.
-    pub fn loads_aside(&self) -> bool {
-        self.loads_aside
+    pub fn is_async_loading(&self) -> bool {
+        self.async_loading
     }
 
-    /// Whether data is being loaded.
     #[inline]
     pub fn is_loading(&self) -> bool {
         self.loading.is_some()
     }
 
-    /// Whether a log is being replayed.
+    /// Returns true while the AOF is being loaded.
     pub fn is_replaying(&self) -> bool {
-        self.loading == Some(What::Log)
+        self.loading == Some(LoadSource::Aof)
     }
 
-    /// The server copies another one from now on, or no longer.
-    pub fn follow(&mut self, follows: bool) {
-        self.follows = follows;
+    pub fn set_replica(&mut self, is_replica: bool) {
+        self.is_replica = is_replica;
     }
 
-    /// Whether the server copies another one.
     #[inline]
-    pub fn follows(&self) -> bool {
-        self.follows
+    pub fn is_replica(&self) -> bool {
+        self.is_replica
     }
 
-    /// What comes now was done by the primary, or no longer.
-    pub fn apply(&mut self, applies: bool) {
-        self.applies = applies;
+    pub fn set_applying(&mut self, is_applying: bool) {
+        self.is_applying = is_applying;
     }
 
-    /// Whether something that the primary did is being done here.
+    /// Returns true while a command from the primary is executing.
     #[inline]
-    pub fn applies(&self) -> bool {
-        self.applies
+    pub fn is_applying(&self) -> bool {
+        self.is_applying
     }
 
-    /// Pauses clients. A running pause becomes stricter and longer, never laxer or shorter.
-    pub fn pause(&mut self, why: Why, pause: Pause) {
-        let place = &mut self.pauses[why as usize];
-        let old = place.unwrap_or(pause);
-        *place = Some(Pause { all: pause.all || old.all, until_ms: pause.until_ms.max(old.until_ms) });
+    /// Starts a pause. An existing pause for the same reason can become stricter or longer, but never weaker
+    /// or shorter.
+    pub fn pause(&mut self, reason: PauseReason, pause: Pause) {
+        let current = &mut self.pauses[reason as usize];
+        let old = current.unwrap_or(pause);
+        *current = Some(Pause { all: pause.all || old.all, until_ms: pause.until_ms.max(old.until_ms) });
     }
 
-    /// Whether clients are paused for this reason.
-    pub fn is_paused_for(&self, why: Why) -> bool {
-        self.pauses[why as usize].is_some()
+    pub fn is_paused_for(&self, reason: PauseReason) -> bool {
+        self.pauses[reason as usize].is_some()
     }
 
-    /// Ends a pause. False if there is none.
-    pub fn unpause(&mut self, why: Why) -> bool {
-        self.pauses[why as usize].take().is_some()
+    /// Ends a pause. Returns false if there was none for this reason.
+    pub fn unpause(&mut self, reason: PauseReason) -> bool {
+        self.pauses[reason as usize].take().is_some()
     }
 
-    /// Ends the pauses whose time is over. False if there are none.
-    pub fn end_pauses(&mut self, now_ms: u64) -> bool {
+    /// Ends the pauses that have timed out. Returns true if there were any.
+    pub fn end_expired_pauses(&mut self, now_ms: u64) -> bool {
         let mut ended = false;
         for pause in &mut self.pauses {
             ended |= pause.take_if(|pause| pause.until_ms <= now_ms).is_some();
@@ -148,40 +139,41 @@ impl Life {
         ended
     }
 
-    /// What holds of all pauses together: the strictest rule, up to when the first of them ends.
-    pub fn paused(&self) -> Option<Pause> {
-        let both = |a: Pause, b: Pause| Pause { all: a.all || b.all, until_ms: a.until_ms.min(b.until_ms) };
-        self.pauses.iter().flatten().copied().reduce(both)
+    /// Returns the combination of all active pauses: the strictest scope and the earliest end time.
+    pub fn current_pause(&self) -> Option<Pause> {
+        let combine =
+            |a: Pause, b: Pause| Pause { all: a.all || b.all, until_ms: a.until_ms.min(b.until_ms) };
+        self.pauses.iter().flatten().copied().reduce(combine)
     }
 
-    /// Notes that a signal asked for the end of the process.
-    pub fn end(&mut self, signal: Signal) {
-        self.ending = Some(signal);
+    /// Records a shutdown signal.
+    pub fn request_shutdown(&mut self, signal: Signal) {
+        self.shutdown_signal = Some(signal);
     }
 
-    /// Whether a signal asks for the end, or replicas alone are waited for.
-    pub fn is_ending(&self) -> bool {
-        self.ending.is_some() || self.leaving.is_some()
+    /// Returns true if a shutdown signal is pending or a shutdown is waiting for replicas.
+    pub fn is_shutting_down(&self) -> bool {
+        self.shutdown_signal.is_some() || self.pending_shutdown.is_some()
     }
 
-    /// The signal that asked for the end, which is tried now, or called off.
-    pub fn take_ending(&mut self) -> Option<Signal> {
-        self.ending.take()
+    /// Takes the pending shutdown signal, in order to act on it or cancel it.
+    pub fn take_shutdown_signal(&mut self) -> Option<Signal> {
+        self.shutdown_signal.take()
     }
 
-    /// What becomes of keys whose time is over: the one place where that is decided. `active` says whether
-    /// keys go at their time by themselves.
-    pub fn expiry(&self, active: bool) -> Expiry {
+    /// Returns how expired keys must be treated in the current state. `active` is false if active expiry is
+    /// disabled.
+    pub fn expire_policy(&self, active: bool) -> ExpirePolicy {
         match self.loading {
-            Some(What::Log | What::Sync) => Expiry::Ignore,
-            Some(What::Snapshot) if self.follows => Expiry::Ignore,
-            // What the primary did was done to keys that were there.
-            _ if self.applies => Expiry::Ignore,
-            // Removing them would be a write: it is the primary's.
-            _ if self.follows || self.pauses.iter().any(Option::is_some) => Expiry::Hide,
-            Some(What::Snapshot) => Expiry::WhenFound,
-            None if !active => Expiry::WhenFound,
-            None => Expiry::Remove,
+            Some(LoadSource::Aof | LoadSource::FullResync) => ExpirePolicy::Ignore,
+            Some(LoadSource::Rdb) if self.is_replica => ExpirePolicy::Ignore,
+            // The key still existed when the primary ran the command.
+            _ if self.is_applying => ExpirePolicy::Ignore,
+            // Deleting a key is a write, which neither a replica nor a paused server may make.
+            _ if self.is_replica || self.pauses.iter().any(Option::is_some) => ExpirePolicy::Hide,
+            Some(LoadSource::Rdb) => ExpirePolicy::LazyOnly,
+            None if !active => ExpirePolicy::LazyOnly,
+            None => ExpirePolicy::Active,
         }
     }
 }
@@ -191,41 +183,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_never_changes_what_a_log_decides() {
-        let mut life = Life::default();
-        assert_eq!((life.expiry(true), life.expiry(false)), (Expiry::Remove, Expiry::WhenFound));
-        life.load(What::Log);
-        life.pause(Why::Client, Pause { all: false, until_ms: 5 });
-        assert_eq!(life.expiry(true), Expiry::Ignore);
-        life.unpause(Why::Client);
-        assert_eq!(life.expiry(true), Expiry::Ignore);
-        life.pause(Why::Client, Pause { all: false, until_ms: 5 });
-        life.serve();
-        assert_eq!(life.expiry(true), Expiry::Hide);
+    fn pause_does_not_change_expire_policy_during_aof_load() {
+        let mut lifecycle = Lifecycle::default();
+        assert_eq!(
+            (lifecycle.expire_policy(true), lifecycle.expire_policy(false)),
+            (ExpirePolicy::Active, ExpirePolicy::LazyOnly)
+        );
+        lifecycle.start_loading(LoadSource::Aof);
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 5 });
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.unpause(PauseReason::Client);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 5 });
+        lifecycle.finish_loading();
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
     }
 
     #[test]
-    fn a_replica_leaves_it_to_its_primary() {
-        let mut life = Life::default();
-        life.follow(true);
-        assert_eq!(life.expiry(true), Expiry::Hide);
-        life.apply(true);
-        assert_eq!(life.expiry(true), Expiry::Ignore);
-        life.apply(false);
-        life.load(What::Snapshot);
-        assert_eq!(life.expiry(true), Expiry::Ignore);
+    fn replica_never_deletes_expired_keys() {
+        let mut lifecycle = Lifecycle::default();
+        lifecycle.set_replica(true);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
+        lifecycle.set_applying(true);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.set_applying(false);
+        lifecycle.start_loading(LoadSource::Rdb);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
     }
 
     #[test]
-    fn a_pause_becomes_stricter_and_longer() {
-        let mut life = Life::default();
-        life.pause(Why::Client, Pause { all: true, until_ms: 5 });
-        life.pause(Why::Client, Pause { all: false, until_ms: 9 });
-        life.pause(Why::Client, Pause { all: false, until_ms: 7 });
-        assert!(matches!(life.paused(), Some(Pause { all: true, until_ms: 9 })));
-        life.pause(Why::Shutdown, Pause { all: false, until_ms: 7 });
-        assert!(matches!(life.paused(), Some(Pause { all: true, until_ms: 7 })));
-        assert!(life.end_pauses(8) && !life.end_pauses(8));
-        assert!(life.unpause(Why::Client) && !life.unpause(Why::Client) && life.paused().is_none());
+    fn repeated_pause_only_gets_stricter_and_longer() {
+        let mut lifecycle = Lifecycle::default();
+        lifecycle.pause(PauseReason::Client, Pause { all: true, until_ms: 5 });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 9 });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 7 });
+        assert!(matches!(lifecycle.current_pause(), Some(Pause { all: true, until_ms: 9 })));
+        lifecycle.pause(PauseReason::Shutdown, Pause { all: false, until_ms: 7 });
+        assert!(matches!(lifecycle.current_pause(), Some(Pause { all: true, until_ms: 7 })));
+        assert!(lifecycle.end_expired_pauses(8) && !lifecycle.end_expired_pauses(8));
+        assert!(
+            lifecycle.unpause(PauseReason::Client)
+                && !lifecycle.unpause(PauseReason::Client)
+                && lifecycle.current_pause().is_none()
+        );
     }
 }

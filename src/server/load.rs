@@ -1,81 +1,78 @@
-//! Data that is being loaded: which, for whom, and how far it is. A part: how it is loaded is in `apply.rs`,
-//! where the files are in `persist/`.
+//! The state of a dataset load in progress: its input, its requester and its progress.
+//! `server::persistence::load` drives the load.
 
 use crate::keyspace::Keyspace;
-use crate::persist::load::Loading;
-use crate::persist::read::LogFiles;
+use crate::persist::load::RdbLoad;
+use crate::persist::read::AofLoader;
 use crate::session::client::{Client, ClientId};
 
-/// Who is told of the end.
-pub enum Asked {
-    /// The start of the process: this is called.
-    Start(Box<dyn FnOnce() + Send>),
-    /// A client (DEBUG LOADAOF).
+/// The reason for a load, which determines the action taken when it completes.
+pub enum LoadRequester {
+    /// Server startup. Holds the callback to run when the server is ready.
+    Startup(Box<dyn FnOnce() + Send>),
+    /// A client blocked in `DEBUG LOADAOF`.
     Client(ClientId),
-    /// Nobody: it is the data of the primary.
-    Primary,
-    /// The group of this node's shard.
-    Group,
+    /// A full resync from the primary.
+    FullResync,
+    /// The shard's Raft group, which is restoring a Raft snapshot.
+    RaftGroup,
 }
 
-/// What is read.
-pub enum From {
-    /// A snapshot.
-    Snapshot(Box<Loading>),
-    /// A log, with the client that runs its commands.
-    Log(Box<LogFiles>, Box<Client>),
-    /// What a primary sends, as it comes.
-    Primary(Fed),
+/// The input of a load.
+pub enum LoadInput {
+    /// An RDB file.
+    Rdb(Box<RdbLoad>),
+    /// The AOF, and the internal client that executes its commands.
+    Aof(Box<AofLoader>, Box<Client>),
+    /// An RDB read directly from the primary's connection.
+    Diskless(DisklessLoadState),
 }
 
-/// The data of a primary that is loaded while it comes.
-pub struct Fed {
-    /// How far it is.
-    pub loading: Box<Loading>,
-    /// Where it goes, if the old data is kept until the end.
-    pub spare: Option<Box<Keyspace>>,
+/// The state of a diskless load (`repl-diskless-load`).
+pub struct DisklessLoadState {
+    pub rdb_load: Box<RdbLoad>,
+    /// Under `swapdb`, the keyspace that receives the data while the old one stays intact.
+    pub temp_keyspace: Option<Box<Keyspace>>,
 }
 
-/// A loading under way.
-pub struct Load {
-    /// What is read.
-    pub from: From,
-    /// Who is told.
-    pub asked: Asked,
+/// A dataset load in progress.
+pub struct LoadJob {
+    pub input: LoadInput,
+    pub requester: LoadRequester,
 }
 
-/// Figures for INFO.
-pub struct Progress {
-    /// Bytes there are.
+/// The `loading_*` fields of `INFO persistence`.
+pub struct LoadingInfo {
+    /// Size of the input, or 0 if unknown.
     pub total_bytes: u64,
-    /// Bytes that were loaded.
     pub loaded_bytes: u64,
-    /// Seconds since 1970 of the begin.
+    /// Start as Unix time in seconds.
     pub started_s: i64,
-    /// Bytes of memory that the data took where it was written, if the files say so.
+    /// Memory usage in bytes of the server that wrote the RDB, or 0 if unknown.
     pub used_memory: u64,
 }
 
-impl Load {
-    /// Whether it goes on only with what a primary has not sent yet.
-    pub fn is_hungry(&self) -> bool {
-        matches!(&self.from, From::Primary(Fed { loading, .. }) if loading.is_hungry())
+impl LoadJob {
+    /// Returns true if a diskless load cannot progress until the primary sends more bytes.
+    pub fn needs_input(&self) -> bool {
+        matches!(&self.input, LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) if rdb_load.needs_input())
     }
 
-    /// How far it is.
-    pub fn progress(&self) -> Progress {
-        match &self.from {
-            From::Snapshot(loading) | From::Primary(Fed { loading, .. }) => Progress {
-                total_bytes: loading.total_bytes,
-                loaded_bytes: loading.position(),
-                started_s: loading.started_s,
-                used_memory: loading.used_memory(),
-            },
-            From::Log(files, _) => Progress {
-                total_bytes: files.total_bytes,
-                loaded_bytes: files.loaded_bytes(),
-                started_s: files.started.wall_ms / 1000,
-                used_memory: files.used_memory(),
+    pub fn progress(&self) -> LoadingInfo {
+        match &self.input {
+            LoadInput::Rdb(rdb_load) | LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) => {
+                LoadingInfo {
+                    total_bytes: rdb_load.total_bytes,
+                    loaded_bytes: rdb_load.position(),
+                    started_s: rdb_load.started_s,
+                    used_memory: rdb_load.used_memory(),
+                }
+            }
+            LoadInput::Aof(loader, _) => LoadingInfo {
+                total_bytes: loader.total_bytes,
+                loaded_bytes: loader.loaded_bytes(),
+                started_s: loader.started.wall_ms / 1000,
+                used_memory: loader.used_memory(),
             },
         }
     }

@@ -1,28 +1,31 @@
-//! This server as a node of a cluster: what the thread of its groups says is done to the data here, and what
-//! a primary did is said to that thread. How groups decide is in `cluster/`; which node serves which key is
-//! asked in `route.rs`.
+//! Connects the server to the Raft thread: starts the node, handles cluster events, applies committed entries
+//! and snapshots to the keyspace, and submits a primary's writes to its shard's Raft log. Consensus is in
+//! `aikv_cluster`, and key routing is in `server::cluster::routing`.
 
 use super::Server;
-use super::durable::tells_of_data;
-use super::host::{Begun, NetOp};
-use super::life::{Pause, What, Why};
-use super::load::{Asked, From, Load};
-use super::replicas::new_id;
-use crate::cluster::disk::{self, Identity, Kept};
-use crate::cluster::group::rules::Rules;
-use crate::cluster::group::{self, Done, Order, Settings, Snapshot, Source};
-use crate::cluster::map::{Address, Change, Map, Newcomer};
-use crate::cluster::peer::{Begin, Found, Gauges, Peer, Says, Told, first, last_map};
-use crate::cluster::seat::{Part, Seat};
+use super::durable::reveals_data;
+use super::host::{NetOp, RaftStartParams};
+use super::life::{LoadSource, Pause, PauseReason};
+use super::load::{LoadInput, LoadJob, LoadRequester};
+use super::replicas::new_repl_id;
+use crate::cluster::disk::{self, DiskIntegrity, NodeIdentity};
+use crate::cluster::group::rules::SafetyRules;
+use crate::cluster::group::{self, ApplyResult, ApplyTask, GroupSnapshot, RaftConfig, SnapshotSource};
+use crate::cluster::map::{JoiningNode, NodeAddress, Topology, TopologyChange};
+use crate::cluster::peer::{
+    ClusterEvent, ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, SharedRaftStatus,
+    bootstrap_members, recover_topology,
+};
+use crate::cluster::seat::{ClusterState, ShardRole};
 use crate::command::error::CmdError;
 use crate::command::table::Command;
-use crate::config::{Primary, WriteAcks};
-use crate::effects::{History, Kind, Position, Report};
-use crate::persist::load::Loading;
-use crate::pubsub::Kind as Subscribed;
-use crate::resp::Input;
+use crate::config::{PrimaryAddress, WriteAcks};
+use crate::effects::{ReplIds, ReplOffset, SinkAck, SinkKind};
+use crate::persist::load::RdbLoad;
+use crate::pubsub::SubscriptionKind as Subscribed;
+use crate::resp::QueryBuffer;
 use crate::session::Clients;
-use crate::session::client::{Blocked, Client, ClientId, Close, Held, Role};
+use crate::session::client::{BlockReason, Client, ClientId, ClientRole, CloseMode, HeldReply};
 use crate::sys::process::{os_random, os_random_u64};
 use crate::util::crc::{SLOTS, hex};
 use crate::util::rng::Rng;
@@ -31,198 +34,218 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The port for other nodes is that for clients and this, or [`PORT_STEP`] where that is too high.
-const LINK_PORT_STEP: u32 = 43_672;
-/// Redis' distance between the two ports.
-const PORT_STEP: u32 = 10_000;
-/// Bytes of effects after which another entry begins, at the end of a unit.
+/// The default cluster port is the client port plus this offset, so 6379 maps to 50051. If the sum is too
+/// high, [`REDIS_BUS_PORT_OFFSET`] is used instead.
+const CLUSTER_PORT_OFFSET: u32 = 43_672;
+/// The offset of the cluster bus port in Redis.
+const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
+/// Target size of a Raft entry. Entries are split only between execution units, so they can be larger.
 const ENTRY_BYTES: usize = 1 << 20;
-/// What becomes of a script that runs for long while its node begins or stops to be the primary.
-const DEPOSED: &str = "Script stopped: this shard has another primary now";
-/// Milliseconds for which clients wait while another member takes over.
-const HAND_OVER_MS: u64 = 2_000;
+/// The error for a busy script that is aborted because this node becomes or stops being the primary.
+const PRIMARY_CHANGED: &str = "Script aborted: the primary of this shard has changed";
+/// Maximum time for which clients are paused during a leadership transfer.
+const LEADER_TRANSFER_PAUSE_MS: u64 = 2_000;
 
-/// The port for other nodes of a server with this port.
-pub fn link_port_of(port: u16) -> u16 {
+/// Returns the default cluster port for a client port.
+pub fn default_cluster_port(port: u16) -> u16 {
     let port = u32::from(port);
     let fits = |port: &u32| *port <= u32::from(u16::MAX);
-    let found = [port + LINK_PORT_STEP, port + PORT_STEP].into_iter().find(fits);
-    found.map_or(port.saturating_sub(PORT_STEP) as u16, |port| port as u16)
+    let first_fit = [port + CLUSTER_PORT_OFFSET, port + REDIS_BUS_PORT_OFFSET].into_iter().find(fits);
+    first_fit.map_or(port.saturating_sub(REDIS_BUS_PORT_OFFSET) as u16, |port| port as u16)
 }
 
-/// With what a server becomes a node.
-pub struct Beginning {
-    /// Who it is.
-    pub identity: Identity,
-    /// What its disk has of its groups; nothing: it is alone in a new cluster.
-    pub found: Vec<Found>,
-    /// Where its files are.
+/// Everything that a server needs to start as a cluster node.
+pub struct NodeBootstrap {
+    pub identity: NodeIdentity,
+    /// The members recovered from disk. If empty, the node bootstraps a single-node cluster.
+    pub recovered: Vec<RecoveredMember>,
+    /// Directory that holds the node file, the WAL and the Raft snapshots.
     pub dir: PathBuf,
-    /// Times and limits of its groups.
-    pub settings: Settings,
-    /// Rules that they keep.
-    pub rules: Rules,
-    /// Makes its choices repeatable.
+    pub settings: RaftConfig,
+    /// The enabled safety rules. Only tests disable any.
+    pub rules: SafetyRules,
+    /// Seed for the node's random choices, so that simulations are reproducible.
     pub seed: u64,
 }
 
 impl Server {
-    // ---- becoming a node ----
+    // ---- bootstrap ----
 
-    /// Whether this server is to start as a node: its configuration says so, or it was one when it ended.
-    pub(super) fn starts_as_node(&self) -> bool {
-        self.config.cluster_enabled || (self.config.replicaof.is_none() && disk::was_node(self.own_port()))
+    /// Returns true if the server must start in cluster mode: either `cluster-enabled` is set, or it was a
+    /// cluster node when it last ran and is not configured as a replica.
+    pub(super) fn should_start_in_cluster_mode(&self) -> bool {
+        self.config.cluster_enabled
+            || (self.config.replicaof.is_none() && disk::has_node_file(self.identifying_port()))
     }
 
-    /// With what this server becomes a node, `told` so by its configuration or by a command. All that can
-    /// fail is done here: after an error it is what it was, at its next start, too.
-    pub fn beginning(&mut self, told: bool) -> Result<Beginning, String> {
-        let was_node = disk::was_node(self.own_port());
-        let dir = disk::take_folder(self.own_port(), told);
+    /// Claims the cluster directory and recovers its contents. `is_configured` is true if `cluster-enabled`
+    /// requested cluster mode, and false if a command did.
+    ///
+    /// This is the only step of entering cluster mode that can fail. After an error, the server keeps its
+    /// previous mode, including at its next start.
+    pub fn prepare_node_bootstrap(&mut self, is_configured: bool) -> Result<NodeBootstrap, String> {
+        let was_node = disk::has_node_file(self.identifying_port());
+        let dir = disk::lock_node_dir(self.identifying_port(), is_configured);
         let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
-        self.beginning_in(dir.clone()).inspect_err(|_| {
-            if !told && !was_node {
-                disk::is_no_node(&dir);
+        self.recover_node_bootstrap(dir.clone()).inspect_err(|_| {
+            if !is_configured && !was_node {
+                disk::remove_node_file(&dir);
             }
         })
     }
 
-    /// Makes this server a node of a cluster.
-    pub fn become_node(&mut self, beginning: Beginning) {
-        self.divide_keyspace();
-        // The log of its shard has the data: a snapshot is made for who wants one (BGSAVE).
-        self.persist.snapshots.automatic = false;
-        self.take_seat(beginning);
+    /// Switches this server to cluster mode.
+    pub fn enable_cluster_mode(&mut self, bootstrap: NodeBootstrap) {
+        self.partition_keyspace_by_slot();
+        // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
+        self.persistence.rdb.automatic = false;
+        self.start_cluster_node(bootstrap);
     }
 
-    /// What a node of the cluster that the folder knows begins with, or of one that has no other node.
-    pub(super) fn beginning_in(&mut self, dir: PathBuf) -> Result<Beginning, String> {
-        let failed = |error: std::io::Error| format!("{}: {error}", self.config.dir.join(&dir).display());
+    /// Recovers the node identity and Raft members from `dir`. Creates a new identity if the directory has
+    /// none.
+    pub(super) fn recover_node_bootstrap(&mut self, dir: PathBuf) -> Result<NodeBootstrap, String> {
+        let describe = |error: std::io::Error| format!("{}: {error}", self.config.dir.join(&dir).display());
         let random = |length: usize| {
             let mut bytes = vec![0; length];
             os_random(&mut bytes);
             hex(&bytes)
         };
         let (wall_ms, new) = (self.time.clock.wall_ms(), || (random(20), random(32)));
-        let (identity, kept) = Identity::open(&dir, wall_ms, new).map_err(failed)?;
-        let mut found = disk::find(&dir, kept).map_err(failed)?;
-        let has = |kind: group::Kind| found.iter().any(|own| own.kind == kind);
-        let is_whole = has(group::Kind::Agreed) && has(group::Kind::Data);
-        if !found.is_empty() && !is_whole {
-            log::warn!(target: "aikv", "This node's first start, or a reset, was cut short: it begins anew");
-            disk::forget(&dir, false).map_err(failed)?;
-            found.clear();
+        let (identity, durability) = NodeIdentity::open(&dir, wall_ms, new).map_err(describe)?;
+        let mut recovered = disk::load_members(&dir, durability).map_err(describe)?;
+        let has = |kind: group::MemberKind| recovered.iter().any(|member| member.kind == kind);
+        let is_complete = has(group::MemberKind::Meta) && has(group::MemberKind::Data);
+        if !recovered.is_empty() && !is_complete {
+            log::warn!(target: "aikv", "Discarding cluster state of an interrupted first start or reset");
+            disk::reset_cluster_state(&dir, false).map_err(describe)?;
+            recovered.clear();
         }
-        disk::sweep(&dir, &found).map_err(failed)?;
-        if kept != Kept::All && !found.is_empty() {
+        disk::remove_orphan_snapshots(&dir, &recovered).map_err(describe)?;
+        if durability != DiskIntegrity::Intact && !recovered.is_empty() {
             log::warn!(
                 target: "aikv",
-                "This machine has lost power, or the folder is a copy: what the cluster has confirmed since \
-                 is fetched from other nodes before this one takes part again"
+                "Detected a power loss or a copied data directory. This node will recover committed entries \
+                from other nodes before it votes again"
             );
         }
-        let (settings, rules, seed) = (Settings::default(), Rules::default(), os_random_u64());
-        Ok(Beginning { identity, found, dir, settings, rules, seed })
+        let (settings, rules, seed) = (RaftConfig::default(), SafetyRules::default(), os_random_u64());
+        Ok(NodeBootstrap { identity, recovered, dir, settings, rules, seed })
     }
 
-    /// Takes a server's place in a cluster.
-    pub fn take_seat(&mut self, beginning: Beginning) {
-        let Beginning { identity, found, dir, settings, rules, seed } = beginning;
-        let (name, boot) = (identity.name.clone(), identity.boot);
+    /// Creates the [`ClusterState`] and the Raft groups, and requests that the network layer start the Raft
+    /// thread. The node starts as a replica.
+    pub fn start_cluster_node(&mut self, bootstrap: NodeBootstrap) {
+        let NodeBootstrap { identity, recovered: found, dir, settings, rules, seed } = bootstrap;
+        let (name, incarnation) = (identity.node_id.clone(), identity.incarnation);
         let mut rng = Rng::from_seed(seed);
-        let last = last_map(&found).filter(|map| map.nodes.contains_key(&name));
-        self.keep_link_port(&dir, last.as_ref().map(|map| &map.nodes[&name].address));
-        let link_port = self.own_link_port();
-        let mut number = || rng.next_u64() | 1;
-        let alone = Map::alone(Newcomer {
-            name: name.clone(),
-            address: self.own_address(),
-            member: number(),
-            shard: (number(), number()),
+        let last_topology = recover_topology(&found).filter(|topology| topology.nodes.contains_key(&name));
+        self.restore_cluster_port(
+            &dir,
+            last_topology.as_ref().map(|topology| &topology.nodes[&name].address),
+        );
+        let cluster_port = self.cluster_port();
+        let mut random_id = || rng.next_u64() | 1;
+        let single_node = Topology::single_node(JoiningNode {
+            node_id: name.clone(),
+            address: self.my_address(),
+            meta_member_id: random_id(),
+            shard: (random_id(), random_id()),
             slots: Vec::new(),
         });
         let node_timeout_us = self.node_timeout_us();
-        let found = if found.is_empty() { first(&name, &alone) } else { found };
-        let begin = Begin {
-            name: name.clone(),
-            boot,
-            found: found.clone(),
-            settings,
+        let recovered = if found.is_empty() { bootstrap_members(&name, &single_node) } else { found };
+        let params = MultiRaftParams {
+            node_id: name.clone(),
+            incarnation,
+            members: recovered.clone(),
+            config: settings,
             node_timeout_us,
             rules,
             seed: rng.next_u64(),
-            now_us: self.time.clock.machine_us(),
+            now_us: self.time.clock.boot_time_us(),
         };
-        let (peer, gauges) = (Peer::new(begin), Arc::<Gauges>::default());
-        let who = (name.clone(), identity.key.clone());
-        let mut seat = Seat::new(who, Arc::new(alone), Arc::clone(&gauges), (dir.clone(), rng));
-        seat.member = peer.home_member();
-        // Clients that come before its groups have begun see the last map.
-        if let Some(mut map) = last {
-            let own = map.nodes.get_mut(&name).expect("it is on the map");
-            own.address.hostname.clone_from(&self.config.cluster_announce_hostname);
-            seat.map = Arc::new(map);
+        let (multi_raft, raft_status) = (MultiRaft::new(params), Arc::<SharedRaftStatus>::default());
+        let credentials = (name.clone(), identity.cluster_secret.clone());
+        let mut cluster = ClusterState::new(
+            credentials,
+            Arc::new(single_node),
+            Arc::clone(&raft_status),
+            (dir.clone(), rng),
+        );
+        cluster.member = multi_raft.data_member_id();
+        // Serve the last persisted topology to clients that arrive before the Raft groups have started.
+        if let Some(mut topology) = last_topology {
+            let myself = topology.nodes.get_mut(&name).expect("the topology contains this node");
+            myself.address.hostname.clone_from(&self.config.cluster_announce_hostname);
+            cluster.topology = Arc::new(topology);
         }
-        let syncs_always = Arc::clone(&seat.syncs_always);
-        log::info!(target: "aikv", "This server is node {name} of a cluster");
-        self.seat = Some(Box::new(seat));
-        // What an earlier seat wanted.
-        self.end_pause(Why::Backlog);
-        self.life.follow(true);
-        self.rearm();
-        self.host.ask(NetOp::Cluster(Box::new(Begun {
-            peer,
+        let fsync_always = Arc::clone(&cluster.fsync_always);
+        log::info!(target: "aikv", "Starting in cluster mode with node ID {name}");
+        self.cluster = Some(Box::new(cluster));
+        // End any write stall left from before a CLUSTER RESET.
+        self.end_pause(PauseReason::Backpressure);
+        self.lifecycle.set_replica(true);
+        self.refresh_derived_state();
+        self.env.request(NetOp::StartRaftThread(Box::new(RaftStartParams {
+            multi_raft,
             identity,
-            found,
+            recovered,
             dir,
-            link_port,
-            gauges,
-            syncs_always,
+            cluster_port,
+            status: raft_status,
+            fsync_always,
         })));
     }
 
-    /// The primary of this node's shard, if that is another node.
-    pub(super) fn shard_primary(&self) -> Option<Primary> {
-        let seat = self.seat.as_ref().filter(|seat| seat.part == Part::Follows)?;
-        let primary = seat.map.primary_of(seat.shard).filter(|name| **name != seat.name)?;
-        let address = &seat.map.nodes.get(primary)?.address;
-        Some(Primary { host: address.host.clone(), port: address.port_for(self.config.tls_replication) })
+    /// Returns the client address of this shard's primary if this node is a replica and the primary is known.
+    pub(super) fn shard_primary(&self) -> Option<PrimaryAddress> {
+        let cluster = self.cluster.as_ref().filter(|cluster| cluster.role == ShardRole::Replica)?;
+        let primary = cluster.topology.primary_of(cluster.shard).filter(|name| **name != cluster.my_id)?;
+        let address = &cluster.topology.nodes.get(primary)?.address;
+        Some(PrimaryAddress {
+            host: address.host.clone(),
+            port: address.port_for(self.config.tls_replication),
+        })
     }
 
-    /// The ports for clients, without and with TLS; 0: there is none.
-    fn own_ports(&self) -> (u16, u16) {
-        let (config, process) = (&self.config, &self.host.process);
+    /// Returns the plaintext and TLS client ports. 0 means disabled.
+    fn client_ports(&self) -> (u16, u16) {
+        let (config, process) = (&self.config, &self.env.process);
         (process.port.max(config.port), process.tls_port.max(config.tls_port))
     }
 
-    /// The port by which a server is known that shares its data directory.
-    fn own_port(&self) -> u16 {
-        let (plain, tls) = self.own_ports();
+    /// Returns the port that identifies this server among those that share a data directory.
+    fn identifying_port(&self) -> u16 {
+        let (plain, tls) = self.client_ports();
         if plain == 0 { tls } else { plain }
     }
 
-    fn own_link_port(&self) -> u16 {
-        match (self.config.cluster_port, self.host.process.link_port) {
+    fn cluster_port(&self) -> u16 {
+        match (self.config.cluster_port, self.env.process.cluster_port) {
             (0, 0) => {
-                let (plain, tls) = self.own_ports();
-                let is_secret = plain == 0 || (self.config.tls_cluster && tls > 0);
-                link_port_of(if is_secret { tls } else { plain })
+                let (plain, tls) = self.client_ports();
+                let uses_tls_port = plain == 0 || (self.config.tls_cluster && tls > 0);
+                default_cluster_port(if uses_tls_port { tls } else { plain })
             }
             (0, port) | (port, _) => port,
         }
     }
 
-    /// Without `cluster-port`, the port for other nodes is counted from one of those for clients: from the
-    /// same one as before, for there the others look for this node. After a loss of power all nodes do.
-    fn keep_link_port(&mut self, dir: &Path, on_map: Option<&Address>) {
-        // Older versions noted none. The map has what was announced, which may lead here by another way.
-        let on_map = on_map.filter(|_| self.config.cluster_announce_bus_port == 0);
-        let last = disk::link_port(dir).or(on_map.map(|address| address.link_port));
-        let (plain, tls) = self.own_ports();
-        let is_counted =
-            |last: &u16| [plain, tls].iter().any(|port| *port > 0 && link_port_of(*port) == *last);
-        if let Some(last) = last.filter(is_counted) {
-            self.host.process.link_port = last;
+    /// Keeps the previous default cluster port if it derives from either current client port. The default
+    /// would otherwise change with `tls-cluster`, and after a restart of all nodes none of them could find
+    /// the others.
+    fn restore_cluster_port(&mut self, dir: &Path, recorded: Option<&NodeAddress>) {
+        // Older versions did not persist the port, so fall back to the topology. An announced port there may
+        // differ from the listening port and cannot be used.
+        let recorded = recorded.filter(|_| self.config.cluster_announce_bus_port == 0);
+        let last_port = disk::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
+        let (plain, tls) = self.client_ports();
+        let is_derived = |candidate: &u16| {
+            [plain, tls].iter().any(|port| *port > 0 && default_cluster_port(*port) == *candidate)
+        };
+        if let Some(port) = last_port.filter(is_derived) {
+            self.env.process.cluster_port = port;
         }
     }
 
@@ -230,431 +253,478 @@ impl Server {
         self.config.cluster_node_timeout.max(1000).saturating_mul(1000)
     }
 
-    /// The options of this node have changed.
+    /// Applies changed cluster options.
     pub fn apply_cluster_options(&mut self) {
         let timeout_us = self.node_timeout_us();
-        self.with_seat(|seat| seat.tell(Told::NodeTimeout(timeout_us)));
+        self.with_cluster(|cluster| cluster.send(ClusterRequest::SetNodeTimeout(timeout_us)));
         self.announce();
-        self.promise_acks();
+        self.update_quorum_durability();
     }
 
-    /// Lets the cluster know where this node is, if that has changed.
+    /// Proposes a topology update if this node's address or `cluster-replica-no-failover` has changed.
     pub fn announce(&mut self) {
         self.announce_at(None);
     }
 
-    /// The same; others may have found it at a host that the map does not name.
-    fn announce_at(&mut self, found: Option<String>) {
-        let mut address = self.own_address();
-        let Some(seat) = &mut self.seat else { return };
-        let Some(node) = seat.map.nodes.get(&seat.name) else { return };
-        let (known, reluctant) = (&node.address, self.config.cluster_replica_no_failover);
-        let changes_mind = node.reluctant != reluctant;
+    /// Like [`Server::announce`], but `observed_host` is the host at which other nodes have found this one.
+    /// `cluster-announce-ip` takes precedence.
+    fn announce_at(&mut self, observed_host: Option<String>) {
+        let mut address = self.my_address();
+        let Some(cluster) = &mut self.cluster else { return };
+        let Some(node) = cluster.topology.nodes.get(&cluster.my_id) else { return };
+        let (recorded, no_failover) = (&node.address, self.config.cluster_replica_no_failover);
+        let no_failover_changed = node.no_failover != no_failover;
         if address.host.is_empty() {
-            // Others have seen it.
-            address.host = found.unwrap_or_else(|| known.host.clone());
+            // No IP address is configured, so use the one that other nodes observed.
+            address.host = observed_host.unwrap_or_else(|| recorded.host.clone());
         }
-        if *known != address {
-            let change = Change::Move(seat.name.clone(), address.clone());
-            seat.tell(Told::Ask(0, change));
-            // This node itself knows it already.
-            let name = seat.name.clone();
-            if let Some(node) = Arc::make_mut(&mut seat.map).nodes.get_mut(&name) {
+        if *recorded != address {
+            let change = TopologyChange::SetAddress(cluster.my_id.clone(), address.clone());
+            cluster.send(ClusterRequest::Propose(0, change));
+            // Update the local copy now, without waiting for the proposal.
+            let name = cluster.my_id.clone();
+            if let Some(node) = Arc::make_mut(&mut cluster.topology).nodes.get_mut(&name) {
                 node.address = address;
             }
         }
-        if changes_mind {
-            let name = seat.name.clone();
-            seat.tell(Told::Ask(0, Change::Reluctant(name.clone(), reluctant)));
-            if let Some(node) = Arc::make_mut(&mut seat.map).nodes.get_mut(&name) {
-                node.reluctant = reluctant;
+        if no_failover_changed {
+            let name = cluster.my_id.clone();
+            cluster
+                .send(ClusterRequest::Propose(0, TopologyChange::SetNoFailover(name.clone(), no_failover)));
+            if let Some(node) = Arc::make_mut(&mut cluster.topology).nodes.get_mut(&name) {
+                node.no_failover = no_failover;
             }
         }
     }
 
-    /// Where clients and other nodes find this one.
-    pub(super) fn own_address(&self) -> Address {
-        let (config, (plain, tls)) = (&self.config, self.own_ports());
-        let or = |announced: u16, own: u16| if announced == 0 { own } else { announced };
-        Address {
+    /// Returns the address that this node announces. The host is empty unless `cluster-announce-ip` is set.
+    pub(super) fn my_address(&self) -> NodeAddress {
+        let (config, (plain, tls)) = (&self.config, self.client_ports());
+        let or = |announced: u16, actual: u16| if announced == 0 { actual } else { announced };
+        NodeAddress {
             host: config.cluster_announce_ip.clone(),
             port: or(config.cluster_announce_port, plain),
             tls_port: or(config.cluster_announce_tls_port, tls),
-            link_port: or(config.cluster_announce_bus_port, self.own_link_port()),
+            cluster_port: or(config.cluster_announce_bus_port, self.cluster_port()),
             hostname: config.cluster_announce_hostname.clone(),
         }
     }
 
-    // ---- what the groups say ----
+    // ---- events from the Raft thread ----
 
-    /// The thread of the groups says something.
-    pub fn hear_peer(&mut self, says: Says) {
-        match says {
-            Says::Map(map) => {
-                self.with_seat(|seat| {
-                    seat.take_map(map);
-                    seat.ask_about_lost();
+    /// Handles one event from the Raft thread.
+    pub fn handle_cluster_event(&mut self, event: ClusterEvent) {
+        match event {
+            ClusterEvent::Topology(topology) => {
+                self.with_cluster(|cluster| {
+                    cluster.set_topology(topology);
+                    cluster.propose_trim_barrier();
                 });
-                self.review_carry();
+                self.reconcile_slot_migrations();
                 self.announce();
                 self.end_moved_subscriptions();
-                self.redirect_waiting();
-                self.answer_cluster(None, &Ok(()));
-                self.end_postponing();
+                self.redirect_blocked_clients();
+                self.complete_proposals(None, &Ok(()));
+                self.resume_postponed_clients();
             }
-            Says::Answer(token, result) => {
-                if let Some(term) = self.seat.as_mut().and_then(|seat| seat.may_lead(token, result.is_ok())) {
-                    self.lead_shard(term);
+            ClusterEvent::ProposalResult(proposal_id, result) => {
+                if let Some(term) = self
+                    .cluster
+                    .as_mut()
+                    .and_then(|cluster| cluster.on_promotion_result(proposal_id, result.is_ok()))
+                {
+                    self.become_shard_primary(term);
                 }
-                self.give_up_slots(token, result.is_ok());
-                self.carry_answered(token, &result);
-                if !self.goes_on_inviting(token, &result) {
-                    self.answer_cluster(Some(token), &result);
+                self.trim_migrated_slots(proposal_id, result.is_ok());
+                self.on_migration_proposal_result(proposal_id, &result);
+                if !self.maybe_retry_meet(proposal_id, &result) {
+                    self.complete_proposals(Some(proposal_id), &result);
                 }
             }
-            Says::Joins(joining) => {
-                self.with_seat(|seat| seat.key.clone_from(&joining.key));
-                self.host.ask(NetOp::JoinCluster(joining));
+            ClusterEvent::JoinCluster(joining) => {
+                self.with_cluster(|cluster| cluster.cluster_secret.clone_from(&joining.cluster_secret));
+                self.env.request(NetOp::JoinCluster(joining));
             }
-            Says::Invited(token, result) => self.invited(token, result),
-            Says::At(host) => self.announce_at(Some(host)),
-            Says::Publish(channel, message, of_slot) => {
-                let kind = if of_slot { Subscribed::Shard } else { Subscribed::Channel };
-                self.publish_of_node(kind, &channel, &message);
+            ClusterEvent::MeetResponse(proposal_id, result) => self.on_meet_response(proposal_id, result),
+            ClusterEvent::ObservedAddress(host) => self.announce_at(Some(host)),
+            ClusterEvent::Publish(channel, message, is_sharded) => {
+                let kind = if is_sharded { Subscribed::Shard } else { Subscribed::Channel };
+                self.publish_from_node(kind, &channel, &message);
             }
-            Says::Carry(from, piece) => self.take_piece(&from, piece),
-            Says::Carried(id, run, upto) => self.piece_taken(id, run, upto),
-            Says::Followed => self.answer_replica_waits(),
-            Says::HoldWrites(true) => {
-                self.begin_pause(Why::Backlog, Pause { all: false, until_ms: u64::MAX });
+            ClusterEvent::MigrationChunk(from, chunk) => self.handle_import_chunk(&from, chunk),
+            ClusterEvent::MigrationAck(id, stream_id, offset) => {
+                self.handle_import_ack(id, stream_id, offset)
             }
-            Says::HoldWrites(false) => self.end_pause(Why::Backlog),
-            Says::Order(member, order) => {
-                let Some(seat) = &mut self.seat else { return };
-                let changes_hands = match order {
-                    Order::Lead(_) => !seat.leads(),
-                    Order::Stop(_) | Order::Load(_) => true,
+            ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
+            ClusterEvent::WriteStall(true) => {
+                self.begin_pause(PauseReason::Backpressure, Pause { all: false, until_ms: u64::MAX });
+            }
+            ClusterEvent::WriteStall(false) => self.end_pause(PauseReason::Backpressure),
+            ClusterEvent::ApplyTask(member, task) => {
+                let Some(cluster) = &mut self.cluster else { return };
+                let changes_primary = match task {
+                    ApplyTask::BecomePrimary(_) => !cluster.is_primary(),
+                    ApplyTask::StepDown(_) | ApplyTask::LoadSnapshot(_) => true,
                     _ => false,
                 };
-                if seat.member != member || changes_hands {
-                    self.runner.end_parked(DEPOSED);
+                if cluster.member != member || changes_primary {
+                    self.scripting.kill_suspended(PRIMARY_CHANGED);
                 }
-                if seat.member != member {
-                    // The node has become a member of another shard: what there was is not its data any more.
-                    (seat.member, seat.applied) = (member, None);
-                    seat.orders.clear();
+                if cluster.member != member {
+                    // The node has joined another shard, so queued tasks for the old member are obsolete.
+                    (cluster.member, cluster.applied_index) = (member, None);
+                    cluster.apply_queue.clear();
                     self.step_down(None);
                 }
-                if let Some(seat) = &mut self.seat {
-                    if let Order::Load(_) = order {
-                        // What it replaces may be gone from the disk.
-                        seat.orders.retain(|old| !matches!(old, Order::Load(_) | Order::Apply(..)));
+                if let Some(cluster) = &mut self.cluster {
+                    if let ApplyTask::LoadSnapshot(_) = task {
+                        // The snapshot supersedes these tasks, and an older snapshot file may already be
+                        // deleted.
+                        cluster
+                            .apply_queue
+                            .retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply(..)));
                     }
-                    seat.orders.push_back(order);
+                    cluster.apply_queue.push_back(task);
                 }
-                self.take_orders();
+                self.run_apply_tasks();
             }
         }
     }
 
-    /// Does what is to be done to the data, unless they are being loaded or half of a script is.
-    pub(super) fn take_orders(&mut self) {
-        while !self.life.is_loading()
-            && !self.runner.is_parked()
-            && let Some(order) = self.seat.as_mut().and_then(|seat| seat.orders.pop_front())
+    /// Runs the queued apply tasks. Stops while data is loading or a busy script is suspended.
+    pub(super) fn run_apply_tasks(&mut self) {
+        while !self.lifecycle.is_loading()
+            && !self.scripting.is_suspended()
+            && let Some(task) = self.cluster.as_mut().and_then(|cluster| cluster.apply_queue.pop_front())
         {
-            match order {
-                Order::Apply(entries, upto) => {
+            match task {
+                ApplyTask::Apply(entries, index) => {
                     entries.iter().for_each(|entry| self.apply_entry(entry));
-                    // What was done before is the shard's, or would have been loaded anew.
-                    self.with_seat(|seat| (seat.applied, seat.in_doubt) = (Some(upto), false));
+                    // Earlier local writes are now known to be committed. Otherwise a snapshot would have
+                    // been loaded first.
+                    self.with_cluster(|cluster| {
+                        (cluster.applied_index, cluster.has_uncommitted_writes) = (Some(index), false)
+                    });
                 }
-                Order::Committed(upto) => self.effects_committed(Position(upto)),
-                Order::Lead(term) => {
-                    if self.seat.as_mut().is_some_and(|seat| !seat.asks_before_leading(term)) {
-                        self.lead_shard(term);
+                ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
+                ApplyTask::BecomePrimary(term) => {
+                    if self.cluster.as_mut().is_some_and(|cluster| !cluster.propose_promotion(term)) {
+                        self.become_shard_primary(term);
                     }
                 }
-                Order::Still(term) => {
-                    self.with_seat(|seat| seat.part = Part::Still(term));
-                    let until_ms = self.time.now.mono_ms() + HAND_OVER_MS;
-                    self.begin_pause(Why::Failover, Pause { all: true, until_ms });
-                    self.report_effects();
-                    self.tell_groups(Done::Still(term));
+                ApplyTask::Pause(term) => {
+                    self.with_cluster(|cluster| cluster.role = ShardRole::Transferring(term));
+                    let until_ms = self.time.now.mono_ms() + LEADER_TRANSFER_PAUSE_MS;
+                    self.begin_pause(PauseReason::Failover, Pause { all: true, until_ms });
+                    self.submit_executed_writes();
+                    self.send_apply_result(ApplyResult::Paused(term));
                 }
-                Order::Stop(term) => self.step_down(Some(term)),
-                Order::Load(snapshot) => self.load_shard(&snapshot),
-                Order::Save(number) => self.with_seat(|seat| seat.save = Some(number)),
+                ApplyTask::StepDown(term) => self.step_down(Some(term)),
+                ApplyTask::LoadSnapshot(snapshot) => self.load_raft_snapshot(&snapshot),
+                ApplyTask::SaveSnapshot(request_id) => {
+                    self.with_cluster(|cluster| cluster.pending_snapshot = Some(request_id))
+                }
             }
         }
     }
 
-    fn with_seat(&mut self, change: impl FnOnce(&mut Seat)) {
-        if let Some(seat) = &mut self.seat {
-            change(seat);
+    fn with_cluster(&mut self, change: impl FnOnce(&mut ClusterState)) {
+        if let Some(cluster) = &mut self.cluster {
+            change(cluster);
         }
     }
 
-    fn tell_groups(&mut self, done: Done) {
-        self.with_seat(|seat| seat.tell(Told::Done(seat.member, done)));
+    fn send_apply_result(&mut self, result: ApplyResult) {
+        self.with_cluster(|cluster| cluster.send(ClusterRequest::ApplyResult(cluster.member, result)));
     }
 
-    // ---- as a primary ----
+    // ---- primary ----
 
-    fn lead_shard(&mut self, term: u64) {
-        let is_new = self.seat.as_ref().is_some_and(|seat| seat.term() != Some(term));
+    fn become_shard_primary(&mut self, term: u64) {
+        let is_new = self.cluster.as_ref().is_some_and(|cluster| cluster.term() != Some(term));
         if is_new {
-            self.life.follow(false);
-            let (old, end) = (self.effects.history().id.clone(), self.effects.end());
+            self.lifecycle.set_replica(false);
+            let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
             self.close_replicas();
-            self.effects.follow(History { id: new_id(), before: Some((old, end)) }, end);
-            let sink = self.add_sink(Kind::Group);
-            self.with_seat(|seat| (seat.sink, seat.leads_from, seat.applied) = (Some(sink), end, None));
-            self.promise_acks();
+            self.repl_stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous: Some((old, end)) }, end);
+            let sink = self.add_sink(SinkKind::RaftGroup);
+            self.with_cluster(|cluster| {
+                (cluster.sink, cluster.term_start_offset, cluster.applied_index) = (Some(sink), end, None)
+            });
+            self.update_quorum_durability();
         }
-        self.with_seat(|seat| {
-            (seat.part, seat.unled_since_ms, seat.in_doubt) = (Part::Leads(term), None, false);
+        self.with_cluster(|cluster| {
+            (cluster.role, cluster.leaderless_since_ms, cluster.has_uncommitted_writes) =
+                (ShardRole::Primary(term), None, false);
         });
         if is_new {
-            self.find_strays();
+            self.find_slots_to_trim();
         }
-        self.rearm();
-        self.end_pause(Why::Failover);
-        self.end_postponing();
-        self.tell_groups(Done::Leads(term));
+        self.refresh_derived_state();
+        self.end_pause(PauseReason::Failover);
+        self.resume_postponed_clients();
+        self.send_apply_result(ApplyResult::BecamePrimary(term));
     }
 
-    /// Answers writes when `cluster-write-acks` says so.
-    pub(super) fn promise_acks(&mut self) {
-        let has_sink = self.seat.as_ref().is_some_and(|seat| seat.sink.is_some());
-        self.effects.promise_quorum(has_sink && self.config.cluster_write_acks == WriteAcks::Quorum);
+    /// Makes replies to writes wait for a quorum if this node is primary and `cluster-write-acks` is
+    /// `quorum`.
+    pub(super) fn update_quorum_durability(&mut self) {
+        let has_sink = self.cluster.as_ref().is_some_and(|cluster| cluster.sink.is_some());
+        self.repl_stream.set_quorum_required(has_sink && self.config.cluster_write_acks == WriteAcks::Quorum);
     }
 
-    /// Keys of slots that are another shard's may have been left by who led before: they go.
-    fn find_strays(&mut self) {
-        let Some(seat) = &mut self.seat else { return };
-        let is_stray = |slot: &u16| seat.map.is_copy(*slot, seat.shard) && !seat.keeps(*slot);
+    /// Schedules trimming of migrated slots whose keys a previous primary may have left behind.
+    fn find_slots_to_trim(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let is_migrated = |slot: &u16| {
+            cluster.topology.can_trim_slot(*slot, cluster.shard) && !cluster.may_hold_keys(*slot)
+        };
         let keyspace = &self.keyspace;
-        let strays = (0..SLOTS).filter(|slot| keyspace.db(0).slot_len(*slot) > 0).filter(is_stray);
-        seat.lost = strays.collect();
-        seat.ask_about_lost();
+        let migrated = (0..SLOTS).filter(|slot| keyspace.db(0).slot_len(*slot) > 0).filter(is_migrated);
+        cluster.slots_to_trim = migrated.collect();
+        cluster.propose_trim_barrier();
     }
 
-    /// Removes what is left of slots that another shard has got.
-    fn give_up_slots(&mut self, token: u64, agreed: bool) {
-        let slots = self.seat.as_mut().map_or(Vec::new(), |seat| seat.sure_lost(token, agreed));
+    /// Deletes the remaining keys of migrated slots if the given proposal is the applied trim barrier.
+    fn trim_migrated_slots(&mut self, proposal_id: u64, is_applied: bool) {
+        let slots = self
+            .cluster
+            .as_mut()
+            .map_or(Vec::new(), |cluster| cluster.take_slots_to_trim(proposal_id, is_applied));
         if slots.is_empty() {
             return;
         }
-        slots.iter().for_each(|slot| self.stats.slots.forget(*slot));
+        slots.iter().for_each(|slot| self.stats.slots.reset_slot(*slot));
         let keys: usize = slots.iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum();
         if keys > 0 {
             let count = slots.len();
-            log::info!(target: "aikv", "{keys} keys of {count} slots go: these are another shard's now");
+            log::info!(target: "aikv", "Deleting {keys} keys in {count} slots now owned by another shard");
         }
         self.trim_slots(&slots);
-        self.review_carry();
+        self.reconcile_slot_migrations();
     }
 
-    /// Is no primary any more. Whoever waits for a write of its own is cut off: nobody knows what becomes of
-    /// it.
+    /// Makes this node a replica. Clients with held replies are disconnected, because it is unknown whether
+    /// their writes will commit. If `term` is given, the Raft thread is notified that this node has stopped
+    /// executing in that term.
     pub(super) fn step_down(&mut self, term: Option<u64>) {
-        self.report_effects();
-        self.drop_carry();
-        let Some(seat) = &mut self.seat else { return };
-        seat.in_doubt |= seat.term().is_some();
-        (seat.to_lead, seat.unled_since_ms) = (None, None);
-        seat.part = Part::Follows;
-        if let Some(sink) = seat.sink.take() {
-            for slot in self.clients.held_slots() {
-                self.close_client(slot, Close::Now);
+        self.submit_executed_writes();
+        self.reset_slot_migrations();
+        let Some(cluster) = &mut self.cluster else { return };
+        cluster.has_uncommitted_writes |= cluster.term().is_some();
+        (cluster.pending_promotion, cluster.leaderless_since_ms) = (None, None);
+        cluster.role = ShardRole::Replica;
+        if let Some(sink) = cluster.sink.take() {
+            for index in self.clients.held_indexes() {
+                self.close_client(index, CloseMode::Now);
             }
-            self.effects.confirm(sink, Report::Gone);
-            self.promise_acks();
+            self.repl_stream.ack(sink, SinkAck::Closed);
+            self.update_quorum_durability();
         }
-        self.life.follow(true);
-        self.rearm();
-        self.end_waits_of_role();
+        self.lifecycle.set_replica(true);
+        self.refresh_derived_state();
+        self.unblock_clients_on_role_change();
         if let Some(term) = term {
-            self.tell_groups(Done::Stopped(term));
+            self.send_apply_result(ApplyResult::SteppedDown(term));
         }
-        // Who was to wait for the new primary is sent there.
-        self.end_pause(Why::Failover);
+        // Clients paused for a leadership transfer are now redirected to the new primary.
+        self.end_pause(PauseReason::Failover);
     }
 
-    /// Gives the groups what was done since; begins a snapshot that they want. Called once a turn.
-    pub(super) fn report_effects(&mut self) {
-        let Some(seat) = &mut self.seat else { return };
-        if let (Some(sink), Some(term)) = (seat.sink, seat.term()) {
+    /// Submits newly executed writes to the Raft thread as log entries, and starts a requested Raft snapshot.
+    /// Called once per event loop iteration.
+    pub(super) fn submit_executed_writes(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        if let (Some(sink), Some(term)) = (cluster.sink, cluster.term()) {
             let mut entry = Vec::new();
-            while let Some(piece) = self.effects.take(sink, usize::MAX) {
-                entry.extend_from_slice(&piece.bytes);
-                let upto = self.effects.taken(sink);
-                if (piece.ends_unit && entry.len() >= ENTRY_BYTES) || upto == self.effects.end() {
+            while let Some(chunk) = self.repl_stream.read_chunk(sink, usize::MAX) {
+                entry.extend_from_slice(&chunk.bytes);
+                let offset = self.repl_stream.read_offset(sink);
+                if (chunk.ends_unit && entry.len() >= ENTRY_BYTES) || offset == self.repl_stream.end_offset()
+                {
                     let effects = Bytes::from(std::mem::take(&mut entry));
-                    self.follow_effects(&effects);
-                    self.tell_groups(Done::Executed { term, effects, upto: upto.0 });
+                    self.track_writes_for_export(&effects);
+                    self.send_apply_result(ApplyResult::Executed {
+                        term,
+                        commands: effects,
+                        end_offset: offset.0,
+                    });
                 }
             }
-            self.effects.release();
+            self.repl_stream.trim();
         }
-        let saves = self.seat.as_ref().is_some_and(|seat| seat.save.is_some());
-        if saves && !self.persist.has_child() && !self.runner.is_parked() {
-            self.save_shard();
-        }
-    }
-
-    /// What was done up to here is committed: replies that waited for it may leave.
-    fn effects_committed(&mut self, upto: Position) {
-        if let Some(sink) = self.seat.as_ref().and_then(|seat| seat.sink) {
-            self.effects.confirm(sink, Report::Synced(upto));
-            self.clients.open(self.effects.open());
-            self.answer_log_waits();
-            self.settle_arrival();
+        let is_snapshot_requested =
+            self.cluster.as_ref().is_some_and(|cluster| cluster.pending_snapshot.is_some());
+        if is_snapshot_requested && !self.persistence.has_child() && !self.scripting.is_suspended() {
+            self.start_raft_snapshot();
         }
     }
 
-    /// A client was answered from the data of this primary: that is right only as long as nobody else can
-    /// lead. Else the answers wait until something behind them is committed.
-    pub(super) fn hold_unleased(
+    /// Releases the replies that were waiting for the replication stream to commit up to `offset`.
+    fn on_writes_committed(&mut self, offset: ReplOffset) {
+        if let Some(sink) = self.cluster.as_ref().and_then(|cluster| cluster.sink) {
+            self.repl_stream.ack(sink, SinkAck::Fsynced(offset));
+            self.clients.release_held_replies(self.repl_stream.durable_offset());
+            self.process_aof_waits();
+            self.maybe_propose_cutover();
+        }
+    }
+
+    /// Holds the client's replies from output offset `start` if they depend on data and the leader lease has
+    /// expired. Without a lease, another node may already be primary, and the replies could be stale. They
+    /// are released once a later entry commits; a PING is appended if no uncommitted entry exists.
+    pub(super) fn hold_reply_without_lease(
         &mut self,
         client: &mut Client,
         start: u64,
         mut commands: impl Iterator<Item = &'static Command>,
     ) {
-        let Some(seat) = self.seat.as_ref().filter(|_| self.config.cluster_write_acks == WriteAcks::Quorum)
+        let Some(cluster) =
+            self.cluster.as_ref().filter(|_| self.config.cluster_write_acks == WriteAcks::Quorum)
         else {
             return;
         };
-        if !seat.leads() || client.output_end() <= start || seat.is_leased(self.time.clock.machine_us()) {
+        if !cluster.is_primary()
+            || client.output_end() <= start
+            || cluster.has_valid_lease(self.time.clock.boot_time_us())
+        {
             return;
         }
-        // Who asks how the cluster is has to be answered just then.
-        if !commands.any(tells_of_data) {
+        // Commands that do not depend on data, such as CLUSTER INFO, must work during an outage.
+        if !commands.any(reveals_data) {
             return;
         }
-        if self.effects.open() >= self.effects.end() {
-            self.effects.say(&[b"PING"]);
+        if self.repl_stream.durable_offset() >= self.repl_stream.end_offset() {
+            self.repl_stream.append_control_command(&[b"PING"]);
         }
-        let position = self.effects.end();
-        self.clients.hold(client, Held { start, position, wrote: false });
+        let position = self.repl_stream.end_offset();
+        self.clients.hold(client, HeldReply { output_offset: start, repl_offset: position, wrote: false });
     }
 
-    // ---- as a member ----
+    // ---- replica ----
 
-    /// Does what the primary did.
+    /// Applies the commands in a committed Raft entry and forwards them to this node's replication stream.
     fn apply_entry(&mut self, entry: &Bytes) {
         let mut client = Clients::internal(self.time.now.mono_ms());
-        client.role = Role::Primary;
-        let mut input = Input::new();
+        client.role = ClientRole::Primary;
+        let mut input = QueryBuffer::new();
         input.feed(entry);
         loop {
-            self.repeat_batch(&mut client, &mut input);
+            self.apply_replicated_batch(&mut client, &mut input);
             if client.close.is_some() || !input.has_more() {
                 break;
             }
         }
-        self.effects.relay(entry, client.db);
-        self.effects.release();
+        self.repl_stream.forward(entry, client.db);
+        self.repl_stream.trim();
     }
 
     // ---- snapshots ----
 
-    fn load_shard(&mut self, snapshot: &Snapshot) {
-        self.empty_for_sync();
-        self.with_seat(|seat| (seat.applied, seat.in_doubt) = (Some(snapshot.at.index), false));
+    fn load_raft_snapshot(&mut self, snapshot: &GroupSnapshot) {
+        self.empty_for_full_resync();
+        self.with_cluster(|cluster| {
+            (cluster.applied_index, cluster.has_uncommitted_writes) =
+                (Some(snapshot.last_included.index), false)
+        });
         if snapshot.data.is_empty() {
-            self.resume_log();
-            return self.tell_groups(Done::Loaded);
+            self.restart_aof_if_stopped();
+            return self.send_apply_result(ApplyResult::SnapshotLoaded);
         }
         let path = PathBuf::from(String::from_utf8_lossy(&snapshot.data).into_owned());
-        match self.disk(|_, world| Loading::open(&path, world)) {
+        match self.with_persistence(|_, world| RdbLoad::open(&path, world)) {
             Ok(loading) => {
-                let load = Load { from: From::Snapshot(Box::new(loading)), asked: Asked::Group };
-                self.begin_load(What::Sync, load);
-                // What is small is there before anybody is told that it is not.
-                self.load_on();
+                let load =
+                    LoadJob { input: LoadInput::Rdb(Box::new(loading)), requester: LoadRequester::RaftGroup };
+                self.start_load(LoadSource::FullResync, load);
+                // Start loading now, so that a small snapshot finishes before any client sees `LOADING`.
+                self.step_load();
             }
             Err(error) => {
-                self.fail(format!("Cannot read the data of this node's shard, {}: {error}", path.display()))
+                self.exit_with_error(format!("Failed to load the Raft snapshot {}: {error}", path.display()))
             }
         }
     }
 
-    /// The data of the shard are there.
-    pub(super) fn shard_loaded(&mut self, (id, place): (String, u64)) {
-        let id = if id.is_empty() { new_id() } else { id };
-        self.replace_stream(id, Position(place));
-        self.effects.share();
-        self.resume_log();
-        self.rearm();
-        self.wake_for_new_data();
-        self.tell_groups(Done::Loaded);
-        self.take_orders();
+    /// Resumes normal operation after a Raft snapshot has been loaded. The argument is the snapshot's
+    /// replication ID and offset.
+    pub(super) fn on_raft_snapshot_loaded(&mut self, (id, offset): (String, u64)) {
+        let id = if id.is_empty() { new_repl_id() } else { id };
+        self.reset_repl_stream(id, ReplOffset(offset));
+        self.repl_stream.mark_shared();
+        self.restart_aof_if_stopped();
+        self.refresh_derived_state();
+        self.serve_blocked_after_load();
+        self.send_apply_result(ApplyResult::SnapshotLoaded);
+        self.run_apply_tasks();
     }
 
-    fn save_shard(&mut self) {
-        let Some(seat) = &mut self.seat else { return };
-        let Some(number) = seat.save.take() else { return };
-        let source = seat.term().map(Source::Primary).or(seat.applied.map(Source::Applied));
-        seat.saves += 1;
-        let name = format!("saved-{}-{}.rdb", self.time.clock.machine_us(), seat.saves);
-        let file = seat.dir.join(name);
-        self.effects.share();
-        let begun = source.filter(|_| {
-            let saving = self.disk(|persist, world| persist.save_for_group(world, &file));
+    fn start_raft_snapshot(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let Some(request_id) = cluster.pending_snapshot.take() else { return };
+        let source = cluster
+            .term()
+            .map(SnapshotSource::Primary)
+            .or(cluster.applied_index.map(SnapshotSource::Applied));
+        cluster.snapshot_count += 1;
+        let name = format!("saved-{}-{}.rdb", self.time.clock.boot_time_us(), cluster.snapshot_count);
+        let file = cluster.dir.join(name);
+        self.repl_stream.mark_shared();
+        let started = source.filter(|_| {
+            let saving = self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file));
             if let Err(error) = &saving {
-                log::warn!(target: "aikv", "A snapshot for the shard cannot be made: {error}");
+                log::warn!(target: "aikv", "Failed to start a Raft snapshot: {error}");
             }
             saving.is_ok()
         });
-        match begun {
+        match started {
             Some(source) => {
-                self.tell_groups(Done::Saving(number, source));
-                self.with_seat(|seat| seat.saving = Some((number, file)));
+                self.send_apply_result(ApplyResult::SnapshotStarted(request_id, source));
+                self.with_cluster(|cluster| cluster.snapshot_in_progress = Some((request_id, file)));
             }
-            None => self.tell_groups(Done::Saved(number, None)),
+            None => self.send_apply_result(ApplyResult::SnapshotFinished(request_id, None)),
         }
     }
 
-    /// The child that wrote a snapshot for the group has ended.
-    pub(super) fn shard_saved(&mut self, saved: bool) {
-        if let Some(seat) = &mut self.seat
-            && let Some((number, file)) = seat.saving.take()
+    /// Reports to the Raft thread that the child process writing a Raft snapshot has exited.
+    pub(super) fn on_raft_snapshot_saved(&mut self, saved: bool) {
+        if let Some(cluster) = &mut self.cluster
+            && let Some((request_id, file)) = cluster.snapshot_in_progress.take()
         {
-            if let Some(found) = file.metadata().ok().filter(|_| saved) {
-                seat.gauges.snapshot_bytes.store(found.len(), Ordering::Relaxed);
+            if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
+                cluster.raft_status.snapshot_bytes.store(metadata.len(), Ordering::Relaxed);
             }
-            self.tell_groups(Done::Saved(
-                number,
+            self.send_apply_result(ApplyResult::SnapshotFinished(
+                request_id,
                 saved.then(|| file.into_os_string().into_encoded_bytes().into()),
             ));
         }
     }
 
-    // ---- messages ----
+    // ---- Pub/Sub ----
 
-    /// Subscribers at other nodes get a message, too; of a shard channel those at nodes of this shard.
+    /// Forwards a published message to all other nodes or, for a shard channel, to the nodes of this shard.
     pub(super) fn publish_to_nodes(&mut self, kind: Subscribed, channel: &[u8], message: &[u8]) {
         let (channel, message) = (channel.to_vec(), message.to_vec());
-        let of_slot = kind == Subscribed::Shard;
-        self.with_seat(|seat| seat.tell(Told::Publish { channel, message, of_slot }));
+        let is_sharded = kind == Subscribed::Shard;
+        self.with_cluster(|cluster| cluster.send(ClusterRequest::Publish { channel, message, is_sharded }));
     }
 
-    // ---- answers ----
+    // ---- proposal results ----
 
-    /// Answers clients that waited for the cluster: for a request, or for a node to be on the map.
-    pub(super) fn answer_cluster(&mut self, token: Option<u64>, result: &Result<(), String>) {
-        let answered = self.seat.as_mut().map_or(Vec::new(), |seat| seat.answered(token));
-        answered.into_iter().for_each(|id| self.answer_who_waits(id, result));
+    /// Replies to the clients that were waiting for the given proposal, or for a node that is now in the
+    /// topology.
+    pub(super) fn complete_proposals(&mut self, proposal_id: Option<u64>, result: &Result<(), String>) {
+        let clients = self.cluster.as_mut().map_or(Vec::new(), |cluster| cluster.take_completed(proposal_id));
+        clients.into_iter().for_each(|id| self.reply_to_proposer(id, result));
     }
 
-    pub(super) fn answer_who_waits(&mut self, id: ClientId, result: &Result<(), String>) {
-        let write = |server: &mut Server, client: &mut Client, _: &Blocked| match result {
+    pub(super) fn reply_to_proposer(&mut self, id: ClientId, result: &Result<(), String>) {
+        let write = |server: &mut Server, client: &mut Client, _: &BlockReason| match result {
             Ok(()) => client.reply.ok(),
             Err(error) => server.reply_error(client, &CmdError::text(error.clone())),
         };
-        self.answer(id, |what| matches!(what, Blocked::Cluster), write);
+        self.unblock_with_reply(id, |reason| matches!(reason, BlockReason::Cluster), write);
     }
 }
 
@@ -665,21 +735,26 @@ mod tests {
     use crate::sys::background::Background;
     use crate::sys::clock::Clock;
 
-    /// `tls-cluster` was set while all nodes ran. They come back where they were.
+    /// `tls-cluster` was enabled at runtime on all nodes. After a restart, they must listen on the same
+    /// ports.
     #[test]
-    fn a_node_keeps_its_port_for_others() {
+    fn cluster_port_survives_enabling_tls_cluster() {
         let name = "a".repeat(40);
-        let port_of = |tls_cluster: bool, found: Vec<Found>| {
+        let port_of = |tls_cluster: bool, recovered: Vec<RecoveredMember>| {
             let config = Config { port: 7000, tls_port: 7100, tls_cluster, ..Config::default() };
             let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();
             let (key, machine) = (String::new(), String::new());
-            let identity = Identity { name: name.clone(), key, boot: 1, machine };
-            let (settings, rules, dir) = (Settings::default(), Rules::default(), PathBuf::new());
-            server.take_seat(Beginning { identity, found, dir, settings, rules, seed: 7 });
-            (server.own_link_port(), first(&name, &server.seat.unwrap().map))
+            let identity =
+                NodeIdentity { node_id: name.clone(), cluster_secret: key, incarnation: 1, boot_id: machine };
+            let (settings, rules, dir) = (RaftConfig::default(), SafetyRules::default(), PathBuf::new());
+            server.start_cluster_node(NodeBootstrap { identity, recovered, dir, settings, rules, seed: 7 });
+            (server.cluster_port(), bootstrap_members(&name, &server.cluster.unwrap().topology))
         };
-        let (port, found) = port_of(false, Vec::new());
-        assert_eq!((port, port_of(true, found).0), (link_port_of(7000), link_port_of(7000)));
-        assert_eq!(port_of(true, Vec::new()).0, link_port_of(7100));
+        let (port, recovered) = port_of(false, Vec::new());
+        assert_eq!(
+            (port, port_of(true, recovered).0),
+            (default_cluster_port(7000), default_cluster_port(7000))
+        );
+        assert_eq!(port_of(true, Vec::new()).0, default_cluster_port(7100));
     }
 }

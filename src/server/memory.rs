@@ -1,88 +1,100 @@
-//! How the server looks after its memory: room before commands that need some, defragmentation between them,
-//! figures. The work itself is done by `upkeep`.
+//! Connects eviction and active defrag, which the `memory` module implements, to the rest of the server, and
+//! computes memory overhead.
 
 use super::Server;
-use crate::upkeep::defrag::{Defrag, Parts, Situation};
+use crate::upkeep::defrag::{DefragConditions, DefragCtx, DefragState};
 use std::sync::atomic::Ordering;
 
 impl Server {
-    /// Lets keys go while used memory is above `maxmemory`. False if it stays above and nothing more may go.
-    pub fn make_room(&mut self) -> bool {
-        self.upkeep.room.uncounted_bytes = self.uncounted_bytes();
-        if !self.upkeep.room.begin(&self.keyspace, &self.config, &self.time.clock) {
+    /// Evicts keys while used memory exceeds `maxmemory`, like `performEvictions` in Redis. Returns false if
+    /// memory is still over the limit and nothing more can be evicted.
+    pub fn perform_evictions(&mut self) -> bool {
+        self.memory.eviction.uncounted_bytes = self.uncounted_bytes();
+        if !self.memory.eviction.start_round(&self.keyspace, &self.config, &self.time.clock) {
             return true;
         }
         let evicted = self.keyspace.stats.evicted;
         self.enter_unit();
-        let enough = self.upkeep.room.evict(&mut self.keyspace, &self.config, &self.time.clock);
+        let enough =
+            self.memory.eviction.perform_evictions(&mut self.keyspace, &self.config, &self.time.clock);
         self.leave_unit();
-        if self.life.follows() && self.keyspace.stats.evicted != evicted {
-            // The log, which is the primary's, still has them.
-            self.replication.wrote_itself = true;
+        if self.lifecycle.is_replica() && self.keyspace.stats.evicted != evicted {
+            // The replica's AOF mirrors the primary's stream, so it still contains the evicted keys.
+            self.replication.has_local_writes = true;
         }
-        let ms = self.upkeep.room.end(&self.keyspace, &self.config, &self.time.clock);
-        self.note_latency("eviction-cycle", ms);
+        let ms = self.memory.eviction.finish_round(&self.keyspace, &self.config, &self.time.clock);
+        self.record_latency("eviction-cycle", ms);
         enough
     }
 
-    /// Bytes that wait for replicas, beyond the backlog, or for the log, and the logs of a node's groups:
-    /// letting keys go makes them greater.
+    /// Returns the memory that does not count toward `maxmemory`: replica output, the replication buffer
+    /// beyond the backlog, unwritten AOF data and the Raft logs. Evicting keys would only make these grow.
     pub fn uncounted_bytes(&self) -> usize {
-        let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.slot));
+        let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
         let output: usize = clients.map(|client| client.reply.memory_bytes()).sum();
-        let logs = self.seat.as_ref().map_or(0, |seat| seat.gauges.log_bytes.load(Ordering::Relaxed));
-        let effects = self.effects.memory_bytes().saturating_sub(self.effects.backlog() as usize);
-        effects + self.persist.log.unwritten() + output + logs as usize
+        let raft_logs =
+            self.cluster.as_ref().map_or(0, |cluster| cluster.raft_status.log_bytes.load(Ordering::Relaxed));
+        let stream_bytes =
+            self.repl_stream.memory_bytes().saturating_sub(self.repl_stream.backlog_size() as usize);
+        stream_bytes + self.persistence.aof.unwritten_bytes() + output + raft_logs as usize
     }
 
-    /// A slice of active defragmentation, if it is on and due. Called by the cron at each turn.
+    /// Runs a slice of active defrag if it is enabled and due. Called once per event-loop iteration.
     #[inline]
-    pub(super) fn defragment_if_due(&mut self) {
-        if self.config.activedefrag || self.upkeep.defrag.running > 0 {
+    pub(super) fn maybe_defragment(&mut self) {
+        if self.config.activedefrag || self.memory.defrag.cpu_percent > 0 {
             self.defragment();
         }
     }
 
     #[cold]
     fn defragment(&mut self) {
-        let situation = Situation { saving: self.persist.has_child(), replaying: self.life.is_replaying() };
-        let (defrag, mut parts) = self.defrag_parts();
-        if let Some(ms) = defrag.run(&mut parts, situation) {
-            self.note_latency("active-defrag-cycle", ms);
+        let situation = DefragConditions {
+            has_child: self.persistence.has_child(),
+            is_loading_aof: self.lifecycle.is_replaying(),
+        };
+        let (defrag, mut targets) = self.defrag_targets();
+        if let Some(ms) = defrag.run(&mut targets, situation) {
+            self.record_latency("active-defrag-cycle", ms);
         }
     }
 
-    /// Closes some holes that tables of keys have left.
-    pub(super) fn pack_tables(&mut self) {
-        if !self.persist.has_child() {
-            self.upkeep.packing.go_on(&mut self.keyspace);
+    /// Runs a step of hash-table compaction, unless a fork child is running.
+    pub(super) fn compact_tables(&mut self) {
+        if !self.persistence.has_child() {
+            self.memory.table_compaction.maybe_compact(&mut self.keyspace);
         }
     }
 
-    /// Active defragmentation, and what it moves.
-    pub(super) fn defrag_parts(&mut self) -> (&mut Defrag, Parts<'_>) {
-        let parts = Parts {
+    /// Borrows the defrag state and the structures that it works on.
+    pub(super) fn defrag_targets(&mut self) -> (&mut DefragState, DefragCtx<'_>) {
+        let targets = DefragCtx {
             keyspace: &mut self.keyspace,
             clients: &mut self.clients,
             pubsub: &mut self.pubsub,
-            scripts: &mut self.runner.scripts.cache,
+            scripts: &mut self.scripting.scripts.cache,
             config: &self.config,
             clock: &self.time.clock,
         };
-        (&mut self.upkeep.defrag, parts)
+        (&mut self.memory.defrag, targets)
     }
 
-    /// Tells the latency monitor of something that has held up clients.
-    pub(super) fn note_latency(&mut self, event: &'static str, ms: u64) {
-        self.stats.latency.note(event, &self.config, self.time.now, ms);
+    /// Reports an event's duration to the latency monitor.
+    pub(super) fn record_latency(&mut self, event: &'static str, ms: u64) {
+        self.stats.latency.record(event, &self.config, self.time.now, ms);
     }
 
-    /// Bytes that are not data: clients, tables, the server itself.
+    /// Returns the memory used by everything except the dataset: startup allocations, clients, hash tables,
+    /// scripts and the replication buffer.
     pub fn overhead_bytes(&self) -> usize {
         let tables: usize =
             (0..self.keyspace.databases()).map(|db| self.keyspace.db(db).overhead_bytes()).sum();
-        let scripts = &self.runner.scripts;
+        let scripts = &self.scripting.scripts;
         let scripts = scripts.cache.memory_bytes() + scripts.functions.memory_bytes();
-        self.stats.memory.startup + self.clients.memory.bytes + tables + scripts + self.effects.memory_bytes()
+        self.stats.memory.startup
+            + self.clients.memory.bytes
+            + tables
+            + scripts
+            + self.repl_stream.memory_bytes()
     }
 }

@@ -1,6 +1,6 @@
-//! The server without I/O: bytes in, bytes out, the clock handed in. It holds the parts and joins them; it
-//! knows no socket. `net` (or a test) accepts clients, feeds their input, runs their turns, and does what
-//! [`Clients`] lists.
+//! The [`Server`] owns all subsystems and connects them. It does no socket I/O and takes its clock as a
+//! parameter, so tests can drive it directly. The `net` module, or a test, accepts clients, fills their query
+//! buffers, calls `Server::process_input`, and performs the I/O that [`Clients`] has queued.
 
 mod access;
 pub mod ahead;
@@ -50,162 +50,154 @@ pub mod unit;
 mod wait;
 
 use crate::acl::Acl;
-use crate::cluster::seat::Seat;
-use crate::command::table::{Command, ScriptSource, Table};
+use crate::cluster::seat::ClusterState;
+use crate::command::table::{Command, CommandTable, ScriptSource};
 use crate::command::{CmdResult, Propagate};
 use crate::config::Config;
-use crate::effects::Effects;
+use crate::effects::ReplStream;
 use crate::keyspace::Keyspace;
-use crate::persist::Persist;
+use crate::persist::Persistence;
 use crate::pubsub::Pubsub;
 use crate::replication::Replication;
 use crate::resp::Args;
-use crate::session::{Client, Clients, Waits};
+use crate::session::{BlockedClients, Client, Clients};
 use crate::stats::Stats;
-use crate::sys::clock::Time;
+use crate::sys::clock::CachedClock;
 use crate::tracking::Tracking;
-use crate::upkeep::Upkeep;
-use carried::Carry;
+use crate::upkeep::MemoryState;
+use carried::SlotMigrationState;
 pub use dispatch::command_table;
-use host::Host;
-use life::Life;
-use load::Load;
-use runner::Runner;
-use running::{Cron, Prepared, Unit};
+use host::Environment;
+use life::Lifecycle;
+use load::LoadJob;
+use runner::ScriptState;
+use running::{CronState, ExecutionUnit, ResolvedCommand};
 
-/// A command on the server.
+/// The handler of a command that needs the whole server instead of only the keyspace.
 pub type ServerFn = fn(&mut ServerCtx<'_>) -> CmdResult;
 
-/// What runs a row of `commands/`.
+/// How a server command is executed.
 #[derive(Clone, Copy)]
-pub enum Run {
-    /// A function.
+pub enum ServerHandler {
     Server(ServerFn),
-    /// A function that runs a script: what the script declares counts instead of the row's flags.
+    /// A handler that runs a script. The flags that the script declares replace those of the command spec.
     Script(ServerFn, ScriptSource),
-    /// Only subcommands run.
+    /// A container such as CLIENT, which only has subcommands.
     Container,
 }
 
-/// What a server command sees.
+/// The context passed to the handler of a server command.
 pub struct ServerCtx<'a> {
-    /// The server.
     pub server: &'a mut Server,
-    /// The client that runs it, out of its slot.
+    /// The calling client, checked out of [`Clients`] while the command runs.
     pub client: &'a mut Client,
-    /// Arguments, name first.
+    /// The arguments, starting with the command name.
     pub args: Args<'a>,
-    /// The row.
+    /// The command's entry in the command table.
     pub command: &'static Command,
-    /// How the effect propagates.
+    /// How the command is propagated to the AOF and replicas.
     pub propagate: Propagate,
 }
 
-/// A server.
+/// The state of one AiKv server. Only the main thread accesses it.
 pub struct Server {
-    /// Options.
     pub config: Config,
-    /// Data.
     pub keyspace: Keyspace,
-    /// Connected clients.
     pub clients: Clients,
-    /// Command rows.
-    pub table: Table,
-    /// What the numbers of server commands in the table stand for.
-    functions: Vec<ServerFn>,
-    /// The running unit.
-    pub unit: Unit,
-    /// Who waits for what.
-    pub waits: Waits,
-    /// Where the server stands.
-    pub life: Life,
-    /// Users and what they may do.
+    /// The command table.
+    pub table: CommandTable,
+    /// Handlers of server commands. The command table refers to them by index, because it cannot name
+    /// [`ServerCtx`].
+    handlers: Vec<ServerFn>,
+    /// The current execution unit.
+    pub unit: ExecutionUnit,
+    /// Blocked clients and watched keys.
+    pub blocked: BlockedClients,
+    /// Loading, pause, replica and shutdown state.
+    pub lifecycle: Lifecycle,
     pub acl: Acl,
-    /// Who is subscribed to what.
     pub pubsub: Pubsub,
-    /// Who is told when which keys change.
+    /// Client-side caching (CLIENT TRACKING).
     pub tracking: Tracking,
-    /// Scripts and functions.
-    pub runner: Runner,
-    /// What commands did, for the log and whoever else takes it.
-    pub effects: Effects,
-    /// What is counted.
+    pub scripting: ScriptState,
+    /// The stream of propagated commands, consumed by the AOF, replicas and the Raft log.
+    pub repl_stream: ReplStream,
+    /// Counters, the slow log and the latency monitor.
     pub stats: Stats,
-    /// Eviction and defragmentation.
-    pub upkeep: Upkeep,
-    /// The clock and its last reading.
-    pub time: Time,
-    /// What is kept on disk.
-    pub persist: Persist,
-    /// Who copies this server, and whom it copies.
+    /// Eviction and active defrag.
+    pub memory: MemoryState,
+    /// The clock and its cached reading.
+    pub time: CachedClock,
+    pub persistence: Persistence,
+    /// The attached replicas and the link to the primary.
     pub replication: Replication,
-    /// Its place in a cluster, if it is a node of one.
-    pub seat: Option<Box<Seat>>,
-    /// Slots that come from other shards and go to them as a whole.
-    pub carry: Carry,
-    /// The loading that is under way; out of its place while a step of it runs.
-    pub load: Option<Load>,
-    /// What is around the server: the process and the network.
-    pub host: Host,
-    /// Gates that are asked.
-    armed: u32,
-    /// Commands at least this long are looked at by the slow log and the latency monitor.
-    slow_ns: u64,
-    cron: Cron,
-    batch: Vec<Prepared>,
+    /// `None` unless the server is a cluster node.
+    pub cluster: Option<Box<ClusterState>>,
+    /// Atomic slot migrations to and from this shard.
+    pub slot_migrations: SlotMigrationState,
+    /// The dataset load in progress. Temporarily taken out while one of its steps runs.
+    pub load: Option<LoadJob>,
+    /// Process information and the interface to the network layer.
+    pub env: Environment,
+    /// Bit mask of the admission checks that apply to all clients.
+    active_checks: u32,
+    /// Commands that take at least this long are passed to the slow log, the latency monitor and hot-key
+    /// tracking.
+    slow_threshold_ns: u64,
+    cron: CronState,
+    batch: Vec<ResolvedCommand>,
 }
 
 impl Server {
-    /// Reads both clocks: called once per turn of the loop.
-    pub fn begin_turn(&mut self) {
-        self.time.begin_turn();
-        self.clients.rules.now_ms = self.time.now.mono_ms();
+    /// Reads the monotonic and wall clocks. Called at the start of each event-loop iteration.
+    pub fn begin_iteration(&mut self) {
+        self.time.begin_iteration();
+        self.clients.limits.now_ms = self.time.now.mono_ms();
     }
 
-    /// Microseconds since 1970 that a command answers: the same in all of a unit, but for a script that makes
-    /// others wait.
-    pub fn answered_wall_us(&self) -> i64 {
+    /// Returns the Unix time in µs as seen by commands. It is constant within an execution unit, except while
+    /// a busy script is suspended.
+    pub fn command_time_us(&self) -> i64 {
         self.time.wall_us_at(self.unit.time_ns)
     }
 
-    /// Counts a turn of the loop that began at `begin_ns`.
-    pub fn end_turn(&mut self, begin_ns: u64) {
-        self.time.read();
-        let us = (self.time.now.mono_ns - begin_ns) / 1000;
+    /// Updates the statistics for an event-loop iteration that started at the monotonic time `start_ns`.
+    pub fn end_iteration(&mut self, start_ns: u64) {
+        self.time.refresh();
+        let us = (self.time.now.mono_ns - start_ns) / 1000;
         let commands = std::mem::take(&mut self.unit.commands);
         let counters = &mut self.stats.counters;
-        counters.loop_turns += 1;
+        counters.loop_iterations += 1;
         counters.loop_us += us;
         counters.loop_us_max = counters.loop_us_max.max(us);
-        self.stats.recent.longest_turn_us = self.stats.recent.longest_turn_us.max(us);
+        self.stats.recent.longest_iteration_us = self.stats.recent.longest_iteration_us.max(us);
         counters.commands += commands;
         counters.loop_commands_max = counters.loop_commands_max.max(commands);
         counters.loop_command_us += std::mem::take(&mut self.unit.command_ns) / 1000;
-        self.glance_if_watched();
-        if self.config.enable_debug_assert && !self.runner.is_parked() {
+        self.update_hot_key_sampling();
+        if self.config.enable_debug_assert && !self.scripting.is_suspended() {
             self.check_invariants();
         }
     }
 
-    /// Whether the loop should go on without waiting.
+    /// Returns true if the event loop must poll without sleeping.
     pub fn has_urgent_work(&self) -> bool {
-        self.runner.is_parked()
-            || self.upkeep.room.is_evicting()
-            || self.load.as_ref().is_some_and(|load| !load.is_hungry())
-            || self.persist.log.is_holding()
+        self.scripting.is_suspended()
+            || self.memory.eviction.is_evicting()
+            || self.load.as_ref().is_some_and(|load| !load.needs_input())
+            || self.persistence.aof.is_delaying_batch()
             || self.clients.has_work()
-            || self.carry.has_work()
-            || (!self.replication.replicas.is_empty() && self.has_fodder())
+            || self.slot_migrations.has_work()
+            || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())
     }
 
-    /// Whether data is being loaded.
     pub fn is_loading(&self) -> bool {
-        self.life.is_loading()
+        self.lifecycle.is_loading()
     }
 
-    /// Checks what must always hold between parts, when no command runs.
+    /// Checks invariants across subsystems. Must be called outside of any execution unit.
     fn check_invariants(&self) {
-        assert_eq!(self.unit.depth, 0, "a unit ended");
+        assert_eq!(self.unit.depth, 0, "no execution unit is open");
         self.keyspace.check_invariants();
     }
 }

@@ -1,92 +1,95 @@
-//! Copies for the hot path: which gates are asked, what is noted of changes, what clients may hold, what
-//! becomes of keys whose time is over. All follow from the parts and are made anew here after any rare
-//! change; nobody else writes them.
+//! State that is derived from the configuration and the subsystems, and cached for the hot path: the active
+//! admission checks, the change log's observers, client limits and the expire policy. Call
+//! `Server::refresh_derived_state` after changing any input instead of writing these values directly.
 
 use super::Server;
 use crate::config::Appendfsync;
-use crate::keyspace::Expiry;
-use crate::keyspace::change::listener;
+use crate::keyspace::ExpirePolicy;
+use crate::keyspace::change::subscriber;
 use crate::session::gates;
-use crate::session::limits::{Rules, client_memory_max};
+use crate::session::limits::{ClientLimits, client_memory_max};
 use std::sync::atomic::Ordering;
 
 impl Server {
-    /// Makes all copies anew.
-    pub(super) fn rearm(&mut self) {
-        if let Some(seat) = &self.seat {
+    /// Recomputes all derived state.
+    pub(super) fn refresh_derived_state(&mut self) {
+        if let Some(cluster) = &self.cluster {
             let always = self.config.appendfsync == Appendfsync::Always;
-            seat.syncs_always.store(always, Ordering::Relaxed);
+            cluster.fsync_always.store(always, Ordering::Relaxed);
         }
-        let armed = [
-            (gates::LOADING, self.life.is_loading()),
-            (gates::CLUSTER, self.seat.is_some()),
-            (gates::LOADING_ASIDE, self.life.loads_aside()),
-            (gates::MEMORY, self.config.maxmemory > 0 && !self.leaves_eviction()),
-            (gates::DISK, self.persist.refuses(&self.config)),
-            (gates::PAUSE, self.life.paused().is_some()),
+        let checks = [
+            (gates::LOADING, self.lifecycle.is_loading()),
+            (gates::CLUSTER, self.cluster.is_some()),
+            (gates::ASYNC_LOADING, self.lifecycle.is_async_loading()),
+            (gates::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),
+            (gates::DISK, self.persistence.should_reject_writes(&self.config)),
+            (gates::PAUSE, self.lifecycle.current_pause().is_some()),
             (gates::MONITORS, self.clients.has_monitors()),
             (gates::TRACKING, !self.tracking.is_empty()),
-            (gates::BUSY, self.runner.scripts.is_busy()),
-            (gates::WRITES, self.life.follows() || self.config.wants_replicas()),
+            (gates::BUSY, self.scripting.scripts.is_busy()),
+            (gates::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
             (gates::IMPORT, self.config.import_mode),
-            (gates::STALE, !self.replication.is_current() && !self.config.replica_serve_stale_data),
+            (
+                gates::STALE,
+                !self.replication.is_primary_or_connected() && !self.config.replica_serve_stale_data,
+            ),
         ];
-        self.armed = armed.iter().filter(|(_, on)| *on).map(|(gate, _)| gate).sum();
-        self.upkeep.room.barred = self.bars_eviction();
-        self.slow_ns = self.slow_threshold_ns();
-        self.renew_expiry();
-        let had_limit = self.clients.rules.memory_max > 0;
-        self.clients.rules = Rules {
+        self.active_checks = checks.iter().filter(|(_, on)| *on).map(|(bit, _)| bit).sum();
+        self.memory.eviction.eviction_paused = self.is_eviction_paused();
+        self.slow_threshold_ns = self.compute_slow_threshold_ns();
+        self.refresh_expire_policy();
+        let had_limit = self.clients.limits.memory_max > 0;
+        self.clients.limits = ClientLimits {
             output: self.config.client_output_buffer_limit,
             must_authenticate: self.acl.must_authenticate(),
             memory_max: client_memory_max(&self.config),
             peak_reset_ms: self.config.debug.reply_peak_reset_ms,
             keep_reply_buffers: self.config.debug.keep_reply_buffers,
-            idle_seconds_max: self.config.timeout,
+            idle_timeout_s: self.config.timeout,
             now_ms: self.time.now.mono_ms(),
         };
         if !had_limit {
-            self.clients.note_memory_of_all();
+            self.clients.mark_all_memory_dirty();
         }
-        self.listen();
+        self.refresh_change_observers();
     }
 
-    /// What comes now was done by the primary, or no longer.
-    pub(super) fn set_applying(&mut self, applies: bool) {
-        self.life.apply(applies);
-        self.renew_expiry();
+    /// Marks the start or end of applying commands from the primary.
+    pub(super) fn set_applying(&mut self, applying: bool) {
+        self.lifecycle.set_applying(applying);
+        self.refresh_expire_policy();
     }
 
-    /// What becomes of keys whose time is over. Alone where the server begins to do what its primary did, and
-    /// ends.
-    pub(super) fn renew_expiry(&mut self) {
-        self.keyspace.expiry = match self.life.expiry(self.config.debug.active_expire) {
-            Expiry::Remove | Expiry::WhenFound if self.config.import_mode => Expiry::Hide,
+    /// Recomputes only the expire policy. This is cheap enough for `set_applying`.
+    pub(super) fn refresh_expire_policy(&mut self) {
+        self.keyspace.expire_policy = match self.lifecycle.expire_policy(self.config.debug.active_expire) {
+            ExpirePolicy::Active | ExpirePolicy::LazyOnly if self.config.import_mode => ExpirePolicy::Hide,
             expiry => expiry,
         };
     }
 
-    /// Whether only the primary decides what has to go. In a cluster it always does.
-    fn leaves_eviction(&self) -> bool {
-        let ignores = self.config.replica_ignore_maxmemory || self.seat.is_some();
-        self.config.import_mode || (self.life.follows() && ignores)
+    /// Returns true if this server does not evict: in import mode, and on a replica that leaves eviction to
+    /// its primary. Cluster replicas always do.
+    fn ignores_maxmemory(&self) -> bool {
+        let ignores = self.config.replica_ignore_maxmemory || self.cluster.is_some();
+        self.config.import_mode || (self.lifecycle.is_replica() && ignores)
     }
 
-    /// Whether no key may go for now. Evictions are writes: they wait for the end of CLIENT PAUSE.
-    fn bars_eviction(&self) -> bool {
-        let loads = self.life.is_loading() || self.life.loads_aside();
-        loads || self.leaves_eviction() || self.life.paused().is_some()
+    /// Returns true if eviction is currently not allowed. Evictions are writes, so a client pause also stops
+    /// them.
+    fn is_eviction_paused(&self) -> bool {
+        let is_loading = self.lifecycle.is_loading() || self.lifecycle.is_async_loading();
+        is_loading || self.ignores_maxmemory() || self.lifecycle.current_pause().is_some()
     }
 
-    /// The duration in nanoseconds from which on a command is looked at by the slow log and the latency
-    /// monitor.
-    pub(super) fn slow_threshold_ns(&self) -> u64 {
+    /// Returns the duration from which a command is passed to `record_slow_command`.
+    pub(super) fn compute_slow_threshold_ns(&self) -> u64 {
         let c = &self.config;
-        // Large requests and replies are found where slow commands are.
-        let looks_at_all = c.commandlog_request_larger_than >= 0
+        // These features use the slow log's hook and must see every command.
+        let needs_all_commands = c.commandlog_request_larger_than >= 0
             || c.commandlog_reply_larger_than >= 0
-            || (c.cluster_slot_stats_enabled && self.seat.is_some());
-        if self.stats.hot.tracking || looks_at_all {
+            || (c.cluster_slot_stats_enabled && self.cluster.is_some());
+        if self.stats.hot_keys.tracking || needs_all_commands {
             return 0;
         }
         let slowlog_ns = match self.config.slowlog_log_slower_than {
@@ -100,22 +103,23 @@ impl Server {
         slowlog_ns.min(latency_ns)
     }
 
-    /// Tells the change log who listens now. Part of [`Server::rearm`], and alone where clients come to wait.
-    pub(super) fn listen(&mut self) {
+    /// Recomputes the mask of subsystems that observe the change log. This is part of
+    /// `refresh_derived_state`, and is called on its own when clients block, watch or subscribe.
+    pub(super) fn refresh_change_observers(&mut self) {
         let mut mask = 0;
-        let mut listen = |on: bool, bits: u32| mask |= if on { bits } else { 0 };
-        listen(!self.waits.no_watchers(), listener::WATCH);
-        listen(!self.waits.no_waiters(), listener::WAITERS);
-        // What a primary does is handed on as it came; what is done here beside it is nobody else's.
-        let own = !self.life.is_loading() && !self.life.follows();
-        listen(self.effects.is_heard() && own, listener::PROPAGATION);
-        listen(self.is_writable_replica(), listener::LOCAL);
-        listen(self.effects.is_holding(), listener::DURABILITY);
-        listen(!self.tracking.is_empty(), listener::TRACKING);
-        // Nobody is told of events on which nobody listens.
-        listen(!self.pubsub.is_silent(), self.config.notify_keyspace_events.published());
-        let fields = self.config.notify_keyspace_events.tells_fields();
-        listen(!self.pubsub.is_silent() && fields, listener::FIELDS);
-        self.keyspace.changes.listening = mask;
+        let mut observe = |on: bool, bits: u32| mask |= if on { bits } else { 0 };
+        observe(!self.blocked.has_no_watchers(), subscriber::WATCH);
+        observe(!self.blocked.has_no_blocked_keys(), subscriber::BLOCKED_CLIENTS);
+        // A replica forwards the primary's stream unchanged and does not propagate local writes.
+        let propagates = !self.lifecycle.is_loading() && !self.lifecycle.is_replica();
+        observe(self.repl_stream.has_sinks() && propagates, subscriber::PROPAGATION);
+        observe(self.is_writable_replica(), subscriber::WRITABLE_REPLICA);
+        observe(self.repl_stream.is_holding_replies(), subscriber::DURABILITY);
+        observe(!self.tracking.is_empty(), subscriber::TRACKING);
+        // Keyspace events are not recorded while they have no subscriber.
+        observe(!self.pubsub.has_no_event_subscribers(), self.config.notify_keyspace_events.published());
+        let fields = self.config.notify_keyspace_events.has_field_channels();
+        observe(!self.pubsub.has_no_event_subscribers() && fields, subscriber::FIELDS);
+        self.keyspace.changes.subscriptions = mask;
     }
 }

@@ -1,60 +1,62 @@
-//! What a request is told that does not run: no such command, wrong number of arguments, a gate's refusal,
-//! bytes that are no protocol.
+//! Error replies for requests that are not executed: unknown commands, wrong arity, failed admission checks
+//! and protocol errors.
 
 use super::Server;
-use super::request::Processed;
-use crate::command::args::is;
-use crate::command::error::{CmdError, SHOWN_BYTES_MAX, clip, unknown_subcommand, wrong_arity};
+use super::request::RequestResult;
+use crate::command::args::is_keyword;
+use crate::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::resp::{Args, TLS_UNEXPECTED};
-use crate::session::client::{Client, Close, ReplyMode};
+use crate::session::client::{Client, CloseMode, ReplyMode};
 
-/// Codes of errors that say where a request has to go.
-const ELSEWHERE: &[&[u8]] = &[b"MOVED", b"ASK", b"CROSSSLOT", b"TRYAGAIN", b"CLUSTERDOWN", b"REDIRECT"];
+/// Error codes that cluster and redirect-aware clients act on. EXEC returns them without wrapping them in
+/// EXECABORT.
+const REDIRECT_CODES: &[&[u8]] = &[b"MOVED", b"ASK", b"CROSSSLOT", b"TRYAGAIN", b"CLUSTERDOWN", b"REDIRECT"];
 
 impl Server {
-    /// Answers a request that names no command, no subcommand, or has the wrong number of arguments.
+    /// Rejects a request with an unknown command, an unknown subcommand or the wrong number of arguments.
     #[cold]
-    pub(super) fn refuse_unrunnable(
+    pub(super) fn reject_invalid_command(
         &mut self,
         client: &mut Client,
         command: Option<&'static Command>,
         args: Args<'_>,
-    ) -> Processed {
+    ) -> RequestResult {
         if looks_like_http(&args) {
             log::warn!(
                 target: "aikv",
                 "Possible SECURITY ATTACK detected. It looks like somebody is sending POST or Host: \
                  commands to AiKv. Connection from {} aborted.",
-                client.peer.addr
+                client.conn.addr
             );
             client.close_now();
-            return Processed::Ran;
+            return RequestResult::Consumed;
         }
         let error = match command {
             None => unknown_command(&args),
             Some(c) if args.len() > 1 && !c.subcommands.is_empty() => unknown_subcommand(&args),
             Some(c) => wrong_arity(c.spec.name),
         };
-        self.refuse(client, command, args, &error)
+        self.reject_command(client, command, args, &error)
     }
 
-    /// Answers a request that does not run; an open transaction will not run either.
+    /// Rejects a request with an error and marks an open transaction as aborted, like `rejectCommand` in
+    /// Redis.
     #[cold]
-    pub(super) fn refuse(
+    pub(super) fn reject_command(
         &mut self,
         client: &mut Client,
         command: Option<&'static Command>,
         args: Args<'_>,
         error: &CmdError,
-    ) -> Processed {
+    ) -> RequestResult {
         let mark = client.reply.mark();
         if let Some(command) = command {
-            self.stats.commands.rejected(command.id);
+            self.stats.commands.record_rejection(command.id);
         }
         match command {
-            Some(exec) if exec.is(Flags::EXEC) => self.refuse_exec(client, exec, args, error),
+            Some(exec) if exec.has_flag(Flags::EXEC) => self.reject_exec(client, exec, args, error),
             _ => {
                 if let Some(multi) = &mut client.multi {
                     multi.aborted = true;
@@ -65,14 +67,14 @@ impl Server {
         if client.reply_mode != ReplyMode::On {
             self.suppress_reply(client, mark);
         }
-        if client.tracks {
+        if client.is_tracking {
             self.end_caching(client, command);
         }
-        Processed::Ran
+        RequestResult::Consumed
     }
 
-    /// An EXEC that is refused ends the transaction, and says so.
-    pub(super) fn refuse_exec(
+    /// Rejects an EXEC and discards the transaction.
+    pub(super) fn reject_exec(
         &mut self,
         client: &mut Client,
         exec: &'static Command,
@@ -80,46 +82,46 @@ impl Server {
         error: &CmdError,
     ) {
         let transaction = client.end_multi();
-        self.waits.unwatch(client.id);
-        self.listen();
-        if ELSEWHERE.contains(&error.code()) {
-            // Clients follow it to where the transaction belongs.
+        self.blocked.unwatch(client.id);
+        self.refresh_change_observers();
+        if REDIRECT_CODES.contains(&error.code()) {
+            // The client needs the original error to retry on the right node.
             self.reply_error(client, error);
         } else {
-            let why = error.as_bytes();
-            let why = why.strip_prefix(b"ERR ").unwrap_or(why);
-            let text = [&b"EXECABORT Transaction discarded because of: "[..], why].concat();
+            let reason = error.as_bytes();
+            let reason = reason.strip_prefix(b"ERR ").unwrap_or(reason);
+            let text = [&b"EXECABORT Transaction discarded because of: "[..], reason].concat();
             self.reply_error(client, &CmdError::text(text));
         }
         if transaction.is_some() {
-            // MULTI was shown; so is the end of the transaction.
+            // Monitors saw the MULTI, so they must also see the end of the transaction.
             self.feed_monitors(client, exec, args);
         }
     }
 
-    /// Answers bytes that are no request; the connection ends behind the answer.
+    /// Replies with a protocol error and closes the connection after the reply.
     pub(super) fn protocol_error(&mut self, client: &mut Client, text: String) {
         let level = if text == TLS_UNEXPECTED { log::Level::Info } else { log::Level::Debug };
-        log::log!(target: "aikv", level, "Protocol error from {}: {text}", client.peer.addr);
+        log::log!(target: "aikv", level, "Protocol error from {}: {text}", client.conn.addr);
         let mark = client.reply.mark();
         self.reply_error(client, &CmdError::text(format!("ERR {text}")));
         if client.reply_mode != ReplyMode::On {
             self.suppress_reply(client, mark);
         }
-        client.close = Some(Close::AfterReply);
+        client.close = Some(CloseMode::AfterReply);
     }
 }
 
 fn unknown_command(args: &Args<'_>) -> CmdError {
     let mut text = b"ERR unknown command '".to_vec();
-    text.extend_from_slice(clip(args.get(0), SHOWN_BYTES_MAX));
+    text.extend_from_slice(clip(args.get(0), MAX_QUOTED_BYTES));
     text.extend_from_slice(b"', with args beginning with: ");
     let mut shown = 0;
     for arg in args.iter().skip(1) {
-        if shown >= SHOWN_BYTES_MAX {
+        if shown >= MAX_QUOTED_BYTES {
             break;
         }
-        let arg = clip(arg, SHOWN_BYTES_MAX - shown);
+        let arg = clip(arg, MAX_QUOTED_BYTES - shown);
         text.push(b'\'');
         text.extend_from_slice(arg);
         text.extend_from_slice(b"' ");
@@ -128,7 +130,7 @@ fn unknown_command(args: &Args<'_>) -> CmdError {
     CmdError::text(text)
 }
 
-/// A web browser tricked into talking to the server sends these words first.
+/// Detects a cross-protocol attack in which a browser sends an HTTP request to the server.
 fn looks_like_http(args: &Args<'_>) -> bool {
-    is(args.get(0), "post") || is(args.get(0), "host:")
+    is_keyword(args.get(0), "post") || is_keyword(args.get(0), "host:")
 }

@@ -1,25 +1,25 @@
-//! This server as a primary: how a replica gets all data or what it lacks, how the stream gets to it, and
-//! what is done about those that are slow or silent. What is known of them is in `replication/replicas.rs`.
+//! The primary's side of replication: serving `PSYNC` with a partial or full resync, feeding the replication
+//! stream to replicas, and handling slow or unresponsive replicas.
 //!
-//! A replica's output is filled here and nowhere else, at the end of each turn: with a snapshot, with a
-//! file, or with the stream of effects, of which all replicas take the same bytes.
+//! Replica output buffers are filled only here, at the end of each event-loop iteration, from the diskless
+//! pipe, the RDB file, the AOF or the in-memory stream. All replicas receive the same stream bytes.
 
 use super::Server;
 use super::copy::first_error;
 use super::host::NetOp;
-use crate::aof::reread::Reread;
+use crate::aof::reread::AofCatchUp;
 use crate::command::error::CmdError;
 use crate::config::Appendfsync;
-use crate::effects::{Effects, History, Kept, Kind, Position, Report, SinkId};
-use crate::persist::Log;
-use crate::persist::Persist;
-use crate::persist::child::Job;
-use crate::rdb::Content;
+use crate::effects::{Durability, ReplIds, ReplOffset, ReplStream, SinkAck, SinkId, SinkKind};
+use crate::persist::Aof;
+use crate::persist::Persistence;
+use crate::persist::child::ChildKind;
+use crate::rdb::RdbContent;
 use crate::replication::ID_LENGTH;
-use crate::replication::outgoing::{Flow, Outgoing};
-use crate::replication::replicas::{Replica, State, Target, Wants};
-use crate::resp::Mark;
-use crate::session::client::{Client, ClientId, Close, ReplyMode, Role};
+use crate::replication::outgoing::{PipeRead, RdbPipe};
+use crate::replication::replicas::{RdbTarget, Replica, ReplicaState, SyncFilter};
+use crate::resp::ReplyMark;
+use crate::session::client::{Client, ClientId, ClientRole, CloseMode, ReplyMode};
 use crate::session::gates;
 use crate::sys::{file, process};
 use crate::util::rng::{Rng, random_hex};
@@ -28,95 +28,100 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Output of a replica up to which it is given more, in bytes.
-const OUTPUT_MAX: usize = 1 << 20;
-/// Bytes of the stream, or of a file, that are given at once.
-const PIECE_BYTES: usize = 256 * 1024;
-/// Pieces from this size on are shared between the replicas, not copied.
-const SHARED_BYTES_MIN: usize = 8 * 1024;
-/// Pieces of a snapshot that are passed on in one turn.
-const PIECES_PER_TURN: usize = 4;
-/// A lag that is told of in the log for the first time, in bytes.
-const LAG_TOLD_BYTES: u64 = 16 << 20;
+/// A replica's output buffer is refilled only while it holds fewer bytes than this.
+const OUTPUT_HIGH_WATER_BYTES: usize = 1 << 20;
+/// Maximum number of bytes taken from the stream or a file at once.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Chunks of at least this size are shared between output buffers instead of copied.
+const MIN_SHARED_CHUNK_BYTES: usize = 8 * 1024;
+/// Maximum number of reads from the diskless pipe per event-loop iteration.
+const MAX_PIPE_READS_PER_ITERATION: usize = 4;
+/// The lag at which the first warning is logged.
+const LAG_WARNING_BYTES: u64 = 16 << 20;
 
 impl Server {
-    // ---- a replica comes ----
+    // ---- PSYNC ----
 
-    /// A client asks for the stream: from an offset of a stream that it names, or with all data.
+    /// Turns a client into a replica. `from` holds the replication ID and offset of `PSYNC`, or `None` for
+    /// `SYNC`. Falls back to a full resync if a partial resync is not possible.
     pub(super) fn attach_replica(&mut self, client: &mut Client, from: Option<(&[u8], i64)>) {
-        self.begin_stream();
+        self.ensure_backlog();
         let name = self.replica_name(client);
         log::info!(target: "aikv", "Replica {name} asks for synchronization");
         let now_ms = self.time.now.mono_ms();
         if let Some((id, offset)) = from {
-            if let Some(position) = self.find_position(&name, id, offset)
-                && let Some((state, sink)) = self.stream_from(position)
+            if let Some(start) = self.resolve_psync_offset(&name, id, offset)
+                && let Some((state, sink)) = self.try_partial_resync(start)
             {
-                self.replication.counts.partial += 1;
-                let lacking = self.effects.end() - position;
-                let from = if sink.is_some() { "backlog" } else { "the log on disk" };
+                self.replication.stats.sync_partial_ok += 1;
+                let missing_bytes = self.repl_stream.end_offset() - start;
+                let source = if sink.is_some() { "backlog" } else { "AOF" };
                 log::info!(
                     target: "aikv",
-                    "Partial resynchronization request from {name} accepted. Sending {lacking} bytes of \
-                     {from} starting from offset {offset}."
+                    "Partial resynchronization request from {name} accepted. Sending {missing_bytes} bytes of \
+                     {source} starting from offset {offset}."
                 );
-                let id = self.effects.history().id.clone();
+                let id = self.repl_stream.repl_ids().replid.clone();
                 let replica = self.make_replica(client, state);
-                let renamed = if replica.abilities.renamed { format!(" {id}") } else { String::new() };
-                replica.greeting = format!("+CONTINUE{renamed}\r\n").into_bytes();
-                (replica.sink, replica.begun_at) = (sink, position);
-                return self.rearm();
+                let id_suffix = if replica.capa.psync2 { format!(" {id}") } else { String::new() };
+                replica.psync_reply = format!("+CONTINUE{id_suffix}\r\n").into_bytes();
+                (replica.sink, replica.start_offset) = (sink, start);
+                return self.refresh_derived_state();
             }
-            self.replication.counts.refused += u64::from(!id.starts_with(b"?"));
+            self.replication.stats.sync_partial_err += u64::from(!id.starts_with(b"?"));
         }
-        self.replication.counts.full += 1;
-        self.make_replica(client, State::Waiting(now_ms)).is_old = from.is_none();
-        if !self.join_snapshot(client.id) && self.config.repl_diskless_sync_delay > 0 {
+        self.replication.stats.sync_full += 1;
+        self.make_replica(client, ReplicaState::WaitBgsaveStart(now_ms)).pre_psync = from.is_none();
+        if !self.try_attach_to_bgsave(client.id) && self.config.repl_diskless_sync_delay > 0 {
             log::info!(target: "aikv", "Delay next BGSAVE for diskless SYNC");
         }
-        self.rearm();
+        self.refresh_derived_state();
     }
 
-    /// How the stream is sent from a position on: from memory, or from the log on disk.
-    fn stream_from(&mut self, position: Position) -> Option<(State, Option<SinkId>)> {
-        if let Some(sink) = self.effects.join(Kind::Replica, position) {
-            return Some((State::Online { streaming: true }, Some(sink)));
+    /// Returns the state and sink for a partial resync from the backlog or, failing that, from the AOF.
+    /// Returns `None` if neither contains the offset.
+    fn try_partial_resync(&mut self, offset: ReplOffset) -> Option<(ReplicaState, Option<SinkId>)> {
+        if let Some(sink) = self.repl_stream.add_sink(SinkKind::Replica, offset) {
+            return Some((ReplicaState::Online { streaming: true }, Some(sink)));
         }
-        let there = position <= self.effects.end() && position >= self.replication.unreadable;
-        let reread = self.persist.log.places.reread(position.0).filter(|_| there)?;
-        Some((State::Rereading(Box::new(reread)), None))
+        let in_range =
+            offset <= self.repl_stream.end_offset() && offset >= self.replication.min_catch_up_offset;
+        let catch_up = self.persistence.aof.offset_index.catch_up_from(offset.0).filter(|_| in_range)?;
+        Some((ReplicaState::AofCatchUp(Box::new(catch_up)), None))
     }
 
-    /// From now on the stream is kept for replicas. If nobody has taken it until now, it begins anew: what
-    /// was done meanwhile is not in it.
-    pub(super) fn begin_stream(&mut self) {
-        if self.effects.backlog() > 0 {
+    /// Creates the backlog if there is none. If the stream had no sink, earlier writes were not recorded, so
+    /// the replication ID changes as well.
+    pub(super) fn ensure_backlog(&mut self) {
+        if self.repl_stream.backlog_size() > 0 {
             return;
         }
-        if !self.effects.is_heard() {
-            self.rename_stream();
-            let id = &self.effects.history().id;
+        if !self.repl_stream.has_sinks() {
+            self.change_repl_id();
+            let id = &self.repl_stream.repl_ids().replid;
             log::info!(target: "aikv", "Replication backlog created, my new replication ID is '{id}'");
         }
-        self.effects.keep_backlog(self.config.repl_backlog_size);
-        self.listen();
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
+        self.refresh_change_observers();
     }
 
-    /// Gives the stream a new name under which nobody knows it.
-    pub(super) fn rename_stream(&mut self) {
-        let id = new_id();
-        self.effects.follow(History { id, before: None }, self.effects.end());
+    /// Assigns a new random replication ID and clears the previous one, which rules out partial resyncs.
+    pub(super) fn change_repl_id(&mut self) {
+        let id = new_repl_id();
+        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, self.repl_stream.end_offset());
     }
 
-    /// The position at which a replica goes on, if this server has its stream.
-    fn find_position(&self, name: &str, id: &[u8], offset: i64) -> Option<Position> {
-        let history = self.effects.history();
-        let asked = Position(u64::try_from(offset.checked_sub(1)?).ok()?);
-        let is = |known: &str| known.as_bytes().eq_ignore_ascii_case(id);
-        let before = history.before.as_ref().filter(|(known, _)| is(known));
-        if !is(&history.id) && before.is_none_or(|(_, end)| asked > *end) {
+    /// Converts the arguments of `PSYNC` to a stream offset, and logs why a partial resync may fail. Returns
+    /// `None` if the ID and offset do not belong to this server's history. The caller checks whether the
+    /// bytes are still available.
+    fn resolve_psync_offset(&self, name: &str, id: &[u8], offset: i64) -> Option<ReplOffset> {
+        let repl_ids = self.repl_stream.repl_ids();
+        let requested = ReplOffset(u64::try_from(offset.checked_sub(1)?).ok()?);
+        let matches_id = |known: &str| known.as_bytes().eq_ignore_ascii_case(id);
+        let previous = repl_ids.previous.as_ref().filter(|(known, _)| matches_id(known));
+        if !matches_id(&repl_ids.replid) && previous.is_none_or(|(_, end)| requested > *end) {
             let id = String::from_utf8_lossy(id);
-            match before {
+            match previous {
                 Some((_, end)) => log::info!(
                     target: "aikv",
                     "Partial resynchronization not accepted: Requested offset for second ID was \
@@ -130,68 +135,74 @@ impl Server {
                     target: "aikv",
                     "Partial resynchronization not accepted: Replication ID mismatch (Replica asked for \
                      '{id}', my replication ID is '{}')",
-                    history.id
+                    repl_ids.replid
                 ),
             }
             return None;
         }
-        if asked > self.effects.end() {
+        if requested > self.repl_stream.end_offset() {
             log::warn!(
                 target: "aikv",
                 "Warning: replica {name} tried to PSYNC with an offset that is greater than the master \
                  replication offset."
             );
-        } else if asked < self.effects.start() {
+        } else if requested < self.repl_stream.start_offset() {
             log::info!(
                 target: "aikv",
                 "Unable to partial resync with replica {name} for lack of backlog (Replica request was: \
                  {offset})."
             );
         }
-        Some(asked)
+        Some(requested)
     }
 
-    fn make_replica(&mut self, client: &mut Client, state: State) -> &mut Replica {
+    fn make_replica(&mut self, client: &mut Client, state: ReplicaState) -> &mut Replica {
         self.end_subscriptions(client);
         self.end_tracking(client);
-        self.waits.unwatch(client.id);
-        client.role = Role::Replica;
+        self.blocked.unwatch(client.id);
+        client.role = ClientRole::Replica;
         client.reply_mode = ReplyMode::Replica;
-        client.set_gate(gates::MONITORS, true);
+        client.set_check(gates::MONITORS, true);
         if self.config.repl_disable_tcp_nodelay {
-            self.host.ask(NetOp::Gather(client.slot));
+            self.env.request(NetOp::Coalesce(client.index));
         }
         let replica = self.replication.replicas.attach(client.id, state);
-        replica.slot = client.slot;
-        replica.peer = client.peer.addr.clone();
-        replica.acked_ms = self.time.now.mono_ms();
+        replica.client_index = client.index;
+        replica.peer_addr = client.conn.addr.clone();
+        replica.last_ack_ms = self.time.now.mono_ms();
         replica
     }
 
     pub(super) fn replica_name(&mut self, client: &Client) -> String {
-        let replica = self.replication.replicas.introduce(client.id);
-        replica.peer = client.peer.addr.clone();
+        let replica = self.replication.replicas.get_or_insert(client.id);
+        replica.peer_addr = client.conn.addr.clone();
         replica.name()
     }
 
-    // ---- all data ----
+    // ---- full resync ----
 
-    /// Lets a replica have the snapshot that is being written to a file for others. False if there is none
-    /// that is good for it.
-    fn join_snapshot(&mut self, id: ClientId) -> bool {
-        if self.persist.child.as_ref().is_none_or(|child| child.job != Job::Snapshot) {
+    /// Attaches a replica to a running `BGSAVE` that serves another replica with the same filter. Returns
+    /// true if a `BGSAVE` is running, even if the replica has to wait for the next one.
+    fn try_attach_to_bgsave(&mut self, id: ClientId) -> bool {
+        if self.persistence.child.as_ref().is_none_or(|child| child.kind != ChildKind::Rdb) {
             return false;
         }
-        let Some(own) = self.replication.replicas.get(id) else { return false };
-        let same = |other: &Replica| {
-            other.is_saving(Target::File) && other.wants == own.wants && other.sink.is_some()
+        let Some(replica) = self.replication.replicas.get(id) else { return false };
+        let is_compatible = |other: &Replica| {
+            other.is_waiting_for_rdb(RdbTarget::File)
+                && other.filter == replica.filter
+                && other.sink.is_some()
         };
-        let begun_at =
-            self.replication.replicas.iter().find(|(_, other)| same(other)).map(|(_, r)| r.begun_at);
-        match begun_at {
-            Some(at) => {
+        let start_offset = self
+            .replication
+            .replicas
+            .iter()
+            .find(|(_, other)| is_compatible(other))
+            .map(|(_, r)| r.start_offset);
+        match start_offset {
+            Some(offset) => {
                 log::info!(target: "aikv", "Waiting for end of BGSAVE for SYNC");
-                self.give_snapshot(id, Target::File, at);
+                self.setup_full_resync(id, RdbTarget::File, offset);
                 true
             }
             None => {
@@ -204,179 +215,191 @@ impl Server {
         }
     }
 
-    /// A snapshot is being written for a replica, of the data at this position.
-    fn give_snapshot(&mut self, id: ClientId, target: Target, at: Position) {
-        let stream = self.effects.history().id.clone();
-        let head = self.replication.outgoing.as_ref().filter(|_| target == Target::Sockets);
-        let head = head.map_or(String::new(), Outgoing::head);
+    /// Assigns a replica to the RDB being written at `offset`: registers its sink and queues `+FULLRESYNC`.
+    fn setup_full_resync(&mut self, id: ClientId, target: RdbTarget, offset: ReplOffset) {
+        let replid = self.repl_stream.repl_ids().replid.clone();
+        let header = self.replication.rdb_pipe.as_ref().filter(|_| target == RdbTarget::Sockets);
+        let header = header.map_or(String::new(), RdbPipe::header);
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
-        if replica.wants.stream {
-            replica.sink = self.effects.join(Kind::Replica, at);
+        if replica.filter.stream {
+            replica.sink = self.repl_stream.add_sink(SinkKind::Replica, offset);
         }
-        (replica.state, replica.begun_at) = (State::Saving(target), at);
-        if !replica.is_old {
-            replica.greeting.extend_from_slice(format!("+FULLRESYNC {stream} {}\r\n", at.0).as_bytes());
+        (replica.state, replica.start_offset) = (ReplicaState::WaitBgsaveEnd(target), offset);
+        if !replica.pre_psync {
+            replica
+                .psync_reply
+                .extend_from_slice(format!("+FULLRESYNC {replid} {}\r\n", offset.0).as_bytes());
         }
-        replica.greeting.extend_from_slice(head.as_bytes());
+        replica.psync_reply.extend_from_slice(header.as_bytes());
     }
 
-    /// Starts the snapshot that replicas wait for, when it is time.
-    fn begin_snapshot_if_due(&mut self) {
-        let waits = |replica: &Replica| matches!(replica.state, State::Waiting(_));
-        let Some(wants) = self.replication.replicas.iter().find(|(_, r)| waits(r)).map(|(_, r)| r.wants)
+    /// Starts the RDB child for the waiting replicas once no other child is running and any diskless sync
+    /// delay has passed.
+    fn maybe_start_full_resync(&mut self) {
+        let is_waiting = |replica: &Replica| matches!(replica.state, ReplicaState::WaitBgsaveStart(_));
+        let Some(filter) =
+            self.replication.replicas.iter().find(|(_, r)| is_waiting(r)).map(|(_, r)| r.filter)
         else {
             return;
         };
-        // Half of what a script does is no data.
-        let halfway = self.runner.is_parked() || self.is_loading();
-        if self.persist.has_child() || self.replication.outgoing.is_some() || halfway {
+        // A fork during a busy script or a load would capture an inconsistent dataset.
+        let inconsistent = self.scripting.is_suspended() || self.is_loading();
+        if self.persistence.has_child() || self.replication.rdb_pipe.is_some() || inconsistent {
             return;
         }
         let now_ms = self.time.now.mono_ms();
-        let (mut ids, mut waited_ms, mut streamed) = (Vec::new(), 0, true);
+        let (mut ids, mut waited_ms, mut diskless) = (Vec::new(), 0, true);
         for (id, replica) in self.replication.replicas.iter() {
-            let State::Waiting(since_ms) = replica.state else { continue };
-            if replica.wants == wants {
+            let ReplicaState::WaitBgsaveStart(since_ms) = replica.state else { continue };
+            if replica.filter == filter {
                 ids.push(id);
                 waited_ms = waited_ms.max(now_ms.saturating_sub(since_ms));
-                streamed &= replica.abilities.streamed;
+                diskless &= replica.capa.eof;
             }
         }
         let config = &self.config;
-        let streamed = streamed && (config.repl_diskless_sync || !wants.everything());
-        let enough = config.repl_diskless_sync_max_replicas;
-        let due = !streamed
-            || (enough > 0 && ids.len() >= enough as usize)
+        let diskless = diskless && (config.repl_diskless_sync || !filter.is_unfiltered());
+        let max_replicas = config.repl_diskless_sync_max_replicas;
+        let due = !diskless
+            || (max_replicas > 0 && ids.len() >= max_replicas as usize)
             || waited_ms >= u64::from(config.repl_diskless_sync_delay) * 1000;
         if due {
-            self.begin_snapshot(&ids, wants, if streamed { Target::Sockets } else { Target::File });
+            self.start_bgsave_for_replication(
+                &ids,
+                filter,
+                if diskless { RdbTarget::Sockets } else { RdbTarget::File },
+            );
         }
     }
 
-    fn begin_snapshot(&mut self, ids: &[ClientId], wants: Wants, target: Target) {
-        let to = if target == Target::File { "disk" } else { "replicas sockets" };
+    fn start_bgsave_for_replication(&mut self, ids: &[ClientId], filter: SyncFilter, target: RdbTarget) {
+        let to = if target == RdbTarget::File { "disk" } else { "replicas sockets" };
         log::info!(target: "aikv", "Starting BGSAVE for SYNC with target: {to}");
-        self.effects.share();
-        let begun = match target {
-            Target::File => {
-                self.replication.made_file = !self.keeps_files();
-                self.disk(Persist::save_in_background)
+        self.repl_stream.mark_shared();
+        let started = match target {
+            RdbTarget::File => {
+                self.replication.rdb_is_for_sync = !self.is_persistence_enabled();
+                self.with_persistence(Persistence::save_in_background)
             }
-            Target::Sockets => self.begin_transfer(wants),
+            RdbTarget::Sockets => self.start_rdb_pipe(filter),
         };
-        let at = self.effects.end();
+        let offset = self.repl_stream.end_offset();
         for id in ids {
-            match &begun {
-                Ok(()) => self.give_snapshot(*id, target, at),
+            match &started {
+                Ok(()) => self.setup_full_resync(*id, target, offset),
                 Err(_) => {
                     let text = b"-ERR BGSAVE failed, replication can't continue\r\n";
                     if let Some(replica) = self.replication.replicas.get_mut(*id) {
-                        replica.greeting.extend_from_slice(text);
+                        replica.psync_reply.extend_from_slice(text);
                     }
                     self.feed_replica(*id);
-                    self.close_replica(*id, Close::AfterReply);
+                    self.close_replica(*id, CloseMode::AfterReply);
                 }
             }
         }
     }
 
-    /// Whether files are written for the sake of this server's own data.
-    fn keeps_files(&self) -> bool {
-        self.persist.has_save_points(&self.config) || self.config.appendonly
+    /// Returns true if save points or the AOF are enabled.
+    fn is_persistence_enabled(&self) -> bool {
+        self.persistence.has_save_points(&self.config) || self.config.appendonly
     }
 
-    /// Removes a snapshot that was only made for replication, if the operator wants no data on disk.
+    /// Deletes the RDB file of a full resync if `rdb-del-sync-files` is set and persistence is disabled.
     pub(super) fn remove_sync_file(&mut self) {
-        if self.config.rdb_del_sync_files && !self.keeps_files() {
+        if self.config.rdb_del_sync_files && !self.is_persistence_enabled() {
             log::info!(target: "aikv", "Removing the RDB file that was used for replication");
             if let Err(error) = file::remove(Path::new(&self.config.dbfilename)) {
-                log::warn!(target: "aikv", "Removing {}: {error}", self.config.dbfilename);
+                log::warn!(target: "aikv", "Failed to remove {}: {error}", self.config.dbfilename);
             }
         }
     }
 
-    fn begin_transfer(&mut self, wants: Wants) -> io::Result<()> {
-        let mark = new_id();
-        let content = Content { keys: wants.keys, functions: wants.functions };
-        let pipe = self.disk(|persist, world| persist.send_in_background(world, content, &mark))?;
-        let outgoing = Outgoing::new(pipe, mark);
-        self.host.ask(NetOp::Watch(outgoing.fd()));
-        self.replication.outgoing = Some(outgoing);
+    fn start_rdb_pipe(&mut self, filter: SyncFilter) -> io::Result<()> {
+        let eof_mark = new_repl_id();
+        let content = RdbContent { keys: filter.keys, functions: filter.functions };
+        let pipe = self
+            .with_persistence(|persist, world| persist.start_diskless_transfer(world, content, &eof_mark))?;
+        let rdb_pipe = RdbPipe::new(pipe, eof_mark);
+        self.env.request(NetOp::WatchFd(rdb_pipe.fd()));
+        self.replication.rdb_pipe = Some(rdb_pipe);
         Ok(())
     }
 
-    /// The pipe of a snapshot for replicas has something.
-    pub fn snapshot_readable(&mut self) {
-        if let Some(outgoing) = &mut self.replication.outgoing {
-            outgoing.readable = true;
+    /// Marks the diskless pipe as readable. The network layer calls this on a readiness event.
+    pub fn on_rdb_pipe_readable(&mut self) {
+        if let Some(rdb_pipe) = &mut self.replication.rdb_pipe {
+            rdb_pipe.readable = true;
         }
     }
 
-    /// Passes a snapshot on to all that get it, no faster than the slowest of them takes it.
-    fn pass_snapshot_on(&mut self) {
-        for _ in 0..PIECES_PER_TURN {
-            if !self.can_pass_on() {
+    /// Copies chunks from the diskless pipe to all receiving replicas, at the pace of the slowest one.
+    fn pump_rdb_pipe(&mut self) {
+        for _ in 0..MAX_PIPE_READS_PER_ITERATION {
+            if !self.can_read_rdb_pipe() {
                 return;
             }
-            let Some(outgoing) = &mut self.replication.outgoing else { return };
-            match outgoing.read() {
-                Ok(Flow::Bytes(piece)) => {
-                    let whole = outgoing.is_whole();
-                    for id in self.receivers() {
-                        self.add_output(id, |client| client.reply.encoded(&piece));
+            let Some(rdb_pipe) = &mut self.replication.rdb_pipe else { return };
+            match rdb_pipe.read() {
+                Ok(PipeRead::Data(chunk)) => {
+                    let complete = rdb_pipe.is_complete();
+                    for id in self.diskless_replicas() {
+                        self.write_to_replica(id, |client| client.reply.encoded(&chunk));
                     }
-                    if whole {
-                        return self.end_transfer(true);
+                    if complete {
+                        return self.finish_rdb_pipe(true);
                     }
                 }
-                Ok(Flow::Nothing) => return,
-                Ok(Flow::End) => return self.end_transfer(false),
+                Ok(PipeRead::WouldBlock) => return,
+                Ok(PipeRead::Closed) => return self.finish_rdb_pipe(false),
                 Err(error) => {
                     let what = "read error sending DB to replicas";
                     log::warn!(target: "aikv", "Diskless rdb transfer, {what}: {error}");
-                    return self.end_transfer(false);
+                    return self.finish_rdb_pipe(false);
                 }
             }
         }
     }
 
-    /// Replicas that are being sent the snapshot.
-    fn receivers(&self) -> Vec<ClientId> {
-        let receives = |replica: &Replica| replica.is_saving(Target::Sockets);
+    /// Returns the replicas that take part in the diskless transfer.
+    fn diskless_replicas(&self) -> Vec<ClientId> {
+        let receives = |replica: &Replica| replica.is_waiting_for_rdb(RdbTarget::Sockets);
         self.replication.replicas.iter().filter(|(_, r)| receives(r)).map(|(id, _)| id).collect()
     }
 
-    /// Whether the next piece of the snapshot may be read.
-    fn can_pass_on(&self) -> bool {
-        let Some(outgoing) = &self.replication.outgoing else { return false };
-        let has_room = |replica: &Replica| {
-            let client = self.clients.get(replica.slot);
-            client.is_none_or(|client| client.reply.pending_bytes() < OUTPUT_MAX)
+    /// Returns true if the pipe is readable and every receiving replica has output buffer space.
+    fn can_read_rdb_pipe(&self) -> bool {
+        let Some(rdb_pipe) = &self.replication.rdb_pipe else { return false };
+        let has_space = |replica: &Replica| {
+            let client = self.clients.get(replica.client_index);
+            client.is_none_or(|client| client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
         };
-        let mut receivers = self.replication.replicas.iter().filter(|(_, r)| r.is_saving(Target::Sockets));
-        outgoing.readable && receivers.all(|(_, replica)| has_room(replica))
+        let mut receivers =
+            self.replication.replicas.iter().filter(|(_, r)| r.is_waiting_for_rdb(RdbTarget::Sockets));
+        rdb_pipe.readable && receivers.all(|(_, replica)| has_space(replica))
     }
 
-    /// The pipe has ended, with all of the snapshot or without.
-    fn end_transfer(&mut self, whole: bool) {
-        self.replication.outgoing = None;
-        let receivers = self.receivers();
+    /// Ends the diskless transfer. Puts the replicas online if the RDB was complete, and otherwise
+    /// disconnects them.
+    fn finish_rdb_pipe(&mut self, complete: bool) {
+        self.replication.rdb_pipe = None;
+        let receivers = self.diskless_replicas();
         let up = receivers.len();
         log::info!(target: "aikv", "Diskless rdb transfer, done reading from pipe, {up} replicas still up.");
         for id in receivers {
-            if whole {
-                self.put_online(id, false);
+            if complete {
+                self.put_replica_online(id, false);
             } else {
                 log::warn!(target: "aikv", "SYNC failed. BGSAVE child returned an error");
-                self.close_replica(id, Close::Now);
+                self.close_replica(id, CloseMode::Now);
             }
         }
     }
 
-    /// The child has written a snapshot to its file, or failed to: those who wait for it are sent it.
-    pub(super) fn snapshot_saved(&mut self, saved: bool) {
-        let waits = |replica: &Replica| replica.is_saving(Target::File);
-        let waiting = self.replication.replicas.iter().filter(|(_, r)| waits(r)).map(|(id, _)| id);
+    /// Handles the end of a `BGSAVE`: starts sending the file to the waiting replicas, or disconnects them if
+    /// the save failed.
+    pub(super) fn on_bgsave_done(&mut self, saved: bool) {
+        let is_waiting = |replica: &Replica| replica.is_waiting_for_rdb(RdbTarget::File);
+        let waiting = self.replication.replicas.iter().filter(|(_, r)| is_waiting(r)).map(|(id, _)| id);
         for id in waiting.collect::<Vec<_>>() {
             let opened = match saved {
                 true => {
@@ -387,33 +410,34 @@ impl Server {
             match opened {
                 Ok((length, file)) => {
                     let Some(replica) = self.replication.replicas.get_mut(id) else { continue };
-                    replica.greeting.extend_from_slice(format!("${length}\r\n").as_bytes());
-                    replica.state = State::Sending(file, length);
+                    replica.psync_reply.extend_from_slice(format!("${length}\r\n").as_bytes());
+                    replica.state = ReplicaState::SendBulk(file, length);
                 }
                 Err(error) => {
                     log::warn!(target: "aikv", "SYNC failed. {error}");
-                    self.close_replica(id, Close::Now);
+                    self.close_replica(id, CloseMode::Now);
                 }
             }
         }
     }
 
-    /// A replica has been sent all data. `streaming`: what follows may follow at once.
-    fn put_online(&mut self, id: ClientId, streaming: bool) {
+    /// Puts a replica online after the entire RDB was queued. If `streaming` is false, the stream starts only
+    /// after the replica's first acknowledgment.
+    fn put_replica_online(&mut self, id: ClientId, streaming: bool) {
         let now_ms = self.time.now.mono_ms();
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         let name = replica.name();
-        replica.acked_ms = now_ms;
-        replica.state = State::Online { streaming };
+        replica.last_ack_ms = now_ms;
+        replica.state = ReplicaState::Online { streaming };
         if streaming {
-            replica.begin_stream();
+            replica.start_streaming();
         }
-        if !replica.wants.stream {
+        if !replica.filter.stream {
             log::info!(
                 target: "aikv",
                 "RDB transfer completed, rdb only replica ({name}) should be disconnected asap"
             );
-            return self.close_replica(id, Close::AfterReply);
+            return self.close_replica(id, CloseMode::AfterReply);
         }
         match streaming {
             true => log::info!(target: "aikv", "Synchronization with replica {name} succeeded"),
@@ -425,327 +449,369 @@ impl Server {
         }
     }
 
-    // ---- the stream ----
+    // ---- feeding replicas ----
 
-    /// Gives replicas what there is for them. Called once a turn, before output is sent.
+    /// Fills the output buffers of all replicas. Called once per event-loop iteration, before output is sent.
     pub(super) fn feed_replicas(&mut self) {
-        if self.effects.backlog() == 0 {
+        if self.repl_stream.backlog_size() == 0 {
             return;
         }
-        if self.replication.ask {
-            self.ask_replicas();
+        if self.replication.getack_pending {
+            self.request_replica_acks();
         }
-        self.begin_snapshot_if_due();
-        self.pass_snapshot_on();
+        self.maybe_start_full_resync();
+        self.pump_rdb_pipe();
         for id in self.replication.replicas.ids() {
             self.feed_replica(id);
         }
-        self.effects.release();
+        self.repl_stream.trim();
     }
 
-    /// Whether there are replicas, or may soon be again: those whose link was cut go on where they were.
-    pub(super) fn feeds_replicas(&self) -> bool {
-        let alone_ms = self.time.now.mono_ms() - self.replication.alone_since_ms;
-        let is_alone = self.replication.replicas.is_empty();
-        self.effects.backlog() > 0
-            && (!is_alone || alone_ms < u64::from(self.config.repl_timeout).saturating_mul(1000))
+    /// Returns true if there are replicas, or if the last one disconnected less than `repl-timeout` ago and
+    /// may return with a partial resync.
+    pub(super) fn has_recent_replicas(&self) -> bool {
+        let idle_ms = self.time.now.mono_ms() - self.replication.no_replicas_since_ms;
+        let no_replicas = self.replication.replicas.is_empty();
+        self.repl_stream.backlog_size() > 0
+            && (!no_replicas || idle_ms < u64::from(self.config.repl_timeout).saturating_mul(1000))
     }
 
-    /// Lets replicas say at once how far they are.
-    pub(super) fn ask_replicas(&mut self) {
-        if !self.life.follows() && self.life.paused().is_none() && !self.replication.replicas.is_empty() {
-            self.replication.ask = false;
-            self.effects.say(&[b"REPLCONF", b"GETACK", b"*"]);
-            // The log holds the same bytes.
-            self.flush_log();
+    /// Propagates `REPLCONF GETACK *`, so that replicas acknowledge immediately. Does nothing on a replica or
+    /// while clients are paused.
+    pub(super) fn request_replica_acks(&mut self) {
+        if !self.lifecycle.is_replica()
+            && self.lifecycle.current_pause().is_none()
+            && !self.replication.replicas.is_empty()
+        {
+            self.replication.getack_pending = false;
+            self.repl_stream.append_control_command(&[b"REPLCONF", b"GETACK", b"*"]);
+            // The command is part of the stream, so the AOF must receive it too.
+            self.flush_propagated();
         }
     }
 
-    /// How many replicas do not have everything.
+    /// Returns the number of replicas that have not acknowledged the entire stream.
     pub(super) fn lagging_replicas(&self) -> usize {
-        let end = self.effects.end();
-        self.replication.replicas.iter().filter(|(_, replica)| replica.acked(&self.effects) != end).count()
+        let end = self.repl_stream.end_offset();
+        self.replication
+            .replicas
+            .iter()
+            .filter(|(_, replica)| replica.acked_offset(&self.repl_stream) != end)
+            .count()
     }
 
-    /// Says in the log how it stands with replicas when the process ends.
-    pub(super) fn tell_replicas_at_end(&self) {
+    /// Logs the lag of the replicas at shutdown.
+    pub(super) fn log_replica_lag_at_shutdown(&self) {
         let (all, now_ms) = (self.replication.replicas.len(), self.time.now.mono_ms());
         for (_, replica) in self.replication.replicas.iter() {
-            let lag = self.effects.end() - replica.acked(&self.effects);
+            let lag = self.repl_stream.end_offset() - replica.acked_offset(&self.repl_stream);
             if lag > 0 {
                 log::info!(
                     target: "aikv",
                     "Lagging replica {} reported offset {lag} behind master, lag={}, state={}.",
                     replica.name(),
-                    now_ms.saturating_sub(replica.acked_ms) / 1000,
+                    now_ms.saturating_sub(replica.last_ack_ms) / 1000,
                     replica.state_name()
                 );
             }
         }
         if all > 0 {
-            let even = all - self.lagging_replicas();
-            log::info!(target: "aikv", "{even} of {all} replicas are in sync when shutting down.");
+            let in_sync = all - self.lagging_replicas();
+            log::info!(target: "aikv", "{in_sync} of {all} replicas are in sync when shutting down.");
         }
     }
 
-    /// Whether there is something for a replica that has room for it.
-    pub(super) fn has_fodder(&self) -> bool {
-        let end = self.effects.end();
-        let wants_more = |replica: &Replica| match &replica.state {
-            _ if !replica.greeting.is_empty() => true,
-            State::Sending(..) => true,
-            State::Rereading(reread) => reread.position() < self.persist.log.written(&self.effects).0,
-            State::Online { streaming: true } => {
-                replica.sink.is_some_and(|sink| self.effects.taken(sink) < end)
+    /// Returns true if a replica has unsent data and free output buffer space.
+    pub(super) fn has_pending_replica_output(&self) -> bool {
+        let end = self.repl_stream.end_offset();
+        let has_unsent_data = |replica: &Replica| match &replica.state {
+            _ if !replica.psync_reply.is_empty() => true,
+            ReplicaState::SendBulk(..) => true,
+            ReplicaState::AofCatchUp(catch_up) => {
+                catch_up.offset() < self.persistence.aof.written_offset(&self.repl_stream).0
+            }
+            ReplicaState::Online { streaming: true } => {
+                replica.sink.is_some_and(|sink| self.repl_stream.read_offset(sink) < end)
             }
             _ => false,
         };
-        let has_room = |replica: &Replica| {
-            let client = self.clients.get(replica.slot);
-            client.is_some_and(|c| c.close.is_none() && c.reply.pending_bytes() < OUTPUT_MAX)
+        let has_space = |replica: &Replica| {
+            let client = self.clients.get(replica.client_index);
+            client.is_some_and(|c| c.close.is_none() && c.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
         };
-        self.replication.replicas.iter().any(|(_, replica)| wants_more(replica) && has_room(replica))
-            || self.can_pass_on()
+        self.replication.replicas.iter().any(|(_, replica)| has_unsent_data(replica) && has_space(replica))
+            || self.can_read_rdb_pipe()
     }
 
     fn feed_replica(&mut self, id: ClientId) {
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
-        let lacks = replica.sink.is_some_and(|sink| self.effects.taken(sink) < self.effects.end());
-        let reads = matches!(replica.state, State::Sending(..) | State::Rereading(_));
-        if replica.greeting.is_empty() && !lacks && !reads {
+        let has_unread = replica
+            .sink
+            .is_some_and(|sink| self.repl_stream.read_offset(sink) < self.repl_stream.end_offset());
+        let reads_file = matches!(replica.state, ReplicaState::SendBulk(..) | ReplicaState::AofCatchUp(_));
+        if replica.psync_reply.is_empty() && !has_unread && !reads_file {
             return;
         }
-        let Some(mut client) = self.clients.take(replica.slot) else { return };
+        let Some(mut client) = self.clients.check_out(replica.client_index) else { return };
         if client.close.is_some() {
-            return self.clients.put(client);
+            return self.clients.check_in(client);
         }
-        client.reply.raw(&std::mem::take(&mut replica.greeting));
-        let mut whole = false;
+        client.reply.raw(&std::mem::take(&mut replica.psync_reply));
+        let mut complete = false;
         match &mut replica.state {
-            State::Sending(file, left) => match fill_from_file(&mut client, file, left) {
-                Ok(()) => whole = *left == 0,
+            ReplicaState::SendBulk(file, left) => match fill_from_file(&mut client, file, left) {
+                Ok(()) => complete = *left == 0,
                 Err(error) => {
                     log::warn!(target: "aikv", "Read error sending DB to replica: {error}");
                     client.close_now();
                 }
             },
-            State::Rereading(reread) => {
-                let from = Position(reread.position());
-                if let Err(error) = fill_from_log(&mut client, &self.persist.log, &self.effects, reread) {
-                    log::warn!(target: "aikv", "Sending the log on disk to a replica: {error}");
-                    self.replication.unreadable = from + 1;
+            ReplicaState::AofCatchUp(catch_up) => {
+                let from = ReplOffset(catch_up.offset());
+                if let Err(error) =
+                    fill_from_aof(&mut client, &self.persistence.aof, &self.repl_stream, catch_up)
+                {
+                    log::warn!(target: "aikv", "AOF catch-up for a replica failed: {error}");
+                    self.replication.min_catch_up_offset = from + 1;
                     client.close_now();
-                } else if let Some(sink) = self.effects.join(Kind::Replica, Position(reread.position())) {
-                    (replica.sink, replica.state) = (Some(sink), State::Online { streaming: true });
+                } else if let Some(sink) =
+                    self.repl_stream.add_sink(SinkKind::Replica, ReplOffset(catch_up.offset()))
+                {
+                    (replica.sink, replica.state) = (Some(sink), ReplicaState::Online { streaming: true });
                 }
             }
-            State::Online { streaming: true } => {
-                let Some(sink) = replica.sink else { unreachable!("who gets the stream has a place in it") };
-                while client.reply.pending_bytes() < OUTPUT_MAX
-                    && let Some(piece) = self.effects.take(sink, PIECE_BYTES)
+            ReplicaState::Online { streaming: true } => {
+                let Some(sink) = replica.sink else { unreachable!("a streaming replica has a sink") };
+                while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES
+                    && let Some(chunk) = self.repl_stream.read_chunk(sink, CHUNK_BYTES)
                 {
-                    if piece.bytes.len() < SHARED_BYTES_MIN {
-                        client.reply.raw(&piece.bytes);
+                    if chunk.bytes.len() < MIN_SHARED_CHUNK_BYTES {
+                        client.reply.raw(&chunk.bytes);
                     } else {
-                        client.reply.encoded(&Bytes::from_owner(piece.bytes));
+                        client.reply.encoded(&Bytes::from_owner(chunk.bytes));
                     }
                 }
             }
             _ => {}
         }
-        self.clients.put(client);
-        if whole {
-            self.put_online(id, true);
+        self.clients.check_in(client);
+        if complete {
+            self.put_replica_online(id, true);
         }
     }
 
-    fn add_output(&mut self, id: ClientId, write: impl FnOnce(&mut Client)) {
+    fn write_to_replica(&mut self, id: ClientId, write: impl FnOnce(&mut Client)) {
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
-        let Some(mut client) = self.clients.take(replica.slot) else { return };
+        let Some(mut client) = self.clients.check_out(replica.client_index) else { return };
         if client.close.is_none() {
-            client.reply.raw(&std::mem::take(&mut replica.greeting));
+            client.reply.raw(&std::mem::take(&mut replica.psync_reply));
             write(&mut client);
         }
-        self.clients.put(client);
+        self.clients.check_in(client);
     }
 
-    /// A replica says how far it is, and how much of that is on its disk.
-    pub(super) fn acknowledge(&mut self, client: &mut Client, written: Position, synced: Option<Position>) {
+    /// Handles `REPLCONF ACK`, with the fsynced offset from `FACK` if present. Disconnects a replica that
+    /// acknowledges bytes that it was never sent.
+    pub(super) fn handle_replica_ack(
+        &mut self,
+        client: &mut Client,
+        written: ReplOffset,
+        fsynced: Option<ReplOffset>,
+    ) {
         let now_ms = self.time.now.mono_ms();
         let Some(replica) = self.replication.replicas.get_mut(client.id) else { return };
-        replica.acked_ms = now_ms;
+        replica.last_ack_ms = now_ms;
         if replica.is_online() {
-            replica.begin_stream();
+            replica.start_streaming();
         }
         let Some(sink) = replica.sink else {
-            if let State::Rereading(reread) = &replica.state {
-                replica.begun_at = replica.begun_at.max(written.min(Position(reread.position())));
+            if let ReplicaState::AofCatchUp(catch_up) = &replica.state {
+                replica.start_offset = replica.start_offset.max(written.min(ReplOffset(catch_up.offset())));
             }
             return;
         };
-        if written > self.effects.taken(sink).max(replica.begun_at) {
+        if written > self.repl_stream.read_offset(sink).max(replica.start_offset) {
             log::warn!(
                 target: "aikv",
-                "Replica {} acknowledges offset {}, which it was not sent: disconnecting it",
+                "Replica {} acknowledged offset {}, which was never sent to it; disconnecting",
                 replica.name(),
                 written.0
             );
             return client.close_now();
         }
-        self.effects.confirm(sink, Report::Written(written));
-        if let Some(synced) = synced {
-            self.effects.confirm(sink, Report::Synced(synced.min(written)));
+        self.repl_stream.ack(sink, SinkAck::Written(written));
+        if let Some(fsynced) = fsynced {
+            self.repl_stream.ack(sink, SinkAck::Fsynced(fsynced.min(written)));
         }
-        self.answer_replica_waits();
+        self.process_replica_waits();
     }
 
-    // ---- looking after them ----
+    // ---- cron ----
 
-    /// What falls due now and then: pings, those that are slow or silent, the backlog that nobody comes for.
-    pub(super) fn tend_replicas(&mut self) {
+    /// Runs the primary's periodic tasks: failover progress, pings, replica timeouts and limits, and freeing
+    /// an unused backlog.
+    pub(super) fn replicas_cron(&mut self) {
         let now_ms = self.time.now.mono_ms();
-        self.tend_failover();
+        self.failover_cron();
         let needs_file = |replica: &Replica| {
-            matches!(replica.state, State::Waiting(_) | State::Saving(_) | State::Sending(..))
+            matches!(
+                replica.state,
+                ReplicaState::WaitBgsaveStart(_)
+                    | ReplicaState::WaitBgsaveEnd(_)
+                    | ReplicaState::SendBulk(..)
+            )
         };
-        if self.replication.made_file && !self.replication.replicas.iter().any(|(_, r)| needs_file(r)) {
-            self.replication.made_file = false;
+        if self.replication.rdb_is_for_sync && !self.replication.replicas.iter().any(|(_, r)| needs_file(r)) {
+            self.replication.rdb_is_for_sync = false;
             self.remove_sync_file();
         }
         if self.replication.replicas.is_empty() {
-            self.replication.pinged_ms = now_ms;
-            return self.tend_backlog(now_ms);
+            self.replication.last_ping_ms = now_ms;
+            return self.maybe_free_backlog(now_ms);
         }
-        self.replication.alone_since_ms = now_ms;
-        self.replication.replicas.mark(now_ms, self.effects.end());
+        self.replication.no_replicas_since_ms = now_ms;
+        self.replication.replicas.sample_offset(now_ms, self.repl_stream.end_offset());
         let ping_ms = u64::from(self.config.repl_ping_replica_period) * 1000;
-        if !self.life.follows()
+        if !self.lifecycle.is_replica()
             && self.replication.failover.is_none()
-            && now_ms - self.replication.pinged_ms >= ping_ms
+            && now_ms - self.replication.last_ping_ms >= ping_ms
         {
-            self.replication.pinged_ms = now_ms;
-            self.effects.say(&[b"PING"]);
+            self.replication.last_ping_ms = now_ms;
+            self.repl_stream.append_control_command(&[b"PING"]);
         }
         for id in self.replication.replicas.ids() {
-            self.tend_replica(id, now_ms);
+            self.replica_cron(id, now_ms);
         }
     }
 
-    fn tend_replica(&mut self, id: ClientId, now_ms: u64) {
+    fn replica_cron(&mut self, id: ClientId, now_ms: u64) {
         let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
-        let end = self.effects.end();
+        let end = self.repl_stream.end_offset();
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
-        let Some(client) = self.clients.get(replica.slot) else { return };
+        let Some(client) = self.clients.get(replica.client_index) else { return };
         let pending = client.reply.pending_bytes() as u64;
-        if replica.heard.0 != client.bytes_in {
-            replica.heard = (client.bytes_in, now_ms);
+        if replica.last_input.0 != client.bytes_in {
+            replica.last_input = (client.bytes_in, now_ms);
         }
-        let silent = match replica.state {
-            State::Online { .. } | State::Rereading(_) if replica.is_old => None,
-            State::Online { .. } | State::Rereading(_)
-                if now_ms.saturating_sub(replica.heard.1.max(replica.acked_ms)) > timeout_ms =>
+        let timed_out = match replica.state {
+            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_) if replica.pre_psync => None,
+            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_)
+                if now_ms.saturating_sub(replica.last_input.1.max(replica.last_ack_ms)) > timeout_ms =>
             {
                 Some("streaming sync")
             }
-            State::Saving(Target::Sockets) | State::Sending(..) => {
-                let stuck = pending > 0 && now_ms.saturating_sub(client.active_ms) > timeout_ms;
+            ReplicaState::WaitBgsaveEnd(RdbTarget::Sockets) | ReplicaState::SendBulk(..) => {
+                let stuck = pending > 0 && now_ms.saturating_sub(client.last_active_ms) > timeout_ms;
                 stuck.then_some("full sync")
             }
             _ => None,
         };
-        // It is kept awake while the snapshot is written: nothing else comes.
-        let quiet = matches!(replica.state, State::Waiting(_) | State::Saving(Target::File));
-        if quiet && now_ms.saturating_sub(client.active_ms.max(replica.acked_ms)) >= 1000 {
-            replica.acked_ms = now_ms;
-            replica.greeting.push(b'\n');
+        // A replica receives nothing while it waits for the RDB, so send a newline as a keepalive.
+        let needs_keepalive = matches!(
+            replica.state,
+            ReplicaState::WaitBgsaveStart(_) | ReplicaState::WaitBgsaveEnd(RdbTarget::File)
+        );
+        if needs_keepalive && now_ms.saturating_sub(client.last_active_ms.max(replica.last_ack_ms)) >= 1000 {
+            replica.last_ack_ms = now_ms;
+            replica.psync_reply.push(b'\n');
         }
-        if let Some(how) = silent {
-            log::warn!(target: "aikv", "Disconnecting timedout replica ({how}): {}", replica.name());
-            return self.close_replica(id, Close::Now);
+        if let Some(phase) = timed_out {
+            log::warn!(target: "aikv", "Disconnecting timedout replica ({phase}): {}", replica.name());
+            return self.close_replica(id, CloseMode::Now);
         }
-        let held = replica.sink.map(|sink| self.effects.taken(sink));
-        let lag_bytes = held.map_or(0, |taken| end - taken) + pending;
+        let read_offset = replica.sink.map(|sink| self.repl_stream.read_offset(sink));
+        let lag_bytes = read_offset.map_or(0, |taken| end - taken) + pending;
         let limit = self.config.client_output_buffer_limit.replica;
-        // Who is not further behind than what is kept anyway costs nothing.
-        let free = self.config.repl_backlog_size;
-        let from_disk = matches!(replica.state, State::Rereading(_));
-        let over = |max: u64| max > 0 && lag_bytes > max.max(free) && !from_disk;
-        replica.over_since_ms = over(limit.soft).then(|| replica.over_since_ms.unwrap_or(now_ms));
-        let too_long =
-            replica.over_since_ms.is_some_and(|ms| now_ms - ms > limit.soft_seconds.saturating_mul(1000));
-        if over(limit.hard) || too_long {
-            if let Some(reread) = held.and_then(|taken| self.persist.log.places.reread(taken.0)) {
-                return self.let_reread(id, reread);
+        // A lag within the backlog size costs no extra memory.
+        let backlog_size = self.config.repl_backlog_size;
+        let from_disk = matches!(replica.state, ReplicaState::AofCatchUp(_));
+        let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size) && !from_disk;
+        replica.over_soft_limit_since_ms =
+            exceeds(limit.soft).then(|| replica.over_soft_limit_since_ms.unwrap_or(now_ms));
+        let too_long = replica
+            .over_soft_limit_since_ms
+            .is_some_and(|ms| now_ms - ms > limit.soft_seconds.saturating_mul(1000));
+        if exceeds(limit.hard) || too_long {
+            if let Some(catch_up) =
+                read_offset.and_then(|taken| self.persistence.aof.offset_index.catch_up_from(taken.0))
+            {
+                return self.switch_to_aof_catch_up(id, catch_up);
             }
             log::warn!(
                 target: "aikv",
                 "Replica {} closed for overcoming of output buffer limits: it lags by {lag_bytes} bytes.",
                 replica.name()
             );
-            self.clients.counts.output_limit += 1;
-            return self.close_replica(id, Close::Now);
+            self.clients.limit_stats.output_limit_disconnects += 1;
+            return self.close_replica(id, CloseMode::Now);
         }
-        self.tell_lag(id, now_ms);
+        self.log_replica_lag(id, now_ms);
     }
 
-    /// A replica is too far behind for memory: it goes on with what the log on disk has.
-    fn let_reread(&mut self, id: ClientId, reread: Reread) {
+    /// Switches a replica that exceeded its output buffer limit to AOF catch-up, and releases the stream
+    /// bytes retained for it.
+    fn switch_to_aof_catch_up(&mut self, id: ClientId, catch_up: AofCatchUp) {
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         log::warn!(
             target: "aikv",
-            "Replica {} is slow: it is sent the log on disk until it has caught up.",
+            "Replica {} exceeded its output buffer limit; serving it from the AOF until it catches up.",
             replica.name()
         );
-        (replica.later, replica.over_since_ms) = (Some(Box::new(reread)), None);
-        let streams = matches!(replica.state, State::Online { streaming: true });
-        if streams {
-            replica.begin_stream();
+        (replica.pending_catch_up, replica.over_soft_limit_since_ms) = (Some(Box::new(catch_up)), None);
+        let was_streaming = matches!(replica.state, ReplicaState::Online { streaming: true });
+        if was_streaming {
+            replica.start_streaming();
         }
         if let Some(sink) = replica.sink.take() {
-            if streams {
-                replica.begun_at = self.effects.written(sink);
+            if was_streaming {
+                replica.start_offset = self.repl_stream.written_offset(sink);
             }
-            self.effects.confirm(sink, Report::Gone);
-            self.effects.release();
+            self.repl_stream.ack(sink, SinkAck::Closed);
+            self.repl_stream.trim();
         }
     }
 
-    /// Says in the log when a replica falls behind, each time its lag has doubled, and when it is back.
-    fn tell_lag(&mut self, id: ClientId, now_ms: u64) {
-        let end = self.effects.end();
+    /// Logs when a replica's lag reaches [`LAG_WARNING_BYTES`], each time the lag doubles, and when the
+    /// replica has caught up.
+    fn log_replica_lag(&mut self, id: ClientId, now_ms: u64) {
+        let end = self.repl_stream.end_offset();
         let Some(replica) = self.replication.replicas.get(id).filter(|replica| replica.is_online()) else {
             return;
         };
-        let acked = replica.acked(&self.effects).max(replica.begun_at);
+        let acked = replica.acked_offset(&self.repl_stream).max(replica.start_offset);
         let (lag_bytes, lag_ms) = (end - acked, self.replication.replicas.lag_ms(acked, now_ms));
-        let (name, told) = (replica.name(), replica.told_lag_bytes);
-        let tell = if lag_bytes >= LAG_TOLD_BYTES.max(2 * told) {
+        let (name, logged) = (replica.name(), replica.logged_lag_bytes);
+        let new_logged = if lag_bytes >= LAG_WARNING_BYTES.max(2 * logged) {
             log::warn!(target: "aikv", "Replica {name} lags by {lag_bytes} bytes, {lag_ms} ms");
             lag_bytes
-        } else if told > 0 && lag_bytes < LAG_TOLD_BYTES / 2 {
+        } else if logged > 0 && lag_bytes < LAG_WARNING_BYTES / 2 {
             log::info!(target: "aikv", "Replica {name} has caught up");
             0
         } else {
             return;
         };
         if let Some(replica) = self.replication.replicas.get_mut(id) {
-            replica.told_lag_bytes = tell;
+            replica.logged_lag_bytes = new_logged;
         }
     }
 
-    /// Without replicas for long enough, a primary keeps nothing for them.
-    fn tend_backlog(&mut self, now_ms: u64) {
+    /// Frees the backlog of a primary that has had no replicas for `repl-backlog-ttl` seconds.
+    fn maybe_free_backlog(&mut self, now_ms: u64) {
         let ttl_ms = self.config.repl_backlog_ttl.saturating_mul(1000);
-        let idle_ms = now_ms - self.replication.alone_since_ms;
-        if self.effects.backlog() == 0 || ttl_ms == 0 || idle_ms <= ttl_ms || self.life.follows() {
+        let idle_ms = now_ms - self.replication.no_replicas_since_ms;
+        if self.repl_stream.backlog_size() == 0
+            || ttl_ms == 0
+            || idle_ms <= ttl_ms
+            || self.lifecycle.is_replica()
+        {
             return;
         }
-        self.effects.keep_backlog(0);
-        if !self.effects.is_heard() {
-            // What is done from now on is not in the stream.
-            self.rename_stream();
+        self.repl_stream.set_backlog_size(0);
+        if !self.repl_stream.has_sinks() {
+            // Writes are no longer recorded in the stream, so its ID must not be used for a partial resync.
+            self.change_repl_id();
         }
-        self.listen();
+        self.refresh_change_observers();
         log::info!(
             target: "aikv",
             "Replication backlog freed after {} seconds without connected replicas.",
@@ -753,12 +819,13 @@ impl Server {
         );
     }
 
-    // ---- a replica goes ----
+    // ---- disconnecting replicas ----
 
-    /// A replica sent something that is answered: the answer would be taken for what others did.
+    /// Disconnects a replica whose command produced a reply. The replica would mistake that reply for part of
+    /// the replication stream.
     #[cold]
-    pub(super) fn cut_off_replica(&mut self, client: &mut Client, mark: Mark) {
-        let reply = client.reply.since(mark);
+    pub(super) fn disconnect_replica_after_reply(&mut self, client: &mut Client, mark: ReplyMark) {
+        let reply = client.reply.copy_since(mark);
         client.reply.rewind(mark);
         let command = client.last_command.map_or("<unknown>", |command| command.spec.name);
         if let Some(error) = first_error(&reply).filter(|_| reply.starts_with(b"-")) {
@@ -770,115 +837,126 @@ impl Server {
             self.stats.counters.unexpected_error_replies += 1;
         }
         let name = self.replica_name(client);
-        let why = format!("Replica generated a reply to command '{command}'");
-        log::warn!(target: "aikv", "{why}, disconnecting it: {name}");
+        let reason = format!("Replica generated a reply to command '{command}'");
+        log::warn!(target: "aikv", "{reason}, disconnecting it: {name}");
         client.close_now();
     }
 
-    /// Ends a replica: it takes nothing more.
-    pub(super) fn close_replica(&mut self, id: ClientId, how: Close) {
-        let Some(slot) = self.replication.replicas.get(id).map(|replica| replica.slot) else { return };
-        if how == Close::Now {
-            self.forget_replica(id);
+    /// Closes a replica's connection.
+    pub(super) fn close_replica(&mut self, id: ClientId, how: CloseMode) {
+        let Some(index) = self.replication.replicas.get(id).map(|replica| replica.client_index) else {
+            return;
+        };
+        if how == CloseMode::Now {
+            self.remove_replica(id);
         }
-        self.close_client(slot, how);
+        self.close_client(index, how);
     }
 
-    /// Ends all replicas: the stream that they know ends, or gets another name.
+    /// Disconnects all replicas, because the stream was replaced or its replication ID changed.
     pub(super) fn close_replicas(&mut self) {
         for id in self.replication.replicas.ids() {
-            self.close_replica(id, Close::Now);
+            self.close_replica(id, CloseMode::Now);
         }
     }
 
-    /// Takes a replica out of everything that refers to it.
-    pub(super) fn forget_replica(&mut self, id: ClientId) {
+    /// Removes a replica and its sink. Kills an RDB child that was running only for this replica.
+    pub(super) fn remove_replica(&mut self, id: ClientId) {
         let Some(replica) = self.replication.replicas.remove(id) else { return };
         if let Some(sink) = replica.sink {
-            self.effects.confirm(sink, Report::Gone);
-            self.effects.release();
+            self.repl_stream.ack(sink, SinkAck::Closed);
+            self.repl_stream.trim();
         }
-        if matches!(replica.state, State::New) {
+        if matches!(replica.state, ReplicaState::Handshake) {
             return;
         }
         log::info!(target: "aikv", "Connection with replica {} lost.", replica.name());
         if self.replication.replicas.is_empty() {
-            self.replication.alone_since_ms = self.time.now.mono_ms();
+            self.replication.no_replicas_since_ms = self.time.now.mono_ms();
         }
-        let alone = |target| !self.replication.replicas.iter().any(|(_, other)| other.is_saving(target));
-        let (last_of_transfer, last_of_file) = (alone(Target::Sockets), alone(Target::File));
-        if replica.is_saving(Target::Sockets) && last_of_transfer && self.replication.outgoing.is_some() {
+        let no_others =
+            |target| !self.replication.replicas.iter().any(|(_, other)| other.is_waiting_for_rdb(target));
+        let (last_of_transfer, last_of_file) = (no_others(RdbTarget::Sockets), no_others(RdbTarget::File));
+        if replica.is_waiting_for_rdb(RdbTarget::Sockets)
+            && last_of_transfer
+            && self.replication.rdb_pipe.is_some()
+        {
             log::warn!(target: "aikv", "Diskless rdb transfer, last replica dropped, killing fork child.");
-            self.persist.kill_child(Job::Transfer);
-            self.end_transfer(false);
+            self.persistence.kill_child(ChildKind::RdbToReplicas);
+            self.finish_rdb_pipe(false);
         }
-        // A snapshot that only replicas wanted is of no use without them.
-        let wanted = self.persist.has_save_points(&self.config) || !last_of_file;
-        if replica.is_saving(Target::File) && !wanted {
-            self.persist.kill_child(Job::Snapshot);
+        // Without save points, the `BGSAVE` is useless once its last replica is gone.
+        let still_needed = self.persistence.has_save_points(&self.config) || !last_of_file;
+        if replica.is_waiting_for_rdb(RdbTarget::File) && !still_needed {
+            self.persistence.kill_child(ChildKind::Rdb);
         }
-        self.rearm();
+        self.refresh_derived_state();
     }
 
     // ---- WAIT ----
 
-    /// How many replicas have everything up to a position.
-    pub(super) fn replicas_at(&self, position: Position, kept: Kept) -> usize {
-        let has = |replica: &Replica| {
-            let upto = |sink| match kept {
-                Kept::Synced => self.effects.synced(sink),
-                _ => self.effects.written(sink),
+    /// Counts the replicas that have acknowledged `offset` with the given durability, for `WAIT` and
+    /// `WAITAOF`. In a cluster, this includes the shard's Raft followers, which count as fsynced only under
+    /// `appendfsync always`.
+    pub(super) fn count_replicas_at(&self, offset: ReplOffset, durability: Durability) -> usize {
+        let has_acked = |replica: &Replica| {
+            let acked = |sink| match durability {
+                Durability::Fsynced => self.repl_stream.fsynced_offset(sink),
+                _ => self.repl_stream.written_offset(sink),
             };
-            replica.is_online() && replica.sink.is_some_and(|sink| upto(sink) >= position)
+            replica.is_online() && replica.sink.is_some_and(|sink| acked(sink) >= offset)
         };
-        let plain = self.replication.replicas.iter().filter(|(_, replica)| has(replica)).count();
-        let syncs = || self.config.appendfsync == Appendfsync::Always;
-        if self.seat.is_none() || (matches!(kept, Kept::Synced) && !syncs()) {
-            return plain;
+        let psync_replicas =
+            self.replication.replicas.iter().filter(|(_, replica)| has_acked(replica)).count();
+        let always_fsyncs = || self.config.appendfsync == Appendfsync::Always;
+        if self.cluster.is_none() || (matches!(durability, Durability::Fsynced) && !always_fsyncs()) {
+            return psync_replicas;
         }
         let followers = self.shard_replicas();
-        plain + followers.iter().filter(|replica| replica.is_online && replica.has >= position).count()
+        psync_replicas
+            + followers.iter().filter(|replica| replica.is_online && replica.offset >= offset).count()
     }
 }
 
-/// Puts more of a file into a replica's output.
+/// Fills a replica's output buffer from the RDB file.
 fn fill_from_file(client: &mut Client, file: &mut File, left: &mut u64) -> io::Result<()> {
-    while *left > 0 && client.reply.pending_bytes() < OUTPUT_MAX {
-        let mut piece = vec![0; PIECE_BYTES.min(usize::try_from(*left).unwrap_or(PIECE_BYTES))];
-        let n = file.read(&mut piece)?;
+    while *left > 0 && client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES {
+        let mut chunk = vec![0; CHUNK_BYTES.min(usize::try_from(*left).unwrap_or(CHUNK_BYTES))];
+        let n = file.read(&mut chunk)?;
         if n == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        piece.truncate(n);
+        chunk.truncate(n);
         *left -= n as u64;
-        client.reply.encoded(&piece.into());
+        client.reply.encoded(&chunk.into());
     }
     Ok(())
 }
 
-/// Puts more of the log on disk into a replica's output.
-fn fill_from_log(
+/// Fills a replica's output buffer from the AOF.
+fn fill_from_aof(
     client: &mut Client,
-    log: &Log,
-    effects: &Effects,
-    reread: &mut Reread,
+    aof: &Aof,
+    repl_stream: &ReplStream,
+    catch_up: &mut AofCatchUp,
 ) -> Result<(), String> {
-    while client.reply.pending_bytes() < OUTPUT_MAX {
-        let piece = log.read_back(effects, reread, PIECE_BYTES)?;
-        if piece.is_empty() {
+    while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES {
+        let chunk = aof.read_for_catch_up(repl_stream, catch_up, CHUNK_BYTES)?;
+        if chunk.is_empty() {
             break;
         }
-        client.reply.encoded(&piece.into());
+        client.reply.encoded(&chunk.into());
     }
     Ok(())
 }
 
-/// Forty characters that nobody can foresee.
-pub(super) fn new_id() -> String {
+/// Returns 40 random hex digits, for a replication ID or an EOF mark.
+pub(super) fn new_repl_id() -> String {
     let mut rng = Rng::from_seed(process::os_random_u64());
     random_hex(&mut rng, ID_LENGTH)
 }
 
-/// The refusal of SYNC and PSYNC while output waits: it would be taken for the stream.
+/// The error for `SYNC` or `PSYNC` while replies are unsent. The replica would mistake them for replication
+/// data.
 pub(super) const PENDING_OUTPUT: CmdError =
     CmdError::new("ERR SYNC and PSYNC are invalid with pending output");

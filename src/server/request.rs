@@ -1,87 +1,90 @@
-//! The way of a client's requests: what has come is parsed and run in order. [`Server::begin`] and
-//! [`Server::finish`] stand around every command of a client, whether it came just now, waited for a key or
-//! was parked: what a finished command leaves is settled there and nowhere else.
+//! The request path: parses a client's query buffer and runs the requests in order. `Server::begin_command`
+//! and `Server::finish_command` surround every client command, including one that resumes after blocking or
+//! after a busy script. All per-command cleanup belongs in `finish_command`.
 
 use super::Server;
-use super::gate::Reject;
-use super::running::{Begun, Prepared};
-use crate::collections::hash::slot_in;
+use super::gate::Rejection;
+use super::running::{CallStart, ResolvedCommand};
+use crate::collections::hash::slot_of_hash;
 use crate::command::spec::Flags;
 use crate::command::table::{Command, Handler};
-use crate::command::{CmdError, Hashed, Outcome};
-use crate::resp::request::Limits;
-use crate::resp::{Args, Input, Mark};
-use crate::session::client::{Blocked, Client, ReplyMode, Role};
-use crate::session::queue::Queue;
+use crate::command::{CmdError, KeyHashHint, Outcome};
+use crate::resp::request::RequestLimits;
+use crate::resp::{Args, QueryBuffer, ReplyMark};
+use crate::session::client::{BlockReason, Client, ClientRole, ReplyMode};
+use crate::session::queue::MultiQueue;
 
-/// How a turn ended.
+/// The result of processing one batch of a client's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
-    /// All input that can be run was run.
+pub enum BatchResult {
+    /// No further request can run now.
     Done,
-    /// There is more: another turn is due.
+    /// More requests are buffered; process the client again.
     More,
 }
 
-/// What became of a request.
+/// Whether a request was consumed or must be retried later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Processed {
-    Ran,
+pub(super) enum RequestResult {
+    Consumed,
     Postponed,
 }
 
-/// A command that may not be queued.
 const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
 
 impl Server {
-    /// Parses and runs a client's input, at most one batch of it.
-    pub fn run(&mut self, slot: usize) -> Turn {
-        let Some(mut client) = self.clients.take(slot) else { return Turn::Done };
-        if client.role == Role::Primary {
-            return self.run_link(client);
+    /// Parses and runs at most one batch of a client's requests, like `processInputBuffer` in Redis.
+    pub fn process_input(&mut self, index: usize) -> BatchResult {
+        let Some(mut client) = self.clients.check_out(index) else { return BatchResult::Done };
+        if client.role == ClientRole::Primary {
+            return self.process_primary_input(client);
         }
         if client.close.is_some() || client.blocked.is_some() {
-            self.clients.put(client);
-            return Turn::Done;
+            self.clients.check_in(client);
+            return BatchResult::Done;
         }
-        client.active_ms = self.time.now.mono_ms();
-        // A client takes its input out while it runs: arguments are borrowed from it.
-        let mut input = std::mem::take(&mut client.input);
+        client.last_active_ms = self.time.now.mono_ms();
+        // Take the query buffer out of the client, because the arguments borrow from it.
+        let mut input = std::mem::take(&mut client.query_buf);
         input.parse(self.request_limits(&client));
-        client.noted_input = (input.pending_bytes(), input.buffer_capacity());
-        client.input_room_peak = client.input_room_peak.max(client.noted_input.1);
-        client.input_room = client.input_room.max(client.input_room_peak);
+        client.saved_query_buf_size = (input.pending_bytes(), input.buffer_capacity());
+        client.query_buf_capacity_peak = client.query_buf_capacity_peak.max(client.saved_query_buf_size.1);
+        client.query_buf_capacity = client.query_buf_capacity.max(client.query_buf_capacity_peak);
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
         let start = client.output_end();
         self.run_batch(&mut client, &mut input, &mut batch);
-        if self.seat.is_some() {
-            self.hold_unleased(&mut client, start, batch.iter().filter_map(|prepared| prepared.command));
+        if self.cluster.is_some() {
+            self.hold_reply_without_lease(
+                &mut client,
+                start,
+                batch.iter().filter_map(|resolved| resolved.command),
+            );
         }
         self.batch = batch;
-        let open = client.close.is_none() && client.blocked.is_none();
-        if open && let Some(error) = input.take_error() {
+        let is_active = client.close.is_none() && client.blocked.is_none();
+        if is_active && let Some(error) = input.take_error() {
             self.protocol_error(&mut client, error.0);
         }
-        let more = open && input.has_more();
-        client.input = input;
+        let more = is_active && input.has_more();
+        client.query_buf = input;
         match client.blocked.as_deref() {
-            Some(Blocked::Script) => self.keep_parked(client),
-            _ => self.clients.put(client),
+            Some(BlockReason::Script) => self.store_suspended_client(client),
+            _ => self.clients.check_in(client),
         }
-        if more { Turn::More } else { Turn::Done }
+        if more { BatchResult::More } else { BatchResult::Done }
     }
 
-    /// Leaves in `batch` what was found out of the requests, at least of all that ran.
-    fn run_batch(&mut self, client: &mut Client, input: &mut Input, batch: &mut Vec<Prepared>) {
-        self.keyspace.touching = !client.no_touch;
+    /// Runs the parsed requests. On return, `batch` holds the resolved commands of at least those that ran.
+    fn run_batch(&mut self, client: &mut Client, input: &mut QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
+        self.keyspace.touch_on_access = !client.no_touch;
         for at in 0.. {
-            let Some((prepared, request)) = self.next_prepared(client.db, input, batch, at) else { break };
+            let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
             let args = input.args(request);
-            if let Some(seat) = &mut self.seat {
-                seat.first_key = (prepared.hashed.index, slot_in(prepared.hashed.hash) as u16);
+            if let Some(cluster) = &mut self.cluster {
+                cluster.first_key = (resolved.hash_hint.index, slot_of_hash(resolved.hash_hint.hash) as u16);
             }
-            if self.process(client, prepared, args) == Processed::Postponed {
+            if self.process_command(client, resolved, args) == RequestResult::Postponed {
                 input.unget();
                 break;
             }
@@ -92,159 +95,168 @@ impl Server {
         }
     }
 
-    fn request_limits(&self, client: &Client) -> Limits {
-        Limits {
+    fn request_limits(&self, client: &Client) -> RequestLimits {
+        RequestLimits {
             bulk_bytes_max: self.config.proto_max_bulk_len as u64,
             unauthenticated: !client.authenticated && self.must_authenticate(),
         }
     }
 
-    /// Runs one request, or refuses, queues or postpones it.
+    /// Runs, rejects, queues or postpones one request, like `processCommand` in Redis.
     #[inline]
-    fn process(&mut self, client: &mut Client, prepared: Prepared, args: Args<'_>) -> Processed {
-        client.last_command = prepared.command;
-        let command = match prepared.command {
+    fn process_command(
+        &mut self,
+        client: &mut Client,
+        resolved: ResolvedCommand,
+        args: Args<'_>,
+    ) -> RequestResult {
+        client.last_command = resolved.command;
+        let command = match resolved.command {
             Some(command) if self.is_runnable(command, &args) => command,
-            _ => return self.refuse_unrunnable(client, prepared.command, args),
+            _ => return self.reject_invalid_command(client, resolved.command, args),
         };
-        // What a script declares counts where anybody looks.
-        let looks = self.has_gates(client) || client.multi.is_some();
-        let command = match command.is(Flags::SCRIPT_RUNNER) && looks {
+        // Only admission checks and transactions need the flags that a script declares.
+        let needs_flags = self.has_active_checks(client) || client.multi.is_some();
+        let command = match command.has_flag(Flags::SCRIPT_RUNNER) && needs_flags {
             true => self.script_variant(command, &args),
             false => command,
         };
         let admitted = self.admit(client, command, &args);
-        self.take_letters(client);
+        self.flush_pending_pushes(client);
         match admitted {
             Ok(()) => {}
-            Err(Reject::Error(error)) => {
+            Err(Rejection::Error(error)) => {
                 let start = client.output_end();
-                let processed = self.refuse(client, Some(command), args, &error);
-                self.gate_redirect(client, start);
+                let processed = self.reject_command(client, Some(command), args, &error);
+                self.hold_redirect(client, start);
                 return processed;
             }
-            Err(Reject::Postpone) => return self.postpone(client),
+            Err(Rejection::Postpone) => return self.postpone(client),
         }
         client.commands += 1;
-        if client.multi.is_some() && !command.is(Flags::IMMEDIATE_IN_MULTI) {
-            return self.queue(client, command, args, prepared.hashed);
+        if client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
+            return self.queue_command(client, command, args, resolved.hash_hint);
         }
-        let begun = self.begin(client);
-        self.call_for_client(client, command, args, prepared.hashed);
-        self.finish(client, command, Some(&args), begun);
-        Processed::Ran
+        let call_start = self.begin_command(client);
+        self.call_for_client(client, command, args, resolved.hash_hint);
+        self.finish_command(client, command, Some(&args), call_start);
+        RequestResult::Consumed
     }
 
-    /// Keeps a command of a transaction for EXEC.
-    fn queue(
+    /// Queues a command for EXEC.
+    fn queue_command(
         &mut self,
         client: &mut Client,
         command: &'static Command,
         args: Args<'_>,
-        hashed: Hashed,
-    ) -> Processed {
-        if command.is(Flags::NO_MULTI) {
-            return self.refuse(client, Some(command), args, &NOT_IN_MULTI);
+        hash_hint: KeyHashHint,
+    ) -> RequestResult {
+        if command.has_flag(Flags::NO_MULTI) {
+            return self.reject_command(client, Some(command), args, &NOT_IN_MULTI);
         }
         let mark = client.reply.mark();
         let multi = client.multi.as_mut().expect("a transaction is open");
-        // EXEC refuses one that was aborted: nothing of it is kept.
+        // EXEC will fail, so an aborted transaction need not store its commands.
         if !multi.aborted {
-            multi.queue.push(command, &args, hashed);
+            multi.queue.push(command, &args, hash_hint);
         }
         client.reply.simple("QUEUED");
         if client.reply_mode != ReplyMode::On {
             self.suppress_reply(client, mark);
         }
-        Processed::Ran
+        RequestResult::Consumed
     }
 
-    /// Whether a row can run with these arguments at all.
+    /// Returns true if the arity is valid and the command does not need a subcommand.
     #[inline]
     pub(super) fn is_runnable(&self, command: &Command, args: &Args<'_>) -> bool {
-        command.spec.arity_ok(args.len())
+        command.spec.accepts_argc(args.len())
             && !matches!(command.handler, Handler::Container)
-            && (command.subcommands.is_empty() || args.len() == 1 || command.is(Flags::OPEN_CONTAINER))
+            && (command.subcommands.is_empty() || args.len() == 1 || command.has_flag(Flags::OPEN_CONTAINER))
     }
 
-    fn postpone(&mut self, client: &mut Client) -> Processed {
-        self.waits.wait(client, Blocked::Postponed);
-        Processed::Postponed
+    fn postpone(&mut self, client: &mut Client) -> RequestResult {
+        self.blocked.block(client, BlockReason::Postponed);
+        RequestResult::Postponed
     }
 
-    // ---- around every command of a client ----
+    // ---- Before and after each client command ----
 
-    /// Begins a command of a client: a unit of its own.
+    /// Starts a client's command in a new execution unit.
     #[inline]
-    pub(super) fn begin(&mut self, client: &Client) -> Begun {
-        let begun = self.begin_inside(client);
+    pub(super) fn begin_command(&mut self, client: &Client) -> CallStart {
+        let call_start = self.resume_command(client);
         self.enter_unit();
-        begun
+        call_start
     }
 
-    /// The same in a unit that is open: a parked script goes on.
+    /// Starts a client's command in the execution unit that is already open. Used to resume a busy script.
     #[inline]
-    pub(super) fn begin_inside(&mut self, client: &Client) -> Begun {
-        Begun {
+    pub(super) fn resume_command(&mut self, client: &Client) -> CallStart {
+        CallStart {
             mark: client.reply.mark(),
-            start: client.output_end(),
-            before: self.effects.end(),
-            outer: std::mem::replace(&mut self.unit.client, client.id),
+            output_offset: client.output_end(),
+            repl_offset: self.repl_stream.end_offset(),
+            outer_client_id: std::mem::replace(&mut self.unit.client_id, client.id),
         }
     }
 
-    /// Settles what a command leaves: its unit ends, and its reply is dropped or held as the client and the
-    /// configuration want it. A command that has to wait is finished when it is answered. Without arguments
-    /// the reply depends on what the client wrote last.
+    /// Finishes a client's command: leaves the execution unit, applies CLIENT REPLY, ends CLIENT CACHING,
+    /// holds the reply if it is not durable yet, and appends pending pushes. For a blocked client, all but
+    /// the first step run when it is unblocked. If `args` is `None`, the reply depends on the client's last
+    /// write.
     #[inline(always)]
-    pub(super) fn finish(
+    pub(super) fn finish_command(
         &mut self,
         client: &mut Client,
         command: &Command,
         args: Option<&Args<'_>>,
-        begun: Begun,
+        call_start: CallStart,
     ) {
         self.leave_unit();
-        self.unit.client = begun.outer;
-        if self.has_written(command, &begun) {
-            self.persist.note_writer(&self.effects, client.log_position);
-            client.log_position = self.effects.end();
+        self.unit.client_id = call_start.outer_client_id;
+        if self.has_written(command, &call_start) {
+            self.persistence.count_writer(&self.repl_stream, client.write_offset);
+            client.write_offset = self.repl_stream.end_offset();
         }
         if client.blocked.is_some() {
-            return self.put_off(client, &begun);
+            return self.defer_reply(client, &call_start);
         }
         if client.reply_mode != ReplyMode::On {
-            // Confirmations of subscriptions are no replies.
-            let pushes = command.is(Flags::PUSH_REPLY) && client.reply_mode != ReplyMode::Replica;
-            let mark = if pushes { client.reply.mark() } else { begun.mark };
+            // Subscription confirmations are pushes, which CLIENT REPLY does not suppress.
+            let pushes = command.has_flag(Flags::PUSH_REPLY) && client.reply_mode != ReplyMode::Replica;
+            let mark = if pushes { client.reply.mark() } else { call_start.mark };
             self.suppress_reply(client, mark);
         }
-        if client.tracks {
+        if client.is_tracking {
             self.end_caching(client, Some(command));
         }
-        if self.effects.is_holding() {
-            self.gate_reply(client, command, args, &begun);
+        if self.repl_stream.is_holding_replies() {
+            self.hold_reply(client, command, args, &call_start);
         }
-        self.take_letters(client);
+        self.flush_pending_pushes(client);
     }
 
-    /// The rest of the reply comes later; who wants none is not sent its beginning either.
+    /// Handles a command that has blocked and will complete its reply later. If replies are off, any partial
+    /// reply is dropped.
     #[cold]
-    pub(super) fn put_off(&mut self, client: &mut Client, begun: &Begun) {
+    pub(super) fn defer_reply(&mut self, client: &mut Client, call_start: &CallStart) {
         if client.reply_mode != ReplyMode::On {
-            client.reply.rewind(begun.mark);
+            client.reply.rewind(call_start.mark);
         }
-        // A parked script may have written some of its reply, or its transaction: nothing comes in between.
-        if !matches!(client.blocked.as_deref(), Some(Blocked::Script)) {
-            self.take_letters(client);
+        // A suspended script, or the EXEC around it, may have written part of a reply. A push must not
+        // interrupt that.
+        if !matches!(client.blocked.as_deref(), Some(BlockReason::Script)) {
+            self.flush_pending_pushes(client);
         }
     }
 
-    /// CLIENT REPLY OFF and SKIP; and replicas, which would take a reply for what others did.
+    /// Drops the reply written since `mark`, for CLIENT REPLY OFF and SKIP. Also used for replicas, which
+    /// would mistake a reply for the replication stream.
     #[cold]
-    pub(super) fn suppress_reply(&mut self, client: &mut Client, mark: Mark) {
+    pub(super) fn suppress_reply(&mut self, client: &mut Client, mark: ReplyMark) {
         if client.reply_mode == ReplyMode::Replica && client.reply.wrote_since(mark) {
-            self.cut_off_replica(client, mark);
+            self.disconnect_replica_after_reply(client, mark);
         }
         client.reply.rewind(mark);
         client.reply_mode = match client.reply_mode {
@@ -254,25 +266,26 @@ impl Server {
         };
     }
 
-    // ---- transactions ----
+    // ---- Transactions ----
 
-    /// Runs the commands of a transaction. `Park`: one is a script that goes on later, and the rest after it.
-    pub(super) fn run_queue(&mut self, client: &mut Client, mut queue: Queue) -> Outcome {
-        while let Some((command, args, hashed)) = queue.take_next() {
-            // A node hashes keys in another way, which it may not have been when they came.
-            let hashed = if self.seat.is_some() { Hashed::default() } else { hashed };
+    /// Runs the queued commands of a transaction. If one of them is a script that gets suspended, the rest of
+    /// the queue is saved and runs after it.
+    pub(super) fn exec_queue(&mut self, client: &mut Client, mut queue: MultiQueue) -> Outcome {
+        while let Some((command, args, hash_hint)) = queue.take_next() {
+            // Cluster mode hashes keys differently, and may have been enabled since the command was queued.
+            let hash_hint = if self.cluster.is_some() { KeyHashHint::default() } else { hash_hint };
             match self.admit_queued(client, command, &args) {
-                Err(Reject::Error(error)) => self.reply_error(client, &error),
+                Err(Rejection::Error(error)) => self.reply_error(client, &error),
                 _ => {
-                    if let Outcome::Park = self.call_without_waiting(client, command, args, hashed) {
-                        self.park_queue(queue);
-                        return Outcome::Park;
+                    if let Outcome::Suspend = self.call_non_blocking(client, command, args, hash_hint) {
+                        self.suspend_queue(queue);
+                        return Outcome::Suspend;
                     }
                 }
             }
             self.clients.drop_excess_output(client);
         }
-        self.runner.spare = queue.emptied();
+        self.scripting.spare_queue = queue.recycle();
         Outcome::Done
     }
 }

@@ -1,55 +1,62 @@
-//! Nodes that look for a shard that needs them (`cluster-allow-replica-migration`): of a shard that has lost
-//! its last slot they follow that slot, and where a shard has lost all its replicas one comes from another.
+//! Replica migration (`cluster-allow-replica-migration`). The nodes of a shard that has lost its last slot
+//! become replicas of the shard that received it. A primary whose replicas have all failed gets one from
+//! another shard.
 
 use super::Server;
-use crate::cluster::map::{Change, Map, Name, Shard};
-use crate::cluster::peer::Told;
+use crate::cluster::map::{NodeId, Shard, Topology, TopologyChange};
+use crate::cluster::peer::ClusterRequest;
 
-/// Milliseconds for which a shard is without replicas before one comes: most are back sooner.
-const PATIENCE_MS: u64 = 5_000;
+/// How long a primary must be orphaned before a replica migrates to it. Most failed replicas return sooner.
+const REPLICA_MIGRATION_DELAY_MS: u64 = 5_000;
 
-/// The replicas of a shard that are there.
-fn replicas<'a>(map: &'a Map, shard: &'a Shard) -> impl Iterator<Item = &'a Name> {
-    let is_there = |name: &Name| map.nodes.get(name).is_some_and(|node| !node.failed);
+/// Returns the replicas of `shard` that are not marked as failed.
+fn healthy_replicas<'a>(topology: &'a Topology, shard: &'a Shard) -> impl Iterator<Item = &'a NodeId> {
+    let is_healthy = |name: &NodeId| topology.nodes.get(name).is_some_and(|node| !node.failed);
     let others = shard.members.iter().filter(|(member, _)| **member != shard.primary);
-    others.map(|(_, name)| name).filter(move |name| is_there(name))
+    others.map(|(_, name)| name).filter(move |name| is_healthy(name))
 }
 
-/// The replica that moves, and the primary to which it does: a shard that has lost all its replicas gets one
-/// of the shard that has most, if that keeps `barrier` of them.
-fn next_move(map: &Map, barrier: usize) -> Option<(&Name, &Name)> {
-    let with_slots = || map.shards.iter().filter(|(id, _)| map.has_slots(**id)).map(|(_, shard)| shard);
-    let is_there = |name: &&Name| map.nodes.get(*name).is_some_and(|node| !node.failed);
-    let needs_one = |shard: &&Shard| shard.members.len() > 1 && replicas(map, shard).next().is_none();
-    let mut needy = with_slots().filter(needs_one);
-    let primary = needy.find_map(|shard| shard.members.get(&shard.primary).filter(is_there))?;
-    let rich = with_slots().max_by_key(|shard| replicas(map, shard).count())?;
-    let is_enough = replicas(map, rich).count() > barrier.max(1);
-    Some((replicas(map, rich).min().filter(|_| is_enough)?, primary))
+/// Returns the replica that should migrate and the orphaned primary that it should replicate. The replica
+/// comes from the shard with the most replicas, and only if that shard keeps at least `barrier` of them, and
+/// never fewer than one.
+fn next_replica_migration(topology: &Topology, barrier: usize) -> Option<(&NodeId, &NodeId)> {
+    let with_slots =
+        || topology.shards.iter().filter(|(id, _)| topology.has_slots(**id)).map(|(_, shard)| shard);
+    let is_healthy = |name: &&NodeId| topology.nodes.get(*name).is_some_and(|node| !node.failed);
+    let is_orphaned =
+        |shard: &&Shard| shard.members.len() > 1 && healthy_replicas(topology, shard).next().is_none();
+    let mut orphaned = with_slots().filter(is_orphaned);
+    let primary = orphaned.find_map(|shard| shard.members.get(&shard.primary).filter(is_healthy))?;
+    let donor = with_slots().max_by_key(|shard| healthy_replicas(topology, shard).count())?;
+    let has_spare = healthy_replicas(topology, donor).count() > barrier.max(1);
+    Some((healthy_replicas(topology, donor).min().filter(|_| has_spare)?, primary))
 }
 
 impl Server {
-    /// Goes where this node is needed. Called once a second.
-    pub(super) fn look_for_shard(&mut self) {
+    /// Proposes moving this node to another shard if replica migration selects it. Called once per second.
+    pub(super) fn replica_migration_cron(&mut self) {
         let barrier = self.config.cluster_migration_barrier as usize;
-        let (may, now_ms) = (self.config.cluster_allow_replica_migration, self.time.now.mono_ms());
-        let Some(seat) = self.seat.as_mut().filter(|_| may) else { return };
-        let map = std::sync::Arc::clone(&seat.map);
-        // Keys of slots that were only given up are nowhere else.
+        let (is_enabled, now_ms) = (self.config.cluster_allow_replica_migration, self.time.now.mono_ms());
+        let Some(cluster) = self.cluster.as_mut().filter(|_| is_enabled) else { return };
+        let topology = std::sync::Arc::clone(&cluster.topology);
+        // Never discard keys: those of slots released with DELSLOTS exist nowhere else.
         let is_empty = self.keyspace.db(0).is_empty();
-        seat.emptied_by = seat.emptied_by.filter(|_| map.is_idle(seat.shard));
-        let follows = seat.emptied_by.take_if(|_| is_empty);
-        let to = follows.and_then(|shard| map.primary_of(shard)).or_else(|| {
-            let own = next_move(&map, barrier).filter(|(name, _)| **name == seat.name);
-            let since_ms = seat.needed_since_ms.filter(|_| own.is_some());
-            seat.needed_since_ms = own.map(|_| since_ms.unwrap_or(now_ms));
-            own.map(|(_, to)| to).filter(|_| since_ms.is_some_and(|since| now_ms >= since + PATIENCE_MS))
+        cluster.last_slot_target = cluster.last_slot_target.filter(|_| topology.is_idle(cluster.shard));
+        let new_shard = cluster.last_slot_target.take_if(|_| is_empty);
+        let to = new_shard.and_then(|shard| topology.primary_of(shard)).or_else(|| {
+            let selected =
+                next_replica_migration(&topology, barrier).filter(|(name, _)| **name == cluster.my_id);
+            let since_ms = cluster.replica_migration_since_ms.filter(|_| selected.is_some());
+            cluster.replica_migration_since_ms = selected.map(|_| since_ms.unwrap_or(now_ms));
+            selected
+                .map(|(_, to)| to)
+                .filter(|_| since_ms.is_some_and(|since| now_ms >= since + REPLICA_MIGRATION_DELAY_MS))
         });
         if let Some(to) = to {
-            log::info!(target: "aikv", "This node becomes a replica of {to}, which needs one");
-            let (name, number) = (seat.name.clone(), seat.new_number());
-            seat.needed_since_ms = None;
-            seat.tell(Told::Ask(0, Change::Follow(name, to.clone(), number)));
+            log::info!(target: "aikv", "Replica migration: becoming a replica of {to}");
+            let (name, member) = (cluster.my_id.clone(), cluster.random_id());
+            cluster.replica_migration_since_ms = None;
+            cluster.send(ClusterRequest::Propose(0, TopologyChange::AddReplica(name, to.clone(), member)));
         }
     }
 }
@@ -57,23 +64,25 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::map::Newcomer;
+    use crate::cluster::map::JoiningNode;
 
     #[test]
-    fn a_shard_without_replicas_gets_one_of_the_richest() {
-        let newcomer = Newcomer::example;
-        let mut map = Map::alone(newcomer("a", 1, vec![(0, 100)]));
-        let apply = |map: &mut Map, change: Change| map.apply(map.at + 1, &change).expect("it fits");
-        apply(&mut map, Change::Join(newcomer("b", 2, vec![(101, 200)])));
+    fn orphaned_shard_gets_replica_from_shard_with_most() {
+        let joining_node = JoiningNode::example;
+        let mut topology = Topology::single_node(joining_node("a", 1, vec![(0, 100)]));
+        let apply = |topology: &mut Topology, change: TopologyChange| {
+            topology.apply(topology.version + 1, &change).expect("the change is valid")
+        };
+        apply(&mut topology, TopologyChange::AddNode(joining_node("b", 2, vec![(101, 200)])));
         for (name, number, of) in [("c", 3, "a"), ("d", 4, "a"), ("e", 5, "b")] {
-            apply(&mut map, Change::Join(newcomer(name, number, vec![])));
-            apply(&mut map, Change::Follow(name.to_owned(), of.to_owned(), number));
+            apply(&mut topology, TopologyChange::AddNode(joining_node(name, number, vec![])));
+            apply(&mut topology, TopologyChange::AddReplica(name.to_owned(), of.to_owned(), number));
         }
-        assert_eq!(next_move(&map, 1), None);
-        apply(&mut map, Change::Failed("e".to_owned(), true));
-        assert_eq!(next_move(&map, 1), Some((&"c".to_owned(), &"b".to_owned())));
-        assert_eq!(next_move(&map, 2), None);
-        apply(&mut map, Change::Follow("c".to_owned(), "b".to_owned(), 9));
-        assert_eq!(next_move(&map, 1), None);
+        assert_eq!(next_replica_migration(&topology, 1), None);
+        apply(&mut topology, TopologyChange::SetFailed("e".to_owned(), true));
+        assert_eq!(next_replica_migration(&topology, 1), Some((&"c".to_owned(), &"b".to_owned())));
+        assert_eq!(next_replica_migration(&topology, 2), None);
+        apply(&mut topology, TopologyChange::AddReplica("c".to_owned(), "b".to_owned(), 9));
+        assert_eq!(next_replica_migration(&topology, 1), None);
     }
 }

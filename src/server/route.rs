@@ -1,20 +1,21 @@
-//! Which node serves a command: the one whose shard has the slot of its keys. A server that is no node of a
-//! cluster never comes here.
+//! Cluster request routing, the counterpart of `getNodeByQuery` in Redis. Decides from a request's hash slot
+//! whether this node serves it, postpones it, or replies with MOVED, ASK, TRYAGAIN, CROSSSLOT or CLUSTERDOWN.
+//! The check is inactive outside cluster mode.
 
 use super::Server;
-use super::gate::{Reject, queue_of};
-use crate::cluster::map::Address;
-use crate::cluster::seat::Seat;
+use super::gate::{Rejection, queued_commands};
+use crate::cluster::map::NodeAddress;
+use crate::cluster::seat::ClusterState;
 use crate::command::error::CmdError;
-use crate::command::keys::{FoundKey, find_keys, only_key};
+use crate::command::keys::{KeyRef, find_keys, single_key_index};
 use crate::command::spec::access::NOT_KEY;
 use crate::command::spec::{Flags, Spec};
 use crate::command::table::Command;
 use crate::config::EndpointType;
-use crate::keyspace::Key;
+use crate::keyspace::HashedKey;
 use crate::resp::Args;
-use crate::session::client::{Blocked, Client, Role};
-use crate::session::queue::Queue;
+use crate::session::client::{BlockReason, Client, ClientRole};
+use crate::session::queue::MultiQueue;
 use crate::util::crc::key_slot;
 use std::iter::once;
 use std::sync::atomic::Ordering;
@@ -26,294 +27,313 @@ const CROSS_SLOT_IN_SCRIPT: CmdError =
 const DOWN: CmdError = CmdError::new("CLUSTERDOWN The cluster is down");
 const NO_OWNER: CmdError = CmdError::new("CLUSTERDOWN Hash slot not served");
 const NO_PRIMARY: CmdError =
-    CmdError::new("CLUSTERDOWN The shard of this key is choosing a new primary: try again in a moment");
-/// Milliseconds for which requests wait while a shard chooses its primary, before they are refused.
-const ELECTION_MS: u64 = 2_000;
-/// Milliseconds after which the map should say who was chosen.
-const NEWS_MS: u64 = 150;
-/// A script touched a key that it did not name, and that is elsewhere.
+    CmdError::new("CLUSTERDOWN The shard is electing a new primary, try again shortly");
+/// How long requests are postponed while the shard elects a primary, before they are rejected.
+const ELECTION_WAIT_MS: u64 = 2_000;
+/// How long to wait for the topology to name the new primary before redirecting to the Raft leader.
+const TOPOLOGY_WAIT_MS: u64 = 150;
+/// A script accessed an undeclared key that this node does not serve.
 const NOT_LOCAL: CmdError = CmdError::new("ERR Script attempted to access a non local key in a cluster node");
 const DOWN_IN_SCRIPT: CmdError =
     CmdError::new("ERR Script attempted to execute a command while the cluster is down");
 
-/// What the keys of a request say.
-enum Slots {
+/// The hash slots that the keys of a request map to.
+enum KeySlots {
     None,
     One(u16),
-    Several,
+    Multiple,
 }
 
-/// What a request does with its slot.
+/// How a request uses its slot.
 #[derive(Clone, Copy)]
-enum Wants {
+enum SlotAccess {
     Write,
     Read,
-    /// It speaks of channels of the slot, which are at every member of the shard.
+    /// Sharded Pub/Sub, which every member of the shard can serve.
     Channel,
 }
 
 /// A command and its arguments.
 type Call<'a> = (&'a Command, Args<'a>);
 
-/// What a client asks for.
+/// The request that is being routed.
 #[derive(Clone, Copy)]
-struct Request<'a> {
+struct RoutedRequest<'a> {
     client: &'a Client,
     command: &'a Command,
     args: &'a Args<'a>,
 }
 
-impl<'a> Request<'a> {
-    /// Its command and, if that is EXEC, those that it runs.
+impl<'a> RoutedRequest<'a> {
+    /// Returns the command and, for EXEC, the queued commands.
     fn calls(self) -> impl Iterator<Item = Call<'a>> {
-        let queued = queue_of(self.client, self.command).into_iter().flat_map(Queue::iter);
+        let queued = queued_commands(self.client, self.command).into_iter().flat_map(MultiQueue::iter);
         once((self.command, *self.args)).chain(queued.map(|(command, args)| -> Call<'a> { (command, args) }))
     }
 
-    fn wants(self) -> Wants {
-        let any = |is_one: fn(&Command) -> bool| self.calls().any(|(command, _)| is_one(command));
+    fn access(self) -> SlotAccess {
+        let any = |predicate: fn(&Command) -> bool| self.calls().any(|(command, _)| predicate(command));
         match () {
-            () if any(|command| command.is(Flags::WRITE)) => Wants::Write,
-            () if any(|command| names_channels(command.spec)) => Wants::Channel,
-            () => Wants::Read,
+            () if any(|command| command.has_flag(Flags::WRITE)) => SlotAccess::Write,
+            () if any(|command| has_shard_channels(command.spec)) => SlotAccess::Channel,
+            () => SlotAccess::Read,
         }
     }
 }
 
-/// The slot of all keys of some calls.
-fn slot_of<'a>(calls: impl Iterator<Item = Call<'a>>) -> Slots {
+/// Computes the hash slot shared by all keys of `calls`.
+fn slot_of<'a>(calls: impl Iterator<Item = Call<'a>>) -> KeySlots {
     let mut found: Option<u16> = None;
-    let mut keys: Vec<FoundKey> = Vec::new();
+    let mut keys: Vec<KeyRef> = Vec::new();
     for (command, args) in calls {
-        if let Some(index) = only_key(command.spec).filter(|_| found.is_none()) {
+        if let Some(index) = single_key_index(command.spec).filter(|_| found.is_none()) {
             found = args.try_get(index).map(key_slot);
             continue;
         }
         keys.clear();
-        // What does not fit its row is refused by the command itself.
+        // Ignore malformed arguments here. The command itself rejects them.
         find_keys(command.spec, &args, &mut keys);
         for (index, _) in &keys {
             let slot = key_slot(args.get(*index));
             if found.is_some_and(|other| other != slot) {
-                return Slots::Several;
+                return KeySlots::Multiple;
             }
             found = Some(slot);
         }
     }
-    found.map_or(Slots::None, Slots::One)
+    found.map_or(KeySlots::None, KeySlots::One)
 }
 
-/// Whether a call may change any key, since it names none.
-fn changes_all((command, args): Call<'_>) -> bool {
-    command.is(Flags::WRITE) && matches!(slot_of(once((command, args))), Slots::None)
+/// Returns true for a write without keys, such as FLUSHALL, which may affect every slot.
+fn is_keyless_write((command, args): Call<'_>) -> bool {
+    command.has_flag(Flags::WRITE) && matches!(slot_of(once((command, args))), KeySlots::None)
 }
 
-/// Whether a command names channels of slots where others name keys.
-fn names_channels(spec: &Spec) -> bool {
+/// Returns true if the command's key arguments are shard channels.
+fn has_shard_channels(spec: &Spec) -> bool {
     spec.keys.first().is_some_and(|key| key.access & NOT_KEY != 0)
 }
 
-/// The gate: refuses what another node has to serve, and says which.
+/// The cluster admission check: rejects or postpones a request that this node cannot serve now.
 pub(super) fn route(
     server: &mut Server,
     client: &Client,
     command: &Command,
     args: &Args<'_>,
-) -> Result<(), Reject> {
-    if !matches!(client.role, Role::Normal | Role::Monitor) {
+) -> Result<(), Rejection> {
+    if !matches!(client.role, ClientRole::Normal | ClientRole::Monitor) {
         return Ok(());
     }
-    let request = Request { client, command, args };
-    let first_key = server.seat.as_ref().map_or((0, 0), |seat| seat.first_key);
-    if queue_of(client, command).is_none_or(Queue::is_empty)
+    let request = RoutedRequest { client, command, args };
+    let first_key = server.cluster.as_ref().map_or((0, 0), |cluster| cluster.first_key);
+    if queued_commands(client, command).is_none_or(MultiQueue::is_empty)
         && first_key.0 > 0
-        && only_key(command.spec) == Some(first_key.0 as usize)
+        && single_key_index(command.spec) == Some(first_key.0 as usize)
     {
-        let wants = if command.is(Flags::WRITE) { Wants::Write } else { Wants::Read };
-        return server.serve_slot(request, first_key.1, wants);
+        let access = if command.has_flag(Flags::WRITE) { SlotAccess::Write } else { SlotAccess::Read };
+        return server.route_slot(request, first_key.1, access);
     }
     let slot = match slot_of(request.calls()) {
-        Slots::None => None,
-        Slots::Several => return Err(Reject::Error(CROSS_SLOT)),
-        Slots::One(slot) => Some(slot),
+        KeySlots::None => None,
+        KeySlots::Multiple => return Err(Rejection::Error(CROSS_SLOT)),
+        KeySlots::One(slot) => Some(slot),
     };
-    if let Some(seat) = &mut server.seat {
-        seat.script_slot = slot;
+    if let Some(cluster) = &mut server.cluster {
+        cluster.script_slot = slot;
     }
-    server.hold_all(request)?;
-    slot.map_or(Ok(()), |slot| server.serve_slot(request, slot, request.wants()))
+    server.route_keyless_write(request)?;
+    slot.map_or(Ok(()), |slot| server.route_slot(request, slot, request.access()))
 }
 
 impl Server {
-    /// Whether the cluster serves requests.
-    pub(super) fn cluster_is_up(&self) -> bool {
-        let covers_all = self.seat.as_ref().is_some_and(|seat| seat.covers_all);
-        covers_all || !self.config.cluster_require_full_coverage
+    /// Returns true unless `cluster-require-full-coverage` is set and some slot has no working primary.
+    pub(super) fn is_cluster_up(&self) -> bool {
+        let has_full_coverage = self.cluster.as_ref().is_some_and(|cluster| cluster.has_full_coverage);
+        has_full_coverage || !self.config.cluster_require_full_coverage
     }
 
-    /// Whether this node serves a slot to a client; else what the client is told.
-    fn serve_slot(&mut self, request: Request<'_>, slot: u16, wants: Wants) -> Result<(), Reject> {
-        let is_up = self.cluster_is_up();
-        let Some(seat) = &mut self.seat else { return Ok(()) };
-        if seat.holds(slot) {
-            seat.postpones = true;
-            return Err(Reject::Postpone);
+    /// Admits a request for `slot`, postpones it, or returns the error to reply with.
+    fn route_slot(
+        &mut self,
+        request: RoutedRequest<'_>,
+        slot: u16,
+        access: SlotAccess,
+    ) -> Result<(), Rejection> {
+        let is_up = self.is_cluster_up();
+        let Some(cluster) = &mut self.cluster else { return Ok(()) };
+        if cluster.is_slot_paused(slot) {
+            cluster.has_postponed_clients = true;
+            return Err(Rejection::Postpone);
         }
-        if is_up && seat.has_plainly(slot) {
+        if is_up && cluster.serves_stable_slot(slot) {
             return Ok(());
         }
-        let served = self.check_state(wants).and_then(|()| self.look_up_slot(request, slot, wants));
-        served.or_else(|error| self.wait_or_refuse(error))
+        let result =
+            self.check_cluster_state(access).and_then(|()| self.check_slot_owner(request, slot, access));
+        result.or_else(|error| self.postpone_or_reject(error))
     }
 
-    /// What changes all keys waits while some of them change hands, or while it is not clear who leads.
-    fn hold_all(&mut self, request: Request<'_>) -> Result<(), Reject> {
-        let Some(seat) = &mut self.seat else { return Ok(()) };
-        let leads = seat.leads();
-        if (leads && !seat.holds_all()) || !request.calls().any(changes_all) {
+    /// Postpones a write that affects all keys during a cutover, or while it is unclear which node is
+    /// primary.
+    fn route_keyless_write(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
+        let Some(cluster) = &mut self.cluster else { return Ok(()) };
+        let is_primary = cluster.is_primary();
+        if (is_primary && !cluster.is_in_cutover()) || !request.calls().any(is_keyless_write) {
             return Ok(());
         }
-        if leads {
-            seat.postpones = true;
-            return Err(Reject::Postpone);
+        if is_primary {
+            cluster.has_postponed_clients = true;
+            return Err(Rejection::Postpone);
         }
-        let may_lead = seat.map.primary_of(seat.shard).is_none_or(|name| *name == seat.name);
-        if may_lead { self.wait_or_refuse(NO_PRIMARY) } else { Ok(()) }
+        let may_be_primary =
+            cluster.topology.primary_of(cluster.shard).is_none_or(|name| *name == cluster.my_id);
+        if may_be_primary { self.postpone_or_reject(NO_PRIMARY) } else { Ok(()) }
     }
 
-    /// While a shard chooses its primary, requests wait: in a moment it will be known who leads.
+    /// Rejects the request with `error`, unless the error is an election in progress. In that case the
+    /// request is postponed, for up to [`ELECTION_WAIT_MS`] and only if this node is not partitioned.
     #[cold]
-    fn wait_or_refuse(&mut self, error: CmdError) -> Result<(), Reject> {
+    fn postpone_or_reject(&mut self, error: CmdError) -> Result<(), Rejection> {
         let now_ms = self.time.now.mono_ms();
-        if let Some(seat) = self.seat.as_mut().filter(|_| error.as_bytes() == NO_PRIMARY.as_bytes())
-            && now_ms < *seat.unled_since_ms.get_or_insert(now_ms) + ELECTION_MS
-            && !seat.gauges.is_cut_off.load(Ordering::Relaxed)
+        if let Some(cluster) = self.cluster.as_mut().filter(|_| error.as_bytes() == NO_PRIMARY.as_bytes())
+            && now_ms < *cluster.leaderless_since_ms.get_or_insert(now_ms) + ELECTION_WAIT_MS
+            && !cluster.raft_status.is_partitioned.load(Ordering::Relaxed)
         {
-            seat.postpones = true;
-            return Err(Reject::Postpone);
+            cluster.has_postponed_clients = true;
+            return Err(Rejection::Postpone);
         }
-        Err(Reject::Error(error))
+        Err(Rejection::Error(error))
     }
 
-    /// Lets clients go on that wait for a new primary. Those that still have to wait do.
-    pub(super) fn end_postponing(&mut self) {
-        if self.seat.as_mut().is_some_and(|seat| std::mem::take(&mut seat.postpones)) {
-            self.go_on_after_pause();
+    /// Resumes the postponed clients. Their requests are routed again and may be postponed again.
+    pub(super) fn resume_postponed_clients(&mut self) {
+        if self.cluster.as_mut().is_some_and(|cluster| std::mem::take(&mut cluster.has_postponed_clients)) {
+            self.unblock_postponed_clients();
         }
     }
 
-    /// Whether the state of the cluster allows this.
-    fn check_state(&self, wants: Wants) -> Result<(), CmdError> {
-        let allowed = match wants {
-            Wants::Write => false,
-            Wants::Read => self.config.cluster_allow_reads_when_down,
-            Wants::Channel => self.config.cluster_allow_pubsubshard_when_down,
+    /// Returns CLUSTERDOWN if the cluster is down and no option allows this kind of access in that state.
+    fn check_cluster_state(&self, access: SlotAccess) -> Result<(), CmdError> {
+        let allowed = match access {
+            SlotAccess::Write => false,
+            SlotAccess::Read => self.config.cluster_allow_reads_when_down,
+            SlotAccess::Channel => self.config.cluster_allow_pubsubshard_when_down,
         };
-        if allowed || self.cluster_is_up() { Ok(()) } else { Err(DOWN) }
+        if allowed || self.is_cluster_up() { Ok(()) } else { Err(DOWN) }
     }
 
-    fn look_up_slot(&self, request: Request<'_>, slot: u16, wants: Wants) -> Result<(), CmdError> {
-        let Some(seat) = &self.seat else { return Ok(()) };
-        let Request { client, command, .. } = request;
-        let (map, owner) = (&seat.map, seat.map.owners[usize::from(slot)]);
+    fn check_slot_owner(
+        &self,
+        request: RoutedRequest<'_>,
+        slot: u16,
+        access: SlotAccess,
+    ) -> Result<(), CmdError> {
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        let RoutedRequest { client, command, .. } = request;
+        let (topology, owner) = (&cluster.topology, cluster.topology.slot_owners[usize::from(slot)]);
         if owner == 0 {
             return Err(NO_OWNER);
         }
-        if !seat.leads() {
-            return match owner == seat.shard {
-                true => self.look_up_follower(seat, client, slot, wants),
-                false => Err(self.elsewhere(seat, slot, client)),
+        if !cluster.is_primary() {
+            return match owner == cluster.shard {
+                true => self.route_on_replica(cluster, client, slot, access),
+                false => Err(self.redirect_to_owner(cluster, slot, client)),
             };
         }
-        if command.is(Flags::MOVES_KEYS) && seat.has_slot(slot) {
+        if command.has_flag(Flags::MOVES_KEYS) && cluster.owns_or_imports(slot) {
             return Ok(());
         }
-        if owner == seat.shard {
-            let Some(to) = map.migrating.get(&slot) else { return Ok(()) };
+        if owner == cluster.shard {
+            let Some(to) = topology.migrating.get(&slot) else { return Ok(()) };
             return match self.missing_keys(request) {
                 (0, _) => Ok(()),
-                (missing, all) if missing == all => {
+                (missing, total) if missing == total => {
                     // Another node may lead its shard by now.
-                    let primary = map.nodes.get(to).and_then(|node| map.primary_of(node.shard));
+                    let primary = topology.nodes.get(to).and_then(|node| topology.primary_of(node.shard_id));
                     Err(self.redirect("ASK", slot, primary.unwrap_or(to), client))
                 }
                 _ => Err(TRY_AGAIN),
             };
         }
-        if map.is_coming(slot, seat.shard)
-            && (client.commands < client.asked_upto || command.is(Flags::ASKING))
+        if topology.is_importing(slot, cluster.shard)
+            && (client.commands < client.asking_until || command.has_flag(Flags::ASKING))
         {
-            let (missing, all) = self.missing_keys(request);
-            return if all > 1 && missing > 0 { Err(TRY_AGAIN) } else { Ok(()) };
+            let (missing, total) = self.missing_keys(request);
+            return if total > 1 && missing > 0 { Err(TRY_AGAIN) } else { Ok(()) };
         }
-        Err(self.elsewhere(seat, slot, client))
+        Err(self.redirect_to_owner(cluster, slot, client))
     }
 
-    /// What a member that does not lead says to requests for a slot of its shard.
-    fn look_up_follower(
+    /// Routes a request for one of this shard's slots on a replica.
+    fn route_on_replica(
         &self,
-        seat: &Seat,
+        cluster: &ClusterState,
         client: &Client,
         slot: u16,
-        wants: Wants,
+        access: SlotAccess,
     ) -> Result<(), CmdError> {
-        let reads = matches!(wants, Wants::Read) && client.reads_replicas && !seat.in_doubt;
-        let is_away = seat.is_out_of_touch();
-        if reads && is_away && !self.config.cluster_allow_reads_when_down {
+        let is_replica_read =
+            matches!(access, SlotAccess::Read) && client.readonly && !cluster.has_uncommitted_writes;
+        let is_stale = cluster.is_stale();
+        if is_replica_read && is_stale && !self.config.cluster_allow_reads_when_down {
             return Err(DOWN);
         }
-        // Who is away may tell what it has, however old that is.
-        let may_read = matches!(wants, Wants::Channel) || (reads && (is_away || seat.has_caught_up()));
-        match seat.map.primary_of(seat.shard) {
+        // A stale replica gets here only with `cluster-allow-reads-when-down`, and then serves data of any
+        // age.
+        let may_read = matches!(access, SlotAccess::Channel)
+            || (is_replica_read && (is_stale || cluster.has_caught_up()));
+        match cluster.topology.primary_of(cluster.shard) {
             _ if may_read => Ok(()),
-            Some(primary) if *primary != seat.name && seat.to_lead.is_none() => {
+            Some(primary) if *primary != cluster.my_id && cluster.pending_promotion.is_none() => {
                 Err(self.redirect("MOVED", slot, primary, client))
             }
             _ => {
-                let chosen = self.chosen(seat);
-                Err(chosen.map_or(NO_PRIMARY, |to| self.redirect("MOVED", slot, to, client)))
+                let leader = self.unannounced_leader(cluster);
+                Err(leader.map_or(NO_PRIMARY, |to| self.redirect("MOVED", slot, to, client)))
             }
         }
     }
 
-    /// Whom its shard has chosen, if this node's map does not say so in time: it may hear the others, but not
-    /// be heard by them.
-    fn chosen<'a>(&self, seat: &'a Seat) -> Option<&'a str> {
-        let since_ms = seat.unled_since_ms?;
-        let leader = seat.gauges.leader.load(Ordering::Relaxed);
-        let is_late = self.time.now.mono_ms() >= since_ms + NEWS_MS;
-        let members = &seat.map.shards.get(&seat.shard)?.members;
-        members.get(&leader).filter(|name| is_late && **name != seat.name).map(|name| &**name)
+    /// Returns the shard's Raft leader if the topology is late in naming a new primary. This happens when
+    /// this node receives messages but its own are lost.
+    fn unannounced_leader<'a>(&self, cluster: &'a ClusterState) -> Option<&'a str> {
+        let since_ms = cluster.leaderless_since_ms?;
+        let leader = cluster.raft_status.leader_id.load(Ordering::Relaxed);
+        let is_late = self.time.now.mono_ms() >= since_ms + TOPOLOGY_WAIT_MS;
+        let members = &cluster.topology.shards.get(&cluster.shard)?.members;
+        members.get(&leader).filter(|name| is_late && **name != cluster.my_id).map(|name| &**name)
     }
 
-    /// Where a slot of another shard is.
-    fn elsewhere(&self, seat: &Seat, slot: u16, client: &Client) -> CmdError {
-        let primary = seat.map.primary_of(seat.map.owners[slot as usize]);
+    /// Returns the MOVED error for a slot of another shard, or CLUSTERDOWN if that shard has no primary.
+    fn redirect_to_owner(&self, cluster: &ClusterState, slot: u16, client: &Client) -> CmdError {
+        let primary = cluster.topology.primary_of(cluster.topology.slot_owners[slot as usize]);
         primary.map_or(NO_OWNER, |primary| self.redirect("MOVED", slot, primary, client))
     }
 
-    /// Sends clients away that wait for keys which another shard has now, and all if the cluster is down.
-    pub(super) fn redirect_waiting(&mut self) {
-        let Some(seat) = &self.seat else { return };
-        let is_up = self.cluster_is_up();
+    /// Unblocks the clients that are blocked on keys of a slot that has moved, with MOVED. If the cluster is
+    /// down, unblocks all clients blocked on keys, with CLUSTERDOWN.
+    pub(super) fn redirect_blocked_clients(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        let is_up = self.is_cluster_up();
         let moved = |client: &Client| {
-            let Some(Blocked::Keys(waiting)) = client.blocked.as_deref() else { return None };
+            let Some(BlockReason::Keys(waiting)) = client.blocked.as_deref() else { return None };
             let call = (waiting.command, waiting.args.as_args());
-            let Slots::One(slot) = slot_of(once(call)) else { return None };
+            let KeySlots::One(slot) = slot_of(once(call)) else { return None };
             if !is_up {
                 return Some((client.id, DOWN));
             }
-            (!seat.has_slot(slot)).then(|| (client.id, self.elsewhere(seat, slot, client)))
+            (!cluster.owns_or_imports(slot))
+                .then(|| (client.id, self.redirect_to_owner(cluster, slot, client)))
         };
-        let all: Vec<_> = self.clients.iter().filter_map(moved).collect();
-        for (id, error) in all {
+        let redirects: Vec<_> = self.clients.iter().filter_map(moved).collect();
+        for (id, error) in redirects {
             self.unblock(id, Some(&error));
         }
     }
 
-    /// How many of a request's keys are not here, and how many there are.
-    fn missing_keys(&self, request: Request<'_>) -> (usize, usize) {
-        let (mut keys, mut found) = (Vec::<&[u8]>::new(), Vec::<FoundKey>::new());
+    /// Returns how many of the request's distinct keys are missing on this node, and their total number.
+    fn missing_keys(&self, request: RoutedRequest<'_>) -> (usize, usize) {
+        let (mut keys, mut found) = (Vec::<&[u8]>::new(), Vec::<KeyRef>::new());
         for (command, args) in request.calls() {
             found.clear();
             find_keys(command.spec, &args, &mut found);
@@ -322,26 +342,32 @@ impl Server {
         }
         keys.sort_unstable();
         keys.dedup();
-        // What a script has named was here when it began: only the script itself can have removed it.
-        let run = self.runner.scripts.run.as_ref().filter(|_| request.client.role == Role::Script);
-        let is_named = |key: &[u8]| run.is_some_and(|run| run.keys.iter().any(|own| **own == *key));
-        let is_here = |key: &[u8]| {
-            let entry = self.keyspace.peek(0, Key::new(key));
+        // A script's declared keys were present when it started, so only the script itself can have deleted
+        // them.
+        let run = self.scripting.scripts.run.as_ref().filter(|_| request.client.role == ClientRole::Script);
+        let is_declared =
+            |key: &[u8]| run.is_some_and(|run| run.keys.iter().any(|declared| **declared == *key));
+        let exists = |key: &[u8]| {
+            let entry = self.keyspace.peek(0, HashedKey::new(key));
             entry.is_some_and(|entry| entry.expiry().is_none_or(|at| at > self.time.now.wall_ms))
         };
-        let is_missing = |key: &&&[u8]| !is_here(key) && !is_named(key);
+        let is_missing = |key: &&&[u8]| !exists(key) && !is_declared(key);
         (keys.iter().filter(is_missing).count(), keys.len())
     }
 
-    fn redirect(&self, how: &str, slot: u16, to: &str, client: &Client) -> CmdError {
-        let address = self.seat.as_ref().and_then(|seat| seat.map.nodes.get(to)).map(|node| &node.address);
+    fn redirect(&self, kind: &str, slot: u16, to: &str, client: &Client) -> CmdError {
+        let address = self
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.topology.nodes.get(to))
+            .map(|node| &node.address);
         let Some(address) = address else { return NO_OWNER };
-        let port = address.port_for(client.peer.is_tls);
-        CmdError::text(format!("{how} {slot} {}:{port}", self.endpoint(address)))
+        let port = address.port_for(client.conn.is_tls);
+        CmdError::text(format!("{kind} {slot} {}:{port}", self.endpoint(address)))
     }
 
-    /// How clients are told where a node is.
-    pub(super) fn endpoint<'a>(&self, address: &'a Address) -> &'a str {
+    /// Returns the endpoint to give to clients, according to `cluster-preferred-endpoint-type`.
+    pub(super) fn endpoint<'a>(&self, address: &'a NodeAddress) -> &'a str {
         match self.config.cluster_preferred_endpoint_type {
             EndpointType::Ip => &address.host,
             EndpointType::Hostname if address.hostname.is_empty() => "?",
@@ -350,19 +376,19 @@ impl Server {
         }
     }
 
-    /// Notes of a script that begins what is known of its keys.
-    pub(super) fn note_script_keys(&mut self, command: &Command, args: &Args<'_>) {
-        let (Some(seat), Some(run)) = (&self.seat, &mut self.runner.scripts.run) else { return };
-        run.slot = seat.script_slot;
-        if run.slot.is_some_and(|slot| !seat.plain[usize::from(slot)]) {
-            let mut found: Vec<FoundKey> = Vec::new();
+    /// Records the slot of a starting script and, unless the slot is stable, its declared keys.
+    pub(super) fn record_script_keys(&mut self, command: &Command, args: &Args<'_>) {
+        let (Some(cluster), Some(run)) = (&self.cluster, &mut self.scripting.scripts.run) else { return };
+        run.slot = cluster.script_slot;
+        if run.slot.is_some_and(|slot| !cluster.stable_slots[usize::from(slot)]) {
+            let mut found: Vec<KeyRef> = Vec::new();
             find_keys(command.spec, args, &mut found);
             run.keys = found.iter().map(|(index, _)| args.get(*index).into()).collect();
         }
     }
 
-    /// Whether a command of a script may touch its keys. The state of the cluster does not count any more
-    /// once the script has written (`wrote`).
+    /// Checks that a command called by a script may access its keys on this node. Once the script has written
+    /// (`wrote`), the cluster state is no longer checked, so that the script is not aborted halfway.
     pub(super) fn route_in_script(
         &mut self,
         client: &Client,
@@ -370,24 +396,28 @@ impl Server {
         args: &Args<'_>,
         wrote: bool,
     ) -> Result<(), CmdError> {
-        let applies = client.role == Role::Primary || self.life.applies();
-        let Some(seat) = self.seat.as_ref().filter(|_| !applies) else { return Ok(()) };
-        let request = Request { client, command, args };
+        let is_applying = client.role == ClientRole::Primary || self.lifecycle.is_applying();
+        let Some(cluster) = self.cluster.as_ref().filter(|_| !is_applying) else { return Ok(()) };
+        let request = RoutedRequest { client, command, args };
         let slot = match slot_of(request.calls()) {
-            Slots::None if command.is(Flags::WRITE) && seat.holds_all() => return Err(TRY_AGAIN),
-            Slots::None => return Ok(()),
-            Slots::Several => return Err(CROSS_SLOT_IN_SCRIPT),
-            Slots::One(slot) => slot,
+            KeySlots::None if command.has_flag(Flags::WRITE) && cluster.is_in_cutover() => {
+                return Err(TRY_AGAIN);
+            }
+            KeySlots::None => return Ok(()),
+            KeySlots::Multiple => return Err(CROSS_SLOT_IN_SCRIPT),
+            KeySlots::One(slot) => slot,
         };
-        let wants = request.wants();
-        if !wrote && self.check_state(wants).is_err() {
+        let access = request.access();
+        if !wrote && self.check_cluster_state(access).is_err() {
             return Err(DOWN_IN_SCRIPT);
         }
-        if seat.holds(slot) || !(seat.has_plainly(slot) || self.look_up_slot(request, slot, wants).is_ok()) {
+        if cluster.is_slot_paused(slot)
+            || !(cluster.serves_stable_slot(slot) || self.check_slot_owner(request, slot, access).is_ok())
+        {
             return Err(NOT_LOCAL);
         }
-        let run = self.runner.scripts.run.as_mut().filter(|run| run.one_slot);
-        let own = run.map_or(slot, |run| *run.slot.get_or_insert(slot));
-        if own == slot { Ok(()) } else { Err(CROSS_SLOT_IN_SCRIPT) }
+        let run = self.scripting.scripts.run.as_mut().filter(|run| run.single_slot);
+        let script_slot = run.map_or(slot, |run| *run.slot.get_or_insert(slot));
+        if script_slot == slot { Ok(()) } else { Err(CROSS_SLOT_IN_SCRIPT) }
     }
 }

@@ -1,14 +1,13 @@
-//! Scripts as the server runs them: the scripts themselves, the client that runs their commands, what is
-//! parked, and the debugger's sessions. A part: how a script runs is in `script.rs`.
+//! [`ScriptState`], the server's scripting state. The execution logic is in the parent module.
 
 use crate::command::CmdError;
 use crate::command::table::Command;
-use crate::resp::{Args, Mark, OwnedArgs};
-use crate::script::debugger::{Debugger, Wire};
-use crate::script::{Scripts, What};
+use crate::resp::{Args, OwnedArgs, ReplyMark};
+use crate::script::debugger::{Debugger, DebuggerConn};
+use crate::script::{ScriptTarget, Scripts};
 use crate::session::Clients;
-use crate::session::client::{Client, Role};
-use crate::session::queue::Queue;
+use crate::session::client::{Client, ClientRole};
+use crate::session::queue::MultiQueue;
 use crate::sys::fork::Pid;
 
 const BUSY_SCRIPT: CmdError =
@@ -16,46 +15,48 @@ const BUSY_SCRIPT: CmdError =
 const BUSY_FUNCTION: CmdError =
     CmdError::new("BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.");
 
-/// What the server knows of scripts beside the scripts themselves.
-pub struct Runner {
-    /// The scripts.
+/// The server's scripting state: scripts and functions, the internal client that runs their commands, the
+/// suspended busy script, and debugger sessions.
+pub struct ScriptState {
     pub scripts: Scripts,
-    /// The client that runs the commands of scripts, while none runs.
+    /// The internal client that runs commands for scripts. `None` while such a command is running.
     pub(super) client: Option<Box<Client>>,
-    /// Room for the arguments of a script's command.
+    /// Reusable buffer for the arguments of a script's command.
     pub(super) args: OwnedArgs,
-    /// The client of a parked script: it is out of its slot, as it is while it runs.
-    pub(super) parked: Option<Box<Client>>,
-    /// The calls that are not complete because of it, the innermost first.
-    pub(super) calls: Vec<Pending>,
-    /// What EXEC still has to run after the parked script.
-    pub(super) queue: Option<Queue>,
-    /// Memory for the next transaction.
-    pub(super) spare: Queue,
-    /// Monotonic nanoseconds at which the parked script's slice is over.
+    /// The client whose script is suspended. It remains checked out of the client registry, as if it were
+    /// still running.
+    pub(super) suspended: Option<Box<Client>>,
+    /// The calls waiting for the suspended script, innermost first: the script command, then an enclosing
+    /// EXEC.
+    pub(super) calls: Vec<SuspendedCall>,
+    /// The commands that the enclosing EXEC must still run after the suspended script.
+    pub(super) queue: Option<MultiQueue>,
+    /// An empty queue whose allocation the next transaction reuses.
+    pub(super) spare_queue: MultiQueue,
+    /// End of the busy script's current time slice, on the monotonic clock.
     pub(super) slice_end_ns: u64,
-    /// The session in which the running script is debugged.
-    pub(super) session: Option<Box<Session>>,
-    /// Children that hold such sessions.
+    /// The debugging session of the running script.
+    pub(super) session: Option<Box<DebugSession>>,
+    /// The child processes of forked debugging sessions.
     pub(super) forked_sessions: Vec<Pid>,
-    /// Whether there is an error in the value of the script that is being written.
-    pub(super) failed: bool,
+    /// The script reply being written contains an error that has not yet been counted as a failed call.
+    pub(super) reply_has_error: bool,
 }
 
-/// A call that goes on later.
-pub(super) struct Pending {
+/// A command call that completes when the suspended script ends.
+pub(super) struct SuspendedCall {
     pub(super) command: &'static Command,
     pub(super) args: OwnedArgs,
-    /// Where its reply begins.
-    pub(super) mark: Mark,
-    pub(super) since_ns: u64,
+    /// The start of the call's reply in the output buffer.
+    pub(super) mark: ReplyMark,
+    pub(super) start_ns: u64,
 }
 
-/// Bytes for arguments and replies that are kept from one script for the next.
+/// Maximum capacity that the argument and reply buffers keep between scripts.
 const KEPT_BYTES: usize = 64 * 1024;
 
-impl Runner {
-    /// Gives back what the commands of a script have taken, if that was much.
+impl ScriptState {
+    /// Frees the argument and reply buffers if a script has grown them beyond `KEPT_BYTES`.
     pub(super) fn shrink(&mut self) {
         if self.args.memory_bytes() > KEPT_BYTES {
             self.args = OwnedArgs::default();
@@ -65,53 +66,53 @@ impl Runner {
         }
     }
 
-    /// No scripts yet. They may hold `limit` bytes (0: any number).
-    pub fn new(limit: usize, seed: u64) -> Runner {
+    /// Creates empty state. `limit` is the memory limit of each Lua VM in bytes (0 for none).
+    pub fn new(limit: usize, seed: u64) -> ScriptState {
         let mut client = Clients::internal(0);
-        client.role = Role::Script;
-        Runner {
+        client.role = ClientRole::Script;
+        ScriptState {
             scripts: Scripts::new(limit, seed),
             client: Some(client),
             args: OwnedArgs::default(),
-            parked: None,
+            suspended: None,
             calls: Vec::new(),
             queue: None,
-            spare: Queue::default(),
+            spare_queue: MultiQueue::default(),
             slice_end_ns: 0,
             session: None,
             forked_sessions: Vec::new(),
-            failed: false,
+            reply_has_error: false,
         }
     }
 
-    /// Whether a script waits for its next slice.
-    pub fn is_parked(&self) -> bool {
-        self.parked.is_some()
+    /// Returns true if a busy script is waiting for its next time slice.
+    pub fn is_suspended(&self) -> bool {
+        self.suspended.is_some()
     }
 
-    /// The arguments of the command whose script is parked.
-    pub fn parked_args(&self) -> Option<Args<'_>> {
+    /// Returns the arguments of the command whose script is suspended.
+    pub fn suspended_args(&self) -> Option<Args<'_>> {
         self.calls.first().map(|call| call.args.as_args())
     }
 
-    /// Lets a parked script end with an error, also if it has written.
-    pub(super) fn end_parked(&mut self, why: &'static str) {
-        if let Some(run) = self.scripts.run.as_mut().filter(|_| self.parked.is_some()) {
-            run.kill = Some(why);
+    /// Makes the suspended script fail with `reason` when it is next resumed, even if it has written.
+    pub(super) fn kill_suspended(&mut self, reason: &'static str) {
+        if let Some(run) = self.scripts.run.as_mut().filter(|_| self.suspended.is_some()) {
+            run.kill_reason = Some(reason);
         }
     }
 
-    /// The error for commands that cannot run beside the running script.
+    /// Returns the BUSY error for commands that cannot run during the current script or function.
     pub(super) fn busy_error(&self) -> CmdError {
-        match self.scripts.run.as_ref().map(|run| &run.what) {
-            Some(What::Function(_)) => BUSY_FUNCTION,
+        match self.scripts.run.as_ref().map(|run| &run.target) {
+            Some(ScriptTarget::Function(_)) => BUSY_FUNCTION,
             _ => BUSY_SCRIPT,
         }
     }
 }
 
-/// The session in which the running script is debugged.
-pub struct Session {
+/// An active debugging session and its connection.
+pub struct DebugSession {
     pub(super) debugger: Debugger,
-    pub(super) wire: Box<dyn Wire>,
+    pub(super) conn: Box<dyn DebuggerConn>,
 }

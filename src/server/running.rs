@@ -1,77 +1,76 @@
-//! What is known of the command that runs, and of the turn of the loop in which it does: small state of the
-//! ways that are named with each. A part: it knows no other.
+//! State of the current execution unit, command and event-loop iteration.
 
-use crate::command::Hashed;
+use crate::command::KeyHashHint;
 use crate::command::table::Command;
-use crate::effects::Position;
-use crate::resp::Mark;
+use crate::effects::ReplOffset;
+use crate::resp::ReplyMark;
 use crate::session::client::ClientId;
 
-/// The running unit.
+/// State of the current execution unit: one command, transaction or script, which is propagated atomically.
 #[derive(Default)]
-pub struct Unit {
-    /// Nesting of calls.
+pub struct ExecutionUnit {
+    /// Nesting depth. 0 means that no unit is open.
     pub depth: u32,
-    /// The time it answers, in monotonic nanoseconds.
+    /// The monotonic time that commands in this unit see.
     pub(super) time_ns: u64,
-    /// Nanoseconds spent in commands in this turn.
+    /// Time spent in commands during this event-loop iteration.
     pub command_ns: u64,
-    /// Commands run in this turn.
+    /// Number of commands run during this event-loop iteration.
     pub commands: u64,
-    /// Whether a command of a transaction or script runs: it must answer at once, with one reply.
-    pub no_waiting: bool,
-    /// Whether a command of a caller's ran that names its keys: what it removed on its way (keys and fields
-    /// whose time was over) belongs together. A walk over the keyspace, and the server itself, remove each
-    /// for itself.
-    pub together: bool,
-    /// Whether what the running command changes is not to be written to the log (`redis.set_repl`).
-    pub(super) muted: bool,
-    /// The client whose command runs; 0: nobody's.
-    pub(super) client: u64,
-    /// Number of the unit's changes of which clients that track or listen were told already.
-    pub(super) told: usize,
-    /// Whether all databases were emptied.
+    /// True inside a transaction or script, where a command must produce exactly one reply without blocking.
+    pub deny_blocking: bool,
+    /// Whether the propagated commands are wrapped in MULTI/EXEC. Set by a command that names its keys, so
+    /// that the deletions of the expired keys and fields that it finds are atomic with it. Deletions by
+    /// keyspace scans and by the server itself are propagated individually.
+    pub atomic: bool,
+    /// Whether `redis.set_repl` has disabled propagation of the current command.
+    pub(super) propagation_disabled: bool,
+    /// ID of the client whose command is running, or 0.
+    pub(super) client_id: u64,
+    /// Number of change log entries for which invalidations and keyspace events have already been sent.
+    pub(super) notified_changes: usize,
+    /// Whether FLUSHALL ran in this unit.
     pub(super) flushed_all: bool,
-    /// Whether clients that waited for keys are being served: keys that become ready by that are next, not in
-    /// between.
-    pub(super) serving: bool,
-    /// Pushes that wait for what the unit writes: slots, and where they begin in the output.
-    pub(super) pushed: Vec<(usize, u64)>,
+    /// True while blocked clients are being served. Keys that become ready in the process are queued instead
+    /// of being served recursively.
+    pub(super) serving_blocked: bool,
+    /// Pushes to hold until the unit's writes are durable, as (client index, start offset in its output).
+    pub(super) pushes_to_hold: Vec<(usize, u64)>,
 }
 
-impl Unit {
-    /// Keeps the unit open beyond the call that entered it: a parked script goes on in it.
-    pub(super) fn hold(&mut self) {
+impl ExecutionUnit {
+    /// Keeps the unit open after the current call returns, so that a busy script can resume in it.
+    pub(super) fn keep_open(&mut self) {
         self.depth += 1;
     }
 }
 
-/// Where a client's command began.
-pub(super) struct Begun {
-    /// In the client's reply.
-    pub mark: Mark,
-    /// In all output ever sent to the client.
-    pub start: u64,
-    /// The log's position.
-    pub before: Position,
-    /// Whose command ran around it; 0: nobody's.
-    pub outer: ClientId,
+/// The offsets recorded at the start of a client's command.
+pub(super) struct CallStart {
+    /// Start of the reply in the client's output buffer.
+    pub mark: ReplyMark,
+    /// Start of the reply, counted in all bytes ever written to the client.
+    pub output_offset: u64,
+    /// End of the replication stream before the command.
+    pub repl_offset: ReplOffset,
+    /// ID of the client whose command encloses this one, or 0.
+    pub outer_client_id: ClientId,
 }
 
-/// What was found out of a request before it runs.
+/// The result of looking up a request before it runs.
 #[derive(Clone, Copy)]
-pub struct Prepared {
-    /// Its row.
+pub struct ResolvedCommand {
+    /// `None` if the command is unknown.
     pub(super) command: Option<&'static Command>,
-    /// The hash of its first key.
-    pub(super) hashed: Hashed,
+    /// The precomputed hash of the first key.
+    pub(super) hash_hint: KeyHashHint,
 }
 
-/// When each job ran last, in monotonic milliseconds.
+/// Scheduling state of the periodic jobs.
 #[derive(Default)]
-pub struct Cron {
-    /// By the place of the job in the table of `cron.rs`.
-    pub(super) last_ms: Vec<u64>,
-    /// Runs of the cron, for INFO and tests.
+pub struct CronState {
+    /// Monotonic time of each job's last run, indexed like `cron::JOBS`.
+    pub(super) last_run_ms: Vec<u64>,
+    /// Number of cron runs, for INFO and tests.
     pub runs: u64,
 }

@@ -1,35 +1,36 @@
-//! Scripts on the server. A script is a stepper (`sys/lua`): it stops for every command, which runs in
-//! `call` like any other, and now and then to be asked whether it has run too long. One that has is parked:
-//! the loop goes on and serves the others with BUSY errors, and the script gets a slice of each turn. Its
-//! unit stays open meanwhile, so that nothing of it is seen before it ends.
+//! Runs scripts and functions on the server.
 //!
-//! States of a client with a script: running -> (`drive`: too long) parked -> (`step_parked`: ended) running.
+//! A script is a coroutine. It yields for every Redis command, which the server runs through `call` like any
+//! other, and periodically so that the server can check its running time. A script that exceeds
+//! `busy-reply-threshold` is suspended: the event loop continues, other clients get BUSY errors, and
+//! `resume_suspended` runs the script for one time slice per iteration. Its execution unit stays open, so no
+//! partial effects are visible before it ends.
 
 use super::Server;
-use super::gate::{self, Reject};
-use super::runner::{Pending, Runner};
+use super::gate::{self, Rejection};
+use super::runner::{ScriptState, SuspendedCall};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::script_flags::{ScriptFlags, of_script};
+use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
 use crate::command::spec::{Acl, Flags};
 use crate::command::table::{Command, Handler, ScriptSource};
-use crate::command::{Hashed, Outcome};
-use crate::resp::{Args, Mark, OwnedArgs, Proto, Reply};
-use crate::script::{Arg, Failure, Out, ScriptStep as Step, What};
-use crate::session::client::{Blocked, Client, ReplyMode, Role};
+use crate::command::{KeyHashHint, Outcome};
+use crate::resp::{Args, OwnedArgs, Proto, Reply, ReplyMark};
+use crate::script::{CallArg, ReplyWriter, ScriptError, ScriptStep, ScriptTarget};
+use crate::session::client::{BlockReason, Client, ClientRole, ReplyMode};
 use crate::session::gates;
-use crate::session::queue::Queue;
+use crate::session::queue::MultiQueue;
 use crate::stats::Stats;
 use crate::util::num;
 use std::sync::Arc;
 
-/// Milliseconds after which a script stands back if its node may not be the primary any more.
-const DEPOSED_MS: u64 = 200;
-/// A parked script's share of a turn of the loop, in nanoseconds.
+/// Running time after which a script is suspended early if this cluster primary has lost its lease.
+const LEASE_CHECK_AFTER_MS: u64 = 200;
+/// The time slice of a busy script in each event loop iteration.
 const SLICE_NS: u64 = 1_000_000;
-/// Raised in a script that a client has stopped.
+/// The error raised in a script by SCRIPT KILL or FUNCTION KILL.
 pub(super) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
-/// Raised in a script that stands in the way of the end of the process.
-const SHUT_DOWN: &str = "Script killed by the shutdown of the server";
+/// The error raised in a busy script that would delay shutdown.
+const SHUT_DOWN: &str = "Script killed by server shutdown";
 
 const UNKNOWN: CmdError = CmdError::new("ERR Unknown Redis command called from script");
 const WRONG_ARITY: CmdError = CmdError::new("ERR Wrong number of args calling Redis command from script");
@@ -42,15 +43,15 @@ const OOM: CmdError = CmdError::new(
     "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
 );
 
-/// Writes a script's value as a reply.
-struct ReplyOut<'a> {
+/// Writes a script's return value to a client's output buffer.
+struct ClientReplyWriter<'a> {
     reply: &'a mut Reply,
     stats: &'a mut Stats,
-    /// Whether there is an error in it that was not counted before.
-    failed: &'a mut bool,
+    /// Set if the value contains an error that was not already counted.
+    has_error: &'a mut bool,
 }
 
-impl Out for ReplyOut<'_> {
+impl ReplyWriter for ClientReplyWriter<'_> {
     fn null(&mut self) {
         self.reply.null();
     }
@@ -66,11 +67,11 @@ impl Out for ReplyOut<'_> {
     fn status(&mut self, text: &[u8]) {
         self.reply.status(text);
     }
-    fn error(&mut self, failure: &Failure) {
+    fn error(&mut self, failure: &ScriptError) {
         self.reply.error(&failure.text);
         if !failure.counted {
             self.stats.count_error(error::code_of(&failure.text));
-            *self.failed = true;
+            *self.has_error = true;
         }
     }
     fn double(&mut self, value: f64) {
@@ -96,20 +97,21 @@ impl Out for ReplyOut<'_> {
 }
 
 impl Server {
-    // ---- before it runs ----
+    // ---- Admission ----
 
-    /// The row whose flags count for these arguments: what the script declares.
+    /// Returns the variant of `command` that has the flags declared by the script in `args`. Admission checks
+    /// use those flags instead of the command's own.
     #[cold]
     pub(super) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
         let Handler::Script(_, source) = command.handler else { return command };
-        let cache = &self.runner.scripts.cache;
+        let cache = &self.scripting.scripts.cache;
         let arg = args.get(1);
         let flags = match source {
             ScriptSource::Sha => cache.find_sha(arg).map(|id| cache.get(id).flags),
-            ScriptSource::Function => self.runner.scripts.functions.find(arg).map(|f| f.flags),
+            ScriptSource::Function => self.scripting.scripts.functions.find(arg).map(|f| f.flags),
             ScriptSource::Body => match cache.find_body(arg) {
                 Some(id) => Some(cache.get(id).flags),
-                None => of_script(arg).ok().map(|(flags, _)| flags),
+                None => parse_script_shebang(arg).ok().map(|(flags, _)| flags),
             },
         };
         match flags {
@@ -118,15 +120,15 @@ impl Server {
         }
     }
 
-    /// Whether a script with these flags may run now.
+    /// Checks whether a script with these flags may run now. `read_only` is set for the `_RO` commands.
     pub(super) fn check_script(&self, flags: ScriptFlags, read_only: bool) -> Result<(), CmdError> {
-        if self.runner.scripts.is_running() {
+        if self.scripting.scripts.is_running() {
             return Err(NOT_ALLOWED);
         }
         if flags.has(ScriptFlags::UNDECLARED) && self.has_stale_data() {
             return Err(gate::STALE);
         }
-        if flags.has(ScriptFlags::NO_CLUSTER) && self.seat.is_some() {
+        if flags.has(ScriptFlags::NO_CLUSTER) && self.cluster.is_some() {
             return Err(NO_CLUSTER);
         }
         if flags.has(ScriptFlags::UNDECLARED) || flags.has(ScriptFlags::NO_WRITES) {
@@ -141,173 +143,183 @@ impl Server {
         Ok(())
     }
 
-    /// Whether memory was used up when the running command came.
+    /// Returns true if memory usage exceeded `maxmemory` when the current command started.
     fn is_out_of_memory(&self) -> bool {
-        self.config.maxmemory > 0 && self.upkeep.room.exhausted
+        self.config.maxmemory > 0 && self.memory.eviction.out_of_memory
     }
 
-    /// Whether scripts are asked now and then whether they have run too long.
-    pub(super) fn watches_scripts(&self) -> bool {
+    /// Returns true if scripts must be interrupted periodically to check `busy-reply-threshold`.
+    pub(super) fn should_interrupt_scripts(&self) -> bool {
         self.config.busy_reply_threshold > 0
     }
 
-    // ---- while it runs ----
+    // ---- Execution ----
 
-    /// Runs the script that was begun on its machine.
+    /// Runs the script that the caller has prepared on its VM, until it ends or is suspended.
     pub(super) fn run_script(
         &mut self,
         client: &mut Client,
         (command, args): (&'static Command, Args<'_>),
-        what: What,
+        target: ScriptTarget,
         flags: ScriptFlags,
         read_only: bool,
     ) -> CmdResult {
-        self.runner.scripts.begin(what, flags, read_only, self.time.now.mono_ns);
-        self.note_script_keys(command, &args);
-        let of_script = self.runner.client.as_mut().expect("no script runs");
-        of_script.act_for(client);
-        self.begin_debugging();
-        let step = self.runner.scripts.vm().start();
-        // What the primary did is done again to its end.
-        let is_first = client.slot != usize::MAX && client.role != Role::Primary;
-        let may_park = (is_first || self.life.is_replaying()) && !self.is_debugging();
-        match self.drive(step, may_park) {
-            true => self.end_script(client, command, may_park),
-            false => Ok(Outcome::Park),
+        self.scripting.scripts.start(target, flags, read_only, self.time.now.mono_ns);
+        self.record_script_keys(command, &args);
+        let script_client = self.scripting.client.as_mut().expect("no other script is running");
+        script_client.inherit_from(client);
+        self.attach_debugger();
+        let step = self.scripting.scripts.vm().start();
+        // A script from the primary or another internal client runs to completion, except while the AOF is
+        // being replayed.
+        let is_normal_client = client.index != usize::MAX && client.role != ClientRole::Primary;
+        let can_suspend = (is_normal_client || self.lifecycle.is_replaying()) && !self.is_debugging();
+        match self.drive(step, can_suspend) {
+            true => self.finish_script(client, command, can_suspend),
+            false => Ok(Outcome::Suspend),
         }
     }
 
-    /// Runs the script up to its end (true), or until it has run too long.
-    fn drive(&mut self, mut step: Step, may_park: bool) -> bool {
+    /// Handles the script's steps. Returns true when the script has ended, or false if it must be suspended.
+    fn drive(&mut self, mut step: ScriptStep, can_suspend: bool) -> bool {
         loop {
             step = match step {
-                Step::Call => self.call_of_script(),
-                Step::MayRun => self.may_script_run(),
-                Step::Line => self.debug_line(),
-                Step::Interrupt if self.is_debugging() => self.debug_interrupt(),
-                Step::Interrupt if may_park && self.is_slice_over() => return false,
-                Step::Interrupt => self.runner.scripts.vm().proceed(),
-                Step::Done => return true,
+                ScriptStep::Call => self.handle_script_call(),
+                ScriptStep::AclCheck => self.handle_acl_check(),
+                ScriptStep::Line => self.debug_line(),
+                ScriptStep::Interrupt if self.is_debugging() => self.debug_interrupt(),
+                ScriptStep::Interrupt if can_suspend && self.poll_should_yield() => return false,
+                ScriptStep::Interrupt => self.scripting.scripts.vm().proceed(),
+                ScriptStep::Done => return true,
             };
         }
     }
 
-    /// Whether the script has to let others run: it has run longer than the threshold, or its slice is over.
-    fn has_run_long(&self) -> bool {
+    /// Returns true if the script must yield to the event loop, based on the cached time: it has exceeded the
+    /// threshold or, if already busy, its time slice.
+    fn should_yield(&self) -> bool {
         let now_ns = self.time.now.mono_ns;
-        // Somebody else may lead by now: that is heard between two slices.
-        let may_be_deposed = || self.seat.as_ref().is_some_and(|seat| seat.has_no_lease());
-        self.runner.scripts.run.as_ref().is_some_and(|run| {
-            let ms = (now_ns - run.since_ns) / 1_000_000;
+        // Another node may have become leader. The server can learn that only between time slices.
+        let has_lost_lease = || self.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_lease());
+        self.scripting.scripts.run.as_ref().is_some_and(|run| {
+            let ms = (now_ns - run.start_ns) / 1_000_000;
             match run.busy {
-                true => now_ns >= self.runner.slice_end_ns,
-                false => ms >= self.config.busy_reply_threshold || (ms >= DEPOSED_MS && may_be_deposed()),
+                true => now_ns >= self.scripting.slice_end_ns,
+                false => {
+                    ms >= self.config.busy_reply_threshold || (ms >= LEASE_CHECK_AFTER_MS && has_lost_lease())
+                }
             }
         })
     }
 
-    /// The same now; the first time it is noted.
-    fn is_slice_over(&mut self) -> bool {
-        self.time.read();
-        let is_over = self.has_run_long();
-        let Some(run) = &mut self.runner.scripts.run else { return false };
+    /// Like `should_yield`, but reads the clock first. Marks the script as busy the first time it returns
+    /// true.
+    fn poll_should_yield(&mut self) -> bool {
+        self.time.refresh();
+        let should_yield = self.should_yield();
+        let Some(run) = &mut self.scripting.scripts.run else { return false };
         if run.busy {
             self.unit.time_ns = self.time.now.mono_ns;
-            return is_over;
+            return should_yield;
         }
-        if !is_over {
+        if !should_yield {
             return false;
         }
         run.busy = true;
-        let ms = (self.time.now.mono_ns - run.since_ns) / 1_000_000;
+        let ms = (self.time.now.mono_ns - run.start_ns) / 1_000_000;
         if ms >= self.config.busy_reply_threshold {
-            let with = if matches!(run.what, What::Script(_)) { "SCRIPT KILL" } else { "FUNCTION KILL" };
-            let name = self.runner.scripts.running_name();
+            let kill_command =
+                if matches!(run.target, ScriptTarget::Script(_)) { "SCRIPT KILL" } else { "FUNCTION KILL" };
+            let name = self.scripting.scripts.running_name();
             log::warn!(
                 target: "aikv",
                 "Slow script detected: still in execution after {ms} milliseconds. You can try killing the \
-                 script using the {with} command. Script name is: {}.",
+                 script using the {kill_command} command. Script name is: {}.",
                 String::from_utf8_lossy(&name)
             );
         }
-        self.rearm();
+        self.refresh_derived_state();
         true
     }
 
-    /// Runs the command that the script called, and hands it the reply.
-    fn call_of_script(&mut self) -> Step {
-        // What the script did since its last command is not this one's time.
-        self.time.read();
-        let mut client = self.runner.client.take().expect("one command of a script runs at a time");
-        let mut args = std::mem::take(&mut self.runner.args);
-        fill(&mut args, self.runner.scripts.vm().args());
+    /// Runs the command that the script called and resumes the script with the reply.
+    fn handle_script_call(&mut self) -> ScriptStep {
+        // Refresh the clock so that the time spent in Lua is not charged to this command.
+        self.time.refresh();
+        let mut client = self.scripting.client.take().expect("one command of a script runs at a time");
+        let mut args = std::mem::take(&mut self.scripting.args);
+        copy_args(&mut args, self.scripting.scripts.vm().args());
         self.run_for_script(&mut client, args.as_args());
-        self.runner.args = args;
-        // The machine counts only its own steps.
-        let is_long = self.has_run_long();
-        let vm = self.runner.scripts.vm();
-        if is_long {
-            vm.hurry();
+        self.scripting.args = args;
+        // The VM counts only Lua instructions, so force an interrupt after slow commands.
+        let should_yield = self.should_yield();
+        let vm = self.scripting.scripts.vm();
+        if should_yield {
+            vm.interrupt_after_reply();
         }
-        let step = match client.reply.plain() {
+        let step = match client.reply.as_contiguous() {
             Some(reply) => vm.reply(reply),
             None => vm.reply(&client.reply.take()),
         };
         client.reply.clear();
-        self.runner.client = Some(client);
+        self.scripting.client = Some(client);
         step
     }
 
-    /// Runs the command that the user of the debugger wants, as if the script had called it.
-    pub(super) fn run_for_debugger(&mut self, words: &[Vec<u8>]) {
-        let mut client = self.runner.client.take().expect("no command of the script runs");
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        self.run_for_script(&mut client, OwnedArgs::from_slices(&words).as_args());
+    /// Runs a command entered in the debugger as if the script had called it.
+    pub(super) fn run_for_debugger(&mut self, argv: &[Vec<u8>]) {
+        let mut client = self.scripting.client.take().expect("no script command is running");
+        let argv: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
+        self.run_for_script(&mut client, OwnedArgs::from_slices(&argv).as_args());
         client.reply.clear();
-        self.runner.client = Some(client);
+        self.scripting.client = Some(client);
     }
 
-    /// Runs a command of the script; its reply is in the output of `client`, which has no other.
+    /// Runs a command for the script. Afterward, the output buffer of `client` contains only that reply.
     fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
-        // The log and replicas get the same bytes: what the script says of replicas counts where there are
-        // some.
-        let heard_by_replicas = self.effects.backlog() > 0;
-        let vm = self.runner.scripts.vm();
+        // The AOF and replicas share one stream. If there is a backlog, the replica flag of `redis.set_repl`
+        // decides for both; otherwise the AOF flag does.
+        let has_backlog = self.repl_stream.backlog_size() > 0;
+        let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
-        let muted = !vm.propagates(heard_by_replicas);
+        let muted = !vm.propagates(has_backlog);
         let mark = client.reply.mark();
-        if let Some((debugger, vm)) = self.showing_debugger() {
-            debugger.note_call(vm, &args.iter().collect::<Vec<_>>());
+        if let Some((debugger, vm)) = self.logging_debugger() {
+            debugger.log_call(vm, &args.iter().collect::<Vec<_>>());
         }
-        match self.admit_of_script(client, args) {
+        match self.admit_script_command(client, args) {
             Ok(command) => {
-                let outer = std::mem::replace(&mut self.unit.muted, muted);
-                self.call_without_waiting(client, command, args, Hashed::default());
-                self.unit.muted = outer;
-                if let Some((debugger, vm)) = self.showing_debugger() {
-                    debugger.note_reply(vm, &client.reply.since(mark));
+                let outer = std::mem::replace(&mut self.unit.propagation_disabled, muted);
+                self.call_non_blocking(client, command, args, KeyHashHint::default());
+                self.unit.propagation_disabled = outer;
+                if let Some((debugger, vm)) = self.logging_debugger() {
+                    debugger.log_reply(vm, &client.reply.copy_since(mark));
                 }
             }
             Err(error) => {
-                if let Some((debugger, vm)) = self.showing_debugger() {
-                    debugger.note_refusal(vm, error.as_bytes());
+                if let Some((debugger, vm)) = self.logging_debugger() {
+                    debugger.log_rejection(vm, error.as_bytes());
                 }
                 self.reply_error(client, &error);
             }
         }
     }
 
-    /// What keeps a command from running in the script.
-    fn admit_of_script(&mut self, client: &Client, args: Args<'_>) -> Result<&'static Command, CmdError> {
+    /// Looks up the command and runs the admission checks for commands called from a script.
+    fn admit_script_command(
+        &mut self,
+        client: &Client,
+        args: Args<'_>,
+    ) -> Result<&'static Command, CmdError> {
         let command = self.table.resolve(&args).ok_or(UNKNOWN)?;
-        let verdict = self.judge_of_script(client, command, &args);
-        if verdict.is_err() {
-            self.stats.commands.rejected(command.id);
+        let result = self.check_script_command(client, command, &args);
+        if result.is_err() {
+            self.stats.commands.record_rejection(command.id);
         }
-        verdict.map(|()| command)
+        result.map(|()| command)
     }
 
-    fn judge_of_script(
+    fn check_script_command(
         &mut self,
         client: &Client,
         command: &'static Command,
@@ -317,58 +329,67 @@ impl Server {
             let unknown = !command.subcommands.is_empty() && args.len() > 1;
             return Err(if unknown { UNKNOWN } else { WRONG_ARITY });
         }
-        // Nothing lets a script run scripts, or change those that are kept.
+        // Even DEBUG SET-DISABLE-DENY-SCRIPTS does not let a script run or modify scripts.
         let denied = !self.config.debug.allow_denied_in_scripts || command.acl.has(Acl::SCRIPTING);
-        if command.is(Flags::NOSCRIPT) && denied {
+        if command.has_flag(Flags::NOSCRIPT) && denied {
             return Err(NOT_ALLOWED);
         }
-        let run = self.runner.scripts.run.as_ref().expect("a script runs");
+        let run = self.scripting.scripts.run.as_ref().expect("a script runs");
         let (wrote, allow_oom) = (run.wrote, run.allow_oom);
         if run.read_only && command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE) {
             return Err(READ_ONLY);
         }
-        if let Err(Reject::Error(error)) = self.admit_in_script(client, command, args, wrote) {
+        if let Err(Rejection::Error(error)) = self.admit_in_script(client, command, args, wrote) {
             return Err(error);
         }
-        // A script that has written comes to its end.
-        if command.is(Flags::DENYOOM) && !allow_oom && !wrote && self.is_out_of_memory() {
+        // A script that has already written may exceed `maxmemory`, so that it stays atomic.
+        if command.has_flag(Flags::DENYOOM) && !allow_oom && !wrote && self.is_out_of_memory() {
             return Err(error::OOM);
         }
-        if command.is(Flags::WRITE)
-            && let Some(run) = &mut self.runner.scripts.run
+        if command.has_flag(Flags::WRITE)
+            && let Some(run) = &mut self.scripting.scripts.run
         {
             run.wrote = true;
         }
         Ok(())
     }
 
-    /// Answers `redis.acl_check_cmd`.
-    fn may_script_run(&mut self) -> Step {
-        let client = self.runner.client.take().expect("no command of the script runs");
-        let mut args = std::mem::take(&mut self.runner.args);
-        fill(&mut args, self.runner.scripts.vm().args());
+    /// Implements `redis.acl_check_cmd`.
+    fn handle_acl_check(&mut self) -> ScriptStep {
+        let client = self.scripting.client.take().expect("no script command is running");
+        let mut args = std::mem::take(&mut self.scripting.args);
+        copy_args(&mut args, self.scripting.scripts.vm().args());
         let view = args.as_args();
         let command = self.table.resolve(&view).filter(|command| self.is_runnable(command, &view));
-        let may_run = command.map(|command| self.may_run(&client, command, &view));
-        self.runner.args = args;
-        self.runner.client = Some(client);
-        self.runner.scripts.vm().answer(may_run)
+        let may_run = command.map(|command| self.is_allowed_by_acl(&client, command, &view));
+        self.scripting.args = args;
+        self.scripting.client = Some(client);
+        self.scripting.scripts.vm().reply_acl_check(may_run)
     }
 
-    /// Ends the run: the value becomes the client's reply. A long one may take so long that the script is
-    /// parked over it.
-    fn end_script(&mut self, client: &mut Client, command: &'static Command, may_park: bool) -> CmdResult {
+    /// Writes the script's return value as the client's reply and ends the run. The script can be suspended
+    /// between chunks of a large reply.
+    fn finish_script(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        can_suspend: bool,
+    ) -> CmdResult {
         let result = loop {
-            let Runner { scripts, failed, .. } = &mut self.runner;
-            match scripts.end(&mut ReplyOut { reply: &mut client.reply, stats: &mut self.stats, failed }) {
+            let ScriptState { scripts, reply_has_error: failed, .. } = &mut self.scripting;
+            match scripts.finish(&mut ClientReplyWriter {
+                reply: &mut client.reply,
+                stats: &mut self.stats,
+                has_error: failed,
+            }) {
                 Some(result) => break result,
-                None if may_park && self.is_slice_over() => return Ok(Outcome::Park),
+                None if can_suspend && self.poll_should_yield() => return Ok(Outcome::Suspend),
                 None => {}
             }
         };
-        self.runner.shrink();
-        if std::mem::take(&mut self.runner.failed) {
-            self.stats.commands.failed(command.id);
+        self.scripting.shrink();
+        if std::mem::take(&mut self.scripting.reply_has_error) {
+            self.stats.commands.record_failure(command.id);
         }
         match result {
             Ok(()) => Ok(Outcome::Done),
@@ -377,109 +398,110 @@ impl Server {
         }
     }
 
-    // ---- parked ----
+    // ---- Busy scripts ----
 
-    /// Notes a call that goes on when the parked script has ended.
+    /// Records a call that completes when the suspended script ends.
     #[cold]
-    pub(super) fn note_parked(
+    pub(super) fn push_suspended_call(
         &mut self,
         command: &'static Command,
         args: Args<'_>,
-        mark: Mark,
-        since_ns: u64,
+        mark: ReplyMark,
+        start_ns: u64,
     ) {
-        self.runner.calls.push(Pending { command, args: args.to_owned(), mark, since_ns });
+        self.scripting.calls.push(SuspendedCall { command, args: args.to_owned(), mark, start_ns });
     }
 
-    /// Notes what EXEC still has to run.
-    pub(super) fn park_queue(&mut self, queue: Queue) {
-        self.runner.queue = Some(queue);
+    /// Saves the commands that EXEC must run after the suspended script.
+    pub(super) fn suspend_queue(&mut self, queue: MultiQueue) {
+        self.scripting.queue = Some(queue);
     }
 
-    /// Lets a client wait for its parked script. Its unit stays open.
+    /// Blocks `client` on its suspended script and keeps its execution unit open.
     #[cold]
-    pub(super) fn park(&mut self, client: &mut Client) {
-        self.waits.wait(client, Blocked::Script);
-        self.unit.hold();
+    pub(super) fn suspend(&mut self, client: &mut Client) {
+        self.blocked.block(client, BlockReason::Script);
+        self.unit.keep_open();
     }
 
-    /// Keeps the client of a parked script out of its slot.
+    /// Takes ownership of the client of a suspended script, which stays checked out of the registry.
     #[cold]
-    pub(super) fn keep_parked(&mut self, client: Box<Client>) {
-        self.runner.parked = Some(client);
+    pub(super) fn store_suspended_client(&mut self, client: Box<Client>) {
+        self.scripting.suspended = Some(client);
     }
 
-    /// Gives the parked script its slice of this turn.
-    pub(super) fn step_parked(&mut self) {
-        let Some(mut client) = self.runner.parked.take() else { return };
-        self.time.read();
-        self.runner.slice_end_ns = self.time.now.mono_ns + SLICE_NS;
-        self.keyspace.touching = !client.no_touch;
-        let ends = self.life.is_ending();
-        let run = self.runner.scripts.run.as_mut();
-        // The end of the process waits for no script, but the data is whole only when one that has written
-        // ends.
-        let kill = run.and_then(|run| run.kill.take().or((ends && !run.wrote).then_some(SHUT_DOWN)));
-        let vm = self.runner.scripts.vm();
+    /// Runs the suspended script, if any, for one time slice.
+    pub(super) fn resume_suspended(&mut self) {
+        let Some(mut client) = self.scripting.suspended.take() else { return };
+        self.time.refresh();
+        self.scripting.slice_end_ns = self.time.now.mono_ns + SLICE_NS;
+        self.keyspace.touch_on_access = !client.no_touch;
+        let is_shutting_down = self.lifecycle.is_shutting_down();
+        let run = self.scripting.scripts.run.as_mut();
+        // Shutdown kills a read-only script. A script that has written must finish, or the saved data would
+        // contain half of its effects.
+        let kill = run
+            .and_then(|run| run.kill_reason.take().or((is_shutting_down && !run.wrote).then_some(SHUT_DOWN)));
+        let vm = self.scripting.scripts.vm();
         let step = match kill {
-            Some(why) => vm.kill(why),
+            Some(reason) => vm.kill(reason),
             None => vm.proceed(),
         };
-        let begun = self.begin_inside(&client);
+        let call_start = self.resume_command(&client);
         let ended = if self.drive(step, true) { self.finish_calls(&mut client) } else { None };
         match ended {
-            Some(_) if client.role == Role::Internal => {
+            Some(_) if client.role == ClientRole::Internal => {
                 self.leave_unit();
-                self.unit.client = begun.outer;
-                self.replay_behind_script(client);
+                self.unit.client_id = call_start.outer_client_id;
+                self.resume_aof_load_after_script(client);
             }
             Some(call) => {
-                let start = begun.start;
-                self.waits.leave(&mut client);
-                self.finish(&mut client, call.command, Some(&call.args.as_args()), begun);
-                self.hold_unleased(&mut client, start, std::iter::once(call.command));
-                self.clients.put(client);
+                let start = call_start.output_offset;
+                self.blocked.unblock(&mut client);
+                self.finish_command(&mut client, call.command, Some(&call.args.as_args()), call_start);
+                self.hold_reply_without_lease(&mut client, start, std::iter::once(call.command));
+                self.clients.check_in(client);
             }
             None => {
                 if client.reply_mode != ReplyMode::On {
-                    client.reply.rewind(begun.mark);
+                    client.reply.rewind(call_start.mark);
                 }
-                self.unit.client = begun.outer;
-                self.put_off(&mut client, &begun);
-                self.runner.parked = Some(client);
+                self.unit.client_id = call_start.outer_client_id;
+                self.defer_reply(&mut client, &call_start);
+                self.scripting.suspended = Some(client);
             }
         }
     }
 
-    /// Completes the calls that waited for the script; the outermost of them. Nothing, if it or another
-    /// script of the same transaction has been parked.
-    fn finish_calls(&mut self, client: &mut Client) -> Option<Pending> {
-        let script = self.runner.calls.remove(0);
-        let result = self.end_script(client, script.command, true);
-        if matches!(result, Ok(Outcome::Park)) {
-            self.runner.calls.insert(0, script);
+    /// Completes the calls that were waiting for the script and returns the outermost one. Returns `None` if
+    /// this script, or a later one in the same transaction, was suspended again.
+    fn finish_calls(&mut self, client: &mut Client) -> Option<SuspendedCall> {
+        let script = self.scripting.calls.remove(0);
+        let result = self.finish_script(client, script.command, true);
+        if matches!(result, Ok(Outcome::Suspend)) {
+            self.scripting.calls.insert(0, script);
             return None;
         }
-        self.rearm();
+        self.refresh_derived_state();
         let (args, mark) = (script.args.as_args(), script.mark);
-        self.settle(client, script.command, args, mark, script.since_ns, result);
-        let Some(exec) = self.runner.calls.pop() else { return Some(script) };
-        let queue = self.runner.queue.take().expect("EXEC left its queue");
-        if matches!(self.run_queue(client, queue), Outcome::Park) {
-            self.runner.calls.push(exec);
+        self.finish_call(client, script.command, args, mark, script.start_ns, result);
+        let Some(exec) = self.scripting.calls.pop() else { return Some(script) };
+        let queue = self.scripting.queue.take().expect("EXEC saved its queue");
+        if matches!(self.exec_queue(client, queue), Outcome::Suspend) {
+            self.scripting.calls.push(exec);
             return None;
         }
         let mark = client.reply.mark();
         let done = Ok(Outcome::Done);
-        self.settle(client, exec.command, exec.args.as_args(), mark, exec.since_ns, done);
+        self.finish_call(client, exec.command, exec.args.as_args(), mark, exec.start_ns, done);
         self.feed_monitors(client, exec.command, exec.args.as_args());
         Some(exec)
     }
 
-    /// SCRIPT KILL and FUNCTION KILL: lets the parked script end with an error.
+    /// Implements SCRIPT KILL and FUNCTION KILL: makes the suspended script fail when it is next resumed.
     pub(super) fn kill_script(&mut self, source: ScriptSource) -> Result<(), CmdError> {
-        let busy = self.runner.busy_error();
-        let Some(run) = &mut self.runner.scripts.run else {
+        let busy = self.scripting.busy_error();
+        let Some(run) = &mut self.scripting.scripts.run else {
             return Err(CmdError::new("NOTBUSY No scripts in execution right now."));
         };
         if run.wrote {
@@ -489,28 +511,28 @@ impl Server {
                  NOSAVE command.",
             ));
         }
-        let is_function = matches!(run.what, What::Function(_));
+        let is_function = matches!(run.target, ScriptTarget::Function(_));
         if is_function != (source == ScriptSource::Function) {
             return Err(busy);
         }
         log::info!(target: "aikv", "Lua script killed by user with SCRIPT KILL.");
-        run.kill = Some(KILLED);
+        run.kill_reason = Some(KILLED);
         Ok(())
     }
 }
 
 impl Client {
-    /// Takes over from the client whose script begins what counts for the script's commands.
-    fn act_for(&mut self, caller: &Client) {
-        (self.db, self.tracks, self.fieldsets) = (caller.db, caller.tracks, None);
-        self.reads_replicas = caller.reads_replicas;
-        self.asked_upto = if caller.asks() { u64::MAX } else { 0 };
-        // WAIT in the script is about what the caller has written.
-        self.log_position = caller.log_position;
-        if caller.gates & gates::ACL != 0 || self.gates & gates::ACL != 0 {
-            self.set_gate(gates::ACL, caller.gates & gates::ACL != 0);
-            // Refusals are logged with where they came from.
-            self.peer = caller.peer.clone();
+    /// Copies the state that a script's commands depend on from the calling client to this internal client.
+    fn inherit_from(&mut self, caller: &Client) {
+        (self.db, self.is_tracking, self.fieldsets) = (caller.db, caller.is_tracking, None);
+        self.readonly = caller.readonly;
+        self.asking_until = if caller.is_asking() { u64::MAX } else { 0 };
+        // WAIT inside the script refers to the caller's writes.
+        self.write_offset = caller.write_offset;
+        if caller.active_checks & gates::ACL != 0 || self.active_checks & gates::ACL != 0 {
+            self.set_check(gates::ACL, caller.active_checks & gates::ACL != 0);
+            // ACL LOG entries must identify the calling client.
+            self.conn = caller.conn.clone();
             (self.id, self.name) = (caller.id, caller.name.clone());
             self.last_command = caller.last_command;
         }
@@ -520,18 +542,19 @@ impl Client {
     }
 }
 
-/// Copies the arguments of a call.
-fn fill<'a>(args: &mut OwnedArgs, call: impl Iterator<Item = Arg<'a>>) {
+/// Copies the arguments of a `redis.call` into `args`.
+fn copy_args<'a>(args: &mut OwnedArgs, call: impl Iterator<Item = CallArg<'a>>) {
     args.clear();
     for arg in call {
         match arg {
-            Arg::Bytes(bytes) => args.push(bytes),
-            Arg::Number(number) => args.push_with(|text| push_number(text, number)),
+            CallArg::Bytes(bytes) => args.push(bytes),
+            CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
         }
     }
 }
 
-/// A number as an argument: integers without a point or exponent, others as short as they can be.
+/// Formats a Lua number as a command argument: exact integers without a decimal point or exponent, and other
+/// values in their shortest form.
 fn push_number(text: &mut Vec<u8>, number: f64) {
     const EXACT: f64 = 9_007_199_254_740_992.0;
     if number.trunc() == number && (-EXACT..=EXACT).contains(&number) {

@@ -1,6 +1,6 @@
-//! What clients are told without having asked: published messages, events of keys, invalidations of what they
-//! have cached, and the commands of others (MONITOR). Who is told what is known by `pubsub/` and `tracking/`,
-//! the form of a message by `session/push.rs`.
+//! Delivery of pushes: pub/sub messages, keyspace events, client-side caching invalidations and MONITOR
+//! output. The `pubsub` and `tracking` modules determine the receivers, and `client::push` encodes the
+//! messages.
 
 use super::Server;
 use crate::command::keys::find_keys;
@@ -8,97 +8,98 @@ use crate::command::redact::redact;
 use crate::command::spec::{Flags, access};
 use crate::command::table::Command;
 use crate::config::NotifyFlags;
-use crate::keyspace::change::{Change, Effect, Event, event};
-use crate::pubsub::{Kind, Name};
+use crate::keyspace::change::{ChangeKind, KeyspaceChange, KeyspaceEvent, event};
+use crate::pubsub::{ChannelName, SubscriptionKind};
 use crate::resp::Args;
-use crate::session::client::{Client, Held, Role};
+use crate::session::client::{Client, ClientRole, HeldReply};
 use crate::session::gates;
-use crate::session::push::{Encoded, Push};
-use crate::tracking::{ClientId, Mode};
+use crate::session::push::{EncodedPush, Push};
+use crate::tracking::{ClientId, TrackingMode};
 use crate::util::crc::key_slot;
 use crate::util::quote::push_quoted;
 
-/// How many receivers ahead clients are fetched, and their output buffers.
-const CLIENTS_AHEAD: usize = 8;
-const BUFFERS_AHEAD: usize = 4;
-/// So many receivers stay in the processor's cache: to fetch them ahead would cost a twentieth of a PUBLISH.
-const CACHED_MAX: usize = 256;
+/// Prefetch distances, in receivers, for client structs and for their output buffers.
+const PREFETCH_CLIENTS_AHEAD: usize = 8;
+const PREFETCH_BUFFERS_AHEAD: usize = 4;
+/// Up to this many receivers stay in the CPU cache. Prefetching them would add 5% to the cost of a PUBLISH.
+const NO_PREFETCH_MAX_RECEIVERS: usize = 256;
 
-// ---- pushes ----
+// ---- Pushes ----
 
 impl Server {
-    /// Pushes to a client. One that is running gets it behind the reply to its command.
-    fn push_to(&mut self, slot: usize, push: &mut Encoded<'_>) {
-        let start = self.clients.push(slot, push);
-        if let Some(start) = start.filter(|_| self.effects.is_holding()) {
-            self.gate_push(slot, start);
+    /// Sends a push to a client. A checked-out client receives it after the reply to its current command.
+    fn push_to(&mut self, index: usize, push: &mut EncodedPush<'_>) {
+        let start = self.clients.push(index, push);
+        if let Some(start) = start.filter(|_| self.repl_stream.is_holding_replies()) {
+            self.hold_push(index, start);
         }
     }
 
-    /// Pushes to many clients, whose memory is fetched some ahead: nobody has touched it for long.
-    fn push_to_all(&mut self, slots: impl Iterator<Item = usize> + Clone, push: &mut Encoded<'_>) {
-        if slots.size_hint().0 <= CACHED_MAX {
-            return slots.for_each(|slot| self.push_to(slot, push));
+    /// Sends a push to many clients. Subscribers are mostly idle and not in the CPU cache, so they are
+    /// prefetched.
+    fn push_to_all(&mut self, indexes: impl Iterator<Item = usize> + Clone, push: &mut EncodedPush<'_>) {
+        if indexes.size_hint().0 <= NO_PREFETCH_MAX_RECEIVERS {
+            return indexes.for_each(|index| self.push_to(index, push));
         }
-        let (mut clients, mut buffers) = (slots.clone(), slots.clone().skip(BUFFERS_AHEAD));
-        clients.by_ref().take(CLIENTS_AHEAD).for_each(|slot| self.clients.prefetch(slot));
-        for slot in slots {
-            clients.next().into_iter().for_each(|slot| self.clients.prefetch(slot));
-            buffers.next().into_iter().for_each(|slot| self.clients.prefetch_output(slot));
-            self.push_to(slot, push);
+        let (mut clients, mut buffers) = (indexes.clone(), indexes.clone().skip(PREFETCH_BUFFERS_AHEAD));
+        clients.by_ref().take(PREFETCH_CLIENTS_AHEAD).for_each(|index| self.clients.prefetch(index));
+        for index in indexes {
+            clients.next().into_iter().for_each(|index| self.clients.prefetch(index));
+            buffers.next().into_iter().for_each(|index| self.clients.prefetch_output(index));
+            self.push_to(index, push);
         }
     }
 
-    /// Gives a running client what was pushed to it meanwhile. Called between its commands.
+    /// Appends the pushes that were queued while the client was checked out. Called between its commands.
     #[inline]
-    pub(super) fn take_letters(&mut self, client: &mut Client) {
-        if self.clients.has_letters() {
-            self.append_letters(client);
+    pub(super) fn flush_pending_pushes(&mut self, client: &mut Client) {
+        if self.clients.has_pending_pushes() {
+            self.append_pending_pushes(client);
         }
     }
 
     #[cold]
-    fn append_letters(&mut self, client: &mut Client) {
+    fn append_pending_pushes(&mut self, client: &mut Client) {
         let start = client.output_end();
-        let position = match client.last_command {
-            // Its own message comes back to it.
-            Some(command) if command.is(Flags::PUBSUB) => client.log_position,
-            _ => self.effects.end(),
+        let offset = match client.last_command {
+            // The client is receiving a message that it published itself.
+            Some(command) if command.has_flag(Flags::PUBSUB) => client.write_offset,
+            _ => self.repl_stream.end_offset(),
         };
-        let Some(letters) = self.clients.letters_for(client.slot) else {
+        let Some(pushes) = self.clients.take_pending_pushes(client.index) else {
             log::warn!(
                 target: "aikv",
-                "Client id={} addr={} closed: what it ran has sent it more than it may be sent",
+                "Client id={} addr={} closed: pushes caused by its own command exceeded the output limit",
                 client.id,
-                client.peer.addr
+                client.conn.addr
             );
-            self.clients.counts.output_limit += 1;
+            self.clients.limit_stats.output_limit_disconnects += 1;
             return client.close_now();
         };
-        letters.iter().for_each(|letter| letter.write_to(client));
+        pushes.iter().for_each(|push| push.write_to(client));
         if client.output_end() > start {
-            self.gate_from(client, Held { start, position, wrote: false });
+            self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote: false });
         }
     }
 
-    // ---- messages and events ----
+    // ---- Pub/sub and keyspace events ----
 
-    /// Publishes a message and says how many clients receive it; one that is subscribed in several ways is
-    /// counted, and gets it, for each.
-    pub(super) fn publish(&mut self, kind: Kind, channel: &[u8], text: &[u8]) -> usize {
-        // Pushing changes clients, never subscriptions.
+    /// Publishes a message and returns the number of deliveries. A client with several matching subscriptions
+    /// gets one for each.
+    pub(super) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) -> usize {
+        // Pushing modifies clients but never subscriptions, so the registry can be taken out.
         let pubsub = std::mem::take(&mut self.pubsub);
         let mut receivers = 0;
         if let Some(subscribers) = pubsub.get(kind, channel) {
-            let mut message = Encoded::new(Push::Message { kind, pattern: None, channel, text });
-            self.push_to_all(subscribers.slots(), &mut message);
+            let mut message = EncodedPush::new(Push::Message { kind, pattern: None, channel, text });
+            self.push_to_all(subscribers.indexes(), &mut message);
             receivers += subscribers.len();
         }
-        if kind == Kind::Channel {
+        if kind == SubscriptionKind::Channel {
             for (pattern, subscribers) in pubsub.matching(channel) {
                 let pattern = Some(&**pattern);
-                let mut message = Encoded::new(Push::Message { kind, pattern, channel, text });
-                self.push_to_all(subscribers.slots(), &mut message);
+                let mut message = EncodedPush::new(Push::Message { kind, pattern, channel, text });
+                self.push_to_all(subscribers.indexes(), &mut message);
                 receivers += subscribers.len();
             }
         }
@@ -106,26 +107,34 @@ impl Server {
         receivers
     }
 
-    /// Publishes what a client sends. In a transaction or script it may tell of all that these have seen.
-    pub(super) fn publish_of(&mut self, client: &Client, kind: Kind, channel: &[u8], text: &[u8]) -> usize {
+    /// Publishes a client's message. At top level, delivery waits only for that client's writes. In a
+    /// transaction or script it waits for the whole unit, because the message may contain data read there.
+    pub(super) fn publish_from_client(
+        &mut self,
+        client: &Client,
+        kind: SubscriptionKind,
+        channel: &[u8],
+        text: &[u8],
+    ) -> usize {
         let receivers = self.publish(kind, channel, text);
-        if !self.unit.no_waiting {
-            self.gate_pushes(client.log_position);
+        if !self.unit.deny_blocking {
+            self.hold_pushes(client.write_offset);
         }
         receivers
     }
 
-    /// Publishes what another node of the cluster sends: it tells of nothing done here.
-    pub(super) fn publish_of_node(&mut self, kind: Kind, channel: &[u8], text: &[u8]) {
-        let waiting = self.unit.pushed.len();
+    /// Publishes a message forwarded by another cluster node. It cannot reveal local writes, so it is never
+    /// held.
+    pub(super) fn publish_from_node(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) {
+        let held_before = self.unit.pushes_to_hold.len();
         self.enter_unit();
         self.publish(kind, channel, text);
-        self.unit.pushed.truncate(waiting);
+        self.unit.pushes_to_hold.truncate(held_before);
         self.leave_unit();
     }
 
-    /// Publishes an event of a key on the channels that `notify-keyspace-events` asks for.
-    pub(super) fn notify(&mut self, db: usize, key: &[u8], event: Event) {
+    /// Publishes a keyspace event on the channels enabled by `notify-keyspace-events`.
+    pub(super) fn notify_keyspace_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         let flags = self.config.notify_keyspace_events;
         if flags.published() & event.class == 0 {
             return;
@@ -133,106 +142,125 @@ impl Server {
         let name = event.name.as_bytes();
         if flags.contains(NotifyFlags::KEYSPACE) {
             let channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
-            self.publish(Kind::Channel, &channel, name);
+            self.publish(SubscriptionKind::Channel, &channel, name);
         }
         if flags.contains(NotifyFlags::KEYEVENT) {
             let channel = [format!("__keyevent@{db}__:").as_bytes(), name].concat();
-            self.publish(Kind::Channel, &channel, key);
+            self.publish(SubscriptionKind::Channel, &channel, key);
         }
     }
 
-    /// Publishes what happened to fields of a hash, on four kinds of channels.
-    pub(super) fn notify_fields(&mut self, db: usize, key: &[u8], event: Event, fields: &[Box<[u8]>]) {
+    /// Publishes an event for hash fields on the four kinds of subkey channels.
+    pub(super) fn notify_field_event(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        event: KeyspaceEvent,
+        fields: &[Box<[u8]>],
+    ) {
         let flags = self.config.notify_keyspace_events;
         let name = event.name.as_bytes();
         let with_len = |text: &[u8]| [text.len().to_string().as_bytes(), b":", text].concat();
         let all = fields.iter().map(|field| with_len(field)).collect::<Vec<_>>().join(&b',');
         let channel = |kind: &str, rest: &[u8]| [format!("__{kind}@{db}__:").as_bytes(), rest].concat();
         if flags.contains(NotifyFlags::SUBKEYSPACE) {
-            self.publish(Kind::Channel, &channel("subkeyspace", key), &[name, b"|", &all].concat());
+            self.publish(
+                SubscriptionKind::Channel,
+                &channel("subkeyspace", key),
+                &[name, b"|", &all].concat(),
+            );
         }
         if flags.contains(NotifyFlags::SUBKEYEVENT) {
             let payload = [&*with_len(key), b"|", &all].concat();
-            self.publish(Kind::Channel, &channel("subkeyevent", name), &payload);
+            self.publish(SubscriptionKind::Channel, &channel("subkeyevent", name), &payload);
         }
         if flags.contains(NotifyFlags::SUBKEYSPACEITEM) {
             for field in fields {
-                self.publish(Kind::Channel, &channel("subkeyspaceitem", &[key, b"\n", field].concat()), name);
+                self.publish(
+                    SubscriptionKind::Channel,
+                    &channel("subkeyspaceitem", &[key, b"\n", field].concat()),
+                    name,
+                );
             }
         }
         if flags.contains(NotifyFlags::SUBKEYSPACEEVENT) {
-            self.publish(Kind::Channel, &channel("subkeyspaceevent", &[name, b"|", key].concat()), &all);
+            self.publish(
+                SubscriptionKind::Channel,
+                &channel("subkeyspaceevent", &[name, b"|", key].concat()),
+                &all,
+            );
         }
     }
 
-    /// Ends subscriptions to shard channels whose slot another shard has got, and tells their clients, who go
-    /// there.
+    /// Unsubscribes clients from shard channels whose slot has moved to another shard. Each client gets a
+    /// `sunsubscribe` push, so that it can resubscribe there.
     pub(super) fn end_moved_subscriptions(&mut self) {
-        let Some(seat) = &self.seat else { return };
-        let has_moved = |name: &&Name| seat.map.owners[usize::from(key_slot(name))] != seat.shard;
-        let moved = self.pubsub.active(Kind::Shard, None).into_iter().filter(has_moved);
+        let Some(cluster) = &self.cluster else { return };
+        let has_moved =
+            |name: &&ChannelName| cluster.topology.slot_owners[usize::from(key_slot(name))] != cluster.shard;
+        let moved = self.pubsub.active(SubscriptionKind::Shard, None).into_iter().filter(has_moved);
         for name in moved.cloned().collect::<Vec<_>>() {
-            let subscribers = self.pubsub.get(Kind::Shard, &name);
-            for slot in subscribers.map_or(Vec::new(), |subscribers| subscribers.slots().collect()) {
-                let Some(client) = self.clients.get_mut(slot) else { continue };
-                let Some(own) = &mut client.subscriptions else { continue };
-                self.pubsub.unsubscribe(own, slot, Kind::Shard, &name);
-                let left = own.count_shown(Kind::Shard);
-                if own.is_empty() {
+            let subscribers = self.pubsub.get(SubscriptionKind::Shard, &name);
+            for index in subscribers.map_or(Vec::new(), |subscribers| subscribers.indexes().collect()) {
+                let Some(client) = self.clients.get_mut(index) else { continue };
+                let Some(subscriptions) = &mut client.subscriptions else { continue };
+                self.pubsub.unsubscribe(subscriptions, index, SubscriptionKind::Shard, &name);
+                let remaining = subscriptions.reply_count(SubscriptionKind::Shard);
+                if subscriptions.is_empty() {
                     client.subscriptions = None;
-                    client.set_gate(gates::SUBSCRIBED, false);
+                    client.set_check(gates::SUBSCRIBED, false);
                 }
-                self.push_to(slot, &mut Encoded::new(Push::Moved { channel: &name, left }));
+                self.push_to(index, &mut EncodedPush::new(Push::Moved { channel: &name, remaining }));
             }
         }
-        self.listen();
+        self.refresh_change_observers();
     }
 
-    /// Ends all subscriptions of a client, without a word to it.
+    /// Removes all subscriptions of a client without notifying it.
     pub(super) fn end_subscriptions(&mut self, client: &mut Client) {
-        let Some(mut own) = client.subscriptions.take() else { return };
-        self.pubsub.unsubscribe_all(&mut own, client.slot);
-        client.set_gate(gates::SUBSCRIBED, false);
-        self.listen();
+        let Some(mut subscriptions) = client.subscriptions.take() else { return };
+        self.pubsub.unsubscribe_all(&mut subscriptions, client.index);
+        client.set_check(gates::SUBSCRIBED, false);
+        self.refresh_change_observers();
     }
 }
 
-// ---- client-side caching ----
+// ---- Client-side caching ----
 
-/// Who gets an invalidation.
+/// The receiver of an invalidation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Target {
-    /// The client that tracks.
-    Itself,
-    /// The client it redirects to.
-    Another,
+enum InvalidationTarget {
+    /// The tracking client.
+    Direct,
+    /// The client named by its REDIRECT option.
+    Redirected,
 }
 
-/// The same message for clients that track for themselves and for those that redirect.
+/// One invalidation, encoded for direct and for redirected delivery.
 struct Invalidation<'a> {
-    itself: Encoded<'a>,
-    another: Encoded<'a>,
+    direct: EncodedPush<'a>,
+    redirected: EncodedPush<'a>,
 }
 
 impl<'a> Invalidation<'a> {
     fn new(keys: Option<&'a [&'a [u8]]>) -> Self {
-        let push = |redirected| Encoded::new(Push::Invalidate { keys, redirected });
-        Invalidation { itself: push(false), another: push(true) }
+        let push = |redirected| EncodedPush::new(Push::Invalidate { keys, redirected });
+        Invalidation { direct: push(false), redirected: push(true) }
     }
 }
 
 impl Server {
-    /// Remembers the keys that a command has read for the client that tracks.
+    /// Records the keys that a tracking client's command has read.
     #[cold]
     pub(super) fn remember_reads(&mut self, command: &Command, args: Args<'_>) {
-        let id = self.unit.client;
-        let wants = self.tracking.get(id).is_some_and(|tracker| tracker.wants_reads());
-        // A script reads through its inner commands.
-        if !wants || !command.is(Flags::READONLY) || command.is(Flags::SCRIPT_RUNNER) {
+        let id = self.unit.client_id;
+        let should_track = self.tracking.get(id).is_some_and(|tracker| tracker.should_track_reads());
+        // A script's reads are recorded by the commands that it calls.
+        if !should_track || !command.has_flag(Flags::READONLY) || command.has_flag(Flags::SCRIPT_RUNNER) {
             return;
         }
-        // What changed before the read is not news to who read it.
-        self.tell_changes();
+        // Notify earlier changes first, so that they do not invalidate this read.
+        self.notify_pending_changes();
         let mut keys = Vec::new();
         find_keys(command.spec, &args, &mut keys);
         for (index, _) in keys.iter().filter(|(_, flags)| flags & access::NOT_KEY == 0) {
@@ -240,32 +268,32 @@ impl Server {
         }
     }
 
-    /// CLIENT CACHING counts for one command, or for one transaction.
+    /// Clears CLIENT CACHING, which applies to one command or one transaction.
     #[cold]
     pub(super) fn end_caching(&mut self, client: &Client, command: Option<&Command>) {
         if client.multi.is_none()
-            && !command.is_some_and(|command| command.is(Flags::KEEPS_CACHING))
+            && !command.is_some_and(|command| command.has_flag(Flags::KEEPS_CACHING))
             && let Some(tracker) = self.tracking.get_mut(client.id)
         {
             tracker.caching = false;
         }
     }
 
-    /// Tells the clients that track of one change.
-    pub(super) fn track_change(&mut self, change: &Change) {
+    /// Sends the invalidations for one change.
+    pub(super) fn track_change(&mut self, change: &KeyspaceChange) {
         match change {
-            Change::Key { key, effect, event, .. }
-                if !matches!(effect, Effect::EventOnly | Effect::Aside) =>
+            KeyspaceChange::Key { key, kind: effect, event, .. }
+                if !matches!(effect, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
             {
-                // Nobody's command made the time of a key or field run out.
-                let ran_out = *effect == Effect::Expired || *event == event::FIELDS_EXPIRED;
-                let by = if ran_out { 0 } else { self.unit.client };
-                self.tracking.note(key, by);
+                // An expiry is not attributed to any client, so NOLOOP does not suppress it.
+                let expired = *effect == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
+                let writer = if expired { 0 } else { self.unit.client_id };
+                self.tracking.record_change(key, writer);
                 let ids = self.tracking.take(key);
-                self.invalidate(key, ids, by);
+                self.invalidate(key, ids, writer);
             }
-            Change::Key { .. } | Change::Fields { .. } => {}
-            Change::Flush(_) | Change::Swap(..) => {
+            KeyspaceChange::Key { .. } | KeyspaceChange::Fields { .. } => {}
+            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {
                 self.tracking.clear();
                 let mut all = Invalidation::new(None);
                 self.tracking.ids().into_iter().for_each(|id| self.send_invalidation(id, &mut all));
@@ -273,17 +301,17 @@ impl Server {
         }
     }
 
-    /// Tells clients in the default modes that a key which they may have cached was changed by a client (0:
-    /// by none).
-    fn invalidate(&mut self, key: &[u8], ids: impl IntoIterator<Item = ClientId>, by: ClientId) {
+    /// Invalidates a key for the listed clients, except those in BCAST mode. `writer` is the client that
+    /// changed the key, or 0.
+    fn invalidate(&mut self, key: &[u8], ids: impl IntoIterator<Item = ClientId>, writer: ClientId) {
         let keys = [key];
         let mut message = Invalidation::new(Some(&keys));
         for id in ids {
             match self.tracking.get(id) {
                 None => {}
-                Some(tracker) if tracker.mode == Mode::Broadcast => {}
-                // It knows what it has written, and wants to hear of what others write after that.
-                Some(tracker) if tracker.noloop && id == by => self.tracking.remember(id, key),
+                Some(tracker) if tracker.mode == TrackingMode::Broadcast => {}
+                // A NOLOOP client knows its own write, but must be notified of the next one.
+                Some(tracker) if tracker.noloop && id == writer => self.tracking.remember(id, key),
                 Some(_) => self.send_invalidation(id, &mut message),
             }
         }
@@ -292,25 +320,24 @@ impl Server {
     fn send_invalidation(&mut self, id: ClientId, message: &mut Invalidation<'_>) {
         let Some(tracker) = self.tracking.get_mut(id) else { return };
         let (target, to) = match tracker.redirect {
-            None => (id, Target::Itself),
-            Some(other) => (other, Target::Another),
+            None => (id, InvalidationTarget::Direct),
+            Some(other) => (other, InvalidationTarget::Redirected),
         };
-        match (self.clients.slot_of(target), to) {
-            (Some(slot), Target::Itself) => self.push_to(slot, &mut message.itself),
-            (Some(slot), Target::Another) => self.push_to(slot, &mut message.another),
+        match (self.clients.index_of(target), to) {
+            (Some(index), InvalidationTarget::Direct) => self.push_to(index, &mut message.direct),
+            (Some(index), InvalidationTarget::Redirected) => self.push_to(index, &mut message.redirected),
             (None, _) => {
-                tracker.broken = true;
-                if let Some(slot) = self.clients.slot_of(id) {
-                    self.push_to(slot, &mut Encoded::new(Push::RedirectBroken(target)));
+                tracker.redirect_broken = true;
+                if let Some(index) = self.clients.index_of(id) {
+                    self.push_to(index, &mut EncodedPush::new(Push::RedirectBroken(target)));
                 }
             }
         }
     }
 
-    /// Tells the clients in broadcast mode of the keys that changed in this turn: for each prefix one
-    /// message.
+    /// Sends the keys changed in this iteration to clients in BCAST mode, in one message per prefix.
     pub(super) fn broadcast_invalidations(&mut self) {
-        if self.tracking.prefixes() == 0 {
+        if self.tracking.prefix_count() == 0 {
             return;
         }
         for broadcast in self.tracking.take_broadcasts() {
@@ -321,7 +348,7 @@ impl Server {
                     self.send_invalidation(id, &mut to_all);
                     continue;
                 }
-                let others = broadcast.keys.iter().filter(|(_, by)| *by != id);
+                let others = broadcast.keys.iter().filter(|(_, changed_by)| *changed_by != id);
                 let others: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
                 if !others.is_empty() {
                     self.send_invalidation(id, &mut Invalidation::new(Some(&others)));
@@ -330,11 +357,11 @@ impl Server {
         }
     }
 
-    /// Keeps the table of tracked keys at its limit: clients are told to forget the keys it drops.
+    /// Enforces `tracking-table-max-keys` by invalidating random keys.
     pub(super) fn limit_tracking_table(&mut self) {
         let max = self.config.tracking_table_max_keys;
-        if self.tracking.keys() <= max {
-            // Also where there is no limit; forgets that the table was too large.
+        if self.tracking.key_count() <= max {
+            // Evicts nothing here, but resets the effort counter.
             self.tracking.shrink(max, &mut self.keyspace.rng);
             return;
         }
@@ -343,12 +370,12 @@ impl Server {
         }
     }
 
-    /// Ends a client's tracking.
+    /// Disables tracking for a client.
     pub(super) fn end_tracking(&mut self, client: &mut Client) {
-        if client.tracks {
-            client.tracks = false;
+        if client.is_tracking {
+            client.is_tracking = false;
             self.tracking.disable(client.id);
-            self.rearm();
+            self.refresh_derived_state();
         }
     }
 }
@@ -356,41 +383,41 @@ impl Server {
 // ---- MONITOR ----
 
 impl Server {
-    /// Makes a monitoring client a normal one again.
+    /// Turns a monitor back into a normal client.
     pub(super) fn end_monitoring(&mut self, client: &mut Client) {
-        if client.role == Role::Monitor {
-            self.clients.monitor(client, false);
-            self.rearm();
+        if client.role == ClientRole::Monitor {
+            self.clients.set_monitor(client, false);
+            self.refresh_derived_state();
         }
     }
 
-    /// Shows a command that ran to the clients that monitor: `+time [db address] "name" "argument" ...`.
-    /// Operators' commands are not shown; secrets are cut.
+    /// Sends a command to all monitors as `+time [db address] "name" "argument" ...`. Admin commands are
+    /// skipped and secrets are redacted.
     #[cold]
     pub(super) fn feed_monitors(&mut self, client: &mut Client, command: &Command, args: Args<'_>) {
-        if !command.is(Flags::SKIP_MONITOR) {
+        if !command.has_flag(Flags::SKIP_MONITOR) {
             self.show_to_monitors(client, command, args);
         }
     }
 
-    /// Shows a command that monitors are not shown by itself: one that runs a script shows itself, so that it
-    /// comes before the commands of the script.
+    /// Like `feed_monitors`, but ignores SKIP_MONITOR. EVAL and FCALL call this before the script starts, so
+    /// that they appear before its commands.
     pub(super) fn show_to_monitors(&mut self, client: &mut Client, command: &Command, args: Args<'_>) {
-        if command.is(Flags::ADMIN) || self.is_loading() {
+        if command.has_flag(Flags::ADMIN) || self.is_loading() {
             return;
         }
         let us = self.time.clock.wall_us();
         let mut line = format!("+{}.{:06} [{} ", us / 1_000_000, us % 1_000_000, client.db).into_bytes();
-        line.extend_from_slice(source_of(client).as_bytes());
+        line.extend_from_slice(monitor_source(client).as_bytes());
         line.push(b']');
         for arg in redact(command, args) {
             line.push(b' ');
             push_quoted(&mut line, &arg);
         }
         line.extend_from_slice(b"\r\n");
-        for slot in self.clients.monitors() {
-            if slot != client.slot {
-                self.clients.send(slot, &line);
+        for index in self.clients.monitors() {
+            if index != client.index {
+                self.clients.send(index, &line);
             } else if client.close.is_none() {
                 client.reply.raw(&line);
             }
@@ -398,12 +425,12 @@ impl Server {
     }
 }
 
-/// Where a command came from, as a line names it.
-fn source_of(client: &Client) -> String {
+/// Returns the client address for a MONITOR line.
+fn monitor_source(client: &Client) -> String {
     match client.role {
-        Role::Internal | Role::Script => "lua".to_owned(),
-        _ if client.peer.is_unix => format!("unix:{}", client.peer.addr.trim_end_matches(":0")),
-        _ => client.peer.addr.clone(),
+        ClientRole::Internal | ClientRole::Script => "lua".to_owned(),
+        _ if client.conn.is_unix => format!("unix:{}", client.conn.addr.trim_end_matches(":0")),
+        _ => client.conn.addr.clone(),
     }
 }
 
@@ -411,36 +438,36 @@ fn source_of(client: &Client) -> String {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::session::Peer;
+    use crate::session::ConnInfo;
     use crate::sys::background::Background;
     use crate::sys::clock::Clock;
 
-    /// Runs inline requests of a client.
-    fn send(server: &mut Server, slot: usize, request: &str) {
-        server.begin_turn();
-        server.clients.get_mut(slot).expect("it is there").input.feed(request.as_bytes());
-        server.run(slot);
+    /// Runs inline requests for a client.
+    fn send(server: &mut Server, index: usize, request: &str) {
+        server.begin_iteration();
+        server.clients.get_mut(index).expect("the client exists").query_buf.feed(request.as_bytes());
+        server.process_input(index);
     }
 
     fn server_with(clients: usize) -> (Server, Vec<usize>) {
         let config = Config { maxclients: clients as u32, ..Config::default() };
         let server = Server::new(config, Clock::fake(1_767_225_600_000), 7, Background::inline());
         let mut server = server.unwrap();
-        let mut accept = |_| server.accept(Peer { is_local: true, ..Peer::default() }).unwrap();
-        let slots = (0..clients).map(&mut accept).collect();
-        (server, slots)
+        let mut accept = |_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        let indexes = (0..clients).map(&mut accept).collect();
+        (server, indexes)
     }
 
     #[test]
-    fn a_message_to_ten_thousand_lies_in_memory_once() {
+    fn message_to_many_subscribers_is_stored_once() {
         const SUBSCRIBERS: usize = 10_000;
-        let (mut server, mut slots) = server_with(SUBSCRIBERS + 1);
-        let publisher = slots.pop().unwrap();
-        for slot in &slots {
-            send(&mut server, *slot, "SUBSCRIBE news\r\n");
-            server.clients.get_mut(*slot).unwrap().reply.clear();
+        let (mut server, mut indexes) = server_with(SUBSCRIBERS + 1);
+        let publisher = indexes.pop().unwrap();
+        for index in &indexes {
+            send(&mut server, *index, "SUBSCRIBE news\r\n");
+            server.clients.get_mut(*index).unwrap().reply.clear();
         }
-        // One long message, then many of a size that a buffer would be filled with.
+        // One large message, then many that are small enough to be copied into a buffer.
         for (len, times) in [(1_000_000, 1), (1000, 50)] {
             let text = "m".repeat(len);
             for _ in 0..times {
@@ -450,18 +477,18 @@ mod tests {
             let reply = server.clients.get_mut(publisher).unwrap().reply.take();
             assert_eq!(reply, format!(":{SUBSCRIBERS}\r\n").repeat(times).into_bytes());
             let framed = len + format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n${len}\r\n\r\n").len();
-            let mut places = None;
-            for slot in &slots {
-                let reply = &mut server.clients.get_mut(*slot).unwrap().reply;
+            let mut first_addresses = None;
+            for index in &indexes {
+                let reply = &mut server.clients.get_mut(*index).unwrap().reply;
                 assert_eq!(reply.pending_bytes(), framed * times);
-                // Nothing is copied, and where the bytes lie is the same for all.
+                // Nothing is copied: all subscribers refer to the same memory.
                 assert_eq!(reply.shared_bytes(), framed * times);
                 assert!(reply.buffer_capacity() < 1024, "{}", reply.buffer_capacity());
                 let mut slices = Vec::new();
                 reply.slices(100, usize::MAX, &mut slices);
-                let lies_at: Vec<usize> = slices.iter().map(|slice| slice.as_ptr() as usize).collect();
-                assert_eq!(lies_at.len(), times);
-                assert_eq!(*places.get_or_insert(lies_at.clone()), lies_at);
+                let addresses: Vec<usize> = slices.iter().map(|slice| slice.as_ptr() as usize).collect();
+                assert_eq!(addresses.len(), times);
+                assert_eq!(*first_addresses.get_or_insert(addresses.clone()), addresses);
                 drop(slices);
                 reply.clear();
             }
@@ -469,33 +496,33 @@ mod tests {
     }
 
     #[test]
-    fn a_field_runs_out_by_nobodys_doing() {
-        let (mut server, slots) = server_with(1);
-        send(&mut server, slots[0], "HELLO 3\r\nHSET h f 1 g 2\r\nHPEXPIRE h 10 FIELDS 1 f\r\n");
-        send(&mut server, slots[0], "CLIENT TRACKING ON NOLOOP\r\nHGETALL h\r\n");
-        server.clients.get_mut(slots[0]).unwrap().reply.clear();
+    fn field_expiry_invalidates_noloop_client() {
+        let (mut server, indexes) = server_with(1);
+        send(&mut server, indexes[0], "HELLO 3\r\nHSET h f 1 g 2\r\nHPEXPIRE h 10 FIELDS 1 f\r\n");
+        send(&mut server, indexes[0], "CLIENT TRACKING ON NOLOOP\r\nHGETALL h\r\n");
+        server.clients.get_mut(indexes[0]).unwrap().reply.clear();
         server.time.clock.advance(20_000_000);
-        send(&mut server, slots[0], "HGET h f\r\n");
-        let reply = server.clients.get_mut(slots[0]).unwrap().reply.take();
-        assert!(String::from_utf8(reply).unwrap().contains("invalidate"), "its copy of all fields is old");
+        send(&mut server, indexes[0], "HGET h f\r\n");
+        let reply = server.clients.get_mut(indexes[0]).unwrap().reply.take();
+        assert!(String::from_utf8(reply).unwrap().contains("invalidate"), "the cached hash is stale");
     }
 
     #[test]
-    fn events_and_messages_of_a_unit_come_in_their_order() {
-        let (mut server, slots) = server_with(2);
-        send(&mut server, slots[0], "CONFIG SET notify-keyspace-events KEA\r\n");
-        send(&mut server, slots[1], "SUBSCRIBE news __keyevent@0__:set __keyevent@0__:del\r\n");
-        let told = |server: &mut Server, request: &str| {
-            server.clients.get_mut(slots[1]).unwrap().reply.clear();
-            send(server, slots[0], request);
-            let pushed = String::from_utf8(server.clients.get_mut(slots[1]).unwrap().reply.take()).unwrap();
+    fn events_and_messages_in_one_unit_keep_their_order() {
+        let (mut server, indexes) = server_with(2);
+        send(&mut server, indexes[0], "CONFIG SET notify-keyspace-events KEA\r\n");
+        send(&mut server, indexes[1], "SUBSCRIBE news __keyevent@0__:set __keyevent@0__:del\r\n");
+        let received = |server: &mut Server, request: &str| {
+            server.clients.get_mut(indexes[1]).unwrap().reply.clear();
+            send(server, indexes[0], request);
+            let pushed = String::from_utf8(server.clients.get_mut(indexes[1]).unwrap().reply.take()).unwrap();
             let lines: Vec<&str> = pushed.lines().collect();
             lines.chunks(7).map(|message| message[6]).collect::<Vec<_>>().join(" ")
         };
         let unit = "MULTI\r\nSET a 1\r\nPUBLISH news one\r\nDEL a\r\nSET b 1\r\nPUBLISH news two\r\nEXEC\r\n";
-        assert_eq!(told(&mut server, unit), "a one a b two");
+        assert_eq!(received(&mut server, unit), "a one a b two");
         let script = "redis.call('set','c',1) redis.call('publish','news','x') redis.call('del','c')";
-        assert_eq!(told(&mut server, &format!("EVAL \"{script}\" 0\r\n")), "c x c");
-        assert_eq!(told(&mut server, "SET d 1\r\nPUBLISH news y\r\nSET e 1\r\n"), "d y e");
+        assert_eq!(received(&mut server, &format!("EVAL \"{script}\" 0\r\n")), "c x c");
+        assert_eq!(received(&mut server, "SET d 1\r\nPUBLISH news y\r\nSET e 1\r\n"), "d y e");
     }
 }

@@ -1,17 +1,17 @@
-//! What the server calls itself: its mode, and its title in `ps` by `proc-title-template`.
+//! The server mode, and the process title shown by `ps` (`proc-title-template`).
 
 use super::Server;
 use crate::sys::process;
 
 impl Server {
-    /// Shows the title, if `set-proc-title` allows it.
+    /// Updates the process title if `set-proc-title` is enabled.
     pub fn set_process_title(&self) {
         if self.config.set_proc_title {
             process::set_title(&self.process_title());
         }
     }
 
-    /// What clients and `ps` are told of its kind.
+    /// Returns the mode reported by INFO and HELLO.
     pub fn mode(&self) -> &'static str {
         if self.config.cluster_enabled { "cluster" } else { "standalone" }
     }
@@ -25,13 +25,13 @@ impl Server {
         };
         let (port, tls_port) = (config.port.to_string(), config.tls_port.to_string());
         let variables = [
-            ("{title}", self.host.process.called_as.as_str()),
+            ("{title}", self.env.process.argv0.as_str()),
             ("{listen-addr}", address.as_str()),
             ("{server-mode}", if config.cluster_enabled { "[cluster]" } else { "" }),
             ("{port}", port.as_str()),
             ("{tls-port}", tls_port.as_str()),
             ("{unixsocket}", config.unixsocket.as_str()),
-            ("{config-file}", self.host.process.config_file.as_str()),
+            ("{config-file}", self.env.process.config_file.as_str()),
         ];
         let expand = |text: String, (name, value): (&str, &str)| text.replace(name, value);
         variables.into_iter().fold(config.proc_title_template.clone(), expand).trim_end().to_string()

@@ -1,15 +1,15 @@
-//! Options that act on the process as the system sees it: its out-of-memory score, reports of crashes and of
-//! a loop that is stuck, jemalloc's own thread. Knows no command.
+//! Applies process-level options: the OOM score, the crash handler, the watchdog and jemalloc's background
+//! thread.
 
 use super::Server;
 use crate::config::{OomClass, OomScoreAdj};
 use crate::sys::{alloc, crash, process};
 
-/// An idle loop sleeps for less than this, in milliseconds.
+/// Minimum watchdog period. An idle event loop sleeps for less than this.
 const WATCHDOG_MIN_MS: u64 = 500;
 
 impl Server {
-    /// Puts all options of this kind into effect, at the start. What fails is warned about.
+    /// Applies the process-level options at startup. Failures are logged and are not fatal.
     pub fn tune_process(&mut self) {
         self.apply_watchdog();
         for applied in [self.apply_oom_score(), self.apply_jemalloc_thread()] {
@@ -24,11 +24,12 @@ impl Server {
             return crash::remove_crash_handler();
         }
         if let Err(error) = crash::install_crash_handler() {
-            log::warn!(target: "aikv", "Installing the crash handler: {error}");
+            log::warn!(target: "aikv", "Failed to install the crash handler: {error}");
         }
     }
 
-    /// Lets the timer begin anew; called at each turn of the cron, so that it ends only if the loop is stuck.
+    /// Restarts the watchdog timer. Every cron run calls this, so the timer fires only if the event loop is
+    /// stuck.
     pub(super) fn apply_watchdog(&self) {
         let period_ms = u64::from(self.config.watchdog_period);
         crash::set_watchdog(if period_ms > 0 { period_ms.max(WATCHDOG_MIN_MS) } else { 0 });
@@ -37,26 +38,26 @@ impl Server {
     pub(super) fn apply_jemalloc_thread(&self) -> Result<(), String> {
         match alloc::set_background_thread(self.config.jemalloc_bg_thread) {
             true => Ok(()),
-            false => Err("jemalloc's background thread cannot be changed".to_owned()),
+            false => Err("Failed to configure the jemalloc background thread".to_owned()),
         }
     }
 
-    /// Sets the score that the configuration names, or the one before the first change.
+    /// Sets the OOM score for the current role, or restores the original score if `oom-score-adj` is `no`.
     pub(super) fn apply_oom_score(&mut self) -> Result<(), String> {
-        let score = match (self.config.oom_score_adj, self.host.process.oom_base) {
+        let score = match (self.config.oom_score_adj, self.env.process.oom_base) {
             (OomScoreAdj::No, None) => return Ok(()),
             (OomScoreAdj::No, base) => base,
             _ => {
-                self.host.process.oom_base = self.host.process.oom_base.or_else(process::oom_score_adj);
-                let class = if self.life.follows() { OomClass::Replica } else { OomClass::Primary };
-                self.config.oom_score(class, self.host.process.oom_base)
+                self.env.process.oom_base = self.env.process.oom_base.or_else(process::oom_score_adj);
+                let class = if self.lifecycle.is_replica() { OomClass::Replica } else { OomClass::Primary };
+                self.config.oom_score(class, self.env.process.oom_base)
             }
         };
         let set = |score| process::set_oom_score_adj(score).inspect_err(log_oom_error);
         match score.map(set) {
             Some(Ok(())) => {
                 if self.config.oom_score_adj == OomScoreAdj::No {
-                    self.host.process.oom_base = None;
+                    self.env.process.oom_base = None;
                 }
                 Ok(())
             }

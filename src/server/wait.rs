@@ -1,279 +1,296 @@
-//! Clients that wait. A command that has to wait returns `Outcome::Block`; its arguments are kept and it is
-//! run again when a key it waits for is ready, keeping its place in the queue and its deadline. Who waits for
-//! something else gets its answer by [`Server::answer`], the one late reply.
+//! Blocking commands. A handler blocks by returning `Outcome::Block`. Its arguments are stored, and it runs
+//! again when one of its keys is ready; if it blocks again, it keeps its queue position and deadline.
+//! Timeouts and all other kinds of blocking end through `Server::unblock_with_reply`.
 
 use super::Server;
-use super::gate::Reject;
+use super::gate::Rejection;
 use crate::command::error::CmdError;
 use crate::command::spec::{Flags, OnTimeout};
 use crate::command::table::Command;
-use crate::command::{BlockOn, Garbage, Hashed, Outcome};
+use crate::command::{BlockOn, Garbage, KeyHashHint, Outcome};
 use crate::config::Appendfsync;
-use crate::effects::{Kept, Position, Promise};
-use crate::keyspace::Key;
-use crate::persist::State;
+use crate::effects::{Durability, DurabilityPolicy, ReplOffset};
+use crate::keyspace::HashedKey;
+use crate::persist::AofState;
 use crate::resp::OwnedArgs;
-use crate::session::client::{Blocked, Client, ClientId, LogAnswer, LogWait, ReplyMode, Waiting};
-use crate::session::waits::{Place, Ticket};
-use crate::value::kind;
+use crate::session::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ClientId, ReplyMode};
+use crate::session::waits::{BlockSeq, DbKey};
+use crate::value::entry_type;
 
-/// The error of CLIENT UNBLOCK ... ERROR.
+/// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
 pub const UNBLOCKED: CmdError = CmdError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK");
-/// Milliseconds after which a command that looks by itself does so again while writes are paused.
-const PAUSED_LOOK_MS: u64 = 100;
-/// There is no log to wait for.
-pub(super) const NO_LOG: CmdError =
+/// Retry interval for a timer-driven blocked write command while clients are paused.
+const PAUSED_RETRY_INTERVAL_MS: u64 = 100;
+pub(super) const WAITAOF_WITHOUT_AOF: CmdError =
     CmdError::new("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
 
 impl Server {
-    /// Lets a client wait: its command will be run again.
-    pub(super) fn block(
+    /// Blocks a client on keys and stores its command, like `blockForKeys` in Redis.
+    pub(super) fn block_on_keys(
         &mut self,
         client: &mut Client,
         command: &'static Command,
         args: OwnedArgs,
         mut on: BlockOn,
     ) {
-        let args = on.args.take().map_or(args, |kept| *kept);
+        let args = on.args.take().map_or(args, |stored| *stored);
         let now_ms = self.time.now.mono_ms();
-        let (deadline_ms, look_at_ms) = (deadline_ms(now_ms, on.timeout_ms), look_at_ms(now_ms, &on));
-        let ticket = Ticket::default();
-        let waiting = Waiting { command, args, on, db: client.db, deadline_ms, look_at_ms, ticket };
-        self.waits.wait(client, Blocked::Keys(waiting));
-        self.listen();
+        let (deadline_ms, retry_at_ms) = (deadline_ms(now_ms, on.timeout_ms), retry_at_ms(now_ms, &on));
+        let seq = BlockSeq::default();
+        let blocked = BlockedOnKeys { command, args, on, db: client.db, deadline_ms, retry_at_ms, seq };
+        self.blocked.block(client, BlockReason::Keys(blocked));
+        self.refresh_change_observers();
     }
 
-    /// Ends a client's wait without a reply. Its input goes on.
-    pub(super) fn release(&mut self, client: &mut Client) -> Option<Blocked> {
-        let what = self.waits.leave(client)?;
-        // Who has waited was not idle.
-        client.active_ms = self.time.now.mono_ms();
-        self.listen();
-        Some(what)
+    /// Unblocks a client without replying, and returns the reason why it was blocked.
+    pub(super) fn clear_blocked_state(&mut self, client: &mut Client) -> Option<BlockReason> {
+        let reason = self.blocked.unblock(client)?;
+        // Time spent blocked does not count as idle time.
+        client.last_active_ms = self.time.now.mono_ms();
+        self.refresh_change_observers();
+        Some(reason)
     }
 
-    /// The late reply: ends the wait of a client that waits for such a thing, and lets `write` answer. False
-    /// if there is no such client.
-    pub(super) fn answer(
+    /// Unblocks a client if `predicate` accepts its block reason, and calls `write` to produce the reply.
+    /// Returns false if the client does not exist, is checked out, or is not blocked for such a reason.
+    pub(super) fn unblock_with_reply(
         &mut self,
         id: ClientId,
-        is_such: impl FnOnce(&Blocked) -> bool,
-        write: impl FnOnce(&mut Server, &mut Client, &Blocked),
+        predicate: impl FnOnce(&BlockReason) -> bool,
+        write: impl FnOnce(&mut Server, &mut Client, &BlockReason),
     ) -> bool {
-        let Some(mut client) = self.clients.take_id(id) else { return false };
-        let answers = client.blocked.as_deref().is_some_and(is_such);
-        if answers && let Some(what) = self.release(&mut client) {
-            let begun = self.begin(&client);
-            write(self, &mut client, &what);
-            let command = match &what {
-                Blocked::Keys(waiting) => Some(waiting.command),
+        let Some(mut client) = self.clients.check_out_by_id(id) else { return false };
+        let matched = client.blocked.as_deref().is_some_and(predicate);
+        if matched && let Some(reason) = self.clear_blocked_state(&mut client) {
+            let call_start = self.begin_command(&client);
+            write(self, &mut client, &reason);
+            let command = match &reason {
+                BlockReason::Keys(blocked) => Some(blocked.command),
                 _ => client.last_command,
             };
-            self.finish(&mut client, command.expect("who waits sent a command"), None, begun);
+            self.finish_command(
+                &mut client,
+                command.expect("a blocked client has a command"),
+                None,
+                call_start,
+            );
         }
-        self.clients.put(client);
-        answers
+        self.clients.check_in(client);
+        matched
     }
 
-    /// Ends the wait of a client for keys or for the log: with an error, or with what is answered at the
-    /// deadline. False if it does not wait for such a thing.
+    /// Unblocks a client that is blocked on keys or in WAIT or WAITAOF. It receives `error`, or its timeout
+    /// reply if that is `None`. Returns false for any other client.
     pub(super) fn unblock(&mut self, id: ClientId, error: Option<&CmdError>) -> bool {
-        let is_such = |what: &Blocked| matches!(what, Blocked::Keys(_) | Blocked::Log(_));
-        self.answer(id, is_such, |server, client, what| match what {
-            Blocked::Keys(waiting) => server.answer_unserved(client, waiting, error),
-            Blocked::Log(wait) => server.answer_log_wait(client, wait.answer, error),
-            _ => unreachable!("nothing else is such a thing"),
+        let predicate = |reason: &BlockReason| matches!(reason, BlockReason::Keys(_) | BlockReason::Acks(_));
+        self.unblock_with_reply(id, predicate, |server, client, reason| match reason {
+            BlockReason::Keys(blocked) => server.reply_to_unserved(client, blocked, error),
+            BlockReason::Acks(wait) => server.reply_to_ack_wait(client, wait.kind, error),
+            _ => unreachable!("excluded by the predicate"),
         })
     }
 
-    fn answer_unserved(&mut self, client: &mut Client, waiting: &Waiting, error: Option<&CmdError>) {
-        let id = waiting.command.id;
+    fn reply_to_unserved(&mut self, client: &mut Client, blocked: &BlockedOnKeys, error: Option<&CmdError>) {
+        let id = blocked.command.id;
         self.unit.commands += 1;
-        self.stats.commands.ran(id, 0, self.config.latency_tracking);
+        self.stats.commands.record_call(id, 0, self.config.latency_tracking);
         match error {
             Some(error) => {
-                self.stats.commands.failed(id);
+                self.stats.commands.record_failure(id);
                 self.reply_error(client, error);
             }
-            None => match waiting.command.spec.on_timeout {
+            None => match blocked.command.spec.on_timeout {
                 OnTimeout::Null => client.reply.null(),
                 OnTimeout::NullArray | OnTimeout::NullArrayOrNull => client.reply.null_array(),
             },
         }
     }
 
-    /// Ends the waits whose deadline has passed.
-    pub(super) fn time_out_waits(&mut self) {
-        while let Some(id) = self.waits.next_due(self.time.now.mono_ms()) {
-            assert!(self.unblock(id, None), "who has a deadline waits for keys or for the log");
+    /// Unblocks the clients that have timed out, and retries the commands whose retry timer has fired.
+    pub(super) fn handle_blocked_timeouts(&mut self) {
+        while let Some(id) = self.blocked.next_timed_out(self.time.now.mono_ms()) {
+            assert!(self.unblock(id, None), "only key and ack waits have a deadline");
         }
-        while let Some(id) = self.waits.next_look(self.time.now.mono_ms()) {
-            self.serve(id);
+        while let Some(id) = self.blocked.pop_due_retry(self.time.now.mono_ms()) {
+            self.serve_blocked_client(id);
         }
     }
 
-    // ---- keys ----
+    // ---- Blocking on keys ----
 
-    /// Runs the commands of clients whose keys are ready, in the order in which they came to wait. Serving
-    /// one may make other keys ready: they are next, not in between.
-    pub(super) fn serve_ready(&mut self) {
-        if std::mem::replace(&mut self.unit.serving, true) {
+    /// Serves the clients blocked on ready keys in FIFO order, like `handleClientsBlockedOnKeys` in Redis.
+    /// Keys that become ready in the process are served afterwards instead of recursively.
+    pub(super) fn serve_ready_keys(&mut self) {
+        if std::mem::replace(&mut self.unit.serving_blocked, true) {
             return;
         }
-        // What they do is their own doing, also where that of a primary has woken them.
-        let applies = self.life.applies();
-        if applies {
+        // Their commands are local even if a write from the primary woke them.
+        let was_applying = self.lifecycle.is_applying();
+        if was_applying {
             self.set_applying(false);
         }
-        while let Some(place) = self.waits.next_ready() {
-            self.serve_key(&place);
+        while let Some(key) = self.blocked.pop_ready_key() {
+            self.serve_key(&key);
         }
-        if applies {
+        if was_applying {
             self.set_applying(true);
         }
-        self.unit.serving = false;
+        self.unit.serving_blocked = false;
     }
 
-    /// Serves those who wait for a key, as long as it has something for them. Who comes to wait meanwhile is
-    /// served when it changes again.
-    fn serve_key(&mut self, place: &Place) {
-        let (last, mut from) = (self.waits.last_ticket(), Ticket::default());
+    /// Serves the clients blocked on one key while it holds a matching value. A client that blocks during
+    /// this call waits for the next change.
+    fn serve_key(&mut self, key: &DbKey) {
+        let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
         loop {
-            let found = self.keyspace.peek(place.0, Key::new(&place.1)).map(|entry| kind(&entry));
-            match self.waits.next_waiter(place, found, from) {
-                Some((ticket, id)) if ticket <= last => {
-                    from = ticket.next();
-                    self.serve(id);
+            let found = self.keyspace.peek(key.0, HashedKey::new(&key.1)).map(|entry| entry_type(&entry));
+            match self.blocked.next_waiter(key, found, from) {
+                Some((seq, id)) if seq <= last => {
+                    from = seq.next();
+                    self.serve_blocked_client(id);
                 }
                 _ => return,
             }
         }
     }
 
-    /// Runs a client's stored command again. If it has to wait on, it keeps its place and deadline.
-    fn serve(&mut self, id: ClientId) {
-        let Some(mut client) = self.clients.take_id(id) else { return };
-        let open = client.close.is_none();
-        match client.blocked.take().map(|what| *what) {
-            Some(Blocked::Keys(waiting)) if open => self.rerun(&mut client, waiting),
-            what => client.blocked = what.map(Box::new),
+    /// Retries a client's stored command. If it blocks again, it keeps its queue position and deadline.
+    fn serve_blocked_client(&mut self, id: ClientId) {
+        let Some(mut client) = self.clients.check_out_by_id(id) else { return };
+        let is_open = client.close.is_none();
+        match client.blocked.take().map(|reason| *reason) {
+            Some(BlockReason::Keys(blocked)) if is_open => self.retry_blocked_command(&mut client, blocked),
+            reason => client.blocked = reason.map(Box::new),
         }
-        self.clients.put(client);
+        self.clients.check_in(client);
     }
 
-    fn rerun(&mut self, client: &mut Client, mut waiting: Waiting) {
-        let command = waiting.command;
-        if waiting.look_at_ms.is_some() && command.is(Flags::WRITE) && self.life.paused().is_some() {
-            // It would write where nobody may.
-            let at_ms = self.time.now.mono_ms() + PAUSED_LOOK_MS;
-            self.waits.look_again(client.id, &mut waiting, Some(at_ms));
-            client.blocked = Some(Box::new(Blocked::Keys(waiting)));
+    fn retry_blocked_command(&mut self, client: &mut Client, mut blocked: BlockedOnKeys) {
+        let command = blocked.command;
+        if blocked.retry_at_ms.is_some()
+            && command.has_flag(Flags::WRITE)
+            && self.lifecycle.current_pause().is_some()
+        {
+            // The command might write during the pause.
+            let at_ms = self.time.now.mono_ms() + PAUSED_RETRY_INTERVAL_MS;
+            self.blocked.set_retry(client.id, &mut blocked, Some(at_ms));
+            client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
             return;
         }
-        let admitted = self.admit_again(client, command, waiting.args.as_args());
-        let begun = self.begin(client);
-        let waits_on = match &admitted {
-            Err(Reject::Error(error)) => {
-                self.stats.commands.rejected(command.id);
+        let admitted = self.admit_again(client, command, blocked.args.as_args());
+        let call_start = self.begin_command(client);
+        let still_blocked = match &admitted {
+            Err(Rejection::Error(error)) => {
+                self.stats.commands.record_rejection(command.id);
                 self.reply_error(client, error);
                 false
             }
-            _ => match self.call(client, command, waiting.args.as_args(), Hashed::default()) {
+            _ => match self.call(client, command, blocked.args.as_args(), KeyHashHint::default()) {
                 Outcome::Block(on) => {
-                    let at_ms = look_at_ms(self.time.now.mono_ms(), &on);
-                    self.waits.look_again(client.id, &mut waiting, at_ms);
+                    let at_ms = retry_at_ms(self.time.now.mono_ms(), &on);
+                    self.blocked.set_retry(client.id, &mut blocked, at_ms);
                     true
                 }
                 Outcome::Done => false,
-                Outcome::Free(_) | Outcome::Park => {
-                    unreachable!("a command that waits for keys does no more")
+                Outcome::FreeThenReply(_) | Outcome::Suspend => {
+                    unreachable!("a key-blocking command only completes or blocks")
                 }
             },
         };
-        client.blocked = Some(Box::new(Blocked::Keys(waiting)));
-        if waits_on {
-            return self.finish(client, command, None, begun);
+        client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
+        if still_blocked {
+            return self.finish_command(client, command, None, call_start);
         }
-        let Some(Blocked::Keys(waiting)) = self.release(client) else { unreachable!("it waited for keys") };
-        self.finish(client, command, Some(&waiting.args.as_args()), begun);
+        let Some(BlockReason::Keys(blocked)) = self.clear_blocked_state(client) else {
+            unreachable!("blocked on keys")
+        };
+        self.finish_command(client, command, Some(&blocked.args.as_args()), call_start);
     }
 
-    // ---- garbage ----
+    // ---- Lazy free ----
 
-    /// Has garbage dropped in the background and answers OK when that is done. A client that does not want
-    /// the answer waits for it here: it could not be told apart from that of a later command.
-    pub(super) fn free_and_answer(&mut self, client: &mut Client, garbage: Garbage) {
+    /// Frees a value in the background and replies OK when that is done. If CLIENT REPLY suppresses the
+    /// reply, frees it inline, because a deferred reply could not be distinguished from that of a later
+    /// command.
+    pub(super) fn free_then_reply(&mut self, client: &mut Client, garbage: Garbage) {
         if client.reply_mode != ReplyMode::On {
             drop(garbage);
             return client.reply.ok();
         }
         let background = self.keyspace.background();
-        background.drop_later(garbage.value, garbage.weight);
+        background.drop_later(garbage.value, garbage.free_effort);
         if background.pending_objects() == 0 {
             return client.reply.ok();
         }
-        background.tell_when_freed(client.id);
-        self.waits.wait(client, Blocked::Freeing);
+        background.notify_when_freed(client.id);
+        self.blocked.block(client, BlockReason::LazyFree);
     }
 
-    /// Answers the clients whose garbage is dropped.
-    pub(super) fn answer_freed(&mut self) {
-        for id in self.keyspace.background().freed() {
-            self.answer(id, |what| matches!(what, Blocked::Freeing), |_, client, _| client.reply.ok());
+    /// Replies to the clients whose background free has finished.
+    pub(super) fn unblock_lazy_free_clients(&mut self) {
+        for id in self.keyspace.background().take_freed_tokens() {
+            self.unblock_with_reply(
+                id,
+                |reason| matches!(reason, BlockReason::LazyFree),
+                |_, client, _| client.reply.ok(),
+            );
         }
     }
 
-    // ---- the log ----
+    // ---- WAIT and WAITAOF ----
 
-    /// Answers WAIT or WAITAOF, at once or, if what it waits for is not there and waiting is allowed, later.
-    pub(super) fn wait_for_log(&mut self, client: &mut Client, wait: LogWait) {
-        // Before the look: whoever comes later says so.
-        if wait.replicas > 0 && !self.unit.no_waiting {
+    /// Replies to WAIT or WAITAOF immediately if it is satisfied or blocking is not allowed. Otherwise blocks
+    /// the client.
+    pub(super) fn wait_for_acks(&mut self, client: &mut Client, wait: AckWait) {
+        // Enable progress notifications before checking, so that no acknowledgment is missed.
+        if wait.replicas > 0 && !self.unit.deny_blocking {
             self.watch_followers(true);
         }
-        if self.is_satisfied(wait) || self.unit.no_waiting {
-            self.write_acks(client, wait.answer);
+        if self.is_satisfied(wait) || self.unit.deny_blocking {
+            self.write_acks(client, wait.kind);
         } else {
-            self.replication.ask |= wait.replicas > 0;
-            self.waits.wait(client, Blocked::Log(wait));
+            self.replication.getack_pending |= wait.replicas > 0;
+            self.blocked.block(client, BlockReason::Acks(wait));
         }
     }
 
-    /// Whether the log of this server holds a client's writes on disk.
-    fn has_synced(&self, position: Position) -> bool {
-        self.persist.log.state == State::On && self.persist.log.failure.is_none() && self.synced() >= position
+    /// Returns true if the local AOF is healthy and fsynced up to `offset`.
+    fn is_fsynced(&self, offset: ReplOffset) -> bool {
+        self.persistence.aof.state == AofState::On
+            && self.persistence.aof.failure.is_none()
+            && self.fsynced_offset() >= offset
     }
 
-    /// Up to where the log of this server has everything on disk.
-    fn synced(&self) -> Position {
-        self.effects.reach(Promise::here(Kept::Synced))
+    /// Returns the offset up to which the local AOF is fsynced.
+    fn fsynced_offset(&self) -> ReplOffset {
+        self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
     }
 
-    fn is_satisfied(&mut self, wait: LogWait) -> bool {
-        let synced = wait.position.is_none_or(|position| self.has_synced(position));
-        // The operator who leaves it to the system is not overruled by a client.
-        if !synced && self.config.appendfsync != Appendfsync::No {
-            self.persist.log.want_sync();
+    fn is_satisfied(&mut self, wait: AckWait) -> bool {
+        let fsynced = wait.local_offset.is_none_or(|offset| self.is_fsynced(offset));
+        // A client cannot force an fsync if the operator chose `appendfsync no`.
+        if !fsynced && self.config.appendfsync != Appendfsync::No {
+            self.persistence.aof.request_fsync();
         }
-        synced && self.replicas_at(wait.written, wait.answer.kept()) as u64 >= wait.replicas
+        fsynced && self.count_replicas_at(wait.replica_offset, wait.kind.durability()) as u64 >= wait.replicas
     }
 
-    /// How many logs, of this server and of replicas, hold a client's writes.
-    fn write_acks(&self, client: &mut Client, answer: LogAnswer) {
-        if answer == LogAnswer::LocalAndReplicas {
+    /// Writes the reply of WAIT or WAITAOF: how many servers have acknowledged the client's writes.
+    fn write_acks(&self, client: &mut Client, kind: AckWaitKind) {
+        if kind == AckWaitKind::WaitAof {
             client.reply.array(2);
-            client.reply.int(i64::from(self.has_synced(client.log_position)));
+            client.reply.int(i64::from(self.is_fsynced(client.write_offset)));
         }
-        client.reply.len_int(self.replicas_at(client.log_position, answer.kept()));
+        client.reply.len_int(self.count_replicas_at(client.write_offset, kind.durability()));
     }
 
-    /// Ends the wait of clients whose writes are on enough replicas now.
-    pub(super) fn answer_replica_waits(&mut self) {
-        let waiting = self.waits.replicated(self.effects.end());
-        self.watch_followers(!waiting.is_empty());
-        for id in waiting {
-            let wait = self.clients.slot_of(id).and_then(|slot| self.clients.get(slot));
-            let Some(Blocked::Log(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
+    /// Unblocks the clients whose writes have reached enough replicas.
+    pub(super) fn process_replica_waits(&mut self) {
+        let candidates = self.blocked.replica_waiters_up_to(self.repl_stream.end_offset());
+        self.watch_followers(!candidates.is_empty());
+        for id in candidates {
+            let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
+            let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
                 continue;
             };
             let wait = *wait;
@@ -283,44 +300,44 @@ impl Server {
         }
     }
 
-    /// Answers WAIT or WAITAOF with an error or with what there is.
-    fn answer_log_wait(&mut self, client: &mut Client, answer: LogAnswer, error: Option<&CmdError>) {
+    /// Replies to WAIT or WAITAOF with an error or with the current counts.
+    fn reply_to_ack_wait(&mut self, client: &mut Client, kind: AckWaitKind, error: Option<&CmdError>) {
         match error {
             Some(error) => self.reply_error(client, error),
-            None => self.write_acks(client, answer),
+            None => self.write_acks(client, kind),
         }
     }
 
-    /// Ends the wait of clients whose writes are on disk now; after the log was switched off, of all who
-    /// wait for it.
-    pub(super) fn answer_log_waits(&mut self) {
-        let gone = self.persist.log.state == State::Off;
-        let reached = if gone { Position::MAX } else { self.synced() };
-        for id in self.waits.reached(reached) {
-            let wait = self.clients.slot_of(id).and_then(|slot| self.clients.get(slot));
-            let Some(Blocked::Log(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
+    /// Unblocks the clients whose writes are now fsynced. If the AOF was turned off, all clients waiting for
+    /// it get an error.
+    pub(super) fn process_aof_waits(&mut self) {
+        let aof_off = self.persistence.aof.state == AofState::Off;
+        let reached = if aof_off { ReplOffset::MAX } else { self.fsynced_offset() };
+        for id in self.blocked.aof_waiters_up_to(reached) {
+            let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
+            let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
                 continue;
             };
             let wait = *wait;
-            if gone || self.is_satisfied(wait) {
-                self.unblock(id, gone.then_some(&NO_LOG));
+            if aof_off || self.is_satisfied(wait) {
+                self.unblock(id, aof_off.then_some(&WAITAOF_WITHOUT_AOF));
             }
         }
     }
 }
 
-/// The monotonic millisecond at which a timeout is over; 0 is for ever.
+/// Converts a timeout to a monotonic deadline. A timeout of 0 means no deadline.
 pub(super) fn deadline_ms(now_ms: u64, timeout_ms: i64) -> Option<u64> {
     (timeout_ms > 0).then(|| now_ms.saturating_add(timeout_ms.unsigned_abs()))
 }
 
-/// The monotonic millisecond at which a command that waits is run again whatever happens.
-fn look_at_ms(now_ms: u64, on: &BlockOn) -> Option<u64> {
-    on.look_again_ms.map(|ms| now_ms.saturating_add(ms.max(1).unsigned_abs()))
+/// Returns the monotonic time at which a blocked command is retried even if no key is ready.
+fn retry_at_ms(now_ms: u64, on: &BlockOn) -> Option<u64> {
+    on.retry_after_ms.map(|ms| now_ms.saturating_add(ms.max(1).unsigned_abs()))
 }
 
-/// Writes the reply of a blocking command that may not wait.
-pub(super) fn write_no_wait(client: &mut Client, on_timeout: OnTimeout) {
+/// Writes the reply of a command that would block inside a transaction or script.
+pub(super) fn write_would_block_reply(client: &mut Client, on_timeout: OnTimeout) {
     match on_timeout {
         OnTimeout::Null | OnTimeout::NullArrayOrNull => client.reply.null(),
         OnTimeout::NullArray => client.reply.null_array(),
@@ -331,41 +348,41 @@ pub(super) fn write_no_wait(client: &mut Client, on_timeout: OnTimeout) {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::session::Peer;
+    use crate::session::ConnInfo;
     use crate::sys::background::Background;
     use crate::sys::clock::Clock;
 
-    fn send(server: &mut Server, slot: usize, request: &str) -> Vec<u8> {
-        server.begin_turn();
-        server.clients.get_mut(slot).unwrap().input.feed(format!("{request}\r\n").as_bytes());
-        server.run(slot);
+    fn send(server: &mut Server, index: usize, request: &str) -> Vec<u8> {
+        server.begin_iteration();
+        server.clients.get_mut(index).unwrap().query_buf.feed(format!("{request}\r\n").as_bytes());
+        server.process_input(index);
         server.before_sleep();
-        server.clients.get_mut(slot).unwrap().reply.take()
+        server.clients.get_mut(index).unwrap().reply.take()
     }
 
     fn server_with(clients: usize) -> (Server, Vec<usize>) {
         let server = Server::new(Config::default(), Clock::fake(1_767_225_600_000), 7, Background::inline());
         let mut server = server.unwrap();
-        let mut accept = |_| server.accept(Peer { is_local: true, ..Peer::default() }).unwrap();
-        let slots = (0..clients).map(&mut accept).collect();
-        (server, slots)
+        let mut accept = |_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        let indexes = (0..clients).map(&mut accept).collect();
+        (server, indexes)
     }
 
     #[test]
-    fn deadlines_do_not_follow_a_wall_clock_that_is_set() {
-        let (mut server, slots) = server_with(2);
-        assert_eq!(send(&mut server, slots[0], "BLPOP k 1"), b"");
+    fn timeouts_ignore_wall_clock_jumps() {
+        let (mut server, indexes) = server_with(2);
+        assert_eq!(send(&mut server, indexes[0], "BLPOP k 1"), b"");
         for (jump_ms, advance_ms, reply) in [(3_600_000, 500, &b""[..]), (-7_200_000, 600, b"*-1\r\n")] {
             server.time.clock.jump_wall_ms(jump_ms);
             server.time.clock.advance(advance_ms * 1_000_000);
-            assert_eq!(send(&mut server, slots[1], "PING"), b"+PONG\r\n");
-            assert_eq!(server.clients.get_mut(slots[0]).unwrap().reply.take(), reply, "after {jump_ms}");
+            assert_eq!(send(&mut server, indexes[1], "PING"), b"+PONG\r\n");
+            assert_eq!(server.clients.get_mut(indexes[0]).unwrap().reply.take(), reply, "after {jump_ms}");
         }
-        send(&mut server, slots[0], "CLIENT PAUSE 1000");
+        send(&mut server, indexes[0], "CLIENT PAUSE 1000");
         server.time.clock.jump_wall_ms(-3_600_000);
         server.time.clock.advance(1_001_000_000);
-        server.begin_turn();
+        server.begin_iteration();
         server.before_sleep();
-        assert_eq!(send(&mut server, slots[1], "PING"), b"+PONG\r\n");
+        assert_eq!(send(&mut server, indexes[1], "PING"), b"+PONG\r\n");
     }
 }

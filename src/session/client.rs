@@ -1,50 +1,47 @@
-//! What one client is: its input and output, its database, and the parts that only some clients have. The
-//! presence of a part is the flag. A client knows no socket.
+//! The [`Client`] struct. State that few clients need, such as a transaction or subscriptions, is boxed in an
+//! `Option` whose presence also serves as the flag.
 
 use super::fieldsets::Fieldsets;
 use super::gates;
-use super::limits::FREE_OUTPUT_BYTES;
-use super::queue::Queue;
-use super::waits::Ticket;
+use super::limits::UNLIMITED_OUTPUT_BYTES;
+use super::queue::MultiQueue;
+use super::waits::BlockSeq;
 use crate::acl::User;
 use crate::command::BlockOn;
 use crate::command::table::Command;
 use crate::config::{BufferLimit, BufferLimits};
-use crate::effects::{Kept, Position};
+use crate::effects::{Durability, ReplOffset};
 use crate::pubsub::Subscriptions;
-use crate::resp::{Input, OwnedArgs, Reply};
+use crate::resp::{OwnedArgs, QueryBuffer, Reply};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The number of a client: growing for ever, never used again.
+/// A client's ID (CLIENT ID). IDs increase and are never reused.
 pub type ClientId = u64;
 
-/// The slot of clients that have no connection.
-pub const NO_SLOT: usize = usize::MAX;
+/// The index of internal clients, which have no connection.
+pub const NO_INDEX: usize = usize::MAX;
 
-/// A client.
+/// The state of one connection, or of an internal client.
 pub struct Client {
-    /// Its number.
     pub id: ClientId,
-    /// Its place in [`Clients`](super::Clients).
-    pub slot: usize,
+    /// Index in [`Clients`](super::Clients). Reused after the client is removed.
+    pub index: usize,
     /// Selected database.
     pub db: usize,
-    /// Protocol version, unparsed and unsent bytes.
-    pub input: Input,
-    /// What is to be sent.
+    /// Received bytes that have not been executed yet.
+    pub query_buf: QueryBuffer,
+    /// The output buffer, which also holds the protocol version.
     pub reply: Reply,
-    /// Where it comes from.
-    pub peer: Peer,
-    /// Whether it has authenticated (or need not).
+    pub conn: ConnInfo,
+    /// True if the client has authenticated or does not need to.
     pub authenticated: bool,
-    /// The user it is; none may do everything.
+    /// The ACL user. `None` has all permissions.
     pub user: Option<Arc<User>>,
-    /// Gates that are asked for this client's commands beside those that are armed for all.
-    pub gates: u32,
-    /// Whether keys are tracked for it.
-    pub tracks: bool,
-    /// What it is subscribed to.
+    /// Bit mask of the admission checks that apply to this client, in addition to the server-wide ones.
+    pub active_checks: u32,
+    /// Whether CLIENT TRACKING is on.
+    pub is_tracking: bool,
     pub subscriptions: Option<Box<Subscriptions>>,
     /// CLIENT SETNAME.
     pub name: Vec<u8>,
@@ -52,20 +49,18 @@ pub struct Client {
     pub lib_name: Vec<u8>,
     /// CLIENT SETINFO LIB-VER.
     pub lib_version: Vec<u8>,
-    /// What it is for.
-    pub role: Role,
-    /// An open transaction.
-    pub multi: Option<Box<Multi>>,
-    /// Whether it copies data into this server: it sees keys whose time is over.
-    pub imports: bool,
-    /// The fields that it has named for hashes it will make (HIMPORT).
+    pub role: ClientRole,
+    /// The open transaction, if any.
+    pub multi: Option<Box<MultiState>>,
+    /// Whether this client is an import source, which can see expired keys in import mode.
+    pub is_import_source: bool,
+    /// Field sets prepared with HIMPORT.
     pub fieldsets: Option<Box<Fieldsets>>,
-    /// What it waits for; set and taken by [`Waits`](super::Waits).
-    pub blocked: Option<Box<Blocked>>,
-    /// Whether a wait of it has ended: its input may run again.
+    /// Why the client is blocked. Managed by `BlockedClients`.
+    pub blocked: Option<Box<BlockReason>>,
+    /// Set when the client is unblocked, so that `Clients::check_in` schedules its buffered requests.
     pub woken: bool,
-    /// Whether and when it is to be closed.
-    pub close: Option<Close>,
+    pub close: Option<CloseMode>,
     /// CLIENT REPLY.
     pub reply_mode: ReplyMode,
     /// SCRIPT DEBUG.
@@ -74,259 +69,254 @@ pub struct Client {
     pub no_evict: bool,
     /// CLIENT NO-TOUCH.
     pub no_touch: bool,
-    /// When it connected, on the monotonic clock in milliseconds.
+    /// Connection time on the monotonic clock.
     pub created_ms: u64,
-    /// When it last sent a command, on the same clock.
-    pub active_ms: u64,
-    /// The last command it sent.
+    /// Monotonic time of the last request.
+    pub last_active_ms: u64,
+    /// The last command received. `None` if it was unknown.
     pub last_command: Option<&'static Command>,
-    /// Commands it sent.
+    /// Number of commands admitted.
     pub commands: u64,
-    /// Bytes it sent.
+    /// Total bytes received.
     pub bytes_in: u64,
-    /// Bytes it was sent.
+    /// Total bytes sent.
     pub bytes_out: u64,
-    /// Input bytes waiting and input capacity, noted while its input is taken out to run.
-    pub noted_input: (usize, usize),
-    /// Room its input has taken lately, in its own or a lent buffer (qbuf + qbuf-free of CLIENT LIST).
-    pub input_room: usize,
-    /// The most room since its last check.
-    pub input_room_peak: usize,
-    /// Most output that waited since the peak was last forgotten: the reply buffer is sized by it.
+    /// Length and capacity of the query buffer, saved while it is taken out to run requests.
+    pub saved_query_buf_size: (usize, usize),
+    /// Recent capacity of the private or shared query buffer (`qbuf` + `qbuf-free` in CLIENT LIST).
+    pub query_buf_capacity: usize,
+    /// Peak query buffer capacity since the last cron visit.
+    pub query_buf_capacity_peak: usize,
+    /// Peak pending output since the last reset. Determines the size of the output buffer.
     pub reply_peak: usize,
-    /// When that was, on the monotonic clock in milliseconds.
+    /// Monotonic time of that reset.
     pub reply_peak_since_ms: u64,
-    /// Since when its output is above the soft limit, on the monotonic clock in milliseconds.
+    /// Monotonic time at which the output went over the soft limit. `None` while it is below.
     pub soft_limit_since_ms: Option<u64>,
-    /// Runs of its output that wait for a position.
-    pub held: VecDeque<Held>,
-    /// The log position behind its last write.
-    pub log_position: Position,
-    /// Whether it reads from replicas in a cluster (READONLY).
-    pub reads_replicas: bool,
-    /// The last of its commands, by number, for which ASKING holds.
-    pub asked_upto: u64,
-    /// Memory it was last accounted with, in bytes.
+    /// Ranges of output that wait for a replication offset to become durable, in output order.
+    pub held: VecDeque<HeldReply>,
+    /// The replication offset just past this client's last write (`woff` in Redis).
+    pub write_offset: ReplOffset,
+    /// Whether the client has sent READONLY, which allows reads on a replica.
+    pub readonly: bool,
+    /// ASKING applies as long as `commands` does not exceed this value.
+    pub asking_until: u64,
+    /// The memory currently counted for this client in the total of all clients.
     pub accounted_bytes: usize,
 }
 
-/// A run of a client's output that waits for a position of the log. Offsets count all bytes ever sent to the
-/// client.
+/// A range of a client's output that must not be sent until a replication offset is durable. The range
+/// extends to the next `HeldReply`, or to the end of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
-    /// Offset of its first byte.
-    pub start: u64,
-    /// The position.
-    pub position: Position,
-    /// Whether the client wrote what stands at the position, or only saw it.
+pub struct HeldReply {
+    /// The first held byte, counted in all bytes ever written to the client.
+    pub output_offset: u64,
+    /// The replication offset that must be durable.
+    pub repl_offset: ReplOffset,
+    /// Whether the output acknowledges the client's own write, as opposed to only revealing a write.
     pub wrote: bool,
 }
 
-/// An open transaction.
+/// The state of an open MULTI.
 #[derive(Default)]
-pub struct Multi {
-    /// Its commands.
-    pub queue: Queue,
-    /// Whether a command was refused while queuing: EXEC aborts.
+pub struct MultiState {
+    pub queue: MultiQueue,
+    /// Set if a command was rejected while queuing. EXEC then fails with EXECABORT.
     pub aborted: bool,
 }
 
-/// What a client waits for.
-pub enum Blocked {
-    /// Keys: a stored command that will be run again.
-    Keys(Waiting),
-    /// The end of CLIENT PAUSE: its input is not run.
+/// The reason why a client is blocked, like `btype` in Redis.
+pub enum BlockReason {
+    /// A command such as BLPOP is waiting for keys and will be retried.
+    Keys(BlockedOnKeys),
+    /// The next request was postponed, for example by CLIENT PAUSE.
     Postponed,
-    /// The dropping of what its command removed; the answer is OK.
-    Freeing,
-    /// The end of its script, which is parked (`server/script.rs`).
+    /// The command's garbage is being freed in the background. The reply will be OK.
+    LazyFree,
+    /// The client's own script is busy and suspended.
     Script,
-    /// The end of a loading (DEBUG LOADAOF).
+    /// The dataset is being reloaded (DEBUG LOADAOF).
     Loading,
-    /// The beginning of a rewrite (BGREWRITEAOF).
-    Rewrite,
-    /// A change of the cluster's map.
+    /// BGREWRITEAOF is waiting for the rewrite to start.
+    AofRewrite,
+    /// A topology change is pending.
     Cluster,
-    /// The end of the process, or that it is called off (SHUTDOWN).
+    /// SHUTDOWN is waiting for the process to exit or for the shutdown to be aborted.
     Shutdown,
-    /// The log to be durable, here or in replicas (WAITAOF, WAIT).
-    Log(LogWait),
+    /// WAIT or WAITAOF is waiting for acknowledgments.
+    Acks(AckWait),
 }
 
-impl Blocked {
-    /// When it gives up, in monotonic milliseconds.
+impl BlockReason {
+    /// Returns the monotonic time of the timeout, if there is one.
     pub fn deadline_ms(&self) -> Option<u64> {
         match self {
-            Blocked::Keys(waiting) => waiting.deadline_ms,
-            Blocked::Log(wait) => wait.deadline_ms,
+            BlockReason::Keys(blocked) => blocked.deadline_ms,
+            BlockReason::Acks(wait) => wait.deadline_ms,
             _ => None,
         }
     }
 
-    /// Bytes of memory it takes, with those of the index of keys that are waited for.
+    /// Returns the approximate memory usage, including the entries in the index of blocked keys.
     pub fn memory_bytes(&self) -> usize {
         const KEY_BYTES: usize = 200;
-        let Blocked::Keys(waiting) = self else { return size_of::<Blocked>() };
+        let BlockReason::Keys(blocked) = self else { return size_of::<BlockReason>() };
         let key = |key: &Vec<u8>| 2 * key.len() + KEY_BYTES;
-        let own =
-            waiting.args.memory_bytes() + waiting.on.args.as_ref().map_or(0, |args| args.memory_bytes());
-        size_of::<Blocked>() + own + waiting.on.keys.iter().map(key).sum::<usize>()
+        let args_bytes =
+            blocked.args.memory_bytes() + blocked.on.args.as_ref().map_or(0, |args| args.memory_bytes());
+        size_of::<BlockReason>() + args_bytes + blocked.on.keys.iter().map(key).sum::<usize>()
     }
 
-    /// Whether it ends when somebody else does something, if ever: the server is not at work for it.
-    pub fn is_for_others(&self) -> bool {
-        matches!(self, Blocked::Keys(_) | Blocked::Postponed | Blocked::Log(_))
+    /// Returns true if the wait depends on other clients or servers and may never end, as opposed to work
+    /// that this server is doing.
+    pub fn is_indefinite(&self) -> bool {
+        matches!(self, BlockReason::Keys(_) | BlockReason::Postponed | BlockReason::Acks(_))
     }
 
-    /// Whether it is something that the client asked for, as INFO counts it: not a state of the server.
-    pub fn is_own(&self) -> bool {
-        matches!(self, Blocked::Keys(_) | Blocked::Freeing | Blocked::Shutdown | Blocked::Log(_))
+    /// Returns true if the client counts toward `blocked_clients` in INFO: its command blocks by design, not
+    /// because of the server's state.
+    pub fn counts_as_blocked(&self) -> bool {
+        matches!(
+            self,
+            BlockReason::Keys(_) | BlockReason::LazyFree | BlockReason::Shutdown | BlockReason::Acks(_)
+        )
     }
 }
 
-/// A stored command and what wakes it.
-pub struct Waiting {
-    /// The command's row.
+/// A command that is blocked on keys, stored so that it can be retried.
+pub struct BlockedOnKeys {
     pub command: &'static Command,
-    /// Its arguments.
     pub args: OwnedArgs,
-    /// Keys and kind.
+    /// The keys and the value type that wake the client.
     pub on: BlockOn,
     /// Database of the keys.
     pub db: usize,
-    /// When it gives up, in monotonic milliseconds.
+    /// Monotonic time of the timeout. `None` blocks forever.
     pub deadline_ms: Option<u64>,
-    /// When it is run again whatever happens, likewise.
-    pub look_at_ms: Option<u64>,
-    /// Its place among those who wait; given by [`Waits`](super::Waits).
-    pub ticket: Ticket,
+    /// Monotonic time at which the command is retried even if no key is ready.
+    pub retry_at_ms: Option<u64>,
+    /// Position in the FIFO order, assigned by `BlockedClients`.
+    pub seq: BlockSeq,
 }
 
-/// What WAITAOF or WAIT waits for.
+/// The condition that WAIT or WAITAOF blocks on.
 #[derive(Clone, Copy, Debug)]
-pub struct LogWait {
-    /// The log position that has to be durable here; None: it need not.
-    pub position: Option<Position>,
-    /// What the client wrote last: replicas have to have it.
-    pub written: Position,
-    /// How many of them.
+pub struct AckWait {
+    /// The offset that must be fsynced to the local AOF. `None` if no local fsync is required.
+    pub local_offset: Option<ReplOffset>,
+    /// The offset of the client's last write, which replicas must acknowledge.
+    pub replica_offset: ReplOffset,
+    /// Required number of replicas.
     pub replicas: u64,
-    /// When it gives up, in monotonic milliseconds.
+    /// Monotonic time of the timeout. `None` blocks forever.
     pub deadline_ms: Option<u64>,
-    /// What it is told.
-    pub answer: LogAnswer,
+    pub kind: AckWaitKind,
 }
 
-/// What a client that waited for the log is told.
+/// Distinguishes WAIT from WAITAOF.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogAnswer {
-    /// Whether this server's log has its writes, and how many replicas' logs have (WAITAOF).
-    LocalAndReplicas,
-    /// How many replicas have its writes (WAIT).
-    Replicas,
+pub enum AckWaitKind {
+    /// Counts fsyncs, and replies with a local and a replica count.
+    WaitAof,
+    /// Replies with the number of replicas that have received the writes.
+    Wait,
 }
 
-impl LogAnswer {
-    /// How safe a write has to be on a replica to count.
-    pub fn kept(self) -> Kept {
-        if self == LogAnswer::Replicas { Kept::Written } else { Kept::Synced }
+impl AckWaitKind {
+    /// Returns the durability that a replica must report in order to be counted.
+    pub fn durability(self) -> Durability {
+        if self == AckWaitKind::Wait { Durability::Written } else { Durability::Fsynced }
     }
 }
 
-/// Where a connection comes from.
+/// The addresses and transport of a client connection.
 #[derive(Clone, Debug, Default)]
-pub struct Peer {
-    /// Remote address, `ip:port` or `path:0`.
+pub struct ConnInfo {
+    /// Remote address, as `ip:port` or `path:0`.
     pub addr: String,
     /// Local address.
     pub laddr: String,
-    /// The descriptor's number, for CLIENT LIST; -1 without one.
+    /// File descriptor, for CLIENT LIST. -1 if there is none.
     pub fd: i32,
-    /// Whether it came over a Unix socket.
     pub is_unix: bool,
-    /// Whether it is encrypted.
     pub is_tls: bool,
-    /// Whether it comes from this machine.
+    /// Whether the connection comes from this host.
     pub is_local: bool,
 }
 
-/// What a client is for.
+/// The kind of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Role {
-    /// Sends commands.
+pub enum ClientRole {
+    /// An ordinary client.
     #[default]
     Normal,
-    /// Is shown all commands.
+    /// Receives all commands (MONITOR).
     Monitor,
-    /// Copies this server: it is sent what others do, and says how far it is.
+    /// A replica of this server, which receives the replication stream and sends acknowledgments.
     Replica,
-    /// The server that this one copies: what it sends was done there.
+    /// This server's primary, which sends the replication stream.
     Primary,
-    /// Has no connection: runs commands for the server itself.
+    /// Has no connection. Runs commands for the server itself, for example from the AOF.
     Internal,
-    /// Has no connection: runs the commands of scripts.
+    /// Has no connection. Runs the commands called by scripts.
     Script,
 }
 
-/// How a connection ends.
+/// When a client's connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Close {
-    /// At once; nothing more is sent.
+pub enum CloseMode {
+    /// As soon as possible, discarding pending output.
     Now,
-    /// When its reply is sent.
+    /// After the pending output has been sent.
     AfterReply,
 }
 
-/// CLIENT REPLY.
+/// Whether replies are sent (CLIENT REPLY).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum ReplyMode {
-    /// Replies are sent.
     #[default]
     On,
-    /// Nothing is sent.
     Off,
-    /// The next command's reply is not sent.
+    /// CLIENT REPLY SKIP is running. Becomes `Skip` for the next command.
     SkipNext,
-    /// This command's reply is not sent.
+    /// The current command's reply is dropped.
     Skip,
-    /// It is a replica: replies would be taken for what others did.
+    /// The client is a replica, which would mistake a reply for the replication stream.
     Replica,
 }
 
-/// SCRIPT DEBUG: how EVAL runs.
+/// The Lua debugger mode set by SCRIPT DEBUG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum DebugMode {
-    /// As always.
     #[default]
     Off,
-    /// In the debugger, in a forked process.
+    /// EVAL is debugged in a forked process.
     Forked,
-    /// In the debugger, in the server: everybody waits.
+    /// EVAL is debugged in the server process, which blocks all clients.
     Sync,
 }
 
 impl Client {
-    /// A new client.
-    pub fn new(id: u64, slot: usize, peer: Peer, now_ms: u64) -> Self {
+    pub fn new(id: u64, index: usize, conn: ConnInfo, now_ms: u64) -> Self {
         Client {
             id,
-            slot,
+            index,
             db: 0,
-            input: Input::new(),
+            query_buf: QueryBuffer::new(),
             reply: Reply::default(),
-            peer,
+            conn,
             authenticated: false,
             user: None,
-            gates: 0,
-            tracks: false,
+            active_checks: 0,
+            is_tracking: false,
             subscriptions: None,
             name: Vec::new(),
             lib_name: Vec::new(),
             lib_version: Vec::new(),
-            role: Role::Normal,
+            role: ClientRole::Normal,
             multi: None,
             fieldsets: None,
-            imports: false,
+            is_import_source: false,
             blocked: None,
             woken: false,
             close: None,
@@ -335,139 +325,140 @@ impl Client {
             no_evict: false,
             no_touch: false,
             created_ms: now_ms,
-            active_ms: now_ms,
+            last_active_ms: now_ms,
             last_command: None,
             commands: 0,
             bytes_in: 0,
             bytes_out: 0,
-            noted_input: (0, 0),
-            input_room: 0,
-            input_room_peak: 0,
+            saved_query_buf_size: (0, 0),
+            query_buf_capacity: 0,
+            query_buf_capacity_peak: 0,
             reply_peak: 0,
             reply_peak_since_ms: now_ms,
             soft_limit_since_ms: None,
             held: VecDeque::new(),
-            log_position: Position::default(),
-            reads_replicas: false,
-            asked_upto: 0,
+            write_offset: ReplOffset::default(),
+            readonly: false,
+            asking_until: 0,
             accounted_bytes: 0,
         }
     }
 
-    /// Whether ASKING holds for the command that runs.
-    pub fn asks(&self) -> bool {
-        self.commands <= self.asked_upto
+    /// Returns true if ASKING applies to the current command.
+    pub fn is_asking(&self) -> bool {
+        self.commands <= self.asking_until
     }
 
-    /// Begins a transaction. ASKING holds up to its end.
-    pub fn begin_multi(&mut self, queue: Queue) {
-        if self.asks() {
-            self.asked_upto = u64::MAX;
+    /// Opens a transaction. A preceding ASKING applies until the transaction ends.
+    pub fn begin_multi(&mut self, queue: MultiQueue) {
+        if self.is_asking() {
+            self.asking_until = u64::MAX;
         }
-        self.multi = Some(Box::new(Multi { queue, aborted: false }));
+        self.multi = Some(Box::new(MultiState { queue, aborted: false }));
     }
 
-    /// Ends its transaction, if there is one.
-    pub fn end_multi(&mut self) -> Option<Box<Multi>> {
-        self.asked_upto = self.asked_upto.min(self.commands);
+    /// Closes and returns the open transaction, if any.
+    pub fn end_multi(&mut self) -> Option<Box<MultiState>> {
+        self.asking_until = self.asking_until.min(self.commands);
         self.multi.take()
     }
 
-    /// Closes it at once, whatever was decided before.
+    /// Marks the client for immediate closing, overriding a close after the reply.
     pub fn close_now(&mut self) {
-        self.close = Some(Close::Now);
+        self.close = Some(CloseMode::Now);
     }
 
-    /// Arms or disarms a gate for this client.
-    pub fn set_gate(&mut self, bit: u32, on: bool) {
+    /// Enables or disables an admission check for this client.
+    pub fn set_check(&mut self, bit: u32, on: bool) {
         if on {
-            self.gates |= bit;
+            self.active_checks |= bit;
         } else {
-            self.gates &= !bit;
+            self.active_checks &= !bit;
         }
     }
 
-    /// Makes it a user. Rules are only asked where there are some.
+    /// Sets the ACL user. The ACL check is enabled only if the user has restrictions.
     pub fn set_user(&mut self, user: Arc<User>) {
-        self.set_gate(gates::ACL, !user.is_unrestricted());
+        self.set_check(gates::ACL, !user.is_unrestricted());
         self.user = Some(user);
     }
 
-    /// Whether it may send commands: it has authenticated, or need not.
+    /// Sets the authentication state and updates the matching admission check.
     pub fn set_authenticated(&mut self, authenticated: bool) {
         self.authenticated = authenticated;
-        self.set_gate(gates::AUTH, !authenticated);
+        self.set_check(gates::AUTH, !authenticated);
     }
 
-    /// Bytes of memory it takes.
+    /// Returns the client's memory usage, including its buffers.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Client>()
-            + self.input.memory_bytes()
+            + self.query_buf.memory_bytes()
             + self.reply.memory_bytes()
             + self.name.capacity()
             + self.lib_name.capacity()
             + self.lib_version.capacity()
-            + self.peer.addr.capacity()
-            + self.peer.laddr.capacity()
+            + self.conn.addr.capacity()
+            + self.conn.laddr.capacity()
             + self.multi.as_ref().map_or(0, |m| m.queue.memory_bytes())
             + self.fieldsets.as_ref().map_or(0, |sets| sets.memory_bytes())
             + self.subscriptions.as_ref().map_or(0, |s| s.memory_bytes())
             + self.blocked.as_ref().map_or(0, |blocked| blocked.memory_bytes())
     }
 
-    /// The limit of its output buffer.
+    /// Returns the `client-output-buffer-limit` for the client's class.
     pub fn output_limit(&self, limits: &BufferLimits) -> BufferLimit {
         match self.subscriptions {
-            // What a replica has not taken waits in the stream; who may lag how far is decided there.
-            _ if matches!(self.role, Role::Replica | Role::Primary) => BufferLimit::NONE,
+            // A replica's unsent data stays in the replication buffer, which enforces the limit.
+            _ if matches!(self.role, ClientRole::Replica | ClientRole::Primary) => BufferLimit::NONE,
             Some(_) => limits.pubsub,
             None => limits.normal,
         }
     }
 
-    /// Bytes of output at which it is closed, whatever else happens.
+    /// Returns the hard limit of the output buffer in bytes, or `usize::MAX` if there is none.
     #[inline]
     pub fn output_max(&self, limits: &BufferLimits) -> usize {
         match self.output_limit(limits).hard {
-            // Without a limit, or without anybody at the other end.
+            // No limit is configured, or the client is internal.
             0 => usize::MAX,
-            _ if self.slot == NO_SLOT => usize::MAX,
-            hard => usize::try_from(hard).unwrap_or(usize::MAX).max(FREE_OUTPUT_BYTES + 1),
+            _ if self.index == NO_INDEX => usize::MAX,
+            hard => usize::try_from(hard).unwrap_or(usize::MAX).max(UNLIMITED_OUTPUT_BYTES + 1),
         }
     }
 
-    /// Offset of the end of its output, in all bytes ever sent to it.
+    /// Returns the end of the pending output, counted in all bytes ever written to the client.
     #[inline]
     pub fn output_end(&self) -> u64 {
         self.bytes_out + self.reply.pending_bytes() as u64
     }
 
-    /// How many bytes of its output may leave, given the position up to which replies may leave.
+    /// Releases the output held for offsets up to `durable`. Returns how many pending bytes may be sent, or
+    /// `usize::MAX` if nothing is held.
     #[inline]
-    pub fn open_bytes(&mut self, open: Position) -> usize {
-        while self.held.front().is_some_and(|gate| gate.position <= open) {
+    pub fn sendable_bytes(&mut self, durable: ReplOffset) -> usize {
+        while self.held.front().is_some_and(|held| held.repl_offset <= durable) {
             self.held.pop_front();
         }
         match self.held.front() {
             None => usize::MAX,
-            // Over TLS a piece may have left before its end was held back.
-            Some(gate) => gate.start.saturating_sub(self.bytes_out) as usize,
+            // With TLS, part of a reply may have been sent before the rest was held.
+            Some(held) => held.output_offset.saturating_sub(self.bytes_out) as usize,
         }
     }
 
-    /// Lets the output from `start` on wait for a position. What begins later and waits for less waits for
-    /// this one too.
-    pub(super) fn hold(&mut self, mut gate: Held) {
+    /// Holds the output from `held.output_offset` on. Ranges that start later and wait for a lower offset are
+    /// merged into this one.
+    pub(super) fn hold(&mut self, mut held: HeldReply) {
         while let Some(last) = self.held.back()
-            && last.start >= gate.start
-            && last.position <= gate.position
+            && last.output_offset >= held.output_offset
+            && last.repl_offset <= held.repl_offset
         {
-            gate.wrote |= last.wrote;
+            held.wrote |= last.wrote;
             self.held.pop_back();
         }
         match self.held.back_mut() {
-            Some(last) if last.position >= gate.position => last.wrote |= gate.wrote,
-            _ => self.held.push_back(gate),
+            Some(last) if last.repl_offset >= held.repl_offset => last.wrote |= held.wrote,
+            _ => self.held.push_back(held),
         }
     }
 }

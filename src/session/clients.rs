@@ -1,135 +1,127 @@
-//! All clients, and what is to be done for them. Whoever changes a client takes it out of its slot and puts
-//! it back; putting it back is the one place that looks at what it was left with: output to be sent, input
-//! that may run again, a connection to be closed. `net` takes these three lists, which name slots and are
-//! never searched: whose reason is gone by then is passed over.
+//! The client registry. Code that modifies a client checks it out and checks it in again. Checking in is the
+//! one place that schedules the resulting I/O: output to write, requests to resume, or a connection to close.
+//! The `net` module drains these three lists. Entries are never removed early; stale ones are skipped.
 
-use super::client::{Client, ClientId, Close, Held, NO_SLOT, Peer, Role};
-use super::limits::{Counts, Memory, Peaks, Rules};
-use super::push::{Encoded, Letter};
+use super::client::{Client, ClientId, ClientRole, CloseMode, ConnInfo, HeldReply, NO_INDEX};
+use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
+use super::push::{EncodedPush, PendingPush};
 use crate::collections::prefetch;
-use crate::effects::Position;
+use crate::effects::ReplOffset;
 use slab::Slab;
 use std::collections::{BTreeSet, HashMap};
 
-/// A client's place.
-struct Slot {
-    /// None while it runs.
+/// One entry of the client slab.
+struct SlabEntry {
+    /// `None` while the client is checked out.
     client: Option<Box<Client>>,
-    /// Whether it is on the list of those with something to send.
-    listed: bool,
+    /// Whether the client is in `PendingIo::write`.
+    write_pending: bool,
 }
 
-/// What `net` has to do, as lists of slots.
+/// Client indexes that need attention from the network layer.
 #[derive(Default)]
-struct Outbox {
-    /// Output may leave.
-    send: Vec<usize>,
-    /// Input may run again.
-    run: Vec<usize>,
-    /// The connection ends.
+struct PendingIo {
+    /// Clients with output to write.
+    write: Vec<usize>,
+    /// Unblocked clients whose buffered requests can run.
+    resume: Vec<usize>,
+    /// Clients to close.
     close: Vec<usize>,
 }
 
-/// All clients.
+/// All connected clients, addressed by slab index or by ID.
 #[derive(Default)]
 pub struct Clients {
-    slots: Slab<Slot>,
+    slab: Slab<SlabEntry>,
     by_id: HashMap<ClientId, usize>,
     next_id: ClientId,
-    outbox: Outbox,
-    /// Pushes to clients that are out of their slots.
-    letters: Vec<Letter>,
-    letter_bytes: u64,
-    /// Slots of running clients to which more was pushed than they may be sent: a script can do that without
-    /// end.
-    overfull: Vec<usize>,
-    /// Slots of clients with output that waits for a position.
+    pending_io: PendingIo,
+    /// Pushes for clients that are checked out.
+    pending_pushes: Vec<PendingPush>,
+    pending_push_bytes: u64,
+    /// Checked-out clients whose pending pushes exceeded the output limit. A script can generate pushes
+    /// without bound.
+    push_overflows: Vec<usize>,
+    /// Clients with held output.
     held: BTreeSet<usize>,
     monitors: BTreeSet<usize>,
-    /// What clients may hold.
-    pub rules: Rules,
-    /// What was counted of clients that broke the rules.
-    pub counts: Counts,
-    /// Peak sizes that CLIENT and INFO show.
-    pub peaks: Peaks,
-    /// What all clients take together.
-    pub memory: Memory,
-    /// Where the walk over clients goes on.
-    pub(super) next_tended: usize,
+    pub limits: ClientLimits,
+    pub limit_stats: ClientLimitStats,
+    pub peaks: BufferPeaks,
+    pub memory: ClientMemory,
+    /// Index at which the next `cron` call continues.
+    pub(super) cron_cursor: usize,
 }
 
 impl Clients {
-    /// Adds a client.
-    pub fn add(&mut self, peer: Peer, now_ms: u64) -> usize {
+    /// Adds a client and returns its index.
+    pub fn add(&mut self, conn: ConnInfo, now_ms: u64) -> usize {
         self.next_id += 1;
-        let entry = self.slots.vacant_entry();
-        let (id, slot) = (self.next_id, entry.key());
-        self.by_id.insert(id, slot);
-        let client = Some(Box::new(Client::new(id, slot, peer, now_ms)));
-        entry.insert(Slot { client, listed: false });
-        slot
+        let entry = self.slab.vacant_entry();
+        let (id, index) = (self.next_id, entry.key());
+        self.by_id.insert(id, index);
+        let client = Some(Box::new(Client::new(id, index, conn, now_ms)));
+        entry.insert(SlabEntry { client, write_pending: false });
+        index
     }
 
-    /// A client without a connection.
+    /// Creates an internal client, which has no connection and is not registered.
     pub fn internal(now_ms: u64) -> Box<Client> {
-        let mut client = Client::new(0, NO_SLOT, Peer::default(), now_ms);
-        client.role = Role::Internal;
+        let mut client = Client::new(0, NO_INDEX, ConnInfo::default(), now_ms);
+        client.role = ClientRole::Internal;
         client.set_authenticated(true);
         Box::new(client)
     }
 
-    /// Number of clients.
     pub fn len(&self) -> usize {
-        self.slots.len()
+        self.slab.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.slab.is_empty()
     }
 
-    /// The client in a slot, unless it is running.
-    pub fn get(&self, slot: usize) -> Option<&Client> {
-        self.slots.get(slot)?.client.as_deref()
+    /// Returns the client at an index, or `None` if there is none or it is checked out.
+    pub fn get(&self, index: usize) -> Option<&Client> {
+        self.slab.get(index)?.client.as_deref()
     }
 
-    /// The client in a slot, unless it is running.
-    pub fn get_mut(&mut self, slot: usize) -> Option<&mut Client> {
-        self.slots.get_mut(slot)?.client.as_deref_mut()
+    /// Mutable version of [`Clients::get`]. Does not schedule any I/O.
+    pub fn get_mut(&mut self, index: usize) -> Option<&mut Client> {
+        self.slab.get_mut(index)?.client.as_deref_mut()
     }
 
-    /// The slot of a client.
-    pub fn slot_of(&self, id: ClientId) -> Option<usize> {
+    /// Returns the index of the client with this ID.
+    pub fn index_of(&self, id: ClientId) -> Option<usize> {
         self.by_id.get(&id).copied()
     }
 
-    /// All clients but the running one.
+    /// Iterates over all clients that are not checked out.
     pub fn iter(&self) -> impl Iterator<Item = &Client> {
-        self.slots.iter().filter_map(|(_, slot)| slot.client.as_deref())
+        self.slab.iter().filter_map(|(_, entry)| entry.client.as_deref())
     }
 
-    /// All clients but the running one, to be looked at by whoever may change them: [`Clients::put`] does
-    /// not.
+    /// Mutable version of [`Clients::iter`]. Unlike checking a client in, this does not schedule any I/O.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Client> {
-        self.slots.iter_mut().filter_map(|(_, slot)| slot.client.as_deref_mut())
+        self.slab.iter_mut().filter_map(|(_, entry)| entry.client.as_deref_mut())
     }
 
-    /// Slots in use, for walking with changes in between.
-    pub fn slots(&self) -> Vec<usize> {
-        self.slots.iter().map(|(slot, _)| slot).collect()
+    /// Returns a copy of all indexes in use, so that the caller can modify clients while iterating.
+    pub fn indexes(&self) -> Vec<usize> {
+        self.slab.iter().map(|(index, _)| index).collect()
     }
 
-    /// Slots from `from` on, in a circle, `max` of those in use at the most.
-    pub(super) fn some_slots(&self, from: usize, max: usize) -> Vec<usize> {
-        let end = self.slots.capacity();
-        let circle = (from..end).chain(0..from.min(end));
-        circle.filter(|slot| self.slots.contains(*slot)).take(max).collect()
+    /// Returns up to `max` indexes in use, starting at `from` and wrapping around.
+    pub(super) fn next_indexes(&self, from: usize, max: usize) -> Vec<usize> {
+        let end = self.slab.capacity();
+        let wrapped = (from..end).chain(0..from.min(end));
+        wrapped.filter(|index| self.slab.contains(*index)).take(max).collect()
     }
 
-    /// Brings the memory of a client that a push touches into the cache.
+    /// Prefetches the fields of a client that a push touches.
     #[inline]
-    pub fn prefetch(&self, slot: usize) {
-        if let Some(client) = self.get(slot) {
+    pub fn prefetch(&self, index: usize) {
+        if let Some(client) = self.get(index) {
             prefetch(&raw const client.close);
             prefetch(&raw const client.reply);
             prefetch(&raw const client.subscriptions);
@@ -138,141 +130,143 @@ impl Clients {
         }
     }
 
-    /// Then the place its output goes to.
+    /// Prefetches the end of the client's output buffer. Call this some time after [`Clients::prefetch`].
     #[inline]
-    pub fn prefetch_output(&self, slot: usize) {
-        if let Some(client) = self.get(slot) {
-            let end = client.reply.end();
+    pub fn prefetch_output(&self, index: usize) {
+        if let Some(client) = self.get(index) {
+            let end = client.reply.write_ptr();
             prefetch(end);
             prefetch(end.wrapping_add(64));
         }
     }
 
-    // ---- out of the slot and back ----
+    // ---- Checking out and in ----
 
-    /// Takes a client out to change it. It must be put back.
+    /// Moves a client out of the registry. The caller must check it in again or remove it.
     #[inline]
-    pub fn take(&mut self, slot: usize) -> Option<Box<Client>> {
-        self.slots.get_mut(slot)?.client.take()
+    pub fn check_out(&mut self, index: usize) -> Option<Box<Client>> {
+        self.slab.get_mut(index)?.client.take()
     }
 
-    /// The same by its number.
-    pub fn take_id(&mut self, id: ClientId) -> Option<Box<Client>> {
-        self.take(self.slot_of(id)?)
+    /// Checks out a client by ID.
+    pub fn check_out_by_id(&mut self, id: ClientId) -> Option<Box<Client>> {
+        self.check_out(self.index_of(id)?)
     }
 
-    /// Puts a client back and sees to what it was left with.
+    /// Returns a client to the registry and schedules the I/O that it needs.
     #[inline]
-    pub fn put(&mut self, mut client: Box<Client>) {
-        self.look_at(&mut client);
-        let slot = &mut self.slots[client.slot];
-        assert!(slot.client.is_none(), "a client that was taken out is put back once");
-        slot.client = Some(client);
+    pub fn check_in(&mut self, mut client: Box<Client>) {
+        self.schedule_io(&mut client);
+        let entry = &mut self.slab[client.index];
+        assert!(entry.client.is_none(), "a client is checked in only once");
+        entry.client = Some(client);
     }
 
-    /// Lists what is to be done for a client.
+    /// Adds the client to the pending lists and enforces its output limit.
     #[inline]
-    fn look_at(&mut self, client: &mut Client) {
+    fn schedule_io(&mut self, client: &mut Client) {
         if !client.reply.is_empty() {
-            self.list_sender(client.slot);
+            self.mark_write_pending(client.index);
             self.check_output(client);
         }
         if client.woken {
             client.woken = false;
-            self.outbox.run.push(client.slot);
+            self.pending_io.resume.push(client.index);
         }
         if client.close.is_some() {
-            self.list_closing(client);
+            self.schedule_close(client);
         }
-        self.note_memory_of(client.slot);
+        self.mark_memory_dirty(client.index);
     }
 
     #[inline]
-    fn list_sender(&mut self, slot: usize) {
-        if !std::mem::replace(&mut self.slots[slot].listed, true) {
-            self.outbox.send.push(slot);
+    fn mark_write_pending(&mut self, index: usize) {
+        if !std::mem::replace(&mut self.slab[index].write_pending, true) {
+            self.pending_io.write.push(index);
         }
     }
 
-    /// A client that is to be closed behind its reply is closed when that is sent.
+    /// Schedules the close. A client that closes after its reply is scheduled only once its output is empty.
     #[cold]
-    fn list_closing(&mut self, client: &mut Client) {
-        if client.close == Some(Close::Now) || client.reply.is_empty() {
+    fn schedule_close(&mut self, client: &mut Client) {
+        if client.close == Some(CloseMode::Now) || client.reply.is_empty() {
             client.close_now();
-            self.outbox.close.push(client.slot);
+            self.pending_io.close.push(client.index);
         }
     }
 
-    /// Removes a client that was taken out of its slot.
+    /// Removes a client that is checked out.
     pub fn remove(&mut self, client: Box<Client>) {
-        let slot = self.slots.remove(client.slot);
-        assert!(slot.client.is_none(), "a client is in one place");
+        let entry = self.slab.remove(client.index);
+        assert!(entry.client.is_none(), "the client is checked out");
         self.by_id.remove(&client.id);
-        self.monitors.remove(&client.slot);
+        self.monitors.remove(&client.index);
         if !client.held.is_empty() {
-            self.held.remove(&client.slot);
+            self.held.remove(&client.index);
         }
         self.memory.bytes -= client.accounted_bytes;
     }
 
-    // ---- for `net` ----
+    // ---- Interface for the network layer ----
 
-    /// Whether something is to be sent, or to be run again.
+    /// Returns true if any client has output to write or requests to resume.
     pub fn has_work(&self) -> bool {
-        !self.outbox.send.is_empty() || !self.outbox.run.is_empty()
+        !self.pending_io.write.is_empty() || !self.pending_io.resume.is_empty()
     }
 
-    /// Slots of clients with something to send; `room` takes the next ones.
-    pub fn take_senders(&mut self, room: Vec<usize>) -> Vec<usize> {
-        std::mem::replace(&mut self.outbox.send, room)
+    /// Takes the list of clients with output to write. `spare` is an empty vector that replaces it, to reuse
+    /// its allocation.
+    pub fn take_pending_writes(&mut self, spare: Vec<usize>) -> Vec<usize> {
+        std::mem::replace(&mut self.pending_io.write, spare)
     }
 
-    /// The client of a slot that [`Clients::take_senders`] gave. One that runs is listed again when it is
-    /// back.
+    /// Clears a client's pending-write mark and returns the client. A checked-out client is scheduled again
+    /// when it is checked in.
     #[inline]
-    pub fn sender(&mut self, slot: usize) -> Option<&mut Client> {
-        let slot = self.slots.get_mut(slot)?;
-        slot.listed = false;
-        slot.client.as_deref_mut()
+    pub fn client_for_write(&mut self, index: usize) -> Option<&mut Client> {
+        let entry = self.slab.get_mut(index)?;
+        entry.write_pending = false;
+        entry.client.as_deref_mut()
     }
 
-    /// Notes that a client's output may go on leaving.
-    pub fn send_on(&mut self, slot: usize) {
-        if self.slots.contains(slot) {
-            self.list_sender(slot);
+    /// Schedules another write for a client, if it still exists.
+    pub fn schedule_write(&mut self, index: usize) {
+        if self.slab.contains(index) {
+            self.mark_write_pending(index);
         }
     }
 
-    /// Whether a client's output is about to be sent: it does not wait for room in its socket.
-    pub fn is_sending(&self, slot: usize) -> bool {
-        self.slots.get(slot).is_some_and(|slot| slot.listed)
+    /// Returns true if the client's output will be written in this iteration, as opposed to waiting for a
+    /// writable socket.
+    pub fn is_write_pending(&self, index: usize) -> bool {
+        self.slab.get(index).is_some_and(|index| index.write_pending)
     }
 
-    /// Slots of clients whose input may run again.
+    /// Takes the list of unblocked clients whose requests can run.
     pub fn take_woken(&mut self) -> Vec<usize> {
-        std::mem::take(&mut self.outbox.run)
+        std::mem::take(&mut self.pending_io.resume)
     }
 
-    /// Slots of clients whose connections end.
+    /// Takes the list of clients to close.
     pub fn take_closing(&mut self) -> Vec<usize> {
-        std::mem::take(&mut self.outbox.close)
+        std::mem::take(&mut self.pending_io.close)
     }
 
-    // ---- what they are sent unasked ----
+    // ---- Pushes ----
 
-    /// Pushes to a client: says where in its output the push begins. One that runs is given it behind the
-    /// reply to its command ([`Clients::letters_for`]).
-    pub fn push(&mut self, slot: usize, push: &mut Encoded<'_>) -> Option<u64> {
-        let Some(mut client) = self.take(slot) else {
-            let letter = push.letter(slot);
-            // What its reads and writes bring about is no message of others.
-            let output = &self.rules.output;
-            let hard = if letter.listeners_only { output.normal.hard } else { output.pubsub.hard };
-            if hard == 0 || self.letter_bytes <= hard {
-                self.letter_bytes += letter.bytes();
-                self.letters.push(letter);
-            } else if !self.overfull.contains(&slot) {
-                self.overfull.push(slot);
+    /// Writes a push to a client and returns the output offset at which it starts, or `None` if nothing was
+    /// written. For a checked-out client, the push is queued until its current command has replied.
+    pub fn push(&mut self, index: usize, push: &mut EncodedPush<'_>) -> Option<u64> {
+        let Some(mut client) = self.check_out(index) else {
+            let pending = push.to_pending(index);
+            // Invalidations count toward the normal limit, messages toward the pub/sub limit.
+            let output = &self.limits.output;
+            let hard = if pending.needs_subscription { output.normal.hard } else { output.pubsub.hard };
+            if hard == 0 || self.pending_push_bytes <= hard {
+                self.pending_push_bytes += pending.bytes();
+                self.pending_pushes.push(pending);
+            } else if !self.push_overflows.contains(&index) {
+                self.push_overflows.push(index);
             }
             return None;
         };
@@ -281,120 +275,120 @@ impl Clients {
             push.write_to(&mut client);
         }
         let written = client.output_end() > start;
-        self.put(client);
+        self.check_in(client);
         written.then_some(start)
     }
 
-    /// Adds bytes to the output of a client that is not running, unless it is about to be closed.
-    pub fn send(&mut self, slot: usize, bytes: &[u8]) {
-        if let Some(mut client) = self.take(slot) {
+    /// Appends bytes to a client's output, unless it is checked out or closing.
+    pub fn send(&mut self, index: usize, bytes: &[u8]) {
+        if let Some(mut client) = self.check_out(index) {
             if client.close.is_none() {
                 client.reply.raw(bytes);
             }
-            self.put(client);
+            self.check_in(client);
         }
     }
 
-    /// Whether something was pushed to clients that run.
+    /// Returns true if any checked-out client has pending pushes.
     #[inline]
-    pub fn has_letters(&self) -> bool {
-        !self.letters.is_empty()
+    pub fn has_pending_pushes(&self) -> bool {
+        !self.pending_pushes.is_empty()
     }
 
-    /// What was pushed to a running client meanwhile; nothing if it was too much.
+    /// Takes the pushes queued for a checked-out client. Returns `None` if they exceeded its output limit.
     #[cold]
-    pub fn letters_for(&mut self, slot: usize) -> Option<Vec<Letter>> {
-        let letters: Vec<Letter> = self.letters.extract_if(.., |letter| letter.slot == slot).collect();
-        self.letter_bytes -= letters.iter().map(Letter::bytes).sum::<u64>();
-        let overfull = self.overfull.extract_if(.., |own| *own == slot).count() > 0;
-        (!overfull).then_some(letters)
+    pub fn take_pending_pushes(&mut self, index: usize) -> Option<Vec<PendingPush>> {
+        let pushes: Vec<PendingPush> =
+            self.pending_pushes.extract_if(.., |pending| pending.index == index).collect();
+        self.pending_push_bytes -= pushes.iter().map(PendingPush::bytes).sum::<u64>();
+        let overflowed = self.push_overflows.extract_if(.., |other| *other == index).count() > 0;
+        (!overflowed).then_some(pushes)
     }
 
-    // ---- output that waits ----
+    // ---- Held replies ----
 
-    /// Lets a client's output from a place on wait for a position.
-    pub fn hold(&mut self, client: &mut Client, gate: Held) {
-        if client.slot == NO_SLOT {
+    /// Holds a range of a client's output until its replication offset is durable. Does nothing for internal
+    /// clients.
+    pub fn hold(&mut self, client: &mut Client, held: HeldReply) {
+        if client.index == NO_INDEX {
             return;
         }
         if client.held.is_empty() {
-            self.held.insert(client.slot);
+            self.held.insert(client.index);
         }
-        client.hold(gate);
+        client.hold(held);
     }
 
-    /// Number of clients with output that waits for a position.
-    pub fn held(&self) -> usize {
+    /// Returns the number of clients with held output.
+    pub fn held_count(&self) -> usize {
         self.held.len()
     }
 
-    /// Output that waits for a position up to this one may leave.
-    pub fn open(&mut self, position: Position) {
+    /// Releases the output held for offsets up to `durable` and schedules it for writing.
+    pub fn release_held_replies(&mut self, durable: ReplOffset) {
         let mut held = std::mem::take(&mut self.held);
-        held.retain(|slot| {
-            let Some(place) = self.slots.get_mut(*slot) else { return false };
-            // One that runs stays on the list.
-            let Some(client) = &mut place.client else { return true };
-            let waiting = client.held.len();
-            client.open_bytes(position);
-            let (opened, waits) = (client.held.len() < waiting, !client.held.is_empty());
-            if opened {
-                self.list_sender(*slot);
+        held.retain(|index| {
+            let Some(entry) = self.slab.get_mut(*index) else { return false };
+            // A checked-out client stays in the set.
+            let Some(client) = &mut entry.client else { return true };
+            let held_before = client.held.len();
+            client.sendable_bytes(durable);
+            let (released, still_held) = (client.held.len() < held_before, !client.held.is_empty());
+            if released {
+                self.mark_write_pending(*index);
             }
-            waits
+            still_held
         });
         self.held = held;
     }
 
-    /// Slots of clients with output that waits for a position.
-    pub fn held_slots(&self) -> Vec<usize> {
+    /// Returns the indexes of the clients with held output.
+    pub fn held_indexes(&self) -> Vec<usize> {
         self.held.iter().copied().collect()
     }
 
-    /// Slots of clients whose write was not acknowledged yet: the answer waits for a position behind `open`,
-    /// or is about to be sent and tells of something behind `written`.
-    pub fn unanswered_writers(&self, open: Position, written: Position) -> Vec<usize> {
-        let waits = |client: &&Client| {
-            let held = client.held.iter().any(|gate| gate.wrote && gate.position > open);
-            held || (client.log_position > written && !client.reply.is_empty())
+    /// Returns the clients with an unacknowledged write: either the reply is held for an offset past
+    /// `durable`, or output is pending and the client's last write lies past `written`.
+    pub fn unacknowledged_writers(&self, durable: ReplOffset, written: ReplOffset) -> Vec<usize> {
+        let is_unacknowledged = |client: &&Client| {
+            let held = client.held.iter().any(|range| range.wrote && range.repl_offset > durable);
+            held || (client.write_offset > written && !client.reply.is_empty())
         };
-        self.iter().filter(waits).map(|client| client.slot).collect()
+        self.iter().filter(is_unacknowledged).map(|client| client.index).collect()
     }
 
-    /// The data are others, and so is the stream: it stands at this position. What clients wrote before is in
-    /// neither.
-    pub fn begin_at(&mut self, position: Position) {
+    /// Clamps each client's write offset after the dataset and the replication stream were replaced. Earlier
+    /// writes are part of neither.
+    pub fn clamp_write_offsets(&mut self, offset: ReplOffset) {
         for client in self.iter_mut() {
-            client.log_position = client.log_position.min(position);
+            client.write_offset = client.write_offset.min(offset);
         }
     }
 
-    // ---- monitors ----
+    // ---- Monitors ----
 
-    /// Whether anybody monitors.
     #[inline]
     pub fn has_monitors(&self) -> bool {
         !self.monitors.is_empty()
     }
 
-    /// Slots of clients that monitor.
     pub fn monitors(&self) -> Vec<usize> {
         self.monitors.iter().copied().collect()
     }
 
-    /// Lets a client monitor, or no longer.
-    pub fn monitor(&mut self, client: &mut Client, on: bool) {
+    /// Makes a client a monitor, or a normal client again.
+    pub fn set_monitor(&mut self, client: &mut Client, on: bool) {
         if on {
-            client.role = Role::Monitor;
-            self.monitors.insert(client.slot);
-        } else if client.role == Role::Monitor {
-            client.role = Role::Normal;
-            self.monitors.remove(&client.slot);
+            client.role = ClientRole::Monitor;
+            self.monitors.insert(client.index);
+        } else if client.role == ClientRole::Monitor {
+            client.role = ClientRole::Normal;
+            self.monitors.remove(&client.index);
         }
     }
 
-    /// Nobody monitors any more: this process is a fork that knows no connections.
-    pub fn forget_monitors(&mut self) {
+    /// Clears the monitor set. Used in a fork child, which has no client connections.
+    pub fn clear_monitors(&mut self) {
         self.monitors.clear();
     }
 }
@@ -402,130 +396,141 @@ impl Clients {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Hashed;
-    use crate::command::table::Table;
-    use crate::resp::{Input, OwnedArgs};
-    use crate::session::Waits;
-    use crate::session::queue::Queue;
+    use crate::command::KeyHashHint;
+    use crate::command::table::CommandTable;
+    use crate::resp::{OwnedArgs, QueryBuffer};
+    use crate::session::BlockedClients;
+    use crate::session::queue::MultiQueue;
     use crate::tracking::Tracking;
 
-    fn senders(clients: &mut Clients) -> Vec<usize> {
-        clients.take_senders(Vec::new()).into_iter().filter(|slot| clients.sender(*slot).is_some()).collect()
+    fn pending_writes(clients: &mut Clients) -> Vec<usize> {
+        clients
+            .take_pending_writes(Vec::new())
+            .into_iter()
+            .filter(|index| clients.client_for_write(*index).is_some())
+            .collect()
     }
 
     #[test]
-    fn who_runs_while_output_is_sent_is_listed_again() {
+    fn checked_out_client_is_rescheduled_for_write() {
         let mut clients = Clients::default();
-        let slot = clients.add(Peer::default(), 0);
-        let mut client = clients.take(slot).unwrap();
+        let index = clients.add(ConnInfo::default(), 0);
+        let mut client = clients.check_out(index).unwrap();
         client.reply.ok();
-        clients.put(client);
-        let client = clients.take(slot).unwrap();
-        assert!(senders(&mut clients).is_empty());
-        clients.put(client);
-        assert_eq!(senders(&mut clients), [slot]);
-        // Once is enough, however often it is looked at.
+        clients.check_in(client);
+        let client = clients.check_out(index).unwrap();
+        assert!(pending_writes(&mut clients).is_empty());
+        clients.check_in(client);
+        assert_eq!(pending_writes(&mut clients), [index]);
+        // Repeated check-ins schedule only one write.
         (0..3).for_each(|_| {
-            let client = clients.take(slot).unwrap();
-            clients.put(client);
+            let client = clients.check_out(index).unwrap();
+            clients.check_in(client);
         });
-        assert_eq!(senders(&mut clients), [slot]);
+        assert_eq!(pending_writes(&mut clients), [index]);
     }
 
     #[test]
-    fn output_waits_for_its_position_also_in_a_slot_that_was_used_before() {
+    fn held_output_is_released_when_index_is_reused() {
         let mut clients = Clients::default();
         for round in 1..4 {
-            let slot = clients.add(Peer::default(), 0);
-            let mut client = clients.take(slot).unwrap();
+            let index = clients.add(ConnInfo::default(), 0);
+            let mut client = clients.check_out(index).unwrap();
             client.reply.ok();
-            clients.hold(&mut client, Held { start: 0, position: Position(round), wrote: true });
-            clients.put(client);
-            assert_eq!(senders(&mut clients), [slot]);
-            clients.open(Position(round - 1));
-            let unanswered =
-                |clients: &Clients| clients.unanswered_writers(Position(round - 1), Position::MAX);
-            assert_eq!((senders(&mut clients), unanswered(&clients)), (vec![], vec![slot]));
+            clients.hold(
+                &mut client,
+                HeldReply { output_offset: 0, repl_offset: ReplOffset(round), wrote: true },
+            );
+            clients.check_in(client);
+            assert_eq!(pending_writes(&mut clients), [index]);
+            clients.release_held_replies(ReplOffset(round - 1));
+            let unacknowledged =
+                |clients: &Clients| clients.unacknowledged_writers(ReplOffset(round - 1), ReplOffset::MAX);
+            assert_eq!((pending_writes(&mut clients), unacknowledged(&clients)), (vec![], vec![index]));
             if round < 3 {
-                let client = clients.take(slot).unwrap();
+                let client = clients.check_out(index).unwrap();
                 clients.remove(client);
                 continue;
             }
-            clients.open(Position(round));
-            assert_eq!((senders(&mut clients), unanswered(&clients)), (vec![slot], vec![]));
+            clients.release_held_replies(ReplOffset(round));
+            assert_eq!((pending_writes(&mut clients), unacknowledged(&clients)), (vec![index], vec![]));
         }
     }
 
     #[test]
-    fn what_a_later_gate_covers_does_not_leave_before_it() {
+    fn wider_hold_covers_later_output() {
         let mut clients = Clients::default();
-        let slot = clients.add(Peer::default(), 0);
-        let mut client = clients.take(slot).unwrap();
+        let index = clients.add(ConnInfo::default(), 0);
+        let mut client = clients.check_out(index).unwrap();
         client.reply.ok();
         let start = client.output_end();
         client.reply.ok();
-        clients.hold(&mut client, Held { start, position: Position(1), wrote: true });
-        clients.hold(&mut client, Held { start: 0, position: Position(2), wrote: false });
-        assert_eq!((client.open_bytes(Position(1)), client.open_bytes(Position(2))), (0, usize::MAX));
+        clients
+            .hold(&mut client, HeldReply { output_offset: start, repl_offset: ReplOffset(1), wrote: true });
+        clients.hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(2), wrote: false });
+        assert_eq!(
+            (client.sendable_bytes(ReplOffset(1)), client.sendable_bytes(ReplOffset(2))),
+            (0, usize::MAX)
+        );
     }
 
     #[test]
-    fn connections_are_closed_behind_their_replies() {
+    fn close_after_reply_waits_for_empty_output() {
         let mut clients = Clients::default();
-        let slot = clients.add(Peer::default(), 0);
-        let mut client = clients.take(slot).unwrap();
+        let index = clients.add(ConnInfo::default(), 0);
+        let mut client = clients.check_out(index).unwrap();
         client.reply.ok();
-        client.close = Some(Close::AfterReply);
-        clients.put(client);
+        client.close = Some(CloseMode::AfterReply);
+        clients.check_in(client);
         assert!(clients.take_closing().is_empty());
-        let mut client = clients.take(slot).unwrap();
+        let mut client = clients.check_out(index).unwrap();
         client.reply.clear();
-        clients.put(client);
-        assert_eq!(clients.take_closing(), [slot]);
+        clients.check_in(client);
+        assert_eq!(clients.take_closing(), [index]);
     }
 
     #[test]
-    fn who_waits_for_his_answer_is_not_idle() {
+    fn client_with_held_reply_is_not_idle() {
         let mut clients = Clients::default();
-        let [idle, waits] = [(); 2].map(|()| clients.add(Peer::default(), 0));
-        let mut client = clients.take(waits).unwrap();
+        let [idle, waiting] = [(); 2].map(|()| clients.add(ConnInfo::default(), 0));
+        let mut client = clients.check_out(waiting).unwrap();
         client.reply.ok();
-        clients.hold(&mut client, Held { start: 0, position: Position(9), wrote: true });
-        clients.put(client);
-        (clients.rules.idle_seconds_max, clients.rules.now_ms) = (1, 5000);
-        clients.tend(&Tracking::default(), &Waits::default());
+        clients.hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(9), wrote: true });
+        clients.check_in(client);
+        (clients.limits.idle_timeout_s, clients.limits.now_ms) = (1, 5000);
+        clients.cron(&Tracking::default(), &BlockedClients::default());
         assert_eq!(clients.take_closing(), [idle]);
     }
 
     #[test]
-    fn what_waited_long_ago_is_no_recent_peak() {
-        let (tracking, waits) = (Tracking::default(), Waits::default());
+    fn buffer_peak_expires_after_two_periods() {
+        let (tracking, blocked) = (Tracking::default(), BlockedClients::default());
         let mut clients = Clients::default();
-        let slot = clients.add(Peer::default(), 0);
-        clients.get_mut(slot).unwrap().input.feed(&[b'x'; 100]);
-        clients.check_input(slot, usize::MAX);
+        let index = clients.add(ConnInfo::default(), 0);
+        clients.get_mut(index).unwrap().query_buf.feed(&[b'x'; 100]);
+        clients.check_query_buffer(index, usize::MAX);
         for (now_ms, largest) in [(5000, 100), (10_000, 100), (15_000, 0)] {
             if now_ms == 10_000 {
-                clients.get_mut(slot).unwrap().input = Input::default();
+                clients.get_mut(index).unwrap().query_buf = QueryBuffer::default();
             }
-            clients.rules.now_ms = now_ms;
-            clients.tend(&tracking, &waits);
+            clients.limits.now_ms = now_ms;
+            clients.cron(&tracking, &blocked);
             assert_eq!(clients.peaks.largest(), (largest, 0), "{now_ms}");
         }
     }
 
     #[test]
-    fn what_a_transaction_may_hold_is_counted_without_spare_room() {
+    fn query_buffer_limit_ignores_spare_multi_capacity() {
         const KIB: usize = 1024;
-        let set = Table::new(std::iter::empty(), &[]).unwrap().get(b"set").unwrap();
+        let set = CommandTable::new(std::iter::empty(), &[]).unwrap().get(b"set").unwrap();
         let args = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; KIB]]);
-        let (mut clients, mut queue) = (Clients::default(), Queue::default());
-        (0..900).for_each(|_| queue.push(set, &args.as_args(), Hashed::default()));
-        let slot = clients.add(Peer::default(), 0);
-        clients.get_mut(slot).unwrap().begin_multi(queue);
-        clients.check_input(slot, KIB * KIB);
+        let (mut clients, mut queue) = (Clients::default(), MultiQueue::default());
+        (0..900).for_each(|_| queue.push(set, &args.as_args(), KeyHashHint::default()));
+        let index = clients.add(ConnInfo::default(), 0);
+        clients.get_mut(index).unwrap().begin_multi(queue);
+        clients.check_query_buffer(index, KIB * KIB);
         assert!(clients.take_closing().is_empty());
-        clients.check_input(slot, 900 * KIB);
-        assert_eq!(clients.take_closing(), [slot]);
+        clients.check_query_buffer(index, 900 * KIB);
+        assert_eq!(clients.take_closing(), [index]);
     }
 }

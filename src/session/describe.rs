@@ -1,117 +1,121 @@
-//! The line that CLIENT LIST and CLIENT INFO give of a client, and the filters of LIST and KILL. Field names,
-//! order and meaning are those of Redis 7.4, with the counts of 8.0 behind them; monitoring tools read them.
+//! Formats the lines of CLIENT LIST and CLIENT INFO. Monitoring tools parse them, so field names, order and
+//! meaning follow Redis 7.4, with the counters of Redis 8.0 at the end.
 
-use super::client::{Blocked, Client, Close, Role};
-use super::waits::Watching;
-use crate::command::args::is;
+use super::client::{BlockReason, Client, ClientRole, CloseMode};
+use super::waits::WatchedKeys;
+use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
-use crate::pubsub::Kind;
-use crate::tracking::{Mode, Tracker};
+use crate::pubsub::SubscriptionKind;
+use crate::tracking::{Tracker, TrackingMode};
 use crate::util::num::push_u64;
 
-/// Output up to this size counts as the client's fixed buffer (`obl`), what is beyond as its list of reply
-/// blocks (`oll`, `omem`): AiKv has one growing buffer, but tools look at `omem` for who does not read.
+/// Output up to this size is reported as the fixed buffer (`obl`), and the rest as reply blocks (`oll`,
+/// `omem`). AiKv has a single growing buffer, but tools use `omem` to find slow readers.
 const FIXED_BUFFER_BYTES: usize = 16 * 1024;
 
-/// What a client is to CLIENT LIST TYPE and CLIENT KILL TYPE.
+/// The client types of CLIENT LIST TYPE and CLIENT KILL TYPE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
-    /// Sends commands, or monitors.
+pub enum ClientType {
+    /// Ordinary clients and monitors.
     Normal,
-    /// A replica of this server.
     Replica,
-    /// The server this one copies.
     Primary,
-    /// Is subscribed.
     Pubsub,
 }
 
-impl Class {
-    /// The class of this name.
-    pub fn parse(name: &[u8]) -> Result<Class, CmdError> {
-        const NAMES: [(&str, Class); 6] = [
-            ("normal", Class::Normal),
-            ("slave", Class::Replica),
-            ("replica", Class::Replica),
-            ("pubsub", Class::Pubsub),
-            ("master", Class::Primary),
-            ("primary", Class::Primary),
+impl ClientType {
+    /// Parses a type name, ignoring case.
+    pub fn parse(name: &[u8]) -> Result<ClientType, CmdError> {
+        const NAMES: [(&str, ClientType); 6] = [
+            ("normal", ClientType::Normal),
+            ("slave", ClientType::Replica),
+            ("replica", ClientType::Replica),
+            ("pubsub", ClientType::Pubsub),
+            ("master", ClientType::Primary),
+            ("primary", ClientType::Primary),
         ];
-        let found = NAMES.iter().find(|(word, _)| is(name, word));
+        let found = NAMES.iter().find(|(type_name, _)| is_keyword(name, type_name));
         found
-            .map(|(_, class)| *class)
+            .map(|(_, client_type)| *client_type)
             .ok_or_else(|| CmdError::text([&b"ERR Unknown client type '"[..], name, b"'"].concat()))
     }
 
-    /// The class of a client.
-    pub fn of(client: &Client) -> Class {
+    pub fn of(client: &Client) -> ClientType {
         match client.role {
-            Role::Replica => Class::Replica,
-            Role::Primary => Class::Primary,
-            Role::Normal if client.subscriptions.is_some() => Class::Pubsub,
-            Role::Normal | Role::Monitor | Role::Internal | Role::Script => Class::Normal,
+            ClientRole::Replica => ClientType::Replica,
+            ClientRole::Primary => ClientType::Primary,
+            ClientRole::Normal if client.subscriptions.is_some() => ClientType::Pubsub,
+            ClientRole::Normal | ClientRole::Monitor | ClientRole::Internal | ClientRole::Script => {
+                ClientType::Normal
+            }
         }
     }
 }
 
-/// What a line shows beside what the client itself knows.
+/// The inputs for a CLIENT LIST line that are not stored in the client.
 #[derive(Clone, Copy)]
-pub struct Around<'a> {
-    /// Given for the client that asks: its input is out of its place then.
-    pub running: Option<Running>,
-    /// Monotonic milliseconds.
+pub struct ClientInfoCtx<'a> {
+    /// Set for the calling client, whose query buffer is taken out while its command runs.
+    pub running: Option<RunningCommand>,
+    /// Current time on the monotonic clock.
     pub now_ms: u64,
-    /// How keys are tracked for it.
     pub tracker: Option<&'a Tracker>,
-    /// What it watches.
-    pub watching: Option<&'a Watching>,
-    /// Whether its output is about to be sent.
-    pub sending: bool,
+    pub watching: Option<&'a WatchedKeys>,
+    /// Whether the client's output will be written in this iteration.
+    pub write_pending: bool,
 }
 
-/// What is known of the running client only.
+/// Information about the command that a client is executing.
 #[derive(Clone, Copy, Debug)]
-pub struct Running {
-    /// Bytes of the arguments of its command.
+pub struct RunningCommand {
+    /// Total size of the arguments.
     pub argv_bytes: usize,
 }
 
-/// Appends the line of a client, with its line end.
-pub fn push_line(out: &mut Vec<u8>, client: &Client, around: Around<'_>) {
-    let Around { running, now_ms, tracker, watching, sending } = around;
+/// Appends a client's line, including the newline.
+pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
+    let ClientInfoCtx { running, now_ms, tracker, watching, write_pending: sending } = ctx;
     let (qbuf, qbuf_capacity) = match running {
-        Some(_) => client.noted_input,
-        None => (client.input.pending_bytes(), client.input.buffer_capacity().max(client.input_room)),
+        Some(_) => client.saved_query_buf_size,
+        None => (
+            client.query_buf.pending_bytes(),
+            client.query_buf.buffer_capacity().max(client.query_buf_capacity),
+        ),
     };
     let argv_bytes = match (running, client.blocked.as_deref()) {
         (Some(running), _) => running.argv_bytes,
-        (None, Some(Blocked::Keys(waiting))) => waiting.args.as_args().bytes(),
+        (None, Some(BlockReason::Keys(blocked))) => blocked.args.as_args().bytes(),
         (None, _) => 0,
     };
     let multi = client.multi.as_deref();
     let multi_bytes = multi.map_or(0, |m| m.queue.args_bytes());
-    let output = Output::of(client, sending);
+    let output = OutputStats::of(client, sending);
     let tracker_bytes = tracker.map_or(0, Tracker::memory_bytes);
-    let watched_bytes = watching.map_or(0, Watching::memory_bytes);
+    let watched_bytes = watching.map_or(0, WatchedKeys::memory_bytes);
     let total = client.memory_bytes() + tracker_bytes + watched_bytes + running.map_or(0, |_| qbuf_capacity);
     let seconds_since = |ms: u64| now_ms.saturating_sub(ms) / 1000;
-    // The command that runs or waits is not done.
-    let is_open = running.is_some() || client.blocked.as_deref().is_some_and(Blocked::is_own);
-    let mut line = Line { out };
+    // `tot-cmds` excludes a command that is still running or blocked.
+    let in_progress =
+        running.is_some() || client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
+    let mut line = LineWriter { out };
     line.number("id", client.id);
-    line.text(" addr", client.peer.addr.as_bytes());
-    line.text(" laddr", client.peer.laddr.as_bytes());
-    line.signed(" fd", i64::from(client.peer.fd));
+    line.text(" addr", client.conn.addr.as_bytes());
+    line.text(" laddr", client.conn.laddr.as_bytes());
+    line.signed(" fd", i64::from(client.conn.fd));
     line.text(" name", &client.name);
     line.number(" age", seconds_since(client.created_ms));
-    line.number(" idle", seconds_since(client.active_ms));
+    line.number(" idle", seconds_since(client.last_active_ms));
     line.text(" flags", flags(client, tracker, watching).as_bytes());
     line.number(" db", client.db as u64);
-    for (name, kind) in [(" sub", Kind::Channel), (" psub", Kind::Pattern), (" ssub", Kind::Shard)] {
+    for (name, kind) in [
+        (" sub", SubscriptionKind::Channel),
+        (" psub", SubscriptionKind::Pattern),
+        (" ssub", SubscriptionKind::Shard),
+    ] {
         line.number(name, client.subscriptions.as_ref().map_or(0, |s| s.len(kind)) as u64);
     }
     line.signed(" multi", multi.map_or(-1, |m| m.queue.len() as i64));
-    line.number(" watch", watching.map_or(0, Watching::len) as u64);
+    line.number(" watch", watching.map_or(0, WatchedKeys::len) as u64);
     line.number(" qbuf", qbuf as u64);
     line.number(" qbuf-free", qbuf_capacity.saturating_sub(qbuf) as u64);
     line.number(" argv-mem", argv_bytes as u64);
@@ -122,7 +126,7 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, around: Around<'_>) {
     line.number(" oll", output.blocks as u64);
     line.number(" omem", output.block_bytes as u64);
     line.number(" tot-mem", total as u64);
-    line.text(" events", if output.waits { b"rw" } else { b"r" });
+    line.text(" events", if output.awaits_writable { b"rw" } else { b"r" });
     line.text(" cmd", client.last_command.map_or("NULL", |c| c.spec.name).as_bytes());
     line.text(" user", client.user.as_ref().map_or(b"(superuser)", |user| &user.name));
     line.signed(" redir", tracker.map_or(-1, |t| t.redirect.unwrap_or(0) as i64));
@@ -131,68 +135,68 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, around: Around<'_>) {
     line.text(" lib-ver", &client.lib_version);
     line.number(" tot-net-in", client.bytes_in);
     line.number(" tot-net-out", client.bytes_out);
-    line.number(" tot-cmds", client.commands.saturating_sub(u64::from(is_open)));
+    line.number(" tot-cmds", client.commands.saturating_sub(u64::from(in_progress)));
     line.out.push(b'\n');
 }
 
-/// A client's pending output in the terms of Redis.
-struct Output {
+/// A client's pending output, expressed in Redis' terms.
+struct OutputStats {
     fixed_bytes: usize,
     blocks: usize,
     block_bytes: usize,
-    /// Whether it waits for room in the socket: it is not merely about to be sent.
-    waits: bool,
+    /// Whether the output is waiting for the socket to become writable.
+    awaits_writable: bool,
 }
 
-impl Output {
-    fn of(client: &Client, sending: bool) -> Output {
+impl OutputStats {
+    fn of(client: &Client, write_pending: bool) -> OutputStats {
         let shared_bytes = client.reply.shared_bytes();
-        let plain_bytes = client.reply.pending_bytes() - shared_bytes;
-        let fixed_bytes = plain_bytes.min(FIXED_BUFFER_BYTES);
-        let beyond_bytes = plain_bytes - fixed_bytes;
-        Output {
+        let owned_bytes = client.reply.pending_bytes() - shared_bytes;
+        let fixed_bytes = owned_bytes.min(FIXED_BUFFER_BYTES);
+        let overflow_bytes = owned_bytes - fixed_bytes;
+        OutputStats {
             fixed_bytes,
-            blocks: client.reply.shared_count() + beyond_bytes.div_ceil(FIXED_BUFFER_BYTES),
-            block_bytes: shared_bytes + beyond_bytes,
-            waits: !client.reply.is_empty() && !sending,
+            blocks: client.reply.shared_count() + overflow_bytes.div_ceil(FIXED_BUFFER_BYTES),
+            block_bytes: shared_bytes + overflow_bytes,
+            awaits_writable: !client.reply.is_empty() && !write_pending,
         }
     }
 }
 
-/// The letters that `flags=` knows beside `N`, for none of them.
-pub const LETTERS: &str = "OSMPxtRBbdcAUreT";
+/// All characters of the `flags` field, except `N`, which means that no flag is set.
+pub const FLAG_CHARS: &str = "OSMPxtRBbdcAUreT";
 
-/// The letters of `flags=`.
-pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&Watching>) -> String {
-    let letters = [
-        ('O', client.role == Role::Monitor),
-        ('S', client.role == Role::Replica),
-        ('M', client.role == Role::Primary),
+/// Returns the `flags` field of CLIENT LIST.
+pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&WatchedKeys>) -> String {
+    let all_flags = [
+        ('O', client.role == ClientRole::Monitor),
+        ('S', client.role == ClientRole::Replica),
+        ('M', client.role == ClientRole::Primary),
         ('P', client.subscriptions.is_some()),
         ('x', client.multi.is_some()),
         ('t', tracker.is_some()),
-        ('R', tracker.is_some_and(|t| t.broken)),
-        ('B', tracker.is_some_and(|t| t.mode == Mode::Broadcast)),
+        ('R', tracker.is_some_and(|t| t.redirect_broken)),
+        ('B', tracker.is_some_and(|t| t.mode == TrackingMode::Broadcast)),
         ('b', client.blocked.is_some()),
         ('d', watching.is_some_and(|watching| watching.changed)),
-        ('c', client.close == Some(Close::AfterReply)),
-        ('A', client.close == Some(Close::Now)),
-        ('U', client.peer.is_unix),
-        ('r', client.reads_replicas),
+        ('c', client.close == Some(CloseMode::AfterReply)),
+        ('A', client.close == Some(CloseMode::Now)),
+        ('U', client.conn.is_unix),
+        ('r', client.readonly),
         ('e', client.no_evict),
         ('T', client.no_touch),
     ];
-    debug_assert!(letters.iter().map(|(letter, _)| *letter).eq(LETTERS.chars()));
-    let set: String = letters.iter().filter(|(_, on)| *on).map(|(letter, _)| *letter).collect();
+    debug_assert!(all_flags.iter().map(|(flag, _)| *flag).eq(FLAG_CHARS.chars()));
+    let set: String = all_flags.iter().filter(|(_, on)| *on).map(|(flag, _)| *flag).collect();
     if set.is_empty() { "N".to_owned() } else { set }
 }
 
 /// Writes `name=value` fields.
-struct Line<'a> {
+struct LineWriter<'a> {
     out: &'a mut Vec<u8>,
 }
 
-impl Line<'_> {
+impl LineWriter<'_> {
     fn text(&mut self, name: &str, value: &[u8]) {
         self.out.extend_from_slice(name.as_bytes());
         self.out.push(b'=');
@@ -212,19 +216,26 @@ impl Line<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::Peer;
+    use crate::session::ConnInfo;
 
     #[test]
-    fn a_line_has_the_fields_of_redis_in_their_order() {
-        let peer = Peer { addr: "1.2.3.4:5".into(), laddr: "6.7.8.9:10".into(), fd: 8, ..Peer::default() };
-        let mut client = Client::new(3, 0, peer, 1_000);
+    fn client_list_line_matches_redis_field_order() {
+        let conn =
+            ConnInfo { addr: "1.2.3.4:5".into(), laddr: "6.7.8.9:10".into(), fd: 8, ..ConnInfo::default() };
+        let mut client = Client::new(3, 0, conn, 1_000);
         client.name = b"worker".to_vec();
         client.reply.raw(&[b'x'; FIXED_BUFFER_BYTES + 10]);
         let mut line = Vec::new();
         push_line(
             &mut line,
             &client,
-            Around { running: None, now_ms: 4_500, tracker: None, watching: None, sending: false },
+            ClientInfoCtx {
+                running: None,
+                now_ms: 4_500,
+                tracker: None,
+                watching: None,
+                write_pending: false,
+            },
         );
         let line = String::from_utf8(line).unwrap();
         let start = "id=3 addr=1.2.3.4:5 laddr=6.7.8.9:10 fd=8 name=worker age=3 idle=3 flags=N db=0 sub=0 \

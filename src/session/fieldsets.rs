@@ -1,30 +1,30 @@
-//! The names of fields that a client has told beforehand (HIMPORT). Knows no hash.
+//! Per-client field sets, which HIMPORT uses to create hashes from values alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 type Fields = Box<[Box<[u8]>]>;
 
-/// Lists of fields by name.
+/// A client's named lists of hash fields.
 #[derive(Default)]
 pub struct Fieldsets {
     sets: BTreeMap<Box<[u8]>, Fields>,
     bytes: usize,
 }
 
-/// A field stood twice in a list.
+/// Error: a field appears twice in a field set.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Duplicate;
+pub struct DuplicateField;
 
 fn bytes_of(name: &[u8], fields: &Fields) -> usize {
-    let texts: usize = fields.iter().map(|field| field.len()).sum();
-    name.len() + size_of::<(Box<[u8]>, Fields)>() + size_of_val(&**fields) + texts
+    let field_bytes: usize = fields.iter().map(|field| field.len()).sum();
+    name.len() + size_of::<(Box<[u8]>, Fields)>() + size_of_val(&**fields) + field_bytes
 }
 
 impl Fieldsets {
-    /// Keeps a list of fields, in place of one that had the name.
-    pub fn add(&mut self, name: &[u8], fields: &[&[u8]]) -> Result<(), Duplicate> {
+    /// Stores a field set, replacing any set of the same name.
+    pub fn add(&mut self, name: &[u8], fields: &[&[u8]]) -> Result<(), DuplicateField> {
         if fields.iter().collect::<BTreeSet<_>>().len() < fields.len() {
-            return Err(Duplicate);
+            return Err(DuplicateField);
         }
         self.remove(name);
         let fields: Fields = fields.iter().map(|field| Box::from(*field)).collect();
@@ -33,29 +33,26 @@ impl Fieldsets {
         Ok(())
     }
 
-    /// The fields of a list.
     pub fn get(&self, name: &[u8]) -> Option<&[Box<[u8]>]> {
         self.sets.get(name).map(|fields| &**fields)
     }
 
-    /// Forgets a list; false if there is none.
+    /// Removes a field set. Returns false if it did not exist.
     pub fn remove(&mut self, name: &[u8]) -> bool {
         let Some(fields) = self.sets.remove(name) else { return false };
         self.bytes -= bytes_of(name, &fields);
         true
     }
 
-    /// Number of lists.
     pub fn len(&self) -> usize {
         self.sets.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.sets.is_empty()
     }
 
-    /// Heap bytes, about.
+    /// Returns the approximate heap usage.
     pub fn memory_bytes(&self) -> usize {
         self.bytes
     }

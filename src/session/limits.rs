@@ -1,173 +1,173 @@
-//! Limits on what clients may hold: output, input and all of it together; and the sizes of their buffers.
+//! Client limits (output buffer, query buffer, idle timeout and `maxmemory-clients`) and buffer resizing.
 
-use super::client::{Client, Close, Role};
-use super::{Clients, Waits};
+use super::client::{Client, ClientRole, CloseMode};
+use super::{BlockedClients, Clients};
 use crate::config::{BufferLimits, Config, MemoryOrPercent};
 use crate::tracking::Tracking;
 
-/// A client idle for this long gives its buffers back, in milliseconds.
-const IDLE_MS: u64 = 2000;
-/// Reply buffers are not made smaller than this, in bytes.
+/// The query buffer of a client that is idle for this long is shrunk.
+const IDLE_SHRINK_MS: u64 = 2000;
+/// Minimum size in bytes to which an output buffer is resized.
 const REPLY_BUFFER_MIN: usize = 1024;
-/// Nor larger than this ahead of a reply.
+/// Maximum size in bytes that is preallocated for an output buffer.
 const REPLY_BUFFER_MAX: usize = 16 * 1024;
-/// A bigger input buffer is given back when less than half of it was lately used.
-const INPUT_KEPT_MAX: usize = 32 * 1024;
+/// A larger query buffer is shrunk if less than half of it was used recently.
+const QUERY_BUF_SHRINK_THRESHOLD: usize = 32 * 1024;
 
-/// Output up to this size is within any limit.
-pub(super) const FREE_OUTPUT_BYTES: usize = 16 * 1024;
+/// Output up to this size never counts as over a limit.
+pub(super) const UNLIMITED_OUTPUT_BYTES: usize = 16 * 1024;
 
-/// Milliseconds after which a peak is forgotten, once or twice as many.
-const PEAK_MS: u64 = 4000;
+/// Length of a peak period. A peak is reported for one to two periods.
+const PEAK_PERIOD_MS: u64 = 4000;
 
-/// Largest input and output of a client that waited lately, in bytes, as INFO shows them.
+/// The largest recent query and output buffers in bytes, for `client_recent_max_*_buffer` in INFO.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Peaks {
-    /// Of this period.
-    now: (usize, usize),
-    /// Of the one before.
-    before: (usize, usize),
+pub struct BufferPeaks {
+    /// Query and output peaks of the current period.
+    current: (usize, usize),
+    /// Query and output peaks of the previous period.
+    previous: (usize, usize),
     since_ms: u64,
 }
 
-impl Peaks {
-    /// Notes what waits of a client's input and output.
+impl BufferPeaks {
     #[inline]
-    fn note(&mut self, input: usize, output: usize) {
-        self.now = (self.now.0.max(input), self.now.1.max(output));
+    fn record(&mut self, input: usize, output: usize) {
+        self.current = (self.current.0.max(input), self.current.1.max(output));
     }
 
-    /// Forgets what is too long ago.
-    fn age(&mut self, now_ms: u64) {
-        if now_ms.saturating_sub(self.since_ms) >= PEAK_MS {
-            *self = Peaks { before: self.now, since_ms: now_ms, ..Peaks::default() };
+    /// Starts a new period if the current one is over.
+    fn rotate(&mut self, now_ms: u64) {
+        if now_ms.saturating_sub(self.since_ms) >= PEAK_PERIOD_MS {
+            *self = BufferPeaks { previous: self.current, since_ms: now_ms, ..BufferPeaks::default() };
         }
     }
 
-    /// The largest input and output.
+    /// Returns the query buffer peak and the output buffer peak.
     pub fn largest(&self) -> (usize, usize) {
-        (self.now.0.max(self.before.0), self.now.1.max(self.before.1))
+        (self.current.0.max(self.previous.0), self.current.1.max(self.previous.1))
     }
 }
 
-/// What clients may hold, and the time by which soft limits are judged. Made from the configuration after
-/// each change of it, for the hot path.
+/// Client limits, cached from the configuration for the hot path, and the current time for checking them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Rules {
-    /// Limits of output buffers.
+pub struct ClientLimits {
     pub output: BufferLimits,
-    /// Whether clients have to say who they are before they may do anything.
+    /// Whether new connections must authenticate.
     pub must_authenticate: bool,
-    /// Bytes that all clients may take together; 0: any number.
+    /// `maxmemory-clients` in bytes. 0 means no limit.
     pub memory_max: u64,
-    /// Milliseconds after which the peak of a reply buffer is forgotten; None: never.
+    /// Interval at which a client's output peak is reset. `None` never resets it.
     pub peak_reset_ms: Option<u64>,
-    /// Whether reply buffers keep their sizes (DEBUG REPLYBUFFER).
+    /// Disables the resizing of output buffers (DEBUG REPLYBUFFER).
     pub keep_reply_buffers: bool,
-    /// Seconds after which an idle client is closed; 0: never.
-    pub idle_seconds_max: u32,
-    /// Monotonic milliseconds of the running turn of the loop.
+    /// The `timeout` option. 0 never closes idle clients.
+    pub idle_timeout_s: u32,
+    /// Monotonic time of the current event-loop iteration.
     pub now_ms: u64,
 }
 
-/// Counters that INFO shows.
+/// Counters of client limit enforcement, for INFO.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
-    /// Clients closed because their input grew too long.
-    pub input_limit: u64,
-    /// Clients closed because their output grew too long.
-    pub output_limit: u64,
-    /// Clients closed to keep below `maxmemory-clients`.
+pub struct ClientLimitStats {
+    /// Clients closed for exceeding `client-query-buffer-limit`.
+    pub query_limit_disconnects: u64,
+    /// Clients closed for exceeding `client-output-buffer-limit`.
+    pub output_limit_disconnects: u64,
+    /// Clients evicted because of `maxmemory-clients`.
     pub evicted: u64,
-    /// Times an idle client's reply buffer was made smaller.
+    /// Number of times an output buffer was shrunk.
     pub buffer_shrinks: u64,
-    /// Times a busy client's reply buffer was made larger.
+    /// Number of times an output buffer was expanded.
     pub buffer_expands: u64,
 }
 
-/// What clients take together.
+/// The total memory used by clients.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
-    /// Bytes, as last accounted.
+pub struct ClientMemory {
+    /// Sum of `accounted_bytes` over all clients.
     pub bytes: usize,
-    /// Slots of clients whose memory has changed, while there is a limit.
+    /// Indexes of clients whose usage must be recomputed. Maintained only while there is a limit.
     changed: Vec<usize>,
 }
 
-/// The least that a limit of all clients' memory can be, in bytes: below it nobody could talk to the server
-/// any more, nor change the limit.
-const CLIENT_MEMORY_MAX_MIN: u64 = 128 * 1024;
+/// Lower bound of `maxmemory-clients`. With less, no client could stay connected to raise the limit.
+const MIN_CLIENT_MEMORY_LIMIT: u64 = 128 * 1024;
 
-/// `maxmemory-clients` in bytes; 0: no limit.
+/// Returns `maxmemory-clients` in bytes, or 0 if there is no limit.
 pub fn client_memory_max(config: &Config) -> u64 {
     let max = match config.maxmemory_clients {
         MemoryOrPercent::Bytes(bytes) => bytes,
-        MemoryOrPercent::Percent(part) => (u128::from(config.maxmemory) * u128::from(part) / 100) as u64,
+        MemoryOrPercent::Percent(percent) => {
+            (u128::from(config.maxmemory) * u128::from(percent) / 100) as u64
+        }
     };
-    if max == 0 { 0 } else { max.max(CLIENT_MEMORY_MAX_MIN) }
+    if max == 0 { 0 } else { max.max(MIN_CLIENT_MEMORY_LIMIT) }
 }
 
-/// Bytes that a client takes, with what others keep for it. Servers have limits of their own.
-fn memory_of(client: &Client, tracking: &Tracking, waits: &Waits) -> usize {
-    if matches!(client.role, Role::Replica | Role::Primary) {
+/// Returns a client's memory usage, including its tracking and WATCH state. Replication links have separate
+/// limits and count as 0.
+fn memory_of(client: &Client, tracking: &Tracking, blocked: &BlockedClients) -> usize {
+    if matches!(client.role, ClientRole::Replica | ClientRole::Primary) {
         return 0;
     }
     let tracker = tracking.get(client.id).map_or(0, |tracker| tracker.memory_bytes());
-    let watching = waits.watching(client.id).map_or(0, |watching| watching.memory_bytes());
+    let watching = blocked.watching(client.id).map_or(0, |watching| watching.memory_bytes());
     client.memory_bytes() + tracker + watching
 }
 
 impl Clients {
-    /// Marks a client for closing whose output is above the hard limit, or above the soft one for too long.
+    /// Marks a client for closing if its output exceeds the hard limit, or has exceeded the soft limit for
+    /// too long.
     #[inline]
     pub fn check_output(&mut self, client: &mut Client) {
         let pending = client.reply.pending_bytes();
-        self.peaks.note(0, pending);
+        self.peaks.record(0, pending);
         client.reply_peak = client.reply_peak.max(pending);
-        // As in Redis, what fits a client's first buffer is not counted.
-        if pending <= FREE_OUTPUT_BYTES {
+        // As in Redis, output that fits in the fixed buffer is not counted.
+        if pending <= UNLIMITED_OUTPUT_BYTES {
             client.soft_limit_since_ms = None;
         } else {
-            self.check_long_output(client, pending as u64);
+            self.check_output_limits(client, pending as u64);
         }
     }
 
-    fn check_long_output(&mut self, client: &mut Client, pending: u64) {
-        if client.role == Role::Replica {
-            // What counts is how far behind it is, which is not known here.
+    fn check_output_limits(&mut self, client: &mut Client, pending: u64) {
+        if client.role == ClientRole::Replica {
+            // The replication code enforces a replica's limit, based on its lag.
             return;
         }
-        let Rules { output, must_authenticate, now_ms, .. } = self.rules;
+        let ClientLimits { output, must_authenticate, now_ms, .. } = self.limits;
         let limit = client.output_limit(&output);
-        // Who has not said who he is gets errors only, and has no business to let them pile up.
-        let stranger = !client.authenticated && must_authenticate;
-        let hard = stranger || limit.hard > 0 && pending >= limit.hard;
+        // An unauthenticated client only receives errors, and must not be able to accumulate them.
+        let unauthenticated = !client.authenticated && must_authenticate;
+        let hard = unauthenticated || limit.hard > 0 && pending >= limit.hard;
         let soft = limit.soft > 0 && pending >= limit.soft;
         let since_ms = soft.then(|| client.soft_limit_since_ms.unwrap_or(now_ms));
         client.soft_limit_since_ms = since_ms;
         let too_long =
             since_ms.is_some_and(|ms| now_ms.saturating_sub(ms) > limit.soft_seconds.saturating_mul(1000));
-        if (hard || too_long) && client.close != Some(Close::Now) {
+        if (hard || too_long) && client.close != Some(CloseMode::Now) {
             log::warn!(
                 target: "aikv",
                 "Client id={} addr={} closed for overcoming of output buffer limits.",
                 client.id,
-                client.peer.addr
+                client.conn.addr
             );
-            self.counts.output_limit += 1;
+            self.limit_stats.output_limit_disconnects += 1;
             client.close_now();
         }
     }
 
-    /// Whether a client holds more output than it may, so that it will be closed.
+    /// Returns true if the client's output has reached the hard limit, so that it will be closed.
     #[inline]
     pub fn is_over_output_limit(&self, client: &Client) -> bool {
         let pending = client.reply.pending_bytes();
-        pending > FREE_OUTPUT_BYTES && pending >= client.output_max(&self.rules.output)
+        pending > UNLIMITED_OUTPUT_BYTES && pending >= client.output_max(&self.limits.output)
     }
 
-    /// Between the commands of a transaction, which all run: output of a client that is closed for it is not
-    /// kept.
+    /// Discards the output of a client that has reached the hard limit. Called between the commands of a
+    /// transaction, which must all run.
     pub fn drop_excess_output(&mut self, client: &mut Client) {
         if self.is_over_output_limit(client) {
             self.check_output(client);
@@ -175,126 +175,126 @@ impl Clients {
         }
     }
 
-    /// Some output has left: if the rest is below the soft limit, its time begins anew.
-    pub fn note_drained(&mut self, slot: usize) {
-        let output = self.rules.output;
-        if let Some(client) = self.get_mut(slot)
+    /// Resets the soft limit timer if a write has brought the output below the limit.
+    pub fn on_output_written(&mut self, index: usize) {
+        let output = self.limits.output;
+        if let Some(client) = self.get_mut(index)
             && (client.reply.pending_bytes() as u64) < client.output_limit(&output).soft
         {
             client.soft_limit_since_ms = None;
         }
     }
 
-    /// Closes a client whose input is above `max` bytes. Called after each read.
-    pub fn check_input(&mut self, slot: usize, max: usize) {
-        self.note_memory_of(slot);
-        let Some(client) = self.get(slot) else { return };
-        let (pending, is_primary) = (client.input.pending_bytes(), client.role == Role::Primary);
-        // Commands of a transaction wait as input does.
-        let queued = client.multi.as_ref().map_or(0, |multi| multi.queue.taken_bytes());
-        self.peaks.note(pending, 0);
+    /// Closes a client whose query buffer exceeds `max` bytes. Called after each read.
+    pub fn check_query_buffer(&mut self, index: usize, max: usize) {
+        self.mark_memory_dirty(index);
+        let Some(client) = self.get(index) else { return };
+        let (pending, is_primary) = (client.query_buf.pending_bytes(), client.role == ClientRole::Primary);
+        // Commands queued by MULTI count toward the limit.
+        let queued = client.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes());
+        self.peaks.record(pending, 0);
         if pending + queued <= max || is_primary {
             return;
         }
-        if let Some(mut client) = self.take(slot) {
-            let addr = &client.peer.addr;
+        if let Some(mut client) = self.check_out(index) {
+            let addr = &client.conn.addr;
             log::warn!(target: "aikv", "Closing client {addr} that reached max query buffer length");
-            self.counts.input_limit += 1;
+            self.limit_stats.query_limit_disconnects += 1;
             client.close_now();
-            self.put(client);
+            self.check_in(client);
         }
     }
 
-    // ---- looking after clients ----
+    // ---- Periodic checks ----
 
-    /// Looks after some clients: idle ones are closed, their buffers shrunk, their memory accounted. All are
-    /// visited within about a second.
-    pub fn tend(&mut self, tracking: &Tracking, waits: &Waits) {
-        self.peaks.age(self.rules.now_ms);
-        let some = (self.len() / 10).max(5);
-        for slot in self.some_slots(self.next_tended, some) {
-            self.next_tended = slot + 1;
-            let Some(mut client) = self.take(slot) else { continue };
-            let idle_ms = self.rules.now_ms.saturating_sub(client.active_ms);
-            let idle_max_ms = u64::from(self.rules.idle_seconds_max) * 1000;
+    /// Visits a tenth of the clients to close idle ones, resize buffers and update memory accounting. Called
+    /// every 100 ms, so each client is visited about once per second.
+    pub fn cron(&mut self, tracking: &Tracking, blocked: &BlockedClients) {
+        self.peaks.rotate(self.limits.now_ms);
+        let count = (self.len() / 10).max(5);
+        for index in self.next_indexes(self.cron_cursor, count) {
+            self.cron_cursor = index + 1;
+            let Some(mut client) = self.check_out(index) else { continue };
+            let idle_ms = self.limits.now_ms.saturating_sub(client.last_active_ms);
+            let idle_max_ms = u64::from(self.limits.idle_timeout_s) * 1000;
             let is_waiting = client.blocked.is_some() || !client.held.is_empty();
-            let may_idle = is_waiting || client.subscriptions.is_some() || client.role != Role::Normal;
+            let may_idle = is_waiting || client.subscriptions.is_some() || client.role != ClientRole::Normal;
             if idle_max_ms > 0 && idle_ms > idle_max_ms && !may_idle {
-                log::debug!(target: "aikv", "Closing idle client {}", client.peer.addr);
+                log::debug!(target: "aikv", "Closing idle client {}", client.conn.addr);
                 client.close_now();
             }
-            self.peaks.note(client.input.pending_bytes(), client.reply.pending_bytes());
-            self.size_buffers(&mut client, idle_ms);
-            self.account(&mut client, tracking, waits);
-            self.put(client);
+            self.peaks.record(client.query_buf.pending_bytes(), client.reply.pending_bytes());
+            self.resize_buffers(&mut client, idle_ms);
+            self.account(&mut client, tracking, blocked);
+            self.check_in(client);
         }
     }
 
-    /// Sizes a client's buffers by what it has needed lately, and gives back what an idle one holds.
-    fn size_buffers(&mut self, client: &mut Client, idle_ms: u64) {
-        let (capacity, peak) = (client.input.buffer_capacity(), client.input.take_peak());
-        if idle_ms >= IDLE_MS || (capacity > INPUT_KEPT_MAX && capacity / 2 > peak) {
-            client.input.shrink();
-            client.input_room = 0;
-        } else if client.input_room_peak > 0 {
-            client.input_room = client.input_room_peak;
+    /// Resizes a client's buffers according to recent use.
+    fn resize_buffers(&mut self, client: &mut Client, idle_ms: u64) {
+        let (capacity, peak) = (client.query_buf.buffer_capacity(), client.query_buf.take_peak());
+        if idle_ms >= IDLE_SHRINK_MS || (capacity > QUERY_BUF_SHRINK_THRESHOLD && capacity / 2 > peak) {
+            client.query_buf.shrink();
+            client.query_buf_capacity = 0;
+        } else if client.query_buf_capacity_peak > 0 {
+            client.query_buf_capacity = client.query_buf_capacity_peak;
         }
-        client.input_room_peak = 0;
-        self.size_reply_buffer(client);
+        client.query_buf_capacity_peak = 0;
+        self.resize_reply_buffer(client);
     }
 
-    /// The buffer follows the peak: it grows to it, and shrinks when the peak is less than half of it.
-    fn size_reply_buffer(&mut self, client: &mut Client) {
-        if self.rules.keep_reply_buffers || !client.reply.is_empty() {
+    /// Grows the output buffer to the recent peak, or shrinks it if the peak is less than half its size.
+    fn resize_reply_buffer(&mut self, client: &mut Client) {
+        if self.limits.keep_reply_buffers || !client.reply.is_empty() {
             return;
         }
         let before = client.reply.buffer_capacity();
-        let wanted = client.reply_peak.clamp(REPLY_BUFFER_MIN, REPLY_BUFFER_MAX);
-        // It grows fourfold at most each time: one burst must not make the buffers of many clients large.
-        let wanted = wanted.min((4 * before).max(REPLY_BUFFER_MIN));
-        if wanted > before {
-            client.reply.resize_buffer(wanted);
-            self.counts.buffer_expands += u64::from(before >= REPLY_BUFFER_MIN);
-        } else if wanted < before / 2 {
-            client.reply.resize_buffer(wanted);
-            self.counts.buffer_shrinks += 1;
+        let target = client.reply_peak.clamp(REPLY_BUFFER_MIN, REPLY_BUFFER_MAX);
+        // Grow at most fourfold per visit, so that one burst does not enlarge the buffers of many clients.
+        let target = target.min((4 * before).max(REPLY_BUFFER_MIN));
+        if target > before {
+            client.reply.resize_buffer(target);
+            self.limit_stats.buffer_expands += u64::from(before >= REPLY_BUFFER_MIN);
+        } else if target < before / 2 {
+            client.reply.resize_buffer(target);
+            self.limit_stats.buffer_shrinks += 1;
         }
-        let now_ms = self.rules.now_ms;
-        let forget = |after_ms: u64| now_ms.saturating_sub(client.reply_peak_since_ms) >= after_ms;
-        if self.rules.peak_reset_ms.is_some_and(forget) {
+        let now_ms = self.limits.now_ms;
+        let has_elapsed = |after_ms: u64| now_ms.saturating_sub(client.reply_peak_since_ms) >= after_ms;
+        if self.limits.peak_reset_ms.is_some_and(has_elapsed) {
             client.reply_peak = client.reply.pending_bytes();
             client.reply_peak_since_ms = now_ms;
         }
     }
 
-    // ---- memory ----
+    // ---- Memory accounting ----
 
-    /// Brings a client's share of the memory up to date.
-    fn account(&mut self, client: &mut Client, tracking: &Tracking, waits: &Waits) {
-        let bytes = memory_of(client, tracking, waits);
+    /// Updates the client's share of the total.
+    fn account(&mut self, client: &mut Client, tracking: &Tracking, blocked: &BlockedClients) {
+        let bytes = memory_of(client, tracking, blocked);
         self.memory.bytes = self.memory.bytes + bytes - client.accounted_bytes;
         client.accounted_bytes = bytes;
     }
 
-    /// Notes that a client's memory may have changed, if there is a limit to keep.
+    /// Marks a client's memory usage for recomputation if there is a limit.
     #[inline]
-    pub(super) fn note_memory_of(&mut self, slot: usize) {
-        if self.rules.memory_max > 0 {
-            self.memory.changed.push(slot);
+    pub(super) fn mark_memory_dirty(&mut self, index: usize) {
+        if self.limits.memory_max > 0 {
+            self.memory.changed.push(index);
         }
     }
 
-    /// There is a limit from now on: the memory of all has to be accounted.
-    pub fn note_memory_of_all(&mut self) {
-        self.memory.changed = if self.rules.memory_max > 0 { self.slots() } else { Vec::new() };
+    /// Marks all clients for recomputation. Called when a limit is first set.
+    pub fn mark_all_memory_dirty(&mut self) {
+        self.memory.changed = if self.limits.memory_max > 0 { self.indexes() } else { Vec::new() };
     }
 
-    /// Accounts the clients whose memory has changed, and names the largest ones while all together are above
-    /// the limit: they are to be closed.
-    pub fn over_memory(&mut self, tracking: &Tracking, waits: &Waits) -> Vec<usize> {
-        for slot in std::mem::take(&mut self.memory.changed) {
-            let Some(client) = self.get_mut(slot) else { continue };
-            let bytes = memory_of(client, tracking, waits);
+    /// Updates the accounting, and returns the largest clients that must be closed to get within
+    /// `maxmemory-clients`.
+    pub fn clients_to_evict(&mut self, tracking: &Tracking, blocked: &BlockedClients) -> Vec<usize> {
+        for index in std::mem::take(&mut self.memory.changed) {
+            let Some(client) = self.get_mut(index) else { continue };
+            let bytes = memory_of(client, tracking, blocked);
             let before = std::mem::replace(&mut client.accounted_bytes, bytes);
             self.memory.bytes = self.memory.bytes + bytes - before;
         }
@@ -302,25 +302,26 @@ impl Clients {
     }
 
     fn largest_above_limit(&mut self) -> Vec<usize> {
-        let max = self.rules.memory_max;
+        let max = self.limits.memory_max;
         if max == 0 || self.memory.bytes as u64 <= max {
             return Vec::new();
         }
-        let (going, staying): (Vec<&Client>, Vec<&Client>) =
-            self.iter().partition(|c| c.close == Some(Close::Now));
-        let going_bytes: usize = going.iter().map(|c| c.accounted_bytes).sum();
-        let own = |client: &&&Client| matches!(client.role, Role::Replica | Role::Primary);
-        let evictable = staying.iter().filter(|c| !c.no_evict && !own(c));
-        let mut sizes: Vec<(usize, usize)> = evictable.map(|c| (c.accounted_bytes, c.slot)).collect();
+        let (closing, remaining): (Vec<&Client>, Vec<&Client>) =
+            self.iter().partition(|c| c.close == Some(CloseMode::Now));
+        let closing_bytes: usize = closing.iter().map(|c| c.accounted_bytes).sum();
+        let is_repl_link =
+            |client: &&&Client| matches!(client.role, ClientRole::Replica | ClientRole::Primary);
+        let evictable = remaining.iter().filter(|c| !c.no_evict && !is_repl_link(c));
+        let mut sizes: Vec<(usize, usize)> = evictable.map(|c| (c.accounted_bytes, c.index)).collect();
         sizes.sort_unstable();
-        let mut total = self.memory.bytes.saturating_sub(going_bytes) as u64;
+        let mut total = self.memory.bytes.saturating_sub(closing_bytes) as u64;
         let mut largest = Vec::new();
         while total > max
-            && let Some((bytes, slot)) = sizes.pop()
+            && let Some((bytes, index)) = sizes.pop()
         {
             total -= bytes as u64;
-            self.counts.evicted += 1;
-            largest.push(slot);
+            self.limit_stats.evicted += 1;
+            largest.push(index);
         }
         largest
     }

@@ -1,5 +1,5 @@
-//! Clients: what they are, what they wait for, what is on its way to them, and the limits they keep. Knows no
-//! socket, no log and no way to run a command; others hand in what it has to look at.
+//! Client state: connections, blocking, transactions, pushes and buffer limits. Socket I/O is in `net`, and
+//! command execution is in `server`.
 
 pub mod client;
 pub mod clients;
@@ -11,6 +11,6 @@ pub mod push;
 pub mod queue;
 pub mod waits;
 
-pub use client::{Blocked, Client, Close, Peer, ReplyMode, Role};
+pub use client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo, ReplyMode};
 pub use clients::Clients;
-pub use waits::Waits;
+pub use waits::BlockedClients;

@@ -1,70 +1,65 @@
-//! Pushes: what clients are sent without having asked in this moment: messages of publish/subscribe and
-//! invalidations of client-side caching. A push is encoded at most once per protocol version, however many
-//! get it. Who gets what is known by `pubsub/` and `tracking/`.
+//! Encodes pushes: pub/sub messages and client-side caching invalidations. A push is encoded at most once per
+//! protocol version, regardless of the number of receivers.
 
 use super::client::Client;
-use crate::pubsub::Kind;
+use crate::pubsub::SubscriptionKind;
 use crate::resp::{Proto, Reply};
 use bytes::Bytes;
 
-/// Where the invalidations that are redirected to a RESP2 client are published.
+/// The channel on which RESP2 clients receive redirected invalidations.
 const INVALIDATE_CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// What is pushed.
+/// An out-of-band message to a client.
 pub enum Push<'a> {
     /// A published message.
     Message {
-        /// The name space of the channel.
-        kind: Kind,
-        /// The pattern it was received by.
+        kind: SubscriptionKind,
+        /// The matching pattern, for a PSUBSCRIBE delivery.
         pattern: Option<&'a [u8]>,
-        /// Where it was published.
         channel: &'a [u8],
-        /// It.
         text: &'a [u8],
     },
-    /// The slot of a shard channel is another shard's now: the subscription has ended.
+    /// The slot of a shard channel has moved to another shard, which ends the subscription.
     Moved {
-        /// The channel.
         channel: &'a [u8],
-        /// How many subscriptions to shard channels the client has left.
-        left: usize,
+        /// Number of shard channels to which the client is still subscribed.
+        remaining: usize,
     },
-    /// Keys that a client may have cached have changed.
+    /// Keys that the client may have cached have changed.
     Invalidate {
-        /// Which; none named: all keys.
+        /// `None` invalidates all keys.
         keys: Option<&'a [&'a [u8]]>,
-        /// Whether another client than the receiver tracks.
+        /// Whether the receiver is the REDIRECT target of the tracking client.
         redirected: bool,
     },
-    /// The client that gets the invalidations of this one is gone: its id.
+    /// The REDIRECT target with this ID has disconnected.
     RedirectBroken(u64),
 }
 
 impl Push<'_> {
-    /// Whether a RESP2 client gets it only while it is subscribed to something.
-    fn is_for_listeners(&self) -> bool {
+    /// Returns true if a RESP2 client receives this push only while it is subscribed.
+    fn needs_subscription(&self) -> bool {
         matches!(self, Push::Invalidate { .. })
     }
 
-    /// Writes it in the reply's protocol. Nothing is written where the protocol has no way to say it.
+    /// Encodes the push in the protocol of `reply`. Writes nothing if that protocol cannot express it.
     fn write(&self, reply: &mut Reply) {
         match *self {
             Push::Message { kind, pattern, channel, text } => {
-                let word: &[u8] = match (kind, pattern) {
-                    (Kind::Shard, _) => b"smessage",
+                let label: &[u8] = match (kind, pattern) {
+                    (SubscriptionKind::Shard, _) => b"smessage",
                     (_, Some(_)) => b"pmessage",
                     (_, None) => b"message",
                 };
                 reply.push(3 + usize::from(pattern.is_some()));
-                reply.bulk(word);
+                reply.bulk(label);
                 if let Some(pattern) = pattern {
                     reply.bulk(pattern);
                 }
                 reply.bulk(channel);
                 reply.bulk(text);
             }
-            Push::Moved { channel, left } => {
+            Push::Moved { channel, remaining: left } => {
                 reply.push(3);
                 reply.bulk(b"sunsubscribe");
                 reply.bulk(channel);
@@ -102,68 +97,68 @@ impl Push<'_> {
     }
 }
 
-/// A push and its encodings, made when the first receiver needs them.
-pub struct Encoded<'a> {
+/// A push with its RESP2 and RESP3 encodings, each created on first use.
+pub struct EncodedPush<'a> {
     push: Push<'a>,
     bytes: [Option<Bytes>; 2],
 }
 
-impl<'a> Encoded<'a> {
-    /// Nothing is encoded yet.
-    pub fn new(push: Push<'a>) -> Encoded<'a> {
-        Encoded { push, bytes: [None, None] }
+impl<'a> EncodedPush<'a> {
+    pub fn new(push: Push<'a>) -> EncodedPush<'a> {
+        EncodedPush { push, bytes: [None, None] }
     }
 
     fn bytes(&mut self, proto: Proto) -> &Bytes {
-        let place = &mut self.bytes[usize::from(proto == Proto::Resp3)];
-        place.get_or_insert_with(|| {
+        let cached = &mut self.bytes[usize::from(proto == Proto::Resp3)];
+        cached.get_or_insert_with(|| {
             let mut reply = Reply::new(proto);
             self.push.write(&mut reply);
             Bytes::from(reply.take())
         })
     }
 
-    /// Writes it to a client's output, if that client can be told.
+    /// Appends the push to a client's output if the client can receive it.
     pub(super) fn write_to(&mut self, client: &mut Client) {
-        if can_be_told(client, self.push.is_for_listeners()) {
+        if can_receive(client, self.push.needs_subscription()) {
             let proto = client.reply.proto;
             client.reply.encoded(self.bytes(proto));
         }
     }
 
-    /// For a client that is running: whether it understands RESP3 then is not known yet.
-    pub(super) fn letter(&mut self, slot: usize) -> Letter {
-        let listeners_only = self.push.is_for_listeners();
+    /// Encodes the push in both protocols for a checked-out client, whose current command may switch
+    /// protocols.
+    pub(super) fn to_pending(&mut self, index: usize) -> PendingPush {
+        let needs_subscription = self.push.needs_subscription();
         let resp2 = self.bytes(Proto::Resp2).clone();
-        Letter { slot, resp2, resp3: self.bytes(Proto::Resp3).clone(), listeners_only }
+        PendingPush { index, resp2, resp3: self.bytes(Proto::Resp3).clone(), needs_subscription }
     }
 }
 
-/// A push for a client that was running when it arose: it follows the reply to the running command.
-pub struct Letter {
-    pub(super) slot: usize,
+/// A push for a checked-out client. It is delivered after the reply to the current command.
+pub struct PendingPush {
+    pub(super) index: usize,
     resp2: Bytes,
     resp3: Bytes,
-    /// A RESP2 client gets it only while it is subscribed to something.
-    pub(super) listeners_only: bool,
+    /// Whether a RESP2 client receives this push only while it is subscribed.
+    pub(super) needs_subscription: bool,
 }
 
-impl Letter {
-    /// Bytes that it adds to the client's output, whichever protocol that speaks.
+impl PendingPush {
+    /// Returns the size of the larger encoding.
     pub fn bytes(&self) -> u64 {
         self.resp2.len().max(self.resp3.len()) as u64
     }
 
-    /// Writes it to the client's output, if that client can be told by now.
+    /// Appends the push to the client's output if the client can receive it now.
     pub fn write_to(&self, client: &mut Client) {
-        if client.close.is_none() && can_be_told(client, self.listeners_only) {
-            let is_old = client.reply.proto == Proto::Resp2;
-            client.reply.encoded(if is_old { &self.resp2 } else { &self.resp3 });
+        if client.close.is_none() && can_receive(client, self.needs_subscription) {
+            let is_resp2 = client.reply.proto == Proto::Resp2;
+            client.reply.encoded(if is_resp2 { &self.resp2 } else { &self.resp3 });
         }
     }
 }
 
-/// Whether a client can be told: of some things a RESP2 client only while it is subscribed to something.
-fn can_be_told(client: &Client, listeners_only: bool) -> bool {
-    !listeners_only || client.reply.proto == Proto::Resp3 || client.subscriptions.is_some()
+/// Returns false for a RESP2 client without subscriptions if the push requires one.
+fn can_receive(client: &Client, needs_subscription: bool) -> bool {
+    !needs_subscription || client.reply.proto == Proto::Resp3 || client.subscriptions.is_some()
 }

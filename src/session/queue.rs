@@ -1,82 +1,81 @@
-//! The commands of a transaction, kept in one buffer until EXEC. Knows nothing of how they run.
+//! The command queue of a transaction.
 
-use crate::command::Hashed;
+use crate::command::KeyHashHint;
 use crate::command::table::Command;
 use crate::resp::{Args, OwnedArgs};
 
-/// Memory for more arguments than this is not kept for the next transaction, in bytes.
-const KEPT_BYTES: usize = 64 * 1024;
+/// A queue that uses more memory than this is not reused for the next transaction.
+const REUSE_MAX_BYTES: usize = 64 * 1024;
 
-/// Commands in order.
+/// The commands queued by MULTI. Their arguments share one buffer.
 #[derive(Default)]
-pub struct Queue {
-    /// The arguments of all.
+pub struct MultiQueue {
+    /// The arguments of all commands, concatenated.
     args: OwnedArgs,
-    commands: Vec<Queued>,
-    /// The next one to run.
+    commands: Vec<QueuedCommand>,
+    /// Index of the next command to run.
     next: usize,
 }
 
-struct Queued {
+struct QueuedCommand {
     command: &'static Command,
-    hashed: Hashed,
-    /// Where its arguments end.
+    hash_hint: KeyHashHint,
+    /// Index just past the command's last argument.
     end: usize,
 }
 
-impl Queue {
-    /// Adds a command. `hashed`: what is known of the hash of its first key.
-    pub fn push(&mut self, command: &'static Command, args: &Args<'_>, hashed: Hashed) {
+impl MultiQueue {
+    pub fn push(&mut self, command: &'static Command, args: &Args<'_>, hash_hint: KeyHashHint) {
         self.args.extend(args);
-        self.commands.push(Queued { command, hashed, end: self.args.len() });
+        self.commands.push(QueuedCommand { command, hash_hint, end: self.args.len() });
     }
 
-    /// Number of commands.
     pub fn len(&self) -> usize {
         self.commands.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
 
-    fn get(&self, at: usize) -> Option<(&'static Command, Args<'_>, Hashed)> {
-        let Queued { command, hashed, end } = self.commands.get(at)?;
-        let start = at.checked_sub(1).map_or(0, |before| self.commands[before].end);
-        Some((command, self.args.part(start..*end), *hashed))
+    fn get(&self, index: usize) -> Option<(&'static Command, Args<'_>, KeyHashHint)> {
+        let QueuedCommand { command, hash_hint: hashed, end } = self.commands.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |previous| self.commands[previous].end);
+        Some((command, self.args.slice(start..*end), *hashed))
     }
 
-    /// All commands with their arguments.
+    /// Iterates over all commands and their arguments.
     pub fn iter(&self) -> impl Iterator<Item = (&'static Command, Args<'_>)> {
-        (0..self.len()).filter_map(|at| self.get(at)).map(|(command, args, _)| (command, args))
+        (0..self.len()).filter_map(|index| self.get(index)).map(|(command, args, _)| (command, args))
     }
 
-    /// The next command to run.
-    pub fn take_next(&mut self) -> Option<(&'static Command, Args<'_>, Hashed)> {
+    /// Returns the next command to run and advances past it.
+    pub fn take_next(&mut self) -> Option<(&'static Command, Args<'_>, KeyHashHint)> {
         self.next += 1;
         self.get(self.next - 1)
     }
 
-    /// Bytes of all arguments.
+    /// Returns the total size of all arguments.
     pub fn args_bytes(&self) -> usize {
         self.args.bytes()
     }
 
-    /// Bytes that the commands take, without spare room.
-    pub fn taken_bytes(&self) -> usize {
-        self.commands.len() * size_of::<Queued>() + self.args.len() * size_of::<usize>() + self.args.bytes()
+    /// Returns the memory in use, excluding spare capacity.
+    pub fn used_bytes(&self) -> usize {
+        self.commands.len() * size_of::<QueuedCommand>()
+            + self.args.len() * size_of::<usize>()
+            + self.args.bytes()
     }
 
-    /// Heap bytes.
+    /// Returns the heap usage, including spare capacity.
     pub fn memory_bytes(&self) -> usize {
-        self.commands.capacity() * size_of::<Queued>() + self.args.memory_bytes()
+        self.commands.capacity() * size_of::<QueuedCommand>() + self.args.memory_bytes()
     }
 
-    /// An empty one, with the memory of this one unless that is much.
-    pub fn emptied(mut self) -> Queue {
-        if self.memory_bytes() > KEPT_BYTES {
-            return Queue::default();
+    /// Returns an empty queue that reuses this one's allocations unless they are large.
+    pub fn recycle(mut self) -> MultiQueue {
+        if self.memory_bytes() > REUSE_MAX_BYTES {
+            return MultiQueue::default();
         }
         self.args.clear();
         self.commands.clear();

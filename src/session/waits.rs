@@ -1,452 +1,451 @@
-//! Who waits for what: for keys (BLPOP), for a change of keys (WATCH), for positions of the log (WAITAOF),
-//! and until when. One index of keys serves both BLPOP and WATCH. Leaving costs O(log n) for each key,
-//! however many others wait for it. Knows not how a command runs.
+//! Indexes of blocked clients (by key, deadline and replication offset) and of watched keys. Blocking
+//! commands and WATCH share one index of keys. Removing a client costs O(log n) per key, where n is the
+//! number of clients on that key.
 
-use super::client::{Blocked, Client, ClientId, Waiting};
-use crate::effects::Position;
-use crate::keyspace::change::{Change, Effect};
-use crate::keyspace::{Key, Keyspace};
-use crate::util::roomy::give_back;
-use crate::value::Kind;
+use super::client::{BlockReason, BlockedOnKeys, Client, ClientId};
+use crate::effects::ReplOffset;
+use crate::keyspace::change::{ChangeKind, KeyspaceChange};
+use crate::keyspace::{HashedKey, Keyspace};
+use crate::util::roomy::shrink_if_sparse;
+use crate::value::ValueType;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-/// A key of a database.
-pub type Place = (usize, Box<[u8]>);
+/// A database index and a key.
+pub type DbKey = (usize, Box<[u8]>);
 
-/// The order in which clients came to wait.
+/// A sequence number that orders blocked clients first in, first out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ticket(u64);
+pub struct BlockSeq(u64);
 
-impl Ticket {
-    const LAST: Ticket = Ticket(u64::MAX);
+impl BlockSeq {
+    const LAST: BlockSeq = BlockSeq(u64::MAX);
 
-    /// The one behind it.
-    pub fn next(self) -> Ticket {
-        Ticket(self.0 + 1)
+    pub fn next(self) -> BlockSeq {
+        BlockSeq(self.0 + 1)
     }
 }
 
-impl Ord for Ticket {
-    fn cmp(&self, other: &Ticket) -> Ordering {
+impl Ord for BlockSeq {
+    fn cmp(&self, other: &BlockSeq) -> Ordering {
         #[cfg(test)]
-        tests::note_comparison();
+        tests::count_comparison();
         self.0.cmp(&other.0)
     }
 }
 
-impl PartialOrd for Ticket {
-    fn partial_cmp(&self, other: &Ticket) -> Option<Ordering> {
+impl PartialOrd for BlockSeq {
+    fn partial_cmp(&self, other: &BlockSeq) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-/// Who is interested in a key.
+/// The clients that are blocked on or watching one key.
 #[derive(Default)]
-struct Interest {
-    /// Clients that wait, by what wakes them and the order in which they came.
-    waiters: BTreeMap<(Wakes, Ticket), ClientId>,
-    /// Clients that watch it, and whether it existed when they began to.
+struct KeyWaiters {
+    /// Blocked clients, ordered by wake condition and then by arrival.
+    waiters: BTreeMap<(WakeCondition, BlockSeq), ClientId>,
+    /// Watching clients, each with whether the key existed at the time of WATCH.
     watchers: BTreeMap<ClientId, bool>,
-    /// Whether it is on the list of keys whose waiters are to be served.
+    /// Whether the key is in the ready queue.
     ready: bool,
 }
 
-/// What wakes a waiter: any write to the key, or a value of a kind.
+/// The event that wakes a blocked client: any write to the key, or the key holding a value of a given type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Wakes(u8);
+struct WakeCondition(u8);
 
-impl Wakes {
-    const ANY_WRITE: Wakes = Wakes(0);
+impl WakeCondition {
+    const ANY_WRITE: WakeCondition = WakeCondition(0);
 
-    fn of(kind: Option<Kind>) -> Wakes {
-        kind.map_or(Wakes::ANY_WRITE, |kind| Wakes(1 + kind as u8))
+    fn of(kind: Option<ValueType>) -> WakeCondition {
+        kind.map_or(WakeCondition::ANY_WRITE, |kind| WakeCondition(1 + kind as u8))
     }
 }
 
-impl Interest {
-    fn first_from(&self, wakes: Wakes, from: Ticket) -> Option<(Ticket, ClientId)> {
-        let mut later = self.waiters.range((wakes, from)..=(wakes, Ticket::LAST));
-        later.next().map(|((_, ticket), id)| (*ticket, *id))
+impl KeyWaiters {
+    fn first_from(&self, condition: WakeCondition, from: BlockSeq) -> Option<(BlockSeq, ClientId)> {
+        let mut later = self.waiters.range((condition, from)..=(condition, BlockSeq::LAST));
+        later.next().map(|((_, seq), id)| (*seq, *id))
     }
 
-    fn wakes_any_write(&self) -> bool {
-        self.first_from(Wakes::ANY_WRITE, Ticket::default()).is_some()
+    fn has_any_write_waiter(&self) -> bool {
+        self.first_from(WakeCondition::ANY_WRITE, BlockSeq::default()).is_some()
     }
 }
 
-/// The keys that a client watches.
+/// The keys that one client watches.
 #[derive(Default)]
-pub struct Watching {
-    /// With each whether it existed, its time not over, when WATCH came.
-    keys: Vec<(Place, bool)>,
-    /// Bytes of the keys.
+pub struct WatchedKeys {
+    /// Each key, with whether it existed and was not expired at the time of WATCH.
+    keys: Vec<(DbKey, bool)>,
+    /// Total length of the keys.
     keys_bytes: usize,
-    /// Whether one of them has changed since.
+    /// Whether a watched key has been modified (`CLIENT_DIRTY_CAS` in Redis).
     pub changed: bool,
 }
 
-impl Watching {
-    /// Number of keys.
+impl WatchedKeys {
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// The databases of the keys.
+    /// Returns the database index of each watched key.
     pub fn databases(&self) -> impl Iterator<Item = usize> + '_ {
         self.keys.iter().map(|((db, _), _)| *db)
     }
 
-    /// Heap bytes.
+    /// Returns the heap usage.
     pub fn memory_bytes(&self) -> usize {
-        self.keys.len() * size_of::<(Place, bool)>() + self.keys_bytes
+        self.keys.len() * size_of::<(DbKey, bool)>() + self.keys_bytes
     }
 }
 
-/// Figures for INFO.
+/// Counts of blocked clients and keys, for INFO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Figures {
-    /// Clients that wait for something of their own: not for the end of a pause, a script or a loading.
+pub struct BlockedStats {
+    /// `blocked_clients`. Excludes clients waiting for a pause, a script or a load to end.
     pub clients: usize,
-    /// Keys that are waited for.
+    /// `total_blocking_keys`.
     pub keys: usize,
-    /// Keys that wake somebody whatever becomes of them.
+    /// Keys with a client that is woken by any write, including deletion.
     pub any_write_keys: usize,
-    /// Keys that are watched.
+    /// `total_watched_keys`.
     pub watched_keys: usize,
 }
 
-/// Who waits for what.
+/// All blocked clients and watched keys.
 #[derive(Default)]
-pub struct Waits {
-    /// By database.
-    interests: Vec<HashMap<Box<[u8]>, Interest>>,
-    watching: HashMap<ClientId, Watching>,
-    /// Monotonic milliseconds.
+pub struct BlockedClients {
+    /// Indexed by database.
+    by_key: Vec<HashMap<Box<[u8]>, KeyWaiters>>,
+    watching: HashMap<ClientId, WatchedKeys>,
+    /// Timeouts on the monotonic clock, in ms.
     deadlines: BTreeSet<(u64, ClientId)>,
-    /// When clients have to look again whatever happens.
-    looks: BTreeSet<(u64, ClientId)>,
-    /// Positions of the log that have to be durable here.
-    positions: BTreeSet<(Position, ClientId)>,
-    /// Positions that replicas have to have.
-    replicated: BTreeSet<(Position, ClientId)>,
-    ready: VecDeque<Place>,
-    last_ticket: Ticket,
-    figures: Figures,
+    /// Monotonic times at which blocked commands are retried even if no key is ready.
+    retries: BTreeSet<(u64, ClientId)>,
+    /// Offsets that must be fsynced locally (WAITAOF).
+    aof_waiters: BTreeSet<(ReplOffset, ClientId)>,
+    /// Offsets that replicas must acknowledge.
+    replica_waiters: BTreeSet<(ReplOffset, ClientId)>,
+    ready: VecDeque<DbKey>,
+    last_seq: BlockSeq,
+    stats: BlockedStats,
 }
 
-impl Waits {
-    /// Figures for INFO.
-    pub fn figures(&self) -> Figures {
-        self.figures
+impl BlockedClients {
+    pub fn stats(&self) -> BlockedStats {
+        self.stats
     }
 
-    /// Whether nobody waits for a key.
-    pub fn no_waiters(&self) -> bool {
-        self.figures.keys == 0
+    pub fn has_no_blocked_keys(&self) -> bool {
+        self.stats.keys == 0
     }
 
-    /// Whether nobody watches a key.
-    pub fn no_watchers(&self) -> bool {
+    pub fn has_no_watchers(&self) -> bool {
         self.watching.is_empty()
     }
 
-    /// Number of clients that watch.
+    /// Returns the number of clients that watch at least one key.
     pub fn watching_clients(&self) -> usize {
         self.watching.len()
     }
 
-    /// Number of clients with a deadline.
-    pub fn deadlines(&self) -> usize {
+    /// Returns the number of blocked clients that have a timeout.
+    pub fn deadline_count(&self) -> usize {
         self.deadlines.len()
     }
 
-    // ---- waiting ----
+    // ---- Blocking ----
 
-    /// Lets a client wait.
-    pub fn wait(&mut self, client: &mut Client, mut what: Blocked) {
-        if let Blocked::Keys(waiting) = &mut what {
-            self.last_ticket = self.last_ticket.next();
-            waiting.ticket = self.last_ticket;
-            self.add_waiter(client.id, waiting);
-            self.looks.extend(waiting.look_at_ms.map(|at_ms| (at_ms, client.id)));
+    /// Blocks a client and adds it to the indexes.
+    pub fn block(&mut self, client: &mut Client, mut reason: BlockReason) {
+        if let BlockReason::Keys(blocked) = &mut reason {
+            self.last_seq = self.last_seq.next();
+            blocked.seq = self.last_seq;
+            self.add_waiter(client.id, blocked);
+            self.retries.extend(blocked.retry_at_ms.map(|at_ms| (at_ms, client.id)));
         }
-        if let Blocked::Log(wait) = &what {
-            self.positions.extend(wait.position.map(|position| (position, client.id)));
-            self.replicated.extend((wait.replicas > 0).then_some((wait.written, client.id)));
+        if let BlockReason::Acks(wait) = &reason {
+            self.aof_waiters.extend(wait.local_offset.map(|offset| (offset, client.id)));
+            self.replica_waiters.extend((wait.replicas > 0).then_some((wait.replica_offset, client.id)));
         }
-        if let Some(deadline_ms) = what.deadline_ms() {
+        if let Some(deadline_ms) = reason.deadline_ms() {
             self.deadlines.insert((deadline_ms, client.id));
         }
-        self.figures.clients += usize::from(what.is_own());
-        client.blocked = Some(Box::new(what));
+        self.stats.clients += usize::from(reason.counts_as_blocked());
+        client.blocked = Some(Box::new(reason));
     }
 
-    /// Ends a client's wait, whatever it waits for: its input may run again. Says what it was.
-    pub fn leave(&mut self, client: &mut Client) -> Option<Blocked> {
-        let what = *client.blocked.take()?;
+    /// Unblocks a client, so that its buffered requests can run, and returns the reason why it was blocked.
+    pub fn unblock(&mut self, client: &mut Client) -> Option<BlockReason> {
+        let reason = *client.blocked.take()?;
         client.woken = true;
-        match &what {
-            Blocked::Keys(waiting) => {
-                self.remove_waiter(waiting);
-                waiting.look_at_ms.iter().for_each(|at_ms| {
-                    self.looks.remove(&(*at_ms, client.id));
+        match &reason {
+            BlockReason::Keys(blocked) => {
+                self.remove_waiter(blocked);
+                blocked.retry_at_ms.iter().for_each(|at_ms| {
+                    self.retries.remove(&(*at_ms, client.id));
                 });
             }
-            Blocked::Log(wait) => {
-                if let Some(position) = wait.position {
-                    self.positions.remove(&(position, client.id));
+            BlockReason::Acks(wait) => {
+                if let Some(offset) = wait.local_offset {
+                    self.aof_waiters.remove(&(offset, client.id));
                 }
-                self.replicated.remove(&(wait.written, client.id));
+                self.replica_waiters.remove(&(wait.replica_offset, client.id));
             }
             _ => {}
         }
-        if let Some(deadline_ms) = what.deadline_ms() {
+        if let Some(deadline_ms) = reason.deadline_ms() {
             self.deadlines.remove(&(deadline_ms, client.id));
         }
-        self.figures.clients -= usize::from(what.is_own());
-        Some(what)
+        self.stats.clients -= usize::from(reason.counts_as_blocked());
+        Some(reason)
     }
 
-    fn add_waiter(&mut self, id: ClientId, waiting: &Waiting) {
-        let wakes = Wakes::of(waiting.on.kind);
-        for key in &waiting.on.keys {
-            let interest = interest_in(&mut self.interests, waiting.db, key);
-            self.figures.keys += usize::from(interest.waiters.is_empty());
-            self.figures.any_write_keys +=
-                usize::from(wakes == Wakes::ANY_WRITE && !interest.wakes_any_write());
-            interest.waiters.insert((wakes, waiting.ticket), id);
+    fn add_waiter(&mut self, id: ClientId, blocked: &BlockedOnKeys) {
+        let condition = WakeCondition::of(blocked.on.kind);
+        for key in &blocked.on.keys {
+            let entry = entry_for(&mut self.by_key, blocked.db, key);
+            self.stats.keys += usize::from(entry.waiters.is_empty());
+            self.stats.any_write_keys +=
+                usize::from(condition == WakeCondition::ANY_WRITE && !entry.has_any_write_waiter());
+            entry.waiters.insert((condition, blocked.seq), id);
         }
     }
 
-    fn remove_waiter(&mut self, waiting: &Waiting) {
-        let wakes = Wakes::of(waiting.on.kind);
-        for key in &waiting.on.keys {
-            let Some(interest) = self.interests[waiting.db].get_mut(&**key) else { continue };
-            if interest.waiters.remove(&(wakes, waiting.ticket)).is_none() {
-                // The key was named twice.
+    fn remove_waiter(&mut self, blocked: &BlockedOnKeys) {
+        let condition = WakeCondition::of(blocked.on.kind);
+        for key in &blocked.on.keys {
+            let Some(entry) = self.by_key[blocked.db].get_mut(&**key) else { continue };
+            if entry.waiters.remove(&(condition, blocked.seq)).is_none() {
+                // The command named this key twice.
                 continue;
             }
-            self.figures.keys -= usize::from(interest.waiters.is_empty());
-            self.figures.any_write_keys -=
-                usize::from(wakes == Wakes::ANY_WRITE && !interest.wakes_any_write());
-            if interest.waiters.is_empty() && interest.watchers.is_empty() {
-                self.interests[waiting.db].remove(&**key);
-                give_back(&mut self.interests[waiting.db]);
+            self.stats.keys -= usize::from(entry.waiters.is_empty());
+            self.stats.any_write_keys -=
+                usize::from(condition == WakeCondition::ANY_WRITE && !entry.has_any_write_waiter());
+            if entry.waiters.is_empty() && entry.watchers.is_empty() {
+                self.by_key[blocked.db].remove(&**key);
+                shrink_if_sparse(&mut self.by_key[blocked.db]);
             }
         }
     }
 
-    /// The client whose deadline has passed first, if any has.
-    pub fn next_due(&self, now_ms: u64) -> Option<ClientId> {
+    /// Returns the client with the earliest deadline, if that has passed.
+    pub fn next_timed_out(&self, now_ms: u64) -> Option<ClientId> {
         self.deadlines.first().filter(|(at, _)| *at <= now_ms).map(|(_, id)| *id)
     }
 
-    /// The earliest deadline, or time at which a client has to look again, in monotonic milliseconds.
+    /// Returns the earliest timeout or retry time on the monotonic clock.
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        self.deadlines.first().into_iter().chain(self.looks.first()).map(|(at, _)| *at).min()
+        self.deadlines.first().into_iter().chain(self.retries.first()).map(|(at, _)| *at).min()
     }
 
-    /// Takes a client whose command is to be run again by now, if there is one.
-    pub fn next_look(&mut self, now_ms: u64) -> Option<ClientId> {
-        let due = *self.looks.first().filter(|(at, _)| *at <= now_ms)?;
-        self.looks.remove(&due);
+    /// Removes and returns a client whose retry time has passed.
+    pub fn pop_due_retry(&mut self, now_ms: u64) -> Option<ClientId> {
+        let due = *self.retries.first().filter(|(at, _)| *at <= now_ms)?;
+        self.retries.remove(&due);
         Some(due.1)
     }
 
-    /// Sets when the command of a client that waits on is run again.
-    pub fn look_again(&mut self, id: ClientId, waiting: &mut Waiting, at_ms: Option<u64>) {
-        if let Some(old) = std::mem::replace(&mut waiting.look_at_ms, at_ms) {
-            self.looks.remove(&(old, id));
+    /// Sets or clears the retry time of a client that stays blocked.
+    pub fn set_retry(&mut self, id: ClientId, blocked: &mut BlockedOnKeys, at_ms: Option<u64>) {
+        if let Some(old) = std::mem::replace(&mut blocked.retry_at_ms, at_ms) {
+            self.retries.remove(&(old, id));
         }
-        self.looks.extend(at_ms.map(|at_ms| (at_ms, id)));
+        self.retries.extend(at_ms.map(|at_ms| (at_ms, id)));
     }
 
-    /// Clients that wait for a position of the log up to this one.
-    pub fn reached(&self, position: Position) -> Vec<ClientId> {
-        self.positions.range(..=(position, ClientId::MAX)).map(|(_, id)| *id).collect()
+    /// Returns the clients that wait for a local fsync up to at most `offset`.
+    pub fn aof_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
+        self.aof_waiters.range(..=(offset, ClientId::MAX)).map(|(_, id)| *id).collect()
     }
 
-    /// Clients that wait for replicas to have a position up to this one.
-    pub fn replicated(&self, position: Position) -> Vec<ClientId> {
-        self.replicated.range(..=(position, ClientId::MAX)).map(|(_, id)| *id).collect()
+    /// Returns the clients that wait for replicas to acknowledge at most `offset`.
+    pub fn replica_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
+        self.replica_waiters.range(..=(offset, ClientId::MAX)).map(|(_, id)| *id).collect()
     }
 
-    // ---- keys that are ready ----
+    // ---- Ready keys ----
 
-    /// The next key whose waiters are to be served.
-    pub fn next_ready(&mut self) -> Option<Place> {
+    /// Removes and returns the next key whose blocked clients should be served.
+    pub fn pop_ready_key(&mut self) -> Option<DbKey> {
         let (db, key) = self.ready.pop_front()?;
-        if let Some(interest) = self.interests[db].get_mut(&key) {
-            interest.ready = false;
+        if let Some(entry) = self.by_key[db].get_mut(&key) {
+            entry.ready = false;
         }
         Some((db, key))
     }
 
-    /// The number of the last ticket: who comes to wait from now on has a higher one.
-    pub fn last_ticket(&self) -> Ticket {
-        self.last_ticket
+    /// Returns the last sequence number assigned. Clients that block later get higher ones.
+    pub fn last_seq(&self) -> BlockSeq {
+        self.last_seq
     }
 
-    /// The first client, by its ticket from `from` on, that a key with this kind of value wakes.
+    /// Returns the first client with a sequence number of at least `from` that is woken by a value of type
+    /// `found`. `None` means that the key does not exist.
     pub fn next_waiter(
         &self,
-        (db, key): &Place,
-        found: Option<Kind>,
-        from: Ticket,
-    ) -> Option<(Ticket, ClientId)> {
-        let interest = self.interests.get(*db)?.get(key)?;
-        let any = interest.first_from(Wakes::ANY_WRITE, from);
-        let of_kind = found.and_then(|kind| interest.first_from(Wakes::of(Some(kind)), from));
+        (db, key): &DbKey,
+        found: Option<ValueType>,
+        from: BlockSeq,
+    ) -> Option<(BlockSeq, ClientId)> {
+        let entry = self.by_key.get(*db)?.get(key)?;
+        let any = entry.first_from(WakeCondition::ANY_WRITE, from);
+        let of_kind = found.and_then(|kind| entry.first_from(WakeCondition::of(Some(kind)), from));
         any.into_iter().chain(of_kind).min()
     }
 
-    fn note_ready(&mut self, db: usize, key: &[u8]) {
-        if let Some(interest) = self.interests.get_mut(db).and_then(|keys| keys.get_mut(key))
-            && !interest.waiters.is_empty()
-            && !std::mem::replace(&mut interest.ready, true)
+    fn mark_key_ready(&mut self, db: usize, key: &[u8]) {
+        if let Some(entry) = self.by_key.get_mut(db).and_then(|keys| keys.get_mut(key))
+            && !entry.waiters.is_empty()
+            && !std::mem::replace(&mut entry.ready, true)
         {
             self.ready.push_back((db, key.into()));
         }
     }
 
-    /// All keys of a database may be ready: it was emptied, or is another one now. Who came first is served
-    /// first.
-    fn note_db_ready(&mut self, db: usize) {
-        let Some(keys) = self.interests.get(db) else { return };
-        let first = |interest: &Interest| interest.waiters.keys().map(|(_, ticket)| *ticket).min();
-        let waited_for = keys.iter().filter_map(|(key, interest)| Some((first(interest)?, key.clone())));
-        let mut waited_for: Vec<(Ticket, Box<[u8]>)> = waited_for.collect();
-        waited_for.sort_unstable();
-        waited_for.iter().for_each(|(_, key)| self.note_ready(db, key));
+    /// Marks all blocked keys of a flushed or replaced database as ready, ordered by their longest-waiting
+    /// client.
+    fn mark_db_ready(&mut self, db: usize) {
+        let Some(keys) = self.by_key.get(db) else { return };
+        let first = |entry: &KeyWaiters| entry.waiters.keys().map(|(_, seq)| *seq).min();
+        let blocked_keys = keys.iter().filter_map(|(key, entry)| Some((first(entry)?, key.clone())));
+        let mut blocked_keys: Vec<(BlockSeq, Box<[u8]>)> = blocked_keys.collect();
+        blocked_keys.sort_unstable();
+        blocked_keys.iter().for_each(|(_, key)| self.mark_key_ready(db, key));
     }
 
-    // ---- watching ----
+    // ---- WATCH ----
 
-    /// Lets a client watch a key of its database.
+    /// Watches a key in the client's selected database.
     pub fn watch(&mut self, client: &Client, keyspace: &Keyspace, key: &[u8]) {
-        let interest = interest_in(&mut self.interests, client.db, key);
-        if interest.watchers.contains_key(&client.id) {
+        let entry = entry_for(&mut self.by_key, client.db, key);
+        if entry.watchers.contains_key(&client.id) {
             return;
         }
-        let existed = keyspace.peek(client.db, Key::new(key)).is_some();
-        self.figures.watched_keys += usize::from(interest.watchers.is_empty());
-        interest.watchers.insert(client.id, existed);
+        let existed = keyspace.peek(client.db, HashedKey::new(key)).is_some();
+        self.stats.watched_keys += usize::from(entry.watchers.is_empty());
+        entry.watchers.insert(client.id, existed);
         let watching = self.watching.entry(client.id).or_default();
         watching.keys.push(((client.db, key.into()), existed));
         watching.keys_bytes += key.len();
     }
 
-    /// Ends all watches of a client.
+    /// Removes all watches of a client.
     pub fn unwatch(&mut self, id: ClientId) {
         let Some(watching) = self.watching.remove(&id) else { return };
         for ((db, key), _) in watching.keys {
-            let Some(interest) = self.interests[db].get_mut(&key) else { continue };
-            interest.watchers.remove(&id);
-            self.figures.watched_keys -= usize::from(interest.watchers.is_empty());
-            if interest.waiters.is_empty() && interest.watchers.is_empty() {
-                self.interests[db].remove(&key);
-                give_back(&mut self.interests[db]);
+            let Some(entry) = self.by_key[db].get_mut(&key) else { continue };
+            entry.watchers.remove(&id);
+            self.stats.watched_keys -= usize::from(entry.watchers.is_empty());
+            if entry.waiters.is_empty() && entry.watchers.is_empty() {
+                self.by_key[db].remove(&key);
+                shrink_if_sparse(&mut self.by_key[db]);
             }
         }
     }
 
-    /// What a client watches.
-    pub fn watching(&self, id: ClientId) -> Option<&Watching> {
+    pub fn watching(&self, id: ClientId) -> Option<&WatchedKeys> {
         self.watching.get(&id)
     }
 
-    /// Whether a key that a client watches has changed, or was there and its time has come since.
-    pub fn watched_changed(&self, id: ClientId, keyspace: &Keyspace) -> bool {
-        let gone = |((db, key), existed): &(Place, bool)| *existed && keyspace.is_expired(*db, Key::new(key));
-        self.watching.get(&id).is_some_and(|watching| watching.changed || watching.keys.iter().any(gone))
+    /// Returns true if a watched key was modified, or existed at the time of WATCH and has since expired.
+    pub fn has_watched_key_changed(&self, id: ClientId, keyspace: &Keyspace) -> bool {
+        let has_expired =
+            |((db, key), existed): &(DbKey, bool)| *existed && keyspace.is_expired(*db, HashedKey::new(key));
+        self.watching
+            .get(&id)
+            .is_some_and(|watching| watching.changed || watching.keys.iter().any(has_expired))
     }
 
-    fn mark(&mut self, ids: impl IntoIterator<Item = ClientId>) {
+    fn mark_dirty(&mut self, ids: impl IntoIterator<Item = ClientId>) {
         for id in ids {
-            self.watching.get_mut(&id).expect("who watches a key is known").changed = true;
+            self.watching.get_mut(&id).expect("a watcher has a watch list").changed = true;
         }
     }
 
-    /// Marks who watches a key of these databases for which `touched` says so; it is told whether the key
-    /// existed when it was watched.
-    fn mark_all(&mut self, dbs: &[usize], touched: impl Fn(&Place, bool) -> bool) {
+    /// Marks the clients that watch a key in `dbs` for which `touched` returns true. Its second argument is
+    /// whether the key existed at the time of WATCH.
+    fn mark_dirty_in_dbs(&mut self, dbs: &[usize], touched: impl Fn(&DbKey, bool) -> bool) {
         for watching in self.watching.values_mut() {
             let is_touched =
-                |(place, existed): &(Place, bool)| dbs.contains(&place.0) && touched(place, *existed);
+                |(db_key, existed): &(DbKey, bool)| dbs.contains(&db_key.0) && touched(db_key, *existed);
             watching.changed = watching.changed || watching.keys.iter().any(is_touched);
         }
     }
 
-    // ---- changes ----
+    // ---- Keyspace changes ----
 
-    /// Takes note of a change: who watches what it touches is marked, and keys that are waited for are ready.
-    pub fn changed(&mut self, change: &Change, keyspace: &Keyspace) {
+    /// Handles a keyspace change: marks the clients that watch the key, and queues the key if clients are
+    /// blocked on it.
+    pub fn on_change(&mut self, change: &KeyspaceChange, keyspace: &Keyspace) {
         match change {
-            Change::Key { effect: Effect::EventOnly | Effect::Aside, .. } | Change::Fields { .. } => {}
-            Change::Key { db, key, effect, .. } => self.key_changed(*db, key, *effect),
-            Change::Flush(Some(db)) => self.flushed(&[*db]),
-            Change::Flush(None) => self.flushed(&Vec::from_iter(0..self.interests.len())),
-            Change::Swap(a, b) => {
-                // A key that did not exist when it was watched and does not exist now is not touched.
-                let is_there = |(db, key): &Place| keyspace.peek(*db, Key::new(key)).is_some();
-                self.mark_all(&[*a, *b], |place, existed| existed || is_there(place));
-                self.note_db_ready(*a);
-                self.note_db_ready(*b);
+            KeyspaceChange::Key { kind: ChangeKind::EventOnly | ChangeKind::MetadataOnly, .. }
+            | KeyspaceChange::Fields { .. } => {}
+            KeyspaceChange::Key { db, key, kind: effect, .. } => self.on_key_changed(*db, key, *effect),
+            KeyspaceChange::Flush(Some(db)) => self.on_flush(&[*db]),
+            KeyspaceChange::Flush(None) => self.on_flush(&Vec::from_iter(0..self.by_key.len())),
+            KeyspaceChange::Swap(a, b) => {
+                // A key that did not exist at the time of WATCH and does not exist now is unaffected.
+                let exists = |(db, key): &DbKey| keyspace.peek(*db, HashedKey::new(key)).is_some();
+                self.mark_dirty_in_dbs(&[*a, *b], |db_key, existed| existed || exists(db_key));
+                self.mark_db_ready(*a);
+                self.mark_db_ready(*b);
             }
         }
     }
 
-    /// All data are others now: everybody who waits has to look, and what was watched is not what it was.
-    pub fn replaced(&mut self) {
+    /// Handles a replacement of the whole dataset: fails all watches and marks all blocked keys as ready.
+    pub fn on_dataset_replaced(&mut self) {
         self.watching.values_mut().for_each(|watching| watching.changed = true);
-        (0..self.interests.len()).for_each(|db| self.note_db_ready(db));
+        (0..self.by_key.len()).for_each(|db| self.mark_db_ready(db));
     }
 
-    fn key_changed(&mut self, db: usize, key: &[u8], effect: Effect) {
-        let Some(interest) = self.interests.get(db).and_then(|keys| keys.get(key)) else { return };
-        if !interest.watchers.is_empty() {
-            let touched = |existed: bool| existed || effect != Effect::Expired;
-            let watchers = interest.watchers.iter().filter(|(_, existed)| touched(**existed));
+    fn on_key_changed(&mut self, db: usize, key: &[u8], effect: ChangeKind) {
+        let Some(entry) = self.by_key.get(db).and_then(|keys| keys.get(key)) else { return };
+        if !entry.watchers.is_empty() {
+            let touched = |existed: bool| existed || effect != ChangeKind::Expired;
+            let watchers = entry.watchers.iter().filter(|(_, existed)| touched(**existed));
             let watchers: Vec<ClientId> = watchers.map(|(id, _)| *id).collect();
-            self.mark(watchers);
+            self.mark_dirty(watchers);
         }
-        self.note_ready(db, key);
+        self.mark_key_ready(db, key);
     }
 
-    /// Whoever waits for a key whatever becomes of it has to look again.
-    fn flushed(&mut self, dbs: &[usize]) {
-        self.mark_all(dbs, |_, existed| existed);
-        dbs.iter().for_each(|db| self.note_db_ready(*db));
+    /// Fails the watches on keys that existed, and wakes the clients that are woken by any write.
+    fn on_flush(&mut self, dbs: &[usize]) {
+        self.mark_dirty_in_dbs(dbs, |_, existed| existed);
+        dbs.iter().for_each(|db| self.mark_db_ready(*db));
     }
 }
 
-/// What is known of a key, made if nobody was interested in it.
-fn interest_in<'a>(
-    interests: &'a mut Vec<HashMap<Box<[u8]>, Interest>>,
+/// Returns the entry for a key, creating it if needed.
+fn entry_for<'a>(
+    by_key: &'a mut Vec<HashMap<Box<[u8]>, KeyWaiters>>,
     db: usize,
     key: &[u8],
-) -> &'a mut Interest {
-    if interests.len() <= db {
-        interests.resize_with(db + 1, HashMap::new);
+) -> &'a mut KeyWaiters {
+    if by_key.len() <= db {
+        by_key.resize_with(db + 1, HashMap::new);
     }
-    interests[db].entry(key.into()).or_default()
+    by_key[db].entry(key.into()).or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::command::BlockOn;
-    use crate::command::table::{Command, Table};
-    use crate::keyspace::access::{AccessClock, Policy};
+    use crate::command::table::{Command, CommandTable};
+    use crate::keyspace::access::{AccessClock, AccessPolicy};
     use crate::keyspace::change::event;
     use crate::resp::OwnedArgs;
-    use crate::session::Peer;
+    use crate::session::ConnInfo;
     use crate::sys::background::Background;
     use crate::util::rng::Rng;
     use std::cell::Cell;
@@ -455,92 +454,103 @@ mod tests {
         static COMPARISONS: Cell<u64> = const { Cell::new(0) };
     }
 
-    pub(super) fn note_comparison() {
+    pub(super) fn count_comparison() {
         COMPARISONS.set(COMPARISONS.get() + 1);
     }
 
     fn command() -> &'static Command {
-        Table::new(std::iter::empty(), &[]).unwrap().get(b"blpop").unwrap()
+        CommandTable::new(std::iter::empty(), &[]).unwrap().get(b"blpop").unwrap()
     }
 
     fn keyspace() -> Keyspace {
-        Keyspace::new(2, AccessClock::new(Policy::Lru, 0), 1, Background::inline())
+        Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, 0), 1, Background::inline())
     }
 
     fn client(id: ClientId) -> Client {
-        Client::new(id, id as usize, Peer::default(), 0)
+        Client::new(id, id as usize, ConnInfo::default(), 0)
     }
 
-    fn for_keys(command: &'static Command, keys: Vec<Vec<u8>>, kind: Option<Kind>) -> Blocked {
-        let on = BlockOn { keys, kind, timeout_ms: 0, args: None, look_again_ms: None };
-        let (args, ticket) = (OwnedArgs::default(), Ticket::default());
-        Blocked::Keys(Waiting { command, args, on, db: 0, deadline_ms: None, look_at_ms: None, ticket })
+    fn for_keys(command: &'static Command, keys: Vec<Vec<u8>>, kind: Option<ValueType>) -> BlockReason {
+        let on = BlockOn { keys, kind, timeout_ms: 0, args: None, retry_after_ms: None };
+        let (args, seq) = (OwnedArgs::default(), BlockSeq::default());
+        BlockReason::Keys(BlockedOnKeys {
+            command,
+            args,
+            on,
+            db: 0,
+            deadline_ms: None,
+            retry_at_ms: None,
+            seq,
+        })
     }
 
-    fn written(key: &[u8]) -> Change {
-        Change::Key { db: 0, key: key.into(), event: event::NEW, effect: Effect::Modified }
+    fn written(key: &[u8]) -> KeyspaceChange {
+        KeyspaceChange::Key { db: 0, key: key.into(), event: event::NEW, kind: ChangeKind::Modified }
     }
 
     #[test]
-    fn a_crowd_that_shares_its_keys_leaves_without_looking_at_each_other() {
+    fn unblocking_cost_is_logarithmic_in_waiters() {
         const CLIENTS: u64 = 3000;
         const KEYS: u64 = 20;
-        let (command, keyspace, mut waits) = (command(), keyspace(), Waits::default());
+        let (command, keyspace, mut registry) = (command(), keyspace(), BlockedClients::default());
         let keys: Vec<Vec<u8>> = (0..KEYS).map(|key| key.to_string().into_bytes()).collect();
-        let mut crowd: Vec<Client> = (1..=CLIENTS).map(client).collect();
-        for client in &mut crowd {
-            waits.wait(client, for_keys(command, keys.clone(), Some(Kind::List)));
-            keys.iter().for_each(|key| waits.watch(client, &keyspace, key));
+        let mut clients: Vec<Client> = (1..=CLIENTS).map(client).collect();
+        for client in &mut clients {
+            registry.block(client, for_keys(command, keys.clone(), Some(ValueType::List)));
+            keys.iter().for_each(|key| registry.watch(client, &keyspace, key));
         }
-        assert_eq!(waits.figures(), Figures { clients: 3000, keys: 20, any_write_keys: 0, watched_keys: 20 });
-        waits.changed(&written(b"7"), &keyspace);
-        let place = waits.next_ready().unwrap();
+        assert_eq!(
+            registry.stats(),
+            BlockedStats { clients: 3000, keys: 20, any_write_keys: 0, watched_keys: 20 }
+        );
+        registry.on_change(&written(b"7"), &keyspace);
+        let db_key = registry.pop_ready_key().unwrap();
         COMPARISONS.set(0);
-        let first = waits.next_waiter(&place, Some(Kind::List), Ticket::default());
+        let first = registry.next_waiter(&db_key, Some(ValueType::List), BlockSeq::default());
         assert_eq!(first.map(|(_, id)| id), Some(1));
-        assert_eq!(waits.next_waiter(&place, Some(Kind::Set), Ticket::default()), None);
+        assert_eq!(registry.next_waiter(&db_key, Some(ValueType::Set), BlockSeq::default()), None);
         assert!(COMPARISONS.get() < 200, "{}", COMPARISONS.get());
         COMPARISONS.set(0);
-        for client in &mut crowd {
-            assert!(waits.watching(client.id).unwrap().changed);
-            waits.leave(client).unwrap();
-            waits.unwatch(client.id);
+        for client in &mut clients {
+            assert!(registry.watching(client.id).unwrap().changed);
+            registry.unblock(client).unwrap();
+            registry.unwatch(client.id);
         }
         let each = COMPARISONS.get() / (CLIENTS * KEYS);
         assert!(each < 60, "{each} comparisons to leave a key");
         assert_eq!(
-            (waits.figures(), waits.no_waiters(), waits.no_watchers()),
-            (Figures::default(), true, true)
+            (registry.stats(), registry.has_no_blocked_keys(), registry.has_no_watchers()),
+            (BlockedStats::default(), true, true)
         );
-        assert!(waits.interests.iter().all(HashMap::is_empty));
+        assert!(registry.by_key.iter().all(HashMap::is_empty));
     }
 
     #[test]
-    fn who_waits_is_accounted_with_his_keys() {
-        let (mut waits, mut client) = (Waits::default(), client(1));
+    fn blocked_client_memory_includes_its_keys() {
+        let (mut registry, mut client) = (BlockedClients::default(), client(1));
         let before = client.memory_bytes();
-        waits.wait(&mut client, for_keys(command(), vec![vec![b'k'; 1_000_000]], Some(Kind::List)));
-        assert!(client.memory_bytes() > before + 2_000_000, "the client and the index have it");
+        registry.block(&mut client, for_keys(command(), vec![vec![b'k'; 1_000_000]], Some(ValueType::List)));
+        assert!(client.memory_bytes() > before + 2_000_000, "the client and the index each hold the key");
     }
 
     #[test]
-    fn who_watches_sees_that_all_data_are_others() {
-        let (mut waits, keyspace, client) = (Waits::default(), keyspace(), client(1));
-        waits.watch(&client, &keyspace, b"not there yet");
-        assert!(!waits.watched_changed(1, &keyspace));
-        waits.replaced();
-        assert!(waits.watched_changed(1, &keyspace));
+    fn replacing_the_dataset_fails_watches() {
+        let (mut registry, keyspace, client) = (BlockedClients::default(), keyspace(), client(1));
+        registry.watch(&client, &keyspace, b"not there yet");
+        assert!(!registry.has_watched_key_changed(1, &keyspace));
+        registry.on_dataset_replaced();
+        assert!(registry.has_watched_key_changed(1, &keyspace));
     }
 
-    /// Random waits, watches, changes and departures against plain lists.
+    /// Compares random blocks, watches, changes and unblocks with a list-based model.
     #[test]
-    fn waits_agree_with_a_plain_list() {
+    fn random_operations_match_model() {
         let (command, keyspace) = (command(), keyspace());
         for seed in 0..30 {
-            let (mut rng, mut waits) = (Rng::from_seed(seed), Waits::default());
+            let (mut rng, mut registry) = (Rng::from_seed(seed), BlockedClients::default());
             let mut clients: Vec<Client> = (1..8).map(client).collect();
-            // Who waits, in order, for which keys and kind; who watches what, and whether it changed.
-            let mut waiting: Vec<(ClientId, Vec<Vec<u8>>, Option<Kind>)> = Vec::new();
+            // The model: blocked clients in order with their keys and type, and watches with a changed flag.
+            let mut model: Vec<(ClientId, Vec<Vec<u8>>, Option<ValueType>)> = Vec::new();
             let mut watching: Vec<(ClientId, Vec<u8>, bool)> = Vec::new();
             for _ in 0..500 {
                 let client = &mut clients[rng.below(7) as usize];
@@ -548,49 +558,51 @@ mod tests {
                 let key = vec![b'a' + rng.below(4) as u8];
                 match rng.below(6) {
                     0 if client.blocked.is_none() => {
-                        let kind = [None, Some(Kind::List), Some(Kind::Zset)][rng.below(3) as usize];
+                        let kind =
+                            [None, Some(ValueType::List), Some(ValueType::Zset)][rng.below(3) as usize];
                         let keys = vec![key, vec![b'a' + rng.below(4) as u8]];
-                        waits.wait(client, for_keys(command, keys.clone(), kind));
-                        waiting.push((id, keys, kind));
+                        registry.block(client, for_keys(command, keys.clone(), kind));
+                        model.push((id, keys, kind));
                     }
                     1 => {
-                        waits.leave(client);
-                        waiting.retain(|(waiter, ..)| *waiter != id);
+                        registry.unblock(client);
+                        model.retain(|(waiter, ..)| *waiter != id);
                     }
                     2 if watching.iter().all(|(watcher, watched, _)| (*watcher, watched) != (id, &key)) => {
-                        waits.watch(client, &keyspace, &key);
+                        registry.watch(client, &keyspace, &key);
                         watching.push((id, key, false));
                     }
                     3 => {
-                        waits.unwatch(id);
+                        registry.unwatch(id);
                         watching.retain(|(watcher, ..)| *watcher != id);
                     }
                     _ => {
-                        waits.changed(&written(&key), &keyspace);
+                        registry.on_change(&written(&key), &keyspace);
                         watching.iter_mut().for_each(|(_, watched, changed)| *changed |= *watched == key);
-                        let waited_for = waiting.iter().any(|(_, keys, _)| keys.contains(&key));
-                        assert_eq!(waits.next_ready().is_some(), waited_for, "seed {seed}");
-                        let found = [None, Some(Kind::List), Some(Kind::Zset)][rng.below(3) as usize];
-                        let (place, mut from, mut woken) =
-                            ((0, key.clone().into()), Ticket::default(), vec![]);
-                        while let Some((ticket, id)) = waits.next_waiter(&place, found, from) {
-                            from = ticket.next();
+                        let has_waiter = model.iter().any(|(_, keys, _)| keys.contains(&key));
+                        assert_eq!(registry.pop_ready_key().is_some(), has_waiter, "seed {seed}");
+                        let found =
+                            [None, Some(ValueType::List), Some(ValueType::Zset)][rng.below(3) as usize];
+                        let (db_key, mut from, mut woken) =
+                            ((0, key.clone().into()), BlockSeq::default(), vec![]);
+                        while let Some((seq, id)) = registry.next_waiter(&db_key, found, from) {
+                            from = seq.next();
                             woken.push(id);
                         }
-                        let wakes = |kind: Option<Kind>| kind.is_none() || kind == found;
+                        let is_woken = |kind: Option<ValueType>| kind.is_none() || kind == found;
                         let expected =
-                            waiting.iter().filter(|(_, keys, kind)| keys.contains(&key) && wakes(*kind));
+                            model.iter().filter(|(_, keys, kind)| keys.contains(&key) && is_woken(*kind));
                         let expected: Vec<ClientId> = expected.map(|(id, ..)| *id).collect();
                         assert_eq!(woken, expected, "seed {seed}");
                     }
                 }
                 for client in &clients {
-                    let own =
+                    let is_dirty =
                         |(watcher, _, changed): &(ClientId, Vec<u8>, bool)| *watcher == client.id && *changed;
-                    let marked = waits.watching(client.id).is_some_and(|watching| watching.changed);
-                    assert_eq!(marked, watching.iter().any(own), "seed {seed}");
+                    let marked = registry.watching(client.id).is_some_and(|watching| watching.changed);
+                    assert_eq!(marked, watching.iter().any(is_dirty), "seed {seed}");
                 }
-                assert_eq!(waits.figures().clients, waiting.len(), "seed {seed}");
+                assert_eq!(registry.stats().clients, model.len(), "seed {seed}");
             }
         }
     }

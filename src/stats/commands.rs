@@ -1,34 +1,34 @@
-//! Counters per command, indexed by the row's number.
+//! Per-command statistics, for INFO commandstats and latencystats.
 
 use super::histogram::Histogram;
 
-/// What is counted of one command.
+/// The statistics of one command.
 #[derive(Clone, Default)]
 pub struct CommandCounters {
-    /// Calls that ran.
+    /// Calls that were executed.
     pub calls: u64,
-    /// Nanoseconds they took together.
+    /// Their total duration.
     pub ns: u64,
-    /// Calls refused before they ran.
+    /// Calls rejected before execution.
     pub rejected: u64,
-    /// Calls that ran and failed.
+    /// Calls that were executed and returned an error.
     pub failed: u64,
-    /// Durations, when `latency-tracking` is on.
+    /// The latency histogram, created once `latency-tracking` is on.
     pub durations: Option<Histogram>,
 }
 
-/// Counters of all commands.
+/// The statistics of all commands, indexed by command ID.
 pub struct CommandStats(Vec<CommandCounters>);
 
 impl CommandStats {
-    /// Counters for `commands` rows.
+    /// Creates zeroed counters for `commands` commands.
     pub fn new(commands: usize) -> Self {
         CommandStats(vec![CommandCounters::default(); commands])
     }
 
-    /// Counts a call that ran.
+    /// Counts an executed call. If `track` is set, also records its duration in the histogram.
     #[inline]
-    pub fn ran(&mut self, id: usize, ns: u64, track: bool) {
+    pub fn record_call(&mut self, id: usize, ns: u64, track: bool) {
         let c = &mut self.0[id];
         c.calls += 1;
         c.ns += ns;
@@ -37,22 +37,19 @@ impl CommandStats {
         }
     }
 
-    /// Counts a failure of a call that ran.
-    pub fn failed(&mut self, id: usize) {
+    pub fn record_failure(&mut self, id: usize) {
         self.0[id].failed += 1;
     }
 
-    /// Counts a refusal.
-    pub fn rejected(&mut self, id: usize) {
+    pub fn record_rejection(&mut self, id: usize) {
         self.0[id].rejected += 1;
     }
 
-    /// Counters of one command.
     pub fn get(&self, id: usize) -> &CommandCounters {
         &self.0[id]
     }
 
-    /// Forgets durations only (LATENCY HISTOGRAM's source; `None` for all).
+    /// Resets all counters and histograms.
     pub fn reset(&mut self) {
         self.0.iter_mut().for_each(|c| *c = CommandCounters::default());
     }

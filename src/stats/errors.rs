@@ -1,12 +1,12 @@
-//! Error replies by code (`ERR`, `WRONGTYPE`, ...): INFO errorstats. Codes come from clients too (scripts),
-//! so their number is limited.
+//! Counts error replies by code (`ERR`, `WRONGTYPE`, ...) for INFO errorstats. Scripts can create arbitrary
+//! codes, so their number is limited.
 
 use std::collections::BTreeMap;
 
-/// Different codes counted; beyond that counting is off until CONFIG RESETSTAT, as in Redis.
+/// Maximum number of distinct codes. As in Redis, exceeding it disables counting until CONFIG RESETSTAT.
 const CODES_MAX: usize = 128;
 
-/// Counts by code.
+/// Error reply counts by error code.
 #[derive(Default)]
 pub struct ErrorStats {
     codes: BTreeMap<Vec<u8>, u64>,
@@ -14,7 +14,8 @@ pub struct ErrorStats {
 }
 
 impl ErrorStats {
-    /// Counts an error reply. When there are too many codes, what was counted of them is given back.
+    /// Counts an error reply. If this exceeds the limit of codes, disables counting and returns the previous
+    /// counts.
     pub fn count(&mut self, code: &[u8]) -> Option<BTreeMap<Vec<u8>, u64>> {
         if let Some(n) = self.codes.get_mut(code) {
             *n += 1;
@@ -29,12 +30,12 @@ impl ErrorStats {
         None
     }
 
-    /// Codes and counts, sorted by code.
+    /// Iterates over the codes and their counts, sorted by code.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], u64)> {
         self.codes.iter().map(|(code, n)| (code.as_slice(), *n))
     }
 
-    /// Forgets all.
+    /// Clears the counts and enables counting again.
     pub fn reset(&mut self) {
         *self = ErrorStats::default();
     }

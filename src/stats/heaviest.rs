@@ -1,79 +1,77 @@
-//! The heaviest of many keys in little memory: as many counters as there is room for; a key without one
-//! takes over the smallest (the algorithm "Space-Saving"). A key that has more than one part in `room` of
-//! everything is always among them, and no count is too low.
+//! A top-k sketch using the Space-Saving algorithm. It has a fixed number of counters, and a key without one
+//! takes over the smallest. Any key with more than `1 / capacity` of the total weight is guaranteed to be
+//! present, and weights are never underestimated.
 
 use crate::collections::hash::hash_key;
 use std::collections::HashMap;
 
-/// Bytes of a name that are kept.
+/// Longer key names are truncated to this many bytes.
 const NAME_MAX: usize = 1024;
 
-/// A key and what it weighs.
+/// A key and its estimated weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Heavy {
-    /// Its database.
+pub struct WeightedKey {
     pub db: usize,
-    /// Its name, at most 1 KiB of it.
+    /// The key name, truncated to 1 KiB.
     pub key: Box<[u8]>,
-    /// Its weight.
     pub weight: u64,
 }
 
-/// Counters of the heaviest keys.
+/// Estimates the keys with the highest total weight in bounded memory.
 #[derive(Clone, Debug, Default)]
-pub struct Heaviest {
-    /// Apart from the names, so that the smallest is found quickly.
+pub struct TopK {
+    /// Stored separately from `names`, so that the scan for the minimum is fast.
     weights: Vec<u64>,
     names: Vec<(u64, usize, Box<[u8]>)>,
-    places: HashMap<u64, usize>,
-    room: usize,
-    /// Of all keys together.
+    indexes: HashMap<u64, usize>,
+    capacity: usize,
+    /// The sum of all weights added.
     pub total: u64,
 }
 
-impl Heaviest {
-    /// Counters for so many keys.
-    pub fn new(room: usize) -> Heaviest {
-        Heaviest { room, ..Heaviest::default() }
+impl TopK {
+    /// Creates a sketch with `capacity` counters.
+    pub fn new(capacity: usize) -> TopK {
+        TopK { capacity, ..TopK::default() }
     }
 
     /// Adds to the weight of a key.
     pub fn add(&mut self, db: usize, key: &[u8], weight: u64) {
         self.total += weight;
         let hash = hash_key(key) ^ (db as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        if let Some(place) = self.places.get(&hash) {
-            self.weights[*place] += weight;
+        if let Some(index) = self.indexes.get(&hash) {
+            self.weights[*index] += weight;
             return;
         }
         let name = (hash, db, key[..key.len().min(NAME_MAX)].into());
-        let place = if self.weights.len() < self.room {
+        let index = if self.weights.len() < self.capacity {
             self.weights.push(weight);
             self.names.push(name);
             self.weights.len() - 1
         } else {
             let smallest = self.weights.iter().enumerate().min_by_key(|(_, weight)| **weight);
-            let Some((place, _)) = smallest else { return };
-            self.weights[place] += weight;
-            self.places.remove(&std::mem::replace(&mut self.names[place], name).0);
-            place
+            let Some((index, _)) = smallest else { return };
+            self.weights[index] += weight;
+            self.indexes.remove(&std::mem::replace(&mut self.names[index], name).0);
+            index
         };
-        self.places.insert(hash, place);
+        self.indexes.insert(hash, index);
     }
 
-    /// The heaviest, in falling order.
-    pub fn top(&self, count: usize) -> Vec<Heavy> {
+    /// Returns up to `count` keys in order of descending weight.
+    pub fn top(&self, count: usize) -> Vec<WeightedKey> {
         let mut order: Vec<usize> =
-            (0..self.weights.len()).filter(|place| self.weights[*place] > 0).collect();
-        order.sort_by_key(|place| std::cmp::Reverse(self.weights[*place]));
-        let heavy = |place: usize| {
-            let (_, db, key) = &self.names[place];
-            Heavy { db: *db, key: key.clone(), weight: self.weights[place] }
+            (0..self.weights.len()).filter(|index| self.weights[*index] > 0).collect();
+        order.sort_by_key(|index| std::cmp::Reverse(self.weights[*index]));
+        let to_entry = |index: usize| {
+            let (_, db, key) = &self.names[index];
+            WeightedKey { db: *db, key: key.clone(), weight: self.weights[index] }
         };
-        order.into_iter().take(count).map(heavy).collect()
+        order.into_iter().take(count).map(to_entry).collect()
     }
 
-    /// Lets what was count half as much as what comes.
-    pub fn fade(&mut self) {
+    /// Halves all weights, so that recent activity dominates.
+    pub fn decay(&mut self) {
         self.weights.iter_mut().for_each(|weight| *weight /= 2);
         self.total /= 2;
     }
@@ -85,10 +83,10 @@ mod tests {
     use crate::util::rng::Rng;
 
     #[test]
-    fn the_heaviest_are_found_among_many() {
-        let (mut heaviest, mut rng) = (Heaviest::new(64), Rng::from_seed(1));
+    fn finds_top_keys_among_many() {
+        let (mut top_k, mut rng) = (TopK::new(64), Rng::from_seed(1));
         for _ in 0..200_000 {
-            // Four keys of weight 5 %, 4 %, 3 %, 2 %, and ten thousand others.
+            // Four keys with shares of 5%, 4%, 3% and 2%, and 10,000 others.
             let key = match rng.below(100) {
                 0..5 => 0,
                 5..9 => 1,
@@ -96,23 +94,23 @@ mod tests {
                 12..14 => 3,
                 _ => 4 + rng.below(10_000),
             };
-            heaviest.add(0, format!("key:{key}").as_bytes(), 1);
+            top_k.add(0, format!("key:{key}").as_bytes(), 1);
         }
-        let top = heaviest.top(4);
+        let top = top_k.top(4);
         let names: Vec<_> =
-            top.iter().map(|heavy| String::from_utf8_lossy(&heavy.key).into_owned()).collect();
+            top.iter().map(|entry| String::from_utf8_lossy(&entry.key).into_owned()).collect();
         assert_eq!(names, ["key:0", "key:1", "key:2", "key:3"]);
         assert!((9_500..14_000).contains(&top[0].weight), "{top:?}");
-        heaviest.fade();
-        assert_eq!((heaviest.total, heaviest.top(1)[0].weight), (100_000, top[0].weight / 2));
+        top_k.decay();
+        assert_eq!((top_k.total, top_k.top(1)[0].weight), (100_000, top[0].weight / 2));
     }
 
     #[test]
-    fn databases_are_told_apart_and_no_room_is_no_fault() {
-        let mut heaviest = Heaviest::new(8);
-        (0..3).for_each(|db| heaviest.add(db, b"a", db as u64 + 1));
-        assert_eq!(heaviest.top(9).iter().map(|heavy| heavy.db).collect::<Vec<_>>(), [2, 1, 0]);
-        let mut none = Heaviest::new(0);
+    fn distinguishes_databases_and_allows_zero_capacity() {
+        let mut top_k = TopK::new(8);
+        (0..3).for_each(|db| top_k.add(db, b"a", db as u64 + 1));
+        assert_eq!(top_k.top(9).iter().map(|entry| entry.db).collect::<Vec<_>>(), [2, 1, 0]);
+        let mut none = TopK::new(0);
         none.add(0, b"a", 1);
         assert!(none.top(1).is_empty());
     }

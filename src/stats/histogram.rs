@@ -1,30 +1,28 @@
-//! A histogram of durations with bounded relative error: one array increment per value. Log-linear, like
-//! HdrHistogram: each power of two is cut into equal parts.
+//! A log-linear histogram of durations, like HdrHistogram: each power of two is divided into equal buckets.
+//! The relative error is bounded, and recording a value is one array increment.
 
-/// Bits of precision inside a power of two: 32 parts, about 3 % error.
+/// Precision within a power of two: 32 buckets, for an error of about 3%.
 const SUB_BITS: u32 = 5;
 const SUB: usize = 1 << SUB_BITS;
-/// Powers of two covered: up to 2^40 ns, about 18 minutes; longer ones count as that.
+/// Number of powers of two covered, up to 2^40 ns (about 18 minutes). Longer durations fall in the last
+/// bucket.
 const POWERS: usize = 41 - SUB_BITS as usize;
 
-/// Counts of durations in nanoseconds.
+/// A histogram of durations in nanoseconds.
 #[derive(Clone)]
 pub struct Histogram {
     counts: Box<[u32]>,
     total: u64,
 }
 
-/// Durations and their sum.
+/// A histogram together with the exact sum of its values.
 #[derive(Clone, Default)]
 pub struct Durations {
-    /// How many there were of each length.
     pub counts: Histogram,
-    /// All together.
     pub sum_ns: u64,
 }
 
 impl Durations {
-    /// Counts a duration.
     pub fn record(&mut self, ns: u64) {
         self.counts.record(ns);
         self.sum_ns += ns;
@@ -38,7 +36,6 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts a duration.
     #[inline]
     pub fn record(&mut self, ns: u64) {
         let i = index(ns);
@@ -46,7 +43,7 @@ impl Histogram {
         self.total += 1;
     }
 
-    /// Adds all values of another one.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Histogram) {
         for (count, more) in self.counts.iter_mut().zip(&other.counts) {
             *count = count.saturating_add(*more);
@@ -54,7 +51,8 @@ impl Histogram {
         self.total += other.total;
     }
 
-    /// The values that came after `earlier`, an older state of this one. After a reset: all.
+    /// Returns the values recorded since `earlier`, an older copy of this histogram. Returns all values if
+    /// there was a reset in between.
     pub fn since(&self, earlier: &Histogram) -> Histogram {
         if self.total < earlier.total {
             return self.clone();
@@ -64,26 +62,25 @@ impl Histogram {
         Histogram { total: counts.iter().map(|count| u64::from(*count)).sum(), counts }
     }
 
-    /// Number of values.
     pub fn count(&self) -> u64 {
         self.total
     }
 
-    /// The duration in nanoseconds that `percent` of the values do not exceed.
+    /// Returns the duration in nanoseconds that `percent` percent of the values do not exceed.
     pub fn percentile(&self, percent: f64) -> u64 {
-        let wanted = ((percent / 100.0 * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
+        let rank = ((percent / 100.0 * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
         let mut seen = 0;
         for (i, count) in self.counts.iter().enumerate() {
             seen += u64::from(*count);
-            if seen >= wanted {
+            if seen >= rank {
                 return upper_bound(i);
             }
         }
         0
     }
 
-    /// Cumulative counts at powers of two of microseconds: (limit in µs, values at or below it), from the
-    /// first that is not zero to the one that covers all.
+    /// Returns cumulative counts as (limit in µs, values at or below it) for power-of-two limits, from the
+    /// first nonzero count to the limit that covers all values.
     pub fn powers_of_two_us(&self) -> Vec<(u64, u64)> {
         let mut out = Vec::new();
         let (mut seen, mut i, mut limit_us) = (0, 0, 1u64);
@@ -115,7 +112,7 @@ fn index(ns: u64) -> usize {
     i.min(POWERS * SUB - 1)
 }
 
-/// Largest duration counted at index `i`.
+/// Returns the largest duration in bucket `i`.
 fn upper_bound(i: usize) -> u64 {
     let (row, sub) = (i >> SUB_BITS, (i & (SUB - 1)) as u64);
     if row == 0 {
@@ -130,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_lies_in_its_bucket() {
+    fn every_value_is_within_its_bucket_bounds() {
         for ns in (0..100_000u64).chain((17..40).map(|p| (1 << p) + 12345)) {
             let i = index(ns);
             assert!(upper_bound(i) >= ns, "{ns}");
@@ -140,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_follow_the_values() {
+    fn percentiles_are_within_error_bound() {
         let mut h = Histogram::default();
         (1..=1000u64).for_each(|us| h.record(us * 1000));
         for (percent, us) in [(50.0, 500.0), (99.0, 990.0), (99.9, 999.0), (100.0, 1000.0)] {

@@ -1,112 +1,110 @@
-//! Which keys take most of the server's time and of the network: the session of HOTKEYS, which looks at all
-//! commands or at a sample, and the glances for the page, at the commands of one turn in many while
-//! somebody looks. Both are told of a command by the hook of the slow log; off, they cost nothing.
+//! Hot-key tracking. A HOTKEYS session examines all commands or a random sample. Separately, while the
+//! dashboard is open, the commands of a fraction of the event-loop iterations are sampled. Both use the slow
+//! log's hook, so they cost nothing when off.
 
-use super::heaviest::{Heaviest, Heavy};
+use super::heaviest::{TopK, WeightedKey};
 use crate::util::crc::key_slot;
 use crate::util::rng::Rng;
 
-/// Counters for each key that is told.
-const ROOM_PER_KEY: usize = 8;
-/// Keys that glances count.
-const GLANCES_ROOM: usize = 128;
-/// Keys of glances that are told.
-const GLANCES_TOLD: usize = 10;
-/// Milliseconds after which glances count half.
-const FADE_MS: u64 = 15_000;
+/// Sketch counters per reported key.
+const COUNTERS_PER_KEY: usize = 8;
+/// Number of counters in the dashboard's sketch.
+const SAMPLE_COUNTERS: usize = 128;
+/// Number of keys reported to the dashboard.
+const SAMPLE_TOP_KEYS: usize = 10;
+/// Interval at which the dashboard's weights are halved.
+const DECAY_INTERVAL_MS: u64 = 15_000;
 
-/// What HOTKEYS START asks for.
+/// The options of HOTKEYS START.
 #[derive(Clone, Debug, Default)]
-pub struct Wish {
-    /// Time by key.
+pub struct HotkeysOptions {
+    /// Whether to track CPU time per key.
     pub cpu: bool,
-    /// Bytes by key.
+    /// Whether to track network bytes per key.
     pub net: bool,
-    /// Keys that are told.
+    /// Number of keys to report.
     pub count: usize,
-    /// Seconds after which it ends by itself; 0: never.
+    /// The session stops after this time. 0 means no limit.
     pub duration_s: u64,
-    /// One command in so many is looked at.
+    /// Sampling ratio: one in this many commands is examined.
     pub sample: u64,
-    /// The slots whose keys are counted, in order; none: all.
+    /// The hash slots to track, sorted. Empty means all.
     pub slots: Vec<u16>,
 }
 
-/// A command that ran.
-pub struct Ran<'a> {
-    /// Its database.
+/// The keys and cost of one executed command.
+pub struct CommandUsage<'a> {
     pub db: usize,
-    /// Its keys.
     pub keys: &'a [&'a [u8]],
-    /// How long it took.
+    /// Execution time.
     pub ns: u64,
-    /// Its size and that of its reply.
+    /// Size of the request plus the reply.
     pub bytes: u64,
 }
 
-/// A session of HOTKEYS.
+/// A HOTKEYS tracking session and its results.
 #[derive(Debug)]
-pub struct Session {
-    /// What was asked for.
-    pub wish: Wish,
-    /// Milliseconds since 1970 of the start.
+pub struct HotkeysSession {
+    pub options: HotkeysOptions,
+    /// Start time, as Unix time in ms.
     pub started_ms: i64,
-    begun_ms: u64,
+    started_mono_ms: u64,
     ended_ms: Option<u64>,
-    /// CPU time of the process (user, system) in microseconds: at the start, then of the session.
+    /// User and system CPU time: the process total at the start while the session runs, and the session's
+    /// usage after it has ended.
     cpu_us: (u64, u64),
-    /// Nanoseconds of all commands.
+    /// Total execution time of all commands.
     pub all_ns: u64,
-    /// Bytes of all commands.
+    /// Total request and reply size of all commands.
     pub all_bytes: u64,
-    /// Nanoseconds and bytes of the commands on the chosen slots.
-    pub chosen: (u64, u64),
-    /// The same of those in the sample.
+    /// Nanoseconds and bytes of the commands on the selected slots.
+    pub selected: (u64, u64),
+    /// Nanoseconds and bytes of the sampled commands on the selected slots.
     pub sampled: (u64, u64),
-    by_ns: Heaviest,
-    by_bytes: Heaviest,
+    by_ns: TopK,
+    by_bytes: TopK,
     rng: Rng,
-    /// Whether the last command that was counted is in the sample.
-    drawn: bool,
+    /// Whether the command being recorded was selected for the sample.
+    in_sample: bool,
 }
 
-impl Session {
-    /// Begins, at a monotonic time in milliseconds and with the CPU time so far.
-    pub fn new(wish: Wish, wall_ms: i64, now_ms: u64, cpu_us: (u64, u64)) -> Session {
-        let room = (wish.count * ROOM_PER_KEY).max(GLANCES_ROOM);
-        Session {
+impl HotkeysSession {
+    /// Starts a session. `now_ms` is monotonic, and `cpu_us` is the user and system CPU time of the process.
+    pub fn new(options: HotkeysOptions, wall_ms: i64, now_ms: u64, cpu_us: (u64, u64)) -> HotkeysSession {
+        let capacity = (options.count * COUNTERS_PER_KEY).max(SAMPLE_COUNTERS);
+        HotkeysSession {
             started_ms: wall_ms,
-            begun_ms: now_ms,
+            started_mono_ms: now_ms,
             ended_ms: None,
             cpu_us,
             all_ns: 0,
             all_bytes: 0,
-            chosen: (0, 0),
+            selected: (0, 0),
             sampled: (0, 0),
-            by_ns: Heaviest::new(room),
-            by_bytes: Heaviest::new(room),
+            by_ns: TopK::new(capacity),
+            by_bytes: TopK::new(capacity),
             rng: Rng::from_seed(wall_ms as u64),
-            drawn: false,
-            wish,
+            in_sample: false,
+            options,
         }
     }
 
-    /// Whether it goes on. It ends when its time is over.
+    /// Returns true if the session is running. Ends it first if its duration has elapsed.
     pub fn is_active(&mut self, now_ms: u64, cpu_us: (u64, u64)) -> bool {
-        let ends_ms = self.begun_ms + self.wish.duration_s * 1000;
-        if self.ended_ms.is_none() && self.wish.duration_s > 0 && now_ms >= ends_ms {
+        let ends_ms = self.started_mono_ms + self.options.duration_s * 1000;
+        if self.ended_ms.is_none() && self.options.duration_s > 0 && now_ms >= ends_ms {
             self.end(ends_ms, cpu_us);
         }
         self.ended_ms.is_none()
     }
 
-    /// Ends it; what was found stays.
+    /// Ends the session and keeps its results.
     pub fn end(&mut self, now_ms: u64, cpu_us: (u64, u64)) {
         self.cpu_us = self.used_us(cpu_us);
         self.ended_ms = Some(now_ms);
     }
 
-    /// CPU time (user, system) of the session in microseconds.
+    /// Returns the user and system CPU time used during the session.
     pub fn used_us(&self, now: (u64, u64)) -> (u64, u64) {
         let since = |now: u64, then: u64| now.saturating_sub(then);
         match self.ended_ms {
@@ -115,120 +113,120 @@ impl Session {
         }
     }
 
-    /// Milliseconds that it took so far.
+    /// Returns how long the session has been running, or ran.
     pub fn duration_ms(&self, now_ms: u64) -> u64 {
-        self.ended_ms.unwrap_or(now_ms).saturating_sub(self.begun_ms)
+        self.ended_ms.unwrap_or(now_ms).saturating_sub(self.started_mono_ms)
     }
 
-    fn note(&mut self, ran: &Ran<'_>) {
-        let Some(first) = ran.keys.first() else { return };
-        if !self.wish.slots.is_empty() {
-            if self.wish.slots.binary_search(&key_slot(first)).is_err() {
+    fn record(&mut self, usage: &CommandUsage<'_>) {
+        let Some(first) = usage.keys.first() else { return };
+        if !self.options.slots.is_empty() {
+            if self.options.slots.binary_search(&key_slot(first)).is_err() {
                 return;
             }
-            let add = |(ns, bytes): &mut (u64, u64)| (*ns, *bytes) = (*ns + ran.ns, *bytes + ran.bytes);
-            add(&mut self.chosen);
-            if self.drawn {
+            let add = |(ns, bytes): &mut (u64, u64)| (*ns, *bytes) = (*ns + usage.ns, *bytes + usage.bytes);
+            add(&mut self.selected);
+            if self.in_sample {
                 add(&mut self.sampled);
             }
         }
-        if !self.drawn {
+        if !self.in_sample {
             return;
         }
-        let share = |all: u64| all * self.wish.sample / ran.keys.len() as u64;
-        let (ns, bytes) = (share(ran.ns), share(ran.bytes));
-        for key in ran.keys {
-            if self.wish.cpu {
-                self.by_ns.add(ran.db, key, ns);
+        let share = |all: u64| all * self.options.sample / usage.keys.len() as u64;
+        let (ns, bytes) = (share(usage.ns), share(usage.bytes));
+        for key in usage.keys {
+            if self.options.cpu {
+                self.by_ns.add(usage.db, key, ns);
             }
-            if self.wish.net {
-                self.by_bytes.add(ran.db, key, bytes);
+            if self.options.net {
+                self.by_bytes.add(usage.db, key, bytes);
             }
         }
     }
 
-    /// The keys with most time, in nanoseconds.
-    pub fn by_ns(&self) -> Vec<Heavy> {
-        self.by_ns.top(self.wish.count)
+    /// Returns the top keys by execution time in nanoseconds.
+    pub fn by_ns(&self) -> Vec<WeightedKey> {
+        self.by_ns.top(self.options.count)
     }
 
-    /// The keys with most bytes.
-    pub fn by_bytes(&self) -> Vec<Heavy> {
-        self.by_bytes.top(self.wish.count)
+    /// Returns the top keys by network bytes.
+    pub fn by_bytes(&self) -> Vec<WeightedKey> {
+        self.by_bytes.top(self.options.count)
     }
 
-    /// Bytes of all keys.
+    /// Returns the bytes attributed to all keys together.
     pub fn key_bytes(&self) -> u64 {
         self.by_bytes.total
     }
 }
 
-/// Both.
+/// Hot-key state: the HOTKEYS session and the dashboard's sampling.
 #[derive(Debug, Default)]
 pub struct HotKeys {
-    /// The last session of HOTKEYS.
-    pub session: Option<Session>,
-    /// Keys that commands named when they were glanced at.
-    glances: Option<Heaviest>,
-    faded_ms: u64,
-    /// Whether all commands are to be told of.
+    /// The current or most recent HOTKEYS session.
+    pub session: Option<HotkeysSession>,
+    /// The keys sampled for the dashboard. `None` while sampling is off.
+    samples: Option<TopK>,
+    decayed_ms: u64,
+    /// Whether a session is running, and so needs every command.
     pub tracking: bool,
 }
 
 impl HotKeys {
-    /// Whether the commands of some turns are to be told of.
+    /// Returns true while sampling for the dashboard is on.
     #[inline]
-    pub fn is_glancing(&self) -> bool {
-        self.glances.is_some()
+    pub fn is_sampling(&self) -> bool {
+        self.samples.is_some()
     }
 
-    /// Begins to glance, or ends it.
-    pub fn glance(&mut self, on: bool, now_ms: u64) {
-        match (on, &mut self.glances) {
-            (false, glances) => *glances = None,
-            (true, None) => (self.glances, self.faded_ms) = (Some(Heaviest::new(GLANCES_ROOM)), now_ms),
-            (true, Some(glances)) if now_ms.saturating_sub(self.faded_ms) >= FADE_MS => {
-                glances.fade();
-                self.faded_ms = now_ms;
+    /// Turns sampling for the dashboard on or off. While it is on, also applies the periodic decay.
+    pub fn set_sampling(&mut self, on: bool, now_ms: u64) {
+        match (on, &mut self.samples) {
+            (false, samples) => *samples = None,
+            (true, None) => (self.samples, self.decayed_ms) = (Some(TopK::new(SAMPLE_COUNTERS)), now_ms),
+            (true, Some(samples)) if now_ms.saturating_sub(self.decayed_ms) >= DECAY_INTERVAL_MS => {
+                samples.decay();
+                self.decayed_ms = now_ms;
             }
             _ => {}
         }
     }
 
-    /// Counts a command. True if its keys are wanted, too: [`HotKeys::note`].
+    /// Counts a command. Returns true if the caller must also pass its keys to `record_keys`.
     pub fn count(&mut self, ns: u64, bytes: u64, now_ms: u64) -> bool {
         let Some(session) = self.session.as_mut().filter(|_| self.tracking) else {
-            return self.is_glancing();
+            return self.is_sampling();
         };
         session.all_ns += ns;
         session.all_bytes += bytes;
-        session.drawn = session.wish.sample == 1 || session.rng.below(session.wish.sample) == 0;
-        // Its end is noted by whoever asks; here it only stops counting.
-        let longest_ms = session.wish.duration_s * 1000;
-        self.tracking = longest_ms == 0 || session.duration_ms(now_ms) < longest_ms;
-        session.drawn || !session.wish.slots.is_empty() || self.glances.is_some()
+        session.in_sample = session.options.sample == 1 || session.rng.below(session.options.sample) == 0;
+        // Only stop counting here. `is_active` records the end of the session.
+        let max_duration_ms = session.options.duration_s * 1000;
+        self.tracking = max_duration_ms == 0 || session.duration_ms(now_ms) < max_duration_ms;
+        session.in_sample || !session.options.slots.is_empty() || self.samples.is_some()
     }
 
-    /// The keys of a command that was counted.
-    pub fn note(&mut self, ran: &Ran<'_>) {
-        if let Some(glances) = &mut self.glances {
-            ran.keys.iter().for_each(|key| glances.add(ran.db, key, GLANCE_WEIGHT));
+    /// Records the keys of the command that was just counted.
+    pub fn record_keys(&mut self, usage: &CommandUsage<'_>) {
+        if let Some(samples) = &mut self.samples {
+            usage.keys.iter().for_each(|key| samples.add(usage.db, key, SAMPLE_WEIGHT));
         }
         if let Some(session) = self.session.as_mut().filter(|_| self.tracking) {
-            session.note(ran);
+            session.record(usage);
         }
     }
 
-    /// The busiest keys of the last moments, each with its share of the commands in percent.
-    pub fn busiest(&self) -> Vec<(Heavy, f64)> {
-        let Some(glances) = &self.glances else { return Vec::new() };
-        let share = |heavy: Heavy| {
-            let percent = heavy.weight as f64 * 100.0 / glances.total.max(1) as f64;
-            (heavy, percent)
+    /// Returns the hottest recently sampled keys, each with its share of key accesses in percent.
+    pub fn hottest(&self) -> Vec<(WeightedKey, f64)> {
+        let Some(samples) = &self.samples else { return Vec::new() };
+        let share = |entry: WeightedKey| {
+            let percent = entry.weight as f64 * 100.0 / samples.total.max(1) as f64;
+            (entry, percent)
         };
-        glances.top(GLANCES_TOLD).into_iter().map(share).collect()
+        samples.top(SAMPLE_TOP_KEYS).into_iter().map(share).collect()
     }
 }
 
-/// So that halves stay whole numbers for a while.
-const GLANCE_WEIGHT: u64 = 256;
+/// The weight of one sample. It is large so that it survives several halvings in integer arithmetic.
+const SAMPLE_WEIGHT: u64 = 256;

@@ -1,46 +1,45 @@
-//! The latency monitor: the last spikes of each event above `latency-monitor-threshold`.
+//! The latency monitor, which keeps the recent spikes of each event that reached `latency-monitor-threshold`.
 
 use crate::config::Config;
 use crate::sys::clock::Now;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Spikes kept per event.
+/// Maximum number of samples kept per event.
 const SAMPLES_MAX: usize = 160;
 
-/// A spike.
+/// One latency spike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sample {
-    /// Seconds since 1970.
+pub struct LatencySample {
     pub unix_seconds: i64,
-    /// Milliseconds.
+    /// Duration of the spike.
     pub ms: u64,
 }
 
-/// The spikes of one event.
+/// The latency history of one event.
 #[derive(Clone, Debug, Default)]
-pub struct Series {
-    /// Highest ever.
+pub struct LatencySeries {
+    /// The all-time maximum.
     pub max_ms: u64,
-    /// The last ones, oldest first.
-    pub samples: VecDeque<Sample>,
+    /// The most recent samples, oldest first.
+    pub samples: VecDeque<LatencySample>,
 }
 
-/// Spikes by event.
+/// Latency histories by event name, for the LATENCY command.
 #[derive(Default)]
 pub struct LatencyMonitor {
-    events: BTreeMap<&'static str, Series>,
+    events: BTreeMap<&'static str, LatencySeries>,
 }
 
 impl LatencyMonitor {
-    /// Records something that has held up clients, if it took long enough.
-    pub fn note(&mut self, event: &'static str, config: &Config, now: Now, ms: u64) {
+    /// Records an event's duration if it reaches the threshold.
+    pub fn record(&mut self, event: &'static str, config: &Config, now: Now, ms: u64) {
         let threshold_ms = config.latency_monitor_threshold;
         if threshold_ms > 0 && ms >= threshold_ms {
             self.add(event, now.wall_ms / 1000, ms);
         }
     }
 
-    /// Records a spike; several in one second count as the highest.
+    /// Adds a sample. Within one second, only the maximum is kept.
     fn add(&mut self, event: &'static str, unix_seconds: i64, ms: u64) {
         let series = self.events.entry(event).or_default();
         series.max_ms = series.max_ms.max(ms);
@@ -53,20 +52,19 @@ impl LatencyMonitor {
         if series.samples.len() == SAMPLES_MAX {
             series.samples.pop_front();
         }
-        series.samples.push_back(Sample { unix_seconds, ms });
+        series.samples.push_back(LatencySample { unix_seconds, ms });
     }
 
-    /// All events, by name.
-    pub fn iter(&self) -> impl Iterator<Item = (&'static str, &Series)> {
+    /// Iterates over all events, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, &LatencySeries)> {
         self.events.iter().map(|(name, series)| (*name, series))
     }
 
-    /// One event.
-    pub fn get(&self, event: &str) -> Option<&Series> {
+    pub fn get(&self, event: &str) -> Option<&LatencySeries> {
         self.events.get(event)
     }
 
-    /// Forgets one event, or all; returns how many there were.
+    /// Resets one event, or all if `event` is `None`. Returns the number of events removed.
     pub fn reset(&mut self, event: Option<&str>) -> usize {
         match event {
             Some(event) => usize::from(self.events.remove(event).is_some()),

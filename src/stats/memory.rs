@@ -1,22 +1,21 @@
-//! What the process uses, as INFO and MEMORY STATS show it. Sampled, since asking takes long.
+//! Process memory statistics for INFO and MEMORY STATS. They are sampled, because reading them is slow.
 
 use crate::sys::{alloc, process};
 
-/// Figures of memory.
+/// The last sample of the process's memory usage, in bytes.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
-    /// Most ever used, in bytes.
+pub struct MemoryStats {
+    /// Peak used memory.
     pub peak: usize,
-    /// Used when the server stood and had no data.
+    /// Used memory after initialization, before any data was loaded.
     pub startup: usize,
-    /// Resident set.
+    /// Resident set size.
     pub rss: u64,
-    /// The allocator's figures.
     pub allocator: alloc::AllocStats,
 }
 
-impl Memory {
-    /// Looks anew.
+impl MemoryStats {
+    /// Takes a new sample.
     pub fn sample(&mut self) {
         self.peak = self.peak.max(alloc::used_memory());
         self.rss = process::rss_bytes();

@@ -1,5 +1,5 @@
-//! What the server counts about itself: plain numbers, the slow log, latency. Knows no client and no
-//! socket. Commands that show them live in `server/commands`.
+//! Server statistics: counters, rates, the command logs, the latency monitor and hot keys. The commands that
+//! report them are in `server::commands`.
 
 pub mod commands;
 pub mod errors;
@@ -16,19 +16,19 @@ pub use commands::CommandStats;
 pub use errors::ErrorStats;
 pub use hotkeys::HotKeys;
 pub use latency::LatencyMonitor;
-pub use memory::Memory;
+pub use memory::MemoryStats;
 pub use rates::Rates;
 pub use slots::SlotStats;
 pub use slowlog::SlowLog;
 
 use crate::config::Config;
 
-/// Counters of the whole server since start or CONFIG RESETSTAT.
+/// Server-wide counters since startup or CONFIG RESETSTAT.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
     /// Connections accepted.
     pub connections: u64,
-    /// Connections refused at `maxclients`.
+    /// Connections rejected by `maxclients` or protected mode.
     pub rejected_connections: u64,
     /// Commands run.
     pub commands: u64,
@@ -42,73 +42,68 @@ pub struct Counters {
     pub writes: u64,
     /// Error replies sent.
     pub error_replies: u64,
-    /// Errors nobody expects (a write that a replica got from its primary failed, ...).
+    /// Errors that should not occur, such as a failed command from the primary.
     pub unexpected_error_replies: u64,
-    /// Scripts that came with EVAL and had to make room for others.
+    /// EVAL scripts evicted from the script cache.
     pub evicted_scripts: u64,
-    /// Turns of the event loop.
-    pub loop_turns: u64,
-    /// Microseconds spent in turns, waiting excluded.
+    /// Event-loop iterations.
+    pub loop_iterations: u64,
+    /// Time spent in iterations, excluding the wait for events.
     pub loop_us: u64,
-    /// Microseconds of these spent in commands.
+    /// The part of `loop_us` spent in commands.
     pub loop_command_us: u64,
-    /// Microseconds spent in periodic jobs.
+    /// Time spent in periodic jobs.
     pub cron_us: u64,
-    /// Microseconds of the longest turn.
+    /// Duration of the longest iteration.
     pub loop_us_max: u64,
-    /// Most commands run in one turn.
+    /// Largest number of commands run in one iteration.
     pub loop_commands_max: u64,
     /// Failed authentications.
     pub denied_auth: u64,
-    /// Commands refused by ACL.
+    /// ACL denials of a command.
     pub denied_command: u64,
-    /// Keys refused by ACL.
+    /// ACL denials of a key.
     pub denied_key: u64,
-    /// Channels refused by ACL.
+    /// ACL denials of a channel.
     pub denied_channel: u64,
-    /// Forks so far.
     pub forks: u64,
-    /// RESTORE payloads that were checked in depth because sanitize-dump-payload asks for it.
+    /// RESTORE payloads validated while `sanitize-dump-payload` was enabled.
     pub sanitized_payloads: u64,
-    /// Microseconds the last fork took.
+    /// Duration of the last fork.
     pub latest_fork_us: u64,
 }
 
-/// The worst since somebody took it last.
+/// Maximum values since the last metrics snapshot, which resets them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Recent {
-    /// Microseconds of the longest turn of the loop.
-    pub longest_turn_us: u64,
-    /// Milliseconds from the time of a key to its removal.
+pub struct RecentPeaks {
+    /// Duration of the longest event-loop iteration.
+    pub longest_iteration_us: u64,
+    /// Longest delay between a key's expire time and its deletion.
     pub expiry_lag_ms: u64,
 }
 
-/// Everything the server counts.
+/// All statistics of a server.
 pub struct Stats {
-    /// Plain counters.
     pub counters: Counters,
-    /// The worst of late.
-    pub recent: Recent,
+    pub recent: RecentPeaks,
     /// Per command.
     pub commands: CommandStats,
     /// Per error code.
     pub errors: ErrorStats,
-    /// The slow log.
     pub slowlog: SlowLog,
     /// Commands with large requests.
     pub large_requests: SlowLog,
     /// Commands with large replies.
     pub large_replies: SlowLog,
-    /// Keys that take most time.
-    pub hot: HotKeys,
-    /// What the slots of a cluster's node take.
+    /// Hot-key tracking.
+    pub hot_keys: HotKeys,
+    /// Usage per hash slot, in cluster mode.
     pub slots: SlotStats,
     /// Latency spikes by event.
     pub latency: LatencyMonitor,
     /// Rates per second.
     pub rates: Rates,
-    /// Memory in use.
-    pub memory: Memory,
+    pub memory: MemoryStats,
 }
 
 impl Stats {
@@ -119,39 +114,39 @@ impl Stats {
             let names: Vec<_> = codes.keys().map(|code| String::from_utf8_lossy(code)).collect();
             log::warn!(
                 target: "aikv",
-                "Errorstats stopped adding new errors: there are too many codes. CONFIG RESETSTAT begins \
-                 anew."
+                "Errorstats stopped adding new errors: there are too many codes. Run CONFIG RESETSTAT to \
+                 enable it again."
             );
             log::warn!(target: "aikv", "Current errors code list ({}): {}", names.len(), names.join(", "));
         }
     }
 
-    /// Drops what the logs of commands hold beyond their limits.
+    /// Trims the three command logs to their configured lengths.
     pub fn trim_logs(&mut self, config: &Config) {
         self.slowlog.trim(config.slowlog_max_len);
         self.large_requests.trim(config.commandlog_large_request_max_len);
         self.large_replies.trim(config.commandlog_large_reply_max_len);
     }
 
-    /// Nothing counted; `commands` is the number of rows of the command table.
+    /// Creates empty statistics. `commands` is the size of the command table.
     pub fn new(commands: usize) -> Self {
         Stats {
             counters: Counters::default(),
-            recent: Recent::default(),
+            recent: RecentPeaks::default(),
             commands: CommandStats::new(commands),
             errors: ErrorStats::default(),
             slowlog: SlowLog::default(),
             large_requests: SlowLog::default(),
             large_replies: SlowLog::default(),
-            hot: HotKeys::default(),
+            hot_keys: HotKeys::default(),
             slots: SlotStats::default(),
             latency: LatencyMonitor::default(),
             rates: Rates::default(),
-            memory: Memory::default(),
+            memory: MemoryStats::default(),
         }
     }
 
-    /// CONFIG RESETSTAT.
+    /// Implements CONFIG RESETSTAT.
     pub fn reset(&mut self) {
         self.counters = Counters::default();
         self.commands.reset();

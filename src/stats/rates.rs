@@ -1,9 +1,9 @@
-//! Rates per second over the last moments: `instantaneous_ops_per_sec` and its kin.
+//! Moving averages of counter rates, for the `instantaneous_*` fields of INFO.
 
-/// Samples that are averaged; one is taken about every 100 ms.
+/// Number of samples averaged. One is taken about every 100 ms.
 const SAMPLES: usize = 16;
 
-/// One counter's rate.
+/// The recent rate of one counter.
 #[derive(Clone, Debug, Default)]
 pub struct Rate {
     last: Option<(u64, u64)>,
@@ -12,7 +12,7 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// Takes a sample of a growing counter at a time in nanoseconds.
+    /// Samples a monotonically increasing counter.
     pub fn sample(&mut self, now_ns: u64, value: u64) {
         if let Some((then_ns, then)) = self.last {
             let elapsed = now_ns.saturating_sub(then_ns);
@@ -26,23 +26,20 @@ impl Rate {
         self.last = Some((now_ns, value));
     }
 
-    /// The mean of the last samples, per second.
+    /// Returns the mean rate per second over the recent samples.
     pub fn per_second(&self) -> u64 {
         self.samples.iter().sum::<u64>() / SAMPLES as u64
     }
 }
 
-/// The rates that INFO shows.
+/// The rates reported by INFO.
 #[derive(Clone, Debug, Default)]
 pub struct Rates {
-    /// Commands.
     pub commands: Rate,
-    /// Bytes read.
     pub input_bytes: Rate,
-    /// Bytes written.
     pub output_bytes: Rate,
-    /// Turns of the event loop.
-    pub turns: Rate,
-    /// Microseconds of a turn, as total time against turns.
-    pub turn_us: Rate,
+    /// Event-loop iterations.
+    pub iterations: Rate,
+    /// Microseconds spent in iterations. Divide by `iterations` for the mean duration.
+    pub iteration_us: Rate,
 }

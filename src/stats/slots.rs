@@ -1,46 +1,42 @@
-//! What the slots of a cluster's node take: time and bytes of the commands on their keys, while
-//! `cluster-slot-stats-enabled` says so.
+//! CPU time and network bytes per hash slot, collected while `cluster-slot-stats-enabled` is on.
 
 use crate::util::crc::SLOTS;
 
-/// What a slot took.
+/// The resources used by the commands on one slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SlotUse {
-    /// Nanoseconds of commands.
+pub struct SlotUsage {
+    /// Execution time.
     pub ns: u64,
-    /// Bytes of requests.
     pub bytes_in: u64,
-    /// Bytes of replies.
     pub bytes_out: u64,
 }
 
-/// All slots. Takes no memory before something is counted.
+/// Usage of all slots. Allocates nothing until the first command is recorded.
 #[derive(Debug, Default)]
 pub struct SlotStats {
-    slots: Vec<SlotUse>,
+    slots: Vec<SlotUsage>,
 }
 
 impl SlotStats {
-    /// Adds what a command took.
-    pub fn note(&mut self, slot: u16, took: SlotUse) {
+    /// Adds the usage of one command.
+    pub fn record(&mut self, slot: u16, usage: SlotUsage) {
         if self.slots.is_empty() {
-            self.slots.resize(usize::from(SLOTS), SlotUse::default());
+            self.slots.resize(usize::from(SLOTS), SlotUsage::default());
         }
-        let all = &mut self.slots[usize::from(slot)];
-        all.ns += took.ns;
-        all.bytes_in += took.bytes_in;
-        all.bytes_out += took.bytes_out;
+        let total = &mut self.slots[usize::from(slot)];
+        total.ns += usage.ns;
+        total.bytes_in += usage.bytes_in;
+        total.bytes_out += usage.bytes_out;
     }
 
-    /// What a slot took so far.
-    pub fn get(&self, slot: u16) -> SlotUse {
+    pub fn get(&self, slot: u16) -> SlotUsage {
         self.slots.get(usize::from(slot)).copied().unwrap_or_default()
     }
 
-    /// Forgets a slot, which is another node's now.
-    pub fn forget(&mut self, slot: u16) {
-        if let Some(all) = self.slots.get_mut(usize::from(slot)) {
-            *all = SlotUse::default();
+    /// Resets a slot that has moved to another node.
+    pub fn reset_slot(&mut self, slot: u16) {
+        if let Some(total) = self.slots.get_mut(usize::from(slot)) {
+            *total = SlotUsage::default();
         }
     }
 }

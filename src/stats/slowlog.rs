@@ -1,42 +1,39 @@
-//! Logs of commands that were out of the ordinary: slow ones (`slowlog-log-slower-than`), and those with
-//! large requests or replies.
+//! The command logs: slow commands (`slowlog-log-slower-than`), large requests and large replies.
 
 use std::collections::VecDeque;
 
-/// Arguments kept of one command.
+/// Maximum number of arguments stored per entry.
 const ARGS_MAX: usize = 32;
-/// Bytes kept of one argument.
+/// Maximum number of bytes stored per argument.
 const ARG_BYTES_MAX: usize = 128;
 
-/// A command that was noted.
+/// An entry of a command log.
 #[derive(Clone, Debug)]
-pub struct SlowEntry {
-    /// Number, growing for ever.
+pub struct SlowLogEntry {
+    /// Unique and increasing. Assigned by [`SlowLog::add`].
     pub id: u64,
-    /// Seconds since 1970.
     pub unix_seconds: i64,
-    /// Duration in microseconds, or bytes.
+    /// Duration in µs for the slow log, or size in bytes for the other logs.
     pub value: u64,
-    /// Arguments, shortened.
+    /// The arguments, truncated and with secrets redacted.
     pub args: Vec<Vec<u8>>,
-    /// Number of arguments that there were.
+    /// The original number of arguments.
     pub argc: usize,
-    /// The client's address.
-    pub peer: String,
-    /// The client's name, shortened.
+    pub client_addr: String,
+    /// The client's name, truncated.
     pub client_name: Vec<u8>,
 }
 
-/// The log, newest first.
+/// A bounded log of commands, newest first.
 #[derive(Default)]
 pub struct SlowLog {
-    entries: VecDeque<SlowEntry>,
+    entries: VecDeque<SlowLogEntry>,
     next_id: u64,
 }
 
 impl SlowLog {
-    /// Adds an entry and drops what is beyond `max` entries.
-    pub fn add(&mut self, mut entry: SlowEntry, max: usize) {
+    /// Adds an entry and trims the log to `max` entries.
+    pub fn add(&mut self, mut entry: SlowLogEntry, max: usize) {
         entry.id = self.next_id;
         self.next_id += 1;
         self.entries.push_front(entry);
@@ -48,29 +45,27 @@ impl SlowLog {
         self.entries.truncate(max);
     }
 
-    /// Entries, newest first.
-    pub fn iter(&self) -> impl Iterator<Item = &SlowEntry> {
+    /// Iterates over the entries, newest first.
+    pub fn iter(&self) -> impl Iterator<Item = &SlowLogEntry> {
         self.entries.iter()
     }
 
-    /// Number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Forgets the entries; numbers go on.
+    /// Removes all entries. Entry IDs are not reused.
     pub fn reset(&mut self) {
         self.entries.clear();
     }
 }
 
-/// Shortens an argv for the log the way Redis does: `... (N more arguments)`, `... (N more bytes)`.
-pub fn shorten<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+/// Truncates arguments as Redis does, with `... (N more arguments)` and `... (N more bytes)`.
+pub fn truncate_args<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let len = args.len();
     let mut out = Vec::with_capacity(len.min(ARGS_MAX));
     for (i, arg) in args.enumerate() {
@@ -78,13 +73,13 @@ pub fn shorten<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>
             out.push(format!("... ({} more arguments)", len - ARGS_MAX + 1).into_bytes());
             break;
         }
-        out.push(shorten_one(arg));
+        out.push(truncate_arg(arg));
     }
     out
 }
 
-/// Shortens one argument, or a client's name.
-pub fn shorten_one(arg: &[u8]) -> Vec<u8> {
+/// Truncates one argument or a client name.
+pub fn truncate_arg(arg: &[u8]) -> Vec<u8> {
     let Some(more) = arg.len().checked_sub(ARG_BYTES_MAX).filter(|more| *more > 0) else {
         return arg.to_vec();
     };

@@ -1,10 +1,11 @@
-//! Work that must not hold up the event loop: freeing big values, fsync, closing big files. Two threads take
-//! it, so that a reply that waits for an fsync does not wait for the freeing of a million elements. Results
-//! come back through a list and a descriptor that becomes readable. Knows no value and no log format.
+//! Background threads for work that must not block the event loop: freeing large values, fsync and closing
+//! large files. This is the counterpart of `bio.c` in Redis. There are two threads, so that a reply waiting
+//! for an fsync is not delayed by a large lazy free. Results are collected in lists, and an eventfd wakes the
+//! event loop.
 //!
-//! Bounds: each thread's queue holds [`QUEUE_LIMIT`] jobs. Freeing or closing beyond that is done by the
-//! caller at once, which slows down who produces it; an fsync waits for room. A forked child must use none
-//! of this.
+//! Each thread's queue holds [`QUEUE_LIMIT`] jobs. When a queue is full, free and close jobs run inline,
+//! which slows down the producer, and fsync jobs block until there is space. A fork child must not use this
+//! module.
 
 use std::any::Any;
 use std::fs::File;
@@ -17,23 +18,22 @@ use std::thread::JoinHandle;
 
 use super::{alloc, file, pace, process, signals};
 
-/// Jobs a queue holds; its memory (about 100 KiB) is taken at the start.
+/// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
 pub const QUEUE_LIMIT: usize = 2_048;
 
-/// The workers. Dropping it finishes all jobs.
+/// Handle to the lazy-free and fsync threads. Dropping it waits for all queued jobs.
 #[derive(Debug)]
 pub struct Background {
     shared: Arc<Shared>,
-    /// None: jobs run at once, in the caller.
+    /// `None` runs every job inline in the caller.
     workers: Option<Workers>,
 }
 
-/// The end of an fsync.
+/// The result of a job on the fsync thread.
 #[derive(Debug)]
 pub struct Completion {
-    /// What the caller gave to recognise it.
+    /// The token that was passed when the job was submitted.
     pub token: u64,
-    /// What fsync said.
     pub result: io::Result<()>,
 }
 
@@ -45,12 +45,12 @@ struct Workers {
 
 #[derive(Debug)]
 struct Worker {
-    /// None while dropping.
+    /// `None` only during drop.
     queue: Option<SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the threads and the owner share.
+/// State shared between the workers and the [`Background`] handle.
 #[derive(Debug)]
 struct Shared {
     pending_objects: AtomicU64,
@@ -58,16 +58,16 @@ struct Shared {
     freed_objects: AtomicU64,
     pending_syncs: AtomicU64,
     completions: Mutex<Vec<Completion>>,
-    /// Tokens of [`Background::tell_when_freed`] whose time has come.
-    freed: Mutex<Vec<u64>>,
+    /// Tokens of [`Background::notify_when_freed`] whose earlier jobs have finished.
+    freed_tokens: Mutex<Vec<u64>>,
     wake: OwnedFd,
 }
 
-/// How a worker stands beside the event loop when both want the same core.
+/// A worker's scheduling priority relative to the event loop.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Priority {
     Normal,
-    /// Nobody waits for its work.
+    /// For work that no client waits for.
     Low,
 }
 
@@ -82,14 +82,14 @@ enum Job {
         token: u64,
     },
     Close(File),
-    /// Work on files whose end is a completion.
+    /// File I/O that produces a [`Completion`].
     Work {
         work: Box<dyn FnOnce() -> io::Result<()> + Send>,
         token: u64,
     },
-    /// Told to the owner when all earlier jobs of the queue are done.
-    Tell(u64),
-    /// Answered when all earlier jobs of the queue are done.
+    /// Reports the token once all earlier jobs in the queue have finished.
+    Notify(u64),
+    /// Signals the channel once all earlier jobs in the queue have finished.
     Barrier(SyncSender<()>),
 }
 
@@ -106,18 +106,18 @@ impl Shared {
             Job::Sync { file, token } => self.complete(token, file::fdatasync(&file)),
             Job::Work { work, token } => self.complete(token, work()),
             Job::Close(file) => drop(file),
-            Job::Tell(token) => {
-                self.freed.lock().unwrap_or_else(PoisonError::into_inner).push(token);
+            Job::Notify(token) => {
+                self.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner).push(token);
                 signals::wake(self.wake.as_raw_fd());
             }
-            // Nobody waits any more: fine.
+            // The receiver may already be gone, which is harmless.
             Job::Barrier(done) => drop(done.send(())),
         }
     }
 }
 
 impl Shared {
-    /// Tells the owner how a sync or other work on files ended.
+    /// Records the result of a job on the fsync thread and wakes the event loop.
     fn complete(&self, token: u64, result: io::Result<()>) {
         let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
         completions.push(Completion { token, result });
@@ -134,9 +134,9 @@ impl Worker {
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             block_signals();
             if priority == Priority::Low {
-                process::lower_own_priority();
+                process::lower_thread_priority();
                 if std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1) {
-                    pace::rest_now_and_then();
+                    pace::enable_throttling();
                 }
             }
             while let Some(job) = next_job(&receiver) {
@@ -148,20 +148,20 @@ impl Worker {
     }
 
     fn queue(&self) -> &SyncSender<Job> {
-        self.queue.as_ref().expect("the queue is closed only when dropping")
+        self.queue.as_ref().expect("the queue is closed only during drop")
     }
 
-    /// Queues a job; gives it back when the queue is full.
-    fn offer(&self, job: Job) -> Result<(), Job> {
+    /// Queues a job without blocking. Returns the job if the queue is full.
+    fn try_submit(&self, job: Job) -> Result<(), Job> {
         self.queue().try_send(job).map_err(|error| match error {
             TrySendError::Full(job) => job,
-            TrySendError::Disconnected(_) => panic!("a background thread has ended"),
+            TrySendError::Disconnected(_) => panic!("a background thread exited unexpectedly"),
         })
     }
 }
 
-/// Waits for a job; none when the queue is closed. Before it waits, what the thread has kept of the blocks it
-/// freed is given back: it allocates nothing, and each kept block keeps a slab of the allocator.
+/// Waits for the next job. Returns `None` when the queue is closed. The thread cache is flushed before
+/// blocking: this thread never reuses the blocks that it freed, and each cached block pins a slab.
 fn next_job(queue: &Receiver<Job>) -> Option<Job> {
     match queue.try_recv() {
         Err(TryRecvError::Empty) => {
@@ -172,21 +172,21 @@ fn next_job(queue: &Receiver<Job>) -> Option<Job> {
     }
 }
 
-/// Starts a thread beside the loop: signals are not for it.
-pub fn beside(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let begin = move || {
+/// Spawns a detached thread with the server's signals blocked and memory accounting enabled.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let run = move || {
         block_signals();
-        // From now on what it frees, of what others gave it, too, is counted at its end.
+        // Register the exit hook, so that memory allocated by other threads and freed here is counted.
         alloc::publish();
         work();
     };
-    std::thread::Builder::new().name(name.to_owned()).spawn(begin).map(drop)
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
 }
 
-/// Signals are for the main thread, whose system calls they interrupt.
+/// Blocks the server's signals in the calling thread, so that they interrupt the main thread's system calls.
 fn block_signals() {
-    // SAFETY: all-zero is a valid set, filled before use; only this thread's mask changes. Signals of errors
-    // (SIGSEGV ...) reach the thread that caused them even when blocked, by ending the process.
+    // SAFETY: all-zero is a valid `sigset_t`, and the set is initialized before use. Only this thread's mask
+    // changes. Fault signals such as SIGSEGV are not in the set and still reach the faulting thread.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&mut set);
@@ -201,14 +201,14 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.queue = None;
         if let Some(thread) = self.thread.take() {
-            // A panic there has ended the process already, or is a test's.
+            // A panic in the worker has already aborted the process, except in tests.
             let _ = thread.join();
         }
     }
 }
 
 impl Background {
-    /// Starts the threads `aikv-free` and `aikv-sync`. After daemonizing.
+    /// Starts the `aikv-free` and `aikv-sync` threads. Call this after daemonizing.
     pub fn start() -> io::Result<Background> {
         let shared = Arc::new(Shared::new()?);
         let workers = Workers {
@@ -218,22 +218,23 @@ impl Background {
         Ok(Background { shared, workers: Some(workers) })
     }
 
-    /// No threads: every job is done before the call returns. For tests and simulations.
+    /// Creates a handle without threads, which runs every job before returning. Used by tests and
+    /// simulations.
     ///
     /// # Panics
-    /// When the process has no file descriptor left.
+    /// Panics if the process is out of file descriptors.
     pub fn inline() -> Background {
-        let shared = Shared::new().expect("an eventfd can be made");
+        let shared = Shared::new().expect("failed to create an eventfd");
         Background { shared: Arc::new(shared), workers: None }
     }
 
-    /// Drops a value in the background. `weight` is its number of objects (values of keys), for the two
-    /// counters below.
+    /// Drops a value in the background. `weight` is the number of keys that it holds, for
+    /// [`Background::pending_objects`] and [`Background::freed_objects`].
     pub fn drop_later(&self, value: Box<dyn Any + Send>, weight: usize) {
         self.free(value, weight as u64, 0);
     }
 
-    /// Drops one object that takes about so many bytes.
+    /// Drops one object in the background and counts its estimated size in [`Background::pending_bytes`].
     pub fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
         self.free(value, 1, bytes as u64);
     }
@@ -241,49 +242,49 @@ impl Background {
     fn free(&self, value: Box<dyn Any + Send>, weight: u64, bytes: u64) {
         self.shared.pending_objects.fetch_add(weight, Ordering::Relaxed);
         self.shared.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.give(|workers| &workers.free, Job::Free { value, weight, bytes });
+        self.submit_or_run(|workers| &workers.free, Job::Free { value, weight, bytes });
     }
 
-    /// Lets the token come out of [`Background::freed`] when all that was given to `drop_later` so far is
-    /// dropped (or at once, should the queue be full).
-    pub fn tell_when_freed(&self, token: u64) {
-        self.give(|workers| &workers.free, Job::Tell(token));
+    /// Makes [`Background::take_freed_tokens`] return `token` once all values submitted so far have been
+    /// dropped, or immediately if the queue is full.
+    pub fn notify_when_freed(&self, token: u64) {
+        self.submit_or_run(|workers| &workers.free, Job::Notify(token));
     }
 
-    /// The tokens of [`Background::tell_when_freed`] that have come since the last call, in order.
-    pub fn freed(&self) -> Vec<u64> {
-        std::mem::take(&mut *self.shared.freed.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Returns the tokens of [`Background::notify_when_freed`] that have fired since the last call, in order.
+    pub fn take_freed_tokens(&self) -> Vec<u64> {
+        std::mem::take(&mut *self.shared.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Objects that wait for being freed (INFO `lazyfree_pending_objects`).
+    /// Returns the number of objects waiting to be freed (INFO `lazyfree_pending_objects`).
     pub fn pending_objects(&self) -> u64 {
         self.shared.pending_objects.load(Ordering::Relaxed)
     }
 
-    /// Bytes of used memory that will soon be free, as far as they were measured.
+    /// Returns the estimated bytes waiting to be freed. Only [`Background::drop_measured`] contributes.
     pub fn pending_bytes(&self) -> usize {
         self.shared.pending_bytes.load(Ordering::Relaxed) as usize
     }
 
-    /// Elements freed so far (INFO `lazyfreed_objects`).
+    /// Returns the number of objects freed so far (INFO `lazyfreed_objects`).
     pub fn freed_objects(&self) -> u64 {
         self.shared.freed_objects.load(Ordering::Relaxed)
     }
 
-    /// Sets the count of freed elements back to 0 (CONFIG RESETSTAT).
+    /// Resets the count of freed objects (`CONFIG RESETSTAT`).
     pub fn reset_freed_objects(&self) {
         self.shared.freed_objects.store(0, Ordering::Relaxed);
     }
 
-    /// Syncs the content of a file (fdatasync) in the background, in the order of the calls. Its end comes
-    /// out of [`Background::completions`] with the token.
+    /// Queues an `fdatasync`. Jobs run in submission order, and [`Background::take_completions`] returns the
+    /// result with `token`.
     pub fn fsync_later(&self, file: Arc<File>, token: u64) {
         self.queue_sync(Job::Sync { file, token });
     }
 
-    /// Does work on files (a write and its sync) in the thread that syncs, in the order of the calls. Its end
-    /// comes out of [`Background::completions`] with the token.
-    pub fn work_later(&self, work: Box<dyn FnOnce() -> io::Result<()> + Send>, token: u64) {
+    /// Queues file I/O, such as a write followed by an fsync, on the fsync thread. Jobs run in submission
+    /// order, and [`Background::take_completions`] returns the result with `token`.
+    pub fn submit_io(&self, work: Box<dyn FnOnce() -> io::Result<()> + Send>, token: u64) {
         self.queue_sync(Job::Work { work, token });
     }
 
@@ -293,40 +294,40 @@ impl Background {
             None => self.shared.run(job),
             Some(workers) => {
                 let sent = workers.sync.queue().send(job);
-                assert!(sent.is_ok(), "a background thread has ended");
+                assert!(sent.is_ok(), "a background thread exited unexpectedly");
             }
         }
     }
 
-    /// Syncs that are queued or under way.
+    /// Returns the number of fsync and file I/O jobs that are queued or running.
     pub fn pending_syncs(&self) -> u64 {
         self.shared.pending_syncs.load(Ordering::Acquire)
     }
 
-    /// Closes a file in the background: for a deleted file that is when its blocks are freed.
+    /// Closes a file in the background. Closing an unlinked file frees its blocks, which can be slow.
     pub fn close_later(&self, file: File) {
-        self.give(|workers| &workers.sync, Job::Close(file));
+        self.submit_or_run(|workers| &workers.sync, Job::Close(file));
     }
 
-    /// The syncs that have ended since the last call, in order. Makes [`Background::wake_fd`] quiet.
-    pub fn completions(&self) -> Vec<Completion> {
+    /// Returns the completions since the last call, in order, and clears [`Background::wake_fd`].
+    pub fn take_completions(&self) -> Vec<Completion> {
         signals::drain(self.shared.wake.as_raw_fd());
         let mut completions = self.shared.completions.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *completions)
     }
 
-    /// Becomes readable when there are completions or freed tokens.
+    /// Returns a descriptor that becomes readable when there are completions or freed tokens.
     pub fn wake_fd(&self) -> RawFd {
         self.shared.wake.as_raw_fd()
     }
 
-    /// Waits until all jobs given so far are done. Blocks: for shutdown, and before a file is reused.
+    /// Blocks until all jobs submitted so far have finished. Used at shutdown and before a file is reused.
     pub fn wait_idle(&self) {
         self.wait_for(|workers| &workers.free);
         self.wait_synced();
     }
 
-    /// Waits until all files are synced that were given so far. Blocks.
+    /// Blocks until the fsync thread has finished all jobs submitted so far.
     pub fn wait_synced(&self) {
         self.wait_for(|workers| &workers.sync);
     }
@@ -335,16 +336,16 @@ impl Background {
         let Some(workers) = &self.workers else { return };
         let (done, wait) = sync_channel(1);
         let sent = which(workers).queue().send(Job::Barrier(done));
-        assert!(sent.is_ok() && wait.recv().is_ok(), "a background thread has ended");
+        assert!(sent.is_ok() && wait.recv().is_ok(), "a background thread exited unexpectedly");
     }
 
-    /// Queues a job, or does it here when there are no threads or the queue is full.
-    fn give(&self, which: impl FnOnce(&Workers) -> &Worker, job: Job) {
-        let left = match &self.workers {
+    /// Queues a job, or runs it inline if there are no threads or the queue is full.
+    fn submit_or_run(&self, which: impl FnOnce(&Workers) -> &Worker, job: Job) {
+        let submitted = match &self.workers {
             None => Err(job),
-            Some(workers) => which(workers).offer(job),
+            Some(workers) => which(workers).try_submit(job),
         };
-        if let Err(job) = left {
+        if let Err(job) = submitted {
             self.shared.run(job);
         }
     }
@@ -358,7 +359,7 @@ impl Shared {
             freed_objects: AtomicU64::new(0),
             pending_syncs: AtomicU64::new(0),
             completions: Mutex::new(Vec::new()),
-            freed: Mutex::new(Vec::new()),
+            freed_tokens: Mutex::new(Vec::new()),
             wake: signals::event_fd()?,
         })
     }
@@ -369,9 +370,9 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    fn readable(fd: RawFd, timeout_ms: i32) -> bool {
+    fn is_readable(fd: RawFd, timeout_ms: i32) -> bool {
         let mut poll = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-        // SAFETY: one valid entry.
+        // SAFETY: `poll` is one valid `pollfd`.
         unsafe { libc::poll(&mut poll, 1, timeout_ms) == 1 }
     }
 
@@ -382,32 +383,32 @@ mod tests {
             background.fsync_later(Arc::clone(&file), token);
         }
         background.drop_later(Box::new(vec![vec![1u8; 100]; 1_000]), 1_000);
-        background.tell_when_freed(5);
+        background.notify_when_freed(5);
         background.close_later(tempfile::tempfile().unwrap());
         background.wait_idle();
-        assert!(readable(background.wake_fd(), 1_000));
-        let ended = background.completions();
+        assert!(is_readable(background.wake_fd(), 1_000));
+        let completions = background.take_completions();
         assert_eq!(
-            ended.iter().map(|end| (end.token, end.result.is_ok())).collect::<Vec<_>>(),
+            completions.iter().map(|end| (end.token, end.result.is_ok())).collect::<Vec<_>>(),
             [(7, true), (8, true)]
         );
-        assert!(!readable(background.wake_fd(), 0) && background.completions().is_empty());
+        assert!(!is_readable(background.wake_fd(), 0) && background.take_completions().is_empty());
         assert_eq!((background.pending_objects(), background.freed_objects()), (0, 1_000));
-        assert_eq!((background.pending_syncs(), background.freed()), (0, vec![5]));
+        assert_eq!((background.pending_syncs(), background.take_freed_tokens()), (0, vec![5]));
         background.reset_freed_objects();
         assert_eq!(background.freed_objects(), 0);
     }
 
     #[test]
-    fn threads_and_inline_do_the_same() {
-        let _alone = crate::sys::file::exclusive();
+    fn threaded_and_inline_modes_behave_the_same() {
+        let _guard = crate::sys::file::exclusive();
         exercise(&Background::start().unwrap());
         exercise(&Background::inline());
     }
 
     #[test]
-    fn a_full_queue_frees_in_the_caller() {
-        let _alone = crate::sys::file::exclusive();
+    fn full_queue_frees_inline() {
+        let _guard = crate::sys::file::exclusive();
         struct Gate(Receiver<()>);
         impl Drop for Gate {
             fn drop(&mut self) {
@@ -422,23 +423,23 @@ mod tests {
         }
         let freed = background.freed_objects();
         assert!(freed >= QUEUE_LIMIT as u64 - 1, "{freed}");
-        // The other thread is not held up.
+        // The fsync thread is not blocked.
         background.fsync_later(Arc::new(tempfile::tempfile().unwrap()), 1);
-        assert!(readable(background.wake_fd(), 5_000));
+        assert!(is_readable(background.wake_fd(), 5_000));
         open.send(()).unwrap();
         background.wait_idle();
         assert_eq!(background.freed_objects(), 2 * QUEUE_LIMIT as u64 + 1);
     }
 
     #[test]
-    fn a_failed_sync_is_reported() {
-        let _alone = crate::sys::file::exclusive();
+    fn failed_fsync_is_reported() {
+        let _guard = crate::sys::file::exclusive();
         let background = Background::start().unwrap();
-        // A pipe cannot be synced.
+        // fsync fails on a pipe.
         let (reader, _writer) = std::io::pipe().unwrap();
         background.fsync_later(Arc::new(File::from(OwnedFd::from(reader))), 3);
         background.wait_idle();
-        let ended = background.completions();
-        assert!(ended.len() == 1 && ended[0].result.is_err());
+        let completions = background.take_completions();
+        assert!(completions.len() == 1 && completions[0].result.is_err());
     }
 }

@@ -1,100 +1,97 @@
-//! How far reading a file is, as a bar for a person who waits at a terminal; elsewhere nothing is shown.
-//! Knows nothing of what is read.
+//! A progress bar for `--check-aof` and `--check-rdb`. The bar is drawn only when the output is a terminal.
 
 use super::clock::Clock;
 use std::io::{self, IsTerminal, Read, Write};
 
-/// Nanoseconds from one drawing to the next, and until the first: what is quick needs no bar.
-const PERIOD_NS: u64 = 200_000_000;
-/// Signs of the bar.
+/// Interval between redraws. The first draw is also delayed by this much, so that fast runs show no bar.
+const REDRAW_INTERVAL_NS: u64 = 200_000_000;
+/// Width of the bar in characters.
 const WIDTH: u64 = 40;
 /// Erases the rest of the line.
 const ERASE: &[u8] = b"\x1b[K";
 
-/// Whether a person looks.
-fn is_watched() -> bool {
+fn is_interactive() -> bool {
     io::stdout().is_terminal() && io::stderr().is_terminal()
 }
 
-/// A source of which is shown how much was read.
-pub struct Watched<R> {
+/// A reader that draws a progress bar on standard error as it is consumed.
+pub struct ProgressReader<R> {
     source: R,
-    bar: Option<Bar>,
+    bar: Option<ProgressBar>,
 }
 
-struct Bar {
+struct ProgressBar {
     clock: Clock,
     done: u64,
     total: u64,
     drawn_ns: u64,
 }
 
-impl<R: Read> Watched<R> {
-    /// Reads from a source of so many bytes.
-    pub fn new(source: R, total: u64) -> Watched<R> {
-        let bar = |clock: Clock| Bar { done: 0, total, drawn_ns: clock.mono_ns(), clock };
-        Watched { source, bar: is_watched().then(|| bar(Clock::real())) }
+impl<R: Read> ProgressReader<R> {
+    /// Wraps a source of `total` bytes.
+    pub fn new(source: R, total: u64) -> ProgressReader<R> {
+        let bar = |clock: Clock| ProgressBar { done: 0, total, drawn_ns: clock.mono_ns(), clock };
+        ProgressReader { source, bar: is_interactive().then(|| bar(Clock::real())) }
     }
 }
 
-impl<R: Read> Read for Watched<R> {
+impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buf)?;
         if let Some(bar) = &mut self.bar {
             bar.done += count as u64;
             let now_ns = bar.clock.mono_ns();
-            if now_ns - bar.drawn_ns >= PERIOD_NS {
+            if now_ns - bar.drawn_ns >= REDRAW_INTERVAL_NS {
                 bar.drawn_ns = now_ns;
-                let _nobody_looks = write!(io::stderr(), "{}\r", line(bar.done, bar.total));
+                let _ignored = write!(io::stderr(), "{}\r", render(bar.done, bar.total));
             }
         }
         Ok(count)
     }
 }
 
-impl<R> Drop for Watched<R> {
+impl<R> Drop for ProgressReader<R> {
     fn drop(&mut self) {
         if self.bar.is_some() {
-            let _nobody_looks = io::stderr().write_all(ERASE);
+            let _ignored = io::stderr().write_all(ERASE);
         }
     }
 }
 
-fn line(done: u64, total: u64) -> String {
-    let share = |whole: u64| (done.min(total) * whole).checked_div(total).unwrap_or(whole);
-    let full = share(WIDTH) as usize;
+fn render(done: u64, total: u64) -> String {
+    let scaled = |scale: u64| (done.min(total) * scale).checked_div(total).unwrap_or(scale);
+    let full = scaled(WIDTH) as usize;
     let (full, empty) = ("#".repeat(full), ".".repeat(WIDTH as usize - full));
-    format!("[{full}{empty}] {:3}%", share(100))
+    format!("[{full}{empty}] {:3}%", scaled(100))
 }
 
-/// Standard output, where lines take the place of the bar.
-pub struct Lines {
-    watched: bool,
-    /// Whether a line begins, which may stand on the bar.
-    begins: bool,
+/// A standard output writer that erases the progress bar before each line.
+pub struct ProgressStdout {
+    interactive: bool,
+    /// True if the next write starts a line, where the bar may be showing.
+    at_line_start: bool,
 }
 
-impl Lines {
-    /// Standard output.
-    pub fn new() -> Lines {
-        Lines { watched: is_watched(), begins: true }
+impl ProgressStdout {
+    pub fn new() -> ProgressStdout {
+        ProgressStdout { interactive: is_interactive(), at_line_start: true }
     }
 }
 
-impl Default for Lines {
-    fn default() -> Lines {
-        Lines::new()
+impl Default for ProgressStdout {
+    fn default() -> ProgressStdout {
+        ProgressStdout::new()
     }
 }
 
-impl Write for Lines {
+impl Write for ProgressStdout {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         let mut out = io::stdout();
-        if self.watched && self.begins {
+        if self.interactive && self.at_line_start {
             out.write_all(ERASE)?;
         }
         let count = out.write(buf)?;
-        self.begins = buf[..count].ends_with(b"\n");
+        self.at_line_start = buf[..count].ends_with(b"\n");
         Ok(count)
     }
 
@@ -106,10 +103,10 @@ impl Write for Lines {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_bar_fills() {
-        assert_eq!(super::line(0, 10), format!("[{}]   0%", ".".repeat(40)));
-        assert_eq!(super::line(5, 10), format!("[{}{}]  50%", "#".repeat(20), ".".repeat(20)));
-        assert_eq!(super::line(11, 10), format!("[{}] 100%", "#".repeat(40)));
-        assert_eq!(super::line(0, 0), format!("[{}] 100%", "#".repeat(40)));
+    fn renders_progress_clamped_to_total() {
+        assert_eq!(super::render(0, 10), format!("[{}]   0%", ".".repeat(40)));
+        assert_eq!(super::render(5, 10), format!("[{}{}]  50%", "#".repeat(20), ".".repeat(20)));
+        assert_eq!(super::render(11, 10), format!("[{}] 100%", "#".repeat(40)));
+        assert_eq!(super::render(0, 0), format!("[{}] 100%", "#".repeat(40)));
     }
 }

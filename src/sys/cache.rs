@@ -1,10 +1,10 @@
-//! Hints for the processor's caches. Knows nothing of what is fetched.
+//! CPU cache prefetch hints.
 
-/// Asks the processor to bring the cache line of `address` close. Any address is allowed: it is a hint.
+/// Prefetches the cache line that contains `address`. Any address is allowed, because this is only a hint.
 #[inline(always)]
 pub(crate) fn prefetch<T>(address: *const T) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: a prefetch never faults and changes no state a program can see, whatever the address.
+    // SAFETY: a prefetch never faults and has no observable effect, whatever the address.
     unsafe {
         use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         _mm_prefetch::<_MM_HINT_T0>(address.cast());
@@ -13,7 +13,7 @@ pub(crate) fn prefetch<T>(address: *const T) {
     let _ = address;
 }
 
-/// The same for all lines of some bytes.
+/// Prefetches every cache line that `bytes` spans.
 #[inline]
 pub(crate) fn prefetch_bytes(bytes: &[u8]) {
     let start = bytes.as_ptr();
@@ -21,5 +21,5 @@ pub(crate) fn prefetch_bytes(bytes: &[u8]) {
     (0..lines).for_each(|line| prefetch(start.wrapping_add(line * LINE)));
 }
 
-/// Bytes of a cache line.
+/// Size of a cache line in bytes.
 pub(crate) const LINE: usize = 64;

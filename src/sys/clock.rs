@@ -1,6 +1,6 @@
-//! Clocks. All time in the program comes from a [`Clock`]; `tests/tidy.rs` refuses other sources. Two times
-//! are kept apart: monotonic nanoseconds (durations, timers, latencies) and wall time (expiry, logs). The
-//! fake clock stands still until it is told to advance, which is what tests and simulations run on.
+//! Clocks. All time in the server comes from this module, and a source check rejects other sources. Monotonic
+//! time is used for durations, timers and latencies; wall time is used for expiry and logs. Tests and
+//! simulations use a fake clock that moves only when it is advanced.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -11,22 +11,21 @@ use crate::util::text::UtcTime;
 /// A point in time for measurements in benchmarks.
 pub type Moment = std::time::Instant;
 
-/// A source of time. Clones of a real clock are independent; clones of a fake one share its time.
+/// A source of time. Clones of a real clock are independent; clones of a fake clock share the same time.
 #[derive(Clone, Debug)]
 pub enum Clock {
-    /// The machine's clocks.
     Real(RealClock),
     /// A clock that only moves by [`Clock::advance`].
     Fake(Arc<FakeClock>),
 }
 
 impl Clock {
-    /// The machine's clocks. The first call takes about 2 ms to measure the time-stamp counter.
+    /// Returns a real clock. The first call spends about 2 ms calibrating the time-stamp counter (TSC).
     pub fn real() -> Clock {
         Clock::Real(RealClock::new())
     }
 
-    /// A clock for tests that shows `start_wall_ms` (since 1970) and monotonic time 1 s.
+    /// Returns a fake clock that starts at `start_wall_ms` (Unix time in ms) and at a monotonic time of 1 s.
     pub fn fake(start_wall_ms: i64) -> Clock {
         let wall_offset_us = start_wall_ms * 1_000 - 1_000_000;
         Clock::Fake(Arc::new(FakeClock {
@@ -35,7 +34,7 @@ impl Clock {
         }))
     }
 
-    /// Nanoseconds since some fixed point; never goes back. Costs about as much as reading the counter.
+    /// Returns monotonic nanoseconds since an arbitrary origin. Costs about one TSC read.
     #[inline]
     pub fn mono_ns(&self) -> u64 {
         match self {
@@ -44,15 +43,15 @@ impl Clock {
         }
     }
 
-    /// Microseconds of a clock that all threads read alike, see [`machine_us`].
-    pub fn machine_us(&self) -> u64 {
+    /// Returns microseconds since boot from a clock that is consistent across threads. See [`boot_time_us`].
+    pub fn boot_time_us(&self) -> u64 {
         match self {
-            Clock::Real(_) => machine_us(),
+            Clock::Real(_) => boot_time_us(),
             Clock::Fake(clock) => clock.mono_ns.load(Ordering::Relaxed) / 1_000,
         }
     }
 
-    /// Microseconds since 1970 by the system's wall clock, which may jump.
+    /// Returns Unix time in microseconds. The wall clock may jump.
     #[inline]
     pub fn wall_us(&self) -> i64 {
         match self {
@@ -64,21 +63,21 @@ impl Clock {
         }
     }
 
-    /// Milliseconds since 1970 by the system's wall clock.
+    /// Returns Unix time in ms.
     #[inline]
     pub fn wall_ms(&self) -> i64 {
         self.wall_us() / 1_000
     }
 
-    /// Lets a real clock compare its counter with the system's. Call it every second or so (a call within
-    /// 100 ms of the last does nothing), so that the counter follows the system's corrected frequency.
-    pub fn tick(&self) {
+    /// Recalibrates the TSC against the kernel clock, so that it tracks frequency corrections. Call this
+    /// about once per second. Calls within 100 ms of the last calibration do nothing.
+    pub fn recalibrate(&self) {
         if let Clock::Real(clock) = self {
-            clock.tick();
+            clock.recalibrate();
         }
     }
 
-    /// Lets the calling thread do nothing for `ns` (DEBUG SLEEP); a fake clock moves on by as much.
+    /// Blocks the calling thread for `ns` (`DEBUG SLEEP`). A fake clock advances instead.
     pub fn sleep(&self, ns: u64) {
         match self {
             Clock::Real(_) => std::thread::sleep(std::time::Duration::from_nanos(ns)),
@@ -86,33 +85,34 @@ impl Clock {
         }
     }
 
-    /// Moves a fake clock by `ns`, wall time included.
+    /// Advances the monotonic and wall time of a fake clock by `ns`.
     ///
     /// # Panics
-    /// On a real clock.
+    /// Panics on a real clock.
     pub fn advance(&self, ns: u64) {
-        self.fake_part().mono_ns.fetch_add(ns, Ordering::Relaxed);
+        self.expect_fake().mono_ns.fetch_add(ns, Ordering::Relaxed);
     }
 
-    /// Lets the wall time of a fake clock jump by `ms` (either way), as an operator setting the date does.
+    /// Steps the wall time of a fake clock forward or backward by `ms`, simulating a change of the system
+    /// date.
     ///
     /// # Panics
-    /// On a real clock.
+    /// Panics on a real clock.
     pub fn jump_wall_ms(&self, ms: i64) {
-        self.fake_part().wall_offset_us.fetch_add(ms * 1_000, Ordering::Relaxed);
+        self.expect_fake().wall_offset_us.fetch_add(ms * 1_000, Ordering::Relaxed);
     }
 
-    fn fake_part(&self) -> &FakeClock {
+    fn expect_fake(&self) -> &FakeClock {
         match self {
             Clock::Fake(clock) => clock,
             Clock::Real(_) => panic!("only a fake clock can be moved"),
         }
     }
 
-    /// What INFO shows as `monotonic_clock`.
+    /// Returns the `monotonic_clock` field of INFO.
     pub fn name(&self) -> String {
         match self {
-            Clock::Real(RealClock { source: Source::Counter { frequency, .. } }) => {
+            Clock::Real(RealClock { source: ClockSource::Tsc { frequency, .. } }) => {
                 format!("X86 TSC @ {} ticks/us", frequency / 1_000_000)
             }
             Clock::Real(_) => "POSIX clock_gettime".to_owned(),
@@ -121,8 +121,8 @@ impl Clock {
     }
 }
 
-/// Microseconds since the machine was started, asleep or not: a clock that all threads read alike.
-pub fn machine_us() -> u64 {
+/// Returns microseconds since boot, including time spent suspended. All threads see the same clock.
+pub fn boot_time_us() -> u64 {
     system_ns(libc::CLOCK_BOOTTIME) as u64 / 1000
 }
 
@@ -133,166 +133,167 @@ pub struct FakeClock {
     wall_offset_us: AtomicI64,
 }
 
-/// The machine's monotonic clock.
+/// The real monotonic clock, backed by the TSC where possible and by `clock_gettime` otherwise.
 #[derive(Clone, Debug)]
 pub struct RealClock {
-    source: Source,
+    source: ClockSource,
 }
 
 #[derive(Clone, Debug)]
-enum Source {
-    /// The processor's time-stamp counter, mapped linearly to the system's monotonic time.
-    Counter { line: Cell<Line>, tuned: Cell<Tuning>, frequency: u64 },
-    /// A system call (without entering the kernel, as a rule).
+enum ClockSource {
+    /// The CPU's time-stamp counter, mapped linearly to the kernel's monotonic time.
+    Tsc { mapping: Cell<TscMapping>, calibrated: Cell<CalibrationPoint>, frequency: u64 },
+    /// `clock_gettime`, which usually runs in the vDSO without entering the kernel.
     System,
 }
 
-/// `ns = base_ns + (counter - base_count) * ns_per_count / 2^32`.
+/// Converts TSC counts to time: `ns = base_ns + (count - base_count) * ns_per_count / 2^32`.
 #[derive(Clone, Copy, Debug)]
-struct Line {
+struct TscMapping {
     base_count: u64,
     base_ns: u64,
     /// 32.32 fixed point.
     ns_per_count: u64,
 }
 
-impl Line {
+impl TscMapping {
     #[inline]
     fn at(self, count: u64) -> u64 {
-        // Counters of different cores may differ by a few counts; time must not wrap then.
-        let passed = count.saturating_sub(self.base_count);
-        self.base_ns + ((u128::from(passed) * u128::from(self.ns_per_count)) >> 32) as u64
+        // The counters of different cores may be slightly skewed, which must not cause a wraparound.
+        let elapsed = count.saturating_sub(self.base_count);
+        self.base_ns + ((u128::from(elapsed) * u128::from(self.ns_per_count)) >> 32) as u64
     }
 }
 
-/// The last comparison of counter and system clock.
+/// A simultaneous reading of the TSC and the kernel clock.
 #[derive(Clone, Copy, Debug)]
-struct Tuning {
+struct CalibrationPoint {
     count: u64,
     system_ns: u64,
 }
 
-/// The system's clock that is never set and also counts while the machine sleeps, as the counter does.
-const STEADY: libc::clockid_t = libc::CLOCK_BOOTTIME;
+/// The kernel clock used as the reference. It is never stepped and includes time spent suspended.
+const REFERENCE_CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
 
-/// Counts by which counters of cores may differ. One that is further back has begun anew: the machine slept.
-const COUNTS_APART_MAX: u64 = 1_000_000;
+/// Maximum TSC skew between cores. A counter that went back further was reset by a suspend.
+const MAX_TSC_SKEW: u64 = 1_000_000;
 
-/// Shortest time between two comparisons: shorter ones would measure the cost of measuring.
-const TUNE_EVERY_NS: u64 = 100_000_000;
+/// Minimum interval between calibrations. Over shorter intervals, measurement overhead would dominate.
+const MIN_CALIBRATION_INTERVAL_NS: u64 = 100_000_000;
 
-/// An error beyond this is no drift: the machine was suspended or moved. Time then steps (forward only).
-const STEP_NS: i64 = 50_000_000;
+/// A lag greater than this is not drift, but a suspend or a VM migration. The clock then steps forward.
+const STEP_THRESHOLD_NS: i64 = 50_000_000;
 
 impl RealClock {
     fn new() -> RealClock {
-        let Some(frequency) = counter_frequency() else {
-            return RealClock { source: Source::System };
+        let Some(frequency) = tsc_frequency() else {
+            return RealClock { source: ClockSource::System };
         };
         let (count, system_ns) = read_both();
         let ns_per_count = ((1_000_000_000u128 << 32) / u128::from(frequency)) as u64;
-        let line = Cell::new(Line { base_count: count, base_ns: system_ns, ns_per_count });
-        let tuned = Cell::new(Tuning { count, system_ns });
-        RealClock { source: Source::Counter { line, tuned, frequency } }
+        let mapping = Cell::new(TscMapping { base_count: count, base_ns: system_ns, ns_per_count });
+        let calibrated = Cell::new(CalibrationPoint { count, system_ns });
+        RealClock { source: ClockSource::Tsc { mapping, calibrated, frequency } }
     }
 
     #[inline]
     fn mono_ns(&self) -> u64 {
         match &self.source {
-            Source::Counter { line, tuned, .. } => {
-                let count = read_counter();
-                if count + COUNTS_APART_MAX < line.get().base_count {
-                    begin_anew(line, tuned);
+            ClockSource::Tsc { mapping: line, calibrated: tuned, .. } => {
+                let count = read_tsc();
+                if count + MAX_TSC_SKEW < line.get().base_count {
+                    rebase_after_tsc_reset(line, tuned);
                 }
                 line.get().at(count)
             }
-            Source::System => system_ns(STEADY) as u64,
+            ClockSource::System => system_ns(REFERENCE_CLOCK) as u64,
         }
     }
 
-    fn tick(&self) {
-        let Source::Counter { line, tuned, .. } = &self.source else {
+    fn recalibrate(&self) {
+        let ClockSource::Tsc { mapping: line, calibrated: tuned, .. } = &self.source else {
             return;
         };
         let (count, system_ns) = read_both();
         let last = tuned.get();
-        if system_ns.saturating_sub(last.system_ns) >= TUNE_EVERY_NS && count > last.count {
-            line.set(retune(line.get(), last, count, system_ns));
-            tuned.set(Tuning { count, system_ns });
+        if system_ns.saturating_sub(last.system_ns) >= MIN_CALIBRATION_INTERVAL_NS && count > last.count {
+            line.set(adjust_mapping(line.get(), last, count, system_ns));
+            tuned.set(CalibrationPoint { count, system_ns });
         }
     }
 }
 
-/// The counter has begun anew: time goes on where the system says, never back.
+/// Rebases the mapping on the kernel clock after the TSC was reset. The base time never moves backward.
 #[cold]
-fn begin_anew(line: &Cell<Line>, tuned: &Cell<Tuning>) {
+fn rebase_after_tsc_reset(mapping: &Cell<TscMapping>, calibrated: &Cell<CalibrationPoint>) {
     let (count, system_ns) = read_both();
-    let old = line.get();
-    line.set(Line { base_count: count, base_ns: system_ns.max(old.base_ns), ..old });
-    tuned.set(Tuning { count, system_ns });
+    let old = mapping.get();
+    mapping.set(TscMapping { base_count: count, base_ns: system_ns.max(old.base_ns), ..old });
+    calibrated.set(CalibrationPoint { count, system_ns });
 }
 
-/// The line to follow from `count` on: the rate measured since the last comparison, changed by at most 10 %
-/// so that the present error is gone after about as long a time again. Never steps back.
-fn retune(line: Line, last: Tuning, count: u64, system_ns: u64) -> Line {
+/// Returns the mapping to use from `count` on. Its rate is the one measured since the last calibration,
+/// slewed by at most 10% so that the current error disappears over a similar interval. Time never steps
+/// backward.
+fn adjust_mapping(mapping: TscMapping, last: CalibrationPoint, count: u64, system_ns: u64) -> TscMapping {
     let (counts, ns) = (count - last.count, system_ns - last.system_ns);
     let measured = ((u128::from(ns) << 32) / u128::from(counts)) as u64;
-    let shown = line.at(count);
-    let error = shown as i64 - system_ns as i64; // positive: we are ahead
-    if error < -STEP_NS {
-        return Line { base_count: count, base_ns: system_ns, ns_per_count: measured };
+    let current_ns = mapping.at(count);
+    let error = current_ns as i64 - system_ns as i64; // positive if the TSC clock is ahead
+    if error < -STEP_THRESHOLD_NS {
+        return TscMapping { base_count: count, base_ns: system_ns, ns_per_count: measured };
     }
-    let wanted = (ns as i64 - error).clamp(ns as i64 * 9 / 10, ns as i64 * 11 / 10) as u64;
-    let ns_per_count = ((u128::from(wanted) << 32) / u128::from(counts)) as u64;
-    Line { base_count: count, base_ns: shown, ns_per_count }
+    let slewed_ns = (ns as i64 - error).clamp(ns as i64 * 9 / 10, ns as i64 * 11 / 10) as u64;
+    let ns_per_count = ((u128::from(slewed_ns) << 32) / u128::from(counts)) as u64;
+    TscMapping { base_count: count, base_ns: current_ns, ns_per_count }
 }
 
-/// Microseconds since 1970; for the log, which has no clock of its own to ask.
+/// Returns Unix time in microseconds for the logger, which has no [`Clock`].
 pub(super) fn system_wall_us() -> i64 {
     system_ns(libc::CLOCK_REALTIME) / 1_000
 }
 
-/// Seconds since 1970, for who has no clock at hand (whether a certificate has expired).
+/// Returns Unix time in seconds for callers without a [`Clock`], such as the certificate expiry check.
 pub fn wall_seconds() -> i64 {
     system_wall_us() / 1_000_000
 }
 
-/// One of the system's clocks in nanoseconds.
+/// Reads a kernel clock, in nanoseconds.
 fn system_ns(clock: libc::clockid_t) -> i64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: writes to `time` only. It cannot fail for the clocks used here.
+    // SAFETY: the call writes only to `time`. It cannot fail for the clocks used here.
     unsafe { libc::clock_gettime(clock, &mut time) };
     time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
 
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 #[inline]
-fn read_counter() -> u64 {
-    // SAFETY: every x86-64 processor has the instruction, and Linux lets programs use it.
+fn read_tsc() -> u64 {
+    // SAFETY: every x86-64 CPU has RDTSC, and Linux allows it in user space.
     unsafe { core::arch::x86_64::_rdtsc() }
 }
 
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-fn read_counter() -> u64 {
+fn read_tsc() -> u64 {
     0
 }
 
-/// Counter and monotonic system time of one moment: the tightest of three tries.
+/// Reads the TSC and the kernel clock as close together as possible, taking the best of three attempts.
 fn read_both() -> (u64, u64) {
     let tries = (0..3).map(|_| {
-        let before = read_counter();
-        let ns = system_ns(STEADY) as u64;
-        let gap = read_counter().wrapping_sub(before);
+        let before = read_tsc();
+        let ns = system_ns(REFERENCE_CLOCK) as u64;
+        let gap = read_tsc().wrapping_sub(before);
         (gap, before.wrapping_add(gap / 2), ns)
     });
-    tries.min_by_key(|(gap, ..)| *gap).map(|(_, count, ns)| (count, ns)).expect("there were three tries")
+    tries.min_by_key(|(gap, ..)| *gap).map(|(_, count, ns)| (count, ns)).expect("there are three attempts")
 }
 
-/// Counts per second, measured once per process; None when the counter cannot be trusted.
-fn counter_frequency() -> Option<u64> {
+/// Returns the TSC frequency in Hz, measured once per process, or `None` if the TSC is unreliable.
+fn tsc_frequency() -> Option<u64> {
     static FREQUENCY: OnceLock<Option<u64>> = OnceLock::new();
     *FREQUENCY.get_or_init(|| {
-        if !counter_is_invariant() {
+        if !is_tsc_reliable() {
             return None;
         }
         let (start_count, start_ns) = read_both();
@@ -306,10 +307,10 @@ fn counter_frequency() -> Option<u64> {
     })
 }
 
-/// Whether the counter runs at one rate in all power states (CPUID 0x80000007, EDX bit 8) and the kernel
-/// trusts it, which it shows by using it itself where it has the choice.
+/// Returns true if the TSC runs at a constant rate in all power states (CPUID 0x80000007, EDX bit 8) and the
+/// kernel trusts it, as shown by its choice of clock source.
 #[cfg(all(target_arch = "x86_64", not(miri)))]
-fn counter_is_invariant() -> bool {
+fn is_tsc_reliable() -> bool {
     use core::arch::x86_64::__cpuid;
     let source = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
     let kernel_distrusts = std::fs::read_to_string(source).is_ok_and(|name| {
@@ -322,18 +323,18 @@ fn counter_is_invariant() -> bool {
 }
 
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-fn counter_is_invariant() -> bool {
+fn is_tsc_reliable() -> bool {
     false
 }
 
-/// `22 Nov 2026 13:18:30.874` in local time (classic Redis log stamps, CLIENT and LATENCY texts).
+/// Formats Unix time in ms as local time in the style of the Redis log: `22 Nov 2026 13:18:30.874`.
 pub fn format_local(wall_ms: i64) -> String {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let seconds = wall_ms.div_euclid(1_000);
-    // SAFETY: all-zero is a valid `tm`, whose only pointer (the zone's name) is never followed.
+    // SAFETY: all-zero is a valid `tm`. Its only pointer, the zone name, is never dereferenced.
     let mut local: libc::tm = unsafe { std::mem::zeroed() };
-    // SAFETY: both pointers are to live values of the types asked for.
+    // SAFETY: both pointers refer to live values of the expected types.
     let found = unsafe { libc::localtime_r(&seconds, &mut local) };
     let millisecond = wall_ms.rem_euclid(1_000);
     if found.is_null() {
@@ -345,53 +346,52 @@ pub fn format_local(wall_ms: i64) -> String {
     format!("{day:02} {month} {year} {hour:02}:{minute:02}:{second:02}.{millisecond:03}")
 }
 
-/// The time, as of the last reading.
+/// A reading of the monotonic and wall clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Now {
     /// Monotonic nanoseconds.
     pub mono_ns: u64,
-    /// Milliseconds since 1970.
+    /// Unix time in ms.
     pub wall_ms: i64,
 }
 
 impl Now {
-    /// Monotonic milliseconds.
+    /// Returns the monotonic time in ms.
     pub fn mono_ms(&self) -> u64 {
         self.mono_ns / 1_000_000
     }
 }
 
-/// A clock and its last reading: what runs together sees one time.
-pub struct Time {
-    /// The clock.
+/// A clock with its latest reading cached, so that everything in one execution unit sees the same time.
+pub struct CachedClock {
     pub clock: Clock,
-    /// Its last reading.
+    /// The latest reading.
     pub now: Now,
-    /// Wall time minus monotonic time, in nanoseconds, as of this turn of the loop.
+    /// Wall time minus monotonic time, sampled at the start of this event-loop iteration.
     wall_offset_ns: i64,
 }
 
-impl Time {
-    /// Nothing was read yet.
-    pub fn new(clock: Clock) -> Time {
-        Time { clock, now: Now::default(), wall_offset_ns: 0 }
+impl CachedClock {
+    /// Wraps `clock`. The cached reading is zero until the first update.
+    pub fn new(clock: Clock) -> CachedClock {
+        CachedClock { clock, now: Now::default(), wall_offset_ns: 0 }
     }
 
-    /// Reads both clocks: once per turn of the loop.
-    pub fn begin_turn(&mut self) {
+    /// Reads both clocks. Called once per event-loop iteration.
+    pub fn begin_iteration(&mut self) {
         self.wall_offset_ns = self.clock.wall_us() * 1000 - self.clock.mono_ns() as i64;
-        self.read();
+        self.refresh();
     }
 
-    /// Reads the monotonic clock: once per command.
+    /// Reads the monotonic clock and derives the wall time from it. Called once per command.
     #[inline]
-    pub fn read(&mut self) {
+    pub fn refresh(&mut self) {
         let mono_ns = self.clock.mono_ns();
         let wall_ms = ((mono_ns as i64 + self.wall_offset_ns) as u64 / 1_000_000) as i64;
         self.now = Now { mono_ns, wall_ms };
     }
 
-    /// Microseconds since 1970 at a monotonic time of this turn.
+    /// Converts a monotonic time in this iteration to Unix time in microseconds.
     pub fn wall_us_at(&self, mono_ns: u64) -> i64 {
         (mono_ns as i64 + self.wall_offset_ns) / 1000
     }
@@ -402,7 +402,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fake_time_moves_when_told() {
+    fn fake_clock_moves_only_when_advanced() {
         let clock = Clock::fake(1_700_000_000_000);
         let shared = clock.clone();
         assert_eq!(clock.wall_ms(), 1_700_000_000_000);
@@ -414,51 +414,51 @@ mod tests {
     }
 
     #[test]
-    fn real_time_follows_the_system() {
+    fn real_clock_tracks_kernel_clock() {
         let clock = Clock::real();
         let mut last = clock.mono_ns();
-        let start = system_ns(STEADY) as u64;
+        let start = system_ns(REFERENCE_CLOCK) as u64;
         let mut next_tick = start;
         loop {
-            let system = system_ns(STEADY) as u64;
+            let system = system_ns(REFERENCE_CLOCK) as u64;
             let now = clock.mono_ns();
             assert!(now >= last, "went back by {} ns", last - now);
             last = now;
             if system > next_tick {
-                clock.tick();
+                clock.recalibrate();
                 next_tick += 50_000_000;
             }
             if system > start + 400_000_000 {
                 break;
             }
         }
-        let error = clock.mono_ns() as i64 - system_ns(STEADY);
+        let error = clock.mono_ns() as i64 - system_ns(REFERENCE_CLOCK);
         assert!(error.abs() < 2_000_000, "{error} ns off; {}", clock.name());
         let wall = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
         assert!((clock.wall_ms() - wall).abs() < 1_000);
     }
 
     #[test]
-    fn tuning_removes_the_error_and_never_steps_back() {
-        // A counter that runs 0.1 % faster than assumed (1 count = 1 ns).
-        let mut line = Line { base_count: 0, base_ns: 0, ns_per_count: 1 << 32 };
-        let mut last = Tuning { count: 0, system_ns: 0 };
+    fn calibration_removes_drift_without_stepping_back() {
+        // The counter runs 0.1% faster than the assumed 1 count per ns.
+        let mut mapping = TscMapping { base_count: 0, base_ns: 0, ns_per_count: 1 << 32 };
+        let mut last = CalibrationPoint { count: 0, system_ns: 0 };
         for second in 1..=20u64 {
             let (count, system_ns) = (second * 1_001_000_000, second * 1_000_000_000);
-            let before = line.at(count);
-            line = retune(line, last, count, system_ns);
-            assert_eq!(line.at(count), before);
-            last = Tuning { count, system_ns };
+            let before = mapping.at(count);
+            mapping = adjust_mapping(mapping, last, count, system_ns);
+            assert_eq!(mapping.at(count), before);
+            last = CalibrationPoint { count, system_ns };
         }
-        let error = line.at(20 * 1_001_000_000) as i64 - 20_000_000_000;
+        let error = mapping.at(20 * 1_001_000_000) as i64 - 20_000_000_000;
         assert!(error.abs() < 1_000, "{error}");
-        // After a suspension the system is far ahead: step.
-        let jumped = retune(line, last, last.count + 1_000, last.system_ns + 60_000_000_000);
+        // After a suspend the kernel clock is far ahead, so the mapping must step.
+        let jumped = adjust_mapping(mapping, last, last.count + 1_000, last.system_ns + 60_000_000_000);
         assert_eq!(jumped.at(last.count + 1_000), last.system_ns + 60_000_000_000);
     }
 
     #[test]
-    fn local_time_has_the_documented_form() {
+    fn local_time_uses_redis_log_format() {
         let text = format_local(1_795_353_510_874);
         assert!(text.contains(" Nov 2026 ") && text.ends_with(":30.874"), "{text}");
         assert_eq!(text.len(), "22 Nov 2026 13:18:30.874".len());

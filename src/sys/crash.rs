@@ -1,6 +1,6 @@
-//! Reports of fatal signals (SIGSEGV, SIGBUS, SIGFPE, SIGILL, SIGABRT) and the software watchdog (SIGALRM).
-//! Handlers run in signal context: they write(2) prepared bytes and take no lock and no memory.
-//! Addresses of a stack trace are made readable by `addr2line -e aikv ADDRESS`.
+//! Crash reports for fatal signals (SIGSEGV, SIGBUS, SIGFPE, SIGILL, SIGABRT), and the software watchdog
+//! (SIGALRM). The handlers run in signal context, so they only call write(2) and never lock or allocate.
+//! Resolve the addresses in a stack trace with `addr2line -e aikv ADDRESS`.
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -9,55 +9,56 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::process::check;
 use super::{log, panic};
 
-const FATAL: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT];
+const FATAL_SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT];
 
-/// Room for the handler when the thread's own stack is what overflowed.
+/// Size of the alternate signal stack, which lets the handler run after a stack overflow.
 const STACK_BYTES: usize = 128 * 1024;
 
-/// Set by the first crash; a crash while reporting just ends the process.
+/// Set by the first crash. A second crash during the report terminates the process without another report.
 static REPORTING: AtomicBool = AtomicBool::new(false);
 
-/// Lets fatal signals write a report to the log before they end the process, and SIGALRM write a stack trace
-/// without ending it. For the calling thread a separate stack is used.
+/// Installs handlers that log a crash report before a fatal signal terminates the process, and a stack trace
+/// on SIGALRM. Also sets up an alternate signal stack for the calling thread.
 pub fn install_crash_handler() -> io::Result<()> {
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
-    // SAFETY: the stack lives for good.
+    // SAFETY: the stack is leaked, so it stays valid for the life of the process.
     check(unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) })?;
-    // The first walk loads the unwinder, which takes memory: not possible in the handler.
+    // The first backtrace loads the unwinder, which allocates. That is not allowed in the handler, so do it
+    // now.
     let mut frames = [std::ptr::null_mut(); 4];
-    walk_stack(&mut frames);
-    for signal in FATAL {
+    capture_backtrace(&mut frames);
+    for signal in FATAL_SIGNALS {
         set_handler(signal, on_fatal)?;
     }
     set_handler(libc::SIGALRM, on_alarm)
 }
 
-/// Leaves fatal signals to the system (option `crash-log-enabled no`).
+/// Restores the default action for fatal signals (`crash-log-enabled no`).
 pub fn remove_crash_handler() {
-    for signal in FATAL {
+    for signal in FATAL_SIGNALS {
         // SAFETY: the default action is always valid.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
 }
 
-/// Lets a stack trace be logged when `period_ms` pass without a further call; 0 turns it off. The event loop
-/// calls it every turn of its cron.
+/// Arms the watchdog, which logs a stack trace unless this function is called again within `period_ms`. Zero
+/// disarms it. The server cron calls this on every run.
 pub fn set_watchdog(period_ms: u64) {
-    // Without a handler the signal would end the process.
+    // Without a handler, SIGALRM would terminate the process.
     if period_ms > 0 && set_handler(libc::SIGALRM, on_alarm).is_err() {
         return;
     }
     let value = libc::timeval { tv_sec: (period_ms / 1_000) as _, tv_usec: (period_ms % 1_000 * 1_000) as _ };
     let once = libc::timeval { tv_sec: 0, tv_usec: 0 };
     let timer = libc::itimerval { it_interval: once, it_value: value };
-    // SAFETY: reads `timer` only.
+    // SAFETY: the call only reads `timer`, and the old-value pointer may be null.
     unsafe { libc::setitimer(libc::ITIMER_REAL, &timer, std::ptr::null_mut()) };
 }
 
-/// Writes to memory that is read-only: the signal that follows is what DEBUG SEGFAULT is for.
+/// Raises SIGSEGV by writing to read-only memory (`DEBUG SEGFAULT`).
 pub fn segfault() {
-    // SAFETY: a fresh private mapping; the fault that the write causes is the purpose.
+    // SAFETY: the write targets a new read-only mapping, so it faults as intended and modifies no memory.
     unsafe {
         let (protection, flags) = (libc::PROT_READ, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         let page = libc::mmap(std::ptr::null_mut(), 4096, protection, flags, -1, 0);
@@ -65,7 +66,7 @@ pub fn segfault() {
     }
 }
 
-/// Ends the process by SIGABRT whose report has been written already (by the panic hook).
+/// Aborts without a crash report, because the panic hook has already written one.
 pub(super) fn abort_without_report() -> ! {
     // SAFETY: the default action is always valid.
     unsafe { libc::signal(libc::SIGABRT, libc::SIG_DFL) };
@@ -75,7 +76,8 @@ pub(super) fn abort_without_report() -> ! {
 type Handler = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
 
 fn set_handler(signal: c_int, handler: Handler) -> io::Result<()> {
-    // SAFETY: all-zero is a valid `sigaction`, filled below; the handler keeps to what signal context allows.
+    // SAFETY: all-zero is a valid `sigaction`, and its fields are set below. The handlers use only operations
+    // that are allowed in signal context.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = handler as *const () as libc::sighandler_t;
@@ -87,10 +89,11 @@ fn set_handler(signal: c_int, handler: Handler) -> io::Result<()> {
 
 extern "C" fn on_fatal(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
     if !REPORTING.swap(true, Ordering::Relaxed) {
-        // SAFETY: the system passes valid information.
+        // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
         report_fatal(signal, unsafe { &*info });
     }
-    // SAFETY: with the default action back, the signal ends the process when the handler returns.
+    // SAFETY: both calls are async-signal-safe. With the default action restored, the signal terminates the
+    // process when the handler returns.
     unsafe {
         libc::signal(signal, libc::SIG_DFL);
         libc::raise(signal);
@@ -98,83 +101,86 @@ extern "C" fn on_fatal(signal: c_int, info: *mut libc::siginfo_t, _context: *mut
 }
 
 fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
-    put(&[b"\n=== AIKV BUG REPORT START ===\naikv ", env!("CARGO_PKG_VERSION").as_bytes(), b" ("]);
-    put(&[env!("AIKV_GIT_SHA1").as_bytes(), b") crashed by signal: "]);
-    put_number(signal.unsigned_abs().into(), 10);
-    put(&[b", si_code: ", if info.si_code < 0 { b"-" } else { b"" }]);
-    put_number(info.si_code.unsigned_abs().into(), 10);
-    put(&[b"\n"]);
+    write_parts(&[b"\n=== AIKV BUG REPORT START ===\naikv ", env!("CARGO_PKG_VERSION").as_bytes(), b" ("]);
+    write_parts(&[env!("AIKV_GIT_SHA1").as_bytes(), b") crashed by signal: "]);
+    write_number(signal.unsigned_abs().into(), 10);
+    write_parts(&[b", si_code: ", if info.si_code < 0 { b"-" } else { b"" }]);
+    write_number(info.si_code.unsigned_abs().into(), 10);
+    write_parts(&[b"\n"]);
     if info.si_code <= 0 {
-        put(&[b"Sent by process "]);
-        // SAFETY: a code of 0 or less says that another process sent the signal and the field is set.
-        put_number(unsafe { info.si_pid() }.unsigned_abs().into(), 10);
+        write_parts(&[b"Sent by process "]);
+        // SAFETY: `si_code <= 0` means that a process sent the signal, so `si_pid` is set.
+        write_number(unsafe { info.si_pid() }.unsigned_abs().into(), 10);
     } else {
-        put(&[b"Address: 0x"]);
-        // SAFETY: fatal signals of the processor set the address.
-        put_number(unsafe { info.si_addr() }.addr() as u64, 16);
+        write_parts(&[b"Address: 0x"]);
+        // SAFETY: the kernel sets `si_addr` for fatal signals that are caused by a CPU fault.
+        write_number(unsafe { info.si_addr() }.addr() as u64, 16);
     }
-    put(&[b"\n"]);
-    put_running();
-    put_stack();
-    put(&[b"=== AIKV BUG REPORT END ===\n"]);
+    write_parts(&[b"\n"]);
+    write_activity();
+    write_stack_trace();
+    write_parts(&[b"=== AIKV BUG REPORT END ===\n"]);
 }
 
 extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
-    // SAFETY: the system passes valid information; without a sender the field is 0.
+    // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`. `si_pid` is 0 if no process sent the
+    // signal.
     let from_timer = unsafe { (*info).si_pid() } == 0;
-    put(&[if from_timer { b"\n--- WATCHDOG TIMER EXPIRED ---\n" } else { b"\nReceived SIGALRM\n" }]);
-    put_running();
-    put_stack();
+    write_parts(&[if from_timer { b"\n--- WATCHDOG TIMER EXPIRED ---\n" } else { b"\nReceived SIGALRM\n" }]);
+    write_activity();
+    write_stack_trace();
 }
 
-fn put_running() {
+fn write_activity() {
     if !panic::note().is_empty() {
-        put(&[b"Running: ", panic::note().as_bytes(), b"\n"]);
+        write_parts(&[b"Running: ", panic::note().as_bytes(), b"\n"]);
     }
 }
 
-fn put_stack() {
-    put(&[b"------ STACK TRACE ------\n"]);
+fn write_stack_trace() {
+    write_parts(&[b"------ STACK TRACE ------\n"]);
     let mut frames = [std::ptr::null_mut(); 64];
-    let count = walk_stack(&mut frames);
+    let count = capture_backtrace(&mut frames);
     print_frames(&frames[..count]);
-    put(&[b"------ STACK TRACE DONE ------\n"]);
+    write_parts(&[b"------ STACK TRACE DONE ------\n"]);
 }
 
 #[cfg(target_env = "gnu")]
-fn walk_stack(frames: &mut [*mut c_void]) -> usize {
-    // SAFETY: writes at most the length that is named. Its one use of memory was at installation.
+fn capture_backtrace(frames: &mut [*mut c_void]) -> usize {
+    // SAFETY: `backtrace` writes at most `frames.len()` entries. It allocates only on its first call, which
+    // `install_crash_handler` makes.
     let count = unsafe { libc::backtrace(frames.as_mut_ptr(), frames.len() as c_int) };
     usize::try_from(count).unwrap_or(0)
 }
 
 #[cfg(target_env = "gnu")]
 fn print_frames(frames: &[*mut c_void]) {
-    // SAFETY: addresses given by `backtrace`; it writes straight to the descriptor.
+    // SAFETY: the addresses come from `backtrace`. The function writes directly to the descriptor without
+    // allocating.
     unsafe { libc::backtrace_symbols_fd(frames.as_ptr(), frames.len() as c_int, report_fd()) };
 }
 
 #[cfg(not(target_env = "gnu"))]
-fn walk_stack(_frames: &mut [*mut c_void]) -> usize {
+fn capture_backtrace(_frames: &mut [*mut c_void]) -> usize {
     0
 }
 
 #[cfg(not(target_env = "gnu"))]
 fn print_frames(_frames: &[*mut c_void]) {}
 
-/// The log; standard error when there is none.
+/// Returns the descriptor of the server log, or standard error if there is no log.
 fn report_fd() -> c_int {
     if log::raw_fd() >= 0 { log::raw_fd() } else { libc::STDERR_FILENO }
 }
 
-fn put(parts: &[&[u8]]) {
+fn write_parts(parts: &[&[u8]]) {
     for part in parts {
-        // SAFETY: reads `part` only; a failure cannot be reported anywhere.
+        // SAFETY: the call only reads `part`. A failure is ignored because there is nowhere to report it.
         unsafe { libc::write(report_fd(), part.as_ptr().cast(), part.len()) };
     }
 }
 
-fn put_number(mut number: u64, base: u64) {
+fn write_number(mut number: u64, base: u64) {
     let mut digits = [0u8; 20];
     let mut at = digits.len();
     loop {
@@ -185,18 +191,18 @@ fn put_number(mut number: u64, base: u64) {
             break;
         }
     }
-    put(&[&digits[at..]]);
+    write_parts(&[&digits[at..]]);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::fork::{ChildEnd, fork, wait};
+    use crate::sys::fork::{ChildExit, fork, wait};
     use std::io::Read;
     use std::os::fd::AsRawFd;
 
-    /// Runs `action` in a child whose standard error is read.
-    fn report_of(action: impl FnOnce()) -> (String, ChildEnd) {
+    /// Runs `action` in a fork child and returns its crash report and exit status.
+    fn run_in_child(action: impl FnOnce()) -> (String, ChildExit) {
         let (mut reader, writer) = std::io::pipe().unwrap();
         let child = fork(|| {
             // SAFETY: both descriptors are open.
@@ -213,11 +219,11 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_access_is_reported() {
-        // SAFETY: none; that is the point. The child is meant to die of it.
+    fn segfault_writes_crash_report() {
+        // SAFETY: this write is deliberately invalid. It runs in a fork child that is expected to crash.
         let (report, end) =
-            report_of(|| unsafe { std::ptr::without_provenance_mut::<u8>(64).write_volatile(1) });
-        assert_eq!(end, ChildEnd::Killed(libc::SIGSEGV));
+            run_in_child(|| unsafe { std::ptr::without_provenance_mut::<u8>(64).write_volatile(1) });
+        assert_eq!(end, ChildExit::Killed(libc::SIGSEGV));
         for part in ["BUG REPORT START", "crashed by signal: 11, si_code: 1", "Address: 0x40", "call: debug"]
         {
             assert!(report.contains(part), "{part} missing in {report}");
@@ -227,13 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn alarms_are_reported_and_survived() {
-        let (report, end) = report_of(|| {
+    fn sigalrm_logs_stack_trace_without_exiting() {
+        let (report, end) = run_in_child(|| {
             signal_hook::low_level::raise(libc::SIGALRM).unwrap();
             set_watchdog(20);
             std::thread::sleep(std::time::Duration::from_millis(200));
         });
-        assert_eq!(end, ChildEnd::Exited(0));
+        assert_eq!(end, ChildExit::Exited(0));
         assert!(report.contains("Received SIGALRM") && report.contains("WATCHDOG TIMER EXPIRED"), "{report}");
     }
 }

@@ -1,62 +1,64 @@
-//! Moving live blocks so that sparse slabs of the allocator become empty and go back to the system: what is
-//! worth moving, and the move itself. Knows no structure: owners hand in their blocks and replace their
-//! pointers. A reader comes to learn which blocks active defragmentation moves, and what a look costs.
+//! Active defragmentation at the allocator level: decides which blocks to move, and moves them, so that
+//! sparse slabs become empty and return to the OS. Data structures pass in their blocks and update their own
+//! pointers.
 //!
-//! jemalloc serves blocks up to 14 KiB from slabs, runs of pages with blocks of one size (a *bin*). A slab is
-//! given back only when its last block is free. So a block is moved if its slab is fuller neither than the
-//! average of its bin (full slabs apart, which nobody empties) nor the slab that new blocks come from: the
-//! rule of Redis, here from the figures of jemalloc's `experimental.utilization.query` (about 70 ns a look).
-//! The number of full slabs is not among them; it is read once a slice and counted on from there.
+//! jemalloc serves blocks of up to 14 KiB from slabs, which are runs of pages with blocks of one size class
+//! (a *bin*). A slab is released only when all its blocks are free. As in Redis, a block is moved if its slab
+//! is no fuller than the average of the bin's non-full slabs and is not the slab that currently serves
+//! allocations. The numbers come from jemalloc's `experimental.utilization.query`, at about 70 ns per query.
+//! That query does not report the number of full slabs, so it is read once per time slice and then tracked
+//! incrementally.
 
 use super::alloc;
 use std::alloc::{Layout, handle_alloc_error};
 use std::ptr::NonNull;
 
-/// What [`Mover::wants`] says yes to.
+/// The blocks for which [`Defragger::should_move`] returns true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Select {
-    /// Blocks in slabs that are to become empty.
+pub enum DefragSelection {
+    /// Blocks in sparsely used slabs.
     Sparse,
-    /// All blocks: for tests of those who own them.
-    Everything,
+    /// All blocks. Used to test the pointer updates of data structures.
+    All,
 }
 
-/// The largest block that lies in a slab, in bytes.
+/// The largest block size served from a slab, in bytes.
 const SMALL_MAX: usize = 14 << 10;
 /// Size classes are multiples of this.
 const QUANTUM: usize = 8;
 
 /// Decides which blocks are moved, and moves them.
-pub struct Mover {
-    select: Select,
+pub struct Defragger {
+    selection: DefragSelection,
     query: Option<alloc::Mib<3>>,
     batch_query: Option<alloc::Mib<3>>,
     bins: Vec<Bin>,
-    /// The bin of a size: index by size in quanta.
+    /// Maps a block size, in multiples of `QUANTUM`, to its bin index.
     bin_of: Vec<u8>,
-    /// Counts slices: what a bin knows is of this one or stale.
+    /// Sequence number of the current time slice. Bin state from an earlier slice is stale.
     slice: u64,
-    /// Blocks that were moved.
+    /// Number of blocks moved.
     pub hits: u64,
-    /// Blocks that were looked at and stayed.
+    /// Number of blocks checked but not moved.
     pub misses: u64,
 }
 
-/// What is remembered of a bin.
+/// Cached state of one jemalloc bin.
 struct Bin {
     size: usize,
-    /// `stats.arenas.<all>.bins.<i>` and below.
+    /// MIBs under `stats.arenas.<all>.bins.<i>`.
     curslabs: Option<alloc::Mib<6>>,
     nonfull: Option<alloc::Mib<6>>,
-    /// The slice in which the rest was read.
+    /// The time slice in which `full_slabs` was read.
     slice: u64,
     full_slabs: usize,
-    /// The slab that new blocks came from at the last look; when it is another one, this one is full.
+    /// Address of the slab that served allocations at the last query. When it changes, the previous slab is
+    /// full.
     current: usize,
 }
 
-/// The answer of `experimental.utilization.query`: the slab that new blocks come from, and of the slab of the
-/// block and of its bin the numbers of blocks.
+/// The output of `experimental.utilization.query`: the slab that serves allocations, and the block counts of
+/// the queried slab and of its bin.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Utilization {
@@ -68,7 +70,7 @@ struct Utilization {
     bin_blocks: usize,
 }
 
-/// The answer of `experimental.utilization.batch_query` for one address.
+/// The output of `experimental.utilization.batch_query` for one address.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Slab {
@@ -77,22 +79,21 @@ struct Slab {
     bytes: usize,
 }
 
-impl Default for Mover {
+impl Default for Defragger {
     fn default() -> Self {
-        Mover::new(Select::Sparse)
+        Defragger::new(DefragSelection::Sparse)
     }
 }
 
-impl Mover {
-    /// A mover that has moved nothing yet.
-    pub fn new(select: Select) -> Mover {
+impl Defragger {
+    pub fn new(selection: DefragSelection) -> Defragger {
         let count = alloc::read::<u32>(c"arenas.nbins").unwrap_or(0) as usize;
         let bins: Vec<Bin> = (0..count).map(Bin::new).collect();
         let bin_of = |quanta: usize| bins.partition_point(|bin| bin.size < quanta * QUANTUM) as u8;
-        Mover {
-            select,
-            query: alloc::Mib::of(c"experimental.utilization.query"),
-            batch_query: alloc::Mib::of(c"experimental.utilization.batch_query"),
+        Defragger {
+            selection,
+            query: alloc::Mib::lookup(c"experimental.utilization.query"),
+            batch_query: alloc::Mib::lookup(c"experimental.utilization.batch_query"),
             bin_of: (0..=SMALL_MAX / QUANTUM).map(bin_of).collect(),
             bins,
             slice: 0,
@@ -101,28 +102,29 @@ impl Mover {
         }
     }
 
-    /// Begins a slice of moving: until [`Mover::end_slice`] the thread allocates and frees past its cache,
-    /// which would give blocks of sparse slabs out again and keep emptied slabs.
+    /// Starts a time slice and disables the thread cache until [`Defragger::end_slice`]. The cache would hand
+    /// out blocks from sparse slabs again and keep emptied slabs alive.
     pub fn begin_slice(&mut self) {
         alloc::set_thread_cache(false);
-        alloc::refresh();
+        alloc::refresh_stats();
         self.slice += 1;
     }
 
-    /// Ends a slice.
+    /// Ends a time slice and re-enables the thread cache.
     pub fn end_slice(&mut self) {
         alloc::set_thread_cache(true);
     }
 
-    /// Whether the block that `address` points into had better lie elsewhere. Counts nothing.
-    pub fn wants(&mut self, address: *const u8) -> bool {
-        if self.select == Select::Everything {
+    /// Returns true if the block that contains `address` should be moved. Does not update `hits` or `misses`.
+    pub fn should_move(&mut self, address: *const u8) -> bool {
+        if self.selection == DefragSelection::All {
             return true;
         }
-        let Some(found) = self.query.as_ref().and_then(|query| query.ask::<_, Utilization>(address)) else {
+        let Some(found) = self.query.as_ref().and_then(|query| query.query::<_, Utilization>(address)) else {
             return false;
         };
-        // Large blocks have pages of their own; the current slab is where they would be moved to.
+        // Skip full slabs, large blocks (which have their own pages) and the current slab (which is the
+        // destination).
         let in_current = address.addr().wrapping_sub(found.current) < found.bytes;
         if found.free == 0 || found.blocks <= 1 || in_current {
             return false;
@@ -132,46 +134,49 @@ impl Mover {
         let Some(bin) = self.bin_of.get(quanta).and_then(|bin| self.bins.get_mut(usize::from(*bin))) else {
             return false;
         };
-        bin.note(slice, found.current);
+        bin.update_full_slabs(slice, found.current);
         let (mut slabs, mut used) = (found.bin_blocks / found.blocks, found.bin_blocks - found.bin_free);
         let full = bin.full_slabs.min(slabs);
         slabs -= full;
         used = used.saturating_sub(full * found.blocks);
         if found.current != 0
             && let Some(query) = &self.batch_query
-            && let Some(current) = query.ask::<_, Slab>(found.current as *const u8)
+            && let Some(current) = query.query::<_, Slab>(found.current as *const u8)
         {
             slabs = slabs.saturating_sub(1);
             used = used.saturating_sub(current.blocks - current.free);
         }
-        // An eighth in favour of moving, or slabs that are all alike would stay as they are.
+        // Bias by one eighth toward moving. Otherwise, slabs that are all equally full would never be
+        // compacted.
         (found.blocks - found.free) * slabs <= used + used / 8
     }
 
-    /// Moves a block if that is wanted: its new place, or none when it stays where it is.
+    /// Moves a block if [`Defragger::should_move`] selects it. Returns the new address, or `None` if the
+    /// block stays in place.
     ///
     /// # Safety
-    /// `block` is a live block of the global allocator that was asked for with `layout`. The caller owns it
-    /// alone; when there is a new place, the block is there, and the old one is free: all pointers to it have
-    /// to be replaced before anything reads them.
+    /// `block` must be a live block of the global allocator, allocated with `layout` and owned exclusively by
+    /// the caller. If a new address is returned, the old block has been freed, and the caller must update
+    /// every pointer to it before that pointer is used.
     #[inline]
-    pub unsafe fn moved(&mut self, block: NonNull<u8>, layout: Layout) -> Option<NonNull<u8>> {
-        if !self.wants(block.as_ptr()) {
+    pub unsafe fn maybe_move(&mut self, block: NonNull<u8>, layout: Layout) -> Option<NonNull<u8>> {
+        if !self.should_move(block.as_ptr()) {
             self.misses += 1;
             return None;
         }
-        // SAFETY: the caller's promise.
-        Some(unsafe { self.carry(block, layout) })
+        // SAFETY: `move_block` has the same requirements as this function, and the caller upholds them.
+        Some(unsafe { self.move_block(block, layout) })
     }
 
-    /// Moves a block.
+    /// Moves a block unconditionally.
     ///
     /// # Safety
-    /// As for [`Mover::moved`].
-    unsafe fn carry(&mut self, block: NonNull<u8>, layout: Layout) -> NonNull<u8> {
+    /// The requirements of [`Defragger::maybe_move`] apply.
+    unsafe fn move_block(&mut self, block: NonNull<u8>, layout: Layout) -> NonNull<u8> {
         self.hits += 1;
-        // SAFETY: the layout is that of a live block, so its size is not 0; both blocks have room for it, and
-        // a new block is no part of a live one.
+        // SAFETY: `layout` belongs to a live block, so its size is nonzero. Both blocks are valid for that
+        // size, and a new block cannot overlap a live one. The caller owns the old block, which is freed once
+        // with its layout.
         unsafe {
             let new = alloc::allocate_uncached(layout);
             let Some(new) = NonNull::new(new) else { handle_alloc_error(layout) };
@@ -181,8 +186,8 @@ impl Mover {
         }
     }
 
-    /// Counts a container that was built anew, since nobody can reach its blocks.
-    pub fn note_rebuilt(&mut self) {
+    /// Counts a hit for a container that was rebuilt because its blocks are not directly accessible.
+    pub fn record_rebuild(&mut self) {
         self.hits += 1;
     }
 }
@@ -199,12 +204,12 @@ impl Bin {
         }
     }
 
-    /// Brings the number of full slabs up to date.
-    fn note(&mut self, slice: u64, current: usize) {
+    /// Updates the number of full slabs.
+    fn update_full_slabs(&mut self, slice: u64, current: usize) {
         if self.slice != slice {
             let read = |stat: &Option<alloc::Mib<6>>| stat.as_ref().and_then(|stat| stat.read::<usize>());
             let (slabs, nonfull) = (read(&self.curslabs).unwrap_or(0), read(&self.nonfull).unwrap_or(0));
-            // The current slab is neither full nor among those that jemalloc calls not full.
+            // jemalloc counts the current slab as neither full nor non-full.
             let others = slabs.saturating_sub(usize::from(current != 0));
             (self.slice, self.full_slabs) = (slice, others.saturating_sub(nonfull));
         } else if self.current != current {
@@ -221,11 +226,11 @@ mod tests {
     use std::alloc::{alloc, dealloc};
 
     #[test]
-    fn blocks_of_sparse_slabs_are_gathered() {
-        // A class of its own, so that other tests do not disturb the figures much.
+    fn blocks_in_sparse_slabs_are_compacted() {
+        // Use an uncommon size class, so that concurrent tests barely affect the stats.
         let layout = Layout::from_size_align(3_000, 8).unwrap();
         let mut rng = Rng::from_seed(3);
-        // SAFETY: the size is not 0; all blocks are freed once, at the end or when they are dropped here.
+        // SAFETY: the size is nonzero, and each new block is large enough and aligned for a `u32`.
         let blocks: Vec<NonNull<u8>> = (0..4_000u32)
             .map(|i| unsafe {
                 let block = NonNull::new(alloc(layout)).unwrap();
@@ -234,28 +239,29 @@ mod tests {
             })
             .collect();
         let (mut live, dead): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|_| rng.below(10) < 3);
-        // SAFETY: as above.
+        // SAFETY: each of these blocks is live and is freed once, with its layout.
         dead.into_iter().for_each(|block| unsafe { dealloc(block.as_ptr(), layout) });
-        // SAFETY: as above.
+        // SAFETY: these blocks are live and were initialized above.
         let mut marks: Vec<u32> = live.iter().map(|block| unsafe { block.cast().read() }).collect();
         let before = alloc::stats().fragmented;
-        let mut mover = Mover::default();
+        let mut defragger = Defragger::default();
         for _ in 0..3 {
-            mover.begin_slice();
+            defragger.begin_slice();
             for block in &mut live {
-                // SAFETY: the block is ours, and the list holds the only pointer to it.
-                if let Some(new) = unsafe { mover.moved(*block, layout) } {
+                // SAFETY: the block is live, was allocated with `layout`, and `live` holds the only pointer
+                // to it.
+                if let Some(new) = unsafe { defragger.maybe_move(*block, layout) } {
                     *block = new;
                 }
             }
-            mover.end_slice();
+            defragger.end_slice();
         }
         let after = alloc::stats().fragmented;
-        let (hits, count) = (mover.hits, live.len() as u64);
+        let (hits, count) = (defragger.hits, live.len() as u64);
         assert!(hits > count / 3 && hits < count, "{hits} of {count}");
         assert!(before > after + 3_000_000, "{before} {after}");
         for block in live.into_iter().rev() {
-            // SAFETY: as above.
+            // SAFETY: the block is live and initialized, and is freed once, with its layout.
             unsafe {
                 assert_eq!(Some(block.cast().read()), marks.pop());
                 dealloc(block.as_ptr(), layout);
@@ -264,40 +270,41 @@ mod tests {
     }
 
     #[test]
-    fn bins_are_told_by_their_slabs() {
-        let mover = Mover::default();
-        assert!(mover.bins.len() > 30 && mover.query.is_some() && mover.batch_query.is_some());
-        for (i, bin) in mover.bins.iter().enumerate() {
+    fn bin_is_derived_from_slab_geometry() {
+        let defragger = Defragger::default();
+        assert!(defragger.bins.len() > 30 && defragger.query.is_some() && defragger.batch_query.is_some());
+        for (i, bin) in defragger.bins.iter().enumerate() {
             // SAFETY: the size is not 0; the block is freed with its layout.
             unsafe {
                 let layout = Layout::from_size_align(bin.size, 8).unwrap();
                 let block = alloc(layout);
-                let found: Utilization = mover.query.as_ref().unwrap().ask(block.cast_const()).unwrap();
+                let found: Utilization = defragger.query.as_ref().unwrap().query(block.cast_const()).unwrap();
                 assert_eq!(found.bytes / found.blocks, bin.size);
-                assert_eq!(usize::from(mover.bin_of[bin.size / QUANTUM]), i);
+                assert_eq!(usize::from(defragger.bin_of[bin.size / QUANTUM]), i);
                 dealloc(block, layout);
             }
         }
-        assert_eq!(mover.bins.last().unwrap().size, SMALL_MAX);
+        assert_eq!(defragger.bins.last().unwrap().size, SMALL_MAX);
     }
 
     #[test]
-    fn alignment_and_contents_are_kept() {
-        let mut mover = Mover::new(Select::Everything);
+    fn move_preserves_alignment_and_contents() {
+        let mut defragger = Defragger::new(DefragSelection::All);
         for (size, align) in [(1, 1), (24, 8), (192, 64), (4096, 64), (100_000, 8), (40, 32)] {
             let layout = Layout::from_size_align(size, align).unwrap();
-            // SAFETY: the block is ours and freed once, with its layout.
+            // SAFETY: the size is nonzero. The test owns the block, accesses only `size` bytes of it, and
+            // frees it once with its layout.
             unsafe {
                 let block = NonNull::new(alloc(layout)).unwrap();
                 block.write_bytes(0x5a, size);
-                let held = alloc::held_by_thread();
-                let new = mover.moved(block, layout).unwrap();
-                assert_eq!(alloc::held_by_thread(), held);
+                let held = alloc::thread_net_allocated();
+                let new = defragger.maybe_move(block, layout).unwrap();
+                assert_eq!(alloc::thread_net_allocated(), held);
                 assert!(new.addr().get().is_multiple_of(align));
                 assert!((0..size).all(|i| new.add(i).read() == 0x5a));
                 dealloc(new.as_ptr(), layout);
             }
         }
-        assert_eq!((mover.hits, mover.misses), (6, 0));
+        assert_eq!((defragger.hits, defragger.misses), (6, 0));
     }
 }

@@ -1,4 +1,5 @@
-//! Files that must survive a crash: replace whole, sync, sync the directory, lock. Formats are elsewhere.
+//! Crash-safe file operations: atomic replacement, fsync of files and directories, and locking. Tests can
+//! inject disk faults into them through [`DiskFault`].
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, IoSlice, Seek, SeekFrom, Write};
@@ -10,21 +11,23 @@ use std::time::UNIX_EPOCH;
 
 use super::process::check;
 
-/// Replaces the file at `path` so that a crash at any moment leaves either the old or the new content whole:
-/// new file, fsync, rename, fsync of the directory. On an error the old file is untouched. Who may read the
-/// old one may read the new one, and nobody else; a link to a file stays one.
+/// Replaces the file at `path` so that a crash leaves either the complete old or the complete new contents.
+/// The steps are: write a temporary file, fsync it, rename it, and fsync the directory. An error before the
+/// rename leaves the old file untouched. The owner and mode are preserved where possible, access is never
+/// widened, and symbolic links are followed.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, |file| append(file, 0, bytes).1)
+    replace_atomically(path, |file| append(file, 0, bytes).1)
 }
 
-/// The same for content that depends on the new file itself.
-pub fn replace(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
+/// Like [`write_atomically`], but `write` produces the contents and has access to the new file.
+pub fn replace_atomically(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let temporary = temporary_beside(&path);
+    let temporary = temp_path(&path);
     let written = create(&temporary).and_then(|file| {
         if let Ok(old) = fs::metadata(&path) {
             let mut mode = old.mode();
-            // Only root may give files away. Another group may not read what that one may.
+            // Only root can change the owner. If the group cannot be preserved either, the new group must not
+            // inherit the old group's permissions.
             if fchown(&file, Some(old.uid()), Some(old.gid())).is_err() && file.metadata()?.gid() != old.gid()
             {
                 mode &= !0o070;
@@ -36,88 +39,95 @@ pub fn replace(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -> io::
         rename_durably(&temporary, &path)
     });
     if written.is_err() {
-        // The error that matters is the first one.
+        // Report the original error, not a cleanup failure.
         let _ = remove(&temporary);
     }
     written
 }
 
-/// When a file was made, in nanoseconds since 1970: no copy of it has the same time. 0 where the file system
-/// does not know.
-pub fn birth_ns(file: &File) -> io::Result<u128> {
-    let born = file.metadata()?.created().ok();
-    Ok(born.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |since| since.as_nanos()))
+/// Returns a file's creation time as Unix time in ns, which distinguishes the file from its copies. Returns 0
+/// if the file system does not record creation times.
+pub fn creation_time_ns(file: &File) -> io::Result<u128> {
+    let created = file.metadata()?.created().ok();
+    Ok(created.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |since| since.as_nanos()))
 }
 
-/// A name in the same directory (so that renaming is atomic) that no other process uses.
-pub fn temporary_beside(path: &Path) -> PathBuf {
-    temporary_of(path, std::process::id())
+/// Returns a temporary path that is unique to this process. It is in the same directory as `path`, so that a
+/// rename is atomic.
+pub fn temp_path(path: &Path) -> PathBuf {
+    temp_path_for_pid(path, std::process::id())
 }
 
-/// The same for the process of this number.
-pub fn temporary_of(path: &Path, pid: u32) -> PathBuf {
+/// Returns the temporary path that process `pid` uses for `path`.
+pub fn temp_path_for_pid(path: &Path, pid: u32) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}.{pid}.tmp"))
 }
 
-/// Deletes what processes that were killed have left in a directory. `of_process` names the file that the
-/// process of a number writes. Files of processes that run are left alone, but for this one: at its start it
-/// has none, and in a container all have had its number.
-pub fn sweep(directory: &Path, of_process: impl Fn(u32) -> PathBuf) {
+/// Deletes temporary files that killed processes left in `directory`. `path_for_pid` returns the file that a
+/// given process writes. Files of other running processes are kept. Files with this process's PID are
+/// deleted: it has none at startup, and in a container every earlier run had the same PID.
+pub fn remove_stale_temp_files(directory: &Path, path_for_pid: impl Fn(u32) -> PathBuf) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let text = name.to_string_lossy();
         let mut numbers = text.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok());
-        let Some(pid) = numbers.find(|pid| of_process(*pid).file_name() == Some(&name)) else { continue };
+        let Some(pid) = numbers.find(|pid| path_for_pid(*pid).file_name() == Some(&name)) else { continue };
         if pid != std::process::id() && super::fork::is_running(pid) {
             continue;
         }
-        log::info!(target: "aikv", "Removing {text}, which process {pid} did not finish");
+        log::info!(target: "aikv", "Removing temporary file {text} left by process {pid}");
         if let Err(error) = fs::remove_file(entry.path()) {
-            log::warn!(target: "aikv", "Removing {text}: {error}");
+            log::warn!(target: "aikv", "Failed to remove {text}: {error}");
         }
     }
 }
 
-/// Renames a file that is already synced and makes the new name durable.
+/// Renames a file that has already been fsynced, and fsyncs the target directory.
 pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
-    Fault::strike(Operation::Rename)?;
+    DiskFault::maybe_fail(FileOperation::Rename)?;
     fs::rename(from, to)?;
     fsync_dir(directory_of(to))
 }
 
-/// Creates a file for writing, or empties it.
+/// Creates or truncates a file for writing.
 pub fn create(path: &Path) -> io::Result<File> {
-    Fault::strike(Operation::Create)?;
+    DiskFault::maybe_fail(FileOperation::Create)?;
     File::create(path)
 }
 
-/// Opens a file for adding to its end; creates it if need be.
+/// Opens a file for appending and reading, creating it if necessary.
 pub fn open_append(path: &Path) -> io::Result<File> {
-    Fault::strike(Operation::Create)?;
+    DiskFault::maybe_fail(FileOperation::Create)?;
     File::options().create(true).append(true).read(true).open(path)
 }
 
-/// Adds all bytes to a file that has `at`, or as many as it takes: their number, and why it were not all.
-pub fn append(file: &File, at: u64, bytes: &[u8]) -> (usize, io::Result<()>) {
-    append_all(file, at, &mut [IoSlice::new(bytes)])
+/// Appends `bytes` to a file whose current length is `file_len`. Returns the number of bytes written, and the
+/// error if the write was incomplete.
+pub fn append(file: &File, file_len: u64, bytes: &[u8]) -> (usize, io::Result<()>) {
+    append_vectored(file, file_len, &mut [IoSlice::new(bytes)])
 }
 
-/// The same with bytes that lie in several places.
-pub fn append_all(mut file: &File, at: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>) {
-    /// What one call takes (IOV_MAX).
+/// Vectored version of [`append`].
+pub fn append_vectored(
+    mut file: &File,
+    file_len: u64,
+    slices: &mut [IoSlice<'_>],
+) -> (usize, io::Result<()>) {
+    /// `IOV_MAX`.
     const SLICES_MAX: usize = 1024;
     let (mut written, mut rest) = (0, slices);
     while !rest.is_empty() {
-        let some = &rest[..rest.len().min(SLICES_MAX)];
-        let wanted = some.iter().map(|slice| slice.len()).sum();
-        let result =
-            Fault::allowed(at + written as u64, wanted).and_then(|allowed| match allowed == wanted {
-                true => file.write_vectored(some),
-                false => file.write(&some[0][..allowed.min(some[0].len())]),
-            });
+        let batch = &rest[..rest.len().min(SLICES_MAX)];
+        let batch_len = batch.iter().map(|slice| slice.len()).sum();
+        let result = DiskFault::allowed_write_len(file_len + written as u64, batch_len).and_then(|allowed| {
+            match allowed == batch_len {
+                true => file.write_vectored(batch),
+                false => file.write(&batch[0][..allowed.min(batch[0].len())]),
+            }
+        });
         match result {
-            Ok(0) if wanted > 0 => return (written, Err(io::ErrorKind::WriteZero.into())),
+            Ok(0) if batch_len > 0 => return (written, Err(io::ErrorKind::WriteZero.into())),
             Ok(n) => {
                 written += n;
                 IoSlice::advance_slices(&mut rest, n);
@@ -129,68 +139,66 @@ pub fn append_all(mut file: &File, at: u64, slices: &mut [IoSlice<'_>]) -> (usiz
     (written, Ok(()))
 }
 
-/// Cuts a file to a length.
 pub fn truncate(file: &File, length: u64) -> io::Result<()> {
-    Fault::strike(Operation::Truncate)?;
+    DiskFault::maybe_fail(FileOperation::Truncate)?;
     file.set_len(length)
 }
 
-/// Whether an open file is what a path leads to.
-pub fn is_at(file: &File, path: &Path) -> bool {
+/// Returns false if `path` definitely no longer refers to the open `file`.
+pub fn is_at_path(file: &File, path: &Path) -> bool {
     let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
     match (file.metadata(), fs::metadata(path)) {
-        (Ok(own), Ok(found)) => identity(own) == identity(found),
-        // Only what is certain counts.
+        (Ok(opened), Ok(found)) => identity(opened) == identity(found),
+        // Other errors are inconclusive, so assume that the file is still in place.
         (_, Err(error)) => !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
         _ => true,
     }
 }
 
-/// Renames without syncing the directory: something that syncs it follows.
+/// Renames a file without fsyncing the directory. The caller must fsync the directory later.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    Fault::strike(Operation::Rename)?;
+    DiskFault::maybe_fail(FileOperation::Rename)?;
     fs::rename(from, to)
 }
 
-/// Deletes a file.
 pub fn remove(path: &Path) -> io::Result<()> {
-    Fault::strike(Operation::Remove)?;
+    DiskFault::maybe_fail(FileOperation::Remove)?;
     fs::remove_file(path)
 }
 
-/// Deletes a file that may not be there. That it cannot be deleted is told in the log.
-pub fn remove_if_there(path: &Path) {
+/// Deletes a file if it exists, and logs a warning on failure.
+pub fn remove_if_exists(path: &Path) {
     match remove(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            log::warn!(target: "aikv", "Removing {}: {error}", path.display());
+            log::warn!(target: "aikv", "Failed to remove {}: {error}", path.display());
         }
         _ => {}
     }
 }
 
-/// Waits until content and metadata of a file are on disk.
+/// Flushes a file's data and metadata to disk.
 pub fn fsync(file: &File) -> io::Result<()> {
-    Fault::strike(Operation::Sync)?;
+    DiskFault::maybe_fail(FileOperation::Sync)?;
     file.sync_all()
 }
 
-/// Waits until the content of a file, and what is needed to read it back, is on disk.
+/// Flushes a file's data, and the metadata needed to read it back, to disk.
 pub fn fdatasync(file: &File) -> io::Result<()> {
-    Fault::strike(Operation::Sync)?;
+    DiskFault::maybe_fail(FileOperation::Sync)?;
     file.sync_data()
 }
 
-/// Waits until the names in a directory are on disk. File systems that cannot do it (EINVAL) have nothing to
-/// make durable.
+/// Flushes a directory's entries to disk. `EINVAL` is ignored, because it means that the file system does not
+/// support fsync on directories.
 pub fn fsync_dir(directory: &Path) -> io::Result<()> {
-    Fault::strike(Operation::Sync)?;
+    DiskFault::maybe_fail(FileOperation::Sync)?;
     match File::open(directory)?.sync_all() {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         result => result,
     }
 }
 
-/// The directory part of a path, `.` when it has none.
+/// Returns the parent directory of `path`, or `.` if it has none.
 pub fn directory_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -198,8 +206,9 @@ pub fn directory_of(path: &Path) -> &Path {
     }
 }
 
-/// Creates (if need be) and locks a file for this process alone. None when another process holds it. The
-/// lock ends when the file is dropped, at the latest with the process; children inherit it.
+/// Takes an exclusive `flock` on a file, creating it if necessary. Returns `None` if another process holds
+/// the lock. Fork children inherit the lock, and it is released when the last copy of the descriptor is
+/// closed.
 pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().create(true).read(true).append(true).open(path)?;
     match file.try_lock() {
@@ -209,12 +218,16 @@ pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Keeps [`lock_unused`] away from a file for as long as it is open here. Not every file system can.
-pub fn note_use(file: &File) {
+/// Takes a shared lock that makes [`lock_unused`] fail while the file is open. Best effort: some file systems
+/// do not support locks.
+pub fn mark_in_use(file: &File) {
     drop(file.try_lock_shared());
 }
 
-/// Locks a file that no server uses; an error if one does. The lock ends when the file is dropped.
+/// Takes an exclusive lock, held until the returned file is dropped.
+///
+/// # Errors
+/// Returns `ResourceBusy` if a running server is using the file.
 pub fn lock_unused(path: &Path) -> io::Result<File> {
     let file = File::open(path)?;
     match file.try_lock() {
@@ -226,14 +239,15 @@ pub fn lock_unused(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Creates (if need be) and locks a file for this process alone. False when another process holds it. The
-/// lock ends with the process, whatever its children do, and also when anybody here closes the file once: so
-/// this leaves it open for good, and nobody else may open it.
-pub fn lock_for_good(path: &Path) -> io::Result<bool> {
+/// Takes an exclusive POSIX lock on a file, creating it if necessary. Returns false if another process holds
+/// the lock. Fork children do not inherit the lock, so it is released when this process exits. Closing any
+/// descriptor of the file would also release it, so the descriptor is leaked and no other code in this
+/// process may open the file.
+pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
     let file = File::options().create(true).append(true).open(path)?;
     let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
     let lock = libc::flock { l_type, l_whence, l_start: 0, l_len: 0, l_pid: 0 };
-    // SAFETY: an open descriptor, and a description of a lock that lives during the call.
+    // SAFETY: the descriptor is open, and `lock` outlives the call.
     match check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLK, &raw const lock) }) {
         Ok(()) => {
             std::mem::forget(file);
@@ -244,57 +258,58 @@ pub fn lock_for_good(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Starts writing a part of a file to disk without waiting for metadata, so that the fsync at the end of a
-/// big file finds little left to do.
+/// Starts writeback of a byte range without flushing metadata, so that the final fsync of a large file has
+/// little left to do.
 pub fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     let (offset, length) = (offset as libc::off64_t, length as libc::off64_t);
-    // SAFETY: an open descriptor; no memory is involved.
+    // SAFETY: the descriptor is open, and the call takes no pointers.
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) })
 }
 
-/// Tells the kernel that the file's pages need not stay in its cache (snapshots are read once). Errors do no
-/// harm and are dropped.
+/// Advises the kernel to drop the file's pages from the page cache, because snapshots are read at most once.
+/// Errors are harmless and are ignored.
 pub fn drop_cache(file: &File) {
-    // SAFETY: an open descriptor; no memory is involved.
+    // SAFETY: the descriptor is open, and the call takes no pointers.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
-/// A file that is written from its start to its end. What is written may be sent to disk on the way, so that
-/// the sync at the end finds little left to do.
+/// A sequentially written file. Writeback can be started along the way, so that the final fsync has little
+/// left to do.
 #[derive(Debug)]
-pub struct OutFile {
+pub struct SequentialFile {
     file: File,
-    at: u64,
-    sent: u64,
-    send_every: u64,
+    written_bytes: u64,
+    writeback_offset: u64,
+    writeback_interval: u64,
 }
 
-/// Bytes after which a file is sent on to disk.
-const SEND_BYTES: u64 = 4 << 20;
+/// Number of bytes between incremental writebacks.
+const WRITEBACK_BYTES: u64 = 4 << 20;
 
-/// When the content of a file goes to disk.
+/// When a [`SequentialFile`] starts writeback. See `rdb-save-incremental-fsync` and
+/// `aof-rewrite-incremental-fsync`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sending {
-    /// Some megabytes at a time, while it is written.
+pub enum WritebackMode {
+    /// After every 4 MiB written.
     Incremental,
-    /// At the end.
+    /// Only at the final fsync.
     AtEnd,
 }
 
-impl OutFile {
-    /// Creates the file, or empties it.
-    pub fn create(path: &Path, sending: Sending) -> io::Result<OutFile> {
-        let send_every = if sending == Sending::Incremental { SEND_BYTES } else { u64::MAX };
-        Ok(OutFile { file: create(path)?, at: 0, sent: 0, send_every })
+impl SequentialFile {
+    /// Creates or truncates the file.
+    pub fn create(path: &Path, mode: WritebackMode) -> io::Result<SequentialFile> {
+        let writeback_interval = if mode == WritebackMode::Incremental { WRITEBACK_BYTES } else { u64::MAX };
+        Ok(SequentialFile { file: create(path)?, written_bytes: 0, writeback_offset: 0, writeback_interval })
     }
 
-    /// Waits until everything is on disk.
+    /// Fsyncs the file.
     pub fn sync(&self) -> io::Result<()> {
         fsync(&self.file)
     }
 
-    /// Waits until everything is on disk; the kernel need not keep it in memory.
+    /// Fsyncs the file and drops it from the page cache.
     pub fn finish(self) -> io::Result<()> {
         self.sync()?;
         drop_cache(&self.file);
@@ -302,14 +317,14 @@ impl OutFile {
     }
 }
 
-impl Write for OutFile {
+impl Write for SequentialFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let allowed = Fault::allowed(self.at, bytes.len())?;
+        let allowed = DiskFault::allowed_write_len(self.written_bytes, bytes.len())?;
         let written = self.file.write(&bytes[..allowed])?;
-        self.at += written as u64;
-        if self.at - self.sent >= self.send_every {
-            sync_range(&self.file, self.sent, self.at - self.sent)?;
-            self.sent = self.at;
+        self.written_bytes += written as u64;
+        if self.written_bytes - self.writeback_offset >= self.writeback_interval {
+            sync_range(&self.file, self.writeback_offset, self.written_bytes - self.writeback_offset)?;
+            self.writeback_offset = self.written_bytes;
         }
         Ok(written)
     }
@@ -319,74 +334,71 @@ impl Write for OutFile {
     }
 }
 
-impl Seek for OutFile {
+impl Seek for SequentialFile {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.file.seek(to)
     }
 }
 
-/// What an injected fault makes fail.
+/// A kind of file operation that a [`DiskFault`] can make fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Operation {
-    /// Writing behind the first bytes of a file.
+pub enum FileOperation {
+    /// Writing past [`DiskFault::after_bytes`].
     Write = 1,
-    /// Syncing a file.
     Sync = 2,
-    /// Renaming a file.
     Rename = 3,
     /// Creating a file, or opening it for writing.
     Create = 4,
-    /// Cutting a file.
     Truncate = 5,
-    /// Deleting a file.
     Remove = 6,
 }
 
-/// A fault of the disk, for tests (DEBUG DISK-FAULT). It holds for this process and the children it makes
-/// from then on.
+/// An injected disk fault for tests (`DEBUG DISK-FAULT`). It applies to this process and to children forked
+/// afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fault {
-    /// What fails.
-    pub operation: Operation,
-    /// The system's error number; 0: writes take a few bytes at a time, and nothing fails.
+pub struct DiskFault {
+    pub operation: FileOperation,
+    /// The `errno` to return. For writes, 0 causes short writes instead of errors.
     pub errno: i32,
-    /// Bytes of a file that can still be written.
-    pub after: u64,
+    /// The file size up to which writes still succeed.
+    pub after_bytes: u64,
 }
 
-/// Bytes that a short write takes.
-const SHORT_WRITE: usize = 7;
+/// Maximum size of an injected short write, in bytes.
+const SHORT_WRITE_BYTES: usize = 7;
 
-static FAULTY: AtomicU8 = AtomicU8::new(0);
+static FAULT_OPERATION: AtomicU8 = AtomicU8::new(0);
 static FAULT_ERRNO: AtomicI32 = AtomicI32::new(0);
 static FAULT_AFTER: AtomicU64 = AtomicU64::new(0);
-/// See [`Fault::fail_nth`]: the operations to come until the first that fails, and how many fail.
+/// State of [`DiskFault::fail_nth`]: the number of operations before the first failure, and the number of
+/// failures.
 static NTH: AtomicI64 = AtomicI64::new(i64::MAX);
 static NTH_COUNT: AtomicI64 = AtomicI64::new(0);
 
-impl Fault {
-    /// Lets the disk fail, or no longer.
-    pub fn inject(fault: Option<Fault>) {
+impl DiskFault {
+    /// Installs a fault, or clears it with `None`.
+    pub fn inject(fault: Option<DiskFault>) {
         FAULT_ERRNO.store(fault.map_or(0, |fault| fault.errno), Ordering::Relaxed);
-        FAULT_AFTER.store(fault.map_or(0, |fault| fault.after), Ordering::Relaxed);
-        FAULTY.store(fault.map_or(0, |fault| fault.operation as u8), Ordering::Release);
+        FAULT_AFTER.store(fault.map_or(0, |fault| fault.after_bytes), Ordering::Relaxed);
+        FAULT_OPERATION.store(fault.map_or(0, |fault| fault.operation as u8), Ordering::Release);
     }
 
-    /// Lets `count` file operations of any kind fail, from the `nth` (from 0) on. With all of them from there
-    /// on, files stay as a process leaves them that is killed at that moment.
+    /// Makes `count` consecutive file operations of any kind fail, starting with the `nth` (zero-based).
+    /// Failing all remaining operations leaves the files as if the process had been killed at that point.
     pub fn fail_nth(nth: i64, count: i64) {
         NTH_COUNT.store(count, Ordering::Relaxed);
         NTH.store(nth, Ordering::Release);
     }
 
-    /// How many more operations until the first one fails; negative: so many came behind it.
+    /// Returns the number of operations before the first failure. A negative result counts the operations
+    /// since then.
     pub fn until_nth() -> i64 {
         NTH.load(Ordering::Acquire)
     }
 
-    /// Counts an operation; an error if it is one of those that are to fail.
-    fn count() -> io::Result<()> {
+    /// Counts one operation and returns `EIO` if [`DiskFault::fail_nth`] selected it.
+    fn count_operation() -> io::Result<()> {
         if NTH.load(Ordering::Acquire) == i64::MAX {
             return Ok(());
         }
@@ -397,39 +409,39 @@ impl Fault {
         }
     }
 
-    fn is_injected(operation: Operation) -> bool {
-        FAULTY.load(Ordering::Acquire) == operation as u8
+    fn is_injected(operation: FileOperation) -> bool {
+        FAULT_OPERATION.load(Ordering::Acquire) == operation as u8
     }
 
-    /// The error of an operation, if it is to fail.
-    pub fn strike(operation: Operation) -> io::Result<()> {
-        Fault::count()?;
-        match Fault::is_injected(operation) {
+    /// Returns the injected error, if any, for `operation`.
+    pub fn maybe_fail(operation: FileOperation) -> io::Result<()> {
+        DiskFault::count_operation()?;
+        match DiskFault::is_injected(operation) {
             true => Err(io::Error::from_raw_os_error(FAULT_ERRNO.load(Ordering::Relaxed))),
             false => Ok(()),
         }
     }
 
-    /// How many of `len` bytes may be written to a file that has `at`.
-    pub fn allowed(at: u64, len: usize) -> io::Result<usize> {
-        Fault::count()?;
-        if !Fault::is_injected(Operation::Write) {
+    /// Returns how many of `len` bytes may be written to a file of length `file_len`, or the injected error.
+    pub fn allowed_write_len(file_len: u64, len: usize) -> io::Result<usize> {
+        DiskFault::count_operation()?;
+        if !DiskFault::is_injected(FileOperation::Write) {
             return Ok(len);
         }
-        let room = FAULT_AFTER.load(Ordering::Relaxed).saturating_sub(at);
+        let remaining = FAULT_AFTER.load(Ordering::Relaxed).saturating_sub(file_len);
         match FAULT_ERRNO.load(Ordering::Relaxed) {
-            0 => Ok(len.min(SHORT_WRITE)),
-            _ if room > 0 => Ok(len.min(usize::try_from(room).unwrap_or(usize::MAX))),
+            0 => Ok(len.min(SHORT_WRITE_BYTES)),
+            _ if remaining > 0 => Ok(len.min(usize::try_from(remaining).unwrap_or(usize::MAX))),
             errno => Err(io::Error::from_raw_os_error(errno)),
         }
     }
 }
 
-/// Tests that inject faults, or would meet them, run one after the other: there is one disk.
+/// Serializes tests that inject disk faults or could be hit by them, because faults are process-wide.
 #[cfg(test)]
 pub fn exclusive() -> std::sync::MutexGuard<'static, ()> {
-    static ONE: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    ONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    static LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -437,31 +449,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broken_disk_leaves_the_old_file() {
-        let _alone = exclusive();
+    fn disk_fault_leaves_old_file_intact() {
+        let _guard = exclusive();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         write_atomically(&path, b"old").unwrap();
-        for operation in [Operation::Create, Operation::Write, Operation::Sync, Operation::Rename] {
-            Fault::inject(Some(Fault { operation, errno: libc::ENOSPC, after: 1 }));
+        for operation in
+            [FileOperation::Create, FileOperation::Write, FileOperation::Sync, FileOperation::Rename]
+        {
+            DiskFault::inject(Some(DiskFault { operation, errno: libc::ENOSPC, after_bytes: 1 }));
             let error = write_atomically(&path, b"new").unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
             assert_eq!(fs::read(&path).unwrap(), b"old");
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "{operation:?}");
         }
-        Fault::inject(None);
+        DiskFault::inject(None);
         let file = open_append(&path).unwrap();
-        Fault::inject(Some(Fault { operation: Operation::Write, errno: libc::ENOSPC, after: 5 }));
+        DiskFault::inject(Some(DiskFault {
+            operation: FileOperation::Write,
+            errno: libc::ENOSPC,
+            after_bytes: 5,
+        }));
         let (written, result) = append(&file, 3, b"1234");
-        Fault::inject(None);
+        DiskFault::inject(None);
         assert!(written == 2 && result.is_err());
         truncate(&file, 3).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"old");
     }
 
     #[test]
-    fn replaces_whole_and_leaves_nothing_behind() {
-        let _alone = exclusive();
+    fn atomic_write_keeps_mode_and_symlink_and_cleans_up() {
+        let _guard = exclusive();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         write_atomically(&path, b"one").unwrap();
@@ -473,7 +491,7 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
         fs::remove_file(&link).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"two");
-        // A directory in the way: the rename fails, the temporary file is gone.
+        // The target is a directory, so the rename fails and the temporary file must be removed.
         let taken = dir.path().join("taken");
         fs::create_dir(&taken).unwrap();
         assert!(write_atomically(&taken, b"x").is_err());
@@ -482,14 +500,14 @@ mod tests {
     }
 
     #[test]
-    fn locks_exclude() {
+    fn try_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         let held = try_lock(&path).unwrap();
         assert!(held.is_some());
         assert!(try_lock(&path).unwrap().is_none());
         drop(held);
-        // A process that another test has just forked may hold it a little longer.
+        // A child forked by a concurrent test may hold the lock a little longer.
         let is_free = |_| {
             std::thread::sleep(std::time::Duration::from_millis(10));
             try_lock(&path).unwrap().is_some()
@@ -498,8 +516,8 @@ mod tests {
     }
 
     #[test]
-    fn paths_and_hints() {
-        let _alone = exclusive();
+    fn path_and_fsync_helpers_succeed() {
+        let _guard = exclusive();
         assert_eq!(directory_of(Path::new("a")), Path::new("."));
         assert_eq!(directory_of(Path::new("/a/b")), Path::new("/a"));
         let dir = tempfile::tempdir().unwrap();

@@ -1,34 +1,37 @@
-//! The network interfaces of this machine.
+//! Queries the IP addresses of the local network interfaces.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ptr;
 
-/// Whether an IP address is one of this machine's. That a socket can be bound to it does not tell: the system
-/// may allow that for any (`net.ipv4.ip_nonlocal_bind`).
-pub fn have(ip: IpAddr) -> bool {
+/// Returns true if `ip` belongs to this host. A successful `bind` is not proof, because
+/// `net.ipv4.ip_nonlocal_bind` allows binding to any address.
+pub fn is_local_ip(ip: IpAddr) -> bool {
     let mut first = ptr::null_mut();
-    // SAFETY: writes to `first` only.
+    // SAFETY: the call writes only to `first`.
     if ip.is_loopback() || unsafe { libc::getifaddrs(&mut first) } != 0 {
         return ip.is_loopback();
     }
     let (mut next, mut found) = (first, false);
-    // SAFETY: the list ends with null, and is there until it is freed.
+    // SAFETY: the list is null-terminated and stays valid until `freeifaddrs`.
     while let Some(interface) = unsafe { next.as_ref() } {
-        // SAFETY: it is null or an address, as long as its family says.
+        // SAFETY: `ifa_addr` is null or points to a socket address of the size implied by its family.
         found |= unsafe { ip_of(interface.ifa_addr) } == Some(ip);
         next = interface.ifa_next;
     }
-    // SAFETY: nothing refers to the list any more.
+    // SAFETY: `first` came from `getifaddrs`, and no references into the list remain.
     unsafe { libc::freeifaddrs(first) };
     found
 }
 
+/// Extracts the IP address from a socket address. Returns `None` for null and for other address families.
+///
 /// # Safety
-/// The address is null, or as long as its family says.
+/// `address` must be null or point to a socket address of the size implied by its family.
 unsafe fn ip_of(address: *const libc::sockaddr) -> Option<IpAddr> {
-    // SAFETY: see above.
+    // SAFETY: the caller guarantees that `address` is null or points to a valid socket address.
     let family = i32::from(unsafe { address.as_ref() }?.sa_family);
-    // SAFETY: see above.
+    // SAFETY: `address` is not null, and the caller guarantees that it is large enough for the struct of its
+    // family.
     unsafe {
         match family {
             libc::AF_INET => {
@@ -50,15 +53,15 @@ mod tests {
     use std::net::UdpSocket;
 
     #[test]
-    fn addresses_of_this_machine_are_known() {
+    fn recognizes_local_addresses() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
-        assert!(have(ip("127.0.0.2")) && have(ip("::1")));
-        // For documents only.
-        assert!(!have(ip("192.0.2.1")) && !have(ip("2001:db8::1")));
-        // Sends nothing, but the system chooses from where it would, if there is a network.
-        let way = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-        if way.connect("192.0.2.1:9").is_ok() {
-            assert!(have(way.local_addr().expect("it is bound").ip()));
+        assert!(is_local_ip(ip("127.0.0.2")) && is_local_ip(ip("::1")));
+        // These ranges are reserved for documentation.
+        assert!(!is_local_ip(ip("192.0.2.1")) && !is_local_ip(ip("2001:db8::1")));
+        // Connecting a UDP socket sends nothing, but the kernel picks a source address if there is a route.
+        let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
+        if socket.connect("192.0.2.1:9").is_ok() {
+            assert!(is_local_ip(socket.local_addr().expect("it is bound").ip()));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The order of texts in a language, as the C library knows it. Knows no command. A `Collation` is a locale
-//! of its own: nothing of the process is changed.
+//! Locale-aware string ordering through the C library. Each [`Collation`] owns a separate locale object, so
+//! the process-wide locale is never changed.
 
 use std::ffi::{CStr, CString, c_char};
 use std::ptr::NonNull;
@@ -7,21 +7,21 @@ use std::ptr::NonNull;
 unsafe extern "C" {
     fn newlocale(mask: i32, name: *const c_char, base: *mut libc::c_void) -> *mut libc::c_void;
     fn freelocale(locale: *mut libc::c_void);
-    fn strxfrm_l(to: *mut c_char, from: *const c_char, room: usize, locale: *mut libc::c_void) -> usize;
+    fn strxfrm_l(to: *mut c_char, from: *const c_char, len: usize, locale: *mut libc::c_void) -> usize;
 }
 
-/// How texts are ordered.
+/// The string ordering of one locale (`LC_COLLATE`).
 pub struct Collation {
     locale: NonNull<libc::c_void>,
     bytewise: bool,
 }
 
 impl Collation {
-    /// The order of a locale; an empty name means what the environment asks for. None if there is no such
-    /// locale on this machine.
+    /// Loads the collation of a locale. An empty name selects the locale from the environment. Returns `None`
+    /// if the locale is not installed.
     pub fn named(name: &str) -> Option<Collation> {
         let c_name = CString::new(name).ok()?;
-        // SAFETY: the name is a C string that lives through the call; a null base is allowed.
+        // SAFETY: `c_name` is a C string that outlives the call, and a null base is allowed.
         let locale = unsafe { newlocale(libc::LC_COLLATE_MASK, c_name.as_ptr(), std::ptr::null_mut()) };
         let locale = NonNull::new(locale)?;
         let effective = if name.is_empty() { from_environment() } else { name.to_string() };
@@ -29,15 +29,16 @@ impl Collation {
         Some(Collation { locale, bytewise })
     }
 
-    /// Whether the order is that of the bytes.
+    /// Returns true if the collation order equals byte order.
     pub fn is_bytewise(&self) -> bool {
         self.bytewise
     }
 
-    /// Bytes that order as the text does. A text ends at its first zero byte, as in C.
-    pub fn key(&self, text: &[u8]) -> Vec<u8> {
+    /// Returns a key whose byte order matches the collation order of `text`. As in C, the text ends at its
+    /// first NUL byte.
+    pub fn sort_key(&self, text: &[u8]) -> Vec<u8> {
         let end = text.iter().position(|b| *b == 0).unwrap_or(text.len());
-        let text = CString::new(&text[..end]).expect("it is cut at the first zero byte");
+        let text = CString::new(&text[..end]).expect("the text is truncated at the first NUL byte");
         let len = self.transform(&text, &mut []);
         let mut key = vec![0; len + 1];
         self.transform(&text, &mut key);
@@ -46,21 +47,22 @@ impl Collation {
     }
 
     fn transform(&self, text: &CStr, to: &mut [u8]) -> usize {
-        let room = to.len();
-        let to = if room == 0 { std::ptr::null_mut() } else { to.as_mut_ptr() };
-        // SAFETY: `to` has room for `room` bytes (with no room it may be null), and the locale is alive.
-        unsafe { strxfrm_l(to.cast(), text.as_ptr(), room, self.locale.as_ptr()) }
+        let capacity = to.len();
+        let to = if capacity == 0 { std::ptr::null_mut() } else { to.as_mut_ptr() };
+        // SAFETY: `to` is valid for `capacity` bytes, or null if that is 0. `text` is NUL-terminated, and the
+        // locale is live.
+        unsafe { strxfrm_l(to.cast(), text.as_ptr(), capacity, self.locale.as_ptr()) }
     }
 }
 
 impl Drop for Collation {
     fn drop(&mut self) {
-        // SAFETY: the locale is ours and this is its last use.
+        // SAFETY: this value owns the locale, which is not used again.
         unsafe { freelocale(self.locale.as_ptr()) }
     }
 }
 
-/// The locale that the environment names for the order of texts.
+/// Returns the collation locale named by the environment, or an empty string.
 fn from_environment() -> String {
     let names = ["LC_ALL", "LC_COLLATE", "LANG"];
     names.iter().filter_map(|name| std::env::var(name).ok()).find(|v| !v.is_empty()).unwrap_or_default()
@@ -71,21 +73,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_c_locale_orders_by_bytes() {
+    fn c_locale_orders_by_bytes() {
         let c = Collation::named("C").unwrap();
         assert!(c.is_bytewise());
-        assert!(c.key(b"B") < c.key(b"a"));
-        assert_eq!(c.key(b"ab\0c"), c.key(b"ab"));
+        assert!(c.sort_key(b"B") < c.sort_key(b"a"));
+        assert_eq!(c.sort_key(b"ab\0c"), c.sort_key(b"ab"));
         assert!(Collation::named("").is_some());
         assert!(Collation::named("no_SUCH.locale").is_none());
         assert!(Collation::named("C\0").is_none());
     }
 
     #[test]
-    fn a_language_orders_by_letters() {
-        // Not every machine has one.
+    fn english_locale_orders_alphabetically() {
+        // This locale is not installed everywhere.
         let Some(english) = Collation::named("en_US.UTF-8") else { return };
         assert!(!english.is_bytewise());
-        assert!(english.key(b"a") < english.key(b"B"));
+        assert!(english.sort_key(b"a") < english.sort_key(b"B"));
     }
 }

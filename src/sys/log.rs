@@ -1,10 +1,13 @@
-//! The log: one line per event, written with one write(2), in a form that the guides quote:
-//! `2026-11-22T13:18:30.874Z INFO  aikv: Starting AiKv server on 127.0.0.1:6379`
-//! The rest of the program uses the macros of the `log` crate; this file decides where lines go and which
-//! are wanted. `simplelog` carries us into `log`; its own writers print brackets and cannot reopen, so the
-//! line and the file are ours.
+//! The server log. Each event is one line, written with a single write(2), in the format that the guides
+//! quote:
 //!
-//! A forked child may log: it takes none of the locks below and writes to the descriptor it inherited.
+//! `2026-11-22T13:18:30.874Z INFO  aikv: Starting AiKv server on 127.0.0.1:6379`
+//!
+//! Other code logs through the macros of the `log` crate, and this module handles filtering and output. The
+//! logger is registered through `simplelog`. Its built-in writers print brackets and cannot reopen files, so
+//! formatting and file handling are implemented here.
+//!
+//! A fork child may log: it takes none of the locks below and writes to the inherited descriptors.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -21,18 +24,18 @@ use simplelog::SharedLogger;
 use super::{clock, fork};
 use crate::util::text::UtcTime;
 
-/// Where lines go and which are wanted.
+/// The level, destinations and format of the server log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Lines of this level and more important ones are written.
+    /// The least severe level that is written.
     pub level: LevelFilter,
     /// Write to standard output.
     pub console: bool,
     /// Append to this file.
     pub file: Option<PathBuf>,
-    /// Start a new file when the present one would grow beyond this; 0: never.
+    /// Rotate the file before it would exceed this size. Zero disables rotation.
     pub rotate_bytes: u64,
-    /// Old files kept by rotation, as `name.1` (the youngest), `name.2` ...
+    /// Number of rotated files to keep, named `name.1` (the newest), `name.2` and so on.
     pub rotate_count: u32,
     /// Write JSON objects instead of plain text.
     pub json: bool,
@@ -51,7 +54,7 @@ impl Default for LogOptions {
     }
 }
 
-/// Level names: our own, and Redis' for the same thing.
+/// AiKv's level names, followed by their Redis aliases.
 const LEVELS: [(&str, LevelFilter); 10] = [
     ("off", LevelFilter::Off),
     ("error", LevelFilter::Error),
@@ -65,37 +68,41 @@ const LEVELS: [(&str, LevelFilter); 10] = [
     ("verbose", LevelFilter::Debug),
 ];
 
-/// The level of a name in any case: error, warn, info, debug, trace, off, or one of Redis' words.
+/// Parses a level name or its Redis alias, ignoring case.
 pub fn parse_level(name: &str) -> Option<LevelFilter> {
     LEVELS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, level)| *level)
 }
 
-/// Our own name of a level.
+/// Returns AiKv's name for a level.
 pub fn level_name(level: LevelFilter) -> &'static str {
     LEVELS.iter().find(|(_, known)| *known == level).map_or("off", |(name, _)| name)
 }
 
-/// A line waits for this long at most before a renamed or deleted file is noticed.
-const LOOK_EVERY_MS: i64 = 1_000;
+/// Minimum interval between checks for a renamed or deleted log file.
+const FILE_CHECK_INTERVAL_MS: i64 = 1_000;
 
 static SINK: Mutex<Sink> = Mutex::new(Sink::none());
-/// Filter of RUST_LOG, in force until the level is set at run time.
+/// The `RUST_LOG` filter, which applies until the level is set at run time.
 static FILTER: RwLock<Option<env_filter::Filter>> = RwLock::new(None);
 static REOPEN: AtomicBool = AtomicBool::new(false);
 static JSON: AtomicBool = AtomicBool::new(false);
-/// Where crash reports and children write: the file, else standard output; -1 before `init` or without both.
+/// The descriptor for crash reports and fork children: the log file, or else standard output. The value is -1
+/// before `init` or if both are disabled.
 static RAW_FD: AtomicI32 = AtomicI32::new(-1);
-/// Children's second descriptor when both are on; -1 for none.
+/// Standard output if it is enabled in addition to the file, otherwise -1.
 static RAW_CONSOLE: AtomicI32 = AtomicI32::new(-1);
-/// Wall time of the last look whether the file is still in its place.
-static LOOKED_MS: AtomicI64 = AtomicI64::new(0);
+/// Unix time in ms of the last check for a renamed or deleted log file.
+static LAST_FILE_CHECK_MS: AtomicI64 = AtomicI64::new(0);
 
-/// Starts logging. The environment variable RUST_LOG (`debug`, `info,aikv::net=trace`) overrides the level.
-/// Fails when the file cannot be opened. A second call reconfigures.
+/// Starts logging, or reconfigures it on later calls. The `RUST_LOG` environment variable (for example
+/// `debug` or `info,aikv::net=trace`) overrides the level.
+///
+/// # Errors
+/// Fails if the log file cannot be opened.
 pub fn init(options: LogOptions) -> io::Result<()> {
     let level = options.level;
     reconfigure(options)?;
-    // Fails when a logger is installed already, which is then ours.
+    // This fails only if an earlier call has already installed the logger.
     let _ = simplelog::CombinedLogger::init(vec![Box::new(Logger)]);
     set_level(level);
     if let Ok(spec) = std::env::var("RUST_LOG") {
@@ -114,7 +121,10 @@ fn set_filter(spec: &str) {
     *FILTER.write().unwrap_or_else(PoisonError::into_inner) = Some(filter);
 }
 
-/// Changes where lines go, and the level. On an error (the file cannot be opened) nothing is changed.
+/// Applies new options.
+///
+/// # Errors
+/// Fails without changing anything if the log file cannot be opened.
 pub fn reconfigure(options: LogOptions) -> io::Result<()> {
     let mut sink = lock_sink();
     let file = match &options.file {
@@ -127,40 +137,40 @@ pub fn reconfigure(options: LogOptions) -> io::Result<()> {
     }
     sink.file = file;
     sink.options = options;
-    sink.announce();
+    sink.publish_fds();
     Ok(())
 }
 
-/// Changes the level at run time (CONFIG SET loglevel); from then on RUST_LOG no longer counts.
+/// Sets the level at run time (`CONFIG SET loglevel`) and discards the `RUST_LOG` filter.
 pub fn set_level(level: LevelFilter) {
     *FILTER.write().unwrap_or_else(PoisonError::into_inner) = None;
     log::set_max_level(level);
 }
 
-/// The level in force; with RUST_LOG, the most detailed one it names.
+/// Returns the current level. With `RUST_LOG`, this is the most verbose level in the filter.
 pub fn level() -> LevelFilter {
     log::max_level()
 }
 
-/// Asks for the file to be opened anew before the next line (SIGHUP and SIGUSR1, after log rotation by other
-/// programs). Safe in signal handlers.
+/// Reopens the log file before the next line is written. Called on SIGHUP and SIGUSR1 to support external log
+/// rotation. Async-signal-safe.
 pub fn request_reopen() {
     REOPEN.store(true, Ordering::Relaxed);
 }
 
-/// The descriptor that crash reports go to; -1 when nothing is logged.
+/// Returns the descriptor for crash reports, or -1 if logging has no destination.
 pub fn raw_fd() -> RawFd {
     RAW_FD.load(Ordering::Relaxed)
 }
 
-/// Writes bytes as they are to [`raw_fd`]. Safe in signal handlers.
+/// Writes unformatted bytes to [`raw_fd`]. Async-signal-safe.
 pub fn write_raw(bytes: &[u8]) {
     write_once(raw_fd(), bytes);
 }
 
-/// Writes an error line to wherever lines go (before `init`: standard error), without any lock: for the
-/// panic hook, which may run while this very thread holds one.
-pub fn emergency(message: &str) {
+/// Logs an error line without taking a lock, falling back to standard error if logging has no destination.
+/// The panic hook uses this because the panicking thread may hold the logger's lock.
+pub fn log_without_lock(message: &str) {
     let mut line = Vec::with_capacity(message.len() + 64);
     let args = format_args!("{message}");
     push_plain_line(
@@ -174,7 +184,7 @@ pub fn emergency(message: &str) {
 
 fn write_once(fd: RawFd, bytes: &[u8]) {
     if fd >= 0 {
-        // SAFETY: reads `bytes` only. A line that cannot be written is lost: there is nowhere to say so.
+        // SAFETY: the call only reads `bytes`. A failure is ignored because there is nowhere to report it.
         unsafe { libc::write(fd, bytes.as_ptr().cast(), bytes.len()) };
     }
 }
@@ -183,7 +193,7 @@ fn lock_sink() -> MutexGuard<'static, Sink> {
     SINK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What lines are written to.
+/// The configured log destinations.
 struct Sink {
     options: LogOptions,
     file: Option<OpenFile>,
@@ -192,7 +202,7 @@ struct Sink {
 struct OpenFile {
     file: File,
     size: u64,
-    /// Device and inode, to notice that the name means another file now.
+    /// Device and inode numbers, used to detect that the path now refers to another file.
     identity: (u64, u64),
 }
 
@@ -217,8 +227,8 @@ impl Sink {
         Sink { options, file: None }
     }
 
-    /// Tells crash handler and children where to write.
-    fn announce(&self) {
+    /// Publishes the descriptors for the crash handler and fork children.
+    fn publish_fds(&self) {
         let console = if self.options.console { libc::STDOUT_FILENO } else { -1 };
         match &self.file {
             Some(open) => {
@@ -239,23 +249,24 @@ impl Sink {
         if self.options.file.is_none() {
             return;
         }
-        self.look_after_file(line.len() as u64, now_ms);
+        self.maybe_reopen_or_rotate(line.len() as u64, now_ms);
         if let Some(open) = &mut self.file {
-            // A full disk must not stop the server; the line is lost.
+            // A full disk must not stop the server, so the line is dropped on error.
             if open.file.write(line).is_ok() {
                 open.size += line.len() as u64;
             }
         }
     }
 
-    /// Reopens or rotates the file when that is due.
-    fn look_after_file(&mut self, coming: u64, now_ms: i64) {
+    /// Reopens the file if requested or if it was moved, and rotates it if the next line would exceed the
+    /// size limit.
+    fn maybe_reopen_or_rotate(&mut self, line_len: u64, now_ms: i64) {
         let Some(path) = self.options.file.clone() else {
             return;
         };
-        let due = (now_ms - LOOKED_MS.load(Ordering::Relaxed)).abs() >= LOOK_EVERY_MS;
+        let due = (now_ms - LAST_FILE_CHECK_MS.load(Ordering::Relaxed)).abs() >= FILE_CHECK_INTERVAL_MS;
         if due {
-            LOOKED_MS.store(now_ms, Ordering::Relaxed);
+            LAST_FILE_CHECK_MS.store(now_ms, Ordering::Relaxed);
         }
         let moved =
             || fs::metadata(&path).map_or(true, |meta| Some((meta.dev(), meta.ino())) != self.identity());
@@ -263,7 +274,7 @@ impl Sink {
             self.reopen(&path);
         }
         let limit = self.options.rotate_bytes;
-        if limit > 0 && self.file.as_ref().is_some_and(|open| open.size > 0 && open.size + coming > limit) {
+        if limit > 0 && self.file.as_ref().is_some_and(|open| open.size > 0 && open.size + line_len > limit) {
             rotate(&path, self.options.rotate_count);
             self.reopen(&path);
         }
@@ -273,23 +284,24 @@ impl Sink {
         self.file.as_ref().map(|open| open.identity)
     }
 
-    /// Opens the file anew; keeps the old one when that fails.
+    /// Reopens the file. On failure, the old file stays in use.
     fn reopen(&mut self, path: &Path) {
         if let Ok(open) = OpenFile::open(path) {
             self.file = Some(open);
-            self.announce();
+            self.publish_fds();
         }
     }
 }
 
-/// Renames `name` to `name.1`, `name.1` to `name.2` and so on; what would get a number above `keep` goes.
+/// Renames `name` to `name.1`, `name.1` to `name.2` and so on, keeping at most `keep` old files.
 fn rotate(path: &Path, keep: u32) {
     let numbered = |number: u32| {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".{number}"));
         PathBuf::from(name)
     };
-    // Errors (a missing file in the row, a full directory) leave the log where it is: nothing is lost.
+    // Errors such as a gap in the numbering or a full disk are ignored. Logging then continues in the current
+    // file.
     if keep == 0 {
         let _ = fs::remove_file(path);
         return;
@@ -300,7 +312,7 @@ fn rotate(path: &Path, keep: u32) {
     let _ = fs::rename(path, numbered(1));
 }
 
-/// Our logger; its state is in the statics above, since the program has one log.
+/// The `log` backend. Its state is in the statics above, because the process has a single log.
 struct Logger;
 
 impl Log for Logger {
@@ -337,7 +349,7 @@ impl Log for Logger {
 }
 
 impl SharedLogger for Logger {
-    /// Everything: the level is decided by `log::set_max_level` and RUST_LOG.
+    /// Accepts all levels. Filtering is done by `log::set_max_level` and `RUST_LOG`.
     fn level(&self) -> LevelFilter {
         LevelFilter::Trace
     }
@@ -355,7 +367,8 @@ fn now_ms() -> i64 {
     clock::system_wall_us() / 1_000
 }
 
-/// What a line names as its origin: the crate for what operators read, the module for details.
+/// Returns the target to print: the crate name at info level and above, and the module path for debug and
+/// trace.
 fn target_of<'a>(record: &'a Record<'_>) -> &'a str {
     let target = record.target();
     if record.level() >= Level::Debug {
@@ -384,7 +397,7 @@ fn push_plain_line(line: &mut Vec<u8>, now_ms: i64, record: &Record<'_>) {
     line.push(b'\n');
 }
 
-/// Bytes that could forge a line or steer a terminal. A tab is harmless.
+/// Returns true for bytes that could forge a log line or control a terminal. Tabs are harmless.
 fn is_control(byte: u8) -> bool {
     byte != b'\t' && byte.is_ascii_control()
 }
@@ -399,7 +412,7 @@ fn push_json_line(line: &mut Vec<u8>, now_ms: i64, record: &Record<'_>) {
     line.extend_from_slice(b"}\n");
 }
 
-/// A string by the rules of RFC 8259, section 7.
+/// Appends a JSON string, escaped according to RFC 8259, section 7.
 fn push_json_string(line: &mut Vec<u8>, text: &str) {
     line.push(b'"');
     for byte in text.bytes() {
@@ -415,12 +428,12 @@ fn push_json_string(line: &mut Vec<u8>, text: &str) {
     line.push(b'"');
 }
 
-/// A copy of standard output that stays when the daemon's streams go to /dev/null: for start-up messages.
+/// Duplicates standard output, so that startup messages can still be printed after daemonizing.
 pub fn duplicate_stdout() -> io::Result<File> {
-    // SAFETY: no memory is involved.
+    // SAFETY: the call takes no pointers.
     let fd = unsafe { libc::fcntl(libc::STDOUT_FILENO, libc::F_DUPFD_CLOEXEC, 3) };
     super::process::check(fd)?;
-    // SAFETY: a fresh descriptor that nobody else owns.
+    // SAFETY: `fd` is a new descriptor with no other owner.
     Ok(File::from(unsafe { OwnedFd::from_raw_fd(fd) }))
 }
 
@@ -440,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_lines() {
+    fn formats_and_escapes_plain_lines() {
         assert_eq!(
             plain(Level::Info, "aikv::server::start", "Starting AiKv server on 127.0.0.1:6379"),
             "2026-11-22T13:18:30.874Z INFO  aikv: Starting AiKv server on 127.0.0.1:6379\n"
@@ -453,9 +466,9 @@ mod tests {
     }
 
     #[test]
-    fn json_lines() {
+    fn formats_and_escapes_json_lines() {
         let mut line = Vec::new();
-        let args = format_args!("say \"hi\"\n\u{1}\\ é");
+        let args = format_args!("echo \"hi\"\n\u{1}\\ é");
         push_json_line(
             &mut line,
             0,
@@ -464,12 +477,12 @@ mod tests {
         assert_eq!(
             String::from_utf8(line).unwrap(),
             "{\"time\":\"1970-01-01T00:00:00.000Z\",\"level\":\"error\",\"target\":\"aikv\",\
-             \"message\":\"say \\\"hi\\\"\\n\\u0001\\\\ é\"}\n"
+             \"message\":\"echo \\\"hi\\\"\\n\\u0001\\\\ é\"}\n"
         );
     }
 
     #[test]
-    fn level_names() {
+    fn parses_level_names_and_redis_aliases() {
         assert_eq!(parse_level("Warning"), Some(LevelFilter::Warn));
         assert_eq!(parse_level("notice"), Some(LevelFilter::Info));
         assert_eq!(parse_level("nothing"), Some(LevelFilter::Off));
@@ -487,12 +500,12 @@ mod tests {
         Sink { options, file: Some(OpenFile::open(path).unwrap()) }
     }
 
-    /// Whoever opens a log tells all of the process where it is: one test at a time.
-    static ALONE: Mutex<()> = Mutex::new(());
+    /// Serializes these tests, because opening a log changes process-wide state.
+    static TEST_LOCK: Mutex<()> = Mutex::new(());
 
     #[test]
-    fn rotation_keeps_the_named_number_of_files() {
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    fn rotation_keeps_configured_number_of_files() {
+        let _guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("aikv.log");
         let mut sink = sink(&path, 10, 2);
@@ -506,10 +519,10 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
     }
 
-    /// The one test of the global logger: it goes through levels, reopening, reconfiguring and a child.
+    /// The only test of the global logger. It covers levels, reopening, reconfiguration and a fork child.
     #[test]
-    fn whole_logger() {
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    fn global_logger_filters_reopens_and_logs_from_child() {
+        let _guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("aikv.log");
         let options = LogOptions { console: false, file: Some(path.clone()), ..LogOptions::default() };

@@ -1,4 +1,4 @@
-/* long double for longdouble.rs. Values are passed by address, since Rust has no such type. */
+/* long double arithmetic for longdouble.rs. Values are passed by pointer because Rust has no matching type. */
 #include <errno.h>
 #include <math.h>
 #include <stdio.h>
@@ -6,6 +6,7 @@
 
 _Static_assert(sizeof(long double) <= 16 && _Alignof(long double) <= 16, "LongDouble has 16 bytes");
 
+/* Returns 1 if the entire text is a number other than NaN that neither overflows nor underflows to zero. */
 int aikv_ld_parse(const char *text, size_t length, long double *out) {
     char *end;
     errno = 0;
@@ -22,12 +23,11 @@ void aikv_ld_subtract(const long double *left, const long double *right, long do
     *out = *left - *right;
 }
 
-/* Whether the left one is less. */
 int aikv_ld_is_less(const long double *left, const long double *right) { return *left < *right; }
 
 int aikv_ld_is_finite(const long double *value) { return isfinite(*value) != 0; }
 
-/* Number of characters, without the NUL. */
-int aikv_ld_print(const long double *value, char *out, size_t room) {
-    return snprintf(out, room, "%.17Lf", *value);
+/* Returns the length of the formatted text, excluding the terminating NUL. */
+int aikv_ld_print(const long double *value, char *out, size_t capacity) {
+    return snprintf(out, capacity, "%.17Lf", *value);
 }

@@ -1,12 +1,14 @@
-//! The 80-bit `long double` of C, which Rust lacks. INCRBYFLOAT and HINCRBYFLOAT compute in it, and their
-//! results (`10.50 + 0.1 = 10.6`) can be had exactly in no other way. The C side is `longdouble.c`.
+//! C's 80-bit `long double`, which has no Rust equivalent. Redis computes `INCRBYFLOAT` and `HINCRBYFLOAT` in
+//! this type, and its results (`10.50 + 0.1 = 10.6`) cannot be reproduced exactly with any other. The C side
+//! is in `longdouble.c`.
 
 use std::ffi::{c_char, c_int};
 
-/// Longest text that is read or written, with its NUL: every `long double` fits (about 4,950 digits).
+/// Maximum length of parsed or printed text, including the NUL. Every `long double` fits (about 4,950
+/// digits).
 const MAX_TEXT: usize = 5 * 1024;
 
-/// A `long double`, seen from Rust as its bytes.
+/// A C `long double`, stored as opaque bytes.
 #[repr(C, align(16))]
 #[derive(Clone, Copy, Debug)]
 pub struct LongDouble([u8; 16]);
@@ -17,12 +19,12 @@ unsafe extern "C" {
     fn aikv_ld_subtract(left: *const LongDouble, right: *const LongDouble, out: *mut LongDouble);
     fn aikv_ld_is_less(left: *const LongDouble, right: *const LongDouble) -> c_int;
     fn aikv_ld_is_finite(value: *const LongDouble) -> c_int;
-    fn aikv_ld_print(value: *const LongDouble, out: *mut c_char, room: usize) -> c_int;
+    fn aikv_ld_print(value: *const LongDouble, out: *mut c_char, capacity: usize) -> c_int;
 }
 
 impl LongDouble {
-    /// Parses as a strict `strtold`: no leading white space, no garbage behind, no NaN, no overflow to
-    /// infinity, no underflow to zero; at most 5,119 bytes. `inf` is a number.
+    /// Parses a number with `strtold`. Returns `None` for leading whitespace, trailing characters, NaN,
+    /// overflow to infinity, underflow to zero, or more than 5,119 bytes. `inf` is accepted.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
         if text.is_empty() || text.len() >= MAX_TEXT || crate::util::num::is_space(text[0]) {
             return None;
@@ -30,47 +32,48 @@ impl LongDouble {
         let mut terminated = [0u8; MAX_TEXT];
         terminated[..text.len()].copy_from_slice(text);
         let mut value = LongDouble([0; 16]);
-        // SAFETY: the text ends with NUL; `value` has the size and alignment of a long double (asserted in
-        // the C file).
-        let taken = unsafe { aikv_ld_parse(terminated.as_ptr().cast(), text.len(), &mut value) };
-        (taken == 1).then_some(value)
+        // SAFETY: `terminated` ends with a NUL, and `value` has at least the size and alignment of a `long
+        // double`, as asserted in the C file.
+        let parsed = unsafe { aikv_ld_parse(terminated.as_ptr().cast(), text.len(), &mut value) };
+        (parsed == 1).then_some(value)
     }
 
-    /// The sum, rounded once.
+    /// Returns the sum, rounded once.
     #[must_use]
     #[expect(clippy::should_implement_trait, reason = "two operations do not need operators")]
     pub fn add(self, other: LongDouble) -> LongDouble {
         let mut sum = LongDouble([0; 16]);
-        // SAFETY: three valid long doubles.
+        // SAFETY: all three pointers come from references to valid `LongDouble` values.
         unsafe { aikv_ld_add(&self, &other, &mut sum) };
         sum
     }
 
-    /// The difference, rounded once.
+    /// Returns the difference, rounded once.
     #[must_use]
     pub fn subtract(self, other: LongDouble) -> LongDouble {
         let mut difference = LongDouble([0; 16]);
-        // SAFETY: three valid long doubles.
+        // SAFETY: all three pointers come from references to valid `LongDouble` values.
         unsafe { aikv_ld_subtract(&self, &other, &mut difference) };
         difference
     }
 
-    /// Whether it is less than the other.
+    /// Returns true if `self < other`.
     pub fn is_less(&self, other: &LongDouble) -> bool {
-        // SAFETY: two valid long doubles.
+        // SAFETY: both pointers come from references to valid `LongDouble` values.
         unsafe { aikv_ld_is_less(self, other) != 0 }
     }
 
-    /// Whether the value is no finite number; such a result is an error to the client.
+    /// Returns true if the value is not finite. Commands reject such results.
     pub fn is_nan_or_inf(&self) -> bool {
-        // SAFETY: a valid long double.
+        // SAFETY: the pointer comes from a reference to a valid `LongDouble`.
         unsafe { aikv_ld_is_finite(self) == 0 }
     }
 
-    /// `%.17Lf` without the zeros at its end: `3.0` is `3`, `0.1` is `0.1`, and no exponent is ever used.
+    /// Formats the value with `%.17Lf` and strips trailing zeros, so `3.0` becomes `3`. Never uses an
+    /// exponent.
     pub fn to_string_human(&self) -> Vec<u8> {
         let mut text = vec![0u8; MAX_TEXT];
-        // SAFETY: `text` has the room that is named.
+        // SAFETY: `self` is a valid value, and `text` is writable for the length that is passed.
         let length = unsafe { aikv_ld_print(self, text.as_mut_ptr().cast(), text.len()) };
         text.truncate(usize::try_from(length).expect("every long double fits in 5 KiB"));
         if text.contains(&b'.') {
@@ -80,7 +83,7 @@ impl LongDouble {
                 text.pop();
             }
         }
-        // A tiny negative number has no digits left: zero has no sign.
+        // A tiny negative number rounds to "-0". Print it as "0".
         if text == b"-0" {
             text.remove(0);
         }
@@ -99,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_those_of_redis() {
+    fn sums_match_redis() {
         for (left, right, want) in [
             ("10.50", "0.1", "10.6"),
             ("0.1", "0.2", "0.3"),
@@ -117,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn limits() {
+    fn rejects_invalid_text_and_handles_extremes() {
         for bad in ["", " 1", "1 ", "1x", "nan", "1e5000", "1e-5000", "\u{b}1", "1\0", "abc"] {
             assert!(LongDouble::parse(bad.as_bytes()).is_none(), "{bad:?}");
         }

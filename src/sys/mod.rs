@@ -1,25 +1,25 @@
-//! Everything the operating system gives: memory, clocks, processes, signals, files, logging. This folder
-//! and `collections` are the only ones with `unsafe`; nothing here knows a key, a client or a command.
+//! Operating system interfaces: memory, clocks, processes, signals, files and logging. `unsafe` code is
+//! confined to this layer, the collections and the Lua bindings.
 #![allow(unsafe_code)]
 
-pub mod alloc; // memory, and how much of it is used
-pub mod background; // threads for freeing, fsync and closing
-pub mod bar; // how far reading a file is
-pub mod cache; // fetching memory ahead
+pub mod alloc; // jemalloc and memory accounting
+pub mod background; // threads for lazy free, fsync and close
+pub mod bar; // terminal progress bar
+pub mod cache; // CPU prefetch hints
 pub mod clock; // the only source of time
-pub mod crash; // reports of fatal signals; the watchdog
-pub mod defrag; // moving blocks out of sparse slabs
-pub mod file; // durable files
-pub mod fork; // children with a frozen copy of memory
-pub mod interfaces; // the addresses of this machine
-pub mod locale; // the order of texts
-pub mod log; // where log lines go
+pub mod crash; // crash reports and the software watchdog
+pub mod defrag; // active defragmentation of jemalloc slabs
+pub mod file; // durable file operations and fault injection
+pub mod fork; // fork children
+pub mod interfaces; // local IP addresses
+pub mod locale; // locale-aware collation
+pub mod log; // the server log
 pub mod longdouble; // C's long double
-pub mod lua; // the machine that runs scripts
-pub mod mapped; // parts of files as memory
-pub mod pace; // rests of long work
-pub mod panic; // reports of broken invariants
-pub mod process; // this process as the system sees it
-pub mod ring; // many sockets in one system call
-pub mod signals; // signals that steer the server
-pub mod wire; // a connection past the event loop
+pub mod lua; // the Lua VM
+pub mod mapped; // memory-mapped file ranges
+pub mod pace; // throttling of background work
+pub mod panic; // panic reports
+pub mod process; // process stats, limits and title
+pub mod ring; // batched socket I/O through io_uring
+pub mod signals; // shutdown and log-reopen signals
+pub mod wire; // blocking socket I/O outside the event loop

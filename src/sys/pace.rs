@@ -1,34 +1,34 @@
-//! Long work that nobody waits for, in steps. Where all threads share one core, Linux lets such work end its
-//! slice of some milliseconds first, whatever its priority: so it rests by itself now and then. Knows neither
-//! the work nor what others do.
+//! Throttles long-running background work. On a single core, Linux lets even a low-priority thread finish its
+//! time slice of several milliseconds, which stalls the event loop. A throttled thread therefore sleeps
+//! briefly at regular intervals.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-/// Steps between two rests: a fifth of a millisecond of freeing.
-const STEPS: usize = 2000;
-/// Whoever waits for the core has it before this is over.
-const REST: Duration = Duration::from_micros(50);
+/// Number of steps between pauses, equal to about 0.2 ms of freeing.
+const STEPS_PER_PAUSE: usize = 2000;
+/// Length of a pause, which is enough for a waiting thread to be scheduled.
+const PAUSE: Duration = Duration::from_micros(50);
 
 thread_local! {
-    /// Steps until the next rest; 0: the thread never rests.
-    static LEFT: Cell<usize> = const { Cell::new(0) };
+    /// Steps until the next pause. Zero means that this thread is not throttled.
+    static STEPS_LEFT: Cell<usize> = const { Cell::new(0) };
 }
 
-/// From now on the calling thread rests.
-pub fn rest_now_and_then() {
-    LEFT.set(STEPS);
+/// Enables throttling for the calling thread.
+pub fn enable_throttling() {
+    STEPS_LEFT.set(STEPS_PER_PAUSE);
 }
 
-/// Says that so many steps of some work are done.
+/// Records `steps` units of work, and sleeps briefly if this thread is throttled and has used up its budget.
 #[inline]
-pub fn worked(steps: usize) {
-    match LEFT.get() {
+pub fn record_work(steps: usize) {
+    match STEPS_LEFT.get() {
         0 => {}
-        left if left > steps => LEFT.set(left - steps),
+        left if left > steps => STEPS_LEFT.set(left - steps),
         _ => {
-            std::thread::sleep(REST);
-            LEFT.set(STEPS);
+            std::thread::sleep(PAUSE);
+            STEPS_LEFT.set(STEPS_PER_PAUSE);
         }
     }
 }

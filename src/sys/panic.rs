@@ -1,5 +1,5 @@
-//! What happens when an invariant is broken: a report with place, message, what was running and the stack,
-//! then the end of the process. Recovery is the next start's job; going on with broken state is not.
+//! The panic hook. It logs the location, message, current activity and stack trace, then aborts. The server
+//! never continues with a broken invariant; it recovers on the next start.
 
 use std::backtrace::Backtrace;
 use std::cell::Cell;
@@ -11,19 +11,20 @@ thread_local! {
     static NOTE: Cell<&'static str> = const { Cell::new("") };
 }
 
-/// Says what this thread is doing ("call: get"); crash and panic reports show it. Costs one store.
+/// Records the calling thread's current activity, such as "call: get", for crash and panic reports. Costs one
+/// store.
 #[inline]
 pub fn set_note(note: &'static str) {
     NOTE.set(note);
 }
 
-/// What [`set_note`] said last in this thread.
+/// Returns the calling thread's last [`set_note`] value.
 pub fn note() -> &'static str {
     NOTE.get()
 }
 
-/// Lets every panic of the process, in whatever thread, be reported and end the process by SIGABRT. In a
-/// forked child it ends the child.
+/// Installs a hook that reports a panic in any thread and then aborts with SIGABRT. In a fork child, only the
+/// child aborts.
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|info| {
         report(info);
@@ -32,25 +33,25 @@ pub fn install_panic_hook() {
 }
 
 fn report(info: &PanicHookInfo<'_>) {
-    let message = info.payload_as_str().unwrap_or("(a panic without text)");
-    let place = info.location().map(|place| format!("{}:{}", place.file(), place.line()));
-    let place = place.as_deref().unwrap_or("an unknown place");
-    log::emergency("=== AIKV BUG REPORT START ===");
-    log::emergency(&format!("=== ASSERTION FAILED === {message} ({place})"));
+    let message = info.payload_as_str().unwrap_or("(no panic message)");
+    let location = info.location().map(|location| format!("{}:{}", location.file(), location.line()));
+    let location = location.as_deref().unwrap_or("unknown location");
+    log::log_without_lock("=== AIKV BUG REPORT START ===");
+    log::log_without_lock(&format!("=== ASSERTION FAILED === {message} ({location})"));
     if !note().is_empty() {
-        log::emergency(&format!("Running: {}", note()));
+        log::log_without_lock(&format!("Running: {}", note()));
     }
-    // The child must not take the locks that walking the stack needs.
+    // Capturing a backtrace takes locks, which is forbidden in a fork child.
     if !fork::in_child() {
         let thread = std::thread::current();
-        log::emergency(&format!("Thread: {}", thread.name().unwrap_or("(no name)")));
-        log::emergency("------ STACK TRACE ------");
+        log::log_without_lock(&format!("Thread: {}", thread.name().unwrap_or("(no name)")));
+        log::log_without_lock("------ STACK TRACE ------");
         for line in Backtrace::force_capture().to_string().lines() {
-            log::emergency(line);
+            log::log_without_lock(line);
         }
-        log::emergency("------ STACK TRACE DONE ------");
+        log::log_without_lock("------ STACK TRACE DONE ------");
     }
-    log::emergency("=== AIKV BUG REPORT END ===");
+    log::log_without_lock("=== AIKV BUG REPORT END ===");
 }
 
 #[cfg(test)]
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_are_kept_per_thread() {
+    fn note_is_thread_local() {
         set_note("call: get");
         let other = std::thread::spawn(|| note().to_owned()).join().unwrap();
         assert_eq!((note(), other.as_str()), ("call: get", ""));
@@ -66,11 +67,11 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_ends_the_process_by_sigabrt() {
+    fn panic_aborts_with_sigabrt() {
         let child = fork::fork(|| {
             install_panic_hook();
-            panic!("planted");
+            panic!("deliberate test panic");
         });
-        assert_eq!(fork::wait(child.unwrap()).unwrap(), fork::ChildEnd::Killed(libc::SIGABRT));
+        assert_eq!(fork::wait(child.unwrap()).unwrap(), fork::ChildExit::Killed(libc::SIGABRT));
     }
 }

@@ -1,70 +1,81 @@
-//! Sends to many sockets, or reads from them, in one system call, by io_uring: a sixth less time for each.
-//! Nothing is left under way: each does what its socket allows at once, as `send` and `recv` do. An error is
-//! told as no bytes: whoever goes on the plain way learns what is wrong. Knows no connection and no event.
+//! Sends to or receives from many sockets in one system call through io_uring, which saves about a sixth of
+//! the time per socket. Every operation is non-blocking, so none is still in flight when the call returns. An
+//! error is reported as zero bytes; the caller finds its cause by retrying with an ordinary `send` or `recv`.
 
 use io_uring::{EnterFlags, IoUring, opcode, squeue, types};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Sockets of one call at most.
+/// Maximum number of sockets in one batch.
 pub const SOCKETS_MAX: usize = 64;
 
-/// Bytes that were moved, for each socket of a call.
-pub type Lengths = [usize; SOCKETS_MAX];
+/// Number of bytes transferred for each socket in a batch.
+pub type TransferLengths = [usize; SOCKETS_MAX];
 
-/// The queues that are shared with the kernel.
-pub struct Ring {
-    /// Given up once the kernel has left work in it: its bytes may be gone by the next call.
-    queues: Option<IoUring>,
+/// An io_uring instance for synchronous batches of socket operations.
+pub struct UringBatch {
+    /// `None` after a submission left entries in the queue. Their buffers may be freed by the next call, so
+    /// the ring cannot be reused.
+    uring: Option<IoUring>,
 }
 
-impl Ring {
-    /// Fails before Linux 5.18, and where io_uring is forbidden, as in most containers.
-    pub fn new() -> io::Result<Ring> {
-        let queues = IoUring::builder().dontfork().setup_submit_all().build(SOCKETS_MAX as u32)?;
-        Ok(Ring { queues: Some(queues) })
+impl UringBatch {
+    /// Creates the ring.
+    ///
+    /// # Errors
+    /// Fails before Linux 5.18 and where io_uring is forbidden, as in most containers.
+    pub fn new() -> io::Result<UringBatch> {
+        let uring = IoUring::builder().dontfork().setup_submit_all().build(SOCKETS_MAX as u32)?;
+        Ok(UringBatch { uring: Some(uring) })
     }
 
-    /// Sends in order, and tells how many bytes each socket has taken.
-    pub fn send<'a>(&mut self, sends: impl Iterator<Item = (BorrowedFd<'a>, &'a [u8])>) -> Lengths {
+    /// Sends in order and returns the number of bytes that each socket accepted.
+    pub fn send<'a>(&mut self, sends: impl Iterator<Item = (BorrowedFd<'a>, &'a [u8])>) -> TransferLengths {
         let entries = sends.map(|(socket, bytes)| {
             let send = opcode::Send::new(types::Fd(socket.as_raw_fd()), bytes.as_ptr(), length_of(bytes));
             send.flags(libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL).build()
         });
-        // SAFETY: sockets and bytes are borrowed to the end of this function.
+        // SAFETY: the sockets and buffers stay borrowed until this function returns.
         unsafe { self.run(entries) }
     }
 
-    /// Reads in order, and tells how many bytes each socket has given.
-    pub fn receive<'a>(&mut self, reads: impl Iterator<Item = (BorrowedFd<'a>, &'a mut [u8])>) -> Lengths {
-        let entries = reads.map(|(socket, room)| {
-            let (socket, len) = (types::Fd(socket.as_raw_fd()), length_of(room));
-            opcode::Recv::new(socket, room.as_mut_ptr(), len).flags(libc::MSG_DONTWAIT).build()
+    /// Receives in order and returns the number of bytes read from each socket.
+    pub fn receive<'a>(
+        &mut self,
+        reads: impl Iterator<Item = (BorrowedFd<'a>, &'a mut [u8])>,
+    ) -> TransferLengths {
+        let entries = reads.map(|(socket, buffer)| {
+            let (socket, len) = (types::Fd(socket.as_raw_fd()), length_of(buffer));
+            opcode::Recv::new(socket, buffer.as_mut_ptr(), len).flags(libc::MSG_DONTWAIT).build()
         });
-        // SAFETY: sockets and rooms are borrowed to the end of this function, the rooms exclusively.
+        // SAFETY: the sockets and buffers stay borrowed until this function returns, the buffers exclusively.
         unsafe { self.run(entries) }
     }
 
+    /// Submits the entries and waits for their completions.
+    ///
     /// # Safety
-    /// What the entries point to is theirs until this returns.
-    unsafe fn run(&mut self, entries: impl Iterator<Item = squeue::Entry>) -> Lengths {
+    /// The descriptors and buffers of the entries must stay valid, and reserved for the kernel, until this
+    /// function returns.
+    unsafe fn run(&mut self, entries: impl Iterator<Item = squeue::Entry>) -> TransferLengths {
         let mut lengths = [0; SOCKETS_MAX];
-        let Some(queues) = &mut self.queues else { return lengths };
-        for (number, entry) in entries.enumerate() {
-            // SAFETY: at the end the kernel is done with what it has taken; the rest goes with the queues.
-            unsafe { queues.submission().push(&entry.user_data(number as u64)) }.expect("there is room");
+        let Some(uring) = &mut self.uring else { return lengths };
+        for (index, entry) in entries.enumerate() {
+            // SAFETY: the caller keeps the buffers valid until this function returns. By then every submitted
+            // entry has completed, and any unsubmitted entry has been dropped with the ring.
+            unsafe { uring.submission().push(&entry.user_data(index as u64)) }.expect("batch fits queue");
         }
-        let taken = queues.submit().unwrap_or(0);
-        while queues.completion().len() < taken {
+        let submitted = uring.submit().unwrap_or(0);
+        while uring.completion().len() < submitted {
             let flags = EnterFlags::GETEVENTS.bits();
-            // SAFETY: it submits nothing and has no argument.
-            let _asked_again = unsafe { queues.submitter().enter::<()>(0, taken as u32, flags, None) };
+            // SAFETY: this call submits no entries and passes no argument pointer.
+            let _retried_by_loop = unsafe { uring.submitter().enter::<()>(0, submitted as u32, flags, None) };
         }
-        for done in queues.completion() {
-            lengths[done.user_data() as usize] = done.result().max(0) as usize;
+        for completion in uring.completion() {
+            lengths[completion.user_data() as usize] = completion.result().max(0) as usize;
         }
-        if self.queues.take_if(|queues| !queues.submission().is_empty()).is_some() {
-            log::warn!(target: "aikv", "io_uring has failed: sockets are served one by one from now on");
+        if self.uring.take_if(|uring| !uring.submission().is_empty()).is_some() {
+            log::warn!(target: "aikv", "io_uring submission failed; falling back to one system call per socket");
         }
         lengths
     }
@@ -81,20 +92,21 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     #[test]
-    fn full_and_broken_sockets_hold_up_no_other() {
-        let Ok(mut ring) = Ring::new().inspect_err(|error| println!("no io_uring here: {error}")) else {
+    fn full_or_broken_socket_does_not_block_others() {
+        let Ok(mut ring) = UringBatch::new().inspect_err(|error| println!("no io_uring here: {error}"))
+        else {
             return;
         };
         let [(full, _unread), (broken, gone), (good, reader)] = [(); 3].map(|()| UnixStream::pair().unwrap());
         gone.shutdown(std::net::Shutdown::Both).unwrap();
-        let much = vec![0; 64 << 20];
-        let sends = [(full.as_fd(), &much[..]), (broken.as_fd(), b"lost"), (good.as_fd(), b"ok")];
+        let large = vec![0; 64 << 20];
+        let sends = [(full.as_fd(), &large[..]), (broken.as_fd(), b"lost"), (good.as_fd(), b"ok")];
         let first = ring.send(sends.into_iter());
-        assert!((1..much.len()).contains(&first[0]) && first[1..3] == [0, 2], "{first:?}");
+        assert!((1..large.len()).contains(&first[0]) && first[1..3] == [0, 2], "{first:?}");
         assert_eq!(ring.send(sends.into_iter())[..3], [0, 0, 2]);
-        let mut rooms = [[0; 5]; 3];
+        let mut buffers = [[0; 5]; 3];
         let reads = [&full, &broken, &reader].map(AsFd::as_fd).into_iter();
-        assert_eq!(ring.receive(reads.zip(rooms.iter_mut().map(|room| &mut room[..])))[..3], [0, 0, 4]);
-        assert_eq!(&rooms[2], b"okok\0");
+        assert_eq!(ring.receive(reads.zip(buffers.iter_mut().map(|buffer| &mut buffer[..])))[..3], [0, 0, 4]);
+        assert_eq!(&buffers[2], b"okok\0");
     }
 }

@@ -1,6 +1,6 @@
-//! A connected socket that is read and written directly, past the event loop, by whoever may hold up the
-//! whole process meanwhile: the debugger of scripts. The descriptor stays in the mode it is in (that is
-//! shared with other processes that have it) and belongs to somebody else.
+//! Low-level socket helpers, and blocking I/O outside the event loop for the Lua debugger, which may block
+//! the whole process. [`BlockingSocket`] does not own its descriptor and does not change `O_NONBLOCK`,
+//! because that flag is shared with other processes that hold the socket.
 
 use super::process::check;
 use super::signals;
@@ -8,48 +8,49 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 
-/// Reads what a socket has into memory that nobody has written yet, which so need not be cleared before.
-/// Gives the part that was filled.
-pub fn receive<'a>(socket: BorrowedFd<'_>, room: &'a mut [MaybeUninit<u8>]) -> io::Result<&'a mut [u8]> {
-    // SAFETY: the memory has room for so many bytes.
-    let read = unsafe { libc::recv(socket.as_raw_fd(), room.as_mut_ptr().cast(), room.len(), 0) };
+/// Receives into an uninitialized buffer, which avoids zeroing it first. Returns the filled part.
+pub fn receive<'a>(socket: BorrowedFd<'_>, buffer: &'a mut [MaybeUninit<u8>]) -> io::Result<&'a mut [u8]> {
+    // SAFETY: `buffer` is writable for `buffer.len()` bytes.
+    let read = unsafe { libc::recv(socket.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len(), 0) };
     let read = usize::try_from(read).map_err(|_| io::Error::last_os_error())?;
-    let filled = &mut room[..read];
-    // SAFETY: the kernel has written these bytes.
+    let filled = &mut buffer[..read];
+    // SAFETY: the kernel has initialized these bytes, and `MaybeUninit<u8>` has the same layout as `u8`.
     Ok(unsafe { &mut *(std::ptr::from_mut(filled) as *mut [u8]) })
 }
 
-/// Lets events tell of a socket's input only once so many bytes are there, or its buffer is full, or it ends.
-pub fn await_bytes(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
+/// Sets `SO_RCVLOWAT`, so that the socket becomes readable only when `bytes` bytes are available, its buffer
+/// is full or the connection closes.
+pub fn set_receive_low_watermark(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     let bytes = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
     let size = size_of_val(&bytes) as libc::socklen_t;
     let (fd, value) = (socket.as_raw_fd(), (&raw const bytes).cast());
-    // SAFETY: the kernel reads one int.
+    // SAFETY: `value` points to a live `c_int` of `size` bytes, which the kernel only reads.
     check(unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_RCVLOWAT, value, size) })
 }
 
-/// Who takes nothing for so many looks has gone.
-const WRITE_PATIENCE_LOOKS: u32 = 20;
-/// How often a reader or writer looks whether the process is to end, in milliseconds.
-const LOOK_MS: i32 = 250;
+/// A write times out after this many poll intervals without progress.
+const WRITE_TIMEOUT_POLLS: u32 = 20;
+/// Interval between checks for a shutdown signal while blocked.
+const POLL_INTERVAL_MS: i32 = 250;
 
-/// The socket. Reading waits for bytes, writing for room, but not for ever; both fail when a signal asks for
-/// the end of the process. What a failed write has left behind is no whole message: nobody should write on.
+/// Blocking `Read` and `Write` on a borrowed socket. Reads wait indefinitely, writes time out, and both fail
+/// when a shutdown signal arrives. A failed write may have sent a partial message, so the caller must not
+/// write again.
 #[derive(Debug)]
-pub struct Wire {
+pub struct BlockingSocket {
     fd: RawFd,
 }
 
-impl Wire {
-    /// The socket with this descriptor, which stays open meanwhile.
-    pub fn new(fd: RawFd) -> Wire {
-        Wire { fd }
+impl BlockingSocket {
+    /// Wraps a descriptor, which the caller must keep open while this value is in use.
+    pub fn new(fd: RawFd) -> BlockingSocket {
+        BlockingSocket { fd }
     }
 
-    /// Waits until `events` come; false if the time is over (or a signal came).
+    /// Waits for `events`. Returns false on a timeout or if a signal interrupts the wait.
     fn wait(&self, events: libc::c_short, timeout_ms: i32) -> io::Result<bool> {
         let mut poll = libc::pollfd { fd: self.fd, events, revents: 0 };
-        // SAFETY: one entry, which lives during the call.
+        // SAFETY: `poll` is one valid `pollfd` that outlives the call.
         match check(unsafe { libc::poll(&raw mut poll, 1, timeout_ms) }) {
             Ok(()) => Ok(poll.revents != 0),
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(false),
@@ -58,45 +59,45 @@ impl Wire {
     }
 }
 
-impl Read for Wire {
+impl Read for BlockingSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            if signals::end_asked() {
-                return Err(io::Error::other("the process is to end"));
+            if signals::is_shutdown_pending() {
+                return Err(io::Error::other("interrupted by a shutdown signal"));
             }
-            if !self.wait(libc::POLLIN, LOOK_MS)? {
+            if !self.wait(libc::POLLIN, POLL_INTERVAL_MS)? {
                 continue;
             }
             let (data, flags) = (buffer.as_mut_ptr().cast(), libc::MSG_DONTWAIT);
-            // SAFETY: the buffer has room for so many bytes.
+            // SAFETY: `data` is writable for `buffer.len()` bytes.
             let read = unsafe { libc::recv(self.fd, data, buffer.len(), flags) };
             match usize::try_from(read) {
                 Ok(read) => return Ok(read),
-                Err(_) => would_block(io::Error::last_os_error())?,
+                Err(_) => ignore_retryable(io::Error::last_os_error())?,
             }
         }
     }
 }
 
-impl Write for Wire {
+impl Write for BlockingSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut looks = 0;
+        let mut polls = 0;
         loop {
             let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-            // SAFETY: there are so many bytes.
+            // SAFETY: `bytes` is readable for `bytes.len()` bytes.
             let written = unsafe { libc::send(self.fd, bytes.as_ptr().cast(), bytes.len(), flags) };
             match usize::try_from(written) {
                 Ok(written) => return Ok(written),
-                Err(_) => would_block(io::Error::last_os_error())?,
+                Err(_) => ignore_retryable(io::Error::last_os_error())?,
             }
-            if signals::end_asked() {
-                return Err(io::Error::other("the process is to end"));
+            if signals::is_shutdown_pending() {
+                return Err(io::Error::other("interrupted by a shutdown signal"));
             }
-            if self.wait(libc::POLLOUT, LOOK_MS)? {
+            if self.wait(libc::POLLOUT, POLL_INTERVAL_MS)? {
                 continue;
             }
-            looks += 1;
-            if looks == WRITE_PATIENCE_LOOKS {
+            polls += 1;
+            if polls == WRITE_TIMEOUT_POLLS {
                 return Err(ErrorKind::TimedOut.into());
             }
         }
@@ -107,8 +108,8 @@ impl Write for Wire {
     }
 }
 
-/// Passes on what is a real error.
-fn would_block(error: io::Error) -> io::Result<()> {
+/// Returns `Ok` for errors that only require a retry, and the error otherwise.
+fn ignore_retryable(error: io::Error) -> io::Result<()> {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::Interrupted => Ok(()),
         _ => Err(error),
@@ -122,10 +123,10 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     #[test]
-    fn reads_and_writes_whatever_the_mode() {
+    fn blocks_on_nonblocking_socket() {
         let (mut near, far) = UnixStream::pair().unwrap();
         far.set_nonblocking(true).unwrap();
-        let mut wire = Wire::new(far.as_raw_fd());
+        let mut socket = BlockingSocket::new(far.as_raw_fd());
         let writer = std::thread::spawn(move || {
             std::thread::sleep(std::time::Duration::from_millis(20));
             near.write_all(b"hello").unwrap();
@@ -134,19 +135,19 @@ mod tests {
             all.len()
         });
         let mut buffer = [0; 16];
-        assert_eq!(wire.read(&mut buffer).unwrap(), 5);
-        // More than the socket holds.
-        wire.write_all(&vec![7; 4 << 20]).unwrap();
+        assert_eq!(socket.read(&mut buffer).unwrap(), 5);
+        // Write more than the socket buffer holds.
+        socket.write_all(&vec![7; 4 << 20]).unwrap();
         drop(far);
         assert_eq!(writer.join().unwrap(), 4 << 20);
     }
 
     #[test]
-    fn the_end_is_seen() {
+    fn closed_peer_yields_eof_and_write_error() {
         let (near, far) = UnixStream::pair().unwrap();
         drop(near);
-        let mut wire = Wire::new(far.as_raw_fd());
-        assert_eq!(wire.read(&mut [0; 16]).unwrap(), 0);
-        assert!(wire.write_all(b"x").is_err());
+        let mut socket = BlockingSocket::new(far.as_raw_fd());
+        assert_eq!(socket.read(&mut [0; 16]).unwrap(), 0);
+        assert!(socket.write_all(b"x").is_err());
     }
 }

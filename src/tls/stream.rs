@@ -1,12 +1,14 @@
-//! An encrypted connection over any stream, non-blocking or not. Who uses it reads and writes as on a socket,
-//! with one rule: bytes for which `write` gave `WouldBlock` are given again (they may already be encrypted),
-//! and count as written when they have left. So they stay where they were, and a slow reader costs one piece.
+//! A TLS connection over any blocking or non-blocking stream. It is read and written like a socket, with one
+//! rule: after `write` returns `WouldBlock`, the caller must pass the same bytes again. They may already be
+//! encrypted, but they count as written only once their record has been sent. Replies therefore stay in the
+//! client's output buffer, and a slow reader costs at most one extra record.
 //!
-//! Records are made and read in room that all connections of a thread share; a connection at rest holds none.
+//! Records are encrypted and decrypted in buffers shared by all connections of a thread, so an idle
+//! connection holds no buffer.
 
-use super::Context;
+use super::TlsContext;
 use super::x509::Certificate;
-use crate::util::text::plain_error;
+use crate::util::text::io_error_text;
 use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::ServerName;
 use rustls::server::UnbufferedServerConnection;
@@ -17,13 +19,13 @@ use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerInco
 use std::cell::RefCell;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 
-/// Bytes encrypted at once: one record.
-const PIECE_BYTES: usize = 16 * 1024;
-/// What encryption adds to a record at the most.
-const RECORD_EXTRA_BYTES: usize = 320;
-/// Unfinished records and messages of a handshake take no more than this; rustls allows less.
+/// Plaintext bytes encrypted at a time: one full record.
+const RECORD_BYTES: usize = 16 * 1024;
+/// Upper bound on the bytes that encryption adds to a record.
+const RECORD_OVERHEAD_BYTES: usize = 320;
+/// Limit on buffered incomplete records and handshake messages. The limits of rustls are lower.
 const INCOMING_BYTES_MAX: usize = 128 * 1024;
-/// The first byte of everything that begins with a handshake.
+/// The record type of a handshake, which is the first byte of every TLS connection.
 const HANDSHAKE: u8 = 22;
 
 enum Session {
@@ -31,64 +33,64 @@ enum Session {
     Client(UnbufferedClientConnection),
 }
 
-/// An encrypted connection.
-pub struct Tls<S> {
+/// A TLS connection over the stream `S`. See the module documentation for the rule on retrying writes.
+pub struct TlsStream<S> {
     stream: S,
     session: Session,
-    /// Bytes from the other side that are no whole record yet.
+    /// Received ciphertext that has not been processed, usually an incomplete record.
     incoming: Vec<u8>,
-    /// Bytes that were decrypted when there was no room for them.
+    /// Plaintext that did not fit in the caller's buffer.
     decrypted: Vec<u8>,
-    /// Records that wait for room in the stream.
+    /// Ciphertext that the stream has not accepted yet.
     outgoing: Vec<u8>,
-    /// How many bytes of the user lie in them.
-    taken: usize,
-    /// There may be more to read without an event.
-    more: bool,
-    /// The other side has ended the connection.
-    ended: bool,
-    /// Something has come: it speaks TLS.
-    begun: bool,
+    /// Plaintext bytes that are encrypted but not yet reported as written.
+    unreported: usize,
+    /// True if a read may return data without a new readiness event.
+    may_have_more: bool,
+    /// True if the peer has closed the connection.
+    peer_closed: bool,
+    /// True once the peer has sent the start of a handshake.
+    handshake_started: bool,
 }
 
-/// Room for the records of the connection that is being served.
+/// Per-thread buffers for the connection that is being served.
 #[derive(Default)]
-struct Room {
-    input: Input,
-    output: Output,
+struct SharedBuffers {
+    input: CiphertextIn,
+    output: CiphertextOut,
 }
 
 thread_local! {
-    static ROOM: RefCell<Room> = RefCell::default();
+    static SHARED_BUFFERS: RefCell<SharedBuffers> = RefCell::default();
 }
 
-/// Bytes that came, while they are being looked at.
+/// Received ciphertext that is being processed.
 #[derive(Default)]
-struct Input {
+struct CiphertextIn {
     bytes: Vec<u8>,
     filled: usize,
 }
 
-impl Input {
-    /// Takes over what a connection has kept.
-    fn load(&mut self, kept: &mut Vec<u8>) {
+impl CiphertextIn {
+    /// Moves in the ciphertext that a connection had saved.
+    fn load(&mut self, saved: &mut Vec<u8>) {
         self.filled = 0;
-        if !kept.is_empty() {
-            self.room(kept.len()).copy_from_slice(kept);
-            self.filled = kept.len();
-            *kept = Vec::new();
+        if !saved.is_empty() {
+            self.reserve(saved.len()).copy_from_slice(saved);
+            self.filled = saved.len();
+            *saved = Vec::new();
         }
     }
 
-    /// Gives the connection what is left.
-    fn unload(&mut self, kept: &mut Vec<u8>) {
+    /// Saves the unprocessed ciphertext in the connection.
+    fn unload(&mut self, saved: &mut Vec<u8>) {
         if self.filled > 0 {
-            *kept = self.bytes[..self.filled].to_vec();
+            *saved = self.bytes[..self.filled].to_vec();
         }
     }
 
-    /// Room for so many bytes more.
-    fn room(&mut self, more: usize) -> &mut [u8] {
+    /// Returns space for `more` bytes after the filled part.
+    fn reserve(&mut self, more: usize) -> &mut [u8] {
         let end = self.filled + more;
         if self.bytes.len() < end {
             self.bytes.resize(end, 0);
@@ -96,22 +98,23 @@ impl Input {
         &mut self.bytes[self.filled..end]
     }
 
-    /// Cuts off what is used up.
-    fn cut(&mut self, used: usize) {
+    /// Discards the first `used` bytes.
+    fn consume(&mut self, used: usize) {
         self.bytes.copy_within(used..self.filled, 0);
         self.filled -= used;
     }
 }
 
-/// Records that are about to be sent.
+/// Encrypted records that are about to be sent.
 #[derive(Default)]
-struct Output {
+struct CiphertextOut {
     bytes: Vec<u8>,
     filled: usize,
 }
 
-impl Output {
-    /// Adds what `write` writes; it is asked again when it says how much room it needs.
+impl CiphertextOut {
+    /// Appends the output of `write`. If `write` returns `Err(size)`, it is called again with that much
+    /// space.
     fn add(&mut self, mut write: impl FnMut(&mut [u8]) -> Result<usize, usize>) {
         loop {
             match write(&mut self.bytes[self.filled..]) {
@@ -122,55 +125,56 @@ impl Output {
     }
 }
 
-/// Where decrypted bytes go: to the reader, and behind that what finds no room there.
-struct Sink<'a> {
+/// Destination for plaintext: the caller's buffer first, then an overflow vector.
+struct PlaintextSink<'a> {
     buffer: &'a mut [u8],
     filled: usize,
-    rest: &'a mut Vec<u8>,
+    overflow: &'a mut Vec<u8>,
 }
 
-impl Sink<'_> {
+impl PlaintextSink<'_> {
     fn put(&mut self, bytes: &[u8]) {
-        let room = if self.rest.is_empty() { self.buffer.len() - self.filled } else { 0 };
-        let (now, later) = bytes.split_at(bytes.len().min(room));
+        let space = if self.overflow.is_empty() { self.buffer.len() - self.filled } else { 0 };
+        let (now, later) = bytes.split_at(bytes.len().min(space));
         self.buffer[self.filled..self.filled + now.len()].copy_from_slice(now);
         self.filled += now.len();
-        self.rest.extend_from_slice(later);
+        self.overflow.extend_from_slice(later);
     }
 
     fn is_full(&self) -> bool {
-        !self.rest.is_empty() || (self.filled > 0 && self.filled == self.buffer.len())
+        !self.overflow.is_empty() || (self.filled > 0 && self.filled == self.buffer.len())
     }
 }
 
-/// What is to be said to the other side when that is possible.
+/// Data to encrypt as soon as the session can send.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Say<'a> {
+enum PendingWrite<'a> {
     Nothing,
     Bytes(&'a [u8]),
-    /// That nothing more will come.
-    End,
+    /// A `close_notify` alert.
+    CloseNotify,
 }
 
-/// What a session wants after a step.
-enum Next {
-    /// To go on at once.
-    Step,
-    /// More bytes, from either side.
-    Bytes,
-    /// To go on: the other side sends no more.
-    Ended,
-    /// Nothing ever again.
+/// The outcome of one step of the rustls state machine.
+enum StepResult {
+    /// Run the next step at once.
+    Continue,
+    /// The session needs more ciphertext or more plaintext to send.
+    NeedsData,
+    /// The peer has sent `close_notify`. Run the next step.
+    PeerClosed,
+    /// Both directions are closed.
     Closed,
 }
 
-/// Deals with one state of a session; `say` is encrypted when it can be. Gives the bytes that are used up.
-fn settle<Side>(
+/// Handles one state of the session, encrypting `pending` if the state allows it. Returns the number of input
+/// bytes consumed and the outcome.
+fn handle_state<Side>(
     status: UnbufferedStatus<'_, '_, Side>,
-    sink: &mut Sink<'_>,
-    output: &mut Output,
-    say: &mut Say<'_>,
-) -> (usize, Result<Next, Error>) {
+    sink: &mut PlaintextSink<'_>,
+    output: &mut CiphertextOut,
+    pending: &mut PendingWrite<'_>,
+) -> (usize, Result<StepResult, Error>) {
     let UnbufferedStatus { mut discard, state } = status;
     let next = match state {
         Err(error) => Err(error),
@@ -184,29 +188,29 @@ fn settle<Side>(
                     Err(error) => return (discard, Err(error)),
                 }
             }
-            Ok(Next::Step)
+            Ok(StepResult::Continue)
         }
         Ok(ConnectionState::EncodeTlsData(mut message)) => {
-            output.add(|room| match message.encode(room) {
+            output.add(|space| match message.encode(space) {
                 Ok(written) => Ok(written),
                 Err(EncodeError::InsufficientSize(InsufficientSizeError { required_size })) => {
                     Err(required_size)
                 }
                 Err(EncodeError::AlreadyEncoded) => Ok(0),
             });
-            Ok(Next::Step)
+            Ok(StepResult::Continue)
         }
         Ok(ConnectionState::TransmitTlsData(sent)) => {
             sent.done();
-            Ok(Next::Step)
+            Ok(StepResult::Continue)
         }
         Ok(ConnectionState::WriteTraffic(mut traffic)) => {
-            let (mut exhausted, say) = (false, std::mem::replace(say, Say::Nothing));
-            output.add(|room| {
-                let written = match say {
-                    Say::Nothing => Ok(0),
-                    Say::Bytes(bytes) => traffic.encrypt(bytes, room),
-                    Say::End => traffic.queue_close_notify(room),
+            let (mut exhausted, pending) = (false, std::mem::replace(pending, PendingWrite::Nothing));
+            output.add(|space| {
+                let written = match pending {
+                    PendingWrite::Nothing => Ok(0),
+                    PendingWrite::Bytes(bytes) => traffic.encrypt(bytes, space),
+                    PendingWrite::CloseNotify => traffic.queue_close_notify(space),
                 };
                 written.or_else(|error| match error {
                     EncryptError::InsufficientSize(size) => Err(size.required_size),
@@ -216,71 +220,71 @@ fn settle<Side>(
                     }
                 })
             });
-            if exhausted { Err(Error::EncryptError) } else { Ok(Next::Bytes) }
+            if exhausted { Err(Error::EncryptError) } else { Ok(StepResult::NeedsData) }
         }
-        Ok(ConnectionState::BlockedHandshake) => Ok(Next::Bytes),
-        Ok(ConnectionState::PeerClosed) => Ok(Next::Ended),
-        Ok(ConnectionState::Closed) => Ok(Next::Closed),
-        Ok(_) => Err(Error::General("early data, which was not offered".to_owned())),
+        Ok(ConnectionState::BlockedHandshake) => Ok(StepResult::NeedsData),
+        Ok(ConnectionState::PeerClosed) => Ok(StepResult::PeerClosed),
+        Ok(ConnectionState::Closed) => Ok(StepResult::Closed),
+        Ok(_) => Err(Error::General("unexpected early data".to_owned())),
     };
     (discard, next)
 }
 
-impl<S> Tls<S> {
-    /// A connection that came in.
-    pub fn accept(stream: S, context: &Context) -> io::Result<Tls<S>> {
+impl<S> TlsStream<S> {
+    /// Creates the server side of a connection.
+    pub fn accept(stream: S, context: &TlsContext) -> io::Result<TlsStream<S>> {
         let session = UnbufferedServerConnection::new(context.server.clone()).map_err(io::Error::other)?;
-        Ok(Tls::new(stream, Session::Server(session)))
+        Ok(TlsStream::new(stream, Session::Server(session)))
     }
 
-    /// A connection to a server of this name or address, which need not stand in its certificate.
-    pub fn connect(stream: S, context: &Context, host: &str) -> io::Result<Tls<S>> {
-        let nobody = || ServerName::from(std::net::IpAddr::from([0, 0, 0, 0]));
-        let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| nobody());
+    /// Creates the client side of a connection. `host` is sent for SNI but is not checked against the
+    /// server's certificate.
+    pub fn connect(stream: S, context: &TlsContext, host: &str) -> io::Result<TlsStream<S>> {
+        let placeholder = || ServerName::from(std::net::IpAddr::from([0, 0, 0, 0]));
+        let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| placeholder());
         let session =
             UnbufferedClientConnection::new(context.client.clone(), name).map_err(io::Error::other)?;
-        Ok(Tls::new(stream, Session::Client(session)))
+        Ok(TlsStream::new(stream, Session::Client(session)))
     }
 
-    fn new(stream: S, session: Session) -> Tls<S> {
-        Tls {
+    fn new(stream: S, session: Session) -> TlsStream<S> {
+        TlsStream {
             stream,
             session,
             incoming: Vec::new(),
             decrypted: Vec::new(),
             outgoing: Vec::new(),
-            taken: 0,
-            more: false,
-            ended: false,
-            begun: false,
+            unreported: 0,
+            may_have_more: false,
+            peer_closed: false,
+            handshake_started: false,
         }
     }
 
-    /// The stream itself.
+    /// Returns the underlying stream.
     pub fn stream(&self) -> &S {
         &self.stream
     }
 
-    /// The stream itself, to be registered for events.
+    /// Returns the underlying stream, for registration with the event loop.
     pub fn stream_mut(&mut self) -> &mut S {
         &mut self.stream
     }
 
-    /// Whether the handshake is not over yet.
-    pub fn is_shaking(&self) -> bool {
+    pub fn is_handshaking(&self) -> bool {
         match &self.session {
             Session::Server(session) => session.is_handshaking(),
             Session::Client(session) => session.is_handshaking(),
         }
     }
 
-    /// Whether reading may give something although no event will tell.
+    /// Returns true if a read may return data even though the socket will report no event.
     pub fn may_have_more(&self) -> bool {
-        self.more
+        self.may_have_more
     }
 
-    /// The common name in the certificate that the other side has shown.
-    pub fn peer_name(&self) -> Option<Vec<u8>> {
+    /// Returns the common name (CN) of the peer's certificate, if it presented one.
+    pub fn peer_common_name(&self) -> Option<Vec<u8>> {
         let certificates = match &self.session {
             Session::Server(session) => session.peer_certificates(),
             Session::Client(session) => session.peer_certificates(),
@@ -288,74 +292,83 @@ impl<S> Tls<S> {
         Certificate::parse(certificates?.first()?)?.common_name().map(<[u8]>::to_vec)
     }
 
-    /// Bytes of memory that wait in it, beside itself.
+    /// Returns the heap usage of the connection's buffers in bytes, excluding the rustls session.
     pub fn memory_bytes(&self) -> usize {
         self.incoming.capacity() + self.decrypted.capacity() + self.outgoing.capacity()
     }
 
-    /// Gives the session what came, and what to say. Tells how many bytes were read.
-    fn digest(&mut self, room: &mut Room, buffer: &mut [u8], mut say: Say<'_>) -> Result<usize, Error> {
-        let Room { input, output } = room;
-        let mut sink = Sink { buffer, filled: 0, rest: &mut self.decrypted };
+    /// Runs the session over the buffered ciphertext and encrypts `pending`. Returns the number of plaintext
+    /// bytes written to `buffer`.
+    fn process_records(
+        &mut self,
+        buffers: &mut SharedBuffers,
+        buffer: &mut [u8],
+        mut pending: PendingWrite<'_>,
+    ) -> Result<usize, Error> {
+        let SharedBuffers { input, output } = buffers;
+        let mut sink = PlaintextSink { buffer, filled: 0, overflow: &mut self.decrypted };
         let (mut used, mut failed) = (0, None);
         loop {
             let rest = &mut input.bytes[used..input.filled];
             let (discard, next) = match &mut self.session {
                 Session::Server(session) => {
-                    settle(session.process_tls_records(rest), &mut sink, output, &mut say)
+                    handle_state(session.process_tls_records(rest), &mut sink, output, &mut pending)
                 }
                 Session::Client(session) => {
-                    settle(session.process_tls_records(rest), &mut sink, output, &mut say)
+                    handle_state(session.process_tls_records(rest), &mut sink, output, &mut pending)
                 }
             };
             used += discard;
             match next {
-                Ok(Next::Bytes | Next::Closed) => break,
-                Ok(Next::Step) if sink.is_full() && say == Say::Nothing => break,
-                Ok(Next::Step) => {}
-                Ok(Next::Ended) => self.ended = true,
+                Ok(StepResult::NeedsData | StepResult::Closed) => break,
+                Ok(StepResult::Continue) if sink.is_full() && pending == PendingWrite::Nothing => break,
+                Ok(StepResult::Continue) => {}
+                Ok(StepResult::PeerClosed) => self.peer_closed = true,
                 Err(_) if failed.is_some() => break,
                 Err(error) => failed = Some(error),
             }
-            // The other side is told why, if there is something to tell.
-            let tells = match &self.session {
+            // After an error, continue only to encode an alert for the peer.
+            let has_alert = match &self.session {
                 Session::Server(session) => session.wants_write(),
                 Session::Client(session) => session.wants_write(),
             };
-            if failed.is_some() && !tells {
+            if failed.is_some() && !has_alert {
                 break;
             }
         }
-        input.cut(used);
+        input.consume(used);
         match failed {
             Some(error) => Err(error),
-            None if say != Say::Nothing => Err(Error::General("the connection has ended".to_owned())),
+            None if pending != PendingWrite::Nothing => {
+                Err(Error::General("the connection is closed".to_owned()))
+            }
             None => Ok(sink.filled),
         }
     }
 }
 
-impl<S: Read + Write> Tls<S> {
-    /// Goes on with the handshake: whether it is over. [`explain`] says why it failed.
-    pub fn shake_hands(&mut self) -> io::Result<bool> {
-        self.with_room(|tls, room| {
-            // What waits for room can do so while more comes.
+impl<S: Read + Write> TlsStream<S> {
+    /// Advances the handshake and returns true once it is complete. [`describe_error`] formats a failure for
+    /// the operator.
+    pub fn handshake(&mut self) -> io::Result<bool> {
+        self.with_buffers(|tls, buffers| {
+            // Keep reading even if the pending output cannot be sent yet.
             tls.flush().or_else(|error| match error.kind() {
                 ErrorKind::WouldBlock => Ok(()),
                 _ => Err(error),
             })?;
             loop {
-                let exchanged = tls.exchange(room, &mut [], Say::Nothing);
-                let is_fault = |error: &io::Error| error.kind() == ErrorKind::InvalidData;
-                if !tls.is_shaking() && !exchanged.as_ref().is_err_and(is_fault) {
-                    // Also if the other side has gone already: whoever reads will notice.
-                    tls.more = true;
+                let exchanged = tls.exchange(buffers, &mut [], PendingWrite::Nothing);
+                let is_protocol_error = |error: &io::Error| error.kind() == ErrorKind::InvalidData;
+                if !tls.is_handshaking() && !exchanged.as_ref().is_err_and(is_protocol_error) {
+                    // Report success even if the peer has already disconnected. The next read detects that.
+                    tls.may_have_more = true;
                     return Ok(true);
                 }
                 exchanged?;
-                match tls.receive(&mut room.input, PIECE_BYTES) {
-                    // Who has said nothing only wanted to know whether somebody listens.
-                    Ok(0) if !tls.begun => return Err(ErrorKind::ConnectionAborted.into()),
+                match tls.receive(&mut buffers.input, RECORD_BYTES) {
+                    // A peer that closes without sending anything is just checking that the port is open.
+                    Ok(0) if !tls.handshake_started => return Err(ErrorKind::ConnectionAborted.into()),
                     Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                     Ok(_) => {}
                     Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
@@ -365,9 +378,9 @@ impl<S: Read + Write> Tls<S> {
         })
     }
 
-    /// Reads as from a socket.
+    /// Reads plaintext. Returns `WouldBlock` during the handshake and 0 at EOF.
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.is_shaking() {
+        if self.is_handshaking() {
             return Err(ErrorKind::WouldBlock.into());
         }
         if !self.decrypted.is_empty() {
@@ -377,123 +390,136 @@ impl<S: Read + Write> Tls<S> {
             if self.decrypted.is_empty() {
                 self.decrypted = Vec::new();
             }
-            self.more = true;
+            self.may_have_more = true;
             return Ok(n);
         }
-        self.with_room(|tls, room| tls.read_with(room, buffer))
+        self.with_buffers(|tls, buffers| tls.read_with(buffers, buffer))
     }
 
-    fn read_with(&mut self, room: &mut Room, buffer: &mut [u8]) -> io::Result<usize> {
+    fn read_with(&mut self, buffers: &mut SharedBuffers, buffer: &mut [u8]) -> io::Result<usize> {
         let mut drained = false;
         loop {
-            let filled = match room.input.filled {
+            let filled = match buffers.input.filled {
                 0 => 0,
-                _ => self.exchange(room, buffer, Say::Nothing)?,
+                _ => self.exchange(buffers, buffer, PendingWrite::Nothing)?,
             };
-            self.more = !drained || filled == buffer.len() || self.ended;
-            if filled > 0 || self.ended {
+            self.may_have_more = !drained || filled == buffer.len() || self.peer_closed;
+            if filled > 0 || self.peer_closed {
                 return Ok(filled);
             }
-            // However little is wanted, only a whole record gives it.
-            let wanted = buffer.len().max(PIECE_BYTES) + RECORD_EXTRA_BYTES;
-            match self.receive(&mut room.input, wanted)? {
-                0 => self.ended = true,
+            // Read a full record however small the buffer is, because only complete records can be decrypted.
+            let wanted = buffer.len().max(RECORD_BYTES) + RECORD_OVERHEAD_BYTES;
+            match self.receive(&mut buffers.input, wanted)? {
+                0 => self.peer_closed = true,
                 n => drained = n < wanted,
             }
         }
     }
 
-    /// Writes as to a socket, a piece at a time. What did not leave is to be given again: see above.
+    /// Encrypts and writes at most one record. After `WouldBlock`, the caller must pass the same bytes again.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self.finish_piece()? {
-            0 => self.encrypt(&bytes[..bytes.len().min(PIECE_BYTES)]),
-            left => Ok(self.give_back(left, bytes.len())),
+        match self.flush_record()? {
+            0 => self.encrypt(&bytes[..bytes.len().min(RECORD_BYTES)]),
+            flushed => Ok(self.report_written(flushed, bytes.len())),
         }
     }
 
-    /// The same with bytes in several places.
+    /// Like [`TlsStream::write`], but combines short slices into one record.
     pub fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match slices {
             [] => Ok(0),
             [only] => self.write(only),
-            [first, ..] if first.len() >= PIECE_BYTES => self.write(first),
-            _ => match self.finish_piece()? {
+            [first, ..] if first.len() >= RECORD_BYTES => self.write(first),
+            _ => match self.flush_record()? {
                 0 => {
-                    let mut piece = Vec::with_capacity(PIECE_BYTES);
+                    let mut plaintext = Vec::with_capacity(RECORD_BYTES);
                     for slice in slices {
-                        piece.extend_from_slice(&slice[..slice.len().min(PIECE_BYTES - piece.len())]);
+                        plaintext
+                            .extend_from_slice(&slice[..slice.len().min(RECORD_BYTES - plaintext.len())]);
                     }
-                    self.encrypt(&piece)
+                    self.encrypt(&plaintext)
                 }
-                left => Ok(self.give_back(left, slices.iter().map(|slice| slice.len()).sum())),
+                flushed => Ok(self.report_written(flushed, slices.iter().map(|slice| slice.len()).sum())),
             },
         }
     }
 
-    /// Tells the other side that nothing more will come, as far as the stream takes it.
-    pub fn end(&mut self) {
-        if self.begun && !self.is_shaking() {
-            let _best_effort = self.with_room(|tls, room| tls.exchange(room, &mut [], Say::End));
+    /// Sends `close_notify` on a best-effort basis.
+    pub fn close(&mut self) {
+        if self.handshake_started && !self.is_handshaking() {
+            let _best_effort =
+                self.with_buffers(|tls, buffers| tls.exchange(buffers, &mut [], PendingWrite::CloseNotify));
         }
     }
 
-    /// Of the bytes that have left, those that are given again now. The others may be held back at the
-    /// moment: they count when they are given.
-    fn give_back(&mut self, left: usize, given: usize) -> usize {
-        let counted = left.min(given);
-        self.taken = left - counted;
+    /// Reports `flushed` bytes from an earlier call as written, but no more than the caller `offered` now.
+    /// The caller may be holding back the rest, which is reported when it is offered again.
+    fn report_written(&mut self, flushed: usize, offered: usize) -> usize {
+        let counted = flushed.min(offered);
+        self.unreported = flushed - counted;
         counted
     }
 
-    /// Sends what waits. Gives how many bytes of the user have left with it.
-    fn finish_piece(&mut self) -> io::Result<usize> {
-        if self.is_shaking() {
+    /// Sends the pending ciphertext. Returns the number of plaintext bytes that are now sent but not yet
+    /// reported.
+    fn flush_record(&mut self) -> io::Result<usize> {
+        if self.is_handshaking() {
             return Err(ErrorKind::WouldBlock.into());
         }
         self.flush()?;
-        Ok(std::mem::take(&mut self.taken))
+        Ok(std::mem::take(&mut self.unreported))
     }
 
-    fn encrypt(&mut self, piece: &[u8]) -> io::Result<usize> {
-        self.with_room(|tls, room| tls.exchange(room, &mut [], Say::Bytes(piece)))?;
+    fn encrypt(&mut self, plaintext: &[u8]) -> io::Result<usize> {
+        self.with_buffers(|tls, buffers| tls.exchange(buffers, &mut [], PendingWrite::Bytes(plaintext)))?;
         if self.outgoing.is_empty() {
-            return Ok(piece.len());
+            return Ok(plaintext.len());
         }
-        self.taken = piece.len();
+        self.unreported = plaintext.len();
         Err(ErrorKind::WouldBlock.into())
     }
 
-    /// Does something in the room that is shared.
-    fn with_room<T>(&mut self, work: impl FnOnce(&mut Self, &mut Room) -> io::Result<T>) -> io::Result<T> {
-        ROOM.with_borrow_mut(|room| {
-            room.input.load(&mut self.incoming);
-            let result = work(self, room);
-            room.input.unload(&mut self.incoming);
+    /// Runs `work` with the thread's shared buffers, loading and saving this connection's unprocessed
+    /// ciphertext.
+    fn with_buffers<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self, &mut SharedBuffers) -> io::Result<T>,
+    ) -> io::Result<T> {
+        SHARED_BUFFERS.with_borrow_mut(|buffers| {
+            buffers.input.load(&mut self.incoming);
+            let result = work(self, buffers);
+            buffers.input.unload(&mut self.incoming);
             result
         })
     }
 
-    /// Lets the session work, and sends what it says.
-    fn exchange(&mut self, room: &mut Room, buffer: &mut [u8], say: Say<'_>) -> io::Result<usize> {
-        if !self.begun && room.input.filled > 0 {
-            if room.input.bytes[0] != HANDSHAKE && matches!(self.session, Session::Server(_)) {
+    /// Runs the session and sends the records that it produces. Returns the number of plaintext bytes written
+    /// to `buffer`.
+    fn exchange(
+        &mut self,
+        buffers: &mut SharedBuffers,
+        buffer: &mut [u8],
+        pending: PendingWrite<'_>,
+    ) -> io::Result<usize> {
+        if !self.handshake_started && buffers.input.filled > 0 {
+            if buffers.input.bytes[0] != HANDSHAKE && matches!(self.session, Session::Server(_)) {
                 return Err(Error::InvalidMessage(InvalidMessage::InvalidContentType).into_io());
             }
-            self.begun = true;
+            self.handshake_started = true;
         }
-        let digested = self.digest(room, buffer, say);
-        let sent = self.send(&mut room.output);
-        let read = digested.map_err(IntoIo::into_io)?;
+        let processed = self.process_records(buffers, buffer, pending);
+        let sent = self.send(&mut buffers.output);
+        let read = processed.map_err(IntoIo::into_io)?;
         sent.map(|()| read)
     }
 
-    /// Reads some bytes more from the stream.
-    fn receive(&mut self, input: &mut Input, wanted: usize) -> io::Result<usize> {
+    /// Reads up to `wanted` bytes of ciphertext from the stream.
+    fn receive(&mut self, input: &mut CiphertextIn, wanted: usize) -> io::Result<usize> {
         if input.filled > INCOMING_BYTES_MAX {
             return Err(Error::InvalidMessage(InvalidMessage::MessageTooLarge).into_io());
         }
         loop {
-            match self.stream.read(input.room(wanted)) {
+            match self.stream.read(input.reserve(wanted)) {
                 Ok(n) => {
                     input.filled += n;
                     return Ok(n);
@@ -504,8 +530,8 @@ impl<S: Read + Write> Tls<S> {
         }
     }
 
-    /// Sends records; what finds no room is kept.
-    fn send(&mut self, output: &mut Output) -> io::Result<()> {
+    /// Sends the records in `output` and saves whatever the stream does not accept.
+    fn send(&mut self, output: &mut CiphertextOut) -> io::Result<()> {
         let records = &output.bytes[..std::mem::take(&mut output.filled)];
         let mut sent = 0;
         while self.outgoing.is_empty() && sent < records.len() {
@@ -521,7 +547,7 @@ impl<S: Read + Write> Tls<S> {
         Ok(())
     }
 
-    /// Sends what was kept.
+    /// Sends the saved ciphertext.
     fn flush(&mut self) -> io::Result<()> {
         while !self.outgoing.is_empty() {
             match self.stream.write(&self.outgoing) {
@@ -546,47 +572,49 @@ impl IntoIo for Error {
     }
 }
 
-/// Why a connection failed, in words for an operator; "it" is the other side.
-pub fn explain(error: &io::Error) -> String {
+/// Describes a connection error for the operator, naming the relevant options.
+pub fn describe_error(error: &io::Error) -> String {
     let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         return match error.kind() {
-            ErrorKind::UnexpectedEof | ErrorKind::ConnectionAborted => "it ended the connection".to_owned(),
-            ErrorKind::TimedOut => "it took too long".to_owned(),
-            _ => plain_error(error),
+            ErrorKind::UnexpectedEof | ErrorKind::ConnectionAborted => {
+                "the peer closed the connection".to_owned()
+            }
+            ErrorKind::TimedOut => "timed out".to_owned(),
+            _ => io_error_text(error),
         };
     };
     let text = match error {
         Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            "its certificate has expired"
+            "the peer's certificate has expired"
         }
         Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        ) => "its certificate is not valid yet (do the clocks agree?)",
+        ) => "the peer's certificate is not valid yet (check both clocks)",
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "its certificate is signed by nobody that tls-ca-cert-file or tls-ca-cert-dir names"
+            "the peer's certificate is not signed by a CA in tls-ca-cert-file or tls-ca-cert-dir"
         }
-        Error::NoCertificatesPresented => "it shows no certificate, and tls-auth-clients asks for one",
+        Error::NoCertificatesPresented => "the peer sent no certificate, but tls-auth-clients requires one",
         Error::AlertReceived(
             AlertDescription::UnknownCA
             | AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown
             | AlertDescription::DecryptError,
-        ) => "it does not trust the certificate of this server (tls-cert-file, tls-client-cert-file)",
+        ) => "the peer does not trust this server's certificate (tls-cert-file, tls-client-cert-file)",
         Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            "it says that the certificate of this server has expired"
+            "the peer reports that this server's certificate has expired"
         }
         Error::PeerIncompatible(
             PeerIncompatible::Tls12NotOfferedOrEnabled | PeerIncompatible::Tls12NotOffered,
         )
         | Error::AlertReceived(AlertDescription::ProtocolVersion) => {
-            "it speaks no version of the protocol that tls-protocols allows"
+            "no protocol version in common (tls-protocols)"
         }
         Error::PeerIncompatible(PeerIncompatible::NoCipherSuitesInCommon)
         | Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            "there is no cipher in common (tls-ciphers, tls-ciphersuites)"
+            "no cipher suite in common (tls-ciphers, tls-ciphersuites)"
         }
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "it speaks no TLS: a plain connection to or from a port for TLS"
+            "the peer is not using TLS; check that both sides use the right port"
         }
         other => return other.to_string(),
     };

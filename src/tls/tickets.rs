@@ -1,5 +1,6 @@
-//! Sessions that clients may resume. They lie with the clients, in tickets that only this server can read, so
-//! that they take no memory here. The keys of the tickets change every so often, and with the certificates.
+//! TLS session resumption with stateless tickets. Clients store the tickets, which only this server can
+//! decrypt, so sessions take no server memory. Ticket keys rotate periodically and whenever the certificates
+//! are reloaded.
 
 use rustls::Error;
 use rustls::crypto::GetRandomFailed;
@@ -8,20 +9,20 @@ use rustls::server::ProducesTickets;
 use rustls::ticketer::TicketRotator;
 use std::sync::Arc;
 
-/// Makes tickets that are good for so many seconds, and for twice as many at the most.
-pub fn tickets(seconds: u32) -> Result<Arc<dyn ProducesTickets>, Error> {
+/// Returns a ticket producer whose tickets are valid for at least `seconds` and at most twice as long.
+pub fn rotating_ticketer(seconds: u32) -> Result<Arc<dyn ProducesTickets>, Error> {
     let fresh = || match Ticketer::new() {
-        Ok(tickets) => Ok(Box::new(Tickets(tickets)) as Box<dyn ProducesTickets>),
+        Ok(tickets) => Ok(Box::new(TicketerAdapter(tickets)) as Box<dyn ProducesTickets>),
         Err(_) => Err(GetRandomFailed),
     };
     Ok(Arc::new(TicketRotator::new(seconds, fresh)?))
 }
 
-/// Those of rustls, whose own life is longer.
+/// Adapts the default rustls ticketer for use in a [`TicketRotator`], which imposes the shorter lifetime.
 #[derive(Debug)]
-struct Tickets(Arc<dyn ProducesTickets>);
+struct TicketerAdapter(Arc<dyn ProducesTickets>);
 
-impl ProducesTickets for Tickets {
+impl ProducesTickets for TicketerAdapter {
     fn enabled(&self) -> bool {
         true
     }

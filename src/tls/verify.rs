@@ -1,8 +1,9 @@
-//! Whom this server trusts: whose certificates are signed by an authority that it was told of, or are among
-//! those it was told of. Names of hosts are not compared, as in Redis: an address in `replicaof` need not
-//! stand in a certificate. Certificates of version 1 are taken if an authority has signed them itself.
+//! Certificate verification. A peer is trusted if its certificate chains to a configured CA or is itself one
+//! of the configured certificates. As in Redis, hostnames are not verified, so the address in `replicaof`
+//! need not appear in the primary's certificate. X.509 version 1 certificates are accepted if a CA signed
+//! them directly.
 
-use super::x509::{Certificate, Period};
+use super::x509::{Certificate, Validity};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{
@@ -18,105 +19,118 @@ use rustls::{
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// Those who are trusted.
+/// The certificates from `tls-ca-cert-file` and `tls-ca-cert-dir`.
 #[derive(Clone, Debug)]
-pub struct Trust {
-    /// Whose signature counts.
-    authorities: Arc<Vec<Authority>>,
-    /// All, as they came: their owners themselves are trusted.
-    known: Arc<Vec<CertificateDer<'static>>>,
+pub struct TrustStore {
+    /// The certificates that may sign others.
+    authorities: Arc<Vec<TrustedCa>>,
+    /// All configured certificates. A peer that presents one of them is trusted directly.
+    certificates: Arc<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// One who may sign certificates of others, and when.
+/// A trust anchor and its validity period.
 #[derive(Debug)]
-struct Authority {
+struct TrustedCa {
     anchor: TrustAnchor<'static>,
-    period: Period,
+    validity: Validity,
 }
 
-impl Trust {
-    /// Trusts the owners of these certificates, and whom they have signed. The error is about the one with
-    /// this number.
+impl TrustStore {
+    /// Creates a store that trusts `certificates` and the certificates signed by the CAs among them.
+    ///
+    /// # Errors
+    /// Returns the index of the first invalid certificate and the reason.
     pub fn new(
-        known: Vec<CertificateDer<'static>>,
+        certificates: Vec<CertificateDer<'static>>,
         algorithms: WebPkiSupportedAlgorithms,
-    ) -> Result<Trust, (usize, Error)> {
+    ) -> Result<TrustStore, (usize, Error)> {
         let mut authorities = Vec::new();
-        for (i, der) in known.iter().enumerate() {
+        for (i, der) in certificates.iter().enumerate() {
             let mut store = RootCertStore::empty();
             store.add(der.clone()).map_err(|error| (i, error))?;
-            let owner = Certificate::parse(der).filter(Certificate::may_sign);
+            let parsed = Certificate::parse(der).filter(Certificate::is_ca);
             authorities.extend(
-                owner
+                parsed
                     .zip(store.roots.pop())
-                    .map(|(owner, anchor)| Authority { anchor, period: owner.period }),
+                    .map(|(parsed, anchor)| TrustedCa { anchor, validity: parsed.validity }),
             );
         }
-        Ok(Trust { authorities: Arc::new(authorities), known: Arc::new(known), algorithms })
+        Ok(TrustStore {
+            authorities: Arc::new(authorities),
+            certificates: Arc::new(certificates),
+            algorithms,
+        })
     }
 
-    /// Those whose signature counts now.
+    /// Returns the CAs that are valid at `now`.
     fn roots(&self, now: UnixTime) -> RootCertStore {
-        let valid = self.authorities.iter().filter(|authority| authority.period.at(now.as_secs()).is_eq());
+        let valid =
+            self.authorities.iter().filter(|authority| authority.validity.compare(now.as_secs()).is_eq());
         RootCertStore { roots: valid.map(|authority| authority.anchor.clone()).collect() }
     }
 
-    /// The names of all.
+    /// Returns the subjects of all configured certificates, which are sent to clients as hints.
     fn subjects(&self) -> Vec<DistinguishedName> {
         let mut all = RootCertStore::empty();
-        all.add_parsable_certificates(self.known.iter().cloned());
+        all.add_parsable_certificates(self.certificates.iter().cloned());
         all.subjects()
     }
 
-    /// Looks at what rustls refuses: a certificate of version 1, and one that is itself trusted.
-    fn look_again(&self, der: &CertificateDer<'_>, now: UnixTime, refused: Error) -> Result<(), Error> {
-        let Some(certificate) = Certificate::parse(der) else { return Err(refused) };
+    /// Accepts two kinds of certificate that rustls rejects: one that is itself in the store, and a version 1
+    /// certificate signed by a CA. Returns `rejection` for all others.
+    fn verify_fallback(
+        &self,
+        der: &CertificateDer<'_>,
+        now: UnixTime,
+        rejection: Error,
+    ) -> Result<(), Error> {
+        let Some(certificate) = Certificate::parse(der) else { return Err(rejection) };
         let signed = |root: &TrustAnchor<'_>| {
             let key = &root.subject_public_key_info;
             root.subject.as_ref() == certificate.issuer && certificate.is_signed_by(key, self.algorithms.all)
         };
         match () {
-            () if self.known.contains(der) => {}
-            () if !certificate.is_old => return Err(refused),
+            () if self.certificates.contains(der) => {}
+            () if !certificate.is_v1 => return Err(rejection),
             () if !self.roots(now).roots.iter().any(signed) => {
                 return Err(CertificateError::UnknownIssuer.into());
             }
             () => {}
         }
-        match certificate.period.at(now.as_secs()) {
+        match certificate.validity.compare(now.as_secs()) {
             Ordering::Less => Err(CertificateError::NotValidYet.into()),
             Ordering::Equal => Ok(()),
             Ordering::Greater => Err(CertificateError::Expired.into()),
         }
     }
 
-    /// Whether the owner of a certificate has signed a handshake of TLS 1.2.
-    fn check_12(
+    /// Verifies a TLS 1.2 handshake signature, including one made with a version 1 certificate.
+    fn verify_tls12(
         &self,
         message: &[u8],
         der: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(certificate) = Certificate::parse(der).filter(|certificate| certificate.is_old) else {
+        let Some(certificate) = Certificate::parse(der).filter(|certificate| certificate.is_v1) else {
             return verify_tls12_signature(message, der, signed, &self.algorithms);
         };
         let mapping = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
         let algorithms = mapping.map(|(_, algorithms)| *algorithms).unwrap_or_default();
-        match certificate.has_signed(message, signed.signature(), algorithms) {
+        match certificate.verifies_signature(message, signed.signature(), algorithms) {
             true => Ok(HandshakeSignatureValid::assertion()),
             false => Err(CertificateError::BadSignature.into()),
         }
     }
 
-    /// The same of TLS 1.3.
-    fn check_13(
+    /// Verifies a TLS 1.3 handshake signature, including one made with a version 1 certificate.
+    fn verify_tls13(
         &self,
         message: &[u8],
         der: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match Certificate::parse(der).filter(|certificate| certificate.is_old) {
+        match Certificate::parse(der).filter(|certificate| certificate.is_v1) {
             None => verify_tls13_signature(message, der, signed, &self.algorithms),
             Some(certificate) => {
                 let key = SubjectPublicKeyInfoDer::from(certificate.key);
@@ -126,42 +140,42 @@ impl Trust {
     }
 }
 
-/// Looks at the certificates of clients.
+/// Verifies the certificates of incoming connections.
 #[derive(Debug)]
-pub struct Clients {
-    trust: Trust,
+pub struct ClientVerifier {
+    trust: TrustStore,
     provider: Arc<CryptoProvider>,
-    must: bool,
+    is_mandatory: bool,
     subjects: Vec<DistinguishedName>,
 }
 
-impl Clients {
-    /// Clients must show a certificate, or may.
-    pub fn new(trust: Trust, provider: &Arc<CryptoProvider>, must: bool) -> Clients {
+impl ClientVerifier {
+    /// Creates a verifier. If `is_mandatory` is false, clients may connect without a certificate.
+    pub fn new(trust: TrustStore, provider: &Arc<CryptoProvider>, is_mandatory: bool) -> ClientVerifier {
         let subjects = trust.subjects();
-        Clients { trust, provider: provider.clone(), must, subjects }
+        ClientVerifier { trust, provider: provider.clone(), is_mandatory, subjects }
     }
 
-    /// What rustls says.
-    fn usual(
+    /// Runs the standard WebPKI verification against the currently valid CAs.
+    fn verify_webpki(
         &self,
         der: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
         let roots = Arc::new(self.trust.roots(now));
         let Ok(verifier) = WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone()).build()
         else {
-            // Nobody may sign.
+            // No CA is currently valid.
             return Err(CertificateError::UnknownIssuer.into());
         };
-        verifier.verify_client_cert(der, others, now).map(drop)
+        verifier.verify_client_cert(der, intermediates, now).map(drop)
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.must
+        self.is_mandatory
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -171,11 +185,11 @@ impl ClientCertVerifier for Clients {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let checked = self.usual(certificate, others, now);
-        let checked = checked.or_else(|refused| self.trust.look_again(certificate, now, refused));
+        let checked = self.verify_webpki(certificate, intermediates, now);
+        let checked = checked.or_else(|rejection| self.trust.verify_fallback(certificate, now, rejection));
         checked.map(|()| ClientCertVerified::assertion())
     }
 
@@ -185,7 +199,7 @@ impl ClientCertVerifier for Clients {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.check_12(message, certificate, signed)
+        self.trust.verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -194,7 +208,7 @@ impl ClientCertVerifier for Clients {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.check_13(message, certificate, signed)
+        self.trust.verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -202,24 +216,24 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Looks at the certificates of servers that this one connects to.
+/// Verifies the certificates of servers that this node connects to.
 #[derive(Debug)]
-pub struct Servers(pub Trust);
+pub struct ServerVerifier(pub TrustStore);
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let (roots, algorithms) = (self.0.roots(now), &self.0.algorithms);
-        let usual = ParsedCertificate::try_from(certificate).and_then(|parsed| {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, others, now, algorithms.all)
+        let standard = ParsedCertificate::try_from(certificate).and_then(|parsed| {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms.all)
         });
-        let checked = usual.or_else(|refused| self.0.look_again(certificate, now, refused));
+        let checked = standard.or_else(|rejection| self.0.verify_fallback(certificate, now, rejection));
         checked.map(|()| ServerCertVerified::assertion())
     }
 
@@ -229,7 +243,7 @@ impl ServerCertVerifier for Servers {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.check_12(message, certificate, signed)
+        self.0.verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -238,7 +252,7 @@ impl ServerCertVerifier for Servers {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.check_13(message, certificate, signed)
+        self.0.verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,195 +1,198 @@
-//! Client-side caching: who is to be told when which keys change. It knows no server and no protocol: clients
-//! are numbers, and what they are told is sent by `server/track.rs`.
+//! The state of client-side caching (CLIENT TRACKING). Invalidations are sent by `server::notify::tracking`.
 //!
-//! In the default modes the table holds, for each key that was read by a tracking client, the clients that
-//! may have it cached; a change takes the key out of the table. In broadcast mode nothing is held for keys:
-//! clients name prefixes, and changed keys are collected until the end of the loop's turn.
+//! Outside of BCAST mode, the tracking table maps each key that a tracking client has read to the clients
+//! that may have cached it. A change removes the key from the table. In BCAST mode, clients register prefixes
+//! instead, and changed keys are collected until the end of the event-loop iteration.
 
 use crate::util::rng::Rng;
-use crate::util::roomy::give_back;
+use crate::util::roomy::shrink_if_sparse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-/// A client's number.
 pub type ClientId = u64;
 
 /// Which keys are tracked for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Those it reads.
+pub enum TrackingMode {
+    /// All keys that the client reads.
     Default,
-    /// Those it reads right after CLIENT CACHING YES.
+    /// Keys read by the command that follows CLIENT CACHING YES.
     OptIn,
-    /// Those it reads, but not right after CLIENT CACHING NO.
+    /// All keys that the client reads, except in the command that follows CLIENT CACHING NO.
     OptOut,
-    /// Those with its prefixes, read or not.
+    /// All keys that match the client's prefixes, whether it has read them or not.
     Broadcast,
 }
 
-/// What CLIENT TRACKING ON asks for.
+/// The options of CLIENT TRACKING ON.
 #[derive(Clone, Debug)]
-pub struct Options {
-    /// Which keys.
-    pub mode: Mode,
-    /// Whether the client's own changes are left out.
+pub struct TrackingOptions {
+    pub mode: TrackingMode,
+    /// NOLOOP: do not send invalidations for the client's own writes.
     pub noloop: bool,
-    /// The client that is told instead of this one.
+    /// The client that receives the invalidations instead.
     pub redirect: Option<ClientId>,
-    /// Prefixes to add in broadcast mode; none: all keys.
+    /// Prefixes to add in BCAST mode. Empty means all keys.
     pub prefixes: Vec<Box<[u8]>>,
 }
 
-/// A client that tracks.
+/// The tracking state of one client.
 #[derive(Clone, Debug)]
 pub struct Tracker {
-    /// Which keys.
-    pub mode: Mode,
-    /// Whether the client's own changes are left out.
+    pub mode: TrackingMode,
+    /// NOLOOP: do not send invalidations for the client's own writes.
     pub noloop: bool,
-    /// The client that is told instead of this one.
+    /// The client that receives the invalidations instead.
     pub redirect: Option<ClientId>,
-    /// Whether that client was found to be gone.
-    pub broken: bool,
-    /// CLIENT CACHING was called for the next command.
+    /// Set once the redirect target is found to be disconnected.
+    pub redirect_broken: bool,
+    /// Whether CLIENT CACHING applies to the next command.
     pub caching: bool,
-    /// Its prefixes in broadcast mode: none begins with another.
+    /// The BCAST prefixes. None is a prefix of another.
     pub prefixes: BTreeSet<Box<[u8]>>,
     bytes: usize,
 }
 
-/// Bytes that a prefix takes beside its own, about: its places in two sets.
+/// Approximate overhead of a prefix: its entries in two sets.
 const PREFIX_BYTES: usize = 96;
 
 impl Tracker {
-    fn new(mode: Mode) -> Tracker {
+    fn new(mode: TrackingMode) -> Tracker {
         let prefixes = BTreeSet::new();
-        Tracker { mode, noloop: false, redirect: None, broken: false, caching: false, prefixes, bytes: 0 }
-    }
-
-    /// Whether the keys of its running command are to be remembered.
-    pub fn wants_reads(&self) -> bool {
-        match self.mode {
-            Mode::Default => true,
-            Mode::OptIn => self.caching,
-            Mode::OptOut => !self.caching,
-            Mode::Broadcast => false,
+        Tracker {
+            mode,
+            noloop: false,
+            redirect: None,
+            redirect_broken: false,
+            caching: false,
+            prefixes,
+            bytes: 0,
         }
     }
 
-    /// Heap bytes.
+    /// Returns true if the keys of the client's current command must be tracked.
+    pub fn should_track_reads(&self) -> bool {
+        match self.mode {
+            TrackingMode::Default => true,
+            TrackingMode::OptIn => self.caching,
+            TrackingMode::OptOut => !self.caching,
+            TrackingMode::Broadcast => false,
+        }
+    }
+
+    /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Tracker>() + self.bytes
     }
 }
 
-/// Two prefixes of which one begins with the other: keys would be told twice.
+/// Error: one prefix starts with another, which would cause duplicate invalidations.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Overlap {
-    /// A new prefix and one the client has.
+pub enum PrefixOverlap {
+    /// A new prefix and one that the client already has.
     Existing(Box<[u8]>, Box<[u8]>),
-    /// Two new ones.
-    Given(Box<[u8]>, Box<[u8]>),
+    /// Two prefixes in the same command.
+    Provided(Box<[u8]>, Box<[u8]>),
 }
 
-/// A prefix and what is to be told of it.
+/// The subscribers and pending invalidations of one BCAST prefix.
 #[derive(Default)]
-struct Prefix {
+struct PrefixState {
     clients: BTreeSet<ClientId>,
-    /// Changed keys with who changed them; 0: nobody's command did.
+    /// Changed keys, each with the client that changed it. 0 means no client or several.
     keys: BTreeMap<Box<[u8]>, ClientId>,
 }
 
-/// The changed keys of a prefix and who is to be told.
-pub struct Broadcast {
-    /// Clients in broadcast mode.
+/// The pending invalidations of one prefix, ready to send.
+pub struct PrefixInvalidation {
+    /// The clients that registered the prefix.
     pub clients: Vec<ClientId>,
-    /// Keys, sorted, each with who changed it.
+    /// The changed keys in sorted order, each with the client that changed it, or 0.
     pub keys: Vec<(Box<[u8]>, ClientId)>,
 }
 
-/// A tracked key.
-struct Tracked {
+/// An entry of the tracking table.
+struct TrackedKey {
     key: Arc<[u8]>,
     clients: BTreeSet<ClientId>,
 }
 
-/// Everything that is tracked.
+/// The tracking clients, the tracking table and the BCAST prefixes.
 #[derive(Default)]
 pub struct Tracking {
     clients: HashMap<ClientId, Tracker>,
-    /// Tracked keys in no order: one can be picked at random.
-    table: Vec<Tracked>,
-    places: HashMap<Arc<[u8]>, usize>,
+    /// A vector, so that a random key can be picked for eviction.
+    table: Vec<TrackedKey>,
+    indexes: HashMap<Arc<[u8]>, usize>,
     items: usize,
-    prefixes: BTreeMap<Box<[u8]>, Prefix>,
-    /// Prefixes with something to be told.
-    noted: BTreeSet<Box<[u8]>>,
-    /// Rounds in a row that did not bring the table below its limit.
-    rounds_late: usize,
+    prefixes: BTreeMap<Box<[u8]>, PrefixState>,
+    /// Prefixes with pending invalidations.
+    dirty_prefixes: BTreeSet<Box<[u8]>>,
+    /// Consecutive `shrink` calls that left the table above its limit.
+    failed_shrinks: usize,
 }
 
-/// Keys dropped in one round when the table is too large; rounds in a row drop more and more.
-const ROUND_KEYS: usize = 100;
-/// Clients at one key, beyond twice those that track, at which the ones that have gone are dropped.
-const GONE_MAX: usize = 16;
+/// Base number of keys evicted per `shrink` call. The effort grows while the table stays too large.
+const SHRINK_BATCH_KEYS: usize = 100;
+/// Disconnected clients are purged from a key once it lists this many more than twice the number of tracking
+/// clients.
+const STALE_CLIENTS_MAX: usize = 16;
 
 impl Tracking {
-    /// Whether no client tracks.
     pub fn is_empty(&self) -> bool {
         self.clients.is_empty()
     }
 
-    /// Number of clients that track.
-    pub fn clients(&self) -> usize {
+    /// Returns the number of tracking clients.
+    pub fn client_count(&self) -> usize {
         self.clients.len()
     }
 
-    /// Ids of the clients that track.
+    /// Returns the IDs of all tracking clients, sorted.
     pub fn ids(&self) -> Vec<ClientId> {
         let mut ids: Vec<ClientId> = self.clients.keys().copied().collect();
         ids.sort_unstable();
         ids
     }
 
-    /// Number of keys in the table.
-    pub fn keys(&self) -> usize {
+    /// Returns the number of keys in the table.
+    pub fn key_count(&self) -> usize {
         self.table.len()
     }
 
-    /// Number of pairs of key and client in the table.
-    pub fn items(&self) -> usize {
+    /// Returns the number of (key, client) pairs in the table.
+    pub fn item_count(&self) -> usize {
         self.items
     }
 
-    /// Number of prefixes.
-    pub fn prefixes(&self) -> usize {
+    pub fn prefix_count(&self) -> usize {
         self.prefixes.len()
     }
 
-    /// How a client tracks, if it does.
+    /// Returns a client's state, or `None` if it is not tracking.
     pub fn get(&self, id: ClientId) -> Option<&Tracker> {
         self.clients.get(&id)
     }
 
-    /// How a client tracks, if it does.
     pub fn get_mut(&mut self, id: ClientId) -> Option<&mut Tracker> {
         self.clients.get_mut(&id)
     }
 
-    // ---- clients ----
+    // ---- Clients ----
 
-    /// Lets a client track, or changes how it does. Prefixes add up. Nothing is changed by an error.
-    pub fn enable(&mut self, id: ClientId, options: Options) -> Result<(), Overlap> {
-        let Options { mode, noloop, redirect, mut prefixes } = options;
-        if mode == Mode::Broadcast {
+    /// Enables tracking or changes its options. Prefixes accumulate. On error, nothing is changed.
+    pub fn enable(&mut self, id: ClientId, options: TrackingOptions) -> Result<(), PrefixOverlap> {
+        let TrackingOptions { mode, noloop, redirect, mut prefixes } = options;
+        if mode == TrackingMode::Broadcast {
             check_overlap(self.clients.get(&id).map(|tracker| &tracker.prefixes), &prefixes)?;
             if prefixes.is_empty() {
                 prefixes.push(Box::default());
             }
         }
         let tracker = self.clients.entry(id).or_insert_with(|| Tracker::new(mode));
-        (tracker.mode, tracker.noloop, tracker.redirect, tracker.broken) = (mode, noloop, redirect, false);
+        (tracker.mode, tracker.noloop, tracker.redirect, tracker.redirect_broken) =
+            (mode, noloop, redirect, false);
         for prefix in prefixes {
             self.prefixes.entry(prefix.clone()).or_default().clients.insert(id);
             let bytes = prefix.len() + PREFIX_BYTES;
@@ -198,8 +201,8 @@ impl Tracking {
         Ok(())
     }
 
-    /// Ends a client's tracking. Its keys stay in the table until they change or it has to shrink; when
-    /// nobody tracks any more the table goes.
+    /// Disables tracking for a client. Its keys stay in the table until they change or are evicted. The table
+    /// is cleared when the last client stops tracking.
     pub fn disable(&mut self, id: ClientId) {
         let Some(tracker) = self.clients.remove(&id) else { return };
         for prefix in tracker.prefixes {
@@ -214,58 +217,59 @@ impl Tracking {
         }
     }
 
-    // ---- keys ----
+    // ---- Keys ----
 
-    /// Remembers that a client may have a key cached.
+    /// Records that a client may have cached a key.
     pub fn remember(&mut self, id: ClientId, key: &[u8]) {
-        let place = match self.places.get(key) {
-            Some(place) => *place,
+        let index = match self.indexes.get(key) {
+            Some(index) => *index,
             None => {
                 let key: Arc<[u8]> = key.into();
-                self.places.insert(key.clone(), self.table.len());
-                self.table.push(Tracked { key, clients: BTreeSet::new() });
+                self.indexes.insert(key.clone(), self.table.len());
+                self.table.push(TrackedKey { key, clients: BTreeSet::new() });
                 self.table.len() - 1
             }
         };
-        let clients = &mut self.table[place].clients;
+        let clients = &mut self.table[index].clients;
         self.items += usize::from(clients.insert(id));
-        // Clients that have gone leave their numbers behind.
-        if clients.len() > 2 * self.clients.len() + GONE_MAX {
+        // The IDs of clients that stopped tracking are removed lazily.
+        if clients.len() > 2 * self.clients.len() + STALE_CLIENTS_MAX {
             let all = clients.len();
             clients.retain(|id| self.clients.contains_key(id));
             self.items -= all - clients.len();
         }
     }
 
-    /// Takes a key that has changed out of the table: the clients that may have it cached.
+    /// Removes a changed key from the table and returns the clients that may have cached it.
     pub fn take(&mut self, key: &[u8]) -> BTreeSet<ClientId> {
-        match self.places.get(key) {
-            Some(place) => self.take_at(*place).1,
+        match self.indexes.get(key) {
+            Some(index) => self.take_at(*index).1,
             None => BTreeSet::new(),
         }
     }
 
-    fn take_at(&mut self, place: usize) -> (Arc<[u8]>, BTreeSet<ClientId>) {
-        let Tracked { key, clients } = self.table.swap_remove(place);
-        self.places.remove(&key);
-        if give_back(&mut self.places) {
-            self.table.shrink_to(self.places.capacity());
+    fn take_at(&mut self, index: usize) -> (Arc<[u8]>, BTreeSet<ClientId>) {
+        let TrackedKey { key, clients } = self.table.swap_remove(index);
+        self.indexes.remove(&key);
+        if shrink_if_sparse(&mut self.indexes) {
+            self.table.shrink_to(self.indexes.capacity());
         }
-        if let Some(moved) = self.table.get(place) {
-            *self.places.get_mut(&moved.key).expect("each key in the table has its place") = place;
+        if let Some(moved) = self.table.get(index) {
+            *self.indexes.get_mut(&moved.key).expect("every tracked key is indexed") = index;
         }
         self.items -= clients.len();
         (key, clients)
     }
 
-    /// Notes a changed key for those who are told of prefixes.
-    pub fn note(&mut self, key: &[u8], by: ClientId) {
+    /// Records a changed key under each BCAST prefix that it matches. `by` is the client that changed it, or
+    /// 0.
+    pub fn record_change(&mut self, key: &[u8], by: ClientId) {
         for (prefix, state) in &mut self.prefixes {
             if key.starts_with(prefix) {
                 if state.keys.is_empty() {
-                    self.noted.insert(prefix.clone());
+                    self.dirty_prefixes.insert(prefix.clone());
                 }
-                // Where several clients changed it, each of them is told of the others.
+                // With several writers, NOLOOP must not suppress the invalidation for any of them.
                 let writer = state.keys.entry(key.into()).or_insert(by);
                 if *writer != by {
                     *writer = 0;
@@ -274,56 +278,58 @@ impl Tracking {
         }
     }
 
-    /// What is to be told of prefixes since the last time.
-    pub fn take_broadcasts(&mut self) -> Vec<Broadcast> {
-        let noted = std::mem::take(&mut self.noted);
+    /// Takes the pending invalidations of all prefixes.
+    pub fn take_broadcasts(&mut self) -> Vec<PrefixInvalidation> {
+        let dirty_prefixes = std::mem::take(&mut self.dirty_prefixes);
         let mut take = |prefix: &[u8]| {
             let state = self.prefixes.get_mut(prefix)?;
             let clients = state.clients.iter().copied().collect();
-            Some(Broadcast { clients, keys: std::mem::take(&mut state.keys).into_iter().collect() })
+            Some(PrefixInvalidation { clients, keys: std::mem::take(&mut state.keys).into_iter().collect() })
         };
-        noted.iter().filter_map(|prefix| take(prefix)).collect()
+        dirty_prefixes.iter().filter_map(|prefix| take(prefix)).collect()
     }
 
-    /// Forgets all keys (they are all gone).
+    /// Removes all keys from the table.
     pub fn clear(&mut self) {
-        (self.table, self.places, self.items) = Default::default();
+        (self.table, self.indexes, self.items) = Default::default();
     }
 
-    /// Takes keys out of a table that has more than `max` keys (0: no limit), at random, some in each call.
+    /// Evicts a bounded number of random keys if the table has more than `max` (0 means no limit). Returns
+    /// each key with the clients to notify.
     pub fn shrink(&mut self, max: usize, rng: &mut Rng) -> Vec<(Arc<[u8]>, BTreeSet<ClientId>)> {
         let mut dropped = Vec::new();
         if max == 0 || self.table.len() <= max {
-            self.rounds_late = 0;
+            self.failed_shrinks = 0;
             return dropped;
         }
-        let effort = ROUND_KEYS * (self.rounds_late + 1);
+        let effort = SHRINK_BATCH_KEYS * (self.failed_shrinks + 1);
         while self.table.len() > max && dropped.len() < effort {
             dropped.push(self.take_at(rng.below(self.table.len() as u64) as usize));
         }
-        self.rounds_late = if self.table.len() > max { self.rounds_late + 1 } else { 0 };
+        self.failed_shrinks = if self.table.len() > max { self.failed_shrinks + 1 } else { 0 };
         dropped
     }
 }
 
-/// Refuses prefixes of which one begins with another, among the given ones and those the client has.
-fn check_overlap(own: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> Result<(), Overlap> {
+/// Checks that no new prefix overlaps another new one or one that the client already has.
+fn check_overlap(current: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> Result<(), PrefixOverlap> {
     let mut seen: BTreeSet<Box<[u8]>> = BTreeSet::new();
     for prefix in given {
-        if let Some(existing) = own.and_then(|own| overlapping(own, prefix)) {
-            return Err(Overlap::Existing(prefix.clone(), existing.into()));
+        if let Some(existing) = current.and_then(|current| overlapping(current, prefix)) {
+            return Err(PrefixOverlap::Existing(prefix.clone(), existing.into()));
         }
         if let Some(first) = overlapping(&seen, prefix) {
-            return Err(Overlap::Given(first.into(), prefix.clone()));
+            return Err(PrefixOverlap::Provided(first.into(), prefix.clone()));
         }
         seen.insert(prefix.clone());
     }
     Ok(())
 }
 
-/// The member of a set in which none begins with another, that begins with `prefix` or the other way round.
+/// Returns a member of `set` that starts with `prefix` or is a prefix of it. The members must not overlap
+/// each other.
 fn overlapping<'a>(set: &'a BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'a [u8]> {
-    // The empty prefix alone may stand beside others: it is added when none is given.
+    // Only the empty prefix can coexist with others, because it is added by default without a check.
     let before = set.first().filter(|first| first.is_empty());
     let below = || set.range::<[u8], _>((Unbounded, Excluded(prefix))).next_back();
     let from = || set.range::<[u8], _>((Included(prefix), Unbounded)).next();
@@ -337,18 +343,18 @@ fn overlapping<'a>(set: &'a BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'a [u
 mod tests {
     use super::*;
 
-    fn options(mode: Mode, prefixes: &[&str]) -> Options {
+    fn options(mode: TrackingMode, prefixes: &[&str]) -> TrackingOptions {
         let prefixes = prefixes.iter().map(|p| p.as_bytes().into()).collect();
-        Options { mode, noloop: false, redirect: None, prefixes }
+        TrackingOptions { mode, noloop: false, redirect: None, prefixes }
     }
 
     #[test]
-    fn random_reads_and_changes_agree_with_a_plain_set() {
+    fn random_reads_and_changes_match_model() {
         for seed in 0..10 {
             let mut rng = Rng::from_seed(seed);
             let mut tracking = Tracking::default();
             let mut model: BTreeSet<(Vec<u8>, ClientId)> = BTreeSet::new();
-            tracking.enable(1, options(Mode::Default, &[])).unwrap();
+            tracking.enable(1, options(TrackingMode::Default, &[])).unwrap();
             for _ in 0..3000 {
                 let key = format!("k{}", rng.below(40)).into_bytes();
                 let id = 1 + rng.below(5);
@@ -364,7 +370,7 @@ mod tests {
                             assert_eq!(had.collect::<BTreeSet<_>>(), clients, "seed {seed}");
                             model.retain(|(k, _)| **k != *key);
                         }
-                        assert!(tracking.keys() <= max);
+                        assert!(tracking.key_count() <= max);
                     }
                     2..40 => {
                         let had: BTreeSet<_> =
@@ -377,15 +383,15 @@ mod tests {
                         model.insert((key, id));
                     }
                 }
-                assert_eq!(tracking.items(), model.len(), "seed {seed}");
+                assert_eq!(tracking.item_count(), model.len(), "seed {seed}");
             }
             tracking.disable(1);
-            assert_eq!(tracking.keys(), 0);
+            assert_eq!(tracking.key_count(), 0);
         }
     }
 
     #[test]
-    fn a_large_table_shrinks_faster_and_faster() {
+    fn shrink_effort_grows_while_over_limit() {
         let mut tracking = Tracking::default();
         let mut rng = Rng::from_seed(1);
         (0..1000).for_each(|i| tracking.remember(1, format!("k{i}").as_bytes()));
@@ -396,35 +402,38 @@ mod tests {
     }
 
     #[test]
-    fn who_has_gone_takes_no_room() {
+    fn ids_of_disabled_clients_are_purged() {
         let mut tracking = Tracking::default();
-        tracking.enable(1, options(Mode::Default, &[])).unwrap();
+        tracking.enable(1, options(TrackingMode::Default, &[])).unwrap();
         tracking.remember(1, b"k");
         for id in 2..10_000 {
-            tracking.enable(id, options(Mode::Default, &[])).unwrap();
+            tracking.enable(id, options(TrackingMode::Default, &[])).unwrap();
             tracking.remember(id, b"k");
             tracking.disable(id);
-            assert!(tracking.items() <= 4 + GONE_MAX);
+            assert!(tracking.item_count() <= 4 + STALE_CLIENTS_MAX);
         }
         assert!(tracking.take(b"k").contains(&1));
     }
 
     #[test]
-    fn prefixes_of_a_client_do_not_overlap() {
+    fn overlapping_prefixes_are_rejected() {
         let mut tracking = Tracking::default();
-        let mut enable = |prefixes: &[&str]| tracking.enable(1, options(Mode::Broadcast, prefixes));
-        assert_eq!(enable(&["foobar", "foo"]), Err(Overlap::Given((*b"foobar").into(), (*b"foo").into())));
+        let mut enable = |prefixes: &[&str]| tracking.enable(1, options(TrackingMode::Broadcast, prefixes));
+        assert_eq!(
+            enable(&["foobar", "foo"]),
+            Err(PrefixOverlap::Provided((*b"foobar").into(), (*b"foo").into()))
+        );
         assert_eq!(enable(&["foo", "bar"]), Ok(()));
-        assert_eq!(enable(&["x", "fo"]), Err(Overlap::Existing((*b"fo").into(), (*b"foo").into())));
-        tracking.note(b"foo:1", 7);
-        tracking.note(b"none", 7);
-        tracking.note(b"foo:1", 8);
-        let told = tracking.take_broadcasts();
-        assert_eq!(told.len(), 1);
-        assert_eq!(told[0].clients, [1]);
-        assert_eq!(told[0].keys, [((*b"foo:1").into(), 0)]);
+        assert_eq!(enable(&["x", "fo"]), Err(PrefixOverlap::Existing((*b"fo").into(), (*b"foo").into())));
+        tracking.record_change(b"foo:1", 7);
+        tracking.record_change(b"none", 7);
+        tracking.record_change(b"foo:1", 8);
+        let broadcasts = tracking.take_broadcasts();
+        assert_eq!(broadcasts.len(), 1);
+        assert_eq!(broadcasts[0].clients, [1]);
+        assert_eq!(broadcasts[0].keys, [((*b"foo:1").into(), 0)]);
         assert!(tracking.take_broadcasts().is_empty());
         tracking.disable(1);
-        assert_eq!(tracking.prefixes(), 0);
+        assert_eq!(tracking.prefix_count(), 0);
     }
 }

@@ -1,7 +1,6 @@
-//! What is done for memory beside commands: keys make room when there is too much data (`room`), blocks are
-//! moved out of pages that are nearly empty (`defrag`, `tables`), and the biggest keys are looked for
-//! (`big`). Knows no command and no log: whoever calls it opens a unit, whose change log tells what was
-//! removed.
+//! Memory management that runs between commands: eviction under `maxmemory`, active defragmentation,
+//! compaction of the key tables and the scan for big keys. Callers run any work that deletes keys in an
+//! execution unit, whose change log records the deletions.
 
 pub mod big;
 pub mod defrag;
@@ -9,27 +8,23 @@ pub mod room;
 pub mod tables;
 
 use big::BigKeys;
-use defrag::Defrag;
-use room::Room;
-use tables::Packing;
+use defrag::DefragState;
+use room::EvictionState;
+use tables::TableCompaction;
 
-/// The state of all.
+/// The state of all memory management tasks.
 #[derive(Default)]
-pub struct Upkeep {
-    /// Eviction.
-    pub room: Room,
-    /// Active defragmentation.
-    pub defrag: Defrag,
-    /// The same for tables of keys alone.
-    pub packing: Packing,
-    /// The biggest keys.
+pub struct MemoryState {
+    pub eviction: EvictionState,
+    pub defrag: DefragState,
+    pub table_compaction: TableCompaction,
     pub big_keys: BigKeys,
 }
 
-impl Upkeep {
-    /// CONFIG RESETSTAT.
-    pub fn reset(&mut self, now_ns: u64) {
-        self.room.reset();
-        self.defrag.reset(now_ns);
+impl MemoryState {
+    /// Resets the statistics (CONFIG RESETSTAT).
+    pub fn reset_stats(&mut self, now_ns: u64) {
+        self.eviction.reset_stats();
+        self.defrag.reset_stats(now_ns);
     }
 }

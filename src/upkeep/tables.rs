@@ -1,66 +1,69 @@
-//! Closes the holes that tables of keys leave in the allocator's slabs when their segments grow or shrink:
-//! 2 to 3 resident bytes a key. Segments are few, and moving one looks at no key: so this is done whether
-//! `activedefrag` is on or not, whenever the number of keys has come to rest somewhere else.
+//! Reclaims the gaps that key tables leave in allocator slabs when their segments grow or shrink, which cost
+//! 2 to 3 resident bytes per key. Segments are few and moving one reads no keys, so this runs even if
+//! `activedefrag` is off, whenever the key count has stabilized at a new level.
 
 use crate::keyspace::Keyspace;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 
-/// Fewer keys more or less leave no holes that count.
-const CHANGE_MIN: usize = 50_000;
-/// Nor do fewer than one in so many.
-const CHANGE_SHARE: usize = 16;
-/// The number of keys is at rest if it has changed by less since the last call.
-const REST_MAX: usize = 1000;
-/// Segments that a call may move, and look at: a fifth of a millisecond each.
-const MOVES_MAX: u64 = 200;
-const LOOKS_MAX: usize = 1000;
-/// A pass empties the sparser half of the slabs that have holes.
+/// A smaller change in the key count leaves no significant gaps.
+const MIN_KEY_CHANGE: usize = 50_000;
+/// The key count must also have changed by at least one in this many keys.
+const MIN_CHANGE_RATIO: usize = 16;
+/// The key count is stable if it changed by at most this much since the last call.
+const MAX_STABLE_CHANGE: usize = 1000;
+/// Limits on the segments moved and examined per call. Each corresponds to about 0.2 ms.
+const MAX_MOVES_PER_SLICE: u64 = 200;
+const MAX_STEPS_PER_SLICE: usize = 1000;
+/// Each pass empties the sparser half of the partly filled slabs.
 const PASSES: u8 = 3;
 
-/// The state of it.
+/// The state of key table compaction.
 #[derive(Default)]
-pub struct Packing {
-    /// Keys at the last call.
-    keys: usize,
-    /// Keys when it began last.
-    packed_keys: usize,
-    walk: Option<Box<Walk>>,
+pub struct TableCompaction {
+    /// Key count at the last call.
+    last_keys: usize,
+    /// Key count when the last compaction started.
+    compacted_keys: usize,
+    job: Option<Box<CompactionJob>>,
 }
 
 #[derive(Default)]
-struct Walk {
-    mover: Mover,
+struct CompactionJob {
+    defragger: Defragger,
     passes: u8,
     db: usize,
     cursor: u64,
 }
 
-impl Packing {
-    /// Moves some segments, if that is due. Not for times when a child shares the pages.
-    pub fn go_on(&mut self, keyspace: &mut Keyspace) {
+impl TableCompaction {
+    /// Moves some segments if a compaction is due or in progress. Do not call this while a fork child shares
+    /// the pages.
+    pub fn maybe_compact(&mut self, keyspace: &mut Keyspace) {
         let keys = (0..keyspace.databases()).map(|db| keyspace.db(db).len()).sum();
-        if std::mem::replace(&mut self.keys, keys).abs_diff(keys) > REST_MAX {
+        if std::mem::replace(&mut self.last_keys, keys).abs_diff(keys) > MAX_STABLE_CHANGE {
             return;
         }
-        if self.walk.is_none() && self.packed_keys.abs_diff(keys) >= CHANGE_MIN.max(keys / CHANGE_SHARE) {
-            (self.packed_keys, self.walk) = (keys, Some(Box::default()));
+        if self.job.is_none()
+            && self.compacted_keys.abs_diff(keys) >= MIN_KEY_CHANGE.max(keys / MIN_CHANGE_RATIO)
+        {
+            (self.compacted_keys, self.job) = (keys, Some(Box::default()));
         }
-        self.walk.take_if(|walk| !walk.slice(keyspace));
+        self.job.take_if(|job| !job.run_slice(keyspace));
     }
 }
 
-impl Walk {
-    /// False at the end of the last pass.
-    fn slice(&mut self, keyspace: &mut Keyspace) -> bool {
-        self.mover.hits = 0;
-        self.mover.begin_slice();
-        for _ in 0..LOOKS_MAX {
-            if self.passes == PASSES || self.mover.hits == MOVES_MAX {
+impl CompactionJob {
+    /// Runs one time slice. Returns false after the last pass.
+    fn run_slice(&mut self, keyspace: &mut Keyspace) -> bool {
+        self.defragger.hits = 0;
+        self.defragger.begin_slice();
+        for _ in 0..MAX_STEPS_PER_SLICE {
+            if self.passes == PASSES || self.defragger.hits == MAX_MOVES_PER_SLICE {
                 break;
             }
             self.step(keyspace);
         }
-        self.mover.end_slice();
+        self.defragger.end_slice();
         self.passes < PASSES
     }
 
@@ -69,7 +72,7 @@ impl Walk {
             (self.db, self.cursor, self.passes) = (0, 0, self.passes + 1);
             return;
         }
-        self.cursor = keyspace.relocate_segment(self.db, self.cursor, &mut self.mover);
+        self.cursor = keyspace.defrag_segment(self.db, self.cursor, &mut self.defragger);
         self.db += usize::from(self.cursor == 0);
     }
 }

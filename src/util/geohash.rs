@@ -1,30 +1,31 @@
-//! Geohashes as sorted sets hold them: a place on Earth as 52 bits, those of its latitude and its longitude
-//! in turn, so that places of one cell of a grid have neighbouring numbers. Pure arithmetic, in the very
-//! order of operations that Redis has, so that results are equal to the last bit. Knows no command and no
-//! sorted set.
+//! Geohash encoding and distance calculations for the geo commands.
 //!
-//! Distances are great circles of a sphere (haversine formula). The map is the one of web maps: square, and
-//! without the poles (EPSG:3857).
+//! A score is a 52-bit geohash that interleaves the bits of latitude and longitude, so the points in one grid
+//! cell form a contiguous score range. Floating-point operations run in the same order as in Redis, so that
+//! results are bit-identical.
+//!
+//! Distances are great-circle distances on a sphere (haversine formula). Coordinates are limited to the range
+//! of Web Mercator (EPSG:3857), which excludes the poles.
 
 use std::f64::consts::PI;
 
-/// Bits of each coordinate in a score.
-pub const STEPS_MAX: u32 = 26;
-/// Greatest longitude, in degrees.
+/// Number of bits per coordinate in a score.
+pub const MAX_STEPS: u32 = 26;
+/// Maximum longitude in degrees.
 pub const LONGITUDE_MAX: f64 = 180.0;
-/// Greatest latitude that the square map shows, in degrees.
+/// Maximum latitude of Web Mercator in degrees.
 pub const LATITUDE_MAX: f64 = 85.051_128_78;
 
-/// Mean radius of the Earth (WGS-84), in metres.
+/// Radius of the Earth in meters, as used by Redis.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
-/// Half the equator on the square map, in metres.
-const MAP_HALF: f64 = 20_037_726.37;
-/// Beyond these latitudes cells are much narrower than at the equator.
+/// Half the width of the Web Mercator map in meters.
+const MERCATOR_HALF_WIDTH: f64 = 20_037_726.37;
+/// Above these latitudes, cells are much narrower than at the equator.
 const NARROW: f64 = 66.0;
 const NARROWER: f64 = 80.0;
 const DEGREE: f64 = PI / 180.0;
 
-/// A place, in degrees.
+/// A position on Earth, in degrees.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Point {
     /// West is negative.
@@ -35,39 +36,39 @@ pub struct Point {
 
 /// An interval of degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Span {
+struct Interval {
     min: f64,
     max: f64,
 }
 
-/// The part of the Earth that is divided into cells.
+/// The coordinate ranges that are divided into geohash cells.
 #[derive(Clone, Copy, Debug)]
 pub struct Grid {
-    longitude: Span,
-    latitude: Span,
+    longitude: Interval,
+    latitude: Interval,
 }
 
-/// The grid of scores: the square map.
-pub const MAP: Grid = Grid {
-    longitude: Span { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
-    latitude: Span { min: -LATITUDE_MAX, max: LATITUDE_MAX },
+/// The grid for scores, limited to Web Mercator latitudes.
+pub const MERCATOR: Grid = Grid {
+    longitude: Interval { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
+    latitude: Interval { min: -LATITUDE_MAX, max: LATITUDE_MAX },
 };
-/// The grid of standard geohash strings: with the poles.
+/// The grid for standard geohash strings, which includes the poles.
 pub const GLOBE: Grid = Grid {
-    longitude: Span { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
-    latitude: Span { min: -90.0, max: 90.0 },
+    longitude: Interval { min: -LONGITUDE_MAX, max: LONGITUDE_MAX },
+    latitude: Interval { min: -90.0, max: 90.0 },
 };
 
-/// A cell of a grid whose sides are divided into `2^steps` parts.
+/// A geohash cell in a grid with `2^steps` divisions per axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cell {
-    /// Bits of latitude (even) and longitude (odd) in turn.
+    /// The interleaved bits: latitude in even positions and longitude in odd positions.
     pub bits: u64,
-    /// Bits of each.
+    /// Number of bits per coordinate.
     pub steps: u32,
 }
 
-/// Moves the low 32 bits to the even places.
+/// Spreads 32 bits over the even bit positions.
 fn spread(half: u32) -> u64 {
     let mut bits = u64::from(half);
     for (shift, mask) in [
@@ -82,41 +83,41 @@ fn spread(half: u32) -> u64 {
     bits
 }
 
-/// Undoes [`spread`].
-fn gather(bits: u64) -> u32 {
+/// The inverse of [`spread`].
+fn compact(bits: u64) -> u32 {
     (0..32).fold(0, |half, i| half | ((bits >> (2 * i)) as u32 & 1) << i)
 }
 
-impl Span {
-    /// The number of the part a coordinate is in, of `2^steps`.
-    fn part(self, degrees: f64, steps: u32) -> u32 {
+impl Interval {
+    /// Returns the index of the division, out of `2^steps`, that contains a coordinate.
+    fn division_index(self, degrees: f64, steps: u32) -> u32 {
         let offset = (degrees - self.min) / (self.max - self.min);
         (offset * (1u64 << steps) as f64) as u32
     }
 
-    /// The part with a number.
-    fn of_part(self, part: u32, steps: u32) -> Span {
+    /// Returns the interval of the division with the given index.
+    fn division(self, part: u32, steps: u32) -> Interval {
         let (scale, parts) = (self.max - self.min, (1u64 << steps) as f64);
         let edge = |part: u32| self.min + (f64::from(part) / parts) * scale;
-        Span { min: edge(part), max: edge(part.wrapping_add(1)) }
+        Interval { min: edge(part), max: edge(part.wrapping_add(1)) }
     }
 
-    fn middle(self) -> f64 {
+    fn midpoint(self) -> f64 {
         (self.min + self.max) / 2.0
     }
 }
 
 impl Grid {
-    /// The cell of a place.
+    /// Returns the cell that contains a point.
     pub fn cell(&self, point: Point, steps: u32) -> Cell {
-        let latitude = self.latitude.part(point.latitude, steps);
-        Cell::join(latitude, self.longitude.part(point.longitude, steps), steps)
+        let latitude = self.latitude.division_index(point.latitude, steps);
+        Cell::join(latitude, self.longitude.division_index(point.longitude, steps), steps)
     }
 
-    /// Longitudes and latitudes of a cell.
-    fn area(&self, cell: Cell) -> (Span, Span) {
+    /// Returns the longitude and latitude intervals of a cell.
+    fn area(&self, cell: Cell) -> (Interval, Interval) {
         let (latitude, longitude) = cell.split();
-        (self.longitude.of_part(longitude, cell.steps), self.latitude.of_part(latitude, cell.steps))
+        (self.longitude.division(longitude, cell.steps), self.latitude.division(latitude, cell.steps))
     }
 }
 
@@ -126,10 +127,10 @@ impl Cell {
     }
 
     fn split(self) -> (u32, u32) {
-        (gather(self.bits), gather(self.bits >> 1))
+        (compact(self.bits), compact(self.bits >> 1))
     }
 
-    /// The cell some cells to the north and east; the map has no edge.
+    /// Returns the cell at the given offset to the north and east, wrapping around at the edges.
     fn neighbor(self, north: i32, east: i32) -> Cell {
         let (latitude, longitude) = self.split();
         let mask = ((1u64 << self.steps) - 1) as u32;
@@ -137,37 +138,37 @@ impl Cell {
         Cell::join(go(latitude, north), go(longitude, east), self.steps)
     }
 
-    /// The scores of places in the cell: from the first, up to but without the second.
+    /// Returns the half-open range of the scores of the points in this cell.
     pub fn scores(self) -> (f64, f64) {
-        let shift = 2 * (STEPS_MAX - self.steps);
+        let shift = 2 * (MAX_STEPS - self.steps);
         ((self.bits << shift) as f64, ((self.bits + 1) << shift) as f64)
     }
 }
 
-/// The score of a place.
+/// Encodes a point as a sorted set score.
 pub fn score(point: Point) -> f64 {
-    MAP.cell(point, STEPS_MAX).scores().0
+    MERCATOR.cell(point, MAX_STEPS).scores().0
 }
 
-/// The place a score stands for: the middle of its cell. Any number is some place.
+/// Decodes a score to the center of its cell. Every number decodes to some point.
 pub fn point(score: f64) -> Point {
-    // As C converts doubles on x86-64: negative numbers in two's complement, what is too big to nothing.
+    // Convert as C does on x86-64: negative numbers wrap to two's complement, and too large ones become 0.
     let bits = match score {
         _ if score < i64::MAX as f64 => score as i64 as u64,
         _ if score < u64::MAX as f64 => score as u64,
         _ => 0,
     };
-    let (longitude, latitude) = MAP.area(Cell { bits, steps: STEPS_MAX });
+    let (longitude, latitude) = MERCATOR.area(Cell { bits, steps: MAX_STEPS });
     Point {
-        longitude: longitude.middle().clamp(-LONGITUDE_MAX, LONGITUDE_MAX),
-        latitude: latitude.middle().clamp(-LATITUDE_MAX, LATITUDE_MAX),
+        longitude: longitude.midpoint().clamp(-LONGITUDE_MAX, LONGITUDE_MAX),
+        latitude: latitude.midpoint().clamp(-LATITUDE_MAX, LATITUDE_MAX),
     }
 }
 
-/// The standard geohash string of a place: eleven characters, the last of which carries no information.
+/// Returns the standard 11-character geohash string of a point. The last character is always `0`.
 pub fn text(point: Point) -> [u8; 11] {
     const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
-    let bits = GLOBE.cell(point, STEPS_MAX).bits;
+    let bits = GLOBE.cell(point, MAX_STEPS).bits;
     let digit = |i: usize| if i < 10 { bits >> (52 - 5 * (i + 1)) & 31 } else { 0 };
     std::array::from_fn(|i| ALPHABET[digit(i) as usize])
 }
@@ -176,7 +177,7 @@ fn meridian_distance(a: f64, b: f64) -> f64 {
     EARTH_RADIUS * (b * DEGREE - a * DEGREE).abs()
 }
 
-/// Distance of two places in metres.
+/// Returns the distance between two points in meters.
 pub fn distance(a: Point, b: Point) -> f64 {
     let v = ((b.longitude * DEGREE - a.longitude * DEGREE) / 2.0).sin();
     if v == 0.0 {
@@ -185,45 +186,43 @@ pub fn distance(a: Point, b: Point) -> f64 {
     let (from, to) = (a.latitude * DEGREE, b.latitude * DEGREE);
     let u = ((to - from) / 2.0).sin();
     let h = u * u + from.cos() * to.cos() * v * v;
-    // Rounding may bring it above 1 for opposite sides of the Earth.
+    // For antipodal points, rounding can push the value above 1.
     2.0 * EARTH_RADIUS * h.sqrt().min(1.0).asin()
 }
 
-/// An area around a place; lengths in metres.
+/// A search area around a center point. Lengths are in meters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Shape {
-    /// All places within this distance.
     Circle {
-        /// The distance.
         radius: f64,
     },
-    /// A rectangle along meridians and parallels.
+    /// A rectangle aligned with meridians and parallels.
     Rectangle {
-        /// From west to east.
+        /// The east-west extent.
         width: f64,
-        /// From north to south.
+        /// The north-south extent.
         height: f64,
     },
 }
 
 impl Shape {
-    /// The distance of a place from the center, if it is inside.
-    pub fn distance_inside(self, center: Point, place: Point) -> Option<f64> {
+    /// Returns the distance of a point from the center, or `None` if the point is outside the shape.
+    pub fn distance_inside(self, center: Point, pos: Point) -> Option<f64> {
         match self {
             Shape::Circle { radius } => {
-                let distance = distance(center, place);
+                let distance = distance(center, pos);
                 (distance <= radius).then_some(distance)
             }
             Shape::Rectangle { width, height } => {
-                let beside = Point { longitude: center.longitude, ..place };
-                let outside = meridian_distance(place.latitude, center.latitude) > height / 2.0
-                    || distance(place, beside) > width / 2.0;
-                (!outside).then(|| distance(center, place))
+                let on_center_meridian = Point { longitude: center.longitude, ..pos };
+                let outside = meridian_distance(pos.latitude, center.latitude) > height / 2.0
+                    || distance(pos, on_center_meridian) > width / 2.0;
+                (!outside).then(|| distance(center, pos))
             }
         }
     }
 
-    /// Half of width and height.
+    /// Returns half the width and half the height.
     fn halves(self) -> (f64, f64) {
         match self {
             Shape::Circle { radius } => (radius, radius),
@@ -231,8 +230,8 @@ impl Shape {
         }
     }
 
-    /// Distance of the farthest place inside.
-    fn reach(self) -> f64 {
+    /// Returns the distance from the center to the farthest point of the shape.
+    fn max_radius(self) -> f64 {
         match self {
             Shape::Circle { radius } => radius,
             Shape::Rectangle { .. } => {
@@ -242,66 +241,71 @@ impl Shape {
         }
     }
 
-    /// Longitudes and latitudes it covers around a place.
-    fn bounds(self, center: Point) -> (Span, Span) {
+    /// Returns the longitude and latitude intervals of the bounding box.
+    fn bounds(self, center: Point) -> (Interval, Interval) {
         let (width, height) = self.halves();
-        let up = height / EARTH_RADIUS / DEGREE;
-        // The wider of the two parallels that end it is the one farther from the equator.
-        let edge = if center.latitude < 0.0 { center.latitude - up } else { center.latitude + up };
-        let aside = width / EARTH_RADIUS / (edge * DEGREE).cos() / DEGREE;
+        let half_height_deg = height / EARTH_RADIUS / DEGREE;
+        // The shape spans the most degrees of longitude at the edge farther from the equator.
+        let edge = if center.latitude < 0.0 {
+            center.latitude - half_height_deg
+        } else {
+            center.latitude + half_height_deg
+        };
+        let half_width_deg = width / EARTH_RADIUS / (edge * DEGREE).cos() / DEGREE;
         (
-            Span { min: center.longitude - aside, max: center.longitude + aside },
-            Span { min: center.latitude - up, max: center.latitude + up },
+            Interval { min: center.longitude - half_width_deg, max: center.longitude + half_width_deg },
+            Interval { min: center.latitude - half_height_deg, max: center.latitude + half_height_deg },
         )
     }
 }
 
-/// Steps at which a cell is about as big as the reach.
-fn estimate_steps(reach: f64, latitude: f64) -> u32 {
-    if reach == 0.0 {
-        return STEPS_MAX;
+/// Returns the precision at which a cell is about as large as the radius, like `geohashEstimateStepsByRadius`
+/// in Redis.
+fn estimate_steps(radius_m: f64, latitude: f64) -> u32 {
+    if radius_m == 0.0 {
+        return MAX_STEPS;
     }
-    let (mut reach, mut steps) = (reach, 1i32);
-    while reach < MAP_HALF {
-        reach *= 2.0;
+    let (mut radius_m, mut steps) = (radius_m, 1i32);
+    while radius_m < MERCATOR_HALF_WIDTH {
+        radius_m *= 2.0;
         steps += 1;
     }
-    // Two less, so that the reach does not end in the neighbouring cells.
+    // Use two steps less, so that the radius usually fits within the neighboring cells.
     steps -= 2 + i32::from(latitude.abs() > NARROW) + i32::from(latitude.abs() > NARROWER);
-    steps.clamp(1, STEPS_MAX as i32) as u32
+    steps.clamp(1, MAX_STEPS as i32) as u32
 }
 
-/// Steps to the north and east of the cells that are searched, in the order in which they are.
-const AROUND: [(i32, i32); 9] =
+/// The (north, east) offsets of the center cell and its neighbors, in search order.
+const NEIGHBOR_OFFSETS: [(i32, i32); 9] =
     [(0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1)];
 
-/// The cells that a shape around a place may touch, in the order in which Redis searches them: at most nine,
-/// some perhaps twice where they are so big that the map is only few cells wide.
+/// Returns the cells that a shape may intersect, in the order that Redis searches them. There are at most
+/// nine. With a very coarse grid, a cell can appear twice.
 pub fn cells(shape: Shape, center: Point) -> Vec<Cell> {
     let (longitudes, latitudes) = shape.bounds(center);
-    let mut steps = estimate_steps(shape.reach(), center.latitude);
-    let mut cell = MAP.cell(center, steps);
-    let area = |north, east| MAP.area(cell.neighbor(north, east));
+    let mut steps = estimate_steps(shape.max_radius(), center.latitude);
+    let mut cell = MERCATOR.cell(center, steps);
+    let area = |north, east| MERCATOR.area(cell.neighbor(north, east));
     let too_small = area(1, 0).1.max < latitudes.max
         || area(-1, 0).1.min > latitudes.min
         || area(0, 1).0.max < longitudes.max
         || area(0, -1).0.min > longitudes.min;
     if steps > 1 && too_small {
         steps -= 1;
-        cell = MAP.cell(center, steps);
+        cell = MERCATOR.cell(center, steps);
     }
-    let (own_longitudes, own_latitudes) = MAP.area(cell);
+    let (cell_longitudes, cell_latitudes) = MERCATOR.area(cell);
     let is_useless = |(north, east): (i32, i32)| {
         steps >= 2
-            && ((north < 0 && own_latitudes.min < latitudes.min)
-                || (north > 0 && own_latitudes.max > latitudes.max)
-                || (east < 0 && own_longitudes.min < longitudes.min)
-                || (east > 0 && own_longitudes.max > longitudes.max))
+            && ((north < 0 && cell_latitudes.min < latitudes.min)
+                || (north > 0 && cell_latitudes.max > latitudes.max)
+                || (east < 0 && cell_longitudes.min < longitudes.min)
+                || (east > 0 && cell_longitudes.max > longitudes.max))
     };
     let mut found = vec![cell];
-    for around in AROUND.into_iter().skip(1).filter(|around| !is_useless(*around)) {
-        let neighbor = cell.neighbor(around.0, around.1);
-        // The same cell again, on the other side of the map. (That the first is not compared is Redis' way.)
+    for offset in NEIGHBOR_OFFSETS.into_iter().skip(1).filter(|offset| !is_useless(*offset)) {
+        let neighbor = cell.neighbor(offset.0, offset.1);
+        // Skip a duplicate caused by wraparound. As in Redis, the first cell is not compared.
         if found.len() > 1 && found.last() == Some(&neighbor) {
             continue;
         }
@@ -319,7 +323,7 @@ mod tests {
     const CATANIA: Point = Point { longitude: 15.087269, latitude: 37.502669 };
 
     #[test]
-    fn known_places() {
+    fn known_points_match_redis() {
         assert_eq!(score(PALERMO), 3_479_099_956_230_698.0);
         assert_eq!(score(CATANIA), 3_479_447_370_796_909.0);
         assert_eq!(&text(point(score(PALERMO))), b"sqc8b49rny0");
@@ -329,56 +333,56 @@ mod tests {
     }
 
     #[test]
-    fn scores_lead_back_to_their_places() {
+    fn score_round_trips_to_nearby_point() {
         let mut rng = Rng::from_seed(5);
         for _ in 0..10_000 {
-            let place = Point {
+            let pos = Point {
                 longitude: (rng.next_f64() - 0.5) * 360.0,
                 latitude: (rng.next_f64() - 0.5) * 2.0 * LATITUDE_MAX,
             };
-            let again = point(score(place));
-            assert!((again.longitude - place.longitude).abs() < 1e-5, "{place:?} {again:?}");
-            assert!((again.latitude - place.latitude).abs() < 1e-5, "{place:?} {again:?}");
-            assert_eq!(score(again), score(place));
+            let again = point(score(pos));
+            assert!((again.longitude - pos.longitude).abs() < 1e-5, "{pos:?} {again:?}");
+            assert!((again.latitude - pos.latitude).abs() < 1e-5, "{pos:?} {again:?}");
+            assert_eq!(score(again), score(pos));
         }
     }
 
     #[test]
-    fn cells_cover_what_is_inside() {
+    fn search_cells_cover_every_point_in_shape() {
         let mut rng = Rng::from_seed(6);
         let mut inside = 0;
         while inside < 5_000 {
             let center =
                 Point { longitude: (rng.next_f64() - 0.5) * 300.0, latitude: (rng.next_f64() - 0.5) * 120.0 };
-            let reach = 10f64.powf(rng.next_f64() * 5.0 + 1.0);
+            let radius_m = 10f64.powf(rng.next_f64() * 5.0 + 1.0);
             let shape = if rng.below(2) == 0 {
-                Shape::Circle { radius: reach }
+                Shape::Circle { radius: radius_m }
             } else {
-                Shape::Rectangle { width: reach, height: reach * (rng.next_f64() + 0.5) }
+                Shape::Rectangle { width: radius_m, height: radius_m * (rng.next_f64() + 0.5) }
             };
-            let degrees = reach / 100_000.0;
-            let place = Point {
+            let degrees = radius_m / 100_000.0;
+            let pos = Point {
                 longitude: center.longitude + (rng.next_f64() - 0.5) * degrees,
                 latitude: center.latitude + (rng.next_f64() - 0.5) * degrees,
             };
-            if place.longitude.abs() > 180.0 || shape.distance_inside(center, place).is_none() {
+            if pos.longitude.abs() > 180.0 || shape.distance_inside(center, pos).is_none() {
                 continue;
             }
             inside += 1;
-            let score = score(place);
+            let score = score(pos);
             let covered = cells(shape, center).iter().any(|cell| {
                 let (from, to) = cell.scores();
                 (from..to).contains(&score)
             });
-            assert!(covered, "{shape:?} around {center:?}: {place:?}");
+            assert!(covered, "{shape:?} around {center:?}: {pos:?}");
         }
     }
 
     #[test]
-    fn the_map_has_no_edge() {
-        let cell = MAP.cell(Point { longitude: 179.99, latitude: 0.1 }, 5);
+    fn neighbor_wraps_around_antimeridian() {
+        let cell = MERCATOR.cell(Point { longitude: 179.99, latitude: 0.1 }, 5);
         let east = cell.neighbor(0, 1);
-        assert_eq!(MAP.area(east).0.min, -180.0);
+        assert_eq!(MERCATOR.area(east).0.min, -180.0);
         assert_eq!(east.neighbor(0, -1), cell);
     }
 }

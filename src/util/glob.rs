@@ -1,7 +1,7 @@
-//! Glob patterns over bytes, as KEYS, SCAN, PSUBSCRIBE, CONFIG GET and ACL use them. Linear in
-//! `pattern * text` at worst, whatever the pattern.
+//! Glob matching on bytes, for KEYS, SCAN, PSUBSCRIBE, CONFIG GET and ACL rules. The worst case is O(pattern
+//! length * text length) for any pattern.
 
-/// Whether letters of different case match.
+/// Whether matching is case-sensitive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Case {
     /// `a` matches only `a`.
@@ -10,20 +10,25 @@ pub enum Case {
     Insensitive,
 }
 
-/// Runs in a pattern that Redis follows: its matcher calls itself for each. Here they cost nothing, but
-/// clients and its tests see the bound.
-const STARS_MAX: usize = 1001;
+/// Number of `*` groups at which a pattern stops matching. Redis has this limit because its matcher recurses
+/// for each group. This matcher does not, but clients and the Redis tests can observe the limit.
+const STAR_LIMIT: usize = 1001;
 
-/// Whether the whole `text` matches `pattern`: `*` any run, `?` any byte, `[a-z]`, `[^a-z]`, and `\x` for
-/// a literal `x`. As in Redis, a class that is not closed ends with the pattern, and an empty text is
-/// matched by the empty pattern only (not by `*`; callers that mean "everything" test for `*` first); and
-/// more than [`STARS_MAX`] runs that are not the end match nothing.
+/// Returns true if the entire `text` matches `pattern`. The syntax is `*`, `?`, `[a-z]`, `[^a-z]`, and `\x`
+/// for a literal `x`.
+///
+/// These edge cases follow `stringmatchlen` in Redis:
+///
+/// - An unclosed character class extends to the end of the pattern.
+/// - An empty text matches only the empty pattern, not `*`. Callers that mean "everything" check for `*`
+///   first.
+/// - A pattern with more than 1000 `*` groups, not counting a trailing one, matches nothing.
 pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
     if text.is_empty() {
         return pattern.is_empty();
     }
-    // Only the latest star ever needs to be retried with a longer run: an earlier star taking more could
-    // only make the rest of the pattern start later, which the latest star has already tried.
+    // Only the most recent star needs backtracking. Extending an earlier star could only make the rest of the
+    // pattern start later, which the most recent star has already tried.
     let (mut p, mut t) = (0, 0);
     let mut retry: Option<(usize, usize)> = None;
     let mut stars = 0;
@@ -36,7 +41,7 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
                 return true;
             }
             stars += 1;
-            if stars == STARS_MAX {
+            if stars == STAR_LIMIT {
                 return false;
             }
             retry = Some((p, t));
@@ -59,18 +64,19 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
     pattern[p..].iter().all(|byte| *byte == b'*')
 }
 
-/// Matches one byte against the head of the pattern (which is no star); gives the length of the head.
+/// Matches one byte against the first element of the pattern, which must not be `*`. Returns the length of
+/// that element.
 fn match_one(pattern: &[u8], byte: u8, case: Case) -> Option<usize> {
     match pattern {
         [] => None,
         [b'?', ..] => Some(1),
         [b'[', class @ ..] => match_class(class, byte, case).map(|length| length + 1),
-        [b'\\', literal, ..] => same(*literal, byte, case).then_some(2),
-        [literal, ..] => same(*literal, byte, case).then_some(1),
+        [b'\\', literal, ..] => bytes_equal(*literal, byte, case).then_some(2),
+        [literal, ..] => bytes_equal(*literal, byte, case).then_some(1),
     }
 }
 
-/// Matches a class whose `[` has been taken; gives its length with the closing `]`.
+/// Matches a byte against a character class, starting after the `[`. Returns the length including the `]`.
 fn match_class(class: &[u8], byte: u8, case: Case) -> Option<usize> {
     let negated = class.first() == Some(&b'^');
     let (mut at, mut found) = (usize::from(negated), false);
@@ -95,7 +101,7 @@ fn match_class(class: &[u8], byte: u8, case: Case) -> Option<usize> {
                 at += 3;
             }
             [literal, ..] => {
-                found |= same(*literal, byte, case);
+                found |= bytes_equal(*literal, byte, case);
                 at += 1;
             }
         }
@@ -103,7 +109,7 @@ fn match_class(class: &[u8], byte: u8, case: Case) -> Option<usize> {
     (found != negated).then_some(at)
 }
 
-fn same(left: u8, right: u8, case: Case) -> bool {
+fn bytes_equal(left: u8, right: u8, case: Case) -> bool {
     match case {
         Case::Sensitive => left == right,
         Case::Insensitive => left.eq_ignore_ascii_case(&right),
@@ -120,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn rules() {
+    fn patterns_match_like_redis() {
         for (pattern, text, want) in [
             ("", "", true),
             ("*", "", false),
@@ -159,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_patterns_end_quickly() {
+    fn pathological_patterns_finish_quickly() {
         let pattern = "a*".repeat(50_000) + "b";
         let text = "a".repeat(65_000);
         let start = crate::sys::clock::Clock::real();
@@ -169,7 +175,7 @@ mod tests {
         assert!(start.mono_ns() - before < 5_000_000_000);
     }
 
-    /// Plain exponential matcher over `* ? literal`.
+    /// A naive exponential-time matcher for `*`, `?` and literals.
     fn model(pattern: &[u8], text: &[u8]) -> bool {
         match pattern {
             [] => text.is_empty(),

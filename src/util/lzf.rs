@@ -1,35 +1,38 @@
-//! LZF: the fast compression of strings in RDB files and of the inner nodes of long lists, both directions.
-//! The format is Marc Lehmann's: a control byte below 32 is followed by that many literal bytes plus one; in
-//! any other its top three bits are a match length less two (7: one more byte adds to it) and its low five
-//! with the next byte the distance less one. Knows bytes only; nothing a file holds makes it read or write
-//! out of bounds.
+//! LZF compression, used for strings in RDB files and for the inner nodes of quicklists.
+//!
+//! The format is that of Marc Lehmann's LibLZF. A control byte `c` below 32 is followed by `c + 1` literal
+//! bytes. Any other control byte starts a back reference. Its top three bits are the match length minus 2; if
+//! they are 7, the next byte is added to the length. Its low five bits and the following byte are the
+//! distance minus 1.
+//!
+//! Corrupt input never causes an out-of-bounds access.
 
-/// Longest run of literal bytes behind one control byte.
-const LITERALS_MAX: usize = 32;
-/// Longest match: 2 + 7 + 255.
-const MATCH_MAX: usize = 264;
-/// Farthest match.
-const DISTANCE_MAX: usize = 1 << 13;
-/// Shortest match worth a reference.
-const MATCH_MIN: usize = 4;
-/// Bytes without a match after which one is looked for in fewer places.
-const PATIENCE: usize = 64;
-/// Three bytes of a reference give at most `MATCH_MAX` bytes: no input grows by more than this factor.
-const GROWTH_MAX: usize = MATCH_MAX / 3;
+/// Maximum number of literal bytes after one control byte.
+const MAX_LITERALS: usize = 32;
+/// Maximum match length: 2 + 7 + 255.
+const MAX_MATCH: usize = 264;
+/// Maximum distance of a back reference.
+const MAX_DISTANCE: usize = 1 << 13;
+/// Minimum match length that is worth a back reference.
+const MIN_MATCH: usize = 4;
+/// The search stride grows by one for every this many bytes without a match.
+const SKIP_TRIGGER: usize = 64;
+/// Maximum expansion ratio: a 3-byte back reference produces at most 264 bytes.
+const MAX_EXPANSION: usize = MAX_MATCH / 3;
 
-/// Compresses `input` to at most `max` bytes; none when it does not fit.
+/// Compresses `input`. Returns `None` if the result would exceed `max` bytes.
 pub fn compress(input: &[u8], max: usize) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(max.min(input.len()));
     Compressor::default().compress(input, max, &mut out).then_some(out)
 }
 
-/// Most bits of a hash of three bytes.
-const BITS_MAX: u32 = 14;
+/// Maximum size of the hash table, as a power of two.
+const MAX_HASH_BITS: u32 = 14;
 
-/// Compresses one text after the other. What it keeps of a text is not cleared for the next: positions count
-/// on, and those of earlier texts are known by being too small.
+/// A reusable compressor. The hash table is not cleared between inputs: positions keep increasing, so entries
+/// from earlier inputs are recognized by being below `base`.
 pub struct Compressor {
-    /// By hash of three bytes: `base` plus the offset of where they were seen last.
+    /// Maps the hash of four bytes to `base` plus the offset where they last occurred.
     seen: Box<[u32]>,
     base: u32,
 }
@@ -41,25 +44,26 @@ impl Default for Compressor {
 }
 
 impl Compressor {
-    /// Compresses `input` to at most `max` bytes in `out`, whose old content goes; false when it does not fit
-    /// (then `out` holds nothing of use).
+    /// Compresses `input` into `out`, replacing its contents. Returns false if the result would exceed `max`
+    /// bytes; `out` is then unspecified.
     pub fn compress(&mut self, input: &[u8], max: usize, out: &mut Vec<u8>) -> bool {
         let Ok(len) = u32::try_from(input.len()) else { return false };
-        let bits = (u32::BITS - len.leading_zeros()).clamp(8, BITS_MAX);
-        self.make_room(1 << bits, len);
+        let bits = (u32::BITS - len.leading_zeros()).clamp(8, MAX_HASH_BITS);
+        self.prepare_table(1 << bits, len);
         let base = self.base;
         let seen = &mut self.seen[..1 << bits];
-        // Each run of literals takes one byte more, and pieces reach behind what they are to write.
-        out.resize(input.len() + input.len() / LITERALS_MAX + 2 * LITERALS_MAX, 0);
+        // Each literal run needs a control byte, and fixed-size copies may write past the end of the data.
+        out.resize(input.len() + input.len() / MAX_LITERALS + 2 * MAX_LITERALS, 0);
         let (mut at, mut literals, mut to) = (0, 0, 0);
         while let Some(word) = word_at(input, at) {
             let slot = (word.wrapping_mul(0x9e37_79b1) >> (32 - bits)) as usize;
             let before = std::mem::replace(&mut seen[slot], base + at as u32);
-            // One question instead of three, as the answers are hard to foresee: `at` stands for nowhere.
+            // Combine the three conditions into one branch, because each is hard to predict. A stale entry is
+            // clamped to `at`, which means "no candidate".
             let start = (before.wrapping_sub(base) as usize).min(at);
             let is_same = word_at(input, start) == Some(word);
-            if !(is_same & (start < at) & (at - start <= DISTANCE_MAX)) {
-                at += 1 + (at - literals) / PATIENCE;
+            if !(is_same & (start < at) & (at - start <= MAX_DISTANCE)) {
+                at += 1 + (at - literals) / SKIP_TRIGGER;
                 continue;
             }
             let length = match_length(input, start, at);
@@ -77,8 +81,9 @@ impl Compressor {
         to <= max
     }
 
-    /// Room for hashes and for positions of a text of `len` bytes.
-    fn make_room(&mut self, slots: usize, len: u32) {
+    /// Grows the hash table to `slots` entries, and resets it if the positions of `len` more bytes would
+    /// overflow.
+    fn prepare_table(&mut self, slots: usize, len: u32) {
         if self.seen.len() < slots {
             self.seen = vec![0; slots].into_boxed_slice();
             self.base = 1;
@@ -90,19 +95,19 @@ impl Compressor {
     }
 }
 
-/// The four bytes at an offset.
+/// Loads four bytes at an offset, or returns `None` near the end of the input.
 #[inline(always)]
 fn word_at(input: &[u8], at: usize) -> Option<u32> {
     let four = input.get(at..)?.first_chunk()?;
     Some(u32::from_le_bytes(*four))
 }
 
-/// For how many bytes the text at two offsets is the same; the first four are.
+/// Returns the length of the match between two offsets whose first four bytes are known to be equal.
 #[inline]
 fn match_length(input: &[u8], start: usize, at: usize) -> usize {
-    let longest = MATCH_MAX.min(input.len() - at);
+    let longest = MAX_MATCH.min(input.len() - at);
     let eight = |at: usize| input[at..].first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
-    let mut length = MATCH_MIN;
+    let mut length = MIN_MATCH;
     while let (Some(old), Some(new)) = (eight(start + length), eight(at + length)) {
         let differing: u64 = old ^ new;
         if differing != 0 {
@@ -119,15 +124,15 @@ fn match_length(input: &[u8], start: usize, at: usize) -> usize {
     length
 }
 
-/// Writes a part of the input as it is; says where that ends.
+/// Writes a range of the input as literal runs. Returns the new output offset.
 #[inline]
 fn put_literals(out: &mut [u8], mut to: usize, input: &[u8], part: std::ops::Range<usize>) -> usize {
     let mut from = part.start;
     while from < part.end {
-        let count = LITERALS_MAX.min(part.end - from);
+        let count = MAX_LITERALS.min(part.end - from);
         out[to] = count as u8 - 1;
-        match input[from..].first_chunk::<PIECE>() {
-            Some(piece) if count <= PIECE => out[to + 1..to + 1 + PIECE].copy_from_slice(piece),
+        match input[from..].first_chunk::<CHUNK>() {
+            Some(chunk) if count <= CHUNK => out[to + 1..to + 1 + CHUNK].copy_from_slice(chunk),
             _ => out[to + 1..to + 1 + count].copy_from_slice(&input[from..from + count]),
         }
         to += 1 + count;
@@ -148,9 +153,9 @@ fn put_match(out: &mut [u8], to: usize, distance: usize, length: usize) -> usize
     to + 3
 }
 
-/// Decompresses to exactly `len` bytes; none when the input is damaged or gives another length.
+/// Decompresses to exactly `len` bytes. Returns `None` if the input is corrupt or has another length.
 pub fn decompress(input: &[u8], len: usize) -> Option<Vec<u8>> {
-    if len > input.len().saturating_mul(GROWTH_MAX) {
+    if len > input.len().saturating_mul(MAX_EXPANSION) {
         return None;
     }
     let mut out = Vec::with_capacity(len);
@@ -158,38 +163,37 @@ pub fn decompress(input: &[u8], len: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// As [`decompress`], into a buffer that is used again and again; what was in it goes.
+/// Like [`decompress`], but reuses a buffer, replacing its contents.
 pub fn decompress_into(input: &[u8], len: usize, out: &mut Vec<u8>) -> Option<()> {
-    if len > input.len().saturating_mul(GROWTH_MAX) {
+    if len > input.len().saturating_mul(MAX_EXPANSION) {
         out.clear();
         return None;
     }
-    // What is there is written over, so it need not be cleared.
+    // The old contents are overwritten, so the buffer need not be cleared.
     out.resize(len + SLACK, 0);
     let done = unpack(input, len, out);
     out.truncate(if done.is_some() { len } else { 0 });
     done
 }
 
-/// Bytes behind the text, which may be written to: copies of a fixed length take fewer steps than those of
-/// the right one.
-const SLACK: usize = LITERALS_MAX;
-/// Matches are copied in pieces of this length.
-const PIECE: usize = 16;
+/// Writable padding after the output. It allows fixed-size copies, which are faster than exact ones.
+const SLACK: usize = MAX_LITERALS;
+/// The size of the fixed-size copies, in bytes.
+const CHUNK: usize = 16;
 
-/// Decompresses to the first `len` bytes of `out`, which has `SLACK` more.
+/// Decompresses into the first `len` bytes of `out`, which must have `SLACK` more.
 fn unpack(input: &[u8], len: usize, out: &mut [u8]) -> Option<()> {
     let (mut from, mut to) = (0, 0);
     while let Some(control) = input.get(from) {
         let control = usize::from(*control);
         from += 1;
-        if control < LITERALS_MAX {
+        if control < MAX_LITERALS {
             let count = control + 1;
             if count > len - to {
                 return None;
             }
-            match input[from..].first_chunk::<LITERALS_MAX>() {
-                Some(chunk) => out[to..to + LITERALS_MAX].copy_from_slice(chunk),
+            match input[from..].first_chunk::<MAX_LITERALS>() {
+                Some(chunk) => out[to..to + MAX_LITERALS].copy_from_slice(chunk),
                 None => out[to..to + count].copy_from_slice(input.get(from..from + count)?),
             }
             from += count;
@@ -212,16 +216,18 @@ fn unpack(input: &[u8], len: usize, out: &mut [u8]) -> Option<()> {
     (to == len).then_some(())
 }
 
-/// Copies `length` bytes from `start` to `to`; they may reach beyond it, which repeats them.
+/// Copies `length` bytes from `start` to `to`. The ranges may overlap, which repeats the pattern.
 #[inline]
 fn copy_match(out: &mut [u8], to: usize, start: usize, length: usize) {
     let (mut at, mut distance) = (to, to - start);
     while at < to + length {
-        let piece: [u8; PIECE] = *out[at - distance..].first_chunk().expect("there is slack behind");
-        out[at..at + PIECE].copy_from_slice(&piece);
-        // What repeats after some bytes does so after twice as many: pieces soon count as a whole.
-        at += distance.min(PIECE);
-        distance *= 1 + usize::from(distance < PIECE);
+        let chunk: [u8; CHUNK] =
+            *out[at - distance..].first_chunk().expect("the output buffer has slack at the end");
+        out[at..at + CHUNK].copy_from_slice(&chunk);
+        // A pattern with period `d` also has period `2d`, so double the distance until it covers a full
+        // chunk.
+        at += distance.min(CHUNK);
+        distance *= 1 + usize::from(distance < CHUNK);
     }
 }
 
@@ -234,9 +240,9 @@ mod tests {
     fn round_trips() {
         let mut rng = Rng::from_seed(5);
         for round in 0..2_000 {
-            let letters = 1 + rng.below(20);
+            let alphabet_size = 1 + rng.below(20);
             let len = rng.below(if round % 50 == 0 { 40_000 } else { 400 });
-            let text: Vec<u8> = (0..len).map(|_| rng.below(letters) as u8).collect();
+            let text: Vec<u8> = (0..len).map(|_| rng.below(alphabet_size) as u8).collect();
             let packed = compress(&text, text.len() * 2 + 16).unwrap();
             assert_eq!(decompress(&packed, text.len()), Some(text.clone()), "round {round}");
             assert_eq!(decompress(&packed, text.len() + 1), None);
@@ -254,14 +260,14 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_redis_wrote() {
+    fn decompresses_redis_output() {
         // From the payload of DUMP of 40 times `a`, Redis 7.0.
         let packed = [0x01, 0x61, 0x61, 0xe0, 0x1b, 0x00, 0x01, 0x61, 0x61];
         assert_eq!(decompress(&packed, 40), Some(vec![b'a'; 40]));
     }
 
     #[test]
-    fn damage_is_refused() {
+    fn corrupt_input_is_rejected() {
         let mut rng = Rng::from_seed(6);
         for _ in 0..20_000 {
             let mut bytes = vec![0; rng.below(40) as usize];

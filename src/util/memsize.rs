@@ -1,6 +1,6 @@
-//! Sizes of memory as operators write and read them: `512mb` in, `1.23M` out.
+//! Parses and formats human-readable memory sizes, such as `512mb` and `1.23M`.
 
-/// Unit suffixes: a bare letter is a power of 1000, with a `b` a power of 1024 (redis.conf's rule).
+/// Unit suffixes as in `redis.conf`: `k` is a power of 1000 and `kb` a power of 1024.
 const UNITS: [(&[u8], u64); 12] = [
     (b"", 1),
     (b"b", 1),
@@ -16,8 +16,8 @@ const UNITS: [(&[u8], u64); 12] = [
     (b"pb", 1 << 50),
 ];
 
-/// Parses a size in bytes: digits and an optional unit in any case (`100`, `1k`, `1kb`, `2MB`, `1g`).
-/// None for a sign, spaces, an unknown unit, or a product beyond `u64`.
+/// Parses a size with an optional case-insensitive unit (`100`, `1k`, `1kb`, `2MB`) and returns bytes.
+/// Returns `None` for a sign, whitespace, an unknown unit or an overflow.
 pub fn parse_memory(text: impl AsRef<[u8]>) -> Option<u64> {
     let text = text.as_ref();
     let split = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -27,7 +27,7 @@ pub fn parse_memory(text: impl AsRef<[u8]>) -> Option<u64> {
     number.checked_mul(*factor)
 }
 
-/// The short form INFO shows: `512B`, `1.00K`, `1.23M`, up to P (1024 each, two decimals).
+/// Formats a size as INFO does (`512B`, `1.00K`, `1.23M`), in powers of 1024 up to `P`.
 pub fn human_bytes(bytes: u64) -> String {
     let mut value = bytes as f64;
     for unit in ["B", "K", "M", "G", "T", "P"] {
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units() {
+    fn parse_memory_handles_units_and_rejects_invalid_input() {
         for (text, want) in [
             ("0", Some(0)),
             ("100", Some(100)),
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn human() {
+    fn human_bytes_matches_info_format() {
         for (bytes, want) in [
             (0, "0B"),
             (1023, "1023B"),

@@ -1,6 +1,5 @@
-//! Pure helpers: bits, numbers, text, globs, quoting, checksums, random numbers. No state, no system calls
-//! (the one exception is `num::LongDouble`, which lives in `sys` because it is C), no Redis structures.
-//! A reader comes here to learn how bytes become a number or a number becomes bytes.
+//! Stateless helpers: bit operations, number parsing and formatting, glob matching, quoting, checksums,
+//! compression and random numbers.
 
 pub mod bits;
 pub mod crc;

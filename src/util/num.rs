@@ -1,14 +1,14 @@
-//! Numbers to text and back, by the rules clients of Redis rely on: which spellings of an integer are
-//! accepted, and how a double is written. Knows no reply format and no error text.
+//! Number parsing and formatting with the exact rules of Redis, which clients depend on: which integer
+//! spellings are accepted, and how doubles are printed.
 
 pub use crate::sys::longdouble::LongDouble;
 
-/// Longest text of an `i64`: sign and 19 digits.
+/// Maximum length of an `i64` in decimal: a sign and 19 digits.
 const MAX_I64_TEXT: usize = 20;
 
-/// Parses a signed 64-bit integer strictly: optional `-`, no `+`, no leading zeros, no spaces, no `-0`.
-/// The text of an accepted number is thus exactly what [`push_i64`] writes, so a string that parses can
-/// be stored as an integer and read back unchanged.
+/// Parses a signed 64-bit integer strictly: an optional `-`, but no `+`, leading zeros, whitespace or `-0`.
+/// Accepted text is therefore exactly what [`push_i64`] writes, so a string that parses can be stored as an
+/// integer and read back unchanged.
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     if text.len() > MAX_I64_TEXT {
         return None;
@@ -33,8 +33,8 @@ pub fn parse_u64(text: &[u8]) -> Option<u64> {
     }
 }
 
-/// Parses an unsigned integer as `strtoull` would where Redis falls back to it (stream IDs): leading
-/// white space, a `+` and leading zeros are taken. A minus sign is refused.
+/// Parses an unsigned integer like `strtoull`, which Redis uses for stream IDs. Accepts leading whitespace,
+/// `+` and leading zeros, but not a minus sign.
 pub fn parse_u64_lax(text: &[u8]) -> Option<u64> {
     let text = &text[text.iter().take_while(|byte| is_space(**byte)).count()..];
     digits_value(text.strip_prefix(b"+").unwrap_or(text))
@@ -53,14 +53,14 @@ fn digits_value(digits: &[u8]) -> Option<u64> {
     })
 }
 
-/// C's `isspace` in the C locale (Rust's `is_ascii_whitespace` leaves out the vertical tab).
+/// Equivalent to `isspace` in the C locale. Rust's `is_ascii_whitespace` excludes the vertical tab.
 pub fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r')
 }
 
-/// Parses a double as a strict `strtod` does: decimal or hex (`0x1p-3`), `inf` and `infinity` in any case
-/// with a sign. Refused: leading white space, trailing garbage, NaN, and numbers so big that they would
-/// become infinite or so small that they would become zero.
+/// Parses a double like `strtod` with strict checks. Accepts decimal and hex (`0x1p-3`) notation, and `inf`
+/// or `infinity` in any case, with an optional sign. Rejects leading whitespace, trailing characters, NaN,
+/// overflow and underflow to zero.
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     let (negative, body) = match text {
         [b'-', rest @ ..] => (true, rest),
@@ -80,8 +80,8 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
     Some(if negative { -magnitude } else { magnitude })
 }
 
-/// Parses a double as a plain `strtod` does whose end is checked: like [`parse_f64`], but nothing is 0,
-/// leading white space is passed over, and what is too big or too small becomes infinite or zero.
+/// Like [`parse_f64`], but an empty string is 0, leading whitespace is skipped, and out-of-range values
+/// become infinity or zero. This matches `strtod` with only the end pointer checked.
 pub fn parse_f64_lax(text: &[u8]) -> Option<f64> {
     if text.is_empty() {
         return Some(0.0);
@@ -101,7 +101,7 @@ fn parse_decimal(text: &[u8]) -> Option<f64> {
     (value.is_finite() && !underflow).then_some(value)
 }
 
-/// The part after `0x` of a C99 hexadecimal float, rounded to nearest even.
+/// Parses a C99 hexadecimal float after its `0x` prefix, rounding to nearest even.
 fn parse_hex_float(text: &[u8]) -> Option<f64> {
     let (digits, exponent) = match text.iter().position(|byte| matches!(byte, b'p' | b'P')) {
         Some(at) => (&text[..at], parse_exponent(&text[at + 1..])?),
@@ -130,7 +130,7 @@ fn parse_hex_float(text: &[u8]) -> Option<f64> {
     scale_to_f64(mantissa, sticky, scale)
 }
 
-/// A decimal exponent with optional sign. Saturates far outside the range of a double.
+/// Parses a decimal exponent with an optional sign. Saturates far outside the range of a double.
 fn parse_exponent(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
         [b'-', rest @ ..] => (true, rest),
@@ -144,8 +144,8 @@ fn parse_exponent(text: &[u8]) -> Option<i64> {
     Some(if negative { -value } else { value })
 }
 
-/// `mantissa * 2^scale` rounded once; None when it overflows, or underflows to zero. `sticky` says that
-/// non-zero bits below the mantissa were dropped.
+/// Returns `mantissa * 2^scale` with a single rounding, or `None` on overflow or underflow to zero. `sticky`
+/// is true if non-zero bits below the mantissa were dropped.
 fn scale_to_f64(mantissa: u64, sticky: bool, scale: i64) -> Option<f64> {
     if mantissa == 0 {
         return Some(0.0);
@@ -156,7 +156,7 @@ fn scale_to_f64(mantissa: u64, sticky: bool, scale: i64) -> Option<f64> {
     if exponent > 1023 {
         return None;
     }
-    // A normal double keeps 53 bits; a subnormal one fewer, since its lowest bit stands for 2^-1074.
+    // A normal double keeps 53 bits. A subnormal keeps fewer, because its lowest bit represents 2^-1074.
     let keep = (exponent + 1075).min(53);
     if keep < 0 {
         return None;
@@ -167,7 +167,7 @@ fn scale_to_f64(mantissa: u64, sticky: bool, scale: i64) -> Option<f64> {
     let half = 1u128 << (drop - 1);
     let up = rest > half || (rest == half && (sticky || kept & 1 == 1));
     let rounded = kept + u64::from(up);
-    // Adding the fields (not or-ing them) lets a rounding carry move into the exponent.
+    // Adding the fields instead of ORing them lets a rounding carry propagate into the exponent.
     let biased = if exponent >= -1022 { (exponent + 1022) as u64 } else { 0 };
     let value = f64::from_bits((biased << 52) + rounded);
     (value != 0.0 && value.is_finite()).then_some(value)
@@ -183,13 +183,11 @@ pub fn push_u64(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-/// Integers up to this size are written with all their digits, beyond it in the shortest form that
-/// reads back equal.
+/// Integers up to this magnitude are printed with all digits. Larger ones use the shortest round-trip form.
 const EXACT_INTEGER_LIMIT: f64 = 4_611_686_018_427_387_904.0; // 2^62
 
-/// Appends the text of a double as Redis 7.2 and later write it in replies and in sorted sets: `nan`,
-/// `inf`, `-inf`, `-0`; integers in full; otherwise the shortest digits that read back equal (see
-/// [`push_shortest`]).
+/// Appends a double in the format that Redis 7.2 and later use in replies and sorted sets: `nan`, `inf`,
+/// `-inf`, `-0`, integers in full, and other values in the shortest round-trip form.
 pub fn push_f64(out: &mut Vec<u8>, value: f64) {
     if value.is_nan() {
         out.extend_from_slice(b"nan");
@@ -204,8 +202,8 @@ pub fn push_f64(out: &mut Vec<u8>, value: f64) {
     }
 }
 
-/// Appends a double with `decimals` digits behind the point, a half rounded to the even digit: what Redis
-/// calls a fixed point number. Beyond the range of 64 bits it ends at the range's end.
+/// Appends a double with `decimals` fractional digits, rounding half to even, like `fixedpoint_d2string` in
+/// Redis. Saturates if the scaled value exceeds 64 bits.
 pub fn push_fixed(out: &mut Vec<u8>, value: f64, decimals: u32) {
     let unit = 10u64.pow(decimals);
     let scaled = (value * unit as f64).round_ties_even() as i64;
@@ -218,17 +216,17 @@ pub fn push_fixed(out: &mut Vec<u8>, value: f64, decimals: u32) {
     out.extend_from_slice(format!("{fraction:0width$}", width = decimals as usize).as_bytes());
 }
 
-/// Appends a double with all its digits, 17 decimals at most, without zeros at the end and without an
-/// exponent: what Redis calls the human form of a long double.
+/// Appends a double with at most 17 fractional digits and without trailing zeros or an exponent, like
+/// `LD_STR_HUMAN` in Redis.
 pub fn push_human(out: &mut Vec<u8>, value: f64) {
     let text = format!("{value:.17}");
     let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
     out.extend_from_slice(if text == "-0" { b"0" } else { text.as_bytes() });
 }
 
-/// Appends a finite non-zero double with its shortest digits. Plain notation while at most 7 zeros would
-/// have to be added behind the digits, or while the number has at most 6 decimals or is within
-/// 10^-3 .. 10^4; otherwise `1.5e+21` with at least one exponent digit.
+/// Appends a finite non-zero double in its shortest round-trip form. Uses positional notation for an integer
+/// that needs at most 7 trailing zeros, and for a fraction that has at most 6 decimals or lies between 10^-3
+/// and 10^4. Otherwise uses scientific notation, such as `1.5e+21`.
 fn push_shortest(out: &mut Vec<u8>, value: f64) {
     if value.is_sign_negative() {
         out.push(b'-');
@@ -242,10 +240,10 @@ fn push_shortest(out: &mut Vec<u8>, value: f64) {
         out.resize(out.len() + scale as usize, b'0');
     } else if scale < 0 && (scale > -7 || exponent.abs() < 4) {
         match usize::try_from(count as i32 + scale) {
-            Ok(whole) if whole > 0 => {
-                out.extend_from_slice(&digits[..whole]);
+            Ok(integer_digits) if integer_digits > 0 => {
+                out.extend_from_slice(&digits[..integer_digits]);
                 out.push(b'.');
-                out.extend_from_slice(&digits[whole..]);
+                out.extend_from_slice(&digits[integer_digits..]);
             }
             _ => {
                 out.extend_from_slice(b"0.");
@@ -264,8 +262,8 @@ fn push_shortest(out: &mut Vec<u8>, value: f64) {
     }
 }
 
-/// Splits a positive finite double into its shortest digits (no zeros at either end) and the power of
-/// ten of the last digit.
+/// Writes the shortest round-trip digits of a positive finite double, without leading or trailing zeros.
+/// Returns their count and the decimal exponent of the last digit.
 fn shortest_digits(value: f64, digits: &mut [u8; 24]) -> (usize, i32) {
     let mut printer = zmij::Buffer::new();
     let text = printer.format_finite(value).as_bytes();
@@ -381,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_read_laxly() {
+    fn lax_parser_accepts_empty_and_out_of_range_input() {
         for (input, want) in [
             ("", Some(0.0)),
             ("  1.5", Some(1.5)),
@@ -405,7 +403,7 @@ mod tests {
         let mut rng = Rng::from_seed(11);
         for _ in 0..5_000 {
             let mantissa = rng.next_u64() >> rng.below(40);
-            // The standard library rounds u64 -> f64 once; the scale is then exact.
+            // The conversion from `u64` rounds once, and scaling by a power of two is exact.
             let want = mantissa as f64 * 0.25;
             let got = parse_f64(format!("0x{mantissa:x}p-2").as_bytes()).unwrap();
             assert_eq!(got.to_bits(), want.to_bits(), "{mantissa:x}");
@@ -465,7 +463,7 @@ mod tests {
         assert_eq!(human(100.0), "100");
         assert_eq!(human(-0.0), "0");
         assert_eq!(human(-180.0), "-180");
-        // A half is rounded to the even digit, as the C library does it.
+        // Ties round to even, as in the C library.
         assert_eq!(human(f64::powi(2.0, -18)), "0.00000381469726562");
     }
 

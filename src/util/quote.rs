@@ -1,11 +1,14 @@
-//! Quoting: splitting a line of text into arguments (inline commands, redis.conf) and printing bytes so
-//! that they can be pasted back (MONITOR, logs, CONFIG REWRITE).
+//! Splits a line into arguments (inline commands, `redis.conf`) and quotes bytes so that they can be parsed
+//! again (MONITOR, the server log, CONFIG REWRITE).
 
 use super::num::is_space;
 
-/// Splits a line into arguments at white space. `"..."` takes the escapes `\n \r \t \b \a \xHH` and
-/// `\c` for `c`; `'...'` takes `\'` only. A closing quote must be followed by white space or the end.
-/// None when quotes are unbalanced. A NUL byte outside of quotes ends the line.
+/// Splits a line into arguments at whitespace, like `sdssplitargs` in Redis. Returns `None` if quotes are
+/// unbalanced.
+///
+/// Double quotes support the escapes `\n \r \t \b \a \xHH`, and `\c` for any other character `c`. Single
+/// quotes support only `\'`. A closing quote must be followed by whitespace or the end of the line. A NUL
+/// byte outside quotes ends the line.
 pub fn split_args(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut args = Vec::new();
     let mut rest = line;
@@ -20,7 +23,7 @@ pub fn split_args(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// Takes one argument off the front of `rest`, which starts with no white space.
+/// Parses one argument at the start of `rest`, which must not be whitespace. Returns the remaining input.
 fn take_arg<'a>(mut rest: &'a [u8], arg: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         match rest {
@@ -91,20 +94,19 @@ fn hex_value(digit: u8) -> u8 {
     (digit as char).to_digit(16).unwrap_or(0) as u8
 }
 
-/// Words as one line from which [`split_args`] makes the same words.
-pub fn join_args<'a>(words: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+/// Joins arguments into a line, quoting them as needed. This is the inverse of [`split_args`].
+pub fn join_args<'a>(args: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut line = Vec::new();
-    for word in words {
+    for arg in args {
         if !line.is_empty() {
             line.push(b' ');
         }
-        if needs_quotes(word) { push_quoted(&mut line, word) } else { line.extend_from_slice(word) }
+        if needs_quotes(arg) { push_quoted(&mut line, arg) } else { line.extend_from_slice(arg) }
     }
     line
 }
 
-/// Appends `bytes` between double quotes with everything unprintable escaped, so that [`split_args`]
-/// gives the bytes back.
+/// Appends `bytes` in double quotes with unprintable bytes escaped, in a form that [`split_args`] can parse.
 pub fn push_quoted(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
     for &byte in bytes {
@@ -126,8 +128,7 @@ pub fn push_quoted(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
 }
 
-/// Whether `bytes` cannot stand in a line of arguments without quotes: empty, or holding white space,
-/// quotes, backslashes or unprintable bytes.
+/// Returns true if an argument is empty or contains whitespace, quotes, backslashes or unprintable bytes.
 pub fn needs_quotes(bytes: &[u8]) -> bool {
     bytes.is_empty() || bytes.iter().any(|byte| !matches!(byte, b'!'..=b'~') || b"\"'\\".contains(byte))
 }
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn splitting() {
+    fn split_args_handles_quotes_and_escapes() {
         let list = |items: &[&str]| Some(items.iter().map(|item| item.to_string()).collect::<Vec<_>>());
         assert_eq!(split(""), list(&[]));
         assert_eq!(split("  set  k\tv \r\n"), list(&["set", "k", "v"]));
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn quoting() {
+    fn push_quoted_escapes_special_bytes() {
         let mut out = Vec::new();
         push_quoted(&mut out, b"a\"\\\n\r\t\x07\x08\x00\xff ~");
         assert_eq!(out, br#""a\"\\\n\r\t\a\b\x00\xff ~""#);
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn quoted_bytes_come_back() {
+    fn quoted_bytes_round_trip() {
         let mut rng = Rng::from_seed(13);
         for _ in 0..2_000 {
             let mut bytes = vec![0; rng.below(40) as usize];

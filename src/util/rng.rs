@@ -1,15 +1,16 @@
-//! A small fast random generator (xoshiro256++ by Blackman and Vigna, seeded by splitmix64). For sampling
-//! and identifiers; not for secrets. The same seed gives the same run, which tests and simulations need:
-//! whoever wants real randomness seeds it from `sys::process::os_random`.
+//! A small, fast pseudorandom generator: xoshiro256++ by Blackman and Vigna, seeded with SplitMix64.
+//!
+//! Use it for sampling and identifiers, never for secrets. A seed always produces the same sequence, which
+//! tests and simulations rely on. For unpredictable output, seed it from `os_random`.
 
-/// xoshiro256++ state.
+/// A deterministic xoshiro256++ generator. Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: [u64; 4],
 }
 
 impl Rng {
-    /// A generator whose whole future follows from `seed`.
+    /// Creates a generator whose output is fully determined by `seed`.
     pub fn from_seed(seed: u64) -> Rng {
         let mut mix = seed;
         let state = std::array::from_fn(|_| {
@@ -22,7 +23,6 @@ impl Rng {
         Rng { state }
     }
 
-    /// 64 random bits.
     #[inline]
     pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.state;
@@ -37,7 +37,7 @@ impl Rng {
         result
     }
 
-    /// A number in `0..bound`, without bias (Lemire's method); 0 when `bound` is 0.
+    /// Returns a uniform number in `0..bound` (Lemire's method), or 0 if `bound` is 0.
     #[inline]
     pub fn below(&mut self, bound: u64) -> u64 {
         let mut product = u128::from(self.next_u64()) * u128::from(bound);
@@ -50,7 +50,7 @@ impl Rng {
         (product >> 64) as u64
     }
 
-    /// A double in `0.0..1.0` with 53 random bits.
+    /// Returns a double in `0.0..1.0` with 53 random bits.
     #[inline]
     pub fn next_f64(&mut self) -> f64 {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
@@ -64,17 +64,17 @@ impl Rng {
     }
 }
 
-/// `length` random lower-case hex digits: run ids and replication ids have 40.
+/// Returns `length` random lowercase hex digits. Run IDs and replication IDs use 40.
 pub fn random_hex(rng: &mut Rng, length: usize) -> String {
     (0..length).map(|_| char::from(b"0123456789abcdef"[rng.below(16) as usize])).collect()
 }
 
-/// The seed of a test that makes random choices, which it prints: always the same, unless `AIKV_SEED` names
-/// another one or is `random`.
+/// Returns and prints the seed for a randomized test. The seed is 1 unless `AIKV_SEED` is set to a number or
+/// to `random`.
 pub fn test_seed() -> u64 {
     let seed = match std::env::var("AIKV_SEED").as_deref() {
         Ok("random") => crate::sys::process::os_random_u64(),
-        given => given.ok().and_then(|seed| seed.parse().ok()).unwrap_or(1),
+        value => value.ok().and_then(|seed| seed.parse().ok()).unwrap_or(1),
     };
     println!("AIKV_SEED={seed}");
     seed
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_sequence() {
+    fn seed_produces_reference_sequence() {
         // Reference values of splitmix64(0) followed by xoshiro256++.
         let mut rng = Rng::from_seed(0);
         assert_eq!(rng.next_u64(), 5_987_356_902_031_041_503);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn below_is_even_and_in_range() {
+    fn below_is_uniform_and_in_range() {
         let mut rng = Rng::from_seed(1);
         let mut counts = [0u32; 6];
         for _ in 0..60_000 {

@@ -1,19 +1,20 @@
-//! Hash tables that many come to and leave again: they give back the room that nobody needs any more.
+//! Shrinks hash maps that have become sparse after many removals.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// Room for so many is never given back.
-const KEPT: usize = 1024;
+/// Maps with at most this capacity are never shrunk.
+const MIN_SHRINK_CAPACITY: usize = 1024;
 
-/// Call it after a removal. Takes its time once in many calls, as growing does: then it is true.
+/// Shrinks the map if it is less than one eighth full, and returns whether it did. Call this after each
+/// removal. As with growth, the cost is amortized O(1).
 #[inline]
-pub fn give_back<K: Eq + Hash, V>(map: &mut HashMap<K, V>) -> bool {
-    let is_roomy = map.capacity() > KEPT && map.len() < map.capacity() / 8;
-    if is_roomy {
-        map.shrink_to((2 * map.len()).max(KEPT / 2));
+pub fn shrink_if_sparse<K: Eq + Hash, V>(map: &mut HashMap<K, V>) -> bool {
+    let is_sparse = map.capacity() > MIN_SHRINK_CAPACITY && map.len() < map.capacity() / 8;
+    if is_sparse {
+        map.shrink_to((2 * map.len()).max(MIN_SHRINK_CAPACITY / 2));
     }
-    is_roomy
+    is_sparse
 }
 
 #[cfg(test)]
@@ -21,12 +22,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_follows_what_is_there() {
+    fn capacity_shrinks_as_entries_are_removed() {
         let mut map: HashMap<u32, ()> = (0..100_000).map(|i| (i, ())).collect();
         for i in 0..100_000 {
             map.remove(&i);
-            give_back(&mut map);
-            assert!(map.capacity() <= KEPT.max(16 * map.len()), "{} for {}", map.capacity(), map.len());
+            shrink_if_sparse(&mut map);
+            assert!(
+                map.capacity() <= MIN_SHRINK_CAPACITY.max(16 * map.len()),
+                "{} for {}",
+                map.capacity(),
+                map.len()
+            );
         }
     }
 }

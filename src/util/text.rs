@@ -1,18 +1,18 @@
-//! Text helpers: case-blind comparison, the nearest known name for a typing mistake, and the division of
-//! a count of milliseconds into a UTC date (used by the log and by `sys::clock`).
+//! Text helpers: case-insensitive comparison, "did you mean" suggestions, and conversion of Unix time to a
+//! UTC date for the server log.
 
-/// Whether two byte strings are equal but for ASCII case.
+/// Returns true if two byte strings are equal, ignoring ASCII case.
 #[inline]
 pub fn eq_ignore_case(left: impl AsRef<[u8]>, right: impl AsRef<[u8]>) -> bool {
     left.as_ref().eq_ignore_ascii_case(right.as_ref())
 }
 
-/// ASCII lower case copy of bytes, for keys of lookup tables; bytes that are no UTF-8 become U+FFFD.
+/// Returns an ASCII-lowercased copy for use as a lookup key. Invalid UTF-8 becomes U+FFFD.
 pub fn lowercase(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).to_ascii_lowercase()
 }
 
-/// Edit distance of two names: insertions, deletions and substitutions of bytes, blind to ASCII case.
+/// Returns the Levenshtein distance between two names in bytes, ignoring ASCII case.
 pub fn levenshtein(left: &str, right: &str) -> usize {
     let mut row: Vec<usize> = (0..=right.len()).collect();
     for (i, a) in left.bytes().enumerate() {
@@ -27,8 +27,9 @@ pub fn levenshtein(left: &str, right: &str) -> usize {
     row[right.len()]
 }
 
-/// The known name nearest to a mistyped one, for "did you mean": None when all are more than a third of
-/// the name (at least two edits) away. The first of equally near names wins.
+/// Returns the known name closest to a mistyped one, for a "did you mean" hint. Returns `None` if every
+/// candidate needs more edits than a third of the name's length, or than 2 for a short name. Ties go to the
+/// first candidate.
 pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let limit = (name.len() / 3).max(2);
     let near = known.into_iter().map(|candidate| (levenshtein(name, candidate), candidate));
@@ -37,7 +38,7 @@ pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
         .map(|(_, name)| name)
 }
 
-/// A point in time as a UTC calendar shows it.
+/// A date and time of day in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UtcTime {
     /// Year of the Gregorian calendar.
@@ -50,18 +51,18 @@ pub struct UtcTime {
     pub hour: u32,
     /// 0..=59.
     pub minute: u32,
-    /// 0..=59; leap seconds are not shown, as in POSIX time.
+    /// 0..=59. As in POSIX time, there are no leap seconds.
     pub second: u32,
     /// 0..=999.
     pub millisecond: u32,
 }
 
 impl UtcTime {
-    /// Divides milliseconds since 1970-01-01 (may be negative).
+    /// Converts a Unix time in ms, which may be negative.
     pub fn from_unix_ms(unix_ms: i64) -> UtcTime {
         let (days, ms) = (unix_ms.div_euclid(86_400_000), unix_ms.rem_euclid(86_400_000) as u32);
-        // Days to a date, counting years from March so that the leap day comes last (the algorithm
-        // `civil_from_days` in Howard Hinnant's "chrono-Compatible Low-Level Date Algorithms").
+        // Howard Hinnant's `civil_from_days` ("chrono-Compatible Low-Level Date Algorithms"). Years start in
+        // March, so that the leap day comes last.
         let shifted = days + 719_468;
         let era = shifted.div_euclid(146_097);
         let day_of_era = shifted.rem_euclid(146_097);
@@ -91,8 +92,8 @@ impl std::fmt::Display for UtcTime {
     }
 }
 
-/// An error of the system in its plain words, without its number.
-pub fn plain_error(error: &std::io::Error) -> String {
+/// Formats an I/O error without the `(os error N)` suffix, like `strerror`.
+pub fn io_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_owned()
 }
@@ -102,13 +103,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn case() {
+    fn comparison_and_lowercase_ignore_ascii_case() {
         assert!(eq_ignore_case("GeT", b"get") && !eq_ignore_case("get", "gets"));
         assert_eq!(lowercase(b"MaxMemory"), "maxmemory");
     }
 
     #[test]
-    fn near_names() {
+    fn nearest_suggests_only_close_names() {
         assert_eq!(levenshtein("kitten", "sitting"), 3);
         assert_eq!(levenshtein("", "abc"), 3);
         let known = ["maxmemory", "maxclients", "port"];
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn dates() {
+    fn unix_ms_formats_as_rfc3339() {
         for (ms, want) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (-1, "1969-12-31T23:59:59.999Z"),

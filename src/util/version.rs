@@ -1,28 +1,28 @@
-//! The versions that the program gives as its own. Everybody who names one takes it from here.
+//! The version numbers that the server reports. This is their only definition.
 
-/// The level of Redis that AiKv answers, by which clients decide what they may use.
+/// The Redis version that AiKv reports. Clients use it to decide which features are available.
 pub const REDIS_VERSION: &str = "7.4.1";
-/// AiKv's own version.
+/// The version of AiKv itself.
 pub const AIKV_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// [`REDIS_VERSION`] as scripts compare it: a byte for each of its three numbers.
-pub const REDIS_VERSION_NUMBER: u32 = number_of(REDIS_VERSION.as_bytes());
+/// [`REDIS_VERSION`] in the numeric form that scripts see, with one byte per component.
+pub const REDIS_VERSION_NUMBER: u32 = pack_version(REDIS_VERSION.as_bytes());
 
-/// The level of Valkey whose scripts run.
+/// The Valkey version that is reported to scripts.
 pub const VALKEY_VERSION: &str = "9.1.0";
-/// [`VALKEY_VERSION`] as scripts compare it.
-pub const VALKEY_VERSION_NUMBER: u32 = number_of(VALKEY_VERSION.as_bytes());
+/// [`VALKEY_VERSION`] in the numeric form that scripts see.
+pub const VALKEY_VERSION_NUMBER: u32 = pack_version(VALKEY_VERSION.as_bytes());
 
-const fn number_of(text: &[u8]) -> u32 {
-    let (mut whole, mut part, mut at) = (0, 0, 0);
+const fn pack_version(text: &[u8]) -> u32 {
+    let (mut packed, mut part, mut at) = (0, 0, 0);
     while at < text.len() {
         match text[at] {
-            b'.' => (whole, part) = ((whole | part) << 8, 0),
+            b'.' => (packed, part) = ((packed | part) << 8, 0),
             digit => part = part * 10 + (digit - b'0') as u32,
         }
         at += 1;
     }
-    whole | part
+    packed | part
 }
 
 #[cfg(test)]
@@ -30,8 +30,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_has_its_byte() {
-        assert_eq!(number_of(b"7.4.1"), 0x0007_0401);
-        assert_eq!(number_of(b"8.12.3"), 0x0008_0c03);
+    fn version_packs_one_byte_per_component() {
+        assert_eq!(pack_version(b"7.4.1"), 0x0007_0401);
+        assert_eq!(pack_version(b"8.12.3"), 0x0008_0c03);
     }
 }

@@ -1,5 +1,5 @@
-//! A measurement of the data types, run by hand:
-//! `cargo test --release --lib -- --ignored --nocapture bench_values`
+//! Microbenchmarks of the data types. Run them with `cargo test --release --lib -- --ignored --nocapture
+//! bench_values`.
 
 use super::*;
 use crate::collections::testing::Random;
@@ -9,7 +9,7 @@ use std::hint::black_box;
 
 const COUNT: u64 = 1_000_000;
 
-/// Eight bytes and eight digits; the making of it costs little beside what is measured.
+/// Returns the prefix followed by eight digits. This is cheap compared with the measured operations.
 fn text(prefix: &[u8; 8], mut number: u64) -> [u8; 16] {
     let mut text = *b"element:00000000";
     text[..8].copy_from_slice(prefix);
@@ -20,26 +20,26 @@ fn text(prefix: &[u8; 8], mut number: u64) -> [u8; 16] {
     text
 }
 
-fn time<R>(what: &str, count: u64, work: impl FnOnce() -> R) -> R {
+fn time<R>(label: &str, count: u64, work: impl FnOnce() -> R) -> R {
     let start = Moment::now();
     let result = work();
-    println!("  {what}: {:.0} ns", start.elapsed().as_nanos() as f64 / count as f64);
+    println!("  {label}: {:.0} ns", start.elapsed().as_nanos() as f64 / count as f64);
     result
 }
 
-/// Builds a value and gives it with the bytes an element takes.
-fn build(what: &str, kind: Kind, mut add: impl FnMut(&mut Entry, u64)) -> Entry {
+/// Builds a value, and prints the time and memory per element.
+fn build(label: &str, kind: ValueType, mut add: impl FnMut(&mut Entry, u64)) -> Entry {
     let before = alloc::used_memory();
-    let mut entry = draft(kind);
-    time(what, COUNT, || (0..COUNT).for_each(|i| add(&mut entry, i)));
+    let mut entry = empty_entry(kind);
+    time(label, COUNT, || (0..COUNT).for_each(|i| add(&mut entry, i)));
     let bytes = (alloc::used_memory() - before) as f64 / COUNT as f64;
-    println!("  {} bytes an element: {bytes:.1}", encoding(&entry));
+    println!("  {} bytes per element: {bytes:.1}", encoding(&entry));
     entry
 }
 
-fn lists(limits: &Limits, random: &mut Random) {
-    for end in [list::End::Back, list::End::Front] {
-        let entry = build("push", Kind::List, |entry, i| {
+fn lists(limits: &EncodingLimits, random: &mut Random) {
+    for end in [list::ListEnd::Back, list::ListEnd::Front] {
+        let entry = build("push", ValueType::List, |entry, i| {
             list::push(entry, &limits.list, end, [&text(b"element:", i)[..]].into_iter());
         });
         time("range of 100 in the middle, each", COUNT, || {
@@ -54,8 +54,8 @@ fn lists(limits: &Limits, random: &mut Random) {
     }
 }
 
-fn sets(limits: &Limits, random: &mut Random) {
-    let entry = build("sadd", Kind::Set, |entry, i| {
+fn sets(limits: &EncodingLimits, random: &mut Random) {
+    let entry = build("sadd", ValueType::Set, |entry, i| {
         set::add(entry, &limits.set, &set::Probe::new(&text(b"element:", i)));
     });
     time("contains", COUNT, || {
@@ -65,8 +65,8 @@ fn sets(limits: &Limits, random: &mut Random) {
     });
 }
 
-fn hashes(limits: &Limits, random: &mut Random) {
-    let entry = build("hset", Kind::Hash, |entry, i| {
+fn hashes(limits: &EncodingLimits, random: &mut Random) {
+    let entry = build("hset", ValueType::Hash, |entry, i| {
         let (field, value) = (text(b"field:00", i), text(b"value:00", i));
         hash::set(entry, &limits.hash, &field, &value, hash::FieldTtl::Clear);
     });
@@ -76,7 +76,7 @@ fn hashes(limits: &Limits, random: &mut Random) {
         }
     });
     drop(entry);
-    let mut entry = draft(Kind::Hash);
+    let mut entry = empty_entry(ValueType::Hash);
     time("hset into 50 fields", COUNT, || {
         for i in 0..COUNT {
             let (field, value) = (text(b"field:00", random.below(50)), text(b"value:00", i));
@@ -91,8 +91,8 @@ fn hashes(limits: &Limits, random: &mut Random) {
     });
 }
 
-fn sorted_sets(limits: &Limits, random: &mut Random) {
-    let entry = build("zadd", Kind::Zset, |entry, i| {
+fn sorted_sets(limits: &EncodingLimits, random: &mut Random) {
+    let entry = build("zadd", ValueType::Zset, |entry, i| {
         let score = random.below(1 << 40) as f64;
         zset::set(entry, &limits.zset, &text(b"element:", i), score);
     });
@@ -104,7 +104,7 @@ fn sorted_sets(limits: &Limits, random: &mut Random) {
         }
     });
     drop(entry);
-    let mut entry = draft(Kind::Zset);
+    let mut entry = empty_entry(ValueType::Zset);
     time("zadd into 100 members", COUNT, || {
         for _ in 0..COUNT {
             let score = random.below(1000) as f64;
@@ -119,15 +119,15 @@ fn sorted_sets(limits: &Limits, random: &mut Random) {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark"]
 fn bench_values() {
-    let limits = Limits::from_config(&Config::default());
+    let limits = EncodingLimits::from_config(&Config::default());
     let mut random = Random::new(1);
-    time("making a text and a box for it", COUNT, || {
+    time("baseline: format and box one element", COUNT, || {
         (0..COUNT).for_each(|i| drop(black_box(Box::new(text(b"element:", i)))));
     });
     for (name, run) in [
-        ("lists", lists as fn(&Limits, &mut Random)),
+        ("lists", lists as fn(&EncodingLimits, &mut Random)),
         ("sets", sets),
         ("hashes", hashes),
         ("sorted sets", sorted_sets),

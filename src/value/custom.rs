@@ -1,59 +1,55 @@
-//! What a data type has to be able to do besides its commands, for types that Redis has as modules: whoever
-//! frees, copies, measures, moves, saves or loads values asks this trait and the row of the type, and knows
-//! none of them by name. A further type is a folder with its values, one with its commands, and its lines in
+//! The interface of built-in types that Redis ships as modules, such as JSON. Generic code frees, copies,
+//! measures, defragments, saves and loads these values through [`ModuleValue`] and [`ModuleType`] without
+//! naming any type. A new type needs a module under `value`, one under `command`, and entries in
 //! `value/mod.rs` and `command/mod.rs`.
 
-use super::{Entry, Kind, Object};
+use super::{Entry, Object, ValueType};
 use crate::collections::entry::Payload;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 
-/// A value of such a type.
-pub trait Custom {
-    /// A copy.
+/// The operations that every value of a module type supports. Redis: `RedisModuleTypeMethods`.
+pub trait ModuleValue {
+    /// Returns a deep copy.
     fn duplicate(&self) -> Object;
-    /// Bytes of memory, besides those of [`Object`]; of very big values an estimate.
+    /// Returns the memory used in addition to the [`Object`] itself, in bytes. May be an estimate for very
+    /// large values.
     fn memory_bytes(&self) -> usize;
-    /// Whether it consists of more than so many parts.
-    fn has_more_parts(&self, than: usize) -> bool;
-    /// Moves some of its blocks for active defragmentation; says where to go on, from 0 at first.
-    fn relocate_some(&mut self, at: u64, mover: &mut Mover) -> Option<u64>;
-    /// Gives its parts as they stand in files.
-    fn save(&self, put: &mut dyn FnMut(Part<'_>));
-    /// The command that makes it anew under a key, for logs without snapshots.
-    fn command(&self, key: &[u8]) -> Vec<Vec<u8>>;
+    /// Returns true if the value has more than `threshold` elements to free.
+    fn free_effort_exceeds(&self, threshold: usize) -> bool;
+    /// Defragments part of the value, starting at `cursor` (initially 0). Returns the next cursor, or `None`
+    /// when done.
+    fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64>;
+    /// Emits the fields of the value's RDB encoding.
+    fn save(&self, emit: &mut dyn FnMut(ModuleField<'_>));
+    /// Returns a command that recreates the value under `key`, for AOF rewrites without an RDB preamble.
+    fn rewrite_command(&self, key: &[u8]) -> Vec<Vec<u8>>;
 }
 
-/// A part of a value in a file.
+/// One field in the RDB encoding of a module value.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Part<'a> {
-    /// An integer with a sign.
+pub enum ModuleField<'a> {
     Signed(i64),
-    /// An integer without one.
     Unsigned(u64),
-    /// A number with four bytes.
     Float(f32),
-    /// A number with eight bytes.
     Double(f64),
-    /// Bytes.
     String(std::borrow::Cow<'a, [u8]>),
 }
 
-/// What is known of a type; its name in files is that of TYPE.
-pub struct CustomType {
-    /// Its tag.
-    pub kind: Kind,
-    /// The module that has it in Redis, and the version whose replies it has: clients ask for them.
+/// Describes a module type. Its name in RDB files is the name that `TYPE` reports.
+pub struct ModuleType {
+    pub kind: ValueType,
+    /// The name and version of the Redis module that this type is compatible with. Clients check for them.
     pub module: (&'static str, u32),
-    /// The version of what `save` gives: ten bits.
+    /// The encoding version that [`ModuleValue::save`] writes. Must fit in ten bits.
     pub version: u16,
-    /// Makes a value of the parts of a version; none if they are not right.
-    pub load: fn(u16, &[Part<'_>]) -> Option<Object>,
+    /// Builds a value from an encoding version and its fields. Returns `None` if they are invalid.
+    pub load: fn(u16, &[ModuleField<'_>]) -> Option<Object>,
 }
 
-/// The value of an entry whose type is one of these.
-pub fn of(entry: &Entry) -> Option<&dyn Custom> {
+/// Returns the value of an entry that holds a module type, and `None` for other types.
+pub fn module_value(entry: &Entry) -> Option<&dyn ModuleValue> {
     match entry.payload() {
-        Payload::Object(object) => object.custom(),
+        Payload::Object(object) => object.as_module_value(),
         _ => None,
     }
 }

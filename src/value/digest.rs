@@ -1,132 +1,132 @@
-//! Digests of values for DEBUG DIGEST and DIGEST-VALUE: equal when type and content are, however they are
-//! encoded. They are those of Redis 7.4 to the byte, so that the data of two servers can be compared; Redis
-//! 7.0 differs in scores that are no integers. Knows no database and no command.
+//! Value digests for `DEBUG DIGEST` and `DEBUG DIGEST-VALUE`. A digest depends on the type and contents, but
+//! not on the encoding. Digests match Redis 7.4 exactly, so datasets can be compared between servers. Redis
+//! 7.0 differs for non-integer scores.
 
-use super::stream::{Id, Stream};
+use super::stream::{Stream, StreamId};
 use super::string::{self, Digits};
-use super::{Direction, Entry, Kind, custom, hash, kind, list, set, stream, zset};
+use super::{Direction, Entry, ValueType, custom, entry_type, hash, list, set, stream, zset};
 use crate::collections::listpack;
 use crate::util::crc::sha1;
 use crate::util::num::push_f64;
 
-/// 160 bits.
+/// A SHA-1 digest.
 pub type Digest = [u8; 20];
 
-/// Combines the digests of parts.
+/// Combines data into a digest, with or without regard to order.
 #[derive(Clone, Copy, Default)]
-pub struct Mix(Digest);
+pub struct DigestBuilder(Digest);
 
-impl Mix {
-    /// Adds a part of something without order: a member of a set, an entry of a database.
-    pub fn any_order(&mut self, part: &[u8]) {
+impl DigestBuilder {
+    /// Adds an element of an unordered collection, such as a set member or a key. Redis: `xorDigest`.
+    pub fn add_unordered(&mut self, part: &[u8]) {
         let digest = sha1(part);
         self.0.iter_mut().zip(digest).for_each(|(a, b)| *a ^= b);
     }
 
-    /// Adds the next part of something with an order.
-    pub fn next(&mut self, part: &[u8]) {
-        self.any_order(part);
+    /// Adds the next element of an ordered sequence. Redis: `mixDigest`.
+    pub fn add_ordered(&mut self, part: &[u8]) {
+        self.add_unordered(part);
         self.0 = sha1(&self.0);
     }
 
-    /// What was mixed; all zero when nothing was.
+    /// Returns the digest, which is all zeros if nothing was added.
     pub fn digest(self) -> Digest {
         self.0
     }
 }
 
-/// What stands in the digest for the fact that a key has an expiry; when it is, is left out.
+/// Marks a key that has a TTL. The expire time itself is not part of the digest.
 const EXPIRES: &[u8] = b"!!expire!!";
-/// The same for a field of a hash.
+/// Marks a hash field that has a TTL.
 const FIELD_EXPIRES: &[u8] = b"!!hexpire!!";
 
-/// The number of a type in digests: the tags of Redis' objects.
-fn type_number(kind: Kind) -> u32 {
+/// Returns Redis' `OBJ_*` number for a type.
+fn type_number(kind: ValueType) -> u32 {
     match kind {
-        Kind::String => 0,
-        Kind::List => 1,
-        Kind::Set => 2,
-        Kind::Zset => 3,
-        Kind::Hash => 4,
-        Kind::Stream => 6,
+        ValueType::String => 0,
+        ValueType::List => 1,
+        ValueType::Set => 2,
+        ValueType::Zset => 3,
+        ValueType::Hash => 4,
+        ValueType::Stream => 6,
         _ => 5,
     }
 }
 
-/// The digest of an entry's value, and whether it has an expiry (DEBUG DIGEST-VALUE).
-pub fn of_value(entry: &Entry) -> Digest {
-    let mut mix = Mix::default();
+/// Returns the digest of an entry's value and of whether it has a TTL (`DEBUG DIGEST-VALUE`).
+pub fn value_digest(entry: &Entry) -> Digest {
+    let mut mix = DigestBuilder::default();
     mix_value(&mut mix, entry);
     mix.digest()
 }
 
-fn mix_value(mix: &mut Mix, entry: &Entry) {
-    mix.next(&type_number(kind(entry)).to_be_bytes());
-    match kind(entry) {
-        Kind::String => mix.next(string::bytes(entry, &mut Digits::default())),
-        Kind::List => list::view(entry).walk(0, Direction::Forward, &mut |value| {
-            mix.next(value.bytes(&mut listpack::Digits::default()));
+fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
+    mix.add_ordered(&type_number(entry_type(entry)).to_be_bytes());
+    match entry_type(entry) {
+        ValueType::String => mix.add_ordered(string::bytes(entry, &mut Digits::default())),
+        ValueType::List => list::view(entry).visit_from(0, Direction::Forward, &mut |value| {
+            mix.add_ordered(value.bytes(&mut listpack::DigitBuffer::default()));
             true
         }),
-        Kind::Set => set::view(entry).iter().for_each(|member| {
-            mix.any_order(member.bytes(&mut listpack::Digits::default()));
+        ValueType::Set => set::view(entry).iter().for_each(|member| {
+            mix.add_unordered(member.bytes(&mut listpack::DigitBuffer::default()));
         }),
-        Kind::Zset => zset::view(entry).iter().for_each(|(member, score)| {
+        ValueType::Zset => zset::view(entry).iter().for_each(|(member, score)| {
             let mut text = Vec::with_capacity(24);
-            // Both zeros are the same score.
+            // Adding 0.0 turns -0.0 into 0.0, which is the same score.
             push_f64(&mut text, score + 0.0);
-            mix.any_order(&of_parts(&[member.bytes(&mut listpack::Digits::default()), &text]).0);
+            mix.add_unordered(&mix_parts(&[member.bytes(&mut listpack::DigitBuffer::default()), &text]).0);
         }),
-        Kind::Hash => hash::view(entry, i64::MIN).iter().for_each(|item| {
-            let (mut field, mut value) = (listpack::Digits::default(), listpack::Digits::default());
-            let mut element = of_parts(&[item.field.bytes(&mut field), item.value.bytes(&mut value)]);
+        ValueType::Hash => hash::view(entry, i64::MIN).iter().for_each(|item| {
+            let (mut field, mut value) = (listpack::DigitBuffer::default(), listpack::DigitBuffer::default());
+            let mut element = mix_parts(&[item.field.bytes(&mut field), item.value.bytes(&mut value)]);
             if item.expiry.is_some() {
-                element.any_order(FIELD_EXPIRES);
+                element.add_unordered(FIELD_EXPIRES);
             }
-            mix.any_order(&element.0);
+            mix.add_unordered(&element.0);
         }),
-        Kind::Stream => mix_stream(mix, stream::view(entry)),
-        // Redis leaves the contents out where the module does: ours tell more.
-        _ => custom::of(entry)
+        ValueType::Stream => mix_stream(mix, stream::view(entry)),
+        // Redis omits the contents if the module has no digest callback. AiKv always includes them.
+        _ => custom::module_value(entry)
             .into_iter()
-            .for_each(|value| value.command(b"").iter().for_each(|part| mix.next(part))),
+            .for_each(|value| value.rewrite_command(b"").iter().for_each(|part| mix.add_ordered(part))),
     }
     if entry.expiry().is_some() {
-        mix.any_order(EXPIRES);
+        mix.add_unordered(EXPIRES);
     }
 }
 
-/// Only the entries: groups are no part of Redis' digests.
-fn mix_stream(mix: &mut Mix, stream: &Stream) {
-    for item in stream.range(Id::MIN, Id::MAX, Direction::Forward) {
-        mix.next(format!("{}.{}", item.id.ms, item.id.seq).as_bytes());
+/// Adds only the entries, because Redis does not include consumer groups.
+fn mix_stream(mix: &mut DigestBuilder, stream: &Stream) {
+    for item in stream.range(StreamId::MIN, StreamId::MAX, Direction::Forward) {
+        mix.add_ordered(format!("{}.{}", item.id.ms, item.id.seq).as_bytes());
         for (field, value) in item.fields() {
-            mix.next(field.bytes(&mut listpack::Digits::default()));
-            mix.next(value.bytes(&mut listpack::Digits::default()));
+            mix.add_ordered(field.bytes(&mut listpack::DigitBuffer::default()));
+            mix.add_ordered(value.bytes(&mut listpack::DigitBuffer::default()));
         }
     }
 }
 
-/// An element that has parts.
-fn of_parts(parts: &[&[u8]]) -> Mix {
-    let mut mix = Mix::default();
-    parts.iter().for_each(|part| mix.next(part));
+/// Digests a composite element, such as a field and its value.
+fn mix_parts(parts: &[&[u8]]) -> DigestBuilder {
+    let mut mix = DigestBuilder::default();
+    parts.iter().for_each(|part| mix.add_ordered(part));
     mix
 }
 
-/// Adds a database to the digest of all data (DEBUG DIGEST): databases come in order, and those without
-/// entries are left out by the caller.
+/// Adds a database to the dataset digest (`DEBUG DIGEST`). The caller must add databases in order and skip
+/// empty ones.
 pub fn add_database<E: std::ops::Deref<Target = Entry>>(
-    all: &mut Mix,
+    all: &mut DigestBuilder,
     db: usize,
     entries: impl Iterator<Item = E>,
 ) {
-    all.next(&(db as u32).to_be_bytes());
+    all.add_ordered(&(db as u32).to_be_bytes());
     for entry in entries {
-        let mut mix = Mix::default();
-        mix.next(entry.key());
+        let mut mix = DigestBuilder::default();
+        mix.add_ordered(entry.key());
         mix_value(&mut mix, &entry);
-        all.any_order(&mix.digest());
+        all.add_unordered(&mix.digest());
     }
 }
 
@@ -136,33 +136,37 @@ mod tests {
     use crate::collections::entry::NewPayload;
 
     #[test]
-    fn encodings_do_not_matter_and_contents_do() {
-        let entry = |payload| Entry::new(b"k", Kind::String as u8, payload, None);
-        let int = of_value(&entry(NewPayload::Int(12)));
-        assert_eq!(int, of_value(&entry(NewPayload::Inline(b"12"))));
-        assert_ne!(int, of_value(&entry(NewPayload::Inline(b"13"))));
-        assert_ne!(int, of_value(&Entry::new(b"k", Kind::String as u8, NewPayload::Int(12), Some(5))));
+    fn digest_depends_on_contents_but_not_encoding() {
+        let entry = |payload| Entry::new(b"k", ValueType::String as u8, payload, None);
+        let int = value_digest(&entry(NewPayload::Int(12)));
+        assert_eq!(int, value_digest(&entry(NewPayload::Inline(b"12"))));
+        assert_ne!(int, value_digest(&entry(NewPayload::Inline(b"13"))));
+        assert_ne!(
+            int,
+            value_digest(&Entry::new(b"k", ValueType::String as u8, NewPayload::Int(12), Some(5)))
+        );
     }
 
     #[test]
-    fn digests_are_those_of_redis() {
+    fn digests_match_redis() {
         // From redis-server 7.0: DEBUG DIGEST-VALUE of `SET k 12`, and the same with an expiry.
-        let digest = |expiry| of_value(&Entry::new(b"k", Kind::String as u8, NewPayload::Int(12), expiry));
+        let digest =
+            |expiry| value_digest(&Entry::new(b"k", ValueType::String as u8, NewPayload::Int(12), expiry));
         assert_eq!(crate::util::crc::hex(&digest(None)), "655ac46b180ad2f61a3cee25f0b1780fa2ec879a");
         assert_eq!(crate::util::crc::hex(&digest(Some(5))), "83df3a94c43338a2db2a05ddb5dbb794b842c619");
         assert_eq!(digest(Some(5)), digest(Some(6)));
     }
 
     #[test]
-    fn order_counts_only_where_there_is_one() {
-        let (mut a, mut b) = (Mix::default(), Mix::default());
-        [b"1", b"2"].iter().for_each(|part| a.any_order(*part));
-        [b"2", b"1"].iter().for_each(|part| b.any_order(*part));
+    fn order_affects_only_ordered_elements() {
+        let (mut a, mut b) = (DigestBuilder::default(), DigestBuilder::default());
+        [b"1", b"2"].iter().for_each(|part| a.add_unordered(*part));
+        [b"2", b"1"].iter().for_each(|part| b.add_unordered(*part));
         assert_eq!(a.digest(), b.digest());
-        a.next(b"x");
-        a.next(b"y");
-        b.next(b"y");
-        b.next(b"x");
+        a.add_ordered(b"x");
+        a.add_ordered(b"y");
+        b.add_ordered(b"y");
+        b.add_ordered(b"x");
         assert_ne!(a.digest(), b.digest());
     }
 }

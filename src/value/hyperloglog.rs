@@ -1,94 +1,91 @@
-//! HyperLogLog: an estimate of how many different elements were added, in at most 12 KiB. The value is a
-//! plain string whose bytes are laid out as Redis lays them out, so that it can be read, copied and written
-//! by GET, SET and DUMP. Functions over bytes; they know no entry and no command.
+//! HyperLogLog cardinality estimation in at most 12 KiB. A HyperLogLog is an ordinary string with the same
+//! layout as in Redis, so `GET`, `SET` and `DUMP` work on it. The functions here operate on those bytes.
 //!
-//! - 16 bytes of head: `HYLL`, encoding (0 dense, 1 sparse), 3 bytes of nothing, the cached estimate (u64,
-//!   little endian; its highest bit says that it is out of date).
-//! - 16384 registers. Dense: 6 bits each, from the lowest bit of the first byte on. Sparse: runs of equal
-//!   registers, see [`Run`].
-//! - An element's hash (MurmurHash64A, seed 0xadc83b19) names a register by its low 14 bits; the register
-//!   holds the greatest number of the first set bit among the other 50.
-//! - The estimate is Ertl's ("New cardinality estimation algorithms for HyperLogLog sketches", 2017).
+//! - A 16-byte header: `HYLL`, the encoding (0 dense, 1 sparse), 3 unused bytes, and the cached estimate
+//!   (little-endian `u64`, whose top bit marks it as stale).
+//! - 16384 registers. The dense encoding uses 6 bits each, starting at the lowest bit of the first byte. The
+//!   sparse encoding stores runs of equal registers; see [`SparseRun`].
+//! - The low 14 bits of an element's hash (MurmurHash64A, seed 0xadc83b19) select a register. The register
+//!   keeps the highest observed position of the first set bit in the other 50 bits.
+//! - The estimator is from Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
 
 /// Number of registers.
 pub const REGISTERS: usize = 1 << INDEX_BITS;
-/// Bits of a hash that name a register.
+/// Number of hash bits that select a register.
 const INDEX_BITS: u32 = 14;
-/// Bits of a hash that are left.
+/// Number of hash bits that determine the rank.
 const RANK_BITS: u32 = 64 - INDEX_BITS;
-/// Bits of a dense register.
+/// Width of a dense register.
 const REGISTER_BITS: usize = 6;
-/// Greatest value of a register.
 const REGISTER_MAX: u8 = (1 << REGISTER_BITS) - 1;
 
 const MAGIC: &[u8; 4] = b"HYLL";
-/// Bytes of the head.
-const HEAD: usize = 16;
-/// The byte of the head with the mark that the estimate is out of date, and the mark.
+const HEADER_BYTES: usize = 16;
+/// Offset of the header byte that holds the stale-cache flag.
 const STALE_BYTE: usize = 15;
 const STALE: u8 = 0x80;
 const ENCODING_BYTE: usize = 4;
-/// Bytes of a dense value.
-pub const DENSE_BYTES: usize = HEAD + REGISTERS * REGISTER_BITS / 8;
+/// Total size of a dense HyperLogLog.
+pub const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 
-/// One byte for each register: what several values are merged in.
+/// Unpacked registers, one byte each, used for merging.
 pub type Registers = [u8; REGISTERS];
 
-/// How the registers are kept.
+/// The representation of a HyperLogLog's registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encoding {
-    /// Six bits each.
+pub enum HllEncoding {
+    /// Six bits per register.
     Dense,
-    /// Runs.
+    /// Run-length encoded.
     Sparse,
 }
 
-/// The sparse registers are not what they should be.
+/// The error for a malformed sparse HyperLogLog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Corrupt;
+pub struct CorruptHll;
 
-/// The encoding of a string that is a HyperLogLog by its head and length.
-pub fn encoding(bytes: &[u8]) -> Option<Encoding> {
-    if bytes.len() < HEAD || !bytes.starts_with(MAGIC) {
+/// Returns the encoding, or `None` if the header or length shows that the string is not a HyperLogLog.
+pub fn encoding(bytes: &[u8]) -> Option<HllEncoding> {
+    if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
         return None;
     }
     match bytes[ENCODING_BYTE] {
-        0 => (bytes.len() == DENSE_BYTES).then_some(Encoding::Dense),
-        1 => Some(Encoding::Sparse),
+        0 => (bytes.len() == DENSE_BYTES).then_some(HllEncoding::Dense),
+        1 => Some(HllEncoding::Sparse),
         _ => None,
     }
 }
 
-/// A value to which nothing was added: sparse.
+/// Returns an empty HyperLogLog in the sparse encoding.
 pub fn empty() -> Vec<u8> {
-    let mut bytes = vec![0; HEAD];
+    let mut bytes = vec![0; HEADER_BYTES];
     bytes[..MAGIC.len()].copy_from_slice(MAGIC);
     bytes[ENCODING_BYTE] = 1;
-    Run::Zeros(REGISTERS).write(&mut bytes);
+    SparseRun::Zeros(REGISTERS).write(&mut bytes);
     bytes
 }
 
-/// The estimate that is kept with the registers, unless it is out of date.
+/// Returns the cached estimate, or `None` if it is stale.
 pub fn cached(bytes: &[u8]) -> Option<u64> {
-    let kept = bytes[8..HEAD].try_into().expect("the head is that long");
-    (bytes[STALE_BYTE] & STALE == 0).then_some(u64::from_le_bytes(kept))
+    let cached_bytes = bytes[8..HEADER_BYTES].try_into().expect("the cached estimate is 8 bytes");
+    (bytes[STALE_BYTE] & STALE == 0).then_some(u64::from_le_bytes(cached_bytes))
 }
 
-/// Keeps an estimate.
+/// Stores the cached estimate.
 pub fn set_cached(bytes: &mut [u8], estimate: u64) {
-    bytes[8..HEAD].copy_from_slice(&estimate.to_le_bytes());
+    bytes[8..HEADER_BYTES].copy_from_slice(&estimate.to_le_bytes());
 }
 
-/// Says that the kept estimate is out of date.
+/// Marks the cached estimate as stale.
 pub fn invalidate(bytes: &mut [u8]) {
     bytes[STALE_BYTE] |= STALE;
 }
 
-/// The register of an element and the value it asks for.
-pub fn place(element: &[u8]) -> (usize, u8) {
+/// Returns the register index and the rank of an element. Redis: `hllPatLen`.
+pub fn index_and_rank(element: &[u8]) -> (usize, u8) {
     let hash = murmur64a(element, 0xadc8_3b19);
     let index = hash as usize & (REGISTERS - 1);
-    // The set bit behind the last ends the count.
+    // The sentinel bit caps the rank if all remaining bits are zero.
     let rest = hash >> INDEX_BITS | 1 << RANK_BITS;
     (index, rest.trailing_zeros() as u8 + 1)
 }
@@ -116,16 +113,14 @@ fn murmur64a(bytes: &[u8], seed: u64) -> u64 {
 
 // ---- dense ----
 
-/// A register of a dense value.
 pub fn dense_register(bytes: &[u8], index: usize) -> u8 {
-    let (at, shift) = dense_place(index);
+    let (at, shift) = dense_position(index);
     let high = bytes.get(at + 1).copied().unwrap_or(0);
     (u16::from_le_bytes([bytes[at], high]) >> shift) as u8 & REGISTER_MAX
 }
 
-/// Sets a register of a dense value.
 pub fn set_dense_register(bytes: &mut [u8], index: usize, value: u8) {
-    let (at, shift) = dense_place(index);
+    let (at, shift) = dense_position(index);
     let (mask, new) = (u16::from(REGISTER_MAX) << shift, u16::from(value) << shift);
     let high = bytes.get(at + 1).copied().unwrap_or(0);
     let pair = (u16::from_le_bytes([bytes[at], high]) & !mask) | new;
@@ -136,13 +131,13 @@ pub fn set_dense_register(bytes: &mut [u8], index: usize, value: u8) {
     }
 }
 
-/// First byte and bit of a dense register.
-fn dense_place(index: usize) -> (usize, usize) {
+/// Returns the byte offset and bit shift of a dense register.
+fn dense_position(index: usize) -> (usize, usize) {
     let bit = index * REGISTER_BITS;
-    (HEAD + bit / 8, bit % 8)
+    (HEADER_BYTES + bit / 8, bit % 8)
 }
 
-/// Raises a register of a dense value. True if it was lower.
+/// Raises a dense register to `value`. Returns true if the register changed.
 pub fn raise_dense(bytes: &mut [u8], index: usize, value: u8) -> bool {
     let higher = dense_register(bytes, index) < value;
     if higher {
@@ -153,131 +148,137 @@ pub fn raise_dense(bytes: &mut [u8], index: usize, value: u8) -> bool {
 
 // ---- sparse ----
 
-/// A run of equal registers in a sparse value:
+/// A run of equal registers in the sparse encoding:
 ///
-/// - `00llllll`: up to 64 zeros; `01llllll llllllll`: up to 16384 zeros;
-/// - `1vvvvvll`: up to 4 registers of a value up to 32.
+/// - `00llllll` (ZERO): up to 64 zeros.
+/// - `01llllll llllllll` (XZERO): up to 16384 zeros.
+/// - `1vvvvvll` (VAL): up to 4 registers with a value of up to 32.
 ///
-/// Lengths and values are written less one.
+/// Lengths and values are stored minus one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Run {
-    /// Registers that are 0; written the shortest way.
+pub enum SparseRun {
+    /// A number of zero registers, written as ZERO or XZERO, whichever is shorter.
     Zeros(usize),
-    /// Registers of a value.
-    Of(u8, usize),
+    /// A value and the number of registers that hold it.
+    Repeated(u8, usize),
 }
 
 const SHORT_ZEROS_MAX: usize = 64;
 const RUN_MAX: usize = 4;
 const SPARSE_VALUE_MAX: u8 = 32;
-/// How many runs are looked at for neighbours to be joined, from the one before the change on.
-const JOINED_AROUND: usize = 5;
+/// Number of runs checked for merging after an update, starting with the run before it.
+const MERGE_WINDOW: usize = 5;
 
-impl Run {
+impl SparseRun {
     fn len(self) -> usize {
         match self {
-            Run::Zeros(len) | Run::Of(_, len) => len,
+            SparseRun::Zeros(len) | SparseRun::Repeated(_, len) => len,
         }
     }
 
     fn write(self, out: &mut Vec<u8>) {
         match self {
-            Run::Zeros(0) | Run::Of(_, 0) => {}
-            Run::Zeros(len @ ..=SHORT_ZEROS_MAX) => out.push((len - 1) as u8),
-            Run::Zeros(len) => out.extend_from_slice(&((len - 1) as u16 | 0x4000).to_be_bytes()),
-            Run::Of(value, len) => out.push(0x80 | (value - 1) << 2 | (len - 1) as u8),
+            SparseRun::Zeros(0) | SparseRun::Repeated(_, 0) => {}
+            SparseRun::Zeros(len @ ..=SHORT_ZEROS_MAX) => out.push((len - 1) as u8),
+            SparseRun::Zeros(len) => out.extend_from_slice(&((len - 1) as u16 | 0x4000).to_be_bytes()),
+            SparseRun::Repeated(value, len) => out.push(0x80 | (value - 1) << 2 | (len - 1) as u8),
         }
     }
 
-    /// The run at a place and its number of bytes. A long run of zeros that is cut off has a zero byte behind
-    /// it, as a C string has.
-    fn read(bytes: &[u8], at: usize) -> (Run, usize) {
+    /// Decodes the run at offset `at` and returns it with its size. A truncated XZERO reads its second byte
+    /// as 0, which matches the NUL terminator of a string in Redis.
+    fn read(bytes: &[u8], at: usize) -> (SparseRun, usize) {
         let first = bytes[at];
         match first >> 6 {
-            0 => (Run::Zeros(usize::from(first) + 1), 1),
+            0 => (SparseRun::Zeros(usize::from(first) + 1), 1),
             1 => {
                 let second = bytes.get(at + 1).copied().unwrap_or(0);
-                (Run::Zeros((usize::from(first & 0x3f) << 8 | usize::from(second)) + 1), 2)
+                (SparseRun::Zeros((usize::from(first & 0x3f) << 8 | usize::from(second)) + 1), 2)
             }
-            _ => (Run::Of((first >> 2 & 0x1f) + 1, usize::from(first & 3) + 1), 1),
+            _ => (SparseRun::Repeated((first >> 2 & 0x1f) + 1, usize::from(first & 3) + 1), 1),
         }
     }
 }
 
-/// The runs of a sparse value and whether each is a long run of zeros, which has a letter of its own in
-/// PFDEBUG DECODE.
-pub fn runs(bytes: &[u8]) -> impl Iterator<Item = (Run, bool)> {
-    let mut at = HEAD;
+/// Iterates over the runs of a sparse HyperLogLog. The flag is true for XZERO runs, which `PFDEBUG DECODE`
+/// prints differently.
+pub fn runs(bytes: &[u8]) -> impl Iterator<Item = (SparseRun, bool)> {
+    let mut at = HEADER_BYTES;
     std::iter::from_fn(move || {
-        let (run, size) = (at < bytes.len()).then(|| Run::read(bytes, at))?;
+        let (run, size) = (at < bytes.len()).then(|| SparseRun::read(bytes, at))?;
         at += size;
         Some((run, size == 2))
     })
 }
 
-/// Makes a sparse value dense; a dense one stays as it is.
-pub fn make_dense(bytes: &mut Vec<u8>) -> Result<(), Corrupt> {
-    if encoding(bytes) == Some(Encoding::Dense) {
+/// Converts a sparse HyperLogLog to the dense encoding. Does nothing if it is already dense.
+pub fn make_dense(bytes: &mut Vec<u8>) -> Result<(), CorruptHll> {
+    if encoding(bytes) == Some(HllEncoding::Dense) {
         return Ok(());
     }
     let mut dense = vec![0; DENSE_BYTES];
-    dense[..HEAD].copy_from_slice(&bytes[..HEAD]);
+    dense[..HEADER_BYTES].copy_from_slice(&bytes[..HEADER_BYTES]);
     dense[ENCODING_BYTE] = 0;
-    each_sparse(bytes, &mut |index, value| set_dense_register(&mut dense, index, value))?;
+    for_each_sparse_register(bytes, &mut |index, value| set_dense_register(&mut dense, index, value))?;
     *bytes = dense;
     Ok(())
 }
 
-/// Shows the registers of a sparse value that are not 0.
-fn each_sparse(bytes: &[u8], each: &mut dyn FnMut(usize, u8)) -> Result<(), Corrupt> {
+/// Calls `each` with the index and value of every nonzero register of a sparse HyperLogLog.
+fn for_each_sparse_register(bytes: &[u8], each: &mut dyn FnMut(usize, u8)) -> Result<(), CorruptHll> {
     let mut index = 0;
     for (run, _) in runs(bytes) {
         let end = index + run.len();
-        if let Run::Of(value, _) = run {
+        if let SparseRun::Repeated(value, _) = run {
             if end > REGISTERS {
-                return Err(Corrupt);
+                return Err(CorruptHll);
             }
             (index..end).for_each(|index| each(index, value));
         }
         index = end;
     }
-    if index == REGISTERS { Ok(()) } else { Err(Corrupt) }
+    if index == REGISTERS { Ok(()) } else { Err(CorruptHll) }
 }
 
-/// Raises a register. True if it was lower. A sparse value becomes dense when it would be longer than
-/// `sparse_max` bytes or cannot hold the register's value.
-pub fn raise(bytes: &mut Vec<u8>, sparse_max: usize, index: usize, value: u8) -> Result<bool, Corrupt> {
-    if encoding(bytes) == Some(Encoding::Dense) {
+/// Raises a register to `value` and returns true if it changed. A sparse HyperLogLog becomes dense if it
+/// would exceed `sparse_max` bytes or cannot represent `value`.
+pub fn raise(bytes: &mut Vec<u8>, sparse_max: usize, index: usize, value: u8) -> Result<bool, CorruptHll> {
+    if encoding(bytes) == Some(HllEncoding::Dense) {
         return Ok(raise_dense(bytes, index, value));
     }
     if value <= SPARSE_VALUE_MAX {
         match raise_sparse(bytes, sparse_max, index, value)? {
-            Raised::Was => return Ok(false),
-            Raised::Now => return Ok(true),
-            Raised::NoRoom => {}
+            SparseUpdate::Unchanged => return Ok(false),
+            SparseUpdate::Updated => return Ok(true),
+            SparseUpdate::TooLarge => {}
         }
     }
     make_dense(bytes)?;
     Ok(raise_dense(bytes, index, value))
 }
 
-/// What came of raising a sparse register.
-enum Raised {
-    /// It was that high.
-    Was,
-    Now,
-    /// The value would be too long.
-    NoRoom,
+/// The result of raising a sparse register.
+enum SparseUpdate {
+    /// The register already had at least this value.
+    Unchanged,
+    Updated,
+    /// The update would exceed the size limit of the sparse encoding.
+    TooLarge,
 }
 
-fn raise_sparse(bytes: &mut Vec<u8>, max: usize, index: usize, value: u8) -> Result<Raised, Corrupt> {
-    // The run that the register is in, and the one before.
-    let (mut at, mut before, mut first) = (HEAD, None, 0);
+fn raise_sparse(
+    bytes: &mut Vec<u8>,
+    max: usize,
+    index: usize,
+    value: u8,
+) -> Result<SparseUpdate, CorruptHll> {
+    // Find the run that contains the register, and the offset of the previous run.
+    let (mut at, mut before, mut first) = (HEADER_BYTES, None, 0);
     let (run, size) = loop {
         if at >= bytes.len() {
-            return Err(Corrupt);
+            return Err(CorruptHll);
         }
-        let (run, size) = Run::read(bytes, at);
+        let (run, size) = SparseRun::read(bytes, at);
         if index < first + run.len() {
             break (run, size);
         }
@@ -288,44 +289,44 @@ fn raise_sparse(bytes: &mut Vec<u8>, max: usize, index: usize, value: u8) -> Res
     let (left, right) = (index - first, first + run.len() - index - 1);
     let mut new = Vec::with_capacity(5);
     match run {
-        Run::Of(old, _) if old >= value => return Ok(Raised::Was),
-        Run::Of(old, _) => {
-            Run::Of(old, left).write(&mut new);
-            Run::Of(value, 1).write(&mut new);
-            Run::Of(old, right).write(&mut new);
+        SparseRun::Repeated(old, _) if old >= value => return Ok(SparseUpdate::Unchanged),
+        SparseRun::Repeated(old, _) => {
+            SparseRun::Repeated(old, left).write(&mut new);
+            SparseRun::Repeated(value, 1).write(&mut new);
+            SparseRun::Repeated(old, right).write(&mut new);
         }
-        Run::Zeros(_) => {
-            Run::Zeros(left).write(&mut new);
-            Run::Of(value, 1).write(&mut new);
-            Run::Zeros(right).write(&mut new);
+        SparseRun::Zeros(_) => {
+            SparseRun::Zeros(left).write(&mut new);
+            SparseRun::Repeated(value, 1).write(&mut new);
+            SparseRun::Zeros(right).write(&mut new);
         }
     }
     let old_end = (at + size).min(bytes.len());
     if new.len() > size && bytes.len() + new.len() - size > max {
-        return Ok(Raised::NoRoom);
+        return Ok(SparseUpdate::TooLarge);
     }
     bytes.splice(at..old_end, new);
-    join_runs(bytes, before.unwrap_or(HEAD));
+    merge_runs(bytes, before.unwrap_or(HEADER_BYTES));
     invalidate(bytes);
-    Ok(Raised::Now)
+    Ok(SparseUpdate::Updated)
 }
 
-/// Joins neighbouring runs of one value near a place where they fit into one.
-fn join_runs(bytes: &mut Vec<u8>, mut at: usize) {
-    for _ in 0..JOINED_AROUND {
+/// Merges adjacent runs of the same value, starting at offset `at`, where they fit in one run.
+fn merge_runs(bytes: &mut Vec<u8>, mut at: usize) {
+    for _ in 0..MERGE_WINDOW {
         if at >= bytes.len() {
             return;
         }
-        let (run, size) = Run::read(bytes, at);
-        if let Run::Of(value, len) = run
+        let (run, size) = SparseRun::read(bytes, at);
+        if let SparseRun::Repeated(value, len) = run
             && at + 1 < bytes.len()
-            && let (Run::Of(other, more), _) = Run::read(bytes, at + 1)
+            && let (SparseRun::Repeated(other, more), _) = SparseRun::read(bytes, at + 1)
             && value == other
             && len + more <= RUN_MAX
         {
             bytes[at] = 0x80 | (value - 1) << 2 | (len + more - 1) as u8;
             bytes.remove(at + 1);
-            // The joined run may be joined with the next.
+            // The merged run may merge with the next one too.
             continue;
         }
         at += size;
@@ -334,49 +335,49 @@ fn join_runs(bytes: &mut Vec<u8>, mut at: usize) {
 
 // ---- estimating ----
 
-/// Raises registers to those of a value.
-pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), Corrupt> {
-    if encoding(bytes) == Some(Encoding::Dense) {
+/// Sets each register in `into` to the maximum of itself and the corresponding register in `bytes`.
+pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
+    if encoding(bytes) == Some(HllEncoding::Dense) {
         for (index, register) in into.iter_mut().enumerate() {
             *register = dense_register(bytes, index).max(*register);
         }
         return Ok(());
     }
-    each_sparse(bytes, &mut |index, value| into[index] = into[index].max(value))
+    for_each_sparse_register(bytes, &mut |index, value| into[index] = into[index].max(value))
 }
 
-/// How many registers have each value.
+/// The number of registers with each value.
 type Histogram = [u32; 64];
 
-/// The estimate of a value.
-pub fn estimate(bytes: &[u8]) -> Result<u64, Corrupt> {
+/// Computes the cardinality estimate, ignoring the cache.
+pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
     let mut histogram: Histogram = [0; 64];
-    if encoding(bytes) == Some(Encoding::Dense) {
-        for triple in bytes[HEAD..].as_chunks::<3>().0 {
+    if encoding(bytes) == Some(HllEncoding::Dense) {
+        for triple in bytes[HEADER_BYTES..].as_chunks::<3>().0 {
             let four = u32::from_le_bytes([triple[0], triple[1], triple[2], 0]);
             for i in 0..4 {
                 histogram[(four >> (6 * i) & 63) as usize] += 1;
             }
         }
-        return Ok(estimate_of(&histogram));
+        return Ok(estimate_from_histogram(&histogram));
     }
     let mut total = 0;
     for (run, _) in runs(bytes) {
-        let value = if let Run::Of(value, _) = run { value } else { 0 };
+        let value = if let SparseRun::Repeated(value, _) = run { value } else { 0 };
         histogram[usize::from(value)] += run.len() as u32;
         total += run.len();
     }
-    if total == REGISTERS { Ok(estimate_of(&histogram)) } else { Err(Corrupt) }
+    if total == REGISTERS { Ok(estimate_from_histogram(&histogram)) } else { Err(CorruptHll) }
 }
 
-/// The estimate of merged registers.
+/// Computes the cardinality estimate of unpacked registers.
 pub fn estimate_registers(registers: &Registers) -> u64 {
     let mut histogram: Histogram = [0; 64];
     registers.iter().for_each(|value| histogram[usize::from(value & REGISTER_MAX)] += 1);
-    estimate_of(&histogram)
+    estimate_from_histogram(&histogram)
 }
 
-fn estimate_of(histogram: &Histogram) -> u64 {
+fn estimate_from_histogram(histogram: &Histogram) -> u64 {
     /// 1 / (2 ln 2).
     const ALPHA: f64 = 0.721_347_520_444_481_7;
     let m = REGISTERS as f64;
@@ -428,7 +429,7 @@ mod tests {
     use crate::util::rng::Rng;
 
     #[test]
-    fn hashes_are_murmurs() {
+    fn murmur_hash_is_deterministic() {
         // Known values of the reference implementation with seed 0.
         assert_eq!(murmur64a(b"", 0), 0);
         assert_eq!(murmur64a(b"hello", 0x1234_5678), murmur64a(b"hello", 0x1234_5678));
@@ -436,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn dense_registers_do_not_touch_each_other() {
+    fn setting_dense_register_preserves_neighbors() {
         let mut rng = Rng::from_seed(1);
         let mut bytes = vec![0xff; DENSE_BYTES];
         let mut model = [63u8; REGISTERS];
@@ -448,7 +449,7 @@ mod tests {
         for (index, value) in model.iter().enumerate() {
             assert_eq!(dense_register(&bytes, index), *value);
         }
-        assert!(bytes[..HEAD].iter().all(|byte| *byte == 0xff));
+        assert!(bytes[..HEADER_BYTES].iter().all(|byte| *byte == 0xff));
     }
 
     #[test]
@@ -465,7 +466,7 @@ mod tests {
                 let higher = raise(&mut sparse, 1 << 20, index, value).unwrap();
                 assert_eq!(higher, raise_dense(&mut dense, index, value), "seed {seed} step {step}");
                 model[index] = model[index].max(value);
-                assert_eq!(encoding(&sparse), Some(Encoding::Sparse));
+                assert_eq!(encoding(&sparse), Some(HllEncoding::Sparse));
             }
             let (mut a, mut b) = ([0; REGISTERS], [0; REGISTERS]);
             merge(&sparse, &mut a).unwrap();
@@ -480,11 +481,11 @@ mod tests {
     }
 
     #[test]
-    fn estimates_are_close() {
+    fn estimates_are_within_five_percent() {
         let mut bytes = empty();
         let mut next = 10;
         for n in 1..=200_000u64 {
-            let (index, value) = place(&n.to_le_bytes());
+            let (index, value) = index_and_rank(&n.to_le_bytes());
             raise(&mut bytes, 3000, index, value).unwrap();
             if n == next {
                 let error = (estimate(&bytes).unwrap() as f64 - n as f64).abs() / n as f64;
@@ -492,45 +493,46 @@ mod tests {
                 next *= 10;
             }
         }
-        assert_eq!(encoding(&bytes), Some(Encoding::Dense));
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Dense));
         assert_eq!(estimate(&empty()), Ok(0));
     }
 
     #[test]
-    fn a_long_value_becomes_dense() {
+    fn sparse_converts_to_dense_at_size_or_value_limit() {
         let mut bytes = empty();
         assert_eq!(raise(&mut bytes, 20, 5, 1), Ok(true));
         // Zeros, the register, zeros: 4 bytes of runs.
-        assert_eq!(bytes.len(), HEAD + 4);
+        assert_eq!(bytes.len(), HEADER_BYTES + 4);
         assert_eq!(raise(&mut bytes, 20, 5, 2), Ok(true));
-        assert_eq!(encoding(&bytes), Some(Encoding::Sparse));
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Sparse));
         assert_eq!(raise(&mut bytes, 20, 9000, 2), Ok(true));
-        assert_eq!(encoding(&bytes), Some(Encoding::Dense));
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Dense));
         let mut bytes = empty();
         assert_eq!(raise(&mut bytes, 3000, 1, 33), Ok(true));
-        assert_eq!(encoding(&bytes), Some(Encoding::Dense));
+        assert_eq!(encoding(&bytes), Some(HllEncoding::Dense));
         assert_eq!(dense_register(&bytes, 1), 33);
     }
 
     #[test]
-    fn damage_is_found() {
+    fn corrupt_sparse_data_is_detected() {
         let mut bytes = empty();
         raise(&mut bytes, 3000, 100, 7).unwrap();
-        for cut in HEAD..bytes.len() {
-            let mut damaged = bytes[..cut].to_vec();
-            assert_eq!(estimate(&damaged), Err(Corrupt));
-            assert_eq!(merge(&damaged, &mut [0; REGISTERS]), Err(Corrupt));
-            assert_eq!(make_dense(&mut damaged), Err(Corrupt));
+        for cut in HEADER_BYTES..bytes.len() {
+            let mut corrupted = bytes[..cut].to_vec();
+            assert_eq!(estimate(&corrupted), Err(CorruptHll));
+            assert_eq!(merge(&corrupted, &mut [0; REGISTERS]), Err(CorruptHll));
+            assert_eq!(make_dense(&mut corrupted), Err(CorruptHll));
         }
         let mut rng = Rng::from_seed(9);
         for _ in 0..5_000 {
-            let mut damaged = bytes.clone();
-            let at = HEAD + rng.below((damaged.len() - HEAD) as u64) as usize;
-            damaged[at] = rng.next_u64() as u8;
-            damaged.truncate(HEAD + rng.below((damaged.len() - HEAD + 1) as u64) as usize);
-            // Whatever comes of it, nothing is read that is not there.
-            let _any = (estimate(&damaged), merge(&damaged, &mut [0; REGISTERS]));
-            let _any = raise(&mut damaged, 3000, rng.below(REGISTERS as u64) as usize, 5);
+            let mut corrupted = bytes.clone();
+            let at = HEADER_BYTES + rng.below((corrupted.len() - HEADER_BYTES) as u64) as usize;
+            corrupted[at] = rng.next_u64() as u8;
+            corrupted
+                .truncate(HEADER_BYTES + rng.below((corrupted.len() - HEADER_BYTES + 1) as u64) as usize);
+            // The results do not matter, but no call may read out of bounds.
+            let _any = (estimate(&corrupted), merge(&corrupted, &mut [0; REGISTERS]));
+            let _any = raise(&mut corrupted, 3000, rng.below(REGISTERS as u64) as usize, 5);
         }
         assert_eq!(encoding(b"HYLL"), None);
         assert_eq!(encoding(&[0; 20]), None);

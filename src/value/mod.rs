@@ -1,7 +1,6 @@
-//! The data types. Each type is a file or folder of its own whose encodings are private to it; nothing here
-//! knows a key, a database or the wire. Reading goes through views (`list::view(&entry)` and so on), changes
-//! through functions that take the entry and the limits in force and convert it when it outgrows its
-//! encoding.
+//! The data types. Each type has its own module, which owns its encodings. Values are read through views such
+//! as `list::view(&entry)`. They are modified through functions that take the entry and the current limits,
+//! and that convert the value when it outgrows its encoding.
 
 #[cfg(test)]
 mod bench;
@@ -20,14 +19,14 @@ pub mod string;
 mod tests;
 pub mod zset;
 
-pub use crate::collections::listpack::{Digits, Value};
+pub use crate::collections::listpack::{DigitBuffer, ListpackValue};
 pub use crate::collections::sorted::Direction;
 
-use custom::{Custom, CustomType};
+use custom::{ModuleType, ModuleValue};
 
 use crate::collections::blob::Blob;
-use crate::collections::dict::{Dict, Slot};
-use crate::collections::element::Field;
+use crate::collections::dict::{Dict, DictElement};
+use crate::collections::element::HashField;
 use crate::collections::entry::{NewPayload, Payload, PayloadMut};
 use crate::collections::{listpack, prefetch, prefetch_bytes, size_class, sorted};
 use crate::config::Config;
@@ -35,87 +34,85 @@ use crate::resp::Reply;
 use crate::util::rng::Rng;
 use std::fmt;
 
-/// The type of a value, as TYPE names it. The numbers are the tags kept in entries.
+/// A data type, as reported by `TYPE`. The discriminant is the tag stored in each entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum Kind {
-    /// A string of bytes (or an integer).
+pub enum ValueType {
     String = 0,
-    /// A list.
     List = 1,
-    /// A set.
     Set = 2,
-    /// A sorted set.
     Zset = 3,
-    /// A hash.
     Hash = 4,
-    /// A stream.
     Stream = 5,
-    /// A JSON document.
     Json = 6,
 }
 
-/// All kinds, indexed by their tag.
-pub const KINDS: [Kind; 7] =
-    [Kind::String, Kind::List, Kind::Set, Kind::Zset, Kind::Hash, Kind::Stream, Kind::Json];
+/// All types, indexed by tag.
+pub const VALUE_TYPES: [ValueType; 7] = [
+    ValueType::String,
+    ValueType::List,
+    ValueType::Set,
+    ValueType::Zset,
+    ValueType::Hash,
+    ValueType::Stream,
+    ValueType::Json,
+];
 
-/// The types that Redis has as modules.
-pub const CUSTOM_TYPES: &[CustomType] = &[json::TYPE];
+/// The built-in types that Redis ships as modules.
+pub const MODULE_TYPES: &[ModuleType] = &[json::TYPE];
 
-impl Kind {
-    /// The word of TYPE.
+impl ValueType {
+    /// Returns the name that `TYPE` reports.
     pub const fn name(self) -> &'static str {
         match self {
-            Kind::String => "string",
-            Kind::List => "list",
-            Kind::Set => "set",
-            Kind::Zset => "zset",
-            Kind::Hash => "hash",
-            Kind::Stream => "stream",
-            Kind::Json => "ReJSON-RL",
+            ValueType::String => "string",
+            ValueType::List => "list",
+            ValueType::Set => "set",
+            ValueType::Zset => "zset",
+            ValueType::Hash => "hash",
+            ValueType::Stream => "stream",
+            ValueType::Json => "ReJSON-RL",
         }
     }
 
-    /// The kind with this tag.
+    /// Returns the type with this tag.
+    ///
+    /// # Panics
+    /// Panics if the tag is unknown.
     #[inline]
-    pub fn from_tag(tag: u8) -> Kind {
-        KINDS[tag as usize]
+    pub fn from_tag(tag: u8) -> ValueType {
+        VALUE_TYPES[tag as usize]
     }
 
-    /// The kind of this name (SCAN's TYPE).
-    pub fn from_name(name: &[u8]) -> Option<Kind> {
-        KINDS.into_iter().find(|k| name.eq_ignore_ascii_case(k.name().as_bytes()))
+    /// Parses a type name, ignoring case, as in `SCAN ... TYPE`.
+    pub fn from_name(name: &[u8]) -> Option<ValueType> {
+        VALUE_TYPES.into_iter().find(|k| name.eq_ignore_ascii_case(k.name().as_bytes()))
     }
 }
 
-/// A value that needs an allocation of its own: the big encodings. Strings and small collections live in
-/// their entry or in a blob.
+/// A value in a large encoding, which needs its own allocation. Strings and small collections are stored
+/// inline in the entry or in a blob instead.
 pub enum Object {
-    /// A long list.
     List(list::Quicklist),
-    /// A big set.
-    Set(set::Table),
-    /// A big sorted set.
+    Set(set::SetTable),
     Zset(zset::SortedSet),
-    /// A big hash, or one with deadlines.
-    Hash(hash::Large),
-    /// A stream.
+    /// A large hash, or a hash with field TTLs.
+    Hash(hash::HashObject),
     Stream(Box<stream::Stream>),
-    /// A JSON document.
     Json(json::Node),
 }
 
 impl Object {
-    /// The value as one of a type that Redis has as a module.
-    pub fn custom(&self) -> Option<&dyn Custom> {
+    /// Returns the value as a [`ModuleValue`], or `None` if it is not of a module type.
+    pub fn as_module_value(&self) -> Option<&dyn ModuleValue> {
         match self {
             Object::Json(document) => Some(document),
             _ => None,
         }
     }
 
-    /// The same, to be changed.
-    pub fn custom_mut(&mut self) -> Option<&mut dyn Custom> {
+    /// Mutable version of [`Object::as_module_value`].
+    pub fn as_module_value_mut(&mut self) -> Option<&mut dyn ModuleValue> {
         match self {
             Object::Json(document) => Some(document),
             _ => None,
@@ -136,189 +133,192 @@ impl fmt::Debug for Object {
     }
 }
 
-/// A key with its value, expiry and access clock.
+/// A key with its value, expire time and LRU/LFU clock.
 pub type Entry = crate::collections::entry::Entry<Object>;
 
-/// The type of an entry's value.
+/// Returns the type of an entry's value.
 #[inline]
-pub fn kind(entry: &Entry) -> Kind {
-    Kind::from_tag(entry.kind())
+pub fn entry_type(entry: &Entry) -> ValueType {
+    ValueType::from_tag(entry.kind())
 }
 
-/// The encoding of an entry's value, as OBJECT ENCODING names it.
+/// Returns the encoding name that `OBJECT ENCODING` reports.
 pub fn encoding(entry: &Entry) -> &'static str {
-    match kind(entry) {
-        Kind::String => string::encoding(entry),
-        Kind::List => list::view(entry).encoding(),
-        Kind::Set => set::view(entry).encoding(),
-        Kind::Zset => zset::view(entry).encoding(),
-        Kind::Hash => hash::view(entry, i64::MIN).encoding(),
-        Kind::Stream => "stream",
+    match entry_type(entry) {
+        ValueType::String => string::encoding(entry),
+        ValueType::List => list::view(entry).encoding(),
+        ValueType::Set => set::view(entry).encoding(),
+        ValueType::Zset => zset::view(entry).encoding(),
+        ValueType::Hash => hash::view(entry, i64::MIN).encoding(),
+        ValueType::Stream => "stream",
         _ => "raw",
     }
 }
 
-/// Number of elements of a collection; 1 for all else, and for a stream, which may be empty and stays.
+/// Returns the number of elements in a collection. Returns 1 for other types, including streams, because an
+/// empty stream is not deleted.
 pub fn len(entry: &Entry) -> usize {
-    match kind(entry) {
-        Kind::List => list::view(entry).len(),
-        Kind::Set => set::view(entry).len(),
-        Kind::Zset => zset::view(entry).len(),
-        Kind::Hash => hash::view(entry, i64::MIN).len(),
+    match entry_type(entry) {
+        ValueType::List => list::view(entry).len(),
+        ValueType::Set => set::view(entry).len(),
+        ValueType::Zset => zset::view(entry).len(),
+        ValueType::Hash => hash::view(entry, i64::MIN).len(),
         _ => 1,
     }
 }
 
-/// Whether the value is a collection of nothing, which may not stay in a database.
+/// Returns true if the value is an empty collection, which must not remain in a database.
 pub fn is_empty(entry: &Entry) -> bool {
     len(entry) == 0
 }
 
-/// The earliest deadline of a part of the value (a field of a hash), if there is one.
-pub fn next_part_expiry(entry: &Entry) -> Option<i64> {
+/// Returns the earliest expire time of a hash field (Unix time in ms), or `None` if the value has no field
+/// TTLs.
+pub fn next_field_expiry(entry: &Entry) -> Option<i64> {
     match entry.payload() {
         Payload::Object(Object::Hash(_)) => hash::view(entry, i64::MIN).next_expiry(),
         _ => None,
     }
 }
 
-/// Where a collection finds its members, for fetching their memory ahead.
+/// The structure in which a collection looks up its members. Used for prefetching.
 #[derive(Clone, Copy)]
 pub enum MemberTable<'a> {
-    /// No table, and so few bytes that all are fetched.
+    /// A packed encoding that is short enough to be prefetched entirely.
     Short(&'a [u8]),
-    /// No table: bytes of the entry are searched.
-    Inline(Kind, &'a [u8]),
-    /// The same in a buffer whose length is not at hand yet.
-    Blob(Kind, &'a Blob),
-    /// Of a set.
-    Set(&'a set::Table),
-    /// Of a hash.
-    Hash(&'a Dict<Field>),
-    /// Of a sorted set.
-    Zset(&'a Dict<sorted::Member>),
+    /// A packed encoding stored inline in the entry.
+    Inline(ValueType, &'a [u8]),
+    /// A packed encoding in a blob, whose length is not in the CPU cache yet.
+    Blob(ValueType, &'a Blob),
+    Set(&'a set::SetTable),
+    Hash(&'a Dict<HashField>),
+    Zset(&'a Dict<sorted::ScoredMember>),
 }
 
 impl MemberTable<'_> {
-    /// Whether members are found by their hashes.
+    /// Returns true if lookups use a hash table.
     #[inline]
     pub fn is_hashed(self) -> bool {
         !matches!(self, MemberTable::Short(_) | MemberTable::Inline(..) | MemberTable::Blob(..))
     }
 
-    /// Brings a part of the memory that a lookup of `member`, whose hash is `hash` where that counts, will
-    /// touch into the cache. The stages follow from one another; between two of them there is to be work on
-    /// other members.
+    /// Prefetches one stage of the memory that a lookup of `member` will touch. `hash` is used only by hash
+    /// tables. Each stage reads what the previous one fetched, so callers should work on other members
+    /// between stages.
     #[inline]
-    pub fn prefetch(self, stage: Stage, member: &[u8], hash: u64) {
+    pub fn prefetch(self, stage: PrefetchStage, member: &[u8], hash: u64) {
         match (self, stage) {
-            (MemberTable::Short(bytes), Stage::Directory) => {
+            (MemberTable::Short(bytes), PrefetchStage::Directory) => {
                 prefetch(bytes.as_ptr_range().end.wrapping_sub(1))
             }
-            (MemberTable::Inline(kind, bytes), Stage::Directory) => prefetch_packed(kind, bytes),
-            (MemberTable::Inline(Kind::Hash, bytes), Stage::Member) => hash::prefetch(bytes, member),
-            (MemberTable::Blob(_, blob), Stage::Directory) => blob.prefetch(),
-            (MemberTable::Blob(Kind::Hash, blob), Stage::Member) => hash::prefetch(blob.as_slice(), member),
-            (MemberTable::Short(_) | MemberTable::Inline(..), _) | (MemberTable::Blob(..), Stage::Member) => {
+            (MemberTable::Inline(kind, bytes), PrefetchStage::Directory) => prefetch_packed(kind, bytes),
+            (MemberTable::Inline(ValueType::Hash, bytes), PrefetchStage::Member) => {
+                hash::prefetch(bytes, member)
             }
+            (MemberTable::Blob(_, blob), PrefetchStage::Directory) => blob.prefetch(),
+            (MemberTable::Blob(ValueType::Hash, blob), PrefetchStage::Member) => {
+                hash::prefetch(blob.as_slice(), member)
+            }
+            (MemberTable::Short(_) | MemberTable::Inline(..), _)
+            | (MemberTable::Blob(..), PrefetchStage::Member) => {}
             (MemberTable::Blob(kind, blob), _) => prefetch_packed(kind, blob.as_slice()),
-            (MemberTable::Set(table), stage) => stage.of(table, hash),
-            (MemberTable::Hash(table), stage) => stage.of(table, hash),
-            (MemberTable::Zset(table), stage) => stage.of(table, hash),
+            (MemberTable::Set(table), stage) => stage.prefetch(table, hash),
+            (MemberTable::Hash(table), stage) => stage.prefetch(table, hash),
+            (MemberTable::Zset(table), stage) => stage.prefetch(table, hash),
         }
     }
 }
 
-/// Bytes of a member that are fetched ahead: most are short, and a line that nobody reads costs HSET 2 %.
-const MEMBER_REACH: usize = 32;
+/// Number of bytes prefetched per member. Most members are short, and an unused cache line costs `HSET` 2%.
+const MEMBER_PREFETCH_BYTES: usize = 32;
 
-/// How many of a hash's last bytes, which tell where its values are.
-const ENDS: usize = 34;
-/// Of so many bytes all but the last line have come with the entry.
-const PACKED_WITH_ENTRY: usize = 104;
+/// Number of bytes at the end of a shaped hash that can hold its value offsets and shape ID.
+const HASH_TRAILER_BYTES: usize = 34;
+/// For inline values up to this size, prefetching the entry covers all but the last cache line.
+const SHORT_INLINE_MAX: usize = 104;
 
-/// Fetches what a search of a small collection begins with.
+/// Prefetches the bytes that a search of a packed collection reads first.
 #[inline]
-fn prefetch_packed(kind: Kind, bytes: &[u8]) {
+fn prefetch_packed(kind: ValueType, bytes: &[u8]) {
     match kind {
-        Kind::Hash => prefetch_bytes(&bytes[bytes.len().saturating_sub(ENDS)..]),
+        ValueType::Hash => prefetch_bytes(&bytes[bytes.len().saturating_sub(HASH_TRAILER_BYTES)..]),
         _ => packed::prefetch(bytes),
     }
 }
 
-/// What is fetched of a table, in this order.
+/// The stages of prefetching a hash table lookup, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
-    /// The word that tells where the bucket is.
+pub enum PrefetchStage {
+    /// The directory entry that locates the bucket.
     Directory,
-    /// The bucket.
     Bucket,
-    /// For a member that is not there yet: the bucket, and what else an insertion touches.
+    /// Replaces `Bucket` for a new member: the bucket and the other memory that an insertion touches.
     Insertion,
-    /// The member.
     Member,
 }
 
-impl Stage {
+impl PrefetchStage {
     #[inline(always)]
-    fn of<E: Slot>(self, table: &Dict<E>, hash: u64) {
+    fn prefetch<E: DictElement>(self, table: &Dict<E>, hash: u64) {
         match self {
-            Stage::Directory => table.prefetch_directory(hash),
-            Stage::Bucket => table.prefetch_bucket(hash),
-            Stage::Insertion => table.prefetch_insertion(hash),
-            Stage::Member => table.prefetch_entry(hash, MEMBER_REACH),
+            PrefetchStage::Directory => table.prefetch_directory(hash),
+            PrefetchStage::Bucket => table.prefetch_bucket(hash),
+            PrefetchStage::Insertion => table.prefetch_insertion(hash),
+            PrefetchStage::Member => table.prefetch_entry(hash, MEMBER_PREFETCH_BYTES),
         }
     }
 }
 
-/// Where the members of a collection are; none if there are none to be looked for.
+/// Returns the structure in which a value looks up its members, or `None` if it has no member lookup.
 #[inline]
-pub fn member_table(kind: Kind, value: Payload<'_, Object>) -> Option<MemberTable<'_>> {
+pub fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<MemberTable<'_>> {
     match value {
-        Payload::Inline(bytes) if bytes.len() > PACKED_WITH_ENTRY => Some(MemberTable::Inline(kind, bytes)),
+        Payload::Inline(bytes) if bytes.len() > SHORT_INLINE_MAX => Some(MemberTable::Inline(kind, bytes)),
         Payload::Inline(bytes) => Some(MemberTable::Short(bytes)),
         Payload::Blob(blob) => Some(MemberTable::Blob(kind, blob)),
         Payload::Object(Object::Set(table)) => Some(MemberTable::Set(table)),
-        Payload::Object(Object::Hash(hash::Large::Table(table))) => Some(MemberTable::Hash(table.fields())),
+        Payload::Object(Object::Hash(hash::HashObject::Table(table))) => {
+            Some(MemberTable::Hash(table.fields()))
+        }
         Payload::Object(Object::Zset(set)) => Some(MemberTable::Zset(set.table())),
         _ => None,
     }
 }
 
-/// Makes room for so many members in a collection that is a table and has none yet.
-pub fn expect_members(entry: &mut Entry, count: usize) {
+/// Reserves capacity for `count` members in a new collection that uses a hash table. Does nothing otherwise.
+pub fn reserve_members(entry: &mut Entry, count: usize) {
     match entry.payload_mut() {
-        PayloadMut::Object(Object::Set(table)) => table.expect(count),
-        PayloadMut::Object(Object::Hash(hash::Large::Table(table))) => table.expect(count),
-        PayloadMut::Object(Object::Zset(set)) => set.expect(count),
+        PayloadMut::Object(Object::Set(table)) => table.reserve(count),
+        PayloadMut::Object(Object::Hash(hash::HashObject::Table(table))) => table.reserve(count),
+        PayloadMut::Object(Object::Zset(set)) => set.reserve(count),
         _ => {}
     }
 }
 
-/// An empty collection of this kind under no key, to build a value in before it is stored; see
+/// Returns an empty value under an empty key, for building a result before it is stored. See
 /// [`Entry::take_payload`].
-pub fn draft(kind: Kind) -> Entry {
+pub fn empty_entry(kind: ValueType) -> Entry {
     let payload = match kind {
-        Kind::Set => set::empty(),
-        Kind::List | Kind::Zset | Kind::Hash => NewPayload::Inline(&listpack::EMPTY),
-        Kind::Stream => stream::payload(stream::Stream::default()),
+        ValueType::Set => set::empty(),
+        ValueType::List | ValueType::Zset | ValueType::Hash => NewPayload::Inline(&listpack::EMPTY),
+        ValueType::Stream => stream::payload(stream::Stream::default()),
         _ => NewPayload::Inline(b""),
     };
     Entry::new(b"", kind as u8, payload, None)
 }
 
-/// Bytes of memory that key and value take together: exact except for the elements of big tables, of which
-/// `samples` are measured.
+/// Returns the memory used by a key and its value, in bytes. For large collections, the element sizes are
+/// extrapolated from `samples` elements; 0 measures all of them.
 pub fn memory_bytes_sampled(entry: &Entry, samples: usize) -> usize {
-    let apart = match entry.payload() {
+    let external = match entry.payload() {
         Payload::Inline(_) | Payload::Int(_) => 0,
         Payload::Blob(blob) => blob.allocated_bytes(),
         Payload::Object(object) => size_class(size_of::<Object>()) + object_bytes(object, samples),
     };
-    entry.allocated_bytes() + apart
+    entry.allocated_bytes() + external
 }
 
-/// [`memory_bytes_sampled`] with five samples, as MEMORY USAGE has it.
+/// Calls [`memory_bytes_sampled`] with five samples, the default of `MEMORY USAGE`.
 pub fn memory_bytes(entry: &Entry) -> usize {
     memory_bytes_sampled(entry, 5)
 }
@@ -338,31 +338,34 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
             let members = set.members();
             set.memory_bytes() + estimate(set.len(), &mut members.iter().map(|m| m.allocated_bytes()))
         }
-        Object::Hash(hash::Large::Triples(bytes)) => size_class(bytes.len()),
-        Object::Hash(hash::Large::Table(table)) => {
+        Object::Hash(hash::HashObject::ListpackEx(bytes)) => size_class(bytes.len()),
+        Object::Hash(hash::HashObject::Table(table)) => {
             let fields = table.fields();
             table.memory_bytes() + estimate(fields.len(), &mut fields.iter().map(|f| f.allocated_bytes()))
         }
         Object::Stream(stream) => stream.memory_bytes(samples),
-        other => other.custom().map_or(0, Custom::memory_bytes),
+        other => other.as_module_value().map_or(0, ModuleValue::memory_bytes),
     }
 }
 
-/// Whether a value consists of more than so many parts: freeing it, or moving it, takes as many steps.
-pub fn has_more_parts(entry: &Entry, than: usize) -> bool {
-    let parts = match entry.payload() {
+/// Returns true if the value has more than `threshold` separate allocations. That number determines the cost
+/// of freeing or defragmenting it. Redis: `lazyfreeGetFreeEffort`.
+pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
+    let effort = match entry.payload() {
         Payload::Object(Object::List(list)) => list.node_count(),
         Payload::Object(Object::Set(table)) => table.len(),
         Payload::Object(Object::Zset(set)) => set.len(),
-        Payload::Object(Object::Hash(hash::Large::Table(table))) => table.fields().len(),
-        Payload::Object(Object::Stream(stream)) => stream.parts(),
-        Payload::Object(object) => return object.custom().is_some_and(|value| value.has_more_parts(than)),
+        Payload::Object(Object::Hash(hash::HashObject::Table(table))) => table.fields().len(),
+        Payload::Object(Object::Stream(stream)) => stream.free_effort(),
+        Payload::Object(object) => {
+            return object.as_module_value().is_some_and(|value| value.free_effort_exceeds(threshold));
+        }
         _ => 1,
     };
-    parts > than
+    effort > threshold
 }
 
-/// A copy of value and expiry under another key. Blobs are shared until one of the two is changed.
+/// Copies a value and its expire time to a new key. Blobs are shared and copied on write.
 pub fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
     let payload = match entry.payload() {
         Payload::Inline(bytes) => NewPayload::Inline(bytes),
@@ -371,7 +374,7 @@ pub fn duplicate(entry: &Entry, key: &[u8]) -> Entry {
         Payload::Object(object) => NewPayload::Object(Box::new(duplicate_object(object))),
     };
     let mut copy = Entry::new(key, entry.kind(), payload, entry.expiry());
-    copy.set_flag(string::CHANGED, entry.flag(string::CHANGED));
+    copy.set_flag(string::MODIFIED_IN_PLACE, entry.flag(string::MODIFIED_IN_PLACE));
     copy
 }
 
@@ -380,95 +383,96 @@ fn duplicate_object(object: &Object) -> Object {
         Object::List(list) => Object::List(list.clone()),
         Object::Set(table) => Object::Set(set::duplicate(table)),
         Object::Zset(set) => Object::Zset(set.duplicate()),
-        Object::Hash(hash::Large::Triples(bytes)) => Object::Hash(hash::Large::Triples(bytes.clone())),
-        Object::Hash(hash::Large::Table(table)) => Object::Hash(hash::Large::Table(table.duplicate())),
+        Object::Hash(hash::HashObject::ListpackEx(bytes)) => {
+            Object::Hash(hash::HashObject::ListpackEx(bytes.clone()))
+        }
+        Object::Hash(hash::HashObject::Table(table)) => {
+            Object::Hash(hash::HashObject::Table(table.duplicate()))
+        }
         Object::Stream(stream) => Object::Stream(stream.clone()),
         Object::Json(document) => document.duplicate(),
     }
 }
 
-/// Foreign bytes are not what they should be.
+/// The error for serialized value data that fails validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unfit;
+pub struct CorruptValue;
 
-/// What the bytes of a packed encoding in a file are.
+/// The kind of value that a packed string in an RDB holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PackedKind {
-    /// A list, or a node of one.
+    /// A list or a quicklist node.
     List,
-    /// A set of integers.
     Intset,
-    /// A small set.
     Set,
-    /// A small sorted set.
     Zset,
-    /// A small hash.
     Hash,
-    /// A small hash with deadlines.
+    /// A listpack hash with field TTLs.
     HashWithExpiry,
 }
 
-/// A key that is read from a file, and its deadline.
+/// The key and expire time of an entry whose value is being loaded.
 #[derive(Clone, Copy, Debug)]
-pub struct Fresh<'a> {
-    /// The key.
+pub struct NewKey<'a> {
     pub key: &'a [u8],
-    /// In milliseconds since 1970.
+    /// Unix time in ms.
     pub expiry: Option<i64>,
 }
 
-impl Fresh<'_> {
-    /// The entry with its value.
-    pub fn entry(self, kind: Kind, payload: NewPayload<'_, Object>) -> Entry {
+impl NewKey<'_> {
+    /// Creates the entry with the given value.
+    pub fn entry(self, kind: ValueType, payload: NewPayload<'_, Object>) -> Entry {
         Entry::new(self.key, kind as u8, payload, self.expiry)
     }
 }
 
-/// A new entry with a value that a file holds as packed bytes, in the encoding the limits ask for. The bytes
-/// are checked: structure, order, no member twice.
-pub fn load(fresh: Fresh<'_>, limits: &Limits, kind: PackedKind, bytes: &[u8]) -> Result<Entry, Unfit> {
+/// Creates an entry from a packed RDB value, converting it if it exceeds `limits`.
+///
+/// # Errors
+/// Returns [`CorruptValue`] if the structure or ordering is invalid, or a member is duplicated.
+pub fn load(
+    new_key: NewKey<'_>,
+    limits: &EncodingLimits,
+    kind: PackedKind,
+    bytes: &[u8],
+) -> Result<Entry, CorruptValue> {
     match kind {
-        PackedKind::List => list::load(fresh, &limits.list, bytes),
-        PackedKind::Intset => set::load_intset(fresh, &limits.set, bytes),
-        PackedKind::Set => set::load_listpack(fresh, &limits.set, bytes),
-        PackedKind::Zset => zset::load(fresh, &limits.zset, bytes),
-        PackedKind::Hash => hash::load(fresh, &limits.hash, bytes, 2),
-        PackedKind::HashWithExpiry => hash::load(fresh, &limits.hash, bytes, 3),
+        PackedKind::List => list::load(new_key, &limits.list, bytes),
+        PackedKind::Intset => set::load_intset(new_key, &limits.set, bytes),
+        PackedKind::Set => set::load_listpack(new_key, &limits.set, bytes),
+        PackedKind::Zset => zset::load(new_key, &limits.zset, bytes),
+        PackedKind::Hash => hash::load(new_key, &limits.hash, bytes, 2),
+        PackedKind::HashWithExpiry => hash::load(new_key, &limits.hash, bytes, 3),
     }
 }
 
-/// When collections change their encodings: the options of the server.
+/// The thresholds at which collections convert to their large encodings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Of lists.
-    pub list: list::Limits,
-    /// Of sets.
-    pub set: set::Limits,
-    /// Of sorted sets.
-    pub zset: zset::Limits,
-    /// Of hashes.
-    pub hash: hash::Limits,
+pub struct EncodingLimits {
+    pub list: list::QuicklistLimits,
+    pub set: set::SetLimits,
+    pub zset: zset::ZsetLimits,
+    pub hash: hash::HashLimits,
 }
 
-impl Limits {
-    /// As configured.
-    pub fn from_config(config: &Config) -> Limits {
-        Limits {
-            list: list::Limits {
+impl EncodingLimits {
+    pub fn from_config(config: &Config) -> EncodingLimits {
+        EncodingLimits {
+            list: list::QuicklistLimits {
                 fill: config.list_max_listpack_size,
                 compress_depth: config.list_compress_depth,
-                plain_from: 0,
+                plain_threshold: 0,
             },
-            set: set::Limits {
+            set: set::SetLimits {
                 max_intset_entries: config.set_max_intset_entries,
                 max_listpack_entries: config.set_max_listpack_entries,
                 max_listpack_value: config.set_max_listpack_value,
             },
-            zset: zset::Limits {
+            zset: zset::ZsetLimits {
                 max_listpack_entries: config.zset_max_listpack_entries,
                 max_listpack_value: config.zset_max_listpack_value,
             },
-            hash: hash::Limits {
+            hash: hash::HashLimits {
                 max_listpack_entries: config.hash_max_listpack_entries,
                 max_listpack_value: config.hash_max_listpack_value,
             },
@@ -476,33 +480,33 @@ impl Limits {
     }
 }
 
-/// Writes an element as a bulk string.
+/// Writes an element as a bulk string reply.
 #[inline]
-pub fn reply(value: Value<'_>, reply: &mut Reply) {
+pub fn reply(value: ListpackValue<'_>, reply: &mut Reply) {
     match value {
-        Value::Int(n) => reply.bulk_int(n),
-        Value::Str(bytes) => reply.bulk(bytes),
+        ListpackValue::Int(n) => reply.bulk_int(n),
+        ListpackValue::Str(bytes) => reply.bulk(bytes),
     }
 }
 
-/// Shows `count` of `len` items, every choice equally likely, in their order (selection sampling: Knuth, The
-/// Art of Computer Programming 3.4.2, algorithm S).
-fn select<T>(
+/// Calls `each` for a uniformly random subset of `count` out of `len` items, in their original order. Uses
+/// selection sampling (Knuth, The Art of Computer Programming, 3.4.2, algorithm S).
+fn sample_in_order<T>(
     items: impl Iterator<Item = T>,
     len: usize,
     count: usize,
     rng: &mut Rng,
     each: &mut dyn FnMut(T),
 ) {
-    let (mut wanted, mut left) = (count.min(len), len);
+    let (mut needed, mut remaining) = (count.min(len), len);
     for item in items {
-        if wanted == 0 {
+        if needed == 0 {
             return;
         }
-        if (rng.below(left as u64) as usize) < wanted {
+        if (rng.below(remaining as u64) as usize) < needed {
             each(item);
-            wanted -= 1;
+            needed -= 1;
         }
-        left -= 1;
+        remaining -= 1;
     }
 }

@@ -1,8 +1,8 @@
-//! Where a small collection lies: up to some size inside its entry, beyond that in a blob; so a small one
-//! costs no allocation of its own, and no second page of memory to be found. Gives the packed encodings of
-//! all types a [`Buffer`] to work on. Knows no encoding.
+//! Storage for packed encodings (listpacks, intsets and shaped hashes). Small values are stored inline in the
+//! entry, which saves an allocation and a cache and TLB miss. Larger ones move to a blob. [`PackedBuffer`]
+//! presents both as a [`Buffer`].
 
-use super::{Entry, Object, Value};
+use super::{Entry, ListpackValue, Object};
 use crate::collections::blob::Blob;
 use crate::collections::buffer::Buffer;
 use crate::collections::entry::{NewPayload, OwnedPayload, Payload, PayloadMut};
@@ -10,32 +10,33 @@ use crate::collections::hash::hash_bytes;
 use crate::collections::prefetch_bytes;
 use std::collections::HashSet;
 
-/// Most bytes of a collection inside its entry.
+/// Maximum size of a collection stored inline, in bytes.
 const INLINE_MAX: usize = 2048;
-/// A blob that shrinks to this size goes back into its entry; well below the size at which it leaves.
-const BACK_INLINE: usize = INLINE_MAX / 4 * 3;
+/// A blob that shrinks to this size moves back inline. The gap to `INLINE_MAX` prevents moving back and
+/// forth.
+const MOVE_INLINE_MAX: usize = INLINE_MAX / 4 * 3;
 
-/// The packed bytes; none when the value is an object.
+/// Returns the packed bytes, or `None` if the value is an [`Object`].
 #[inline(always)]
 pub(super) fn bytes(entry: &Entry) -> Option<&[u8]> {
     match entry.payload() {
         Payload::Inline(bytes) => Some(bytes),
         Payload::Blob(blob) => Some(blob.as_slice()),
         Payload::Object(_) => None,
-        Payload::Int(_) => unreachable!("a collection is not an integer"),
+        Payload::Int(_) => unreachable!("a collection is never stored as an integer"),
     }
 }
 
-/// How many bytes are fetched ahead: the processor notices how it goes on.
-const AHEAD: usize = 512;
+/// Number of bytes to prefetch. The hardware prefetcher takes over after that.
+const PREFETCH_BYTES: usize = 512;
 
-/// Fetches what a search begins with.
+/// Prefetches the start of a packed value.
 #[inline]
 pub(super) fn prefetch(bytes: &[u8]) {
-    prefetch_bytes(&bytes[..bytes.len().min(AHEAD)]);
+    prefetch_bytes(&bytes[..bytes.len().min(PREFETCH_BYTES)]);
 }
 
-/// The payload of these packed bytes.
+/// Returns a payload for packed bytes: inline if they are small enough, otherwise a blob.
 pub(super) fn payload(bytes: &[u8]) -> NewPayload<'_, Object> {
     match bytes.len() {
         0..=INLINE_MAX => NewPayload::Inline(bytes),
@@ -43,73 +44,83 @@ pub(super) fn payload(bytes: &[u8]) -> NewPayload<'_, Object> {
     }
 }
 
-/// The hash of an element as a listpack of ours keeps it. Not that of its bytes, by which tables go.
+/// Hashes a normalized listpack element. Integers are hashed in binary, so the result differs from the hash
+/// of their text that hash tables use.
 #[inline]
-pub(super) fn hash_value(value: Value<'_>) -> u64 {
+pub(super) fn hash_value(value: ListpackValue<'_>) -> u64 {
     match value {
-        Value::Int(n) => hash_bytes(&i64::to_le_bytes(n)),
-        Value::Str(bytes) => hash_bytes(bytes),
+        ListpackValue::Int(n) => hash_bytes(&i64::to_le_bytes(n)),
+        ListpackValue::Str(bytes) => hash_bytes(bytes),
     }
 }
 
-/// Members that are compared by their marks at once.
-const MARKS: usize = 32;
+/// Number of leading members whose fingerprints are checked without allocating.
+const INLINE_FINGERPRINTS: usize = 32;
 
-/// Tells whether members, which come one after the other, are all different. Their hashes are compared first:
-/// the members themselves only when two hashes are the same.
-pub(super) struct Distinct {
-    /// One bit for each hash so far: nearly always it tells that a new one is no other.
+/// Detects duplicates in a sequence of members. Hashes are compared first; the members themselves are
+/// compared only if two hashes collide.
+pub(super) struct DuplicateChecker {
+    /// A 64-bit Bloom filter of the hashes so far, which usually avoids scanning `fingerprints`.
     filter: u64,
-    /// Pieces of the hashes of the first members.
-    marks: [u32; MARKS],
+    /// The low 32 bits of the hashes of the first members.
+    fingerprints: [u32; INLINE_FINGERPRINTS],
     count: usize,
-    /// The hashes of the others.
-    more: Vec<u64>,
-    /// Two marks are the same.
-    in_doubt: bool,
+    /// The hashes of the remaining members.
+    overflow: Vec<u64>,
+    /// Set when two fingerprints are equal.
+    has_collision: bool,
 }
 
-impl Distinct {
-    pub(super) fn new() -> Distinct {
-        Distinct { filter: 0, marks: [0; MARKS], count: 0, more: Vec::new(), in_doubt: false }
+impl DuplicateChecker {
+    pub(super) fn new() -> DuplicateChecker {
+        DuplicateChecker {
+            filter: 0,
+            fingerprints: [0; INLINE_FINGERPRINTS],
+            count: 0,
+            overflow: Vec::new(),
+            has_collision: false,
+        }
     }
 
-    /// Takes in a member as a listpack of ours keeps it.
+    /// Adds a normalized listpack element.
     #[inline]
-    pub(super) fn add(&mut self, member: Value<'_>) {
+    pub(super) fn add(&mut self, member: ListpackValue<'_>) {
         let hash = hash_value(member);
-        if self.count == MARKS {
-            self.more.push(hash);
+        if self.count == INLINE_FINGERPRINTS {
+            self.overflow.push(hash);
             return;
         }
-        let mark = hash as u32;
+        let fingerprint = hash as u32;
         let bit = 1 << (hash >> 58);
         if self.filter & bit != 0 {
-            self.in_doubt |= self.marks[..self.count].contains(&mark);
+            self.has_collision |= self.fingerprints[..self.count].contains(&fingerprint);
         }
         self.filter |= bit;
-        self.marks[self.count] = mark;
+        self.fingerprints[self.count] = fingerprint;
         self.count += 1;
     }
 
-    /// Whether all were different; `again` gives them once more.
-    pub(super) fn all_are<'a>(mut self, again: impl Iterator<Item = Value<'a>>) -> bool {
-        if !self.more.is_empty() {
-            self.more.sort_unstable();
-            self.in_doubt |= self.more.windows(2).any(|pair| pair[0] == pair[1]);
-            let mut marks: Vec<u32> = self.more.iter().map(|hash| *hash as u32).collect();
-            marks.sort_unstable();
-            self.in_doubt |= self.marks.iter().any(|mark| marks.binary_search(mark).is_ok());
+    /// Returns true if all added members are distinct. `members` must yield them again, and is used only
+    /// after a collision.
+    pub(super) fn are_all_distinct<'a>(mut self, members: impl Iterator<Item = ListpackValue<'a>>) -> bool {
+        if !self.overflow.is_empty() {
+            self.overflow.sort_unstable();
+            self.has_collision |= self.overflow.windows(2).any(|pair| pair[0] == pair[1]);
+            let mut fingerprints: Vec<u32> = self.overflow.iter().map(|hash| *hash as u32).collect();
+            fingerprints.sort_unstable();
+            self.has_collision |=
+                self.fingerprints.iter().any(|fingerprint| fingerprints.binary_search(fingerprint).is_ok());
         }
         let mut seen = HashSet::new();
-        !self.in_doubt || again.into_iter().all(|member| seen.insert(member))
+        !self.has_collision || members.into_iter().all(|member| seen.insert(member))
     }
 }
 
-/// The packed bytes of an entry that holds some, to be changed.
-pub(super) struct Packed<'a>(pub(super) &'a mut Entry);
+/// A mutable [`Buffer`] over the packed bytes of an entry, which moves them between inline and blob storage
+/// as they change size.
+pub(super) struct PackedBuffer<'a>(pub(super) &'a mut Entry);
 
-impl Packed<'_> {
+impl PackedBuffer<'_> {
     fn blob(&mut self) -> Option<&mut Blob> {
         match self.0.payload_mut() {
             PayloadMut::Blob(blob) => Some(blob),
@@ -117,22 +128,22 @@ impl Packed<'_> {
         }
     }
 
-    /// Moves inline bytes to a blob with room for `len`.
-    fn move_out(&mut self, len: usize) {
+    /// Moves the inline bytes to a blob with capacity for `len` bytes.
+    fn move_to_blob(&mut self, len: usize) {
         let mut blob = Blob::new();
-        blob.reserve_block(len);
+        blob.reserve_size_class(len);
         blob.extend_from_slice(self.bytes());
         self.0.set_payload(self.0.kind(), NewPayload::Blob(blob));
     }
 
-    fn move_in(&mut self) {
+    fn move_inline(&mut self) {
         if let OwnedPayload::Blob(blob) = self.0.take_payload() {
             self.0.set_payload(self.0.kind(), NewPayload::Inline(blob.as_slice()));
         }
     }
 }
 
-impl Buffer for Packed<'_> {
+impl Buffer for PackedBuffer<'_> {
     #[inline]
     fn bytes(&self) -> &[u8] {
         bytes(self.0).expect("the encoding is packed")
@@ -152,12 +163,12 @@ impl Buffer for Packed<'_> {
             if len <= INLINE_MAX {
                 return self.0.splice_inline(at, removed, inserted);
             }
-            self.move_out(len);
+            self.move_to_blob(len);
         }
         let blob = self.blob().expect("the bytes are in a blob");
         blob.splice(at, removed, inserted);
-        if len <= BACK_INLINE {
-            self.move_in();
+        if len <= MOVE_INLINE_MAX {
+            self.move_inline();
         }
         self.bytes_mut()
     }
@@ -168,20 +179,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_told_apart() {
+    fn duplicate_checker_finds_duplicates_at_any_position() {
         for count in [1, 2, 10, 31, 32, 33, 34, 200, 5_000] {
             let names: Vec<String> = (0..count).map(|i| format!("member:{i}")).collect();
             let distinct = |names: &[String]| {
-                let values = || names.iter().map(|name| Value::new(name.as_bytes()));
-                let mut distinct = Distinct::new();
+                let values = || names.iter().map(|name| ListpackValue::new(name.as_bytes()));
+                let mut distinct = DuplicateChecker::new();
                 values().for_each(|value| distinct.add(value));
-                distinct.all_are(values())
+                distinct.are_all_distinct(values())
             };
             assert!(distinct(&names), "{count}");
             for (from, to) in [(0, count - 1), (count / 2, 0), (count - 1, count / 2)] {
                 let mut twice = names.clone();
                 twice[to] = names[from].clone();
-                assert_eq!(distinct(&twice), from == to, "{count}: {from} is {to}, too");
+                assert_eq!(distinct(&twice), from == to, "{count}: member {from} copied to {to}");
             }
         }
     }
@@ -189,16 +200,16 @@ mod tests {
     #[test]
     fn bytes_move_between_entry_and_blob() {
         let mut entry = Entry::new(b"key", 2, payload(b"abc"), Some(7));
-        let mut packed = Packed(&mut entry);
+        let mut packed = PackedBuffer(&mut entry);
         packed.splice(1, 1, INLINE_MAX)[1..=INLINE_MAX].fill(b'x');
         assert!(matches!(entry.payload(), Payload::Blob(_)));
         let copy = super::super::duplicate(&entry, b"copy");
-        let mut packed = Packed(&mut entry);
+        let mut packed = PackedBuffer(&mut entry);
         packed.splice(1, 100, 0);
         assert!(matches!(packed.0.payload(), Payload::Blob(_)));
-        packed.splice(1, INLINE_MAX - BACK_INLINE, 0);
+        packed.splice(1, INLINE_MAX - MOVE_INLINE_MAX, 0);
         assert!(matches!(packed.0.payload(), Payload::Inline(_)));
-        packed.splice(1, BACK_INLINE - 101, 0);
+        packed.splice(1, MOVE_INLINE_MAX - 101, 0);
         assert_eq!(packed.bytes(), b"axc");
         packed.bytes_mut()[1] = b'b';
         assert_eq!((bytes(&entry), entry.key(), entry.expiry()), (Some(&b"abc"[..]), &b"key"[..], Some(7)));

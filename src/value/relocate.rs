@@ -1,84 +1,91 @@
-//! Active defragmentation of values: moves their blocks, those of big collections some at a time. Only
-//! addresses change, no encoding and no content. Knows no key and no time.
+//! Active defragmentation of values. Large collections are processed incrementally. Only addresses change,
+//! never encodings or contents.
 
-use super::stream::Id;
+use super::stream::StreamId;
 use super::{Entry, Object, hash};
-use crate::collections::element::Member;
+use crate::collections::element::SetMember;
 use crate::collections::entry::PayloadMut;
-use crate::collections::relocate::{relocate_box, relocate_slice};
-use crate::sys::defrag::Mover;
+use crate::collections::relocate::{defrag_box, defrag_slice};
+use crate::sys::defrag::Defragger;
 
-/// Where the moving of the parts of a value goes on. Any cursor may be used with any value: at worst parts
-/// are left out.
+/// The position at which incremental defragmentation of a value resumes. Any cursor is safe with any value,
+/// so the value may change between steps; at worst, some elements are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cursor {
-    /// At the beginning.
+pub enum ValueDefragCursor {
     Start,
-    /// At a chunk of a list.
+    /// A chunk index in a quicklist.
     Chunk(usize),
-    /// At a place in the table of a set or hash.
+    /// A scan cursor in the table of a set or hash.
     Bucket(u64),
-    /// At a place in a sorted set.
+    /// A cursor in a sorted set.
     Sorted(u64),
-    /// At a node of a stream.
-    Node(Id),
-    /// At a group of a stream and a slot of its consumers.
+    /// The master ID of a stream node.
+    Node(StreamId),
+    /// A consumer group index and a consumer slot.
     Group((usize, usize)),
-    /// At a place that the type knows.
-    Custom(u64),
+    /// A cursor defined by a module type.
+    Module(u64),
 }
 
-/// Moves the entry's own block and that of its value; the parts of a collection stay.
-pub fn relocate(entry: &mut Entry, mover: &mut Mover) {
-    entry.relocate(mover);
+/// Defragments the entry and the top-level allocation of its value, but not the elements of a collection.
+pub fn defrag_entry(entry: &mut Entry, defragger: &mut Defragger) {
+    entry.defrag(defragger);
     match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(hash::Large::Triples(bytes))) => relocate_slice(bytes, mover),
-        PayloadMut::Object(Object::Stream(stream)) => relocate_box(stream, mover),
+        PayloadMut::Object(Object::Hash(hash::HashObject::ListpackEx(bytes))) => {
+            defrag_slice(bytes, defragger)
+        }
+        PayloadMut::Object(Object::Stream(stream)) => defrag_box(stream, defragger),
         _ => {}
     }
 }
 
-/// Moves some parts of a collection (see [`super::has_more_parts`]): about a hundred. Gives the
-/// cursor to go on from; none when all is done, or when the value has no parts.
-pub fn relocate_some(entry: &mut Entry, at: Cursor, mover: &mut Mover) -> Option<Cursor> {
+/// Defragments about a hundred elements of a collection. Returns the next cursor, or `None` if the value is
+/// finished or has no separate elements. See [`super::free_effort_exceeds`].
+pub fn defrag_step(
+    entry: &mut Entry,
+    at: ValueDefragCursor,
+    defragger: &mut Defragger,
+) -> Option<ValueDefragCursor> {
     let PayloadMut::Object(object) = entry.payload_mut() else { return None };
-    let bucket = |next| if next == 0 { None } else { Some(Cursor::Bucket(next)) };
+    let bucket = |next| if next == 0 { None } else { Some(ValueDefragCursor::Bucket(next)) };
     match (object, at) {
         (Object::List(list), at) => {
-            let at = if let Cursor::Chunk(at) = at { at } else { 0 };
-            list.relocate_some(at, mover).map(Cursor::Chunk)
+            let at = if let ValueDefragCursor::Chunk(at) = at { at } else { 0 };
+            list.defrag_step(at, defragger).map(ValueDefragCursor::Chunk)
         }
         (Object::Set(table), at) => {
-            let at = if let Cursor::Bucket(at) = at { at } else { 0 };
-            bucket(table.relocate_some(at, mover, &mut Member::relocate))
+            let at = if let ValueDefragCursor::Bucket(at) = at { at } else { 0 };
+            bucket(table.defrag_step(at, defragger, &mut SetMember::defrag))
         }
-        (Object::Hash(hash::Large::Table(table)), at) => {
-            let at = if let Cursor::Bucket(at) = at { at } else { 0 };
-            bucket(table.relocate_some(at, mover))
+        (Object::Hash(hash::HashObject::Table(table)), at) => {
+            let at = if let ValueDefragCursor::Bucket(at) = at { at } else { 0 };
+            bucket(table.defrag_step(at, defragger))
         }
-        (Object::Hash(hash::Large::Triples(_)), _) => None,
+        (Object::Hash(hash::HashObject::ListpackEx(_)), _) => None,
         (Object::Zset(set), at) => {
-            let at = if let Cursor::Sorted(at) = at { at } else { 0 };
-            set.relocate_some(at, mover).map(Cursor::Sorted)
+            let at = if let ValueDefragCursor::Sorted(at) = at { at } else { 0 };
+            set.defrag_step(at, defragger).map(ValueDefragCursor::Sorted)
         }
-        (Object::Stream(stream), Cursor::Group(at)) => stream.relocate_group(at, mover).map(Cursor::Group),
+        (Object::Stream(stream), ValueDefragCursor::Group(at)) => {
+            stream.defrag_group(at, defragger).map(ValueDefragCursor::Group)
+        }
         (Object::Stream(stream), at) => {
-            let from = if let Cursor::Node(from) = at { from } else { Id::MIN };
-            let next = stream.relocate_nodes(from, mover).map(Cursor::Node);
-            next.or((!stream.groups().is_empty()).then_some(Cursor::Group((0, 0))))
+            let from = if let ValueDefragCursor::Node(from) = at { from } else { StreamId::MIN };
+            let next = stream.defrag_nodes(from, defragger).map(ValueDefragCursor::Node);
+            next.or((!stream.groups().is_empty()).then_some(ValueDefragCursor::Group((0, 0))))
         }
         (object, at) => {
-            let at = if let Cursor::Custom(at) = at { at } else { 0 };
-            object.custom_mut()?.relocate_some(at, mover).map(Cursor::Custom)
+            let at = if let ValueDefragCursor::Module(at) = at { at } else { 0 };
+            object.as_module_value_mut()?.defrag_step(at, defragger).map(ValueDefragCursor::Module)
         }
     }
 }
 
-/// Moves everything an entry holds, however long it takes.
-pub fn relocate_all(entry: &mut Entry, mover: &mut Mover) {
-    relocate(entry, mover);
-    let mut at = Some(Cursor::Start);
+/// Defragments an entry and all its elements in one call.
+pub fn defrag_all(entry: &mut Entry, defragger: &mut Defragger) {
+    defrag_entry(entry, defragger);
+    let mut at = Some(ValueDefragCursor::Start);
     while let Some(cursor) = at {
-        at = relocate_some(entry, cursor, mover);
+        at = defrag_step(entry, cursor, defragger);
     }
 }

@@ -1,60 +1,56 @@
-//! Sets: an intset while all members are integers, a listpack while they are few and short, a table beyond;
-//! never back. Knows no command. Reading goes through [`view`]; what changes a set takes its entry and the
-//! limits in force. A set that has become empty is the caller's to remove.
+//! The set type. A set is an intset while all members are integers, a listpack while it has few and short
+//! members, and a hash table otherwise. It never converts back. Read sets through [`view`]. The caller must
+//! delete a key whose set has become empty.
 
-use super::packed::{self, Distinct, Packed};
-use super::{Entry, Fresh, Kind, Object, Unfit, Value};
+use super::packed::{self, DuplicateChecker, PackedBuffer};
+use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use crate::collections::dict::Dict;
-use crate::collections::element::Member;
+use crate::collections::element::SetMember;
 use crate::collections::entry::{NewPayload, Payload, PayloadMut};
 use crate::collections::hash::hash_bytes;
-use crate::collections::listpack::{self, Digits};
+use crate::collections::listpack::{self, DigitBuffer};
 use crate::collections::{dict, intset};
 use crate::util::rng::Rng;
 use std::cell::OnceCell;
 use std::collections::HashSet;
 
-/// Intsets have at most this many members, whatever the option says.
+/// Hard limit on the members of an intset, regardless of `set-max-intset-entries`.
 const INTSET_MAX: usize = 1 << 30;
 
-/// When a set changes its encoding.
+/// The thresholds at which a set changes its encoding (the `set-max-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Most members of an intset.
+pub struct SetLimits {
     pub max_intset_entries: usize,
-    /// Most members of a listpack.
     pub max_listpack_entries: usize,
-    /// Longest member of a listpack, in bytes.
+    /// Maximum length of a listpack member, in bytes.
     pub max_listpack_value: usize,
 }
 
-/// The members of a big set.
-pub type Table = Dict<Member>;
+/// The hash table encoding of a set.
+pub type SetTable = Dict<SetMember>;
 
-/// A member to be looked for, perhaps in many sets: what is computed for one serves the others.
+/// A member to look up. Its integer form and hash are computed once and reused across sets.
 pub struct Probe<'a> {
     bytes: &'a [u8],
-    value: Value<'a>,
+    value: ListpackValue<'a>,
     hash: OnceCell<u64>,
 }
 
 impl<'a> Probe<'a> {
-    /// From bytes.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
-        Probe { bytes, value: Value::new(bytes), hash: OnceCell::new() }
+        Probe { bytes, value: ListpackValue::new(bytes), hash: OnceCell::new() }
     }
 
-    /// From the member of another set.
+    /// Creates a probe from a member of another set.
     #[inline]
-    pub fn of(value: Value<'a>, digits: &'a mut Digits) -> Self {
+    pub fn from_value(value: ListpackValue<'a>, digits: &'a mut DigitBuffer) -> Self {
         match value {
-            Value::Int(_) => Probe { bytes: value.bytes(digits), value, hash: OnceCell::new() },
-            Value::Str(bytes) => Probe::new(bytes),
+            ListpackValue::Int(_) => Probe { bytes: value.bytes(digits), value, hash: OnceCell::new() },
+            ListpackValue::Str(bytes) => Probe::new(bytes),
         }
     }
 
-    /// The bytes.
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
@@ -65,132 +61,127 @@ impl<'a> Probe<'a> {
     }
 }
 
-/// A set to be read.
+/// A read-only view of a set in any encoding.
 #[derive(Clone, Copy)]
-pub enum View<'a> {
-    /// Integers only.
+pub enum SetView<'a> {
     Intset(&'a [u8]),
-    /// Few short members.
     Listpack(&'a [u8]),
-    /// Everything else.
-    Table(&'a Table),
+    Table(&'a SetTable),
 }
 
-/// The set of an entry, which must hold one.
+/// Returns a view of the set in `entry`, which must hold a set.
 #[inline]
-pub fn view(entry: &Entry) -> View<'_> {
+pub fn view(entry: &Entry) -> SetView<'_> {
     match entry.payload() {
-        Payload::Object(Object::Set(table)) => View::Table(table),
+        Payload::Object(Object::Set(table)) => SetView::Table(table),
         _ => {
             let bytes = packed::bytes(entry).expect("a set is packed or a table");
-            if intset::is_intset(bytes) { View::Intset(bytes) } else { View::Listpack(bytes) }
+            if intset::is_intset(bytes) { SetView::Intset(bytes) } else { SetView::Listpack(bytes) }
         }
     }
 }
 
-/// The members of a set in the order of its encoding.
+/// An iterator over the members of a set, in storage order.
 pub enum Iter<'a> {
-    /// Of an intset.
     Intset(&'a [u8], std::ops::Range<usize>),
-    /// Of a listpack.
-    Listpack(listpack::Iter<'a>),
-    /// Of a table.
-    Table(dict::Iter<'a, Member>),
+    Listpack(listpack::ListpackIter<'a>),
+    Table(dict::DictIter<'a, SetMember>),
 }
 
 impl<'a> Iterator for Iter<'a> {
-    type Item = Value<'a>;
+    type Item = ListpackValue<'a>;
 
     #[inline]
-    fn next(&mut self) -> Option<Value<'a>> {
+    fn next(&mut self) -> Option<ListpackValue<'a>> {
         match self {
-            Iter::Intset(bytes, indexes) => indexes.next().map(|i| Value::Int(intset::get(bytes, i))),
+            Iter::Intset(bytes, indexes) => indexes.next().map(|i| ListpackValue::Int(intset::get(bytes, i))),
             Iter::Listpack(values) => values.next(),
-            Iter::Table(members) => members.next().map(|member| Value::Str(member.into_bytes())),
+            Iter::Table(members) => members.next().map(|member| ListpackValue::Str(member.into_bytes())),
         }
     }
 }
 
-impl<'a> View<'a> {
-    /// Number of members.
+impl<'a> SetView<'a> {
     #[inline]
     pub fn len(self) -> usize {
         match self {
-            View::Intset(bytes) => intset::len(bytes),
-            View::Listpack(bytes) => listpack::len(bytes),
-            View::Table(table) => table.len(),
+            SetView::Intset(bytes) => intset::len(bytes),
+            SetView::Listpack(bytes) => listpack::len(bytes),
+            SetView::Table(table) => table.len(),
         }
     }
 
-    /// Whether there are none.
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// The encoding's name.
+    /// Returns the name for `OBJECT ENCODING`.
     pub fn encoding(self) -> &'static str {
         match self {
-            View::Intset(_) => "intset",
-            View::Listpack(_) => "listpack",
-            View::Table(_) => "hashtable",
+            SetView::Intset(_) => "intset",
+            SetView::Listpack(_) => "listpack",
+            SetView::Table(_) => "hashtable",
         }
     }
 
-    /// Whether the member is there.
     #[inline]
     pub fn contains(self, member: &Probe<'_>) -> bool {
         match self {
-            View::Intset(bytes) => member.value.as_int().is_some_and(|n| intset::contains(bytes, n)),
-            View::Listpack(bytes) => find(bytes, member.value).is_some(),
-            View::Table(table) => table.contains(member.hash(), member.bytes),
+            SetView::Intset(bytes) => member.value.as_int().is_some_and(|n| intset::contains(bytes, n)),
+            SetView::Listpack(bytes) => find(bytes, member.value).is_some(),
+            SetView::Table(table) => table.contains(member.hash(), member.bytes),
         }
     }
 
-    /// All members. Those of a table that look like integers come as strings.
+    /// Iterates over the members. The hash table encoding yields strings even for integer members.
     pub fn iter(self) -> Iter<'a> {
         match self {
-            View::Intset(bytes) => Iter::Intset(bytes, 0..intset::len(bytes)),
-            View::Listpack(bytes) => Iter::Listpack(listpack::iter(bytes)),
-            View::Table(table) => Iter::Table(table.iter()),
+            SetView::Intset(bytes) => Iter::Intset(bytes, 0..intset::len(bytes)),
+            SetView::Listpack(bytes) => Iter::Listpack(listpack::iter(bytes)),
+            SetView::Table(table) => Iter::Table(table.iter()),
         }
     }
 
-    /// A random member of a set that is not empty; all are equally likely.
-    pub fn random(self, rng: &mut Rng) -> Option<Value<'a>> {
+    /// Returns a uniformly random member, or `None` if the set is empty.
+    pub fn random(self, rng: &mut Rng) -> Option<ListpackValue<'a>> {
         let index = rng.below(self.len() as u64) as usize;
         match self {
-            View::Intset(bytes) => (!self.is_empty()).then(|| Value::Int(intset::get(bytes, index))),
-            View::Listpack(bytes) => listpack::seek(bytes, index).map(|at| listpack::get(bytes, at)),
-            View::Table(table) => {
-                table.random(&mut || rng.next_u64()).map(|member| Value::Str(member.into_bytes()))
+            SetView::Intset(bytes) => {
+                (!self.is_empty()).then(|| ListpackValue::Int(intset::get(bytes, index)))
+            }
+            SetView::Listpack(bytes) => listpack::seek(bytes, index).map(|at| listpack::get(bytes, at)),
+            SetView::Table(table) => {
+                table.random(&mut || rng.next_u64()).map(|member| ListpackValue::Str(member.into_bytes()))
             }
         }
     }
 
-    /// Shows `count` different random members (all, if there are no more).
-    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(Value<'a>)) {
+    /// Calls `each` for `count` distinct random members, or for all members if there are fewer.
+    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'a>)) {
         let len = self.len();
         match self {
-            View::Table(table) if count < len / 3 => {
-                // Few of many: drawn, and drawn again when they come twice.
+            SetView::Table(table) if count < len / 3 => {
+                // For a small sample, draw at random and retry on duplicates.
                 let mut seen = HashSet::with_capacity(count);
                 while seen.len() < count {
                     let Some(member) = table.random(&mut || rng.next_u64()) else { return };
                     let bytes = member.into_bytes();
                     if seen.insert(bytes.as_ptr()) {
-                        each(Value::Str(bytes));
+                        each(ListpackValue::Str(bytes));
                     }
                 }
             }
-            _ => super::select(self.iter(), len, count, rng, each),
+            _ => super::sample_in_order(self.iter(), len, count, rng, each),
         }
     }
 
-    /// Shows some members from a cursor on and gives the next cursor; see `Dict::scan`. Packed encodings are
-    /// shown whole.
-    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(Value<'_>)) -> u64 {
+    /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. Packed
+    /// encodings are returned in one call.
+    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>)) -> u64 {
         match self {
-            View::Table(table) => table.scan(cursor, count, &mut |member| each(Value::Str(member.bytes()))),
+            SetView::Table(table) => {
+                table.scan(cursor, count, &mut |member| each(ListpackValue::Str(member.bytes())))
+            }
             _ => {
                 self.iter().for_each(each);
                 0
@@ -199,43 +190,43 @@ impl<'a> View<'a> {
     }
 }
 
-fn find(lp: &[u8], member: Value<'_>) -> Option<usize> {
+fn find(lp: &[u8], member: ListpackValue<'_>) -> Option<usize> {
     listpack::find(lp, listpack::first(lp)?, member, 1)
 }
 
-/// The payload of an empty set.
+/// Returns the payload of an empty set.
 pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&intset::EMPTY)
 }
 
-/// Chooses the encoding before `adding` members, `first` the first of them, are added: what would be outgrown
-/// is not even begun.
-pub fn prepare(entry: &mut Entry, limits: &Limits, first: &[u8], adding: usize) {
-    let is_int = matches!(Value::new(first), Value::Int(_));
+/// Selects the encoding before `adding` members, starting with `first`, are inserted. This avoids filling an
+/// encoding that would be converted right away. Redis: `setTypeCreate` and `setTypeMaybeConvert`.
+pub fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usize) {
+    let is_int = matches!(ListpackValue::new(first), ListpackValue::Int(_));
     match view(entry) {
-        View::Intset(bytes) if intset::len(bytes) == 0 => {
+        SetView::Intset(bytes) if intset::len(bytes) == 0 => {
             if is_int && adding <= limits.max_intset_entries {
-                // As it is.
+                // Keep the intset.
             } else if adding <= limits.max_listpack_entries {
-                entry.set_payload(Kind::Set as u8, NewPayload::Inline(&listpack::EMPTY));
+                entry.set_payload(ValueType::Set as u8, NewPayload::Inline(&listpack::EMPTY));
             } else {
                 make_table(entry);
             }
         }
-        View::Intset(_) if adding > limits.max_intset_entries => drop(make_table(entry)),
-        View::Listpack(_) if adding > limits.max_listpack_entries => drop(make_table(entry)),
+        SetView::Intset(_) if adding > limits.max_intset_entries => drop(make_table(entry)),
+        SetView::Listpack(_) if adding > limits.max_listpack_entries => drop(make_table(entry)),
         _ => {}
     }
 }
 
-/// Adds a member; false if it was there.
-pub fn add(entry: &mut Entry, limits: &Limits, member: &Probe<'_>) -> bool {
+/// Adds a member. Returns false if it already exists.
+pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
     match view(entry) {
-        View::Intset(bytes) => match member.value.as_int() {
+        SetView::Intset(bytes) => match member.value.as_int() {
             Some(n) => {
-                let added = intset::insert(&mut Packed(entry), n);
-                let most = limits.max_intset_entries.min(INTSET_MAX);
-                if added && packed::bytes(entry).is_some_and(|bytes| intset::len(bytes) > most) {
+                let added = intset::insert(&mut PackedBuffer(entry), n);
+                let max_entries = limits.max_intset_entries.min(INTSET_MAX);
+                if added && packed::bytes(entry).is_some_and(|bytes| intset::len(bytes) > max_entries) {
                     make_table(entry);
                 }
                 return added;
@@ -246,99 +237,110 @@ pub fn add(entry: &mut Entry, limits: &Limits, member: &Probe<'_>) -> bool {
                     && member.bytes.len() <= limits.max_listpack_value
                     && longest <= limits.max_listpack_value;
                 if fits {
-                    let lp = listpack::from_values(intset::iter(bytes).map(Value::Int));
-                    entry.set_payload(Kind::Set as u8, packed::payload(&lp));
-                    listpack::append(&mut Packed(entry), member.value);
+                    let lp = listpack::from_values(intset::iter(bytes).map(ListpackValue::Int));
+                    entry.set_payload(ValueType::Set as u8, packed::payload(&lp));
+                    listpack::append(&mut PackedBuffer(entry), member.value);
                     return true;
                 }
             }
         },
-        View::Listpack(bytes) => {
+        SetView::Listpack(bytes) => {
             if find(bytes, member.value).is_some() {
                 return false;
             }
             let fits = listpack::len(bytes) < limits.max_listpack_entries
                 && member.bytes.len() <= limits.max_listpack_value
-                && listpack::has_room(bytes, member.bytes.len());
+                && listpack::can_grow_by(bytes, member.bytes.len());
             if fits {
-                listpack::append(&mut Packed(entry), member.value);
+                listpack::append(&mut PackedBuffer(entry), member.value);
                 return true;
             }
         }
-        View::Table(_) => {}
+        SetView::Table(_) => {}
     }
     let table = make_table(entry);
     if table.contains(member.hash(), member.bytes) {
         return false;
     }
-    table.insert_new(member.hash(), Member::new(member.bytes));
+    table.insert_new(member.hash(), SetMember::new(member.bytes));
     true
 }
 
-/// Digits of the longest integer.
+/// Returns the length of the longest member in decimal.
 fn intset_longest(bytes: &[u8]) -> usize {
     let mut ends = intset::iter(bytes);
     let (first, last) = (ends.next(), ends.next_back());
-    [first, last].into_iter().flatten().map(|n| Value::Int(n).len()).max().unwrap_or(0)
+    [first, last].into_iter().flatten().map(|n| ListpackValue::Int(n).len()).max().unwrap_or(0)
 }
 
-/// Removes a member; false if it was not there.
+/// Removes a member. Returns false if it does not exist.
 pub fn remove(entry: &mut Entry, member: &Probe<'_>) -> bool {
     match view(entry) {
-        View::Intset(_) => member.value.as_int().is_some_and(|n| intset::remove(&mut Packed(entry), n)),
-        View::Listpack(bytes) => {
-            let found = find(bytes, member.value);
-            found.inspect(|at| listpack::delete(&mut Packed(entry), *at, 1)).is_some()
+        SetView::Intset(_) => {
+            member.value.as_int().is_some_and(|n| intset::remove(&mut PackedBuffer(entry), n))
         }
-        View::Table(_) => make_table(entry).remove(member.hash(), member.bytes).is_some(),
+        SetView::Listpack(bytes) => {
+            let found = find(bytes, member.value);
+            found.inspect(|at| listpack::delete(&mut PackedBuffer(entry), *at, 1)).is_some()
+        }
+        SetView::Table(_) => make_table(entry).remove(member.hash(), member.bytes).is_some(),
     }
 }
 
-/// Takes a random member out of a set that is not empty, showing it first.
-pub fn pop(entry: &mut Entry, rng: &mut Rng, each: &mut dyn FnMut(Value<'_>)) {
+/// Passes a random member to `each` and removes it. Does nothing if the set is empty.
+pub fn pop(entry: &mut Entry, rng: &mut Rng, each: &mut dyn FnMut(ListpackValue<'_>)) {
     let Some(value) = view(entry).random(rng) else { return };
     each(value);
-    // The member lies in what is about to change.
+    // Copy the member, because it borrows from the set that is about to change.
     let bytes = value.to_vec();
     remove(entry, &Probe::new(&bytes));
 }
 
-/// Makes a value from an intset of a file; see [`super::load`].
-pub(super) fn load_intset(fresh: Fresh<'_>, limits: &Limits, bytes: &[u8]) -> Result<Entry, Unfit> {
+/// Builds a set from an RDB intset. See [`super::load`].
+pub(super) fn load_intset(
+    new_key: NewKey<'_>,
+    limits: &SetLimits,
+    bytes: &[u8],
+) -> Result<Entry, CorruptValue> {
     if !intset::is_valid(bytes) {
-        return Err(Unfit);
+        return Err(CorruptValue);
     }
-    let mut entry = fresh.entry(Kind::Set, packed::payload(bytes));
+    let mut entry = new_key.entry(ValueType::Set, packed::payload(bytes));
     if intset::len(bytes) > limits.max_intset_entries {
         make_table(&mut entry);
     }
     Ok(entry)
 }
 
-/// Makes a value from a listpack of a file; see [`super::load`].
-pub(super) fn load_listpack(fresh: Fresh<'_>, limits: &Limits, bytes: &[u8]) -> Result<Entry, Unfit> {
-    let mut members = Distinct::new();
-    let lp = listpack::adopt_with(bytes, |member| members.add(member)).ok_or(Unfit)?;
-    if !members.all_are(listpack::iter(&lp)) {
-        return Err(Unfit);
+/// Builds a set from an RDB listpack. See [`super::load`].
+pub(super) fn load_listpack(
+    new_key: NewKey<'_>,
+    limits: &SetLimits,
+    bytes: &[u8],
+) -> Result<Entry, CorruptValue> {
+    let mut members = DuplicateChecker::new();
+    let lp =
+        listpack::validate_and_normalize_with(bytes, |member| members.add(member)).ok_or(CorruptValue)?;
+    if !members.are_all_distinct(listpack::iter(&lp)) {
+        return Err(CorruptValue);
     }
-    let mut entry = fresh.entry(Kind::Set, packed::payload(&lp));
+    let mut entry = new_key.entry(ValueType::Set, packed::payload(&lp));
     if listpack::len(&lp) > limits.max_listpack_entries {
         make_table(&mut entry);
     }
     Ok(entry)
 }
 
-/// The set as a table, whatever it was.
-pub(super) fn make_table(entry: &mut Entry) -> &mut Table {
-    if !matches!(view(entry), View::Table(_)) {
-        let mut table = Table::new();
-        let mut digits = Digits::default();
+/// Converts the set to the hash table encoding if necessary, and returns the table.
+pub(super) fn make_table(entry: &mut Entry) -> &mut SetTable {
+    if !matches!(view(entry), SetView::Table(_)) {
+        let mut table = SetTable::new();
+        let mut digits = DigitBuffer::default();
         for value in view(entry).iter() {
             let bytes = value.bytes(&mut digits);
-            table.insert_new(hash_bytes(bytes), Member::new(bytes));
+            table.insert_new(hash_bytes(bytes), SetMember::new(bytes));
         }
-        entry.set_payload(Kind::Set as u8, NewPayload::Object(Box::new(Object::Set(table))));
+        entry.set_payload(ValueType::Set as u8, NewPayload::Object(Box::new(Object::Set(table))));
     }
     match entry.payload_mut() {
         PayloadMut::Object(Object::Set(table)) => table,
@@ -346,11 +348,10 @@ pub(super) fn make_table(entry: &mut Entry) -> &mut Table {
     }
 }
 
-/// A copy of a table.
-pub(super) fn duplicate(table: &Table) -> Table {
-    let mut copy = Table::new();
+pub(super) fn duplicate(table: &SetTable) -> SetTable {
+    let mut copy = SetTable::new();
     for member in table {
-        copy.insert_new(hash_bytes(member.bytes()), Member::new(member.bytes()));
+        copy.insert_new(hash_bytes(member.bytes()), SetMember::new(member.bytes()));
     }
     copy
 }

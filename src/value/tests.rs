@@ -1,31 +1,31 @@
-//! Lists and sets against plain models, with limits so tight that encodings change all the time; and what
-//! holds for values of all types.
+//! Model tests for lists and sets, with limits low enough to cause frequent encoding conversions, and tests
+//! that apply to all types.
 
 use super::*;
 use crate::collections::buffer::Buffer;
 use crate::collections::testing::Random;
-use crate::sys::defrag::{Mover, Select};
+use crate::sys::defrag::{DefragSelection, Defragger};
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
-pub(super) fn tight(random: &mut Random) -> Limits {
+pub(super) fn tight_limits(random: &mut Random) -> EncodingLimits {
     let entries = random.below(12) as usize;
-    Limits {
-        list: list::Limits {
+    EncodingLimits {
+        list: list::QuicklistLimits {
             fill: [3, 10, -1, 1][random.below(4) as usize],
             compress_depth: random.below(2) as u32,
-            plain_from: 0,
+            plain_threshold: 0,
         },
-        set: set::Limits {
+        set: set::SetLimits {
             max_intset_entries: random.below(20) as usize,
             max_listpack_entries: entries,
             max_listpack_value: 8,
         },
-        zset: zset::Limits { max_listpack_entries: entries, max_listpack_value: 8 },
-        hash: hash::Limits { max_listpack_entries: entries, max_listpack_value: 8 },
+        zset: zset::ZsetLimits { max_listpack_entries: entries, max_listpack_value: 8 },
+        hash: hash::HashLimits { max_listpack_entries: entries, max_listpack_value: 8 },
     }
 }
 
-pub(super) fn some_member(random: &mut Random) -> Vec<u8> {
+pub(super) fn random_member(random: &mut Random) -> Vec<u8> {
     match random.below(20) {
         0 => vec![b'l'; 9 + random.below(300) as usize],
         1..10 => (random.next() as i64 >> (random.below(3) * 20 + 20)).to_string().into_bytes(),
@@ -33,12 +33,12 @@ pub(super) fn some_member(random: &mut Random) -> Vec<u8> {
     }
 }
 
-/// Moves all blocks of a value, or some of them, every other time.
-pub(super) fn relocate_often(entry: &mut Entry, random: &mut Random) {
-    let mut mover = Mover::new(Select::Everything);
+/// Defragments all or part of a value in half of the calls.
+pub(super) fn maybe_defrag(entry: &mut Entry, random: &mut Random) {
+    let mut defragger = Defragger::new(DefragSelection::All);
     match random.below(4) {
-        0 => relocate::relocate_all(entry, &mut mover),
-        1 => drop(relocate::relocate_some(entry, relocate::Cursor::Start, &mut mover)),
+        0 => relocate::defrag_all(entry, &mut defragger),
+        1 => drop(relocate::defrag_step(entry, relocate::ValueDefragCursor::Start, &mut defragger)),
         _ => {}
     }
 }
@@ -48,23 +48,23 @@ pub(super) fn rounds() -> u64 {
 }
 
 #[test]
-fn lists_agree_with_deques() {
+fn list_matches_vecdeque_model() {
     let mut random = Random::from_env();
     for _ in 0..rounds() {
-        let limits = tight(&mut random).list;
-        let (mut entry, mut model) = (draft(Kind::List), VecDeque::<Vec<u8>>::new());
+        let limits = tight_limits(&mut random).list;
+        let (mut entry, mut model) = (empty_entry(ValueType::List), VecDeque::<Vec<u8>>::new());
         for _ in 0..80 {
-            relocate_often(&mut entry, &mut random);
+            maybe_defrag(&mut entry, &mut random);
             let index = random.below(model.len() as u64 + 1) as usize;
-            let element = some_member(&mut random);
+            let element = random_member(&mut random);
             match random.below(8) {
                 0 | 1 => {
-                    let all = [element, some_member(&mut random)];
-                    list::push(&mut entry, &limits, list::End::Back, all.iter().map(|e| &e[..]));
+                    let all = [element, random_member(&mut random)];
+                    list::push(&mut entry, &limits, list::ListEnd::Back, all.iter().map(|e| &e[..]));
                     model.extend(all);
                 }
                 2 => {
-                    list::push(&mut entry, &limits, list::End::Front, [&element[..]].into_iter());
+                    list::push(&mut entry, &limits, list::ListEnd::Front, [&element[..]].into_iter());
                     model.push_front(element);
                 }
                 3 => {
@@ -95,40 +95,40 @@ fn lists_agree_with_deques() {
             assert_eq!(model, seen);
             assert_eq!((view.len(), is_empty(&entry)), (model.len(), model.is_empty()));
             let mut scratch = vec![];
-            let wanted = model.get(index).cloned();
-            assert_eq!(view.get(index, &mut scratch).map(Value::to_vec), wanted);
+            let expected = model.get(index).cloned();
+            assert_eq!(view.get(index, &mut scratch).map(ListpackValue::to_vec), expected);
         }
         let copy = duplicate(&entry, b"copy");
-        assert_eq!(digest::of_value(&copy), digest::of_value(&entry));
+        assert_eq!(digest::value_digest(&copy), digest::value_digest(&entry));
     }
 }
 
 #[test]
-fn lists_go_back_to_listpacks() {
-    let limits = list::Limits { fill: 10, ..Default::default() };
-    let mut entry = draft(Kind::List);
-    list::push(&mut entry, &limits, list::End::Back, [&b"x"[..]; 11].into_iter());
+fn quicklist_converts_back_to_listpack_at_half_limit() {
+    let limits = list::QuicklistLimits { fill: 10, ..Default::default() };
+    let mut entry = empty_entry(ValueType::List);
+    list::push(&mut entry, &limits, list::ListEnd::Back, [&b"x"[..]; 11].into_iter());
     assert_eq!(encoding(&entry), "quicklist");
     list::remove_range(&mut entry, &limits, 0, 5);
-    assert_eq!(encoding(&entry), "quicklist", "six are more than half of the limit");
+    assert_eq!(encoding(&entry), "quicklist", "six elements are more than half the limit");
     list::remove_range(&mut entry, &limits, 0, 1);
     assert_eq!(encoding(&entry), "listpack");
 }
 
 #[test]
-fn sets_agree_with_hash_sets() {
+fn set_matches_hashset_model() {
     let mut random = Random::from_env();
     let mut rng = Rng::from_seed(random.next());
     for _ in 0..rounds() {
-        let limits = tight(&mut random).set;
-        let (mut entry, mut model) = (draft(Kind::Set), HashSet::<Vec<u8>>::new());
+        let limits = tight_limits(&mut random).set;
+        let (mut entry, mut model) = (empty_entry(ValueType::Set), HashSet::<Vec<u8>>::new());
         let ints_only = random.below(2) == 0;
         if random.below(4) == 0 {
             set::prepare(&mut entry, &limits, b"1", random.below(30) as usize);
         }
         for _ in 0..60 {
-            relocate_often(&mut entry, &mut random);
-            let mut member = some_member(&mut random);
+            maybe_defrag(&mut entry, &mut random);
+            let mut member = random_member(&mut random);
             if ints_only {
                 member = (random.next() as i64 >> 40 >> (random.below(4) * 8)).to_string().into_bytes();
             }
@@ -144,13 +144,13 @@ fn sets_agree_with_hash_sets() {
             }
             let view = set::view(&entry);
             assert_eq!((view.len(), view.contains(&probe)), (model.len(), model.contains(&member)));
-            assert_eq!(view.iter().map(Value::to_vec).collect::<HashSet<_>>(), model);
+            assert_eq!(view.iter().map(ListpackValue::to_vec).collect::<HashSet<_>>(), model);
             let mut seen = HashSet::new();
             let count = random.below(20) as usize;
             view.sample(count, &mut rng, &mut |value| assert!(seen.insert(value.to_vec())));
             assert_eq!(seen.len(), count.min(model.len()));
             assert!(seen.is_subset(&model));
-            let mut see = |value: Value<'_>| {
+            let mut see = |value: ListpackValue<'_>| {
                 seen.insert(value.to_vec());
             };
             let mut cursor = view.scan(0, 3, &mut see);
@@ -159,15 +159,15 @@ fn sets_agree_with_hash_sets() {
             }
             assert_eq!(seen, model);
         }
-        assert_eq!(digest::of_value(&duplicate(&entry, b"copy")), digest::of_value(&entry));
+        assert_eq!(digest::value_digest(&duplicate(&entry, b"copy")), digest::value_digest(&entry));
     }
 }
 
 #[test]
-fn encodings_of_sets_are_those_of_redis() {
-    let limits = set::Limits { max_intset_entries: 4, max_listpack_entries: 6, max_listpack_value: 5 };
+fn set_encodings_match_redis() {
+    let limits = set::SetLimits { max_intset_entries: 4, max_listpack_entries: 6, max_listpack_value: 5 };
     let encoding_of = |members: &[&str]| {
-        let mut entry = draft(Kind::Set);
+        let mut entry = empty_entry(ValueType::Set);
         for member in members {
             set::add(&mut entry, &limits, &set::Probe::new(member.as_bytes()));
         }
@@ -181,7 +181,7 @@ fn encodings_of_sets_are_those_of_redis() {
     assert_eq!(encoding_of(&["a", "b", "c", "d", "e", "f"]), "listpack");
     assert_eq!(encoding_of(&["a", "b", "c", "d", "e", "f", "g"]), "hashtable");
     let prepared = |first: &str, adding| {
-        let mut entry = draft(Kind::Set);
+        let mut entry = empty_entry(ValueType::Set);
         set::prepare(&mut entry, &limits, first.as_bytes(), adding);
         encoding(&entry)
     };
@@ -193,7 +193,8 @@ fn encodings_of_sets_are_those_of_redis() {
 fn random_members_are_uniform() {
     let mut rng = Rng::from_seed(3);
     for members in [20, 600] {
-        let (mut entry, limits) = (draft(Kind::Set), Limits::from_config(&Config::default()).set);
+        let (mut entry, limits) =
+            (empty_entry(ValueType::Set), EncodingLimits::from_config(&Config::default()).set);
         for i in 0..members {
             set::add(&mut entry, &limits, &set::Probe::new(format!("m{i}").as_bytes()));
         }
@@ -216,9 +217,9 @@ fn random_members_are_uniform() {
 }
 
 #[test]
-fn small_collections_lie_in_their_entry() {
-    let limits = Limits::from_config(&Config::default());
-    let mut entry = Entry::new(b"key:000000000001", Kind::Hash as u8, hash::empty(), None);
+fn small_collections_are_stored_inline() {
+    let limits = EncodingLimits::from_config(&Config::default());
+    let mut entry = Entry::new(b"key:000000000001", ValueType::Hash as u8, hash::empty(), None);
     for i in 0..5 {
         let (field, value) = (format!("f{i}"), format!("value:{i:04}"));
         hash::set(&mut entry, &limits.hash, field.as_bytes(), value.as_bytes(), hash::FieldTtl::Clear);
@@ -228,35 +229,43 @@ fn small_collections_lie_in_their_entry() {
         let field = format!("field:{i}");
         hash::set(&mut entry, &limits.hash, field.as_bytes(), &[b'v'; 30], hash::FieldTtl::Clear);
     }
-    assert_eq!((encoding(&entry), len(&entry), has_more_parts(&entry, 1)), ("listpack", 105, false));
+    assert_eq!((encoding(&entry), len(&entry), free_effort_exceeds(&entry, 1)), ("listpack", 105, false));
     assert!(matches!(entry.payload(), Payload::Blob(_)));
     assert_eq!(memory_bytes(&entry), memory_bytes_sampled(&entry, 0));
 }
 
 #[test]
-fn packed_bytes_of_files_are_checked() {
-    let limits = Limits::from_config(&Config::default());
-    let lp = |values: &[&str]| listpack::from_values(values.iter().map(|text| Value::new(text.as_bytes())));
-    let try_load = |kind, bytes: &[u8]| {
-        let fresh = Fresh { key: b"k", expiry: Some(7) };
-        let loaded = load(fresh, &limits, kind, bytes);
-        loaded.map(|entry| (self::kind(&entry), encoding(&entry), len(&entry)))
+fn load_validates_packed_values() {
+    let limits = EncodingLimits::from_config(&Config::default());
+    let lp = |values: &[&str]| {
+        listpack::from_values(values.iter().map(|text| ListpackValue::new(text.as_bytes())))
     };
-    assert_eq!(try_load(PackedKind::List, &lp(&["a", "a"])), Ok((Kind::List, "listpack", 2)));
-    assert_eq!(try_load(PackedKind::Set, &lp(&["a", "1"])), Ok((Kind::Set, "listpack", 2)));
-    assert_eq!(try_load(PackedKind::Set, &lp(&["a", "a"])), Err(Unfit));
-    assert_eq!(try_load(PackedKind::Hash, &lp(&["a", "a"])), Ok((Kind::Hash, "listpack", 1)));
-    assert_eq!(try_load(PackedKind::Hash, &lp(&["a", "1", "a", "2"])), Err(Unfit));
-    assert_eq!(try_load(PackedKind::Hash, &lp(&["a", "1", "b"])), Err(Unfit));
-    assert_eq!(try_load(PackedKind::Zset, &lp(&["a", "1", "b", "1.5"])), Ok((Kind::Zset, "listpack", 2)));
-    assert_eq!(try_load(PackedKind::Zset, &lp(&["a", "2", "b", "1.5"])), Ok((Kind::Zset, "skiplist", 2)));
-    assert_eq!(try_load(PackedKind::Zset, &lp(&["a", "x"])), Err(Unfit));
+    let try_load = |kind, bytes: &[u8]| {
+        let new_key = NewKey { key: b"k", expiry: Some(7) };
+        let loaded = load(new_key, &limits, kind, bytes);
+        loaded.map(|entry| (self::entry_type(&entry), encoding(&entry), len(&entry)))
+    };
+    assert_eq!(try_load(PackedKind::List, &lp(&["a", "a"])), Ok((ValueType::List, "listpack", 2)));
+    assert_eq!(try_load(PackedKind::Set, &lp(&["a", "1"])), Ok((ValueType::Set, "listpack", 2)));
+    assert_eq!(try_load(PackedKind::Set, &lp(&["a", "a"])), Err(CorruptValue));
+    assert_eq!(try_load(PackedKind::Hash, &lp(&["a", "a"])), Ok((ValueType::Hash, "listpack", 1)));
+    assert_eq!(try_load(PackedKind::Hash, &lp(&["a", "1", "a", "2"])), Err(CorruptValue));
+    assert_eq!(try_load(PackedKind::Hash, &lp(&["a", "1", "b"])), Err(CorruptValue));
+    assert_eq!(
+        try_load(PackedKind::Zset, &lp(&["a", "1", "b", "1.5"])),
+        Ok((ValueType::Zset, "listpack", 2))
+    );
+    assert_eq!(
+        try_load(PackedKind::Zset, &lp(&["a", "2", "b", "1.5"])),
+        Ok((ValueType::Zset, "skiplist", 2))
+    );
+    assert_eq!(try_load(PackedKind::Zset, &lp(&["a", "x"])), Err(CorruptValue));
     let triples = lp(&["a", "1", "500", "b", "2", "0"]);
-    assert_eq!(try_load(PackedKind::HashWithExpiry, &triples), Ok((Kind::Hash, "listpackex", 2)));
-    assert_eq!(try_load(PackedKind::HashWithExpiry, &lp(&["a", "1", "0", "b", "2", "5"])), Err(Unfit));
+    assert_eq!(try_load(PackedKind::HashWithExpiry, &triples), Ok((ValueType::Hash, "listpackex", 2)));
+    assert_eq!(try_load(PackedKind::HashWithExpiry, &lp(&["a", "1", "0", "b", "2", "5"])), Err(CorruptValue));
     let mut ints = crate::collections::intset::EMPTY.to_vec();
     crate::collections::intset::insert(&mut ints, 7);
-    assert_eq!(try_load(PackedKind::Intset, &ints), Ok((Kind::Set, "intset", 1)));
+    assert_eq!(try_load(PackedKind::Intset, &ints), Ok((ValueType::Set, "intset", 1)));
     ints.bytes_mut()[4] = 9;
-    assert_eq!(try_load(PackedKind::Intset, &ints), Err(Unfit));
+    assert_eq!(try_load(PackedKind::Intset, &ints), Err(CorruptValue));
 }

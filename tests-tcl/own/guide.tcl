@@ -1,6 +1,6 @@
-# The single-node parts of docs/TROUBLESHOOTING.md, as an operator would type them.
+# Runs the single-node commands from docs/TROUBLESHOOTING.md as an operator would.
 
-test "a port in use is named, and the status is 1" {
+test "startup fails with status 1 if the port is in use" {
     set server [start_server]
     lassign [run $aikv --port [lindex $server 0]] status output
     stop_server $server
@@ -8,13 +8,13 @@ test "a port in use is named, and the status is 1" {
     assert_match "*Address already in use*" $output
 }
 
-test "a missing data directory's parent is named" {
+test "startup fails if the parent of the data directory is missing" {
     lassign [run $aikv --port [free_port] --dir /no/such/place] status output
     assert_equal 1 $status
     assert_match "*No such file or directory*" $output
 }
 
-test "configuration errors name file, line, option and reason" {
+test "configuration errors include the file, line, option and reason" {
     set path $work/config.toml
     set file [open $path w]
     puts $file "\[server\]\nport = 70000"
@@ -30,7 +30,7 @@ test "configuration errors name file, line, option and reason" {
     assert_match "*Invalid configuration: *memory*aidb*" $output
 }
 
-test "errors read as the guide shows them" {
+test "command errors and key inspection match the guide" {
     set server [start_server]
     assert_equal OK [cli $server SET mykey hello]
     assert_match "*ERR wrong number of arguments for 'set' command*" [cli $server SET key]
@@ -41,7 +41,7 @@ test "errors read as the guide shows them" {
     stop_server $server
 }
 
-test "the slow log, statistics and memory are there to be asked" {
+test "SLOWLOG, INFO and CLIENT LIST return diagnostics" {
     set server [start_server]
     cli $server CONFIG SET slowlog-log-slower-than 0
     cli $server SET mykey hello
@@ -57,7 +57,7 @@ test "the slow log, statistics and memory are there to be asked" {
     stop_server $server
 }
 
-test "redis-cli --bigkeys reads the whole keyspace" {
+test "redis-cli --bigkeys scans the keyspace" {
     set server [start_server]
     cli $server SET mykey hello
     assert_match "*Biggest string found*mykey*5 bytes*" [cli $server --bigkeys]
@@ -77,7 +77,7 @@ test "MONITOR shows commands" {
     stop_server $server
 }
 
-test "the log level changes at run time, and connections show at debug" {
+test "CONFIG SET loglevel debug logs new connections" {
     set server [start_server]
     cli $server CONFIG SET loglevel debug
     cli $server PING

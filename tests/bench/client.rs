@@ -1,36 +1,35 @@
-//! The load: connections that send pipelines of requests and read replies of known length, with as little
-//! work of their own as possible. And a small client for single requests.
+//! Benchmark clients. [`LoadGenerator`] sends pipelines over many connections and reads replies of known
+//! length, doing as little work as possible. [`Client`] sends single requests.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// Encodes a request.
-pub fn encode(out: &mut Vec<u8>, words: &[&[u8]]) {
-    write!(out, "*{}\r\n", words.len()).expect("vectors take all");
-    for word in words {
-        write!(out, "${}\r\n", word.len()).expect("vectors take all");
-        out.extend_from_slice(word);
+/// Appends a request in RESP format.
+pub fn encode(out: &mut Vec<u8>, args: &[&[u8]]) {
+    write!(out, "*{}\r\n", args.len()).expect("write to Vec");
+    for arg in args {
+        write!(out, "${}\r\n", arg.len()).expect("write to Vec");
+        out.extend_from_slice(arg);
         out.extend_from_slice(b"\r\n");
     }
 }
 
-/// One connection for single requests.
+/// A blocking connection for single requests.
 pub struct Client {
     stream: TcpStream,
     buf: Vec<u8>,
 }
 
 impl Client {
-    /// Connects.
     pub fn connect(port: u16) -> Client {
-        let stream = TcpStream::connect(("127.0.0.1", port)).expect("the server accepts");
-        stream.set_nodelay(true).expect("a TCP option");
+        let stream = TcpStream::connect(("127.0.0.1", port)).expect("connect to server");
+        stream.set_nodelay(true).expect("set TCP_NODELAY");
         Client { stream, buf: Vec::new() }
     }
 
-    /// Sends requests and waits for so many replies, which must not be errors.
+    /// Sends encoded requests and waits for `replies` replies, none of which may be an error.
     pub fn send_all(&mut self, requests: &[u8], mut replies: usize) {
-        self.stream.write_all(requests).expect("the server reads");
+        self.stream.write_all(requests).expect("send requests");
         let mut chunk = [0; 65536];
         while replies > 0 {
             while let Some(end) = reply_end(&self.buf, 0) {
@@ -39,37 +38,37 @@ impl Client {
                 replies -= 1;
             }
             if replies > 0 {
-                let n = self.stream.read(&mut chunk).expect("the server answers");
+                let n = self.stream.read(&mut chunk).expect("read reply");
                 assert!(n > 0, "the server closed the connection");
                 self.buf.extend_from_slice(&chunk[..n]);
             }
         }
     }
 
-    /// Sends one request given as words and returns the whole reply as text.
-    pub fn ask(&mut self, words: &[&[u8]]) -> String {
+    /// Sends one request and returns the raw reply as text.
+    pub fn request(&mut self, args: &[&[u8]]) -> String {
         let mut request = Vec::new();
-        encode(&mut request, words);
-        self.stream.write_all(&request).expect("the server reads");
+        encode(&mut request, args);
+        self.stream.write_all(&request).expect("send request");
         loop {
             if let Some(end) = reply_end(&self.buf, 0) {
                 let reply: Vec<u8> = self.buf.drain(..end).collect();
                 return String::from_utf8_lossy(&reply).into_owned();
             }
             let mut chunk = [0; 65536];
-            let n = self.stream.read(&mut chunk).expect("the server answers");
+            let n = self.stream.read(&mut chunk).expect("read reply");
             assert!(n > 0, "the server closed the connection");
             self.buf.extend_from_slice(&chunk[..n]);
         }
     }
 
-    /// One request of words separated by blanks.
+    /// Sends one request whose arguments are separated by spaces.
     pub fn line(&mut self, line: &str) -> String {
-        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        self.ask(&words)
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        self.request(&args)
     }
 
-    /// A number field of INFO.
+    /// Returns a numeric INFO field, or NaN if it is missing.
     pub fn info(&mut self, section: &str, field: &str) -> f64 {
         let text = self.line(&format!("INFO {section}"));
         let found = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
@@ -77,7 +76,7 @@ impl Client {
     }
 }
 
-/// Where the reply at `at` ends, if it is complete.
+/// Returns the end offset of the reply that starts at `at`, or `None` if it is incomplete.
 fn reply_end(buf: &[u8], at: usize) -> Option<usize> {
     let line_end = at + buf.get(at..)?.windows(2).position(|w| w == b"\r\n")?;
     let number = || std::str::from_utf8(&buf[at + 1..line_end]).ok()?.parse::<i64>().ok();
@@ -93,65 +92,65 @@ fn reply_end(buf: &[u8], at: usize) -> Option<usize> {
     }
 }
 
-/// Many connections that send pipelines in turn.
-pub struct Fleet {
+/// A set of connections that take turns sending pipelines.
+pub struct LoadGenerator {
     streams: Vec<TcpStream>,
     request: Vec<u8>,
     chunk: Vec<u8>,
 }
 
-impl Fleet {
-    /// Connects `n` times.
-    pub fn connect(port: u16, n: usize) -> Fleet {
+impl LoadGenerator {
+    /// Opens `n` connections.
+    pub fn connect(port: u16, n: usize) -> LoadGenerator {
         let connect = |_| {
-            let stream = TcpStream::connect(("127.0.0.1", port)).expect("the server accepts");
-            stream.set_nodelay(true).expect("a TCP option");
+            let stream = TcpStream::connect(("127.0.0.1", port)).expect("connect to server");
+            stream.set_nodelay(true).expect("set TCP_NODELAY");
             stream
         };
-        Fleet { streams: (0..n).map(connect).collect(), request: Vec::new(), chunk: vec![0; 1 << 20] }
+        LoadGenerator { streams: (0..n).map(connect).collect(), request: Vec::new(), chunk: vec![0; 1 << 20] }
     }
 
-    /// Each connection sends `pipeline` requests made by `make` and then reads their replies, `reply` bytes
-    /// each. Returns the number of requests.
-    pub fn round(&mut self, pipeline: usize, reply: usize, make: &mut dyn FnMut(&mut Vec<u8>)) -> usize {
+    /// Sends `pipeline` requests built by `make` on each connection and then reads the replies, which must be
+    /// `reply_len` bytes each. Returns the total number of requests.
+    pub fn round(&mut self, pipeline: usize, reply_len: usize, make: &mut dyn FnMut(&mut Vec<u8>)) -> usize {
         for stream in &mut self.streams {
             self.request.clear();
             (0..pipeline).for_each(|_| make(&mut self.request));
-            stream.write_all(&self.request).expect("the server reads");
+            stream.write_all(&self.request).expect("send requests");
         }
         for stream in &mut self.streams {
-            let mut left = pipeline * reply;
-            while left > 0 {
-                let max = left.min(self.chunk.len());
-                let n = stream.read(&mut self.chunk[..max]).expect("the server answers");
+            let mut remaining = pipeline * reply_len;
+            while remaining > 0 {
+                let max = remaining.min(self.chunk.len());
+                let n = stream.read(&mut self.chunk[..max]).expect("read replies");
                 assert!(n > 0, "the server closed the connection");
                 assert!(
-                    self.chunk[0] != b'-' || left < pipeline * reply,
-                    "an error reply: {}",
-                    show(&self.chunk[..n])
+                    self.chunk[0] != b'-' || remaining < pipeline * reply_len,
+                    "error reply: {}",
+                    preview(&self.chunk[..n])
                 );
-                left -= n;
+                remaining -= n;
             }
         }
         self.streams.len() * pipeline
     }
 }
 
-impl Fleet {
-    /// Reads so many bytes from each connection, and expects them to be there soon: what is pushed.
+impl LoadGenerator {
+    /// Reads `bytes` bytes of pushed messages from each connection.
     pub fn read(&mut self, bytes: usize) {
         for stream in &mut self.streams {
-            let mut left = bytes;
-            while left > 0 {
-                let max = left.min(self.chunk.len());
-                let n = stream.read(&mut self.chunk[..max]).expect("the server pushes");
+            let mut remaining = bytes;
+            while remaining > 0 {
+                let max = remaining.min(self.chunk.len());
+                let n = stream.read(&mut self.chunk[..max]).expect("read pushed messages");
                 assert!(n > 0, "the server closed the connection");
-                left -= n;
+                remaining -= n;
             }
         }
     }
 }
 
-fn show(bytes: &[u8]) -> String {
+fn preview(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned()
 }

@@ -1,41 +1,40 @@
-//! Documents beside RedisJSON, where `AIKV_REJSON=PROGRAM:MODULE` says which program and which module.
+//! JSON benchmarks against RedisJSON. `AIKV_REJSON=PROGRAM:MODULE` names the server binary and the module.
 
-use crate::client::{Client, Fleet, encode};
-use crate::load::Row;
-use crate::peer::Kind;
-use crate::probes::{all, line};
-use crate::{Limit, Line, start};
+use crate::client::{Client, LoadGenerator, encode};
+use crate::load::Benchmark;
+use crate::peer::ServerKind;
+use crate::probes::{all_servers, bench_result};
+use crate::{BenchResult, Goal, start};
 
-/// Bytes of a document.
+/// Size of a document in bytes.
 const SIZE: usize = 1024;
-/// Most of the rival's CPU.
-const LIMIT: f64 = 0.6;
-/// A number that stays as long as it is.
-const REPLY: usize = "$9\r\n[1000000]\r\n".len();
+/// Maximum ratio to the CPU time of RedisJSON.
+const MAX_RATIO: f64 = 0.6;
+/// Reply length. The counter keeps its number of digits during a run.
+const REPLY_LEN: usize = "$9\r\n[1000000]\r\n".len();
 
-/// The rows.
-pub const ROWS: &[Row] = &[
-    Row {
+pub const BENCHMARKS: &[Benchmark] = &[
+    Benchmark {
         name: "JSON.GET of a path in 1 KiB, pipeline 16",
         pipeline: 16,
-        prepare: one,
+        prepare: create_document,
         make: |out, _| encode(out, &[b"JSON.GET", b"doc", PATH]),
-        reply: REPLY,
-        limit: LIMIT,
+        reply_len: REPLY_LEN,
+        max_ratio: MAX_RATIO,
     },
-    Row {
+    Benchmark {
         name: "JSON.NUMINCRBY of a path in 1 KiB, pipeline 16",
         pipeline: 16,
-        prepare: one,
+        prepare: create_document,
         make: |out, _| encode(out, &[b"JSON.NUMINCRBY", b"doc", PATH, b"1"]),
-        reply: REPLY,
-        limit: LIMIT,
+        reply_len: REPLY_LEN,
+        max_ratio: MAX_RATIO,
     },
 ];
 
 const PATH: &[u8] = b"$.counters.visits";
 
-/// A document as applications have them: objects in objects, numbers, short and long strings.
+/// Builds a typical application document with nested objects, numbers, and short and long strings.
 fn document(id: u64) -> String {
     let logins: Vec<String> = (0..8)
         .map(|n| format!(r#"{{"at":{},"what":"login","from":"10.0.0.{n}"}}"#, 1_700_000_000 + n))
@@ -47,27 +46,28 @@ fn document(id: u64) -> String {
         logins.join(",")
     );
     text.retain(|c| c != '\n');
-    let left = (SIZE - 2).saturating_sub(text.len());
-    text + &"x".repeat(left) + "\"}"
+    let padding = (SIZE - 2).saturating_sub(text.len());
+    text + &"x".repeat(padding) + "\"}"
 }
 
-fn one(client: &mut Client, _: u16) {
-    client.ask(&[b"JSON.SET", b"doc", b"$", document(0).as_bytes()]);
+fn create_document(client: &mut Client, _: u16) {
+    client.request(&[b"JSON.SET", b"doc", b"$", document(0).as_bytes()]);
 }
 
-/// Memory of a document among many, by what the server says it uses.
-pub fn memory(rivals: &[Kind]) -> Vec<Line> {
+/// Measures `used_memory` per document for 100,000 documents.
+pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const DOCUMENTS: u64 = 100_000;
-    if !Kind::RedisJson.is_installed() {
+    if !ServerKind::RedisJson.is_installed() {
         return Vec::new();
     }
     let measure = |kind| {
-        let peer = start(kind, &[]);
-        let (mut client, mut fleet) = (Client::connect(peer.port), Fleet::connect(peer.port, 10));
+        let server = start(kind, &[]);
+        let (mut client, mut generator) =
+            (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
         let before = client.info("memory", "used_memory");
         let mut next = 0;
         while next < DOCUMENTS {
-            fleet.round(100, "+OK\r\n".len(), &mut |out| {
+            generator.round(100, "+OK\r\n".len(), &mut |out| {
                 let (key, text) = (format!("doc:{next:06}"), document(next));
                 encode(out, &[b"JSON.SET", key.as_bytes(), b"$", text.as_bytes()]);
                 next += 1;
@@ -75,13 +75,14 @@ pub fn memory(rivals: &[Kind]) -> Vec<Line> {
         }
         (client.info("memory", "used_memory") - before) / DOCUMENTS as f64
     };
-    let figures = all(&[Kind::RedisJson]).map(measure).collect();
-    let line = line("JSON document of 1 KiB, 100k of them", figures, "bytes", Limit::Ratio(0.7));
-    vec![in_last_column(line, rivals)]
+    let values = all_servers(&[ServerKind::RedisJson]).map(measure).collect();
+    let result =
+        bench_result("JSON document of 1 KiB, 100k documents", values, "bytes", Goal::RatioAtMost(0.7));
+    vec![in_json_column(result, baselines)]
 }
 
-/// The figure of the Redis with JSON, behind those of the rivals, which have none.
-pub fn in_last_column(mut line: Line, rivals: &[Kind]) -> Line {
-    line.theirs.splice(..0, rivals.iter().map(|_| f64::NAN));
-    line
+/// Moves the RedisJSON value to its own column by inserting empty cells for the other baselines.
+pub fn in_json_column(mut result: BenchResult, baselines: &[ServerKind]) -> BenchResult {
+    result.baselines.splice(..0, baselines.iter().map(|_| f64::NAN));
+    result
 }

@@ -1,131 +1,234 @@
-//! The rows: one kind of request each, by the CPU a server spends on one.
+//! Request benchmarks. Each sends one kind of request and measures the server's CPU time per request.
 
-use crate::client::{Client, Fleet, encode};
-use crate::peer::{Kind, Peer};
-use crate::probes::all;
-use crate::{Limit, Line};
+use crate::client::{Client, LoadGenerator, encode};
+use crate::peer::{ServerKind, ServerProcess};
+use crate::probes::all_servers;
+use crate::{BenchResult, Goal};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-/// Keys that requests pick from.
+/// Number of keys that requests choose from.
 const KEYS: u64 = 1_000_000;
-/// Connections.
 const CONNECTIONS: usize = 50;
-/// How long one server is driven at a time: a shared machine changes its speed within a second, and all
-/// servers are to feel that alike.
+/// How long one server is driven before switching to the next. The speed of a shared machine varies within a
+/// second, so short turns expose all servers to the same conditions.
 pub const TURN: Duration = Duration::from_millis(70);
-/// Turns of each server in a round.
-const TURNS: usize = 10;
-/// The first turns do not count.
-const WARMING_TURNS: usize = 4;
+/// Turns per server in one round.
+const TURNS_PER_ROUND: usize = 10;
+/// Initial turns that are not measured.
+const WARMUP_TURNS: usize = 4;
 
-/// A kind of request.
-pub struct Row {
-    /// Its name in the table.
+/// A benchmark of one kind of request.
+pub struct Benchmark {
+    /// Identifies the benchmark's row in `docs/performance.md`.
     pub name: &'static str,
-    /// Requests sent at once on each connection.
+    /// Pipeline depth of each connection.
     pub pipeline: usize,
-    /// Fills the server.
+    /// Populates the server, given a client and the port.
     pub prepare: fn(&mut Client, u16),
-    /// Makes a request; the number is random.
+    /// Encodes one request from a random number.
     pub make: fn(&mut Vec<u8>, u64),
-    /// Bytes of a reply.
-    pub reply: usize,
-    /// What the ratio has to stay below.
-    pub limit: f64,
+    /// Length of each reply in bytes.
+    pub reply_len: usize,
+    /// Goal: the maximum ratio to the best baseline.
+    pub max_ratio: f64,
 }
 
 const VALUE: &[u8; 64] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// All rows.
-pub const ROWS: &[Row] = &[
-    Row { name: "GET pipeline 64", pipeline: 64, prepare: strings, make: get, reply: 71, limit: 0.45 },
-    Row { name: "SET pipeline 64", pipeline: 64, prepare: strings, make: set, reply: 5, limit: 0.45 },
-    Row { name: "GET pipeline 16", pipeline: 16, prepare: strings, make: get, reply: 71, limit: 0.72 },
-    Row { name: "SET pipeline 16", pipeline: 16, prepare: strings, make: set, reply: 5, limit: 0.60 },
-    Row { name: "GET pipeline 1", pipeline: 1, prepare: strings, make: get, reply: 71, limit: 0.80 },
-    Row { name: "SET pipeline 1", pipeline: 1, prepare: strings, make: set, reply: 5, limit: 0.88 },
-    Row { name: "INCR pipeline 64", pipeline: 64, prepare: counters, make: incr, reply: 10, limit: 0.45 },
-    Row { name: "GET of 64 KiB", pipeline: 1, prepare: big, make: get_big, reply: BIG + 10, limit: 0.80 },
-    Row { name: "SET of 64 KiB", pipeline: 1, prepare: big, make: set_big, reply: 5, limit: 0.80 },
-    Row { name: "GET of 1 MiB", pipeline: 1, prepare: huge, make: get_big, reply: HUGE + 12, limit: 0.80 },
-    Row { name: "SET of 1 MiB", pipeline: 1, prepare: huge, make: set_huge, reply: 5, limit: 0.80 },
-    Row { name: "ZADD pipeline 64", pipeline: 64, prepare: zset, make: zadd, reply: 4, limit: 0.50 },
-    Row { name: "ZRANGE_100", pipeline: 16, prepare: zset, make: zrange_100, reply: 2306, limit: 0.50 },
-    Row {
+pub const BENCHMARKS: &[Benchmark] = &[
+    Benchmark {
+        name: "GET pipeline 64",
+        pipeline: 64,
+        prepare: strings,
+        make: get,
+        reply_len: 71,
+        max_ratio: 0.45,
+    },
+    Benchmark {
+        name: "SET pipeline 64",
+        pipeline: 64,
+        prepare: strings,
+        make: set,
+        reply_len: 5,
+        max_ratio: 0.45,
+    },
+    Benchmark {
+        name: "GET pipeline 16",
+        pipeline: 16,
+        prepare: strings,
+        make: get,
+        reply_len: 71,
+        max_ratio: 0.72,
+    },
+    Benchmark {
+        name: "SET pipeline 16",
+        pipeline: 16,
+        prepare: strings,
+        make: set,
+        reply_len: 5,
+        max_ratio: 0.60,
+    },
+    Benchmark {
+        name: "GET pipeline 1",
+        pipeline: 1,
+        prepare: strings,
+        make: get,
+        reply_len: 71,
+        max_ratio: 0.80,
+    },
+    Benchmark {
+        name: "SET pipeline 1",
+        pipeline: 1,
+        prepare: strings,
+        make: set,
+        reply_len: 5,
+        max_ratio: 0.88,
+    },
+    Benchmark {
+        name: "INCR pipeline 64",
+        pipeline: 64,
+        prepare: counters,
+        make: incr,
+        reply_len: 10,
+        max_ratio: 0.45,
+    },
+    Benchmark {
+        name: "GET of 64 KiB",
+        pipeline: 1,
+        prepare: big,
+        make: get_big,
+        reply_len: BIG + 10,
+        max_ratio: 0.80,
+    },
+    Benchmark {
+        name: "SET of 64 KiB",
+        pipeline: 1,
+        prepare: big,
+        make: set_big,
+        reply_len: 5,
+        max_ratio: 0.80,
+    },
+    Benchmark {
+        name: "GET of 1 MiB",
+        pipeline: 1,
+        prepare: huge,
+        make: get_big,
+        reply_len: HUGE + 12,
+        max_ratio: 0.80,
+    },
+    Benchmark {
+        name: "SET of 1 MiB",
+        pipeline: 1,
+        prepare: huge,
+        make: set_huge,
+        reply_len: 5,
+        max_ratio: 0.80,
+    },
+    Benchmark {
+        name: "ZADD pipeline 64",
+        pipeline: 64,
+        prepare: zset,
+        make: zadd,
+        reply_len: 4,
+        max_ratio: 0.50,
+    },
+    Benchmark {
+        name: "ZRANGE_100",
+        pipeline: 16,
+        prepare: zset,
+        make: zrange_100,
+        reply_len: 2306,
+        max_ratio: 0.50,
+    },
+    Benchmark {
         name: "EVAL pipeline 16",
         pipeline: 16,
         prepare: strings_and_script,
         make: eval,
-        reply: 71,
-        limit: 0.50,
+        reply_len: 71,
+        max_ratio: 0.50,
     },
-    Row {
+    Benchmark {
         name: "EVALSHA pipeline 16",
         pipeline: 16,
         prepare: strings_and_script,
         make: evalsha,
-        reply: 71,
-        limit: 0.50,
+        reply_len: 71,
+        max_ratio: 0.50,
     },
-    Row { name: "LPUSH pipeline 64", pipeline: 64, prepare: long_list, make: lpush, reply: 11, limit: 0.50 },
-    Row {
+    Benchmark {
+        name: "LPUSH pipeline 64",
+        pipeline: 64,
+        prepare: long_list,
+        make: lpush,
+        reply_len: 11,
+        max_ratio: 0.50,
+    },
+    Benchmark {
         name: "LRANGE_100 pipeline 16",
         pipeline: 16,
         prepare: list,
         make: lrange,
-        reply: 2306,
-        limit: 0.50,
+        reply_len: 2306,
+        max_ratio: 0.50,
     },
-    Row {
+    Benchmark {
         name: "HSET pipeline 64",
         pipeline: 64,
         prepare: big_hash,
         make: |out, n| encode(out, &[b"HSET", b"hash", &key(n), VALUE_16]),
-        reply: 4,
-        limit: 0.50,
+        reply_len: 4,
+        max_ratio: 0.50,
     },
-    Row {
+    Benchmark {
         name: "SADD pipeline 64",
         pipeline: 64,
         prepare: |_, _| {},
         make: |out, n| encode(out, &[b"SADD", b"set", format!("{n:016x}").as_bytes()]),
-        reply: 4,
-        limit: 0.50,
+        reply_len: 4,
+        max_ratio: 0.50,
     },
-    Row {
+    Benchmark {
         name: "HGETALL_50 pipeline 16",
         pipeline: 16,
         prepare: hash_of_50,
         make: |out, _| encode(out, &[b"HGETALL", b"hash"]),
-        reply: 6 + 50 * (14 + 23),
-        limit: 0.50,
+        reply_len: 6 + 50 * (14 + 23),
+        max_ratio: 0.50,
     },
-    Row {
+    Benchmark {
         name: "MULTI of 10 SETs, pipeline 4",
         pipeline: 4,
         prepare: strings,
         make: multi,
-        reply: 5 + 10 * 9 + 5 + 10 * 5,
-        limit: 0.50,
+        reply_len: 5 + 10 * 9 + 5 + 10 * 5,
+        max_ratio: 0.50,
     },
-    Row {
+    Benchmark {
         name: "MGET of 10 keys, pipeline 16",
         pipeline: 16,
         prepare: strings,
         make: mget,
-        reply: 5 + 10 * 71,
-        limit: 0.50,
+        reply_len: 5 + 10 * 71,
+        max_ratio: 0.50,
     },
-    Row {
+    Benchmark {
         name: "MSET of 10 keys, pipeline 16",
         pipeline: 16,
         prepare: strings,
         make: mset,
-        reply: 5,
-        limit: 0.50,
+        reply_len: 5,
+        max_ratio: 0.50,
     },
-    Row { name: "XADD pipeline 64", pipeline: 64, prepare: stream, make: xadd, reply: 31, limit: 0.60 },
+    Benchmark {
+        name: "XADD pipeline 64",
+        pipeline: 64,
+        prepare: stream,
+        make: xadd,
+        reply_len: 31,
+        max_ratio: 0.60,
+    },
     small("HGET, hashes of 5", hashes::<5>, hget::<5>, 23, 0.40),
     small("HGET, hashes of 20", hashes::<20>, hget::<20>, 23, 0.40),
     small("HGET, hashes of 100", hashes::<100>, hget::<100>, 23, 0.40),
@@ -146,89 +249,90 @@ pub const ROWS: &[Row] = &[
     small("ZADD, sorted sets of 100", zsets::<100>, zadd_small::<100>, 4, 0.50),
 ];
 
-/// A row about many small collections, at pipeline 64.
+/// Defines a benchmark on many small collections at pipeline depth 64.
 const fn small(
     name: &'static str,
     prepare: fn(&mut Client, u16),
     make: fn(&mut Vec<u8>, u64),
-    reply: usize,
-    limit: f64,
-) -> Row {
-    Row { name, pipeline: 64, prepare, make, reply, limit }
+    reply_len: usize,
+    max_ratio: f64,
+) -> Benchmark {
+    Benchmark { name, pipeline: 64, prepare, make, reply_len, max_ratio }
 }
 
-/// How many collections there are of `OF` elements: too many for the processor's caches.
-const fn collections<const OF: u64>() -> u64 {
-    if OF < 50 { 200_000 } else { 40_000 }
+/// Returns how many collections of `SIZE` elements to create, which is too many for the CPU caches.
+const fn collection_count<const SIZE: u64>() -> u64 {
+    if SIZE < 50 { 200_000 } else { 40_000 }
 }
 
-/// The key of a random one.
-fn any<const OF: u64>(n: u64) -> [u8; 16] {
-    key(n % collections::<OF>())
+/// Returns the key of a random collection.
+fn random_collection<const SIZE: u64>(n: u64) -> [u8; 16] {
+    key(n % collection_count::<SIZE>())
 }
 
-/// The name of a random element.
-fn one<const OF: u64>(n: u64) -> Vec<u8> {
-    element((n >> 24) % OF)
+/// Returns the name of a random element.
+fn random_element<const SIZE: u64>(n: u64) -> Vec<u8> {
+    element((n >> 24) % SIZE)
 }
 
 fn element(n: u64) -> Vec<u8> {
     format!("field:{}", 100 + n).into_bytes()
 }
 
-/// Makes the collections; `add` gives the arguments that add element `n`.
-fn collect<const OF: u64>(port: u16, command: &[u8], add: fn(&mut Vec<Vec<u8>>, u64)) {
-    let (mut next, mut fleet) = (0, Fleet::connect(port, 10));
-    while next < collections::<OF>() {
-        fleet.round(20, format!(":{OF}\r\n").len(), &mut |out| {
+/// Creates the collections. `add` appends the arguments for element `n`.
+fn create_collections<const SIZE: u64>(port: u16, command: &[u8], add: fn(&mut Vec<Vec<u8>>, u64)) {
+    let (mut next, mut generator) = (0, LoadGenerator::connect(port, 10));
+    while next < collection_count::<SIZE>() {
+        generator.round(20, format!(":{SIZE}\r\n").len(), &mut |out| {
             let mut args = vec![command.to_vec(), key(next).to_vec()];
-            (0..OF).for_each(|n| add(&mut args, n));
+            (0..SIZE).for_each(|n| add(&mut args, n));
             encode(out, &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
             next += 1;
         });
     }
 }
 
-fn hashes<const OF: u64>(_: &mut Client, port: u16) {
-    collect::<OF>(port, b"HSET", |args, n| args.extend([element(n), VALUE_16.to_vec()]));
+fn hashes<const SIZE: u64>(_: &mut Client, port: u16) {
+    create_collections::<SIZE>(port, b"HSET", |args, n| args.extend([element(n), VALUE_16.to_vec()]));
 }
 
-fn sets<const OF: u64>(_: &mut Client, port: u16) {
-    collect::<OF>(port, b"SADD", |args, n| args.push(element(n)));
+fn sets<const SIZE: u64>(_: &mut Client, port: u16) {
+    create_collections::<SIZE>(port, b"SADD", |args, n| args.push(element(n)));
 }
 
-fn zsets<const OF: u64>(_: &mut Client, port: u16) {
-    collect::<OF>(port, b"ZADD", |args, n| args.extend([(100 + 7 * n).to_string().into_bytes(), element(n)]));
+fn zsets<const SIZE: u64>(_: &mut Client, port: u16) {
+    create_collections::<SIZE>(port, b"ZADD", |args, n| {
+        args.extend([(100 + 7 * n).to_string().into_bytes(), element(n)])
+    });
 }
 
-fn hget<const OF: u64>(out: &mut Vec<u8>, n: u64) {
-    encode(out, &[b"HGET", &any::<OF>(n), &one::<OF>(n)]);
+fn hget<const SIZE: u64>(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"HGET", &random_collection::<SIZE>(n), &random_element::<SIZE>(n)]);
 }
 
-fn hset<const OF: u64>(out: &mut Vec<u8>, n: u64) {
-    encode(out, &[b"HSET", &any::<OF>(n), &one::<OF>(n), VALUE_16]);
+fn hset<const SIZE: u64>(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"HSET", &random_collection::<SIZE>(n), &random_element::<SIZE>(n), VALUE_16]);
 }
 
-fn sismember<const OF: u64>(out: &mut Vec<u8>, n: u64) {
-    encode(out, &[b"SISMEMBER", &any::<OF>(n), &one::<OF>(n)]);
+fn sismember<const SIZE: u64>(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"SISMEMBER", &random_collection::<SIZE>(n), &random_element::<SIZE>(n)]);
 }
 
-fn sadd<const OF: u64>(out: &mut Vec<u8>, n: u64) {
-    encode(out, &[b"SADD", &any::<OF>(n), &one::<OF>(n)]);
+fn sadd<const SIZE: u64>(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"SADD", &random_collection::<SIZE>(n), &random_element::<SIZE>(n)]);
 }
 
-fn zscore<const OF: u64>(out: &mut Vec<u8>, n: u64) {
-    encode(out, &[b"ZSCORE", &any::<OF>(n), &one::<OF>(n)]);
+fn zscore<const SIZE: u64>(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"ZSCORE", &random_collection::<SIZE>(n), &random_element::<SIZE>(n)]);
 }
 
-fn zadd_small<const OF: u64>(out: &mut Vec<u8>, n: u64) {
+fn zadd_small<const SIZE: u64>(out: &mut Vec<u8>, n: u64) {
     let score = (100 + (n >> 10) % 900).to_string();
-    encode(out, &[b"ZADD", &any::<OF>(n), score.as_bytes(), &one::<OF>(n)]);
+    encode(out, &[b"ZADD", &random_collection::<SIZE>(n), score.as_bytes(), &random_element::<SIZE>(n)]);
 }
 
-/// The script of the rows EVAL and EVALSHA.
+/// The script of the EVAL and EVALSHA benchmarks, followed by its SHA-1.
 const SCRIPT: &[u8] = b"return redis.call('get',KEYS[1])";
-/// Its digest.
 const SHA: &[u8] = b"fd758d1589d044dd850a6f05d52f2eefd27f033f";
 
 fn key(n: u64) -> [u8; 16] {
@@ -242,16 +346,16 @@ fn strings(_: &mut Client, port: u16) {
     fill(port, VALUE);
 }
 
-/// Counters of seven digits, which stay that long, so that the length of replies is known.
+/// Creates counters that keep seven digits during a run, so that the reply length is known.
 fn counters(_: &mut Client, port: u16) {
     fill(port, b"1000000");
 }
 
 fn fill(port: u16, value: &[u8]) {
     let mut next = 0;
-    let mut fleet = Fleet::connect(port, 10);
+    let mut generator = LoadGenerator::connect(port, 10);
     while next < KEYS {
-        fleet.round(100, 5, &mut |out| {
+        generator.round(100, 5, &mut |out| {
             encode(out, &[b"SET", &key(next), value]);
             next += 1;
         });
@@ -260,7 +364,7 @@ fn fill(port: u16, value: &[u8]) {
 
 fn strings_and_script(client: &mut Client, port: u16) {
     strings(client, port);
-    client.ask(&[b"SCRIPT", b"LOAD", SCRIPT]);
+    client.request(&[b"SCRIPT", b"LOAD", SCRIPT]);
 }
 
 fn eval(out: &mut Vec<u8>, n: u64) {
@@ -289,10 +393,10 @@ fn set(out: &mut Vec<u8>, n: u64) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Bytes of big values.
+/// Sizes of large values in bytes.
 const BIG: usize = 1 << 16;
 const HUGE: usize = 1 << 20;
-/// How many of them there are.
+/// Number of keys with large values.
 const BIG_KEYS: u64 = 100;
 
 fn set_long(out: &mut Vec<u8>, n: u64, bytes: usize) {
@@ -304,9 +408,9 @@ fn set_long(out: &mut Vec<u8>, n: u64, bytes: usize) {
 }
 
 fn fill_long(port: u16, bytes: usize) {
-    let mut fleet = Fleet::connect(port, 1);
+    let mut generator = LoadGenerator::connect(port, 1);
     for n in 0..BIG_KEYS {
-        fleet.round(1, 5, &mut |out| set_long(out, n, bytes));
+        generator.round(1, 5, &mut |out| set_long(out, n, bytes));
     }
 }
 
@@ -330,39 +434,39 @@ fn set_huge(out: &mut Vec<u8>, n: u64) {
     set_long(out, n, HUGE);
 }
 
-/// A transaction of ten SETs counts as one request.
+/// Encodes a transaction of ten SETs, which counts as one request.
 fn multi(out: &mut Vec<u8>, n: u64) {
     out.extend_from_slice(b"*1\r\n$5\r\nMULTI\r\n");
     (0..10).for_each(|i| set(out, n.wrapping_add(i * 7919)));
     out.extend_from_slice(b"*1\r\n$4\r\nEXEC\r\n");
 }
 
-/// Ten keys that have nothing to do with each other.
-fn ten(n: u64) -> [[u8; 16]; 10] {
+/// Returns ten unrelated keys.
+fn ten_keys(n: u64) -> [[u8; 16]; 10] {
     std::array::from_fn(|i| key(n.wrapping_add(i as u64 * 7919)))
 }
 
 fn mget(out: &mut Vec<u8>, n: u64) {
-    let keys = ten(n);
+    let keys = ten_keys(n);
     let mut request: Vec<&[u8]> = vec![b"MGET"];
     request.extend(keys.iter().map(<[u8; 16]>::as_slice));
     encode(out, &request);
 }
 
 fn mset(out: &mut Vec<u8>, n: u64) {
-    let keys = ten(n);
+    let keys = ten_keys(n);
     let mut request: Vec<&[u8]> = vec![b"MSET"];
     request.extend(keys.iter().flat_map(|key| [key.as_slice(), VALUE]));
     encode(out, &request);
 }
 
-/// A sorted set of a million members.
+/// Creates a sorted set of a million members.
 fn zset(_: &mut Client, port: u16) {
     let mut next = 0;
-    let mut fleet = Fleet::connect(port, 10);
+    let mut generator = LoadGenerator::connect(port, 10);
     while next < KEYS {
-        fleet.round(100, 4, &mut |out| {
-            // Neither in the order of their names nor in that of their scores.
+        generator.round(100, 4, &mut |out| {
+            // Insert in neither name order nor score order.
             let n = next * 999_983 % KEYS;
             encode(out, &[b"ZADD", b"zset", (n * 7919 % KEYS).to_string().as_bytes(), &key(n)]);
             next += 1;
@@ -370,12 +474,12 @@ fn zset(_: &mut Client, port: u16) {
     }
 }
 
-/// Gives a member another score.
+/// Encodes a ZADD that changes the score of an existing member.
 fn zadd(out: &mut Vec<u8>, n: u64) {
     encode(out, &[b"ZADD", b"zset", (n / KEYS % KEYS).to_string().as_bytes(), &key(n)]);
 }
 
-/// Reads a hundred members from anywhere.
+/// Encodes a ZRANGE of 100 members from a random rank.
 fn zrange_100(out: &mut Vec<u8>, n: u64) {
     let start = n % (KEYS - 100);
     encode(out, &[b"ZRANGE", b"zset", start.to_string().as_bytes(), (start + 99).to_string().as_bytes()]);
@@ -383,12 +487,12 @@ fn zrange_100(out: &mut Vec<u8>, n: u64) {
 
 const VALUE_16: &[u8; 16] = b"a value of a few";
 
-/// A hash of a million fields.
+/// Creates a hash of a million fields.
 fn big_hash(_: &mut Client, port: u16) {
     let mut next = 0;
-    let mut fleet = Fleet::connect(port, 10);
+    let mut generator = LoadGenerator::connect(port, 10);
     while next < KEYS {
-        fleet.round(100, 4, &mut |out| {
+        generator.round(100, 4, &mut |out| {
             encode(out, &[b"HSET", b"hash", &key(next), VALUE_16]);
             next += 1;
         });
@@ -397,13 +501,13 @@ fn big_hash(_: &mut Client, port: u16) {
 
 fn hash_of_50(client: &mut Client, _: u16) {
     for n in 10..60 {
-        client.ask(&[b"HSET", b"hash", format!("field:{n}").as_bytes(), VALUE_16]);
+        client.request(&[b"HSET", b"hash", format!("field:{n}").as_bytes(), VALUE_16]);
     }
 }
 
 const ELEMENT: &[u8; 16] = b"an element of it";
 
-/// Elements of the list that is pushed to: so many that its length keeps its number of digits.
+/// Initial length of the LPUSH list, large enough that the length keeps its number of digits.
 const LONG_LIST: usize = 10_000_000;
 
 fn long_list(client: &mut Client, _: u16) {
@@ -415,10 +519,10 @@ fn list(client: &mut Client, _: u16) {
 }
 
 fn push_elements(client: &mut Client, count: usize) {
-    const AT_ONCE: usize = 1000;
+    const BATCH_SIZE: usize = 1000;
     let mut request: Vec<&[u8]> = vec![b"RPUSH", b"list"];
-    request.resize(2 + AT_ONCE, ELEMENT);
-    (0..count / AT_ONCE).for_each(|_| drop(client.ask(&request)));
+    request.resize(2 + BATCH_SIZE, ELEMENT);
+    (0..count / BATCH_SIZE).for_each(|_| drop(client.request(&request)));
 }
 
 fn lpush(out: &mut Vec<u8>, _: u64) {
@@ -429,95 +533,99 @@ fn lrange(out: &mut Vec<u8>, _: u64) {
     encode(out, &[b"LRANGE", b"list", b"0", b"99"]);
 }
 
-/// A stream with an ID so high that all IDs of new entries follow from it and are of the same length.
+/// Creates a stream whose last ID is so high that new IDs only increment it and have a constant length.
 fn stream(client: &mut Client, _: u16) {
-    client.ask(&[b"XADD", b"stream", b"9999999999999-1000000000", b"sensor", b"1", b"value", b"2"]);
+    client.request(&[b"XADD", b"stream", b"9999999999999-1000000000", b"sensor", b"1", b"value", b"2"]);
 }
 
 fn xadd(out: &mut Vec<u8>, _: u64) {
     encode(out, &[b"XADD", b"stream", b"*", b"sensor", b"1234", b"value", ELEMENT]);
 }
 
-/// Runs a row. A server that cannot take part, for it does not know the command, has no figure.
-pub fn run(row: &Row, rivals: &[Kind], rounds: usize) -> Line {
-    let start = |kind| catch_unwind(|| Driven::start(Peer::start(kind, &[]), row)).ok();
-    let mut driven: Vec<Option<Driven>> = all(rivals).map(start).collect();
-    in_turn(row.name, row.limit, rounds, &mut driven, |one| {
-        let figure = one.as_mut().and_then(|one| catch_unwind(AssertUnwindSafe(|| one.drive(row))).ok());
-        if figure.is_none() {
-            *one = None;
+/// Runs a benchmark on all servers. A server that does not support the command gets NaN.
+pub fn run(benchmark: &Benchmark, baselines: &[ServerKind], rounds: usize) -> BenchResult {
+    let start = |kind| catch_unwind(|| LoadedServer::start(ServerProcess::start(kind, &[]), benchmark)).ok();
+    let mut servers: Vec<Option<LoadedServer>> = all_servers(baselines).map(start).collect();
+    measure_alternating(benchmark.name, benchmark.max_ratio, rounds, &mut servers, |server| {
+        let value = server
+            .as_mut()
+            .and_then(|server| catch_unwind(AssertUnwindSafe(|| server.drive(benchmark))).ok());
+        if value.is_none() {
+            *server = None;
         }
-        figure.unwrap_or(f64::NAN)
+        value.unwrap_or(f64::NAN)
     })
 }
 
-/// The servers take turns, each figure is the mean of the middle half of its turns.
-pub fn in_turn<T>(
+/// Drives the servers in alternating turns. The value for each server is the interquartile mean of its turns.
+pub fn measure_alternating<T>(
     name: &str,
-    limit: f64,
+    max_ratio: f64,
     rounds: usize,
-    driven: &mut [T],
+    servers: &mut [T],
     mut drive: impl FnMut(&mut T) -> f64,
-) -> Line {
-    let mut figures = vec![Vec::new(); driven.len()];
-    let (turns, mut spent) = (WARMING_TURNS + rounds * TURNS, vec![Duration::ZERO; driven.len()]);
+) -> BenchResult {
+    let mut samples = vec![Vec::new(); servers.len()];
+    let (turns, mut spent) = (WARMUP_TURNS + rounds * TURNS_PER_ROUND, vec![Duration::ZERO; servers.len()]);
     for turn in 0..turns {
-        for ((one, figures), spent) in driven.iter_mut().zip(&mut figures).zip(&mut spent) {
-            // Who takes seconds for one pipeline is not asked as often.
-            if *spent > 3 * TURN * turn as u32 && turn != WARMING_TURNS {
+        for ((server, samples), spent) in servers.iter_mut().zip(&mut samples).zip(&mut spent) {
+            // Skip turns for a server that needs seconds for one pipeline.
+            if *spent > 3 * TURN * turn as u32 && turn != WARMUP_TURNS {
                 continue;
             }
-            let begin = Instant::now();
-            figures.extend(Some(drive(one)).filter(|_| turn >= WARMING_TURNS));
-            *spent += begin.elapsed();
+            let start = Instant::now();
+            samples.extend(Some(drive(server)).filter(|_| turn >= WARMUP_TURNS));
+            *spent += start.elapsed();
         }
     }
-    let mut means = figures.into_iter().map(middle_mean);
-    let ours = means.next().expect("AiKv is always there");
+    let mut means = samples.into_iter().map(interquartile_mean);
+    let aikv = means.next().expect("AiKv is always measured");
     let name = name.to_string();
-    let theirs = means.collect();
-    Line { name, ours, theirs, beside: None, unit: "µs CPU", limit: Limit::Ratio(limit) }
+    let baselines = means.collect();
+    BenchResult {
+        name, aikv, baselines, reference: None, unit: "µs CPU", goal: Goal::RatioAtMost(max_ratio)
+    }
 }
 
-fn middle_mean(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    let middle = &figures[figures.len() / 4..figures.len() - figures.len() / 4];
+fn interquartile_mean(mut samples: Vec<f64>) -> f64 {
+    samples.sort_by(f64::total_cmp);
+    let middle = &samples[samples.len() / 4..samples.len() - samples.len() / 4];
     middle.iter().sum::<f64>() / middle.len() as f64
 }
 
-/// A server, filled and connected to.
-pub struct Driven {
-    peer: Peer,
-    fleet: Fleet,
+/// A populated server with the connections that generate its load.
+pub struct LoadedServer {
+    server: ServerProcess,
+    generator: LoadGenerator,
     seed: u64,
 }
 
-impl Driven {
-    /// Fills a server that has just started, and connects to it.
-    pub fn start(peer: Peer, row: &Row) -> Driven {
-        (row.prepare)(&mut Client::connect(peer.port), peer.port);
-        let fleet = Fleet::connect(peer.port, CONNECTIONS);
-        Driven { peer, fleet, seed: 1 }
+impl LoadedServer {
+    /// Populates a newly started server and connects to it.
+    pub fn start(server: ServerProcess, benchmark: &Benchmark) -> LoadedServer {
+        (benchmark.prepare)(&mut Client::connect(server.port), server.port);
+        let generator = LoadGenerator::connect(server.port, CONNECTIONS);
+        LoadedServer { server, generator, seed: 1 }
     }
 
-    /// Drives it for a round, and measures nothing.
-    pub fn exercise(mut self, row: &Row) {
-        for _ in 0..TURNS {
-            self.drive(row);
+    /// Runs one round without recording results.
+    pub fn exercise(mut self, benchmark: &Benchmark) {
+        for _ in 0..TURNS_PER_ROUND {
+            self.drive(benchmark);
         }
     }
 
-    /// Microseconds of server CPU per request, in one turn.
-    pub fn drive(&mut self, row: &Row) -> f64 {
-        let (begin, cpu) = (Instant::now(), self.peer.cpu_ns());
+    /// Runs one turn and returns the server's CPU time per request in microseconds.
+    pub fn drive(&mut self, benchmark: &Benchmark) -> f64 {
+        let (start, cpu) = (Instant::now(), self.server.cpu_ns());
         let mut requests = 0;
         let seed = &mut self.seed;
-        while begin.elapsed() < TURN {
-            requests += self.fleet.round(row.pipeline, row.reply, &mut |out| {
+        while start.elapsed() < TURN {
+            requests += self.generator.round(benchmark.pipeline, benchmark.reply_len, &mut |out| {
                 *seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                (row.make)(out, *seed >> 20);
+                (benchmark.make)(out, *seed >> 20);
             });
         }
-        (self.peer.cpu_ns() - cpu) as f64 / 1000.0 / requests as f64
+        (self.server.cpu_ns() - cpu) as f64 / 1000.0 / requests as f64
     }
 }

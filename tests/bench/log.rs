@@ -1,11 +1,12 @@
-//! The append-only log under `appendfsync always`: how many writes share a sync, and what reads of other keys
-//! pay for it. Each connection sends its next request when it has its reply. Where it is the rate of writes
-//! that counts, one thread serves all connections: fifty threads would cost more than either server.
+//! AOF benchmarks under `appendfsync always`: write throughput with group commit, and the cost to reads of
+//! other keys. Each connection sends its next request once it has the previous reply. The write throughput
+//! benchmark drives all connections from one thread, because 50 threads would cost more CPU time than any of
+//! the servers.
 
 use crate::client::{Client, encode};
-use crate::peer::Kind;
-use crate::probes::{all, line};
-use crate::{Limit, Line, median, start};
+use crate::peer::ServerKind;
+use crate::probes::{all_servers, bench_result};
+use crate::{BenchResult, Goal, median, start};
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use std::io::{ErrorKind, Read, Write};
@@ -15,11 +16,11 @@ use std::time::{Duration, Instant};
 
 /// How long one server is driven in one round.
 const ROUND: Duration = Duration::from_secs(2);
-/// Rounds; the servers take turns in each.
+/// Number of rounds. The servers take turns in each.
 const ROUNDS: usize = 5;
 
-/// Connections of one kind.
-struct Group {
+/// Connections that send the same kind of request.
+struct ClientGroup {
     connections: usize,
     make: fn(&mut Vec<u8>, u64),
 }
@@ -31,8 +32,8 @@ fn key(kind: &str, n: u64) -> String {
     format!("{kind}:{:06}", n % 100_000)
 }
 
-/// Drives a server with groups of connections; requests per second of each group.
-fn drive(port: u16, groups: &[Group]) -> Vec<f64> {
+/// Drives a server with one thread per connection. Returns the requests per second of each group.
+fn drive(port: u16, groups: &[ClientGroup]) -> Vec<f64> {
     let stop = Arc::new(AtomicBool::new(false));
     let counts: Vec<Arc<AtomicU64>> = groups.iter().map(|_| Arc::default()).collect();
     let mut threads = Vec::new();
@@ -52,25 +53,26 @@ fn drive(port: u16, groups: &[Group]) -> Vec<f64> {
             }));
         }
     }
-    let begin = Instant::now();
+    let start = Instant::now();
     std::thread::sleep(ROUND);
-    let figures = counts.iter().map(|count| count.load(Ordering::Relaxed) as f64);
-    let seconds = begin.elapsed().as_secs_f64();
-    let figures = figures.map(|count| count / seconds).collect();
+    let rates = counts.iter().map(|count| count.load(Ordering::Relaxed) as f64);
+    let seconds = start.elapsed().as_secs_f64();
+    let rates = rates.map(|count| count / seconds).collect();
     stop.store(true, Ordering::Relaxed);
-    threads.into_iter().for_each(|thread| thread.join().expect("no connection fails"));
-    figures
+    threads.into_iter().for_each(|thread| thread.join().expect("client thread panicked"));
+    rates
 }
 
-/// SETs of 50 connections by one thread, each with so many requests under way; requests per second.
+/// Sends SETs on 50 connections from one thread, with `pipeline` requests in flight on each. Returns the
+/// requests per second.
 fn drive_sets(port: u16, pipeline: usize) -> f64 {
     const REPLY: &[u8] = b"+OK\r\n";
-    let address = format!("127.0.0.1:{port}").parse().expect("an address");
-    let mut poll = Poll::new().expect("epoll");
+    let address = format!("127.0.0.1:{port}").parse().expect("valid address");
+    let mut poll = Poll::new().expect("create epoll instance");
     let connect = |i| {
-        let mut stream = TcpStream::connect(address).expect("the server accepts");
-        poll.registry().register(&mut stream, Token(i), Interest::READABLE).expect("epoll takes it");
-        // Bytes of replies that are still to come.
+        let mut stream = TcpStream::connect(address).expect("connect to server");
+        poll.registry().register(&mut stream, Token(i), Interest::READABLE).expect("register with epoll");
+        // The second value is the number of reply bytes still expected.
         (stream, 0)
     };
     let mut connections: Vec<(TcpStream, usize)> = (0..50).map(connect).collect();
@@ -83,17 +85,17 @@ fn drive_sets(port: u16, pipeline: usize) -> f64 {
             SETS(&mut request, n >> 33);
         }
         *missing = pipeline * REPLY.len();
-        stream.write_all(&request).expect("there is room for a few requests");
+        stream.write_all(&request).expect("a few requests fit in the socket buffer");
     };
     connections.iter_mut().for_each(&mut send);
-    let (begin, mut events, mut chunk) = (Instant::now(), Events::with_capacity(128), [0; 4096]);
-    while begin.elapsed() < ROUND {
-        poll.poll(&mut events, Some(ROUND)).expect("epoll waits");
+    let (start, mut events, mut chunk) = (Instant::now(), Events::with_capacity(128), [0; 4096]);
+    while start.elapsed() < ROUND {
+        poll.poll(&mut events, Some(ROUND)).expect("wait for events");
         for event in &events {
             let connection = &mut connections[event.token().0];
             match connection.0.read(&mut chunk) {
                 Ok(read) => {
-                    assert!(read > 0 && !chunk[..read].contains(&b'-'), "no request fails");
+                    assert!(read > 0 && !chunk[..read].contains(&b'-'), "request failed");
                     connection.1 -= read;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
@@ -105,45 +107,46 @@ fn drive_sets(port: u16, pipeline: usize) -> f64 {
             }
         }
     }
-    count as f64 / begin.elapsed().as_secs_f64()
+    count as f64 / start.elapsed().as_secs_f64()
 }
 
 const OPTIONS: &[&str] = &["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--appendfsync"];
 
-/// SETs of 50 connections under `always`, beside the rivals. The same under `no` shows what the connections
-/// and the client alone allow.
-pub fn sets_under_always(rivals: &[Kind]) -> Vec<Line> {
-    let row = |policy, pipeline, limit| {
+/// Measures SET throughput of 50 connections under `always`. The run under `no` shows the limit that the
+/// network and the client impose.
+pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let measure = |policy, pipeline, goal| {
         let options = [OPTIONS, &[policy]].concat();
-        let peers: Vec<_> = all(rivals).map(|kind| start(kind, &options)).collect();
-        let mut figures = vec![Vec::new(); peers.len()];
+        let servers: Vec<_> = all_servers(baselines).map(|kind| start(kind, &options)).collect();
+        let mut rates = vec![Vec::new(); servers.len()];
         for _ in 0..ROUNDS {
-            for (peer, figures) in peers.iter().zip(&mut figures) {
-                figures.push(drive_sets(peer.port, pipeline));
+            for (server, rates) in servers.iter().zip(&mut rates) {
+                rates.push(drive_sets(server.port, pipeline));
             }
         }
-        let figures = figures.into_iter().map(median).collect();
+        let rates = rates.into_iter().map(median).collect();
         let name = format!("SET, fsync {policy}, 50 clients, pipeline {pipeline}");
-        line(&name, figures, "requests/s", limit)
+        bench_result(&name, rates, "requests/s", goal)
     };
     vec![
-        row("always", 1, Limit::RatioAtLeast(2.0)),
-        row("no", 1, Limit::None),
-        row("always", 16, Limit::RatioAtLeast(2.0)),
+        measure("always", 1, Goal::RatioAtLeast(2.0)),
+        measure("no", 1, Goal::None),
+        measure("always", 16, Goal::RatioAtLeast(2.0)),
     ]
 }
 
-/// GETs of 50 connections while 8 others SET: what `always` costs them, beside `no`.
-pub fn gets_beside_sets(_: &[Kind]) -> Vec<Line> {
-    let peers = ["always", "no"].map(|policy| start(Kind::Aikv, &[OPTIONS, &[policy]].concat()));
-    let mut figures = [Vec::new(), Vec::new()];
-    let mix = [Group { connections: 50, make: GETS }, Group { connections: 8, make: SETS }];
+/// Measures how much GET throughput 50 connections lose under `always` compared with `no` while 8 others send
+/// SETs.
+pub fn gets_during_sets(_: &[ServerKind]) -> Vec<BenchResult> {
+    let servers = ["always", "no"].map(|policy| start(ServerKind::Aikv, &[OPTIONS, &[policy]].concat()));
+    let mut rates = [Vec::new(), Vec::new()];
+    let mix = [ClientGroup { connections: 50, make: GETS }, ClientGroup { connections: 8, make: SETS }];
     for _ in 0..ROUNDS {
-        for (peer, figures) in peers.iter().zip(&mut figures) {
-            figures.push(drive(peer.port, &mix)[0]);
+        for (server, rates) in servers.iter().zip(&mut rates) {
+            rates.push(drive(server.port, &mix)[0]);
         }
     }
-    let [always, no] = figures.map(median);
+    let [always, no] = rates.map(median);
     let lost = (1.0 - always / no) * 100.0;
-    vec![line("GETs of 50 clients lost to 8 SETs, fsync always", vec![lost], "%", Limit::AtMost(20.0))]
+    vec![bench_result("GET throughput lost to 8 writers, fsync always", vec![lost], "%", Goal::AtMost(20.0))]
 }

@@ -1,27 +1,27 @@
-//! Memory of objects that are kept as hashes: made-up ones, and some that look like those of applications.
+//! Memory usage of objects stored as hashes, both synthetic and modeled on real applications.
 
-use crate::client::{Client, Fleet, encode};
-use crate::peer::Kind;
-use crate::probes::{all, line};
-use crate::{Limit, Line, start};
+use crate::client::{Client, LoadGenerator, encode};
+use crate::peer::ServerKind;
+use crate::probes::{all_servers, bench_result};
+use crate::{BenchResult, Goal, start};
 
-/// How many there are of a sort.
+/// Number of hashes in each workload.
 const KEYS: u64 = 200_000;
-/// For hashes that have the same fields.
-const GOAL: Limit = Limit::Ratio(0.6);
+/// Goal for hashes that share their field names.
+const GOAL: Goal = Goal::RatioAtMost(0.6);
 
-/// Fields and values of object `n`; there are as many in each.
-type Make = fn(u64) -> Vec<(String, String)>;
+/// Generates the fields and values of object `n`. All objects of a workload have the same number of fields.
+type MakeFields = fn(u64) -> Vec<(String, String)>;
 
-const SORTS: &[(&str, Make, Limit)] = &[
-    ("hash of 5 fields of 4 B with 8 B", tiny, GOAL),
-    ("hash of 5 fields of 9 B with 16 B", numbered::<5>, GOAL),
-    ("hash of 20 fields of 9 B with 16 B", numbered::<20>, GOAL),
-    ("hash of 100 fields of 9 B with 16 B", numbered::<100>, GOAL),
-    ("hash of a session", session, GOAL),
-    ("hash of a user", user, GOAL),
-    ("hash of a sensor", sensor, GOAL),
-    ("hash of a cart: no two have the same fields", cart, Limit::Ratio(1.0)),
+const WORKLOADS: &[(&str, MakeFields, Goal)] = &[
+    ("hash of 5 fields, 4 B names, 8 B values", tiny, GOAL),
+    ("hash of 5 fields, 9 B names, 16 B values", numbered::<5>, GOAL),
+    ("hash of 20 fields, 9 B names, 16 B values", numbered::<20>, GOAL),
+    ("hash of 100 fields, 9 B names, 16 B values", numbered::<100>, GOAL),
+    ("session hash", session, GOAL),
+    ("user hash", user, GOAL),
+    ("sensor hash", sensor, GOAL),
+    ("cart hash, unique field names", cart, Goal::RatioAtMost(1.0)),
 ];
 
 fn named<const N: usize>(pairs: [(&str, String); N]) -> Vec<(String, String)> {
@@ -36,8 +36,8 @@ fn tiny(n: u64) -> Vec<(String, String)> {
     named(["name", "mail", "city", "born", "seen"].map(|name| (name, format!("v{n:07}"))))
 }
 
-fn numbered<const OF: u64>(n: u64) -> Vec<(String, String)> {
-    (0..OF).map(|field| (format!("field:{}", 100 + field), format!("v{n:015}"))).collect()
+fn numbered<const SIZE: u64>(n: u64) -> Vec<(String, String)> {
+    (0..SIZE).map(|field| (format!("field:{}", 100 + field), format!("v{n:015}"))).collect()
 }
 
 fn session(n: u64) -> Vec<(String, String)> {
@@ -80,14 +80,14 @@ fn cart(n: u64) -> Vec<(String, String)> {
     (1..=4).map(item).collect()
 }
 
-/// Bytes that a server says it uses for one of them, with its key.
-fn bytes_a_key(kind: Kind, make: Make) -> f64 {
-    let peer = start(kind, &[]);
-    let (mut client, mut fleet) = (Client::connect(peer.port), Fleet::connect(peer.port, 10));
+/// Returns `used_memory` per hash, including its key.
+fn bytes_per_key(kind: ServerKind, make: MakeFields) -> f64 {
+    let server = start(kind, &[]);
+    let (mut client, mut generator) = (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
     let before = client.info("memory", "used_memory");
     let (mut next, reply) = (0, format!(":{}\r\n", make(0).len()));
     while next < KEYS {
-        fleet.round(100, reply.len(), &mut |out| {
+        generator.round(100, reply.len(), &mut |out| {
             let (key, pairs) = (format!("user:{next:011}"), make(next));
             let mut args = vec![&b"HSET"[..], key.as_bytes()];
             args.extend(pairs.iter().flat_map(|(field, value)| [field.as_bytes(), value.as_bytes()]));
@@ -98,10 +98,15 @@ fn bytes_a_key(kind: Kind, make: Make) -> f64 {
     (client.info("memory", "used_memory") - before) / KEYS as f64
 }
 
-/// The probe.
-pub fn memory(rivals: &[Kind]) -> Vec<Line> {
-    let line_of = |&(name, make, limit): &(&str, Make, Limit)| {
-        line(name, all(rivals).map(|kind| bytes_a_key(kind, make)).collect(), "bytes a key", limit)
+/// Measures all workloads.
+pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let measure = |&(name, make, goal): &(&str, MakeFields, Goal)| {
+        bench_result(
+            name,
+            all_servers(baselines).map(|kind| bytes_per_key(kind, make)).collect(),
+            "bytes/key",
+            goal,
+        )
     };
-    SORTS.iter().map(line_of).collect()
+    WORKLOADS.iter().map(measure).collect()
 }

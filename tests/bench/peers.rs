@@ -1,19 +1,31 @@
-//! `make bench`: AiKv beside other servers in one run. `AIKV_PEERS=COMMAND:COMMAND` names them; a command may
-//! have options, and begin with `env NAME=VALUE`. Without it they are redis-server and valkey-server, where
-//! they are installed. The server is pinned to one core and the client to another; what counts is the ratio of
-//! server CPU per request to the best of the peers, as the kernel accounts it, because absolute times mean
-//! nothing on a shared machine. Figures of CPU come from several rounds in which the servers take turns.
-//! A peer that does not know a command is left out of its row; other measures it has to know (`--only`).
-//! The nearest rival in Rust, kevy (`cargo install kevy`), is shown where it is installed, but not counted.
+//! `make bench`: compares AiKv with other servers in a single run.
 //!
-//! JSON is compared with the Redis that `AIKV_REJSON=PROGRAM:MODULE` names, and left out without that; so is
-//! BullMQ without `AIKV_BULLMQ` (queue.rs).
-//! `--only WORD` runs the rows whose name holds the word, `--rounds N` sets the rounds, `--write` renews
-//! docs/performance.md and its plot, in which rows that were not run stay as long as the peers are the same.
-//! `--train` compares nothing, and only makes the server do what it is for (`make profile`).
-//! The exit code is 1 if a row is worse than in that table, or misses a goal that it did not miss there.
-//! A kind of request that seems worse is measured three times, and the middle run counts: two processes of one
-//! program can differ by a tenth.
+//! The server is pinned to one core and the client to another. Absolute times mean little on a shared
+//! machine, so the main result is the ratio of AiKv's CPU time per request, as accounted by the kernel, to
+//! that of the best baseline. CPU time is measured over several rounds in which the servers take turns.
+//!
+//! # Environment
+//!
+//! - `AIKV_PEERS=COMMAND:COMMAND` names the baselines. A command may include options and may start with `env
+//!   NAME=VALUE`. The default is `redis-server` and `valkey-server`, if installed. A baseline that does not
+//!   support a command is left out of that request benchmark. The other benchmarks need full support; use
+//!   `--only` to avoid them.
+//! - `AIKV_REJSON=PROGRAM:MODULE` enables the JSON benchmarks against that Redis binary and module.
+//! - `AIKV_BULLMQ=DIR` enables the BullMQ benchmark (see the `queue` module).
+//!
+//! If kevy is installed (`cargo install kevy`), it is shown but does not count toward the goals.
+//!
+//! # Options
+//!
+//! - `--only TEXT` runs the benchmarks whose name contains the text.
+//! - `--rounds N` sets the number of rounds.
+//! - `--write` updates `docs/performance.md` and its chart. Rows that were not run are kept as long as the
+//!   baselines are the same.
+//! - `--train` compares nothing and only runs a training workload for `make profile`.
+//!
+//! The exit code is 1 if a result is worse than in `docs/performance.md` or newly misses its goal. Two
+//! processes of the same binary can differ by 10%, so a request benchmark that appears worse is run three
+//! times and the median counts.
 
 mod client;
 mod freeing;
@@ -34,13 +46,13 @@ mod snapshots;
 mod table;
 mod train;
 
-use peer::{Kind, Peer};
+use peer::{ServerKind, ServerProcess};
 use std::path::{Path, PathBuf};
-use table::Earlier;
-pub use table::{Limit, Line};
+use table::PreviousRun;
+pub use table::{BenchResult, Goal};
 
-/// What the command line asks for.
-struct Options {
+/// Command-line options.
+struct BenchOptions {
     only: Option<String>,
     rounds: usize,
     write: bool,
@@ -53,68 +65,78 @@ fn main() {
         peer::pin_client();
         return train::train();
     }
-    let rivals = peer::rivals();
-    let json = [Kind::RedisJson].into_iter().filter(Kind::is_installed);
-    let nearest = peer::nearest();
-    let peers: Vec<Kind> = rivals.iter().copied().chain(json).chain(nearest).collect();
-    let with_nearest: Vec<Kind> = rivals.iter().copied().chain(nearest).collect();
+    let baselines = peer::baselines();
+    let json = [ServerKind::RedisJson].into_iter().filter(ServerKind::is_installed);
+    let kevy = peer::kevy();
+    let servers: Vec<ServerKind> = baselines.iter().copied().chain(json).chain(kevy).collect();
+    let with_kevy: Vec<ServerKind> = baselines.iter().copied().chain(kevy).collect();
     peer::pin_client();
-    let earlier = std::fs::read_to_string(docs().join("performance.md")).unwrap_or_default();
-    let earlier = Earlier::read(&earlier, &peers, &machine());
-    if earlier.is_empty() {
+    let previous = std::fs::read_to_string(docs_dir().join("performance.md")).unwrap_or_default();
+    let previous = PreviousRun::read(&previous, &servers, &build_and_cpu());
+    if previous.is_empty() {
         println!(
-            "docs/performance.md is of other peers, another processor or kind of build: only goals count"
+            "docs/performance.md is for other baselines, another CPU or another build; checking goals only"
         );
-        assert!(!options.write || options.only.is_none(), "some rows alone cannot take its place");
+        assert!(!options.write || options.only.is_none(), "--write with --only cannot replace these results");
     }
-    let mut lines = Vec::new();
-    let mut add = |line: Line| {
-        line.print(&peers);
-        lines.push(line);
+    let mut results = Vec::new();
+    let mut add = |result: BenchResult| {
+        result.print(&servers);
+        results.push(result);
     };
-    for row in load::ROWS.iter().filter(|row| wanted(&options, row.name)) {
-        add(earlier.confirmed(|| {
-            let mut line = load::run(row, &with_nearest, options.rounds);
-            line.beside = nearest.and_then(|_| line.theirs.pop());
-            line
+    for benchmark in load::BENCHMARKS.iter().filter(|benchmark| is_selected(&options, benchmark.name)) {
+        add(previous.measure_confirmed(|| {
+            let mut result = load::run(benchmark, &with_kevy, options.rounds);
+            result.reference = kevy.and_then(|_| result.baselines.pop());
+            result
         }));
     }
-    if Kind::RedisJson.is_installed() {
-        let rows = json::ROWS.iter().filter(|row| wanted(&options, row.name));
-        rows.for_each(|row| {
-            add(json::in_last_column(load::run(row, &[Kind::RedisJson], options.rounds), &rivals))
+    if ServerKind::RedisJson.is_installed() {
+        let benchmarks = json::BENCHMARKS.iter().filter(|benchmark| is_selected(&options, benchmark.name));
+        benchmarks.for_each(|benchmark| {
+            add(json::in_json_column(
+                load::run(benchmark, &[ServerKind::RedisJson], options.rounds),
+                &baselines,
+            ))
         });
     }
-    for probe in probes::PROBES.iter().filter(|probe| wanted(&options, probe.0)) {
-        (probe.1)(&rivals).into_iter().for_each(&mut add);
+    for probe in probes::PROBES.iter().filter(|probe| is_selected(&options, probe.0)) {
+        (probe.1)(&baselines).into_iter().for_each(&mut add);
     }
-    report(&lines, &peers, &earlier, options.write);
+    report(&results, &servers, &previous, options.write);
 }
 
-fn docs() -> PathBuf {
+fn docs_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
 }
 
-/// Prints the table, writes it if that is wanted, and ends the process with what the comparison says.
-fn report(lines: &[Line], peers: &[Kind], earlier: &Earlier, write: bool) {
-    let table = earlier.table(lines, peers);
+/// Prints the table and writes it if requested. Exits with code 1 if there are regressions.
+fn report(results: &[BenchResult], servers: &[ServerKind], previous: &PreviousRun, write: bool) {
+    let table = previous.table(results, servers);
     println!("\n{table}");
     if write {
         let version = env!("CARGO_PKG_VERSION");
-        let text = format!("{HEAD}\nLast run: AiKv {version}{}\n\n{}", machine(), earlier.merge(&table));
+        let text = format!(
+            "{INTRODUCTION}\nLast run: AiKv {version}{}\n\n{}",
+            build_and_cpu(),
+            previous.merge(&table)
+        );
         let plot = plot::plot(&text);
-        std::fs::write(docs().join("performance.md"), text).expect("docs can be written");
-        std::fs::write(docs().join("performance.svg"), plot).expect("docs can be written");
+        std::fs::write(docs_dir().join("performance.md"), text).expect("write the results");
+        std::fs::write(docs_dir().join("performance.svg"), plot).expect("write the chart");
     }
-    let failures = earlier.failures(lines);
+    let failures = previous.failures(results);
     if !failures.is_empty() {
-        eprintln!("\nWORSE than in docs/performance.md, or newly missed: {}", failures.join("; "));
+        eprintln!(
+            "\nRegressions or newly missed goals compared with docs/performance.md: {}",
+            failures.join("; ")
+        );
         std::process::exit(1);
     }
 }
 
-fn parse_options() -> Options {
-    let mut options = Options { only: None, rounds: 5, write: false, train: false };
+fn parse_options() -> BenchOptions {
+    let mut options = BenchOptions { only: None, rounds: 5, write: false, train: false };
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         match arg.as_str() {
@@ -122,7 +144,7 @@ fn parse_options() -> Options {
             "--rounds" => options.rounds = args.next().and_then(|n| n.parse().ok()).unwrap_or(5),
             "--write" => options.write = true,
             "--train" => options.train = true,
-            // Given by `cargo bench`.
+            // Passed by `cargo bench`.
             "--bench" => {}
             other => {
                 eprintln!("unknown option {other}");
@@ -133,35 +155,50 @@ fn parse_options() -> Options {
     options
 }
 
-fn wanted(options: &Options, name: &str) -> bool {
-    options.only.as_ref().is_none_or(|word| name.contains(word.as_str()))
+fn is_selected(options: &BenchOptions, name: &str) -> bool {
+    options.only.as_ref().is_none_or(|filter| name.contains(filter.as_str()))
 }
 
-const HEAD: &str = "# Performance\n\nWritten by `make bench`: AiKv beside its peers in one run on one machine, \
-the server pinned to one core, the client to another. CPU figures are microseconds of server CPU per request \
-as the kernel accounts them; only ratios mean something on a shared machine. Goals are set by the best of Redis \
-and Valkey; kevy is the nearest rival in Rust.\n";
+const INTRODUCTION: &str = "\
+# Performance
 
-/// How it was built, and where it is measured.
-fn machine() -> String {
-    let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = processor.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    let model = model.map_or("an unknown processor", |(_, model)| model);
+This table compares AiKv with other servers in a single run on one machine. To measure on your own
+machine, run:
+
+    make bench                      # all benchmarks; rewrites this file
+    make bench ROWS='--only GET'    # only benchmarks whose name contains GET
+
+The server is pinned to one core and the client to another. The unit `µs CPU` is microseconds of server
+CPU time per request, as accounted by the kernel. On a shared machine, only the ratios are meaningful.
+
+- **Ratio to best** is AiKv's result divided by the better of Redis and Valkey. Lower is better, except
+  for requests/s. kevy, the closest alternative written in Rust, is shown but does not count.
+- **Status** is `met` or `MISSED` for the goal. `WORSE` marks a ratio that was more than 15% worse than in
+  the previous run.
+
+[Performance notes](design/performance-notes.md) analyzes the missed goals for requests and memory.
+";
+
+/// Describes the build and the CPU, for the "Last run" line.
+fn build_and_cpu() -> String {
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let model = model.map_or("unknown CPU", |(_, model)| model);
     let profiled = if std::env::var_os("AIKV_PROFILED").is_some() {
-        "built with a profile (`make profile`)"
+        "profile-guided build (`make profile`)"
     } else {
-        "as `make` builds it"
+        "default `make` build"
     };
     format!(", {profiled}, {model}.")
 }
 
-/// The middle one of some figures.
-pub fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)
+/// Returns the median, or NaN if there are no values.
+pub fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// Starts a server for a probe.
-pub fn start(kind: Kind, extra: &[&str]) -> Peer {
-    Peer::start(kind, extra)
+/// Starts a server; see [`ServerProcess::start`].
+pub fn start(kind: ServerKind, extra: &[&str]) -> ServerProcess {
+    ServerProcess::start(kind, extra)
 }

@@ -1,16 +1,16 @@
-//! Measures that are not CPU per request: memory per key, stalls while growing, the lag of expiry, the cost
-//! of idle connections.
+//! Benchmarks that measure something other than CPU time per request: memory per key, stalls during growth,
+//! expiry lag and the cost of idle connections.
 
-use crate::client::{Client, Fleet, encode};
+use crate::client::{Client, LoadGenerator, encode};
 use crate::load::TURN;
-use crate::peer::Kind;
-use crate::{Limit, Line, median, start};
+use crate::peer::ServerKind;
+use crate::{BenchResult, Goal, median, start};
 use std::time::{Duration, Instant};
 
-/// A probe gives finished lines.
-type Probe = fn(&[Kind]) -> Vec<Line>;
+/// A benchmark that runs its own setup against the given baselines and returns its results.
+type Probe = fn(&[ServerKind]) -> Vec<BenchResult>;
 
-/// All probes.
+/// All probes, with the names that `--only` matches.
 pub const PROBES: &[(&str, Probe)] = &[
     ("memory per key", memory_per_key),
     ("memory of collections", memory_of_collections),
@@ -20,240 +20,259 @@ pub const PROBES: &[(&str, Probe)] = &[
     ("stalls while growing", stalls),
     ("expiry lag", expiry_lag),
     ("idle connections", idle_connections),
-    ("PUBLISH to 100 subscribers", crate::publish::to_many),
+    ("PUBLISH to 100 subscribers", crate::publish::fan_out),
     ("BullMQ", crate::queue::jobs),
-    ("log: sets under always", crate::log::sets_under_always),
-    ("log: gets beside sets", crate::log::gets_beside_sets),
-    ("replication: the stream", crate::replication::stream),
-    ("replication: full synchronization", crate::replication::full_sync),
-    ("snapshots", crate::snapshots::rates),
-    ("snapshots in the background", crate::snapshots::in_background),
+    ("AOF: SET with fsync always", crate::log::sets_under_always),
+    ("AOF: GET during SET", crate::log::gets_during_sets),
+    ("replication: stream", crate::replication::stream),
+    ("replication: full resync", crate::replication::full_resync),
+    ("RDB: save and load", crate::snapshots::rates),
+    ("RDB: background save", crate::snapshots::in_background),
 ];
 
-/// The kinds that are measured.
-pub fn all(rivals: &[Kind]) -> impl Iterator<Item = Kind> + '_ {
-    std::iter::once(Kind::Aikv).chain(rivals.iter().copied())
+/// Returns AiKv followed by the baselines.
+pub fn all_servers(baselines: &[ServerKind]) -> impl Iterator<Item = ServerKind> + '_ {
+    std::iter::once(ServerKind::Aikv).chain(baselines.iter().copied())
 }
 
-/// A line of figures, ours first.
-pub fn line(name: &str, figures: Vec<f64>, unit: &'static str, limit: Limit) -> Line {
-    let (ours, theirs) = (figures[0], figures[1..].to_vec());
-    Line { name: name.to_string(), ours, theirs, beside: None, unit, limit }
+/// Builds a result from the value for AiKv followed by those for the baselines.
+pub fn bench_result(name: &str, values: Vec<f64>, unit: &'static str, goal: Goal) -> BenchResult {
+    let (aikv, baselines) = (values[0], values[1..].to_vec());
+    BenchResult { name: name.to_string(), aikv, baselines, reference: None, unit, goal }
 }
 
-/// Sets so many keys of 16 bytes to values of 16 bytes; `more` goes behind the value.
-fn fill(fleet: &mut Fleet, keys: u64, more: &[&[u8]]) {
+/// Sets `keys` 16-byte keys to 16-byte values. `options` are appended to each SET.
+fn fill(generator: &mut LoadGenerator, keys: u64, options: &[&[u8]]) {
     let mut next = 0;
     while next < keys {
-        fleet.round(100, 5, &mut |out| {
+        generator.round(100, 5, &mut |out| {
             let key = format!("k{next:015}");
-            encode(out, &[&[b"SET", key.as_bytes(), b"abcdefghijklmnop"], more].concat());
+            encode(out, &[&[b"SET", key.as_bytes(), b"abcdefghijklmnop"], options].concat());
             next += 1;
         });
     }
 }
 
-/// In this time allocators give back what they do not need: jemalloc by default within ten seconds.
-const SETTLING: Duration = Duration::from_secs(11);
+/// Time for allocators to return unused memory to the kernel. By default, jemalloc takes up to ten seconds.
+const PURGE_DELAY: Duration = Duration::from_secs(11);
 
-/// Small keys: what the server says it uses, and what the system has to keep for it.
-fn memory_per_key(rivals: &[Kind]) -> Vec<Line> {
-    let mut lines = Vec::new();
+/// Measures `used_memory` and the resident set size per small key.
+fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let mut results = Vec::new();
     let sets: [(&str, u64, &[&[u8]], f64); 3] = [
         ("16 B + 16 B, 1M keys", 1_000_000, &[], 0.75),
         ("16 B + 16 B, 10M keys", 10_000_000, &[], 0.75),
         ("with a TTL, 1M keys", 1_000_000, &[b"EX", b"100000"], 0.65),
     ];
-    for (name, keys, more, limit) in sets {
+    for (name, keys, options, max_ratio) in sets {
         let measure = |kind| {
-            let peer = start(kind, &[]);
-            let (mut client, mut fleet) = (Client::connect(peer.port), Fleet::connect(peer.port, 10));
-            let mut memory = || [client.info("memory", "used_memory"), peer.resident_bytes()];
+            let server = start(kind, &[]);
+            let (mut client, mut generator) =
+                (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
+            let mut memory = || [client.info("memory", "used_memory"), server.resident_bytes()];
             let before = memory();
-            fill(&mut fleet, keys, more);
-            std::thread::sleep(SETTLING);
+            fill(&mut generator, keys, options);
+            std::thread::sleep(PURGE_DELAY);
             let after = memory();
-            [0, 1].map(|which| (after[which] - before[which]) / keys as f64)
+            [0, 1].map(|index| (after[index] - before[index]) / keys as f64)
         };
-        let figures: Vec<[f64; 2]> = all(rivals).map(measure).collect();
-        let [used, resident] = [0, 1].map(|which| figures.iter().map(|figure| figure[which]).collect());
-        lines.push(line(&format!("memory per key, {name}"), used, "bytes", Limit::Ratio(limit)));
-        lines.push(line(&format!("resident memory per key, {name}"), resident, "bytes", Limit::Ratio(limit)));
+        let values: Vec<[f64; 2]> = all_servers(baselines).map(measure).collect();
+        let [used, resident] = [0, 1].map(|index| values.iter().map(|value| value[index]).collect());
+        results.push(bench_result(
+            &format!("memory per key, {name}"),
+            used,
+            "bytes",
+            Goal::RatioAtMost(max_ratio),
+        ));
+        results.push(bench_result(
+            &format!("resident memory per key, {name}"),
+            resident,
+            "bytes",
+            Goal::RatioAtMost(max_ratio),
+        ));
     }
-    lines
+    results
 }
 
-/// A collection whose memory is measured.
+/// A type of collection whose memory usage is measured.
 pub struct Collection {
     name: &'static str,
-    /// Elements it gets.
+    /// Number of elements.
     len: u64,
-    /// The command that adds some.
+    /// The command that adds elements.
     command: &'static [u8],
-    /// Writes the arguments that add element `n`.
+    /// Appends the arguments for element `n`.
     add: fn(&mut Vec<Vec<u8>>, u64),
-    /// Most bytes an element may take.
-    limit: f64,
+    /// Goal: the maximum bytes per element.
+    max_bytes: f64,
 }
 
 impl Collection {
-    /// Fills a key with elements.
+    /// Adds `len` elements to `key`.
     pub fn fill(&self, client: &mut Client, key: &[u8], len: u64) {
-        const AT_ONCE: u64 = 100;
-        for first in (0..len).step_by(AT_ONCE as usize) {
+        const BATCH_SIZE: u64 = 100;
+        for first in (0..len).step_by(BATCH_SIZE as usize) {
             let mut args = vec![self.command.to_vec(), key.to_vec()];
-            (first..first + AT_ONCE).for_each(|n| (self.add)(&mut args, n));
-            client.ask(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            (first..first + BATCH_SIZE).for_each(|n| (self.add)(&mut args, n));
+            client.request(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
     }
 }
 
-/// All of them.
 pub const COLLECTIONS: &[Collection] = &[
     Collection {
         name: "list of 1M elements of 16 B",
         len: 1_000_000,
         command: b"RPUSH",
         add: |args, n| args.push(format!("e{n:015}").into_bytes()),
-        limit: 20.0,
+        max_bytes: 20.0,
     },
     Collection {
         name: "sorted set of 1M members of 16 B",
         len: 1_000_000,
         command: b"ZADD",
         add: |args, n| {
-            // Not in order: a tree that is filled in order is packed better.
+            // Insert out of order, because ordered insertion packs the tree more tightly.
             let n = n * 999_983 % 5_000_000;
             args.push(n.to_string().into_bytes());
             args.push(format!("m{n:015}").into_bytes());
         },
-        limit: 64.0,
+        max_bytes: 64.0,
     },
     Collection {
         name: "set of 1M members of 16 B",
         len: 1_000_000,
         command: b"SADD",
         add: |args, n| args.push(format!("m{n:015}").into_bytes()),
-        limit: 34.0,
+        max_bytes: 34.0,
     },
     Collection {
-        name: "hash of 1M fields of 16 B with 8 B",
+        name: "hash of 1M fields, 16 B names, 8 B values",
         len: 1_000_000,
         command: b"HSET",
         add: |args, n| args.extend([format!("f{n:015}").into_bytes(), format!("v{n:07}").into_bytes()]),
-        limit: 50.0,
+        max_bytes: 50.0,
     },
 ];
 
-fn memory_of_collections(rivals: &[Kind]) -> Vec<Line> {
+fn memory_of_collections(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let measure = |collection: &Collection, kind| {
-        let peer = start(kind, &[]);
-        let mut client = Client::connect(peer.port);
+        let server = start(kind, &[]);
+        let mut client = Client::connect(server.port);
         let before = client.info("memory", "used_memory");
         collection.fill(&mut client, b"collection", collection.len);
         (client.info("memory", "used_memory") - before) / collection.len as f64
     };
-    let line_of = |collection: &Collection| {
-        let figures = all(rivals).map(|kind| measure(collection, kind)).collect();
-        line(collection.name, figures, "bytes each", Limit::AtMost(collection.limit))
+    let result_for = |collection: &Collection| {
+        let values = all_servers(baselines).map(|kind| measure(collection, kind)).collect();
+        bench_result(collection.name, values, "bytes/element", Goal::AtMost(collection.max_bytes))
     };
-    COLLECTIONS.iter().map(line_of).collect()
+    COLLECTIONS.iter().map(result_for).collect()
 }
 
-/// Counts inserts that took the server over a millisecond while it grows to ten million keys. A shared
-/// machine stops any process now and then, and memory never touched before costs what the hypervisor takes to
-/// find it: overwriting the same ten million keys, which grows nothing and spends as long inside commands,
-/// shows how often.
-fn stalls(_: &[Kind]) -> Vec<Line> {
+/// Counts the inserts that take more than 1 ms while the server grows to ten million keys.
+///
+/// A shared machine pauses any process occasionally, and the first access to a page can be slow under a
+/// hypervisor. As a baseline, the same keys are then overwritten, which grows nothing and spends as much time
+/// in commands.
+fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     const KEYS: u64 = 10_000_000;
-    let peer = start(Kind::Aikv, &["--slowlog-log-slower-than", "1000", "--slowlog-max-len", "100000"]);
-    let (mut client, mut fleet) = (Client::connect(peer.port), Fleet::connect(peer.port, 10));
+    let server =
+        start(ServerKind::Aikv, &["--slowlog-log-slower-than", "1000", "--slowlog-max-len", "100000"]);
+    let (mut client, mut generator) = (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
     let mut slow_sets = || -> f64 {
-        fill(&mut fleet, KEYS, &[]);
+        fill(&mut generator, KEYS, &[]);
         let count = client.line("SLOWLOG LEN");
         client.line("SLOWLOG RESET");
         count.trim_start_matches(':').trim().parse().unwrap_or(f64::NAN)
     };
     let (inserts, overwrites) = (slow_sets(), slow_sets());
     vec![
-        line("inserts over 1 ms, growing to 10M keys", vec![inserts], "count", Limit::AtMost(overwrites)),
-        line("overwrites over 1 ms, of the same 10M keys", vec![overwrites], "count", Limit::None),
+        bench_result(
+            "inserts over 1 ms, growing to 10M keys",
+            vec![inserts],
+            "count",
+            Goal::AtMost(overwrites),
+        ),
+        bench_result("overwrites over 1 ms, same 10M keys", vec![overwrites], "count", Goal::None),
     ]
 }
 
-/// Removes a thousand keys at known times beside a million other volatile ones and looks how late each goes.
-fn expiry_lag(rivals: &[Kind]) -> Vec<Line> {
+/// Measures how late 1000 keys with known expire times are deleted among a million other volatile keys.
+fn expiry_lag(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const OTHERS: u64 = 1_000_000;
     const DUE: u64 = 1000;
     let measure = |kind| {
-        let peer = start(kind, &[]);
-        let (mut client, mut fleet) = (Client::connect(peer.port), Fleet::connect(peer.port, 10));
+        let server = start(kind, &[]);
+        let (mut client, mut generator) =
+            (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
         let mut next = 0;
         while next < OTHERS {
-            fleet.round(100, 5, &mut |out| {
+            generator.round(100, 5, &mut |out| {
                 let (key, ttl) = (format!("other{next}"), format!("{}", 1000 + next % 3000));
                 encode(out, &[b"SET", key.as_bytes(), b"v", b"EX", ttl.as_bytes()]);
                 next += 1;
             });
         }
-        let mut deadlines = Vec::new();
+        let mut expire_times = Vec::new();
         for i in 0..DUE {
             let ttl_ms = 1000 + 2 * i;
             let (key, ttl) = (format!("due{i}"), ttl_ms.to_string());
-            deadlines.push(Instant::now() + Duration::from_millis(ttl_ms));
-            client.ask(&[b"SET", key.as_bytes(), b"v", b"PX", ttl.as_bytes()]);
+            expire_times.push(Instant::now() + Duration::from_millis(ttl_ms));
+            client.request(&[b"SET", key.as_bytes(), b"v", b"PX", ttl.as_bytes()]);
         }
-        lag_p99(&mut client, &deadlines, OTHERS)
+        lag_p99(&mut client, &expire_times, OTHERS)
     };
-    let figures = all(rivals).map(measure).collect();
-    vec![line("expiry lag p99, 1000 of 1M volatile keys", figures, "ms", Limit::AtMost(20.0))]
+    let values = all_servers(baselines).map(measure).collect();
+    vec![bench_result("expiry lag p99, 1000 of 1M volatile keys", values, "ms", Goal::AtMost(20.0))]
 }
 
-/// Watches DBSIZE fall and returns the 99th percentile of the lag in milliseconds.
-fn lag_p99(client: &mut Client, deadlines: &[Instant], others: u64) -> f64 {
-    const PATIENCE: Duration = Duration::from_secs(8);
-    let (begin, due) = (Instant::now(), deadlines.len() as u64);
+/// Polls DBSIZE and returns the 99th percentile of the expiry lag in milliseconds.
+fn lag_p99(client: &mut Client, expire_times: &[Instant], others: u64) -> f64 {
+    const TIMEOUT: Duration = Duration::from_secs(8);
+    let (start, due) = (Instant::now(), expire_times.len() as u64);
     let mut lags: Vec<f64> = Vec::new();
-    while (lags.len() as u64) < due && begin.elapsed() < PATIENCE {
+    while (lags.len() as u64) < due && start.elapsed() < TIMEOUT {
         let size: u64 = client.line("DBSIZE").trim_start_matches(':').trim().parse().unwrap_or(0);
-        let gone = (others + due).saturating_sub(size).min(due);
-        while (lags.len() as u64) < gone {
-            // Keys fall due in the order in which they were set.
-            lags.push(deadlines[lags.len()].elapsed().as_secs_f64() * 1000.0);
+        let deleted = (others + due).saturating_sub(size).min(due);
+        while (lags.len() as u64) < deleted {
+            // The keys expire in the order in which they were set.
+            lags.push(expire_times[lags.len()].elapsed().as_secs_f64() * 1000.0);
         }
         std::thread::sleep(Duration::from_micros(500));
     }
-    // Keys that did not go in time count with the patience.
-    lags.resize(due as usize, PATIENCE.as_secs_f64() * 1000.0);
+    // Keys that were not deleted in time count as the full timeout.
+    lags.resize(due as usize, TIMEOUT.as_secs_f64() * 1000.0);
     lags.sort_by(f64::total_cmp);
     lags[(due as usize * 99) / 100]
 }
 
-/// Throughput of 50 busy connections at a server that has ten thousand idle ones, too, against one that has
-/// none. The two take turns, and the middle pair of turns counts.
-fn idle_connections(rivals: &[Kind]) -> Vec<Line> {
+/// Compares the throughput of 50 busy connections on a server with 10,000 idle connections and on one with
+/// none. The servers take turns, and the median over pairs of turns counts.
+fn idle_connections(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const IDLE: usize = 10_000;
     const PAIRS: usize = 61;
-    let drive = |busy: &mut Fleet| -> f64 {
-        let (begin, mut requests) = (Instant::now(), 0);
-        while begin.elapsed() < TURN {
+    let drive = |busy: &mut LoadGenerator| -> f64 {
+        let (start, mut requests) = (Instant::now(), 0);
+        while start.elapsed() < TURN {
             requests += busy.round(1, 7, &mut |out| out.extend_from_slice(b"*1\r\n$4\r\nPING\r\n"));
         }
-        requests as f64 / begin.elapsed().as_secs_f64()
+        requests as f64 / start.elapsed().as_secs_f64()
     };
     let measure = |kind| {
-        let peers = [(); 2].map(|()| start(kind, &["--maxclients", "20000"]));
-        let [mut alone, mut beside] = peers.each_ref().map(|peer| Fleet::connect(peer.port, 50));
-        let _idle = Fleet::connect(peers[1].port, IDLE);
+        let servers = [(); 2].map(|()| start(kind, &["--maxclients", "20000"]));
+        let [mut without_idle, mut with_idle] =
+            servers.each_ref().map(|server| LoadGenerator::connect(server.port, 50));
+        let _idle = LoadGenerator::connect(servers[1].port, IDLE);
         std::thread::sleep(Duration::from_secs(3));
-        median((0..PAIRS).map(|_| (1.0 - drive(&mut beside) / drive(&mut alone)) * 100.0).collect())
+        median((0..PAIRS).map(|_| (1.0 - drive(&mut with_idle) / drive(&mut without_idle)) * 100.0).collect())
     };
-    raise_own_limit();
-    let figures = all(rivals).map(measure).collect();
-    vec![line("throughput lost beside 10k idle clients", figures, "%", Limit::AtMost(10.0))]
+    raise_open_file_limit();
+    let values = all_servers(baselines).map(measure).collect();
+    vec![bench_result("throughput lost to 10k idle clients", values, "%", Goal::AtMost(10.0))]
 }
 
-/// The client needs a descriptor for each connection.
-fn raise_own_limit() {
+/// Raises the client's open file limit, because it needs a descriptor per connection.
+fn raise_open_file_limit() {
     aikv::sys::process::raise_open_files(30_000);
 }

@@ -1,32 +1,32 @@
-//! What a message to many costs: server CPU per PUBLISH, with its delivery to a hundred subscribers.
+//! Measures server CPU time per PUBLISH, including delivery to 100 subscribers.
 
-use crate::client::{Fleet, encode};
-use crate::load::{TURN, in_turn};
-use crate::peer::{Kind, Peer};
-use crate::probes::all;
-use crate::{Line, start};
+use crate::client::{LoadGenerator, encode};
+use crate::load::{TURN, measure_alternating};
+use crate::peer::{ServerKind, ServerProcess};
+use crate::probes::all_servers;
+use crate::{BenchResult, start};
 use std::time::Instant;
 
-/// Subscribers of the one channel.
+/// Number of subscribers of the single channel.
 const SUBSCRIBERS: usize = 100;
-/// Messages sent at once; then all of them are read. Each subscriber gets them in one piece, which costs the
-/// kernel about as much in either server: the fewer there are, the more both servers' figures are the kernel's.
-const AT_ONCE: [usize; 2] = [16, 64];
+/// Pipeline depths. Each subscriber receives a pipeline's messages in one write, whose kernel cost is about
+/// the same for every server. The smaller the depth, the more the kernel dominates the results.
+const PIPELINE_DEPTHS: [usize; 2] = [16, 64];
 /// Rounds in which the servers take turns.
 const ROUNDS: usize = 5;
 
 const CHANNEL: &[u8] = b"channel";
 const MESSAGE: &[u8; 64] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// A server with its subscribers.
-struct Driven {
-    peer: Peer,
-    publisher: Fleet,
-    subscribers: Fleet,
-    at_once: usize,
+/// A server with its publisher and subscribers.
+struct PubsubServer {
+    server: ServerProcess,
+    publisher: LoadGenerator,
+    subscribers: LoadGenerator,
+    pipeline: usize,
 }
 
-/// Bytes of a message as it is received, and of the reply to SUBSCRIBE.
+/// Returns the length in bytes of a delivered message and of the reply to SUBSCRIBE.
 fn lengths() -> (usize, usize) {
     let (mut message, mut subscribed) = (Vec::new(), Vec::new());
     encode(&mut message, &[b"message", CHANNEL, MESSAGE]);
@@ -34,34 +34,35 @@ fn lengths() -> (usize, usize) {
     (message.len(), subscribed.len() + b":1\r\n".len())
 }
 
-impl Driven {
-    fn start(kind: Kind, at_once: usize) -> Driven {
-        let peer = start(kind, &[]);
-        let mut subscribers = Fleet::connect(peer.port, SUBSCRIBERS);
+impl PubsubServer {
+    fn start(kind: ServerKind, pipeline: usize) -> PubsubServer {
+        let server = start(kind, &[]);
+        let mut subscribers = LoadGenerator::connect(server.port, SUBSCRIBERS);
         subscribers.round(1, lengths().1, &mut |out| encode(out, &[b"SUBSCRIBE", CHANNEL]));
-        let publisher = Fleet::connect(peer.port, 1);
-        Driven { peer, publisher, subscribers, at_once }
+        let publisher = LoadGenerator::connect(server.port, 1);
+        PubsubServer { server, publisher, subscribers, pipeline }
     }
 
-    /// Microseconds of server CPU per message.
+    /// Runs one turn and returns the server's CPU time per message in microseconds.
     fn drive(&mut self) -> f64 {
-        let (begin, cpu) = (Instant::now(), self.peer.cpu_ns());
+        let (start, cpu) = (Instant::now(), self.server.cpu_ns());
         let mut messages = 0;
-        while begin.elapsed() < TURN {
+        while start.elapsed() < TURN {
             let publish = &mut |out: &mut Vec<u8>| encode(out, &[b"PUBLISH", CHANNEL, MESSAGE]);
-            messages += self.publisher.round(self.at_once, b":100\r\n".len(), publish);
-            self.subscribers.read(self.at_once * lengths().0);
+            messages += self.publisher.round(self.pipeline, b":100\r\n".len(), publish);
+            self.subscribers.read(self.pipeline * lengths().0);
         }
-        (self.peer.cpu_ns() - cpu) as f64 / 1000.0 / messages as f64
+        (self.server.cpu_ns() - cpu) as f64 / 1000.0 / messages as f64
     }
 }
 
-/// The probe.
-pub fn to_many(rivals: &[Kind]) -> Vec<Line> {
-    let row = |at_once| {
-        let mut driven: Vec<Driven> = all(rivals).map(|kind| Driven::start(kind, at_once)).collect();
-        let name = format!("PUBLISH to 100 subscribers, pipeline {at_once}");
-        in_turn(&name, 0.50, ROUNDS, &mut driven, Driven::drive)
+/// Runs the benchmark at each pipeline depth.
+pub fn fan_out(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let measure = |pipeline| {
+        let mut servers: Vec<PubsubServer> =
+            all_servers(baselines).map(|kind| PubsubServer::start(kind, pipeline)).collect();
+        let name = format!("PUBLISH to 100 subscribers, pipeline {pipeline}");
+        measure_alternating(&name, 0.50, ROUNDS, &mut servers, PubsubServer::drive)
     };
-    AT_ONCE.map(row).into()
+    PIPELINE_DEPTHS.map(measure).into()
 }

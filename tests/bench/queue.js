@@ -1,5 +1,5 @@
-// The application of queue.rs: for each number that it reads it adds so many jobs to a queue of BullMQ, works
-// them off, and writes a line. It ends with its input.
+// The Node.js side of the BullMQ benchmark in queue.rs. For each number on stdin, it adds that many jobs to a
+// queue, processes them and prints "done". It exits when stdin is closed.
 
 const { Queue, Worker } = require('bullmq');
 const lines = require('node:readline').createInterface({ input: process.stdin });
@@ -13,8 +13,8 @@ const job = (n) => ({
   opts: { removeOnComplete: 1000 },
 });
 
-let open = 0;
-worker.on('completed', () => --open === 0 && console.log('worked'));
+let pending = 0;
+worker.on('completed', () => --pending === 0 && console.log('done'));
 const fail = (error) => {
   console.error(error);
   process.exit(1);
@@ -22,7 +22,7 @@ const fail = (error) => {
 worker.on('error', fail);
 worker.on('failed', (_, error) => fail(error));
 lines.on('line', (count) => {
-  open = Number(count);
-  queue.addBulk(Array.from({ length: open }, (_, n) => job(n)));
+  pending = Number(count);
+  queue.addBulk(Array.from({ length: pending }, (_, n) => job(n)));
 });
 lines.on('close', () => process.exit(0));

@@ -1,59 +1,63 @@
-//! A real application: server CPU per job of BullMQ, added and worked, which is mostly scripts. It needs
-//! Node.js, and `AIKV_BULLMQ=FOLDER` to say where `npm install bullmq ioredis` was run.
+//! Benchmark of a real application: server CPU time to add and process one BullMQ job, which mostly runs
+//! scripts. Requires Node.js and `AIKV_BULLMQ=DIR`, the directory in which `npm install bullmq ioredis` was
+//! run.
 
-use crate::load::in_turn;
-use crate::peer::{Kind, Peer};
-use crate::probes::all;
-use crate::{Line, start};
+use crate::load::measure_alternating;
+use crate::peer::{ServerKind, ServerProcess};
+use crate::probes::all_servers;
+use crate::{BenchResult, start};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Jobs of a turn, and rounds of ten turns: 20,000 jobs count.
+/// Jobs per turn. With `ROUNDS` rounds of ten turns, 20,000 jobs are measured.
 const JOBS: usize = 250;
 const ROUNDS: usize = 8;
 
-/// A server, and the application that uses it.
-struct Driven {
+/// A server and the Node.js application that uses it.
+struct QueueServer {
     application: Child,
-    peer: Peer,
+    server: ServerProcess,
 }
 
-impl Driven {
-    fn start(kind: Kind, folder: &Path) -> Driven {
-        let peer = start(kind, &[]);
+impl QueueServer {
+    fn start(kind: ServerKind, dir: &Path) -> QueueServer {
+        let server = start(kind, &[]);
         let mut command = Command::new("node");
-        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/bench/queue.js")).arg(peer.port.to_string());
-        command.env("NODE_PATH", folder.join("node_modules")).stdin(Stdio::piped()).stdout(Stdio::piped());
-        Driven { application: command.spawn().expect("node is installed"), peer }
+        command
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/bench/queue.js"))
+            .arg(server.port.to_string());
+        command.env("NODE_PATH", dir.join("node_modules")).stdin(Stdio::piped()).stdout(Stdio::piped());
+        QueueServer { application: command.spawn().expect("start node"), server: server }
     }
 
-    /// Microseconds of server CPU per job.
+    /// Runs one turn and returns the server's CPU time per job in microseconds.
     fn drive(&mut self) -> f64 {
-        let Child { stdin: Some(orders), stdout: Some(answers), .. } = &mut self.application else {
-            unreachable!("both are pipes")
+        let Child { stdin: Some(stdin), stdout: Some(stdout), .. } = &mut self.application else {
+            unreachable!("stdin and stdout are piped")
         };
-        let (cpu, mut answer) = (self.peer.cpu_ns(), String::new());
-        writeln!(orders, "{JOBS}").expect("the application reads");
-        BufReader::new(answers).read_line(&mut answer).expect("the application answers");
-        assert_eq!(answer, "worked\n", "the application has ended");
-        (self.peer.cpu_ns() - cpu) as f64 / 1000.0 / JOBS as f64
+        let (cpu, mut response) = (self.server.cpu_ns(), String::new());
+        writeln!(stdin, "{JOBS}").expect("send job count");
+        BufReader::new(stdout).read_line(&mut response).expect("read application output");
+        assert_eq!(response, "done\n", "the application exited early");
+        (self.server.cpu_ns() - cpu) as f64 / 1000.0 / JOBS as f64
     }
 }
 
-impl Drop for Driven {
+impl Drop for QueueServer {
     fn drop(&mut self) {
-        // Waiting closes its input.
+        // `wait` closes the application's stdin, which makes it exit.
         let _reaped = self.application.wait();
     }
 }
 
-/// The probe.
-pub fn jobs(rivals: &[Kind]) -> Vec<Line> {
-    let Some(folder) = std::env::var_os("AIKV_BULLMQ") else {
-        println!("BullMQ is left out: AIKV_BULLMQ names no folder");
+/// Runs the benchmark, or skips it if `AIKV_BULLMQ` is not set.
+pub fn jobs(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let Some(dir) = std::env::var_os("AIKV_BULLMQ") else {
+        println!("Skipping BullMQ: AIKV_BULLMQ is not set");
         return Vec::new();
     };
-    let mut driven: Vec<Driven> = all(rivals).map(|kind| Driven::start(kind, Path::new(&folder))).collect();
-    vec![in_turn("BullMQ, a job added and worked", 0.50, ROUNDS, &mut driven, Driven::drive)]
+    let mut servers: Vec<QueueServer> =
+        all_servers(baselines).map(|kind| QueueServer::start(kind, Path::new(&dir))).collect();
+    vec![measure_alternating("BullMQ, add and process a job", 0.50, ROUNDS, &mut servers, QueueServer::drive)]
 }

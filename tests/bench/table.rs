@@ -1,197 +1,197 @@
-//! Finished lines: what is best of the peers, what has to hold, and the table in docs/performance.md that
-//! keeps them and that the next run is compared with. Measures nothing.
+//! Benchmark results and their goals. Also reads and writes the table in `docs/performance.md`, which the
+//! next run is compared with.
 
-use crate::peer::Kind;
+use crate::peer::ServerKind;
 use std::fmt::Write;
 
-/// A finished line of the table.
-pub struct Line {
-    /// What was measured.
+/// The result of one benchmark, which is one row of the table.
+pub struct BenchResult {
     pub name: String,
-    /// AiKv's figure.
-    pub ours: f64,
-    /// The peers' figures, in the order of the table's columns; no number where one cannot take part.
-    pub theirs: Vec<f64>,
-    /// The figure of the server in the last column, if it is one by which no goal was set.
-    pub beside: Option<f64>,
-    /// Unit of the figures.
+    pub aikv: f64,
+    /// The baselines' values in column order. NaN if a baseline cannot run the benchmark.
+    pub baselines: Vec<f64>,
+    /// The value of a server that is shown in the last column but does not count toward the goal.
+    pub reference: Option<f64>,
     pub unit: &'static str,
-    /// What has to hold.
-    pub limit: Limit,
+    pub goal: Goal,
 }
 
-/// A limit. Peers that the machine lacks leave a ratio open.
+/// The goal of a benchmark. A ratio goal is undecided if no baseline is installed.
 #[derive(Clone, Copy)]
-pub enum Limit {
-    /// At most this share of the best peer's figure, which is the least.
-    Ratio(f64),
-    /// At most this figure.
+pub enum Goal {
+    /// At most this multiple of the lowest baseline value.
+    RatioAtMost(f64),
+    /// At most this absolute value.
     AtMost(f64),
-    /// At least this share of the best peer's figure, which is the greatest.
+    /// At least this multiple of the highest baseline value.
     RatioAtLeast(f64),
-    /// Shown only.
+    /// No goal; the result is informational.
     None,
 }
 
-/// How much worse than in the table a ratio may be before it counts: the noise of a shared machine.
-const NOISE: f64 = 1.15;
+/// A ratio must be worse than the previous one by more than this factor to count as a regression. This
+/// absorbs the noise of a shared machine.
+const NOISE_FACTOR: f64 = 1.15;
 
-/// What is to be said of a line.
+/// Whether a result meets its goal.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    Holds,
+    Met,
     Missed,
-    Open,
+    Undecided,
 }
 
 impl Verdict {
-    fn word(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
-            Verdict::Holds => "holds",
+            Verdict::Met => "met",
             Verdict::Missed => "MISSED",
-            Verdict::Open => "",
+            Verdict::Undecided => "",
         }
     }
 }
 
-impl Line {
-    /// The best peer's place and figure.
+impl BenchResult {
+    /// Returns the index and value of the best baseline.
     fn best(&self) -> Option<(usize, f64)> {
-        let figures = self.theirs.iter().copied().enumerate().filter(|(_, figure)| *figure > 0.0);
-        match self.limit {
-            Limit::RatioAtLeast(_) => figures.max_by(|a, b| a.1.total_cmp(&b.1)),
-            _ => figures.min_by(|a, b| a.1.total_cmp(&b.1)),
+        let values = self.baselines.iter().copied().enumerate().filter(|(_, value)| *value > 0.0);
+        match self.goal {
+            Goal::RatioAtLeast(_) => values.max_by(|a, b| a.1.total_cmp(&b.1)),
+            _ => values.min_by(|a, b| a.1.total_cmp(&b.1)),
         }
     }
 
     fn ratio(&self) -> Option<f64> {
-        self.best().map(|(_, best)| self.ours / best)
+        self.best().map(|(_, best)| self.aikv / best)
     }
 
     fn verdict(&self) -> Verdict {
         let ratio = self.ratio();
-        let holds = match self.limit {
-            Limit::Ratio(max) => ratio.map(|ratio| ratio <= max),
-            Limit::RatioAtLeast(min) => ratio.map(|ratio| ratio >= min),
-            Limit::AtMost(max) => Some(self.ours <= max),
-            Limit::None => None,
+        let is_met = match self.goal {
+            Goal::RatioAtMost(max) => ratio.map(|ratio| ratio <= max),
+            Goal::RatioAtLeast(min) => ratio.map(|ratio| ratio >= min),
+            Goal::AtMost(max) => Some(self.aikv <= max),
+            Goal::None => None,
         };
-        match holds {
-            Some(true) => Verdict::Holds,
+        match is_met {
+            Some(true) => Verdict::Met,
             Some(false) => Verdict::Missed,
-            None => Verdict::Open,
+            None => Verdict::Undecided,
         }
     }
 
-    /// Whether it was clearly better when the table was written.
-    fn is_worse(&self, before: Option<&Before>) -> bool {
-        match (self.limit, self.ratio(), before.and_then(|before| before.ratio)) {
-            (Limit::Ratio(_), Some(now), Some(before)) => now > before * NOISE,
-            (Limit::RatioAtLeast(_), Some(now), Some(before)) => now * NOISE < before,
+    /// Returns true if the ratio is worse than the previous one by more than the noise.
+    fn is_worse(&self, before: Option<&PreviousRow>) -> bool {
+        match (self.goal, self.ratio(), before.and_then(|before| before.ratio)) {
+            (Goal::RatioAtMost(_), Some(now), Some(before)) => now > before * NOISE_FACTOR,
+            (Goal::RatioAtLeast(_), Some(now), Some(before)) => now * NOISE_FACTOR < before,
             _ => false,
         }
     }
 
-    /// Shows it as soon as it is measured.
-    pub fn print(&self, peers: &[Kind]) {
-        let theirs: Vec<String> = self.theirs.iter().map(|figure| format!("{figure:.3}")).collect();
-        print!("{:<44} {:>10.3} against {} {}", self.name, self.ours, theirs.join(" "), self.unit);
+    /// Prints the result on one line, to show progress.
+    pub fn print(&self, servers: &[ServerKind]) {
+        let baselines: Vec<String> = self.baselines.iter().map(|value| format!("{value:.3}")).collect();
+        print!("{:<44} {:>10.3} vs {} {}", self.name, self.aikv, baselines.join(" "), self.unit);
         match self.best() {
             Some((at, best)) => {
-                let name = peers.get(at).map_or("a peer", Kind::name);
-                println!(", {:.2} of {name}", self.ours / best);
+                let name = servers.get(at).map_or("baseline", ServerKind::name);
+                println!(", {:.2} of {name}", self.aikv / best);
             }
             None => println!(),
         }
     }
 }
 
-/// A row of the table as it was written.
-struct Before {
+/// A row of the previous table.
+struct PreviousRow {
     name: String,
     ratio: Option<f64>,
     missed: bool,
 }
 
-/// The table of an earlier run.
-pub struct Earlier {
+/// The results of the previous run, parsed from `docs/performance.md`.
+pub struct PreviousRun {
     text: String,
-    rows: Vec<Before>,
+    rows: Vec<PreviousRow>,
 }
 
-impl Earlier {
-    /// Reads it. Ratios to other peers than today's say nothing, nor do those of another kind of build or
-    /// processor (`machine`): their rows are not kept.
-    pub fn read(text: &str, peers: &[Kind], machine: &str) -> Earlier {
-        let is_alike = text.contains(&head(peers)) && text.contains(machine);
-        let text = if is_alike { text.to_owned() } else { String::new() };
+impl PreviousRun {
+    /// Parses the table. Discards all rows if the baselines, the build or the CPU (`machine`) differ, because
+    /// the ratios are then not comparable.
+    pub fn read(text: &str, servers: &[ServerKind], machine: &str) -> PreviousRun {
+        let is_comparable = text.contains(&table_header(servers)) && text.contains(machine);
+        let text = if is_comparable { text.to_owned() } else { String::new() };
         let row = |line: &str| {
             let cells: Vec<&str> = line.split('|').map(str::trim).collect();
             let from_end = |n: usize| cells.len().checked_sub(n).map_or("", |at| cells[at]);
-            let (ratio, missed) = (from_end(4).parse().ok(), from_end(2).starts_with(Verdict::Missed.word()));
-            Before { name: cells[1].to_owned(), ratio, missed }
+            let (ratio, missed) =
+                (from_end(4).parse().ok(), from_end(2).starts_with(Verdict::Missed.label()));
+            PreviousRow { name: cells[1].to_owned(), ratio, missed }
         };
-        Earlier { rows: text.lines().filter(is_row).map(row).collect(), text }
+        PreviousRun { rows: text.lines().filter(is_row).map(row).collect(), text }
     }
 
-    /// Whether there is nothing to compare with.
+    /// Returns true if there are no comparable results.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    fn row(&self, name: &str) -> Option<&Before> {
+    fn row(&self, name: &str) -> Option<&PreviousRow> {
         self.rows.iter().find(|row| row.name == name)
     }
 
-    /// What has become worse since, and what misses its goal and did not miss it then.
-    pub fn failures<'a>(&self, lines: &'a [Line]) -> Vec<&'a str> {
-        let fails = |line: &&Line| {
-            let before = self.row(&line.name);
-            let is_newly_missed = line.verdict() == Verdict::Missed && !before.is_some_and(|row| row.missed);
-            line.is_worse(before) || is_newly_missed
+    /// Returns the names of the benchmarks that regressed or newly miss their goal.
+    pub fn failures<'a>(&self, results: &'a [BenchResult]) -> Vec<&'a str> {
+        let fails = |result: &&BenchResult| {
+            let before = self.row(&result.name);
+            let is_newly_missed =
+                result.verdict() == Verdict::Missed && !before.is_some_and(|row| row.missed);
+            result.is_worse(before) || is_newly_missed
         };
-        lines.iter().filter(fails).map(|line| line.name.as_str()).collect()
+        results.iter().filter(fails).map(|result| result.name.as_str()).collect()
     }
 
-    /// What `measure` gives; if that seems worse, the middle one of three.
-    pub fn confirmed(&self, measure: impl Fn() -> Line) -> Line {
+    /// Runs `measure`. If the result looks like a regression, runs it twice more and returns the median.
+    pub fn measure_confirmed(&self, measure: impl Fn() -> BenchResult) -> BenchResult {
         let first = measure();
         if !first.is_worse(self.row(&first.name)) {
             return first;
         }
-        let mut lines = [first, measure(), measure()];
-        lines.sort_by(|a, b| a.ratio().unwrap_or(f64::NAN).total_cmp(&b.ratio().unwrap_or(f64::NAN)));
-        let [_, middle, _] = lines;
-        middle
+        let mut results = [first, measure(), measure()];
+        results.sort_by(|a, b| a.ratio().unwrap_or(f64::NAN).total_cmp(&b.ratio().unwrap_or(f64::NAN)));
+        let [_, median, _] = results;
+        median
     }
 
-    /// The table of these lines.
-    pub fn table(&self, lines: &[Line], peers: &[Kind]) -> String {
-        let mut out = head(peers);
-        for line in lines {
-            write!(out, "| {} | {} | {:.3} |", line.name, line.unit, line.ours).expect("strings take all");
-            for at in 0..peers.len() {
-                let beside = line.beside.as_ref().filter(|_| at + 1 == peers.len());
-                match beside.or(line.theirs.get(at)).filter(|figure| figure.is_finite()) {
-                    Some(figure) => write!(out, " {figure:.3} |").expect("strings take all"),
+    /// Formats the results as a Markdown table.
+    pub fn table(&self, results: &[BenchResult], servers: &[ServerKind]) -> String {
+        let mut out = table_header(servers);
+        for result in results {
+            write!(out, "| {} | {} | {:.3} |", result.name, result.unit, result.aikv)
+                .expect("write to String");
+            for at in 0..servers.len() {
+                let reference = result.reference.as_ref().filter(|_| at + 1 == servers.len());
+                match reference.or(result.baselines.get(at)).filter(|value| value.is_finite()) {
+                    Some(value) => write!(out, " {value:.3} |").expect("write to String"),
                     None => out.push_str(" |"),
                 }
             }
-            let ratio = line.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}"));
-            let goal = match line.limit {
-                Limit::Ratio(max) => format!("ratio ≤ {max:.2}"),
-                Limit::RatioAtLeast(min) => format!("ratio ≥ {min:.2}"),
-                Limit::AtMost(max) => format!("≤ {max}"),
-                Limit::None => String::new(),
+            let ratio = result.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}"));
+            let goal = match result.goal {
+                Goal::RatioAtMost(max) => format!("ratio ≤ {max:.2}"),
+                Goal::RatioAtLeast(min) => format!("ratio ≥ {min:.2}"),
+                Goal::AtMost(max) => format!("≤ {max}"),
+                Goal::None => String::new(),
             };
-            let verdict = line.verdict().word();
-            let worse = if line.is_worse(self.row(&line.name)) { ", WORSE" } else { "" };
-            writeln!(out, " {ratio} | {goal} | {verdict}{worse} |").expect("strings take all");
+            let verdict = result.verdict().label();
+            let worse = if result.is_worse(self.row(&result.name)) { ", WORSE" } else { "" };
+            writeln!(out, " {ratio} | {goal} | {verdict}{worse} |").expect("write to String");
         }
         out
     }
 
-    /// The rows of a table, and the earlier ones that were not measured anew.
+    /// Merges `table` into the previous table, keeping the rows that were not measured again.
     pub fn merge(&self, table: &str) -> String {
         let name = |line: &str| line.split('|').nth(1).map(str::trim).map(str::to_owned);
         let mut fresh: Vec<&str> = table.lines().filter(is_row).collect();
@@ -208,14 +208,14 @@ impl Earlier {
 }
 
 fn is_row(line: &&str) -> bool {
-    line.starts_with("| ") && !line.starts_with("| measure |")
+    line.starts_with("| ") && !line.starts_with("| benchmark |")
 }
 
-/// The first two lines of the table.
-fn head(peers: &[Kind]) -> String {
-    let names: String = peers.iter().map(|peer| format!(" {} |", peer.name())).collect();
+/// Returns the two header lines of the table.
+fn table_header(servers: &[ServerKind]) -> String {
+    let names: String = servers.iter().map(|server| format!(" {} |", server.name())).collect();
     format!(
-        "| measure | unit | AiKv |{names} ratio to the best | goal | |\n|---|---|---|{}---|---|---|\n",
-        "---|".repeat(peers.len())
+        "| benchmark | unit | AiKv |{names} ratio to best | goal | status |\n|---|---|---|{}---|---|---|\n",
+        "---|".repeat(servers.len())
     )
 }

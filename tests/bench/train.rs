@@ -1,27 +1,29 @@
-//! What a server is run with while it counts what it does most (`make profile`): all that is measured of one
-//! kind of request each, as a plain server and some of it as a node of a cluster, and what goes on beside it.
+//! The training workload for profile-guided optimization (`make profile`). Runs every request benchmark on a
+//! standalone server, GET and SET on a cluster node, and a few probes.
 
 use crate::client::Client;
-use crate::load::Driven;
-use crate::peer::{Kind, Peer};
+use crate::load::LoadedServer;
+use crate::peer::{ServerKind, ServerProcess};
 use crate::{json, load, probes};
 
-/// Beginnings of the names of probes that are short and show more than commands.
-const BESIDE: [&str; 4] = ["PUBLISH", "log", "replication: the stream", "snapshots"];
+/// Name prefixes of the probes that are short and exercise more than command execution.
+const PROBE_PREFIXES: [&str; 4] = ["PUBLISH", "AOF", "replication: stream", "RDB"];
 
-/// Runs it; nobody is told how fast.
+/// Runs the workload and discards the results.
 pub fn train() {
-    for row in load::ROWS.iter().chain(json::ROWS) {
-        Driven::start(Peer::start(Kind::Aikv, &[]), row).exercise(row);
+    for benchmark in load::BENCHMARKS.iter().chain(json::BENCHMARKS) {
+        LoadedServer::start(ServerProcess::start(ServerKind::Aikv, &[]), benchmark).exercise(benchmark);
     }
-    for row in load::ROWS.iter().filter(|row| row.name.starts_with("GET p") || row.name.starts_with("SET p"))
+    for benchmark in load::BENCHMARKS
+        .iter()
+        .filter(|benchmark| benchmark.name.starts_with("GET p") || benchmark.name.starts_with("SET p"))
     {
-        let node = Peer::start(Kind::Aikv, &["--cluster-enabled", "yes"]);
+        let node = ServerProcess::start(ServerKind::Aikv, &["--cluster-enabled", "yes"]);
         Client::connect(node.port).line("CLUSTER ADDSLOTSRANGE 0 16383");
-        Driven::start(node, row).exercise(row);
+        LoadedServer::start(node, benchmark).exercise(benchmark);
     }
-    let beside = |name: &str| BESIDE.iter().any(|begin| name.starts_with(begin));
-    for (_, probe) in probes::PROBES.iter().filter(|probe| beside(probe.0)) {
+    let is_selected = |name: &str| PROBE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    for (_, probe) in probes::PROBES.iter().filter(|probe| is_selected(probe.0)) {
         probe(&[]);
     }
 }

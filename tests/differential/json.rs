@@ -1,8 +1,10 @@
-//! Random documents, paths and commands against RedisJSON itself. Needs a server and the module:
-//! `AIKV_REJSON=PROGRAM:MODULE`, where the program is a redis-server of 7.2 or later (Redis Stack has both).
-//! Replies have to be the same to the byte, and so have the documents after each command.
+//! Differential test against RedisJSON, with random documents, paths and commands. The replies, and the
+//! documents after each command, must be byte-identical.
+//!
+//! Set `AIKV_REJSON=PROGRAM:MODULE` to a `redis-server` 7.2 or later and the RedisJSON module. Redis Stack
+//! has both.
 
-use super::{Server, from_env, show};
+use super::{Server, format_command, from_env};
 use aikv::util::rng::{Rng, test_seed};
 
 fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
@@ -88,8 +90,9 @@ fn filter(rng: &mut Rng, depth: u64) -> String {
     }
 }
 
-/// A step of a path. Filters over objects are for reading only: what is behind them 2.8 cannot change.
-fn step(rng: &mut Rng, reads: bool) -> String {
+/// Generates one path segment. Filters are used only in reads, because RedisJSON 2.8 cannot modify values
+/// that a filter selects in an object.
+fn path_segment(rng: &mut Rng, for_read: bool) -> String {
     match rng.below(20) {
         0..6 => format!(".{}", pick(rng, &["a", "b", "c", "ab", "10", "0"])),
         6..8 => format!("[{}]", rng.below(9) as i64 - 4),
@@ -98,8 +101,8 @@ fn step(rng: &mut Rng, reads: bool) -> String {
         11 | 12 => pick(rng, &["..a", "..b", "..*", "..[0]", "..[*]"]).to_owned(),
         13 => pick(rng, &["[1:]", "[:2]", "[0:3:2]", "[-2:]", "[::2]", "[0,1]", "[-1,1]", "[\"a\",\"b\"]"])
             .to_owned(),
-        14..18 if reads => format!("[?({})]", filter(rng, 0)),
-        18 if reads => {
+        14..18 if for_read => format!("[?({})]", filter(rng, 0)),
+        18 if for_read => {
             pick(rng, &[".", "[", "[a]", ". a", "[ 0 ]", "[?@.a]", "[1:0:0]", "..", "[0,]", "[?()]"])
                 .to_owned()
         }
@@ -107,8 +110,8 @@ fn step(rng: &mut Rng, reads: bool) -> String {
     }
 }
 
-fn path(rng: &mut Rng, reads: bool) -> String {
-    let steps: String = (0..1 + rng.below(3)).map(|_| step(rng, reads)).collect();
+fn path(rng: &mut Rng, for_read: bool) -> String {
+    let steps: String = (0..1 + rng.below(3)).map(|_| path_segment(rng, for_read)).collect();
     match rng.below(10) {
         0 => "$".to_owned(),
         1 => ".".to_owned(),
@@ -117,63 +120,67 @@ fn path(rng: &mut Rng, reads: bool) -> String {
     }
 }
 
-/// A random command. Those on arrays find one each: of arrays inside of others RedisJSON loses its way.
+/// Generates a random command. Array commands never match nested arrays, which RedisJSON mishandles.
 fn command(rng: &mut Rng) -> Vec<String> {
     let key = format!("doc:{}", rng.below(3));
-    let (reading, writing) = (path(rng, true), path(rng, false));
-    // When a value and one inside of it are replaced, RedisJSON takes numbers of elements for names, or ends.
-    let outer = writing.replace("..", ".");
+    let (read_path, write_path) = (path(rng, true), path(rng, false));
+    // Avoid recursive descent. When a value and its descendant are both replaced, RedisJSON treats array
+    // indexes as member names or crashes.
+    let outer = write_path.replace("..", ".");
     let single = format!("$.{}", pick(rng, &["a", "b", "a[0]", "c.a", "*"]));
     let number = pick(rng, &["1", "2", "-3", "1.5", "0", "0.5", "x"]).to_owned();
-    let at = |rng: &mut Rng| (rng.below(7) as i64 - 3).to_string();
-    let words: Vec<String> = match rng.below(24) {
+    let index = |rng: &mut Rng| (rng.below(7) as i64 - 3).to_string();
+    let args: Vec<String> = match rng.below(24) {
         0..3 => vec!["SET".into(), key, outer, value(rng, 2)],
         3 => vec!["SET".into(), key, outer, value(rng, 2), pick(rng, &["NX", "XX", "BAD"]).into()],
-        4..10 => vec!["GET".into(), key, reading],
-        10 => vec!["GET".into(), key, "INDENT".into(), "  ".into(), "NEWLINE".into(), "\n".into(), reading],
+        4..10 => vec!["GET".into(), key, read_path],
+        10 => vec!["GET".into(), key, "INDENT".into(), "  ".into(), "NEWLINE".into(), "\n".into(), read_path],
         11 => {
-            vec![pick(rng, &["TYPE", "STRLEN", "ARRLEN", "OBJLEN", "OBJKEYS", "RESP"]).into(), key, reading]
+            vec![pick(rng, &["TYPE", "STRLEN", "ARRLEN", "OBJLEN", "OBJKEYS", "RESP"]).into(), key, read_path]
         }
-        12 => vec!["ARRINDEX".into(), key, reading, value(rng, 3), at(rng), at(rng)],
-        13 => vec![pick(rng, &["NUMINCRBY", "NUMMULTBY"]).into(), key, writing, number],
-        14 => vec!["TOGGLE".into(), key, writing],
+        12 => vec!["ARRINDEX".into(), key, read_path, value(rng, 3), index(rng), index(rng)],
+        13 => vec![pick(rng, &["NUMINCRBY", "NUMMULTBY"]).into(), key, write_path, number],
+        14 => vec!["TOGGLE".into(), key, write_path],
         15 => vec![
             "STRAPPEND".into(),
             key,
-            writing,
+            write_path,
             pick(rng, &["\"x\"", "\"abcdefghijk\"", "1", "\"a"]).into(),
         ],
         16 => vec!["ARRAPPEND".into(), key, single, value(rng, 3), value(rng, 3)],
-        // Where one of several arrays is too short, RedisJSON has changed those before it, and we none.
-        17 => vec!["ARRINSERT".into(), key, single.replace('*', "ab"), at(rng), value(rng, 3), value(rng, 3)],
-        18 => vec!["ARRPOP".into(), key, single, at(rng)],
-        19 => vec!["ARRTRIM".into(), key, single, at(rng), at(rng)],
-        20 => vec!["CLEAR".into(), key, writing],
+        // Avoid wildcards. If one of several arrays is too short, RedisJSON keeps the earlier changes, while
+        // AiKv changes nothing.
+        17 => {
+            vec!["ARRINSERT".into(), key, single.replace('*', "ab"), index(rng), value(rng, 3), value(rng, 3)]
+        }
+        18 => vec!["ARRPOP".into(), key, single, index(rng)],
+        19 => vec!["ARRTRIM".into(), key, single, index(rng), index(rng)],
+        20 => vec!["CLEAR".into(), key, write_path],
         21 => vec!["MERGE".into(), key, outer, value(rng, 1)],
-        22 => vec!["MGET".into(), key, "doc:1".into(), "none".into(), reading],
-        _ => vec!["DEL".into(), key, writing],
+        22 => vec!["MGET".into(), key, "doc:1".into(), "none".into(), read_path],
+        _ => vec!["DEL".into(), key, write_path],
     };
-    [vec![format!("JSON.{}", words[0])], words[1..].to_vec()].concat()
+    [vec![format!("JSON.{}", args[0])], args[1..].to_vec()].concat()
 }
 
-/// Of members whose names begin alike RedisJSON deletes too few. An element that is found twice, which takes
-/// two dots, it leaves, or it deletes the next one as well.
-fn deletes_others(words: &[Vec<u8>], theirs: &[u8], ours: &[u8]) -> bool {
+/// Returns true for known `JSON.DEL` bugs in RedisJSON. It deletes too few members whose names share a
+/// prefix. If recursive descent matches an element twice, it keeps that element or also deletes the next one.
+fn is_known_del_bug(args: &[Vec<u8>], theirs: &[u8], ours: &[u8]) -> bool {
     let count = |reply: &[u8]| String::from_utf8_lossy(reply).trim().strip_prefix(':')?.parse::<u64>().ok();
-    let finds_twice = words.iter().any(|word| word.windows(2).any(|two| two == b".."));
-    let differs = |(theirs, ours)| theirs < ours || (finds_twice && theirs > ours);
-    words[0] == b"JSON.DEL" && count(theirs).zip(count(ours)).is_some_and(differs)
+    let is_recursive = args.iter().any(|arg| arg.windows(2).any(|two| two == b".."));
+    let differs = |(theirs, ours)| theirs < ours || (is_recursive && theirs > ours);
+    args[0] == b"JSON.DEL" && count(theirs).zip(count(ours)).is_some_and(differs)
 }
 
 #[test]
-fn documents_are_those_of_redisjson() {
-    let Ok(peer) = std::env::var("AIKV_REJSON") else {
-        println!("AIKV_REJSON=PROGRAM:MODULE is not set: nothing to compare with");
+fn json_commands_match_redisjson() {
+    let Ok(setting) = std::env::var("AIKV_REJSON") else {
+        println!("skipped: AIKV_REJSON=PROGRAM:MODULE is not set");
         return;
     };
-    let (program, module) = peer.split_once(':').expect("a program and a module");
-    let mut redis = Server::start_with(program, &["--loadmodule", module]).expect("the program starts");
-    let mut aikv = Server::start(env!("CARGO_BIN_EXE_aikv")).expect("our own binary starts");
+    let (program, module) = setting.split_once(':').expect("a program and a module");
+    let mut redis = Server::start_with(program, &["--loadmodule", module]).expect("start redis-server");
+    let mut aikv = Server::start(env!("CARGO_BIN_EXE_aikv")).expect("start aikv");
     let seed = test_seed();
     let mut rng = Rng::from_seed(seed);
     let count = from_env("AIKV_DIFF_COMMANDS").unwrap_or(20_000);
@@ -182,19 +189,20 @@ fn documents_are_those_of_redisjson() {
     for round in 0..count {
         if round % 40 == 0 || differ {
             for key in 0..3 {
-                let words = ["JSON.SET", &format!("doc:{key}"), "$", &value(&mut rng, 0)]
-                    .map(|word| word.as_bytes().to_vec());
-                assert_eq!(redis.ask(&words), aikv.ask(&words));
-                history.push(show(&words));
+                let args = ["JSON.SET", &format!("doc:{key}"), "$", &value(&mut rng, 0)]
+                    .map(|arg| arg.as_bytes().to_vec());
+                assert_eq!(redis.call(&args), aikv.call(&args));
+                history.push(format_command(&args));
             }
         }
-        let words: Vec<Vec<u8>> = command(&mut rng).into_iter().map(String::into_bytes).collect();
-        history.push(show(&words));
-        let look: Vec<Vec<u8>> =
-            ["JSON.MGET", "doc:0", "doc:1", "doc:2", "$"].map(|word| word.as_bytes().to_vec()).into();
-        let (theirs, ours) = ((redis.ask(&words), redis.ask(&look)), (aikv.ask(&words), aikv.ask(&look)));
+        let args: Vec<Vec<u8>> = command(&mut rng).into_iter().map(String::into_bytes).collect();
+        history.push(format_command(&args));
+        let get_all: Vec<Vec<u8>> =
+            ["JSON.MGET", "doc:0", "doc:1", "doc:2", "$"].map(|arg| arg.as_bytes().to_vec()).into();
+        let (theirs, ours) =
+            ((redis.call(&args), redis.call(&get_all)), (aikv.call(&args), aikv.call(&get_all)));
         differ = theirs != ours;
-        if differ && !deletes_others(&words, &theirs.0, &ours.0) {
+        if differ && !is_known_del_bug(&args, &theirs.0, &ours.0) {
             let text = |(reply, all): &(Vec<u8>, Vec<u8>)| {
                 format!("{}\n{}", String::from_utf8_lossy(reply), String::from_utf8_lossy(all))
             };

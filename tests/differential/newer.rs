@@ -1,16 +1,16 @@
-//! Commands that came after Redis 7.4, against servers that have them: `AIKV_PEERS=PROGRAM:PROGRAM` names
-//! redis-servers of 8.2 and valkey-servers of 9.1. What both servers have is compared as well.
+//! Differential test for commands added after Redis 7.4. `AIKV_PEERS=PROGRAM:PROGRAM` lists the Redis 8.2 and
+//! Valkey 9.1 binaries to compare with. The older commands are also compared with Redis 8.2.
 
-use super::Word::{self, Field, Fixed, Int, Key, Made, OneOf, Value};
-use super::{FAMILIES, Server, compare, is_excused, stream};
+use super::Arg::{self, Field, Fixed, Generated, Int, Key, OneOf, Value};
+use super::{COMMAND_GROUPS, Server, compare, is_known_difference, stream};
 
-const S: Word = Made(stream::key);
-const I: Word = Made(stream::id);
-const G: Word = OneOf(&["g1", "g1", "g2", "none"]);
-const REFS: Word = OneOf(&["KEEPREF", "DELREF", "ACKED", "acked", "BAD"]);
+const S: Arg = Generated(stream::key);
+const I: Arg = Generated(stream::id);
+const G: Arg = OneOf(&["g1", "g1", "g2", "none"]);
+const REFS: Arg = OneOf(&["KEEPREF", "DELREF", "ACKED", "acked", "BAD"]);
 
-/// What Redis 8.2 has.
-const REDIS: &[&[Word]] = &[
+/// Commands of Redis 8.2.
+const REDIS: &[&[Arg]] = &[
     &[Fixed("BITOP"), OneOf(&["DIFF", "DIFF1", "ANDOR", "ONE", "one"]), Key, Key, Key],
     &[Fixed("BITOP"), OneOf(&["DIFF", "DIFF1", "ANDOR", "ONE"]), Key, Key, Key, Key, Key],
     &[Fixed("BITOP"), OneOf(&["DIFF", "DIFF1", "ANDOR", "ONE"]), Key, Key],
@@ -42,8 +42,8 @@ const REDIS: &[&[Word]] = &[
     &[Fixed("XACK"), S, G, I, I],
 ];
 
-/// What both Redis 8.2 and Valkey 9.1 have.
-const BOTH: &[&[Word]] = &[
+/// Commands of both Redis 8.2 and Valkey 9.1.
+const BOTH: &[&[Arg]] = &[
     &[Fixed("HGETEX"), Key, Fixed("FIELDS"), OneOf(&["2", "1"]), Field, Field],
     &[Fixed("HGETEX"), Key, Fixed("EX"), Fixed("10000"), Fixed("FIELDS"), Fixed("2"), Field, Field],
     &[Fixed("HGETEX"), Key, Fixed("PERSIST"), Fixed("FIELDS"), Fixed("2"), Field, Field],
@@ -54,8 +54,8 @@ const BOTH: &[&[Word]] = &[
     &[Fixed("HSET"), Key, Field, Value, Field, Value],
 ];
 
-/// What Valkey 9.1 has.
-const VALKEY: &[&[Word]] = &[
+/// Commands of Valkey 9.1.
+const VALKEY: &[&[Arg]] = &[
     &[Fixed("SET"), Key, Int],
     &[Fixed("SET"), Key, Int, Fixed("IFEQ"), Int],
     &[Fixed("SET"), Key, Value, Fixed("IFEQ"), Value, Fixed("GET")],
@@ -69,9 +69,9 @@ const VALKEY: &[&[Word]] = &[
     &[Fixed("EXPIRETIME"), Key],
 ];
 
-/// Whether lines of replies say the same. Texts of errors have changed from version to version, what an error is
-/// has not; and Redis 8 writes coordinates with fewer digits.
-fn is_alike(theirs: &[u8], ours: &[u8]) -> bool {
+/// Returns true if two reply lines are equivalent. Error texts vary between versions, so any two errors
+/// match. Redis 8 also prints coordinates with fewer digits.
+fn is_equivalent(theirs: &[u8], ours: &[u8]) -> bool {
     let number =
         |line: &[u8]| std::str::from_utf8(line).ok().and_then(|text| text.trim().parse::<f64>().ok());
     let both = |first: &[u8]| theirs.starts_with(first) && ours.starts_with(first);
@@ -81,36 +81,38 @@ fn is_alike(theirs: &[u8], ours: &[u8]) -> bool {
         || number(theirs).zip(number(ours)).is_some_and(|(a, b)| (a - b).abs() <= a.abs() * 1e-12)
 }
 
-/// XINFO counts deleted entries otherwise, and Valkey's ACL knows databases.
-fn excused(name: &str, theirs: &[u8], ours: &[u8]) -> bool {
+/// Accepts equivalent replies, and any reply to XINFO or ACL: later versions count deleted entries
+/// differently, and Valkey's ACL has database rules.
+fn is_known_in_newer(name: &str, theirs: &[u8], ours: &[u8]) -> bool {
     let lines = |reply: &[u8]| reply.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect::<Vec<_>>();
     let (a, b) = (lines(theirs), lines(ours));
-    let same = a.len() == b.len() && a.iter().zip(&b).all(|(a, b)| is_alike(a, b));
-    same || ["XINFO", "ACL"].contains(&name) || is_excused(name, theirs, ours)
+    let same = a.len() == b.len() && a.iter().zip(&b).all(|(a, b)| is_equivalent(a, b));
+    same || ["XINFO", "ACL"].contains(&name) || is_known_difference(name, theirs, ours)
 }
 
-/// FUNCTION FLUSH now and then ends Redis 8.2.3 (freeClient in functionsLibCtxClearCurrent). After XGROUP
-/// DESTROY it goes on to keep entries for the group that is gone, where ACKED is asked for.
-fn confuses_redis(words: &[Vec<u8>]) -> bool {
-    let has = |subcommand: &[u8]| words.iter().any(|word| word == subcommand);
-    (words[0] == b"FUNCTION" && has(b"FLUSH")) || (words[0] == b"XGROUP" && has(b"DESTROY"))
+/// Returns true for commands that trigger bugs in Redis 8.2.3. FUNCTION FLUSH sometimes crashes it
+/// (`freeClient` in `functionsLibCtxClearCurrent`). After XGROUP DESTROY, `ACKED` still retains entries for
+/// the destroyed group.
+fn triggers_redis_bug(args: &[Vec<u8>]) -> bool {
+    let has = |subcommand: &[u8]| args.iter().any(|arg| arg == subcommand);
+    (args[0] == b"FUNCTION" && has(b"FLUSH")) || (args[0] == b"XGROUP" && has(b"DESTROY"))
 }
 
 #[test]
-fn later_commands_answer_as_in_later_servers() {
-    let Ok(peers) = std::env::var("AIKV_PEERS") else {
-        println!("AIKV_PEERS names no later server: nothing to compare with");
+fn newer_commands_match_redis_8_and_valkey() {
+    let Ok(programs) = std::env::var("AIKV_PEERS") else {
+        println!("skipped: AIKV_PEERS is not set");
         return;
     };
-    for program in peers.split(':') {
+    for program in programs.split(':') {
         println!("{program}");
-        let mut peer = Server::start(program).expect("the peer starts");
-        let version = peer.ask(&[b"INFO".to_vec(), b"server".to_vec()]);
+        let mut server = Server::start(program).expect("start the other server");
+        let version = server.call(&[b"INFO".to_vec(), b"server".to_vec()]);
         let is_valkey = version.windows(15).any(|part| part == b"valkey_version:");
-        let own = if is_valkey { VALKEY } else { REDIS };
-        let mut families = vec![own, BOTH];
-        // Valkey has changed some of what was there before.
-        families.extend(FAMILIES.iter().filter(|_| !is_valkey));
-        compare(&mut peer, &families, excused, confuses_redis);
+        let specific = if is_valkey { VALKEY } else { REDIS };
+        let mut groups = vec![specific, BOTH];
+        // Valkey has changed the behavior of some older commands.
+        groups.extend(COMMAND_GROUPS.iter().filter(|_| !is_valkey));
+        compare(&mut server, &groups, is_known_in_newer, triggers_redis_bug);
     }
 }

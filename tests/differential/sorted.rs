@@ -1,10 +1,10 @@
-//! Shapes of commands on sorted sets, places and HyperLogLogs.
+//! Command templates for sorted sets, geospatial indexes and HyperLogLogs.
 
-use crate::Word::{self, Fixed, Key, KeyOf, Made, OneOf};
+use crate::Arg::{self, Fixed, Generated, Key, KeyOf, OneOf};
 use aikv::util::rng::Rng;
 
-/// Commands that show scores, which Redis writes with their shortest digits since 7.2.
-pub const SHOW_SCORES: &[&str] = &[
+/// Commands that reply with scores, which Redis formats with the shortest representation since 7.2.
+pub const SCORE_REPLY_COMMANDS: &[&str] = &[
     "ZADD",
     "ZINCRBY",
     "ZSCORE",
@@ -21,20 +21,20 @@ pub const SHOW_SCORES: &[&str] = &[
     "ZMPOP",
 ];
 
-const Z: Word = KeyOf("z", 6);
-/// All members have the score 0.
-const L: Word = KeyOf("lex", 2);
-const G: Word = KeyOf("geo", 3);
-const H: Word = KeyOf("hll", 4);
-const M: Word = Made(member);
-const S: Word = OneOf(&["0", "1", "2", "3", "-1", "0.5", "10", "100", "inf", "-inf", "1e3", "x", "7", "5"]);
-const BOUND: Word = OneOf(&["0", "(1", "2", "(3", "-inf", "+inf", "(10", "5", "-5", "(0.5", "x", ""]);
-const INDEX: Word = OneOf(&["0", "1", "2", "5", "-1", "-2", "-5", "100", "-100", "x"]);
-const COUNT: Word = OneOf(&["0", "1", "2", "5", "100", "-1", "x"]);
-const LEX: Word = OneOf(&["-", "+", "[m", "(m", "[c", "(x", "[0", "m", "[", "("]);
-const WEIGHT: Word = OneOf(&["1", "2", "0.5", "-1", "0", "inf", "x"]);
-const SCORED: Word = OneOf(&["WITHSCORES", "BAD"]);
-const MINMAX: Word = OneOf(&["MIN", "MAX", "MID"]);
+const Z: Arg = KeyOf("z", 6);
+/// Sorted sets in which all members have the score 0, for lexicographic ranges.
+const L: Arg = KeyOf("lex", 2);
+const G: Arg = KeyOf("geo", 3);
+const H: Arg = KeyOf("hll", 4);
+const M: Arg = Generated(member);
+const S: Arg = OneOf(&["0", "1", "2", "3", "-1", "0.5", "10", "100", "inf", "-inf", "1e3", "x", "7", "5"]);
+const BOUND: Arg = OneOf(&["0", "(1", "2", "(3", "-inf", "+inf", "(10", "5", "-5", "(0.5", "x", ""]);
+const INDEX: Arg = OneOf(&["0", "1", "2", "5", "-1", "-2", "-5", "100", "-100", "x"]);
+const COUNT: Arg = OneOf(&["0", "1", "2", "5", "100", "-1", "x"]);
+const LEX: Arg = OneOf(&["-", "+", "[m", "(m", "[c", "(x", "[0", "m", "[", "("]);
+const WEIGHT: Arg = OneOf(&["1", "2", "0.5", "-1", "0", "inf", "x"]);
+const SCORED: Arg = OneOf(&["WITHSCORES", "BAD"]);
+const MINMAX: Arg = OneOf(&["MIN", "MAX", "MID"]);
 
 fn member(rng: &mut Rng) -> Vec<u8> {
     match rng.below(40) {
@@ -49,12 +49,19 @@ fn many_members(rng: &mut Rng) -> Vec<u8> {
     format!("{}", rng.below(100_000)).into_bytes()
 }
 
-/// Single sorted sets.
-pub const ZSET: &[&[Word]] = &[
+/// Commands on a single sorted set.
+pub const ZSET: &[&[Arg]] = &[
     &[Fixed("ZADD"), Z, S, M],
     &[Fixed("ZADD"), Z, S, M, S, M, S, M],
     &[Fixed("ZADD"), Z, Fixed("1"), M, Fixed("2"), M, Fixed("3"), M, Fixed("2"), M, Fixed("1"), M],
-    &[Fixed("ZADD"), Z, Made(many_members), Made(many_members), Made(many_members), Made(many_members)],
+    &[
+        Fixed("ZADD"),
+        Z,
+        Generated(many_members),
+        Generated(many_members),
+        Generated(many_members),
+        Generated(many_members),
+    ],
     &[Fixed("ZADD"), Z, OneOf(&["NX", "XX", "GT", "LT", "CH", "INCR"]), S, M],
     &[Fixed("ZADD"), Z, OneOf(&["NX", "XX", "GT", "CH"]), OneOf(&["LT", "CH", "INCR", "XX"]), S, M],
     &[Fixed("ZADD"), L, Fixed("0"), M, Fixed("0"), M, Fixed("0"), M],
@@ -98,8 +105,8 @@ pub const ZSET: &[&[Word]] = &[
     &[Fixed("DEL"), Z],
 ];
 
-/// Several sorted sets together.
-pub const ALGEBRA: &[&[Word]] = &[
+/// Union, intersection and difference.
+pub const SET_OPS: &[&[Arg]] = &[
     &[Fixed("ZADD"), Z, S, M, S, M, S, M],
     &[Fixed("ZADD"), Z, S, M, S, M, S, M, S, M, S, M],
     &[Fixed("ZUNION"), Fixed("2"), Z, Z],
@@ -121,29 +128,29 @@ pub const ALGEBRA: &[&[Word]] = &[
     &[Fixed("ZRANGE"), Z, Fixed("0"), Fixed("-1"), Fixed("WITHSCORES")],
 ];
 
-const LONGITUDE: Word = Made(|rng| degrees(rng, 180.0));
-const LATITUDE: Word = Made(|rng| degrees(rng, 85.05));
-const UNIT: Word = OneOf(&["m", "km", "ft", "MI", "x"]);
-const RADIUS: Word = OneOf(&["1", "10", "150", "1000", "5000", "25000", "0", "-1", "x"]);
-const PLACE: Word = Made(|rng| format!("place{}", rng.below(30)).into_bytes());
-const ORDER: Word = OneOf(&["ASC", "DESC"]);
-const WITH: Word = OneOf(&["WITHDIST", "WITHHASH", "WITHCOORD"]);
+const LONGITUDE: Arg = Generated(|rng| degrees(rng, 180.0));
+const LATITUDE: Arg = Generated(|rng| degrees(rng, 85.05));
+const UNIT: Arg = OneOf(&["m", "km", "ft", "MI", "x"]);
+const RADIUS: Arg = OneOf(&["1", "10", "150", "1000", "5000", "25000", "0", "-1", "x"]);
+const POINT: Arg = Generated(|rng| format!("place{}", rng.below(30)).into_bytes());
+const ORDER: Arg = OneOf(&["ASC", "DESC"]);
+const WITH: Arg = OneOf(&["WITHDIST", "WITHHASH", "WITHCOORD"]);
 
-/// Half of the places are near each other.
+/// Generates a coordinate. Half of the points are close together, and a few are out of range.
 fn degrees(rng: &mut Rng, max: f64) -> Vec<u8> {
-    let wide = [1.0, 0.1, 0.01, 1.0001][rng.below(4) as usize];
-    format!("{:.6}", (rng.next_f64() * 2.0 - 1.0) * max * wide).into_bytes()
+    let scale = [1.0, 0.1, 0.01, 1.0001][rng.below(4) as usize];
+    format!("{:.6}", (rng.next_f64() * 2.0 - 1.0) * max * scale).into_bytes()
 }
 
-/// Places.
-pub const GEO: &[&[Word]] = &[
-    &[Fixed("GEOADD"), G, LONGITUDE, LATITUDE, PLACE],
-    &[Fixed("GEOADD"), G, LONGITUDE, LATITUDE, PLACE, LONGITUDE, LATITUDE, PLACE],
-    &[Fixed("GEOADD"), G, OneOf(&["NX", "XX", "CH", "BAD"]), LONGITUDE, LATITUDE, PLACE],
-    &[Fixed("GEODIST"), G, PLACE, PLACE],
-    &[Fixed("GEODIST"), G, PLACE, PLACE, UNIT],
-    &[Fixed("GEOHASH"), G, PLACE, PLACE],
-    &[Fixed("GEOPOS"), G, PLACE, PLACE],
+/// Geospatial commands.
+pub const GEO: &[&[Arg]] = &[
+    &[Fixed("GEOADD"), G, LONGITUDE, LATITUDE, POINT],
+    &[Fixed("GEOADD"), G, LONGITUDE, LATITUDE, POINT, LONGITUDE, LATITUDE, POINT],
+    &[Fixed("GEOADD"), G, OneOf(&["NX", "XX", "CH", "BAD"]), LONGITUDE, LATITUDE, POINT],
+    &[Fixed("GEODIST"), G, POINT, POINT],
+    &[Fixed("GEODIST"), G, POINT, POINT, UNIT],
+    &[Fixed("GEOHASH"), G, POINT, POINT],
+    &[Fixed("GEOPOS"), G, POINT, POINT],
     &[Fixed("GEORADIUS"), G, LONGITUDE, LATITUDE, RADIUS, UNIT],
     &[Fixed("GEORADIUS"), G, LONGITUDE, LATITUDE, RADIUS, Fixed("km"), ORDER],
     &[Fixed("GEORADIUS"), G, LONGITUDE, LATITUDE, RADIUS, Fixed("km"), WITH, WITH, Fixed("ASC")],
@@ -161,9 +168,9 @@ pub const GEO: &[&[Word]] = &[
     ],
     &[Fixed("GEORADIUS"), G, LONGITUDE, LATITUDE, RADIUS, Fixed("km"), Fixed("STORE"), G],
     &[Fixed("GEORADIUS_RO"), G, LONGITUDE, LATITUDE, RADIUS, UNIT, WITH],
-    &[Fixed("GEORADIUSBYMEMBER"), G, PLACE, RADIUS, UNIT, WITH],
-    &[Fixed("GEORADIUSBYMEMBER_RO"), G, PLACE, RADIUS, UNIT, ORDER],
-    &[Fixed("GEOSEARCH"), G, Fixed("FROMMEMBER"), PLACE, Fixed("BYRADIUS"), RADIUS, UNIT],
+    &[Fixed("GEORADIUSBYMEMBER"), G, POINT, RADIUS, UNIT, WITH],
+    &[Fixed("GEORADIUSBYMEMBER_RO"), G, POINT, RADIUS, UNIT, ORDER],
+    &[Fixed("GEOSEARCH"), G, Fixed("FROMMEMBER"), POINT, Fixed("BYRADIUS"), RADIUS, UNIT],
     &[
         Fixed("GEOSEARCH"),
         G,
@@ -196,10 +203,10 @@ fn element(rng: &mut Rng) -> Vec<u8> {
     rng.below(3000).to_string().into_bytes()
 }
 
-const E: Word = Made(element);
+const E: Arg = Generated(element);
 
-/// HyperLogLogs.
-pub const HLL: &[&[Word]] = &[
+/// HyperLogLog commands.
+pub const HLL: &[&[Arg]] = &[
     &[Fixed("PFADD"), H, E],
     &[Fixed("PFADD"), H, E, E, E, E, E, E, E, E],
     &[Fixed("PFADD"), H],

@@ -1,17 +1,18 @@
-//! Shapes of commands on streams. They have keys of their own, lest every other command end them. What 7.2
-//! and later answer otherwise (times of consumers, texts of some errors, XSETID below what was deleted) and
-//! what differs by design (radix-tree-nodes) stays out.
+//! Command templates for streams. They mostly use their own keys, so that other commands do not keep
+//! overwriting the streams.
+//!
+//! The comparison excludes what changed in Redis 7.2 and later (consumer times, some error texts, XSETID
+//! below a deleted ID) and what differs by design (`radix-tree-nodes`).
 
-use crate::Word::{self, Field, Fixed, Int, Made, Offset, OneOf, Value};
+use crate::Arg::{self, Field, Fixed, Generated, Int, Offset, OneOf, Value};
 use aikv::util::rng::Rng;
 
-const S: Word = Made(key);
-const I: Word = Made(id);
-const G: Word = OneOf(&["g1", "g1", "g2", "none"]);
-const C: Word = OneOf(&["Alice", "Bob", "Carol"]);
+const S: Arg = Generated(key);
+const I: Arg = Generated(id);
+const G: Arg = OneOf(&["g1", "g1", "g2", "none"]);
+const C: Arg = OneOf(&["Alice", "Bob", "Carol"]);
 
-/// The shapes.
-pub const STREAMS: &[&[Word]] = &[
+pub const STREAMS: &[&[Arg]] = &[
     &[Fixed("XADD"), S, I, Field, Value],
     &[Fixed("XADD"), S, I, Fixed("f1"), Value],
     &[Fixed("XADD"), S, I, Fixed("f1"), Int, Fixed("f2"), Value],
@@ -61,49 +62,49 @@ pub const STREAMS: &[&[Word]] = &[
     &[Fixed("DEL"), S],
 ];
 
-/// A key that mostly holds a stream.
+/// Generates a key that usually holds a stream.
 pub fn key(rng: &mut Rng) -> Vec<u8> {
     let (name, count) = if rng.below(30) == 0 { ("key", 12) } else { ("s", 4) };
     format!("{name}:{}", rng.below(count)).into_bytes()
 }
 
-/// The ID of an entry, old or new.
+/// Generates an entry ID, which may be invalid.
 pub fn id(rng: &mut Rng) -> Vec<u8> {
-    const ODD: &[&str] = &["0", "0-0", "0-1", "x", "5-", "-", "18446744073709551615"];
+    const EDGE_CASES: &[&str] = &["0", "0-0", "0-1", "x", "5-", "-", "18446744073709551615"];
     match rng.below(12) {
         0 => format!("{}-*", rng.below(300)).into_bytes(),
-        1 => ODD[rng.below(ODD.len() as u64) as usize].as_bytes().to_vec(),
+        1 => EDGE_CASES[rng.below(EDGE_CASES.len() as u64) as usize].as_bytes().to_vec(),
         2..5 => rng.below(300).to_string().into_bytes(),
         _ => format!("{}-{}", rng.below(300), rng.below(3)).into_bytes(),
     }
 }
 
-/// Of two integers in a row the first is an idle time, which depends on the moment.
+/// Removes the idle times from an XPENDING reply. An idle time is the first of two consecutive integers.
 pub fn without_idle_times(reply: &[u8]) -> Vec<u8> {
     let lines: Vec<&[u8]> = reply.split(|byte| *byte == b'\n').collect();
-    let is_int = |at: usize| lines.get(at).is_some_and(|line| line.starts_with(b":"));
-    let kept = (0..lines.len()).filter(|at| !(is_int(*at) && is_int(at + 1)));
-    kept.map(|at| lines[at]).collect::<Vec<_>>().join(&b'\n')
+    let is_int = |i: usize| lines.get(i).is_some_and(|line| line.starts_with(b":"));
+    let kept = (0..lines.len()).filter(|i| !(is_int(*i) && is_int(i + 1)));
+    kept.map(|i| lines[i]).collect::<Vec<_>>().join(&b'\n')
 }
 
-/// Since 7.2 claims create their consumer even when they claim nothing, so the numbers of consumers differ.
+/// Removes consumer counts. Since 7.2, a claim creates its consumer even if it claims nothing.
 pub fn without_consumers(reply: &[u8]) -> Vec<u8> {
     let lines: Vec<&[u8]> = reply.split(|byte| *byte == b'\n').collect();
-    let kept = (0..lines.len()).filter(|at| *at == 0 || lines[at - 1] != b"consumers\r");
-    kept.map(|at| lines[at]).collect::<Vec<_>>().join(&b'\n')
+    let kept = (0..lines.len()).filter(|i| *i == 0 || lines[i - 1] != b"consumers\r");
+    kept.map(|i| lines[i]).collect::<Vec<_>>().join(&b'\n')
 }
 
-/// XINFO without what groups are said to have read: before 8.2.2 Redis takes the word of whoever makes a group,
-/// also for more entries than there were.
+/// Removes `entries-read` and `lag` from an XINFO reply. Before 8.2.2, Redis accepts an `ENTRIESREAD` that
+/// exceeds the number of entries added.
 pub fn without_reads(reply: &[u8]) -> Vec<u8> {
     let lines: Vec<&[u8]> = reply.split(|byte| *byte == b'\n').collect();
-    let counts = |line: &[u8]| matches!(line, b"entries-read\r" | b"lag\r");
-    let is_shown = |at: &usize| *at == 0 || !counts(lines[*at - 1]);
-    let shown: Vec<&[u8]> = (0..lines.len()).filter(is_shown).map(|at| lines[at]).collect();
+    let is_read_counter = |line: &[u8]| matches!(line, b"entries-read\r" | b"lag\r");
+    let is_shown = |i: &usize| *i == 0 || !is_read_counter(lines[*i - 1]);
+    let shown: Vec<&[u8]> = (0..lines.len()).filter(is_shown).map(|i| lines[i]).collect();
     shown.join(&b'\n')
 }
 
-/// XSETID to an ID below one that was deleted: since 7.2 that is an error.
+/// Returns true if the replies show an XSETID below a deleted ID, which is an error since 7.2.
 pub fn is_below_deleted(theirs: &[u8], ours: &[u8]) -> bool {
     theirs.starts_with(b"+OK") && ours.ends_with(b"smaller than current max_deleted_entry_id\r\n")
 }

@@ -1,14 +1,14 @@
-//! Shapes of transactions, scripts, functions, access control, client-side caching and PUBSUB. Replies that
-//! differ between 7.0, which is compared with, and 7.4 are brought to one form by `normal`.
+//! Command templates for transactions, scripts, functions, ACL, client-side caching and PUBSUB. `normalize`
+//! hides the reply differences between Redis 7.0, which is the reference, and 7.4.
 
-use super::Word::{self, Fixed, Key, Made, OneOf, Value};
+use super::Arg::{self, Fixed, Generated, Key, OneOf, Value};
 use aikv::util::rng::Rng;
 
 fn pick(rng: &mut Rng, list: &[&str]) -> Vec<u8> {
     list[rng.below(list.len() as u64) as usize].as_bytes().to_vec()
 }
 
-/// Values of Lua.
+/// Lua value expressions.
 const LUA_VALUES: &[&str] = &[
     "1",
     "-1.9",
@@ -44,7 +44,8 @@ const LUA_VALUES: &[&str] = &[
     "function() end",
 ];
 
-/// Expressions of the libraries; each gives a value or an error whose text is compared.
+/// Calls of Lua library functions, where `V` is replaced by a value. The result or the error text is
+/// compared.
 const LUA_LIBRARIES: &[&str] = &[
     "cjson.encode(V)",
     "cjson.decode(cjson.encode({1,{a='x'},true}))",
@@ -83,7 +84,7 @@ const LUA_LIBRARIES: &[&str] = &[
     "redis.nosuch",
 ];
 
-/// Commands called from scripts.
+/// Commands that scripts call.
 const LUA_CALLS: &[&str] = &[
     "redis.call('set',KEYS[1],ARGV[1])",
     "redis.call('get',KEYS[1])",
@@ -112,16 +113,16 @@ const LUA_CALLS: &[&str] = &[
     "redis.call('select','99')",
 ];
 
-fn value_of_lua(rng: &mut Rng) -> String {
+fn lua_value(rng: &mut Rng) -> String {
     String::from_utf8(pick(rng, LUA_VALUES)).expect("text")
 }
 
 fn script(rng: &mut Rng) -> Vec<u8> {
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
     match rng.below(8) {
-        0 | 1 => format!("return {}", value_of_lua(rng)),
-        2 => format!("return {{{}, {}}}", value_of_lua(rng), value_of_lua(rng)),
-        3 | 4 => format!("return {}", text(pick(rng, LUA_LIBRARIES)).replace('V', &value_of_lua(rng))),
+        0 | 1 => format!("return {}", lua_value(rng)),
+        2 => format!("return {{{}, {}}}", lua_value(rng), lua_value(rng)),
+        3 | 4 => format!("return {}", text(pick(rng, LUA_LIBRARIES)).replace('V', &lua_value(rng))),
         5 => format!("return {}", text(pick(rng, LUA_CALLS))),
         6 => format!("{} return {}", text(pick(rng, LUA_CALLS)), text(pick(rng, LUA_CALLS))),
         _ => text(pick(
@@ -140,7 +141,7 @@ fn script(rng: &mut Rng) -> Vec<u8> {
                 "#!lua flags=nosuch\nreturn 1",
                 "#!nosuch\nreturn 1",
                 "#!lua x=y\nreturn 1",
-                // The order of a map is that of Lua's hash.
+                // Only count the entries, because their order depends on Lua's hash function.
                 "redis.setresp(3) local r, n = redis.pcall('hgetall',KEYS[1]), 0 \
                  for _ in pairs(r.map or {}) do n = n + 1 end return r.err or n",
                 "redis.setresp(4)",
@@ -153,7 +154,7 @@ fn script(rng: &mut Rng) -> Vec<u8> {
 }
 
 fn digest(rng: &mut Rng) -> Vec<u8> {
-    // Of `return 1`, of `return KEYS`, and of none.
+    // The SHA-1 of `return 1` in both cases, that of `return KEYS`, and an invalid one.
     const DIGESTS: &[&str] = &[
         "e0e1f9fabfc9d4800c877a703b823ac0578ff8db",
         "E0E1F9FABFC9D4800C877A703B823AC0578FF8DB",
@@ -236,25 +237,32 @@ fn rule(rng: &mut Rng) -> Vec<u8> {
     pick(rng, RULES)
 }
 
-/// What users are compared by: their other texts were written anew in 7.2.
-const MAY: &[&str] = &["get", "set", "del", "nosuch", "config", "publish"];
+/// Commands for ACL DRYRUN. Users are compared by their permissions, because their descriptions changed in
+/// 7.2.
+const DRYRUN_COMMANDS: &[&str] = &["get", "set", "del", "nosuch", "config", "publish"];
 
-/// The shapes.
-pub const UNITS: &[&[Word]] = &[
-    &[Fixed("EVAL"), Made(script), Fixed("2"), Key, Key, Value],
-    &[Fixed("EVAL"), Made(script), Fixed("2"), Key, Key, OneOf(&["1", "[1,{}]", "{\"a\":", "\u{1}\u{2}"])],
-    &[Fixed("EVAL"), Made(script), Fixed("1"), Key],
-    &[Fixed("EVAL"), Made(script), Fixed("0")],
-    &[Fixed("EVAL"), Made(script), OneOf(&["-1", "x", "3", "1.5", "99999999999999999999"]), Key],
-    &[Fixed("EVAL_RO"), Made(script), Fixed("2"), Key, Key, Value],
-    &[Fixed("EVALSHA"), Made(digest), Fixed("1"), Key, Value],
-    &[Fixed("EVALSHA_RO"), Made(digest), OneOf(&["0", "1", "-1", "x"]), Key],
+pub const MULTI_SCRIPT: &[&[Arg]] = &[
+    &[Fixed("EVAL"), Generated(script), Fixed("2"), Key, Key, Value],
+    &[
+        Fixed("EVAL"),
+        Generated(script),
+        Fixed("2"),
+        Key,
+        Key,
+        OneOf(&["1", "[1,{}]", "{\"a\":", "\u{1}\u{2}"]),
+    ],
+    &[Fixed("EVAL"), Generated(script), Fixed("1"), Key],
+    &[Fixed("EVAL"), Generated(script), Fixed("0")],
+    &[Fixed("EVAL"), Generated(script), OneOf(&["-1", "x", "3", "1.5", "99999999999999999999"]), Key],
+    &[Fixed("EVAL_RO"), Generated(script), Fixed("2"), Key, Key, Value],
+    &[Fixed("EVALSHA"), Generated(digest), Fixed("1"), Key, Value],
+    &[Fixed("EVALSHA_RO"), Generated(digest), OneOf(&["0", "1", "-1", "x"]), Key],
     &[Fixed("SCRIPT"), Fixed("LOAD"), OneOf(&["return 1", "return KEYS", "return (", ""])],
-    &[Fixed("SCRIPT"), Fixed("EXISTS"), Made(digest), Made(digest)],
+    &[Fixed("SCRIPT"), Fixed("EXISTS"), Generated(digest), Generated(digest)],
     &[Fixed("SCRIPT"), OneOf(&["FLUSH", "KILL", "EXISTS", "NOSUCH"])],
     &[Fixed("SCRIPT"), Fixed("FLUSH"), OneOf(&["ASYNC", "SYNC", "NOSUCH"])],
-    &[Fixed("FUNCTION"), Fixed("LOAD"), Made(library)],
-    &[Fixed("FUNCTION"), Fixed("LOAD"), Fixed("REPLACE"), Made(library)],
+    &[Fixed("FUNCTION"), Fixed("LOAD"), Generated(library)],
+    &[Fixed("FUNCTION"), Fixed("LOAD"), Fixed("REPLACE"), Generated(library)],
     &[Fixed("FUNCTION"), Fixed("DELETE"), OneOf(&["a", "b", "nosuch"])],
     &[
         Fixed("FUNCTION"),
@@ -275,11 +283,11 @@ pub const UNITS: &[&[Word]] = &[
     &[Fixed("DISCARD")],
     &[Fixed("WATCH"), Key, Key],
     &[Fixed("UNWATCH")],
-    &[Fixed("ACL"), Fixed("SETUSER"), OneOf(&["u", "v"]), Made(rule)],
-    &[Fixed("ACL"), Fixed("SETUSER"), OneOf(&["u", "v"]), Made(rule), Made(rule), Made(rule)],
+    &[Fixed("ACL"), Fixed("SETUSER"), OneOf(&["u", "v"]), Generated(rule)],
+    &[Fixed("ACL"), Fixed("SETUSER"), OneOf(&["u", "v"]), Generated(rule), Generated(rule), Generated(rule)],
     &[Fixed("ACL"), Fixed("DELUSER"), OneOf(&["v", "nosuch", "default"])],
     &[Fixed("ACL"), Fixed("GETUSER"), OneOf(&["u", "v", "nosuch"])],
-    &[Fixed("ACL"), Fixed("DRYRUN"), OneOf(&["u", "v", "nosuch"]), OneOf(MAY), Key],
+    &[Fixed("ACL"), Fixed("DRYRUN"), OneOf(&["u", "v", "nosuch"]), OneOf(DRYRUN_COMMANDS), Key],
     &[Fixed("ACL"), Fixed("DRYRUN"), OneOf(&["u", "v"]), Fixed("set"), Key, Value],
     &[Fixed("ACL"), OneOf(&["USERS", "WHOAMI", "NOSUCH", "CAT", "LOAD", "SAVE"])],
     &[Fixed("ACL"), Fixed("CAT"), OneOf(&["nosuch", "x"])],
@@ -311,12 +319,12 @@ pub const UNITS: &[&[Word]] = &[
     &[OneOf(&["PUBLISH", "SPUBLISH"]), OneOf(&["c", "news"]), Value],
 ];
 
-/// Brings a reply of 7.0 or ours to the form that both have.
-pub fn normal(words: &[Vec<u8>], reply: Vec<u8>) -> Vec<u8> {
+/// Converts a Redis 7.0 or AiKv reply to a form that both have in common.
+pub fn normalize(args: &[Vec<u8>], reply: Vec<u8>) -> Vec<u8> {
     let text = String::from_utf8_lossy(&reply).into_owned();
-    let is = |i: usize, word: &str| words.get(i).is_some_and(|w| w.eq_ignore_ascii_case(word.as_bytes()));
+    let is = |i: usize, arg: &str| args.get(i).is_some_and(|w| w.eq_ignore_ascii_case(arg.as_bytes()));
     if is(0, "ACL") && is(1, "DRYRUN") && text.starts_with('$') {
-        // 7.2 names the user.
+        // Since 7.2, the denial includes the user name.
         return b"refused".to_vec();
     }
     if is(0, "ACL") && is(1, "GETUSER") {
@@ -325,8 +333,8 @@ pub fn normal(words: &[Vec<u8>], reply: Vec<u8>) -> Vec<u8> {
     reply
 }
 
-/// What 7.0 and 7.4 say alike of a user: neither its commands, of which 7.2 keeps the rules as they were
-/// given, nor whether payloads are looked at, of which 7.0 says nothing.
+/// Returns the parts of an ACL GETUSER reply on which 7.0 and 7.4 agree. Omits the commands, whose rules are
+/// kept as written since 7.2, and `sanitize-payload`, which 7.0 does not report.
 fn flags_and_keys(text: &str) -> String {
     let lines: Vec<&str> = text.split("\r\n").filter(|line| !line.starts_with(['$', '*'])).collect();
     let mut shown = Vec::new();

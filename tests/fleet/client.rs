@@ -1,88 +1,88 @@
-//! Who asks the cluster: workers that append and read, as a cluster's client library does it, and what they
-//! make of the answers.
+//! Simulated clients. Each worker appends to and reads lists, and handles redirects and retries like a
+//! cluster client library.
 
 use crate::history::{Op, Reply};
 use crate::node::host;
-use crate::world::{Asker, Happens, World};
+use crate::world::{ConnOwner, SimEvent, World};
 use aikv::resp::push_request;
 use std::collections::BTreeMap;
 
-/// Keys, each with its slot; the last two share one.
+/// The test keys. The last two share a slot.
 pub const KEYS: [&str; 5] = ["alpha", "beta", "gamma", "{delta}1", "{delta}2"];
-/// Workers. The last one reads from replicas.
+/// Number of workers. The last one reads from replicas.
 pub const WORKERS: usize = 5;
-/// Microseconds after which a worker gives up an answer.
-const PATIENCE_US: u64 = 900_000;
+/// Time after which a worker abandons an operation.
+const CLIENT_TIMEOUT_US: u64 = 900_000;
 
-/// An answer of a server.
+/// A RESP2 reply.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum RespReply {
     Text(Vec<u8>),
     Error(String),
     Int(i64),
-    Nothing,
-    Array(Vec<Answer>),
+    Nil,
+    Array(Vec<RespReply>),
 }
 
-impl Answer {
-    /// The first answer in these bytes, and its length.
-    pub fn parse(bytes: &[u8]) -> Option<(Answer, usize)> {
+impl RespReply {
+    /// Parses the first reply in `bytes` and returns it with its length, or `None` if it is incomplete.
+    pub fn parse(bytes: &[u8]) -> Option<(RespReply, usize)> {
         let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
         let line = String::from_utf8_lossy(&bytes[1..end]).into_owned();
         let length = || line.parse::<i64>().expect("a length");
-        let mut at = end + 2;
-        let answer = match bytes[0] {
-            b'+' => Answer::Text(line.into_bytes()),
-            b'-' => Answer::Error(line),
-            b':' => Answer::Int(length()),
-            b'$' | b'*' if length() < 0 => Answer::Nothing,
+        let mut pos = end + 2;
+        let reply = match bytes[0] {
+            b'+' => RespReply::Text(line.into_bytes()),
+            b'-' => RespReply::Error(line),
+            b':' => RespReply::Int(length()),
+            b'$' | b'*' if length() < 0 => RespReply::Nil,
             b'$' => {
-                let text = bytes.get(at..at + length() as usize + 2)?;
-                at += text.len();
-                Answer::Text(text[..text.len() - 2].to_vec())
+                let text = bytes.get(pos..pos + length() as usize + 2)?;
+                pos += text.len();
+                RespReply::Text(text[..text.len() - 2].to_vec())
             }
             b'*' => {
                 let mut all = Vec::new();
                 for _ in 0..length() {
-                    let (answer, length) = Answer::parse(&bytes[at..])?;
-                    all.push(answer);
-                    at += length;
+                    let (reply, length) = RespReply::parse(&bytes[pos..])?;
+                    all.push(reply);
+                    pos += length;
                 }
-                Answer::Array(all)
+                RespReply::Array(all)
             }
-            other => panic!("an answer does not begin with {other}"),
+            other => panic!("unexpected RESP type byte {other}"),
         };
-        Some((answer, at))
+        Some((reply, pos))
     }
 
-    /// The numbers of a list.
+    /// Converts an array reply to a list of numbers.
     pub fn numbers(&self) -> Option<Vec<u32>> {
-        let Answer::Array(all) = self else { return None };
-        let number = |answer: &Answer| match answer {
-            Answer::Text(text) => String::from_utf8_lossy(text).parse().ok(),
+        let RespReply::Array(all) = self else { return None };
+        let number = |reply: &RespReply| match reply {
+            RespReply::Text(text) => String::from_utf8_lossy(text).parse().ok(),
             _ => None,
         };
         all.iter().map(number).collect()
     }
 
-    /// Its text.
+    /// Returns the string of a text reply, or the debug form of any other.
     pub fn text(&self) -> String {
         match self {
-            Answer::Text(text) => String::from_utf8_lossy(text).into_owned(),
+            RespReply::Text(text) => String::from_utf8_lossy(text).into_owned(),
             other => format!("{other:?}"),
         }
     }
 }
 
-/// A request as bytes.
-pub fn request(words: &[&str]) -> Vec<u8> {
+/// Encodes a request.
+pub fn request(args: &[&str]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    push_request(&mut bytes, words.iter().map(|word| word.as_bytes()));
+    push_request(&mut bytes, args.iter().map(|arg| arg.as_bytes()));
     bytes
 }
 
-/// The words that do an operation.
-pub fn words_of(key: u8, append: Option<u32>) -> Vec<String> {
+/// Returns the command for an append or a read.
+pub fn command_for(key: u8, append: Option<u32>) -> Vec<String> {
     let key = KEYS[key as usize].to_owned();
     match append {
         Some(value) => vec!["RPUSH".to_owned(), key, value.to_string()],
@@ -90,36 +90,36 @@ pub fn words_of(key: u8, append: Option<u32>) -> Vec<String> {
     }
 }
 
-/// A worker.
+/// A client that runs one operation at a time.
 #[derive(Default)]
 pub struct Worker {
-    /// Where it thinks that each key is.
-    places: BTreeMap<u8, usize>,
+    /// The node that the worker believes to own each key.
+    owners: BTreeMap<u8, usize>,
     connections: BTreeMap<usize, u64>,
-    /// The operation under way, and how often a server was asked for it.
+    /// Index in `World::ops` of the operation in progress.
     op: Option<usize>,
     attempts: u64,
-    /// The connection on which it waits, and how many answers come before the one that it wants.
-    asked: Option<(u64, usize)>,
+    /// The connection on which the worker is waiting, and the number of replies to skip first.
+    awaiting: Option<(u64, usize)>,
 }
 
 impl Worker {
-    /// Whether it has nothing to do.
+    /// Returns true if no operation is in progress.
     pub fn is_idle(&self) -> bool {
         self.op.is_none()
     }
 }
 
-/// Errors that say that nothing was done, and that one may try again.
-const AGAIN: [&str; 5] = ["TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
+/// Error codes that guarantee that the command had no effect and may be retried.
+const RETRYABLE_ERRORS: [&str; 5] = ["TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
 
 impl World {
     fn reads_replicas(worker: usize) -> bool {
         worker == WORKERS - 1
     }
 
-    /// A worker begins its next operation.
-    pub fn work(&mut self, worker: usize) {
+    /// Starts a worker's next operation.
+    pub fn start_op(&mut self, worker: usize) {
         if self.healed || self.workers[worker].op.is_some() {
             return;
         }
@@ -129,154 +129,154 @@ impl World {
         self.ops.push(Op { key, append, began: self.now, ended: u64::MAX, reply: None });
         let op = self.ops.len() - 1;
         self.workers[worker].op = Some(op);
-        self.soon(PATIENCE_US, Happens::Impatient(worker, op));
-        self.try_op(worker, false);
+        self.schedule(CLIENT_TIMEOUT_US, SimEvent::OpTimeout(worker, op));
+        self.send_op(worker, false);
     }
 
-    /// Sends the operation to where its key should be.
-    fn try_op(&mut self, worker: usize, asking: bool) {
+    /// Sends the current operation to the node that should own its key.
+    fn send_op(&mut self, worker: usize, asking: bool) {
         let Some(op) = self.workers[worker].op else { return };
         let (key, append) = (self.ops[op].key, self.ops[op].append);
         let any = self.rng.below(self.nodes.len() as u64) as usize;
-        let own = &mut self.workers[worker];
-        own.attempts += 1;
-        let at = match World::reads_replicas(worker) {
+        let state = &mut self.workers[worker];
+        state.attempts += 1;
+        let idx = match World::reads_replicas(worker) {
             true => any,
-            false => *own.places.entry(key).or_insert(any),
+            false => *state.owners.entry(key).or_insert(any),
         };
-        let connection = own.connections.get(&at).copied();
+        let connection = state.connections.get(&idx).copied();
         let (connection, is_new) = match connection {
             Some(connection) => (connection, false),
-            None => (self.connect(at, Asker::Worker(worker)), true),
+            None => (self.connect(idx, ConnOwner::Worker(worker)), true),
         };
-        self.workers[worker].connections.insert(at, connection);
-        let (mut bytes, mut before) = (Vec::new(), 0);
+        self.workers[worker].connections.insert(idx, connection);
+        let (mut bytes, mut skip) = (Vec::new(), 0);
         if is_new && World::reads_replicas(worker) {
             bytes.extend(request(&["READONLY"]));
-            before += 1;
+            skip += 1;
         }
         if asking {
             bytes.extend(request(&["ASKING"]));
-            before += 1;
+            skip += 1;
         }
-        let words = words_of(key, append);
-        bytes.extend(request(&words.iter().map(String::as_str).collect::<Vec<_>>()));
-        self.workers[worker].asked = Some((connection, before));
-        self.say(|| format!("worker {worker} asks node {at} ({connection}): {}", words.join(" ")));
-        self.ask(connection, bytes);
+        let args = command_for(key, append);
+        bytes.extend(request(&args.iter().map(String::as_str).collect::<Vec<_>>()));
+        self.workers[worker].awaiting = Some((connection, skip));
+        self.log_trace(|| format!("worker {worker} sends to node {idx} ({connection}): {}", args.join(" ")));
+        self.send_request(connection, bytes);
     }
 
-    /// A worker hears from a server.
-    pub fn answer_worker(&mut self, worker: usize, name: u64) {
-        while let Some((answer, length)) =
-            self.connections.get(&name).and_then(|connection| Answer::parse(&connection.input))
+    /// Processes the replies that have arrived on a worker's connection.
+    pub fn on_worker_input(&mut self, worker: usize, conn_id: u64) {
+        while let Some((reply, length)) =
+            self.connections.get(&conn_id).and_then(|connection| RespReply::parse(&connection.input))
         {
-            let connection = self.connections.get_mut(&name).expect("it has just spoken");
+            let connection = self.connections.get_mut(&conn_id).expect("the connection exists");
             connection.input.drain(..length);
-            let at = connection.to;
-            match &mut self.workers[worker].asked {
-                Some((asked, before)) if *asked == name && *before > 0 => *before -= 1,
-                Some((asked, _)) if *asked == name => {
-                    self.workers[worker].asked = None;
-                    self.take_answer(worker, at, answer);
+            let idx = connection.to;
+            match &mut self.workers[worker].awaiting {
+                Some((awaited, skip)) if *awaited == conn_id && *skip > 0 => *skip -= 1,
+                Some((awaited, _)) if *awaited == conn_id => {
+                    self.workers[worker].awaiting = None;
+                    self.on_worker_reply(worker, idx, reply);
                 }
-                // It came too late.
+                // The reply is for an abandoned operation.
                 _ => {}
             }
         }
     }
 
-    fn take_answer(&mut self, worker: usize, at: usize, answer: Answer) {
+    fn on_worker_reply(&mut self, worker: usize, idx: usize, reply: RespReply) {
         let Some(op) = self.workers[worker].op else { return };
         let key = self.ops[op].key;
-        self.say(|| format!("worker {worker} is told by node {at}: {}", answer.text()));
-        match answer {
-            Answer::Int(_) => self.end_op(worker, Reply::Done),
-            Answer::Array(_) => {
-                let value = answer.numbers().expect("a list of numbers");
+        self.log_trace(|| format!("worker {worker} receives from node {idx}: {}", reply.text()));
+        match reply {
+            RespReply::Int(_) => self.end_op(worker, Reply::Done),
+            RespReply::Array(_) => {
+                let value = reply.numbers().expect("a list of numbers");
                 if World::reads_replicas(worker) {
-                    self.old_reads.push((key, at, self.now, value));
-                    return self.end_op(worker, Reply::Refused);
+                    self.replica_reads.push((key, idx, self.now, value));
+                    return self.end_op(worker, Reply::Rejected);
                 }
                 self.end_op(worker, Reply::Value(value));
             }
-            Answer::Error(error) => {
-                let words: Vec<&str> = error.split(' ').collect();
-                let asking = words[0] == "ASK";
-                if (words[0] == "MOVED" || asking) && !World::reads_replicas(worker) {
-                    let to = words[2].rsplit_once(':').and_then(|(host, _)| self.node_at(host));
-                    let to = to.unwrap_or_else(|| panic!("{error} leads nowhere"));
-                    let before = self.workers[worker].places.insert(key, to);
-                    self.soon(200, Happens::TryAgain(worker, op, asking));
-                    if let Some(before) = before.filter(|_| asking) {
-                        // The slot is still there.
-                        self.home_after_asking.insert(worker, (key, before));
+            RespReply::Error(error) => {
+                let parts: Vec<&str> = error.split(' ').collect();
+                let asking = parts[0] == "ASK";
+                if (parts[0] == "MOVED" || asking) && !World::reads_replicas(worker) {
+                    let to = parts[2].rsplit_once(':').and_then(|(host, _)| self.node_at(host));
+                    let to = to.unwrap_or_else(|| panic!("{error}: unknown node"));
+                    let previous = self.workers[worker].owners.insert(key, to);
+                    self.schedule(200, SimEvent::RetryOp(worker, op, asking));
+                    if let Some(previous) = previous.filter(|_| asking) {
+                        // ASK redirects only this request. The slot still belongs to the previous node.
+                        self.owner_before_ask.insert(worker, (key, previous));
                     }
                     return;
                 }
-                if !AGAIN.contains(&words[0]) && words[0] != "MOVED" && !asking {
-                    self.failure.get_or_insert(format!("node {at} answers {error}"));
+                if !RETRYABLE_ERRORS.contains(&parts[0]) && parts[0] != "MOVED" && !asking {
+                    self.failure.get_or_insert(format!("unexpected error from node {idx}: {error}"));
                 }
-                self.workers[worker].places.remove(&key);
+                self.workers[worker].owners.remove(&key);
                 let after = 2_000 + self.rng.below(10_000);
-                self.soon(after, Happens::TryAgain(worker, op, false));
+                self.schedule(after, SimEvent::RetryOp(worker, op, false));
             }
-            other => drop(self.failure.get_or_insert(format!("node {at} answers {other:?}"))),
+            other => drop(self.failure.get_or_insert(format!("unexpected reply from node {idx}: {other:?}"))),
         }
     }
 
-    /// A worker sends its operation again, if it still has it.
-    pub fn try_again(&mut self, worker: usize, op: usize, asking: bool) {
-        if self.workers[worker].op == Some(op) && self.workers[worker].asked.is_none() {
-            self.try_op(worker, asking);
-            if let Some((key, home)) = self.home_after_asking.remove(&worker) {
-                self.workers[worker].places.insert(key, home);
+    /// Resends an operation, unless it has finished or is already in flight.
+    pub fn retry_op(&mut self, worker: usize, op: usize, asking: bool) {
+        if self.workers[worker].op == Some(op) && self.workers[worker].awaiting.is_none() {
+            self.send_op(worker, asking);
+            if let Some((key, home)) = self.owner_before_ask.remove(&worker) {
+                self.workers[worker].owners.insert(key, home);
             }
         }
     }
 
     fn end_op(&mut self, worker: usize, reply: Reply) {
         let Some(op) = self.workers[worker].op.take() else { return };
-        self.counts.answered += u64::from(matches!(reply, Reply::Done | Reply::Value(_)));
-        self.counts.unknown += u64::from(reply == Reply::Unknown);
+        self.stats.succeeded += u64::from(matches!(reply, Reply::Done | Reply::Value(_)));
+        self.stats.unknown += u64::from(reply == Reply::Unknown);
         (self.ops[op].ended, self.ops[op].reply) = (self.now, Some(reply));
         let after = 3_000 + self.rng.below(12_000);
-        self.soon(after, Happens::Work(worker));
+        self.schedule(after, SimEvent::StartOp(worker));
     }
 
-    /// A worker does not wait any longer.
-    pub fn give_up(&mut self, worker: usize, op: usize) {
+    /// Abandons an operation after the client timeout.
+    pub fn on_op_timeout(&mut self, worker: usize, op: usize) {
         if self.workers[worker].op != Some(op) {
             return;
         }
         let key = self.ops[op].key;
-        self.workers[worker].places.remove(&key);
-        match self.workers[worker].asked.take() {
-            // Nobody has it now.
-            None => self.end_op(worker, Reply::Refused),
+        self.workers[worker].owners.remove(&key);
+        match self.workers[worker].awaiting.take() {
+            // No request is in flight, so the operation had no effect.
+            None => self.end_op(worker, Reply::Rejected),
             Some((connection, _)) => {
-                self.workers[worker].connections.retain(|_, own| *own != connection);
-                self.hang_up(connection);
+                self.workers[worker].connections.retain(|_, id| *id != connection);
+                self.close_connection(connection);
                 self.end_op(worker, Reply::Unknown);
             }
         }
     }
 
-    /// A server has ended a connection of a worker.
-    pub fn worker_is_cut_off(&mut self, worker: usize, connection: u64) {
-        self.workers[worker].connections.retain(|_, own| *own != connection);
-        if self.workers[worker].asked.is_some_and(|(asked, _)| asked == connection) {
-            self.workers[worker].asked = None;
+    /// Handles a server closing a worker's connection.
+    pub fn on_worker_disconnected(&mut self, worker: usize, connection: u64) {
+        self.workers[worker].connections.retain(|_, id| *id != connection);
+        if self.workers[worker].awaiting.is_some_and(|(awaited, _)| awaited == connection) {
+            self.workers[worker].awaiting = None;
             if let Some(op) = self.workers[worker].op {
                 let key = self.ops[op].key;
-                self.workers[worker].places.remove(&key);
+                self.workers[worker].owners.remove(&key);
             }
             self.end_op(worker, Reply::Unknown);
         }
     }
 
-    /// The node with this address.
-    pub fn node_at(&self, wanted: &str) -> Option<usize> {
-        (0..self.nodes.len()).find(|at| host(*at) == wanted)
+    /// Returns the index of the node with this IP address.
+    pub fn node_at(&self, address: &str) -> Option<usize> {
+        (0..self.nodes.len()).find(|idx| host(*idx) == address)
     }
 }

@@ -1,11 +1,17 @@
-//! A simulator of whole clusters: real servers with their groups, in one process, on machines whose clocks,
-//! disks and network come from a seed. An operator makes a cluster and moves slots and replicas, clients
-//! append numbers and read them, and things break. In the end everything that was acknowledged has to be
-//! there, once and in order, and all nodes have to agree. The same seed gives the same run.
+//! Deterministic simulation of whole clusters: real servers and Raft groups in one process, with simulated
+//! clocks, disks and network.
 //!
-//! `AIKV_SEED` and `AIKV_SEEDS` choose the runs, `AIKV_TRACE=1` tells what happens in them. `world`: time, disks
-//! and the network. `node`: a server's turn. `client`: who asks. `story`: what is done and what breaks.
-#![allow(clippy::unwrap_used)] // helpers of tests
+//! An operator creates a cluster, migrates slots and triggers failovers, while clients append and read
+//! numbers and faults are injected. At the end, the history must be linearizable and all nodes must agree. A
+//! seed fully determines the run.
+//!
+//! `AIKV_SEED` and `AIKV_SEEDS` select the seeds, and `AIKV_TRACE=1` prints a trace.
+//!
+//! - `world`: the event queue, clocks, disks and network.
+//! - `node`: one event loop iteration of a server.
+//! - `client`: the workers.
+//! - `scenario`: the operator, the faults and the final checks.
+#![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 mod client;
 #[path = "../../src/cluster/sim/history.rs"]
@@ -16,90 +22,90 @@ mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-fn number(name: &str, usual: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+fn env_or(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Plays a story with so many seeds, or as many as the environment says, up to a limit.
-fn play(usual: u64, most: u64, story: fn(u64) -> Result<world::Counts, String>) {
+/// Runs a scenario with `default` seeds, or with `AIKV_SEEDS` seeds up to `max_seeds`.
+fn run_seeds(default: u64, max_seeds: u64, scenario: fn(u64) -> Result<world::SimStats, String>) {
     aikv::collections::hash::seed_hashes(7);
-    let (first, count) = (number("AIKV_SEED", 1), number("AIKV_SEEDS", usual).min(most));
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", default).min(max_seeds));
     for seed in first..first + count {
-        if let Err(error) = story(seed) {
+        if let Err(error) = scenario(seed) {
             panic!("AIKV_SEED={seed}: {error}");
         }
     }
 }
 
-/// Seeds that have failed once.
-const KEPT: &[u64] = &[330, 367, 382, 878, 911, 1102, 2348, 2436, 120_687];
+/// Seeds that have exposed bugs.
+const REGRESSION_SEEDS: &[u64] = &[330, 367, 382, 878, 911, 1102, 2348, 2436, 120_687];
 
 #[test]
-fn a_minority_goes_on_when_an_operator_wants_it() {
-    play(4, 100, story::run_without_majority);
+fn minority_recovers_with_forced_takeover() {
+    run_seeds(4, 100, story::run_forced_takeover);
 }
 
 #[test]
-fn all_agree_when_power_comes_back() {
+fn nodes_converge_after_power_loss_everywhere() {
     aikv::collections::hash::seed_hashes(7);
-    let (first, count) = (number("AIKV_SEED", 1), number("AIKV_SEEDS", 8).min(1000));
-    let mut sum = world::Counts::default();
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 8).min(1000));
+    let mut total = world::SimStats::default();
     for seed in first..first + count {
-        match story::run_black_out(seed) {
-            Ok(counts) => sum.add(&counts),
+        match story::run_power_loss(seed) {
+            Ok(stats) => total.add(&stats),
             Err(error) => panic!("AIKV_SEED={seed}: {error}"),
         }
     }
-    println!("{count} seeds from {first}: {sum:?}");
-    assert!(count < 8 || sum.renewed > 0);
+    println!("{count} seeds from {first}: {total:?}");
+    assert!(count < 8 || total.replaced_members > 0);
 }
 
 #[test]
-fn one_broken_link_stops_nobody() {
-    play(8, 1000, story::run_with_broken_link);
+fn one_broken_link_marks_no_node_as_failed() {
+    run_seeds(8, 1000, story::run_with_broken_link);
 }
 
 #[test]
-fn who_is_away_while_clusters_unite_comes_along() {
-    play(4, 1000, story::run_union_without_some);
+fn merge_includes_briefly_partitioned_nodes() {
+    run_seeds(4, 1000, story::run_merge_with_partition);
 }
 
 #[test]
-fn who_has_a_slow_disk_lets_another_one_lead() {
-    play(8, 1000, story::run_with_slow_disk);
+fn primary_with_slow_disk_fails_over() {
+    run_seeds(8, 1000, story::run_with_slow_disk);
 }
 
 #[test]
-fn one_disk_that_hangs_stops_nobody() {
-    play(8, 1000, story::run_with_hanging_disk);
+fn one_stalled_disk_keeps_cluster_available() {
+    run_seeds(8, 1000, story::run_with_stalled_disk);
 }
 
 #[test]
-#[ignore = "more than a minute: make sim"]
-fn news_reach_200_nodes_in_a_second() {
+#[ignore = "takes more than a minute; run with make sim"]
+fn topology_change_reaches_200_nodes_within_a_second() {
     aikv::collections::hash::seed_hashes(7);
-    let took = story::spread_news(100).unwrap();
+    let took = story::measure_propagation(100).unwrap();
     println!("a change reaches 200 nodes within {took:?}");
     assert!(took < std::time::Duration::from_secs(1));
 }
 
 #[test]
-fn nothing_is_lost_in_whole_clusters() {
+fn history_is_linearizable_under_faults_and_migrations() {
     aikv::collections::hash::seed_hashes(7);
-    let (first, count, step) = (number("AIKV_SEED", 1), number("AIKV_SEEDS", 6), number("AIKV_STEP", 1));
-    let kept = KEPT.iter().copied().filter(|_| std::env::var("AIKV_SEED").is_err());
-    let (mut sum, mut failed) = (world::Counts::default(), Vec::new());
-    for seed in kept.chain((0..count).map(|at| first + at * step)) {
-        let ended = catch_unwind(AssertUnwindSafe(|| story::run(seed)));
+    let (first, count, step) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 6), env_or("AIKV_STEP", 1));
+    let regressions = REGRESSION_SEEDS.iter().copied().filter(|_| std::env::var("AIKV_SEED").is_err());
+    let (mut total, mut failed) = (world::SimStats::default(), Vec::new());
+    for seed in regressions.chain((0..count).map(|i| first + i * step)) {
+        let outcome = catch_unwind(AssertUnwindSafe(|| story::run(seed)));
         let text = |panic: Box<dyn std::any::Any + Send>| match panic.downcast::<String>() {
             Ok(text) => *text,
             Err(other) => other.downcast_ref::<&str>().map_or("a panic", |text| text).to_owned(),
         };
-        match ended.unwrap_or_else(|panic| Err(text(panic))) {
-            Ok(counts) => {
-                sum.add(&counts);
+        match outcome.unwrap_or_else(|panic| Err(text(panic))) {
+            Ok(stats) => {
+                total.add(&stats);
                 if seed % 250 == 0 {
-                    println!("up to seed {seed}: {sum:?}");
+                    println!("up to seed {seed}: {total:?}");
                 }
             }
             Err(error) => {
@@ -111,7 +117,7 @@ fn nothing_is_lost_in_whole_clusters() {
             break;
         }
     }
-    println!("{count} seeds from {first}: {sum:?}");
+    println!("{count} seeds from {first}: {total:?}");
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    assert!(sum.answered > 0 && sum.elections > 0 && (count < 6 || sum.moved > 0));
+    assert!(total.succeeded > 0 && total.elections > 0 && (count < 6 || total.key_migrations > 0));
 }

@@ -1,203 +1,243 @@
-//! What happens in a run: an operator makes a cluster; then clients work, things break, and the operator
-//! moves slots and replicas all the same; in the end everything is well again and is looked at.
+//! Scenarios of the cluster simulation. In the main one, an operator creates a cluster and then migrates
+//! slots and triggers failovers while clients run and faults are injected. Finally all faults are healed and
+//! the result is checked.
 
-use crate::client::{Answer, KEYS, WORKERS, Worker, request, words_of};
+use crate::client::{KEYS, RespReply, WORKERS, Worker, command_for, request};
 use crate::history::{Op, Reply, check_key};
 use crate::node::{PORT, host};
-use crate::world::{self, Asker, Counts, Happens, Network, World, step_until, world};
-use aikv::cluster::map::Map;
-use aikv::cluster::peer::Peer;
+use crate::world::{self, ConnOwner, Network, SimEvent, SimStats, World, step_until, world};
+use aikv::cluster::map::Topology;
+use aikv::cluster::peer::MultiRaft;
 use aikv::util::crc::key_slot;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long an operator waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(12);
-/// How long a cluster may take to be well again.
-const RECOVERY: Duration = Duration::from_secs(30);
+/// How long the operator waits for a reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long the cluster may take to recover after the faults end.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a run is like: shards, members of each, and for how long things break.
-struct Plan {
-    /// Each shard was a cluster before.
-    unites: bool,
+/// The cluster layout of a run, and the duration of its fault phase.
+struct ScenarioConfig {
+    /// Each shard starts as a separate cluster, and these are then merged.
+    merges: bool,
     shards: usize,
     members: usize,
     everysec: bool,
-    faults: Duration,
+    fault_duration: Duration,
 }
 
-impl Plan {
-    fn of(seed: u64) -> Plan {
+impl ScenarioConfig {
+    fn from_seed(seed: u64) -> ScenarioConfig {
         let (shards, members) = [(2, 2), (3, 2), (3, 1), (2, 3)][(seed % 4) as usize];
-        let faults = Duration::from_millis(3_000 + seed / 4 % 4 * 1_000);
-        Plan { unites: seed % 11 == 5, shards, members, everysec: (seed / 16).is_multiple_of(2), faults }
+        let fault_duration = Duration::from_millis(3_000 + seed / 4 % 4 * 1_000);
+        ScenarioConfig {
+            merges: seed % 11 == 5,
+            shards,
+            members,
+            everysec: (seed / 16).is_multiple_of(2),
+            fault_duration,
+        }
     }
 }
 
-/// A run; the error says what was not as it should be.
-pub fn run(seed: u64) -> Result<Counts, String> {
-    play_in_world(seed, &Plan::of(seed), &play)
+/// Runs the main scenario. The error describes the violated property.
+pub fn run(seed: u64) -> Result<SimStats, String> {
+    run_in_world(seed, &ScenarioConfig::from_seed(seed), &main_scenario)
 }
 
-/// Most nodes are gone for good, and the others go on without them, as an operator wants it. In the end they
-/// come back all the same.
-pub fn run_without_majority(seed: u64) -> Result<Counts, String> {
-    let plan = Plan {
-        unites: false,
+/// Powers off all primaries and forces a takeover on the replicas. The old primaries then restart and must
+/// rejoin.
+pub fn run_forced_takeover(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig {
+        merges: false,
         shards: 3,
         members: 2,
         everysec: seed.is_multiple_of(2),
-        faults: Duration::ZERO,
+        fault_duration: Duration::ZERO,
     };
-    play_in_world(seed, &plan, &lose_majority)
+    run_in_world(seed, &config, &forced_takeover_scenario)
 }
 
-/// Power is lost everywhere while replicas are being added. What was not synced may be gone, but all agree.
-pub fn run_black_out(seed: u64) -> Result<Counts, String> {
-    let plan = Plan { unites: false, shards: 3, members: 2, everysec: true, faults: Duration::ZERO };
-    play_in_world(seed, &plan, &|plan, size| {
-        make_cluster(plan, size)?;
+/// Cuts the power on all nodes while replicas are being added. Unsynced writes may be lost, but all nodes
+/// must converge.
+pub fn run_power_loss(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig {
+        merges: false,
+        shards: 3,
+        members: 2,
+        everysec: true,
+        fault_duration: Duration::ZERO,
+    };
+    run_in_world(seed, &config, &|config, size| {
+        make_cluster(config, size)?;
         for _ in 0..world(|world| world.rng.below(12)) {
             append_to_all(0)?;
             let pause = world(|world| world.rng.below(40_000));
             step_until(Duration::from_micros(pause), || false);
         }
-        // The newcomers have just synced what they got, the others not.
-        (plan.shards..size).for_each(|at| world(|world| world.sync(at)));
-        (0..size).for_each(|at| world(|world| world.cut_power(at)));
-        (0..size).for_each(|at| world(|world| world.boot_after(at, 500_000)));
+        // The new replicas have just fsynced their logs, but the primaries have not.
+        (config.shards..size).for_each(|idx| world(|world| world.sync(idx)));
+        (0..size).for_each(|idx| world(|world| world.cut_power(idx)));
+        (0..size).for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
         step_until(Duration::from_secs(1), || false);
         append_to_all(0)?;
-        let list = |key| ask_cluster(key, None)?.numbers().ok_or_else(|| "no list".to_owned());
+        let list = |key| call_key(key, None)?.numbers().ok_or_else(|| "no list".to_owned());
         let lists = (0..KEYS.len() as u8).map(list).collect::<Result<Vec<_>, _>>()?;
-        agree(size, &lists)
+        check_convergence(size, &lists)
     })
 }
 
-/// The link between the node that leads the map's group and another one is broken: all goes on as if nothing had
-/// happened.
-pub fn run_with_broken_link(seed: u64) -> Result<Counts, String> {
-    let plan = Plan { unites: false, shards: 3, members: 2, everysec: true, faults: Duration::ZERO };
-    play_in_world(seed, &plan, &|plan, size| {
-        make_cluster(plan, size)?;
-        let leads = |world: &World, at: usize| {
-            let groups = world.nodes[at].peer.as_ref().map(Peer::describe).unwrap_or_default();
-            groups[0].contains("Agreed Leader")
+/// Breaks the link between the metadata leader and one other node, which must not affect the cluster.
+pub fn run_with_broken_link(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig {
+        merges: false,
+        shards: 3,
+        members: 2,
+        everysec: true,
+        fault_duration: Duration::ZERO,
+    };
+    run_in_world(seed, &config, &|config, size| {
+        make_cluster(config, size)?;
+        let is_meta_leader = |world: &World, idx: usize| {
+            let groups = world.nodes[idx].raft.as_ref().map(MultiRaft::describe).unwrap_or_default();
+            groups[0].contains("Meta Leader")
         };
-        let leader = world(|world| (0..size).find(|at| leads(world, *at))).ok_or("nobody leads")?;
+        let leader =
+            world(|world| (0..size).find(|idx| is_meta_leader(world, *idx))).ok_or("no metadata leader")?;
         let other = (leader + 1 + world(|world| world.rng.below(size as u64 - 1)) as usize) % size;
-        world(|world| world.network.cut.extend([(leader, other), (other, leader)]));
+        world(|world| world.network.cut_links.extend([(leader, other), (other, leader)]));
         let is_marked = || {
             world(|world| {
-                world
-                    .newest_map()
-                    .is_none_or(|map| map.nodes.get(&world.nodes[other].name).is_none_or(|n| n.failed))
+                world.newest_topology().is_none_or(|topology| {
+                    topology.nodes.get(&world.nodes[other].node_id).is_none_or(|n| n.failed)
+                })
             })
         };
         if step_until(Duration::from_secs(8), is_marked) {
-            return Err(format!("node {other} counts as failed, as node {leader} does not hear it"));
+            return Err(format!(
+                "node {other} was marked as failed because of its broken link to node {leader}"
+            ));
         }
-        // It takes part in what all decide.
+        // The node must still be able to change the topology.
         call(other, &["CLUSTER", "SETSLOT", "0", "STABLE"])?;
         append_to_all(other)
     })
 }
 
-/// Two clusters become one while a node of each is away, for less than the node timeout.
-pub fn run_union_without_some(seed: u64) -> Result<Counts, String> {
-    let plan = Plan { unites: true, shards: 2, members: 3, everysec: true, faults: Duration::ZERO };
-    play_in_world(seed, &plan, &|plan, size| {
-        (0..size).for_each(|at| world(|world| world.boot(at)));
-        make_clusters(plan, size)?;
+/// Merges two clusters while one node of each is partitioned for less than the node timeout.
+pub fn run_merge_with_partition(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig {
+        merges: true,
+        shards: 2,
+        members: 3,
+        everysec: true,
+        fault_duration: Duration::ZERO,
+    };
+    run_in_world(seed, &config, &|config, size| {
+        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        make_clusters(config, size)?;
         step_until(Duration::from_secs(2), || false);
-        (size - 2..size).for_each(|at| world(|world| world.isolate(at, true, true)));
-        let name = ask(1, &["CLUSTER", "MEET", &host(0), &PORT.to_string()]);
+        (size - 2..size).for_each(|idx| world(|world| world.isolate(idx, true, true)));
+        let conn_id = send_command(1, &["CLUSTER", "MEET", &host(0), &PORT.to_string()]);
         step_until(Duration::from_millis(1_200), || false);
         world(World::heal);
-        answer_to(name, 1, &["CLUSTER", "MEET"])?;
-        look_at_all(size)
+        wait_for_reply(conn_id, 1, &["CLUSTER", "MEET"])?;
+        final_check(size)
     })
 }
 
-/// The disk of a primary becomes slow: its replica takes over before much waits in memory.
-pub fn run_with_slow_disk(seed: u64) -> Result<Counts, String> {
-    let plan = Plan { unites: false, shards: 3, members: 2, everysec: true, faults: Duration::ZERO };
-    play_in_world(seed, &plan, &|plan, size| {
-        make_cluster(plan, size)?;
+/// Slows down a primary's disk. Its replica must take over before much data accumulates in memory.
+pub fn run_with_slow_disk(seed: u64) -> Result<SimStats, String> {
+    let config = ScenarioConfig {
+        merges: false,
+        shards: 3,
+        members: 2,
+        everysec: true,
+        fault_duration: Duration::ZERO,
+    };
+    run_in_world(seed, &config, &|config, size| {
+        make_cluster(config, size)?;
         append_to_all(0)?;
         step_until(Duration::from_secs(3), || false);
-        let slow = world(|world| world.rng.below(plan.shards as u64)) as usize;
+        let slow = world(|world| world.rng.below(config.shards as u64)) as usize;
         world(|world| world.nodes[slow].slow_disk_until = u64::MAX);
         for _ in 0..100 {
             append_to_all(slow)?;
-            if primary_beside(slow) != Some(slow) {
-                world(|world| world.relieve(slow));
+            if shard_primary_of(slow) != Some(slow) {
+                world(|world| world.clear_node_faults(slow));
                 world(|world| world.nodes[slow].slow_disk_until = 0);
-                return look_at_all(size);
+                return final_check(size);
             }
         }
-        Err(format!("node {slow} leads on\n{}", world(|world| world.describe())))
+        Err(format!("node {slow} is still the primary\n{}", world(|world| world.describe())))
     })
 }
 
-/// The disk of a primary hangs, perhaps that of the node which leads the map's group: its replica takes over, and
-/// nobody takes the cluster for down. Without one that can be elected it stays a primary, and answers reads.
-pub fn run_with_hanging_disk(seed: u64) -> Result<Counts, String> {
-    // Of two nodes, none is elected without the other's vote.
+/// Stalls the disk of a primary, which may also be the metadata leader. Its replica must take over, and no
+/// other node may report the cluster as down. If no replica can be elected, the primary must keep serving
+/// reads.
+pub fn run_with_stalled_disk(seed: u64) -> Result<SimStats, String> {
+    // With only two nodes, neither can be elected without the other's vote.
     let (shards, members) = [(3, 1), (1, 2), (3, 2), (3, 2)][(seed % 4) as usize];
     let is_replaced = shards * members > 3;
-    let plan = Plan { unites: false, shards, members, everysec: true, faults: Duration::ZERO };
-    play_in_world(seed, &plan, &|plan, size| {
-        make_cluster(plan, size)?;
+    let config =
+        ScenarioConfig { merges: false, shards, members, everysec: true, fault_duration: Duration::ZERO };
+    run_in_world(seed, &config, &|config, size| {
+        make_cluster(config, size)?;
         append_to_all(0)?;
         step_until(Duration::from_secs(3), || false);
-        let hangs = world(|world| world.rng.below(plan.shards as u64)) as usize;
-        world(|world| world.hang_disk(hangs));
+        let stalled = world(|world| world.rng.below(config.shards as u64)) as usize;
+        world(|world| world.stall_disk(stalled));
         if is_replaced {
-            append_to_all(hangs)?;
+            append_to_all(stalled)?;
         }
         for _ in 0..50 {
-            for at in (0..size).filter(|at| *at != hangs && plan.shards > 1) {
-                let info = call(at, &["CLUSTER", "INFO"])?.text();
+            for idx in (0..size).filter(|idx| *idx != stalled && config.shards > 1) {
+                let info = call(idx, &["CLUSTER", "INFO"])?.text();
                 if !info.contains("cluster_state:ok") {
-                    return Err(format!("node {at}, as the disk of node {hangs} hangs: {info}"));
+                    return Err(format!("node {idx}, while the disk of node {stalled} is stalled: {info}"));
                 }
             }
-            let began = world(|world| world.now);
-            (0..KEYS.len() as u8).try_for_each(|key| ask_cluster_at(hangs, key, None).map(drop))?;
-            if !is_replaced && world(|world| world.now) > began + 1_000_000 {
-                return Err(format!("node {hangs} does not answer reads"));
+            let start = world(|world| world.now);
+            (0..KEYS.len() as u8).try_for_each(|key| call_key_at(stalled, key, None).map(drop))?;
+            if !is_replaced && world(|world| world.now) > start + 1_000_000 {
+                return Err(format!("node {stalled} does not serve reads"));
             }
             step_until(Duration::from_millis(200), || false);
         }
-        if call(hangs, &["CLUSTER", "INFO"])?.text().contains("cluster_state:ok") {
-            return Err(format!("node {hangs} does not say that its map may be old"));
+        if call(stalled, &["CLUSTER", "INFO"])?.text().contains("cluster_state:ok") {
+            return Err(format!("node {stalled} reports state ok despite a stale topology"));
         }
-        if is_replaced == (primary_beside(hangs) == Some(hangs)) {
-            return Err(format!("node {hangs} leads on, or not\n{}", world(|world| world.describe())));
+        if is_replaced == (shard_primary_of(stalled) == Some(stalled)) {
+            return Err(format!("node {stalled} has the wrong role\n{}", world(|world| world.describe())));
         }
-        world(|world| world.relieve(hangs));
-        look_at_all(size)
+        world(|world| world.clear_node_faults(stalled));
+        final_check(size)
     })
 }
 
-/// A cluster of many nodes: for how long a change of the map takes to reach all of them, at most.
-pub fn spread_news(shards: usize) -> Result<Duration, String> {
-    let plan = Plan { unites: false, shards, members: 2, everysec: true, faults: Duration::ZERO };
+/// Returns the longest time that a topology change takes to reach all nodes of a large cluster.
+pub fn measure_propagation(shards: usize) -> Result<Duration, String> {
+    let config =
+        ScenarioConfig { merges: false, shards, members: 2, everysec: true, fault_duration: Duration::ZERO };
     let longest = std::cell::Cell::new(Duration::ZERO);
-    play_in_world(1, &plan, &|plan, size| {
-        make_cluster(plan, size)?;
-        for at in 0..20 {
-            // The answer comes when the node that was asked has the new map.
+    run_in_world(1, &config, &|config, size| {
+        make_cluster(config, size)?;
+        for idx in 0..20 {
+            // The reply arrives once node 0 has applied the change.
             let began = world(|world| world.now);
-            let state = if at % 2 == 0 { "MIGRATING" } else { "STABLE" };
-            let other = name_of(1);
-            let words = ["CLUSTER", "SETSLOT", "0", state, &other];
-            call(0, &words[..if at % 2 == 0 { 5 } else { 4 }])?;
-            let newest = world(|world| world.newest_map().map_or(0, |map| map.at));
-            let all_have =
-                || world(|world| (0..size).all(|at| world.map_of(at).is_some_and(|m| m.at >= newest)));
-            if !step_until(RECOVERY, all_have) {
+            let state = if idx % 2 == 0 { "MIGRATING" } else { "STABLE" };
+            let other = node_id_of(1);
+            let args = ["CLUSTER", "SETSLOT", "0", state, &other];
+            call(0, &args[..if idx % 2 == 0 { 5 } else { 4 }])?;
+            let newest = world(|world| world.newest_topology().map_or(0, |topology| topology.version));
+            let all_have = || {
+                world(|world| {
+                    (0..size).all(|idx| world.topology_of(idx).is_some_and(|m| m.version >= newest))
+                })
+            };
+            if !step_until(RECOVERY_TIMEOUT, all_have) {
                 return Err("a change does not reach all nodes".to_owned());
             }
             let took = Duration::from_micros(world(|world| world.now) - began);
@@ -208,33 +248,32 @@ pub fn spread_news(shards: usize) -> Result<Duration, String> {
     Ok(longest.get())
 }
 
-fn play_in_world(
+fn run_in_world(
     seed: u64,
-    plan: &Plan,
-    play: &dyn Fn(&Plan, usize) -> Result<(), String>,
-) -> Result<Counts, String> {
-    let folder =
-        tempfile::tempdir_in(if std::path::Path::new("/dev/shm").exists() { "/dev/shm" } else { "." });
-    let folder = folder.expect("there is a folder");
-    let size = plan.shards * plan.members;
-    world::begin(Some(World::new(seed, size, plan.everysec, folder.path().to_owned())));
-    let ended = play(plan, size);
-    let (failure, counts) = world(|world| (world.failure.take(), world.counts));
-    world::begin(None);
+    config: &ScenarioConfig,
+    scenario: &dyn Fn(&ScenarioConfig, usize) -> Result<(), String>,
+) -> Result<SimStats, String> {
+    let dir = tempfile::tempdir_in(if std::path::Path::new("/dev/shm").exists() { "/dev/shm" } else { "." });
+    let dir = dir.expect("temp dir");
+    let size = config.shards * config.members;
+    world::set_world(Some(World::new(seed, size, config.everysec, dir.path().to_owned())));
+    let outcome = scenario(config, size);
+    let (failure, stats) = world(|world| (world.failure.take(), world.stats));
+    world::set_world(None);
     match failure {
         Some(failure) => Err(failure),
-        None => ended.map(|()| counts),
+        None => outcome.map(|()| stats),
     }
 }
 
-fn play(plan: &Plan, size: usize) -> Result<(), String> {
-    make_cluster(plan, size)?;
+fn main_scenario(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    make_cluster(config, size)?;
     world(|world| {
-        world.say(|| "the cluster is there".to_owned());
-        (0..WORKERS).for_each(|worker| world.soon(1_000, Happens::Work(worker)));
-        world.soon(300_000, Happens::Fault);
+        world.log_trace(|| "cluster created".to_owned());
+        (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));
+        world.schedule(300_000, SimEvent::Fault);
     });
-    let until = world(|world| world.now) + plan.faults.as_micros() as u64;
+    let until = world(|world| world.now) + config.fault_duration.as_micros() as u64;
     let mut operator = Operator { moving: None };
     while world(|world| world.now < until && world.failure.is_none()) {
         operator.act();
@@ -243,237 +282,245 @@ fn play(plan: &Plan, size: usize) -> Result<(), String> {
     }
     world(World::heal);
     while operator.moving.is_some() {
-        if world(|world| world.now > until + RECOVERY.as_micros() as u64 || world.failure.is_some()) {
+        if world(|world| world.now > until + RECOVERY_TIMEOUT.as_micros() as u64 || world.failure.is_some()) {
             let groups = world(|world| world.describe());
-            return Err(format!(
-                "a slot does not get to where it should be: {:?}\n{groups}",
-                operator.moving
-            ));
+            return Err(format!("slot migration did not finish: {:?}\n{groups}", operator.moving));
         }
-        operator.move_on();
+        operator.advance_migration();
     }
-    look_at_all(size)
+    final_check(size)
 }
 
-fn lose_majority(plan: &Plan, size: usize) -> Result<(), String> {
-    make_cluster(plan, size)?;
+fn forced_takeover_scenario(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    make_cluster(config, size)?;
     append_to_all(0)?;
-    // Replicas that have nothing yet could not go on; a sync takes a moment, too.
+    // Let the replicas receive and fsync the data. An empty replica cannot take over.
     step_until(Duration::from_secs(3), || false);
-    (0..plan.shards).for_each(|at| world(|world| world.cut_power(at)));
-    let alone = plan.shards..size;
-    let (words, at_once) = (["CLUSTER", "FAILOVER", "TAKEOVER"], world(|world| world.rng.below(2) == 0));
-    let mut asked: Vec<u64> = Vec::new();
+    (0..config.shards).for_each(|idx| world(|world| world.cut_power(idx)));
+    let survivors = config.shards..size;
+    let (args, at_once) = (["CLUSTER", "FAILOVER", "TAKEOVER"], world(|world| world.rng.below(2) == 0));
+    let mut connections: Vec<u64> = Vec::new();
     if at_once {
-        asked = alone.clone().map(|at| ask(at, &words)).collect();
+        connections = survivors.clone().map(|idx| send_command(idx, &args)).collect();
     }
-    for at in alone.clone() {
-        let answer = match asked.get(at - plan.shards) {
-            Some(name) => answer_to(*name, at, &words),
-            None => call(at, &words),
+    for idx in survivors.clone() {
+        let reply = match connections.get(idx - config.shards) {
+            Some(conn_id) => wait_for_reply(*conn_id, idx, &args),
+            None => call(idx, &args),
         };
-        match answer {
-            // Its shard may have had a majority with a witness.
+        match reply {
+            // The replica may already have been elected with the vote of a witness.
             Err(error) if error.ends_with("to a replica") => {}
-            answer => drop(answer?),
+            reply => drop(reply?),
         }
     }
-    for at in alone.clone() {
-        let info = call(at, &["CLUSTER", "INFO"])?.text();
-        let is_up = || call(at, &["CLUSTER", "INFO"]).is_ok_and(|info| info.text().contains("state:ok"));
+    for idx in survivors.clone() {
+        let info = call(idx, &["CLUSTER", "INFO"])?.text();
+        let is_up = || call(idx, &["CLUSTER", "INFO"]).is_ok_and(|info| info.text().contains("state:ok"));
         if !(0..100).any(|_| is_up() || step_until(Duration::from_millis(20), || false)) {
-            return Err(format!("node {at} says {info}"));
+            return Err(format!("node {idx} reports {info}"));
         }
     }
-    append_to_all(plan.shards)?;
-    (0..plan.shards).for_each(|at| world(|world| world.boot(at)));
-    let same = || world(|world| (1..size).all(|at| world.map_of(at) == world.map_of(0)));
-    if !step_until(RECOVERY, same) {
-        return Err(format!("there are several clusters\n{}", world(|world| world.describe())));
+    append_to_all(config.shards)?;
+    (0..config.shards).for_each(|idx| world(|world| world.boot(idx)));
+    let same = || world(|world| (1..size).all(|idx| world.topology_of(idx) == world.topology_of(0)));
+    if !step_until(RECOVERY_TIMEOUT, same) {
+        return Err(format!(
+            "the nodes did not converge on one topology\n{}",
+            world(|world| world.describe())
+        ));
     }
-    look_at_all(size)
+    final_check(size)
 }
 
 // ---- the operator ----
 
-/// Asks a server and waits for its answer.
-fn call(at: usize, words: &[&str]) -> Result<Answer, String> {
-    answer_to(ask(at, words), at, words)
+/// Sends a command to a node and waits for the reply.
+fn call(idx: usize, args: &[&str]) -> Result<RespReply, String> {
+    wait_for_reply(send_command(idx, args), idx, args)
 }
 
-/// Asks a server; the number of the connection.
-const NO_ANSWER: &str = "does not answer";
+/// Part of the error text for a missing reply.
+const NO_REPLY: &str = "did not reply to";
 
-fn ask(at: usize, words: &[&str]) -> u64 {
+/// Sends a command on a new connection and returns the connection ID.
+fn send_command(idx: usize, args: &[&str]) -> u64 {
     world(|world| {
-        let name = world.connect(at, Asker::Operator);
-        world.ask(name, request(words));
-        name
+        let conn_id = world.connect(idx, ConnOwner::Operator);
+        world.send_request(conn_id, request(args));
+        conn_id
     })
 }
 
-fn answer_to(name: u64, at: usize, words: &[&str]) -> Result<Answer, String> {
-    let answer = || {
+fn wait_for_reply(conn_id: u64, idx: usize, args: &[&str]) -> Result<RespReply, String> {
+    let reply = || {
         world(|world| {
-            world.connections.get(&name).map(|c| (c.ended, Answer::parse(&c.input).map(|(answer, _)| answer)))
+            world
+                .connections
+                .get(&conn_id)
+                .map(|c| (c.ended, RespReply::parse(&c.input).map(|(reply, _)| reply)))
         })
     };
-    step_until(PATIENCE, || answer().is_none_or(|(ended, answer)| ended || answer.is_some()));
-    let answer = answer().and_then(|(_, answer)| answer);
+    step_until(REPLY_TIMEOUT, || reply().is_none_or(|(ended, reply)| ended || reply.is_some()));
+    let reply = reply().and_then(|(_, reply)| reply);
     world(|world| {
-        world.hang_up(name);
-        world.say(|| format!("node {at}, {}: {answer:?}", words.join(" ")));
+        world.close_connection(conn_id);
+        world.log_trace(|| format!("node {idx}, {}: {reply:?}", args.join(" ")));
     });
-    match answer {
-        None => Err(format!("node {at} {NO_ANSWER} {words:?}")),
-        Some(Answer::Error(error)) => Err(error),
-        Some(answer) => Ok(answer),
+    match reply {
+        None => Err(format!("node {idx} {NO_REPLY} {args:?}")),
+        Some(RespReply::Error(error)) => Err(error),
+        Some(reply) => Ok(reply),
     }
 }
 
-/// Makes a cluster of each shard.
-fn make_clusters(plan: &Plan, size: usize) -> Result<(), String> {
-    for at in 0..plan.shards {
-        let (first, last) = (16384 * at / plan.shards, 16384 * (at + 1) / plan.shards - 1);
-        call(at, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
-        for replica in (at + plan.shards..size).step_by(plan.shards) {
-            call(replica, &["CLUSTER", "MEET", &host(at), &PORT.to_string()])?;
-            call(replica, &["CLUSTER", "REPLICATE", &name_of(at)])?;
+/// Creates a separate cluster for each shard.
+fn make_clusters(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    for idx in 0..config.shards {
+        let (first, last) = (16384 * idx / config.shards, 16384 * (idx + 1) / config.shards - 1);
+        call(idx, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
+        for replica in (idx + config.shards..size).step_by(config.shards) {
+            call(replica, &["CLUSTER", "MEET", &host(idx), &PORT.to_string()])?;
+            call(replica, &["CLUSTER", "REPLICATE", &node_id_of(idx)])?;
         }
     }
     Ok(())
 }
 
-/// Makes one cluster of all.
-fn unite_clusters(plan: &Plan, size: usize) -> Result<(), String> {
-    for at in 1..plan.shards {
-        call(at, &["CLUSTER", "MEET", &host(0), &PORT.to_string()])?;
+/// Merges the per-shard clusters into one.
+fn merge_clusters(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    for idx in 1..config.shards {
+        call(idx, &["CLUSTER", "MEET", &host(0), &PORT.to_string()])?;
     }
-    agree_on("cluster_state:ok", size)?;
-    agree_on(&format!("cluster_known_nodes:{size}"), size)?;
-    agree_on(&format!("cluster_size:{}", plan.shards), size)
+    wait_for_cluster_info("cluster_state:ok", size)?;
+    wait_for_cluster_info(&format!("cluster_known_nodes:{size}"), size)?;
+    wait_for_cluster_info(&format!("cluster_size:{}", config.shards), size)
 }
 
-/// Starts all nodes, and makes a cluster of them.
-fn make_cluster(plan: &Plan, size: usize) -> Result<(), String> {
-    (0..size).for_each(|at| world(|world| world.boot(at)));
-    if plan.unites {
-        make_clusters(plan, size)?;
-        return unite_clusters(plan, size);
+/// Starts all nodes and forms a cluster.
+fn make_cluster(config: &ScenarioConfig, size: usize) -> Result<(), String> {
+    (0..size).for_each(|idx| world(|world| world.boot(idx)));
+    if config.merges {
+        make_clusters(config, size)?;
+        return merge_clusters(config, size);
     }
-    for at in 1..size {
-        call(0, &["CLUSTER", "MEET", &host(at), &PORT.to_string()])?;
+    for idx in 1..size {
+        call(0, &["CLUSTER", "MEET", &host(idx), &PORT.to_string()])?;
     }
-    for at in 0..plan.shards {
-        let (first, last) = (16384 * at / plan.shards, 16384 * (at + 1) / plan.shards - 1);
-        call(at, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
+    for idx in 0..config.shards {
+        let (first, last) = (16384 * idx / config.shards, 16384 * (idx + 1) / config.shards - 1);
+        call(idx, &["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
     }
-    agree_on("cluster_state:ok", size)?;
-    for at in plan.shards..size {
-        let primary = name_of(at % plan.shards);
-        call(at, &["CLUSTER", "REPLICATE", &primary])?;
+    wait_for_cluster_info("cluster_state:ok", size)?;
+    for idx in config.shards..size {
+        let primary = node_id_of(idx % config.shards);
+        call(idx, &["CLUSTER", "REPLICATE", &primary])?;
     }
-    agree_on(&format!("cluster_size:{}", plan.shards), size)
+    wait_for_cluster_info(&format!("cluster_size:{}", config.shards), size)
 }
 
-/// Waits until all nodes say this of the cluster.
-fn agree_on(what: &str, size: usize) -> Result<(), String> {
-    let says = |at: usize| call(at, &["CLUSTER", "INFO"]).is_ok_and(|info| info.text().contains(what));
-    match (0..100).any(|_| (0..size).all(says) || step_until(Duration::from_millis(20), || false)) {
+/// Waits until CLUSTER INFO contains `expected` on all nodes.
+fn wait_for_cluster_info(expected: &str, size: usize) -> Result<(), String> {
+    let reports =
+        |idx: usize| call(idx, &["CLUSTER", "INFO"]).is_ok_and(|info| info.text().contains(expected));
+    match (0..100).any(|_| (0..size).all(reports) || step_until(Duration::from_millis(20), || false)) {
         true => Ok(()),
-        false => Err(format!("no cluster comes about: {what}")),
+        false => Err(format!("not all nodes report {expected}")),
     }
 }
 
-fn name_of(at: usize) -> String {
-    world(|world| world.nodes[at].name.clone())
+fn node_id_of(idx: usize) -> String {
+    world(|world| world.nodes[idx].node_id.clone())
 }
 
-/// A slot on its way from one shard to another, each by one of its nodes.
+/// A slot migration by the operator. `from` and `to` are nodes of the source and the target shard.
 #[derive(Debug)]
-struct Moving {
+struct SlotMove {
     slot: u16,
-    /// Not key by key.
-    whole: bool,
+    /// Use atomic slot migration instead of moving key by key.
+    atomic: bool,
     from: usize,
     to: usize,
 }
 
 struct Operator {
-    moving: Option<Moving>,
+    moving: Option<SlotMove>,
 }
 
-/// The primary of a shard that a node belongs to, as some node that runs sees it.
-fn primary_beside(at: usize) -> Option<usize> {
+/// Returns the primary of a node's shard, according to the newest topology.
+fn shard_primary_of(idx: usize) -> Option<usize> {
     world(|world| {
-        let map = world.newest_map()?;
-        let shard = map.nodes.get(&world.nodes[at].name)?.shard;
-        let primary = map.primary_of(shard)?;
-        world.nodes.iter().position(|node| node.name == *primary)
+        let topology = world.newest_topology()?;
+        let shard = topology.nodes.get(&world.nodes[idx].node_id)?.shard_id;
+        let primary = topology.primary_of(shard)?;
+        world.nodes.iter().position(|node| node.node_id == *primary)
     })
 }
 
 fn owner_of(slot: u16) -> Option<usize> {
     world(|world| {
-        let map = world.newest_map()?;
-        let primary = map.primary_of(map.owners[slot as usize])?;
-        world.nodes.iter().position(|node| node.name == *primary)
+        let topology = world.newest_topology()?;
+        let primary = topology.primary_of(topology.slot_owners[slot as usize])?;
+        world.nodes.iter().position(|node| node.node_id == *primary)
     })
 }
 
 impl Operator {
     fn act(&mut self) {
         if self.moving.is_some() {
-            return self.move_on();
+            return self.advance_migration();
         }
-        let (kind, key, any, whole) = world(|world| {
+        let (kind, key, any, atomic) = world(|world| {
             let (size, rng) = (world.nodes.len() as u64, &mut world.rng);
             (rng.below(8), rng.below(KEYS.len() as u64), rng.below(size) as usize, rng.below(2) == 0)
         });
         let slot = key_slot(KEYS[key as usize].as_bytes());
         match kind {
             0..=4 => {
-                let (Some(from), Some(to)) = (owner_of(slot), primary_beside(any)) else { return };
+                let (Some(from), Some(to)) = (owner_of(slot), shard_primary_of(any)) else { return };
                 if from != to {
-                    self.moving = Some(Moving { slot, whole, from, to });
-                    self.move_on();
+                    self.moving = Some(SlotMove { slot, atomic, from, to });
+                    self.advance_migration();
                 }
             }
             5 | 6 => {
                 let done = call(any, &["CLUSTER", "FAILOVER"]);
-                world(|world| world.counts.failovers += u64::from(done.is_ok()));
+                world(|world| world.stats.failovers += u64::from(done.is_ok()));
             }
             _ => {
-                let _refused = call(any, &["CLUSTER", "FAILOVER", "FORCE"]);
+                let _result = call(any, &["CLUSTER", "FAILOVER", "FORCE"]);
             }
         }
     }
 
-    /// Has a slot moved by the two primaries.
-    fn carry_on(&mut self, slot: u16, from: usize, to: usize) {
+    /// Advances an atomic slot migration, restarting it if it has failed.
+    fn advance_atomic_migration(&mut self, slot: u16, from: usize, to: usize) {
         if owner_of(slot) == Some(to) {
-            world(|world| world.counts.carried += 1);
+            world(|world| world.stats.atomic_migrations += 1);
             self.moving = None;
             return;
         }
-        let is_carried = |world: &mut World| {
-            world.newest_map().is_some_and(|map| map.moving().any(|transfer| transfer.has(slot)))
+        let in_progress = |world: &mut World| {
+            world.newest_topology().is_some_and(|topology| {
+                topology.active_migrations().any(|migration| migration.contains(slot))
+            })
         };
-        if !world(is_carried) {
-            let (slot, target) = (slot.to_string(), name_of(to));
-            let words = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &target];
-            let _asked_again = call(from, &words);
+        if !world(in_progress) {
+            let (slot, target) = (slot.to_string(), node_id_of(to));
+            let args = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &target];
+            let _retried_later = call(from, &args);
         }
         step_until(Duration::from_millis(50), || false);
     }
 
-    /// Moves a slot, by default as redis-cli does it; what fails is done again.
-    fn move_on(&mut self) {
+    /// Advances the current migration. A key-by-key migration follows the steps of `redis-cli`, and is
+    /// retried on the next call if one fails.
+    fn advance_migration(&mut self) {
         let Some(moving) = &self.moving else { return };
-        if moving.whole {
-            let (slot, from, to) = (moving.slot, primary_beside(moving.from), primary_beside(moving.to));
+        if moving.atomic {
+            let (slot, from, to) = (moving.slot, shard_primary_of(moving.from), shard_primary_of(moving.to));
             match from.zip(to) {
-                Some((from, to)) => return self.carry_on(slot, from, to),
+                Some((from, to)) => return self.advance_atomic_migration(slot, from, to),
                 None => {
                     step_until(Duration::from_millis(50), || false);
                     return;
@@ -481,17 +528,17 @@ impl Operator {
             }
         }
         let slot = moving.slot.to_string();
-        let (Some(from), Some(to)) = (primary_beside(moving.from), primary_beside(moving.to)) else {
+        let (Some(from), Some(to)) = (shard_primary_of(moving.from), shard_primary_of(moving.to)) else {
             step_until(Duration::from_millis(50), || false);
             return;
         };
-        let (source, target) = (name_of(from), name_of(to));
+        let (source, target) = (node_id_of(from), node_id_of(to));
         let moved = (|| {
             if owner_of(moving.slot) != Some(to) {
                 call(to, &["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
                 call(from, &["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
-                while let Answer::Array(keys) = call(from, &["CLUSTER", "GETKEYSINSLOT", &slot, "1"])? {
-                    let Some(key) = keys.first().map(Answer::text) else { break };
+                while let RespReply::Array(keys) = call(from, &["CLUSTER", "GETKEYSINSLOT", &slot, "1"])? {
+                    let Some(key) = keys.first().map(RespReply::text) else { break };
                     let (host, port) = (host(to), PORT.to_string());
                     call(from, &["MIGRATE", &host, &port, "", "0", "800", "REPLACE", "KEYS", &key])?;
                 }
@@ -501,48 +548,49 @@ impl Operator {
         })();
         match moved {
             Ok(_) => {
-                world(|world| world.counts.moved += 1);
+                world(|world| world.stats.key_migrations += 1);
                 self.moving = None;
             }
             Err(error) => {
-                world(|world| world.say(|| format!("moving slot {slot}: {error}")));
+                world(|world| world.log_trace(|| format!("moving slot {slot}: {error}")));
                 step_until(Duration::from_millis(50), || false);
             }
         }
     }
 }
 
-// ---- what breaks ----
+// ---- faults ----
 
 impl World {
-    /// The newest map that anybody has.
-    fn newest_map(&self) -> Option<Arc<Map>> {
-        let maps = self.nodes.iter().filter_map(|node| Some(Arc::clone(node.peer.as_ref()?.map())));
-        maps.max_by_key(|map| map.at)
+    /// Returns the newest topology that any running node has.
+    fn newest_topology(&self) -> Option<Arc<Topology>> {
+        let topologies =
+            self.nodes.iter().filter_map(|node| Some(Arc::clone(node.raft.as_ref()?.topology())));
+        topologies.max_by_key(|topology| topology.version)
     }
 
-    fn map_of(&self, at: usize) -> Option<&Arc<Map>> {
-        self.nodes[at].peer.as_ref().map(Peer::map)
+    fn topology_of(&self, idx: usize) -> Option<&Arc<Topology>> {
+        self.nodes[idx].raft.as_ref().map(MultiRaft::topology)
     }
 
-    /// How the groups of all nodes stand.
+    /// Returns the status of all Raft groups on all nodes.
     fn describe(&self) -> String {
-        let lines = |(at, node): (usize, &world::Node)| {
-            let groups = node.peer.as_ref().map(|peer| peer.describe().join("\n")).unwrap_or_default();
-            format!("node {at}\n{groups}\n")
+        let lines = |(idx, node): (usize, &world::SimNode)| {
+            let groups = node.raft.as_ref().map(|peer| peer.describe().join("\n")).unwrap_or_default();
+            format!("node {idx}\n{groups}\n")
         };
         self.nodes.iter().enumerate().map(lines).collect()
     }
 
-    /// Something breaks, or is mended.
-    pub fn fault(&mut self) {
+    /// Injects or heals a random fault, and schedules the next one.
+    pub fn inject_fault(&mut self) {
         if self.healed {
             return;
         }
         let size = self.nodes.len();
         let victim = self.rng.below(size as u64) as usize;
         let kind = self.rng.below(20);
-        self.say(|| format!("fault {kind} for node {victim}"));
+        self.log_trace(|| format!("fault {kind} for node {victim}"));
         match kind {
             0 | 1 => self.isolate(victim, true, true),
             2 => self.isolate(victim, true, false),
@@ -551,28 +599,28 @@ impl World {
                 let side = self.rng.next_u64();
                 for (a, b) in (0..size).flat_map(|a| (0..size).map(move |b| (a, b))) {
                     if (side >> a) & 1 != (side >> b) & 1 {
-                        self.network.cut.insert((a, b));
+                        self.network.cut_links.insert((a, b));
                     }
                 }
             }
-            5..=8 => self.network.cut.clear(),
+            5..=8 => self.network.cut_links.clear(),
             9..=11 => {
                 self.kill(victim);
                 self.boot_after(victim, 700_000);
             }
-            12 if !self.lacks() && self.nodes[victim].up && !self.may_lose(victim) => {
+            12 if !self.any_lost_tail() && self.nodes[victim].up && !self.holds_only_copy(victim) => {
                 self.cut_power(victim);
                 self.boot_after(victim, 300_000);
             }
             13 | 14 => {
-                let most = [100_000, 500_000, 2_000_000][self.rng.below(3) as usize];
-                self.nodes[victim].stopped_until = self.now + self.rng.below(most);
+                let max_us = [100_000, 500_000, 2_000_000][self.rng.below(3) as usize];
+                self.nodes[victim].paused_until = self.now + self.rng.below(max_us);
             }
             15 | 16 => self.nodes[victim].busy_until = self.now + self.rng.below(2_000_000),
             17 => self.nodes[victim].slow_disk_until = self.now + 800_000,
             18 => {
-                self.network.lost = [0, 20, 150][self.rng.below(3) as usize];
-                self.network.late = [0, 20, 150][self.rng.below(3) as usize];
+                self.network.loss_rate = [0, 20, 150][self.rng.below(3) as usize];
+                self.network.delay_rate = [0, 20, 150][self.rng.below(3) as usize];
             }
             _ => {
                 let ms = self.rng.below(7_200_000) as i64 - 3_600_000;
@@ -580,62 +628,62 @@ impl World {
             }
         }
         let after = 50_000 + self.rng.below(500_000);
-        self.soon(after, Happens::Fault);
+        self.schedule(after, SimEvent::Fault);
     }
 
-    /// Whether power that is lost may take along what only this node has.
-    fn may_lose(&self, at: usize) -> bool {
-        self.everysec && self.nodes[at].peer.as_ref().is_none_or(Peer::stands_alone)
+    /// Returns true if a power loss on this node could destroy the only copy of acknowledged writes.
+    fn holds_only_copy(&self, idx: usize) -> bool {
+        self.everysec && self.nodes[idx].raft.as_ref().is_none_or(MultiRaft::has_single_voter)
     }
 
-    fn boot_after(&mut self, at: usize, most_us: u64) {
-        let after = 5_000 + self.rng.below(most_us);
-        self.soon(after, Happens::Boot(at));
+    fn boot_after(&mut self, idx: usize, max_us: u64) {
+        let after = 5_000 + self.rng.below(max_us);
+        self.schedule(after, SimEvent::Boot(idx));
     }
 
-    fn isolate(&mut self, at: usize, deaf: bool, dumb: bool) {
-        for other in (0..self.nodes.len()).filter(|other| *other != at) {
-            if dumb {
-                self.network.cut.insert((at, other));
+    fn isolate(&mut self, idx: usize, drop_incoming: bool, drop_outgoing: bool) {
+        for other in (0..self.nodes.len()).filter(|other| *other != idx) {
+            if drop_outgoing {
+                self.network.cut_links.insert((idx, other));
             }
-            if deaf {
-                self.network.cut.insert((other, at));
+            if drop_incoming {
+                self.network.cut_links.insert((other, idx));
             }
         }
     }
 
     fn heal(&mut self) {
-        self.say(|| "everything is well again".to_owned());
+        self.log_trace(|| "all faults healed".to_owned());
         self.healed = true;
         self.network = Network::default();
-        for at in 0..self.nodes.len() {
-            self.relieve(at);
-            self.boot(at);
+        for idx in 0..self.nodes.len() {
+            self.clear_node_faults(idx);
+            self.boot(idx);
         }
     }
 }
 
-// ---- the end ----
+// ---- final checks ----
 
-/// Does something with a key, wherever it is.
-fn ask_cluster(key: u8, append: Option<u32>) -> Result<Answer, String> {
-    ask_cluster_at(0, key, append)
+/// Appends to or reads a key, following redirects and retrying until the cluster has recovered.
+fn call_key(key: u8, append: Option<u32>) -> Result<RespReply, String> {
+    call_key_at(0, key, append)
 }
 
-fn ask_cluster_at(first: usize, key: u8, append: Option<u32>) -> Result<Answer, String> {
-    let words = words_of(key, append);
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let begin = world(|world| world.now);
-    let mut at = first;
-    while world(|world| world.now < begin + RECOVERY.as_micros() as u64) {
-        match call(at, &words) {
-            Ok(answer) => return Ok(answer),
+fn call_key_at(first: usize, key: u8, append: Option<u32>) -> Result<RespReply, String> {
+    let args = command_for(key, append);
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let start = world(|world| world.now);
+    let mut idx = first;
+    while world(|world| world.now < start + RECOVERY_TIMEOUT.as_micros() as u64) {
+        match call(idx, &args) {
+            Ok(reply) => return Ok(reply),
             Err(error) if error.starts_with("MOVED") => {
                 let address = error.rsplit(' ').next().unwrap_or_default();
                 let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-                at = world(|world| world.node_at(host)).ok_or(error)?;
+                idx = world(|world| world.node_at(host)).ok_or(error)?;
             }
-            Err(error) if append.is_some() && error.contains(NO_ANSWER) => return Err(error),
+            Err(error) if append.is_some() && error.contains(NO_REPLY) => return Err(error),
             Err(_) => {
                 step_until(Duration::from_millis(20), || false);
             }
@@ -645,19 +693,19 @@ fn ask_cluster_at(first: usize, key: u8, append: Option<u32>) -> Result<Answer, 
         }
     }
     let groups = world(|world| world.describe());
-    Err(format!("nobody serves {} after all faults have ended\n{groups}", KEYS[key as usize]))
+    Err(format!("no node serves {} after all faults have ended\n{groups}", KEYS[key as usize]))
 }
 
-/// Appends to each list; asks this node first.
+/// Appends one value to every list, starting each request at node `first`.
 fn append_to_all(first: usize) -> Result<(), String> {
     for key in 0..KEYS.len() as u8 {
         let mut reply = Reply::Unknown;
         while reply == Reply::Unknown {
             let (value, began) = world(|world| (world.next_value(), world.now));
-            reply = match ask_cluster_at(first, key, Some(value)) {
+            reply = match call_key_at(first, key, Some(value)) {
                 Ok(_) => Reply::Done,
-                // It may be there: not twice the same one.
-                Err(error) if error.contains(NO_ANSWER) => Reply::Unknown,
+                // The append may have taken effect, so retry with a new value.
+                Err(error) if error.contains(NO_REPLY) => Reply::Unknown,
                 Err(error) => return Err(error),
             };
             let (ended, reply) = (world(|world| world.now), Some(reply.clone()));
@@ -667,12 +715,12 @@ fn append_to_all(first: usize) -> Result<(), String> {
     Ok(())
 }
 
-fn look_at_all(size: usize) -> Result<(), String> {
-    step_until(PATIENCE, || world(|world| world.workers.iter().all(Worker::is_idle)));
+fn final_check(size: usize) -> Result<(), String> {
+    step_until(REPLY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
     let mut lists = Vec::new();
     append_to_all(0)?;
     for key in 0..KEYS.len() as u8 {
-        lists.push(ask_cluster(key, None)?.numbers().ok_or("no list")?);
+        lists.push(call_key(key, None)?.numbers().ok_or("no list")?);
     }
     step_until(Duration::from_secs(2), || false);
     world(|world| {
@@ -680,40 +728,40 @@ fn look_at_all(size: usize) -> Result<(), String> {
             let ops: Vec<&Op> = world.ops.iter().filter(|op| op.key as usize == key).collect();
             check_key(&ops, last, |_| false).map_err(|error| format!("{}: {error}", KEYS[key]))?;
         }
-        // Replicas may be behind, but show nothing that was never there.
-        let strange =
+        // Replica reads may be stale, but must be prefixes of the final list.
+        let is_invalid =
             |(key, _, _, seen): &&(u8, usize, u64, Vec<u32>)| !lists[*key as usize].starts_with(seen);
-        match world.old_reads.iter().find(strange) {
-            Some(read) => Err(format!("a replica showed what was never there: {read:?}")),
+        match world.replica_reads.iter().find(is_invalid) {
+            Some(read) => Err(format!("a replica returned a state that never existed: {read:?}")),
             None => Ok(()),
         }
     })?;
-    agree(size, &lists)
+    check_convergence(size, &lists)
 }
 
-/// All nodes have the same map, and members of a shard the same data.
-fn agree(size: usize, lists: &[Vec<u32>]) -> Result<(), String> {
+/// Checks that all nodes converge on one topology, and all members of a shard on the expected lists.
+fn check_convergence(size: usize, lists: &[Vec<u32>]) -> Result<(), String> {
     let differs = || {
         world(|world| {
-            let map = |at: usize| world.nodes[at].peer.as_ref().map(Peer::map);
-            (1..size).find(|at| map(*at) != map(0))
+            let topology = |idx: usize| world.nodes[idx].raft.as_ref().map(MultiRaft::topology);
+            (1..size).find(|idx| topology(*idx) != topology(0))
         })
     };
-    if !step_until(RECOVERY, || differs().is_none()) {
+    if !step_until(RECOVERY_TIMEOUT, || differs().is_none()) {
         let groups = world(|world| world.describe());
-        return Err(format!("nodes 0 and {:?} have different maps\n{groups}", differs()));
+        return Err(format!("nodes 0 and {:?} have different topologies\n{groups}", differs()));
     }
     for (key, list) in lists.iter().enumerate() {
         let slot = key_slot(KEYS[key].as_bytes());
         let owner = owner_of(slot).ok_or("a slot without an owner")?;
-        for at in (0..size).filter(|at| primary_beside(*at) == Some(owner)) {
-            let found = || world(|world| world.list(at, KEYS[key]));
-            step_until(RECOVERY, || found() == *list);
+        for idx in (0..size).filter(|idx| shard_primary_of(*idx) == Some(owner)) {
+            let found = || world(|world| world.list(idx, KEYS[key]));
+            step_until(RECOVERY_TIMEOUT, || found() == *list);
             let found = found();
             if found != *list {
                 let groups = world(|world| world.describe());
                 return Err(format!(
-                    "node {at} has {} in {}, not {}: {found:?}\n{groups}",
+                    "node {idx} has {} in {}, not {}: {found:?}\n{groups}",
                     found.len(),
                     KEYS[key],
                     list.len()

@@ -1,21 +1,25 @@
-//! Time, machines, disks and the network. Everything that happens is an event with a time; the next one is
-//! taken by [`step`]. A server's turn runs outside of the world's lock, so that a server that waits for another
-//! one (MIGRATE) can let the rest go on.
+//! The simulated machines, clocks, disks and network.
+//!
+//! Everything that happens is a timed event, and [`step`] runs the next one. A server's iteration runs
+//! without borrowing the [`World`], so that a server that blocks on another one (MIGRATE) can keep stepping
+//! the simulation.
 
-use crate::client::{Answer, WORKERS, Worker, request};
+use crate::client::{RespReply, WORKERS, Worker, request};
 use crate::history::Op;
-use crate::node::{Given, Looper, Made, host};
-use aikv::cluster::disk::Identity;
-use aikv::cluster::group::rules::Rules;
-use aikv::cluster::group::{Kind, Letter, Log, Settings, Write};
-use aikv::cluster::packet::{Packet, is_map};
-use aikv::cluster::peer::{Found, Gauges, Peer, Post, Says, Told};
-use aikv::keyspace::Key;
+use crate::node::{LoopInput, LoopOutput, SimServer, host};
+use aikv::cluster::disk::NodeIdentity;
+use aikv::cluster::group::rules::SafetyRules;
+use aikv::cluster::group::{MemberKind, MemberLog, RaftConfig, RaftMessage, WalBatch};
+use aikv::cluster::packet::{ClusterMessage, is_meta_group};
+use aikv::cluster::peer::{
+    ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, RecoveredMember, SharedRaftStatus,
+};
+use aikv::keyspace::HashedKey;
 use aikv::server::host::NetOp;
-use aikv::server::member::Beginning;
+use aikv::server::member::NodeBootstrap;
 use aikv::sys::clock::Clock;
 use aikv::util::rng::{Rng, random_hex};
-use aikv::value::{Direction, Value, list};
+use aikv::value::{Direction, ListpackValue, list};
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -23,177 +27,187 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Begin of all wall clocks, in milliseconds since 1970.
+/// Initial value of all wall clocks, as Unix time in milliseconds.
 const START_MS: i64 = 1_767_225_600_000;
-/// Microseconds of a tick: longer than usual, for there are fewer of them then.
+/// Raft tick duration. Longer than in production, which reduces the number of events.
 pub const TICK_US: u64 = 20_000;
 
-/// So many turns without a pause have no reason.
-const BUSY_TURNS_MAX: u64 = 10_000;
+/// More consecutive iterations without sleeping than this indicate a busy loop.
+const MAX_BUSY_ITERATIONS: u64 = 10_000;
 
-/// What can happen.
-pub enum Happens {
-    /// To the groups of a node; the second number is the start that is meant.
-    Peer(usize, u64),
-    /// To its server.
-    Loop(usize, u64),
+/// A scheduled event. A leading `(usize, u64)` of a thread, timer or disk event is a node index and its
+/// incarnation; the event is ignored if that process has ended.
+pub enum SimEvent {
+    /// Runs one iteration of the node's Raft thread.
+    RaftThread(usize, u64),
+    /// Runs one iteration of the node's main thread.
+    MainThread(usize, u64),
     Tick(usize, u64),
     DiskDone(usize, u64),
-    Sync(usize, u64),
-    Sent(usize, u64, (u64, u64, bool)),
-    Arrive(usize, String, Box<Packet>),
-    /// Bytes of a connection reach the server, or who has asked it.
-    Asked(u64, Vec<u8>),
-    Answered(u64, Vec<u8>),
-    HungUp(u64),
-    Ended(u64),
-    Work(usize),
-    TryAgain(usize, usize, bool),
-    Impatient(usize, usize),
+    Fsync(usize, u64),
+    /// A snapshot transfer ended. The last field is the sending member, the receiving member and the success
+    /// flag.
+    SnapshotSent(usize, u64, (u64, u64, bool)),
+    /// `(receiver, sender_node_id, message)`: a cluster message arrives.
+    Deliver(usize, String, Box<ClusterMessage>),
+    /// `(conn_id, bytes)`: request bytes reach the server.
+    RequestBytes(u64, Vec<u8>),
+    /// `(conn_id, bytes)`: reply bytes reach the client.
+    ReplyBytes(u64, Vec<u8>),
+    /// `(conn_id)`: the server notices that the client has closed the connection.
+    ClientClosed(u64),
+    /// `(conn_id)`: the client notices that the server has closed the connection.
+    ServerClosed(u64),
+    /// `(worker)`: the worker starts its next operation.
+    StartOp(usize),
+    /// `(worker, op, asking)`: the worker resends an operation, after ASKING if the flag is set.
+    RetryOp(usize, usize, bool),
+    /// `(worker, op)`: the timeout of an operation expires.
+    OpTimeout(usize, usize),
     Fault,
     Boot(usize),
 }
 
-/// Who has made a connection.
+/// The client side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asker {
+pub enum ConnOwner {
     Worker(usize),
-    /// A server, or the operator, who looks for answers itself.
+    /// A node that runs MIGRATE. Like the operator, it polls the connection for replies.
     Node(usize),
     Operator,
-    /// A server that invites another one, for the request with this number.
-    Invitation(usize, u64),
+    /// `(node, proposal_id)`: a node that runs the CLUSTER MEET handshake.
+    Meet(usize, u64),
 }
 
-/// A connection to a server.
+/// A simulated client connection to a server.
 pub struct Connection {
     pub to: usize,
-    boot: u64,
-    pub asker: Asker,
+    incarnation: u64,
+    pub owner: ConnOwner,
     pub input: Vec<u8>,
     pub ended: bool,
-    /// When its last answer arrives.
-    answered_at: u64,
+    /// Arrival time of the last reply bytes.
+    last_reply_at: u64,
 }
 
-enum Job {
-    Write(u64, u64, Kind, Box<Write>),
+enum DiskJob {
+    Write(u64, u64, MemberKind, Box<WalBatch>),
     Drop(u64),
 }
 
-/// The log of a member: its group, what is written, and what a loss of power leaves.
-struct Kept {
+/// A member's log on a simulated disk: `written` survives a process crash, and `synced` also a power loss.
+struct MemberDisk {
     group: u64,
-    kind: Kind,
-    written: Log,
-    synced: Log,
+    kind: MemberKind,
+    written: MemberLog,
+    synced: MemberLog,
 }
 
 #[derive(Default)]
 struct Disk {
-    members: BTreeMap<u64, Kept>,
-    queue: VecDeque<Job>,
+    members: BTreeMap<u64, MemberDisk>,
+    queue: VecDeque<DiskJob>,
     free_at: u64,
 }
 
-/// What a write to disk made sure: group, member, and the letters that waited for it.
-type Written = (u64, u64, Vec<(u64, Letter)>);
+/// A written WAL batch: member ID, ready number, and the `(group_id, message)` pairs that waited for it.
+type WrittenBatch = (u64, u64, Vec<(u64, RaftMessage)>);
 
-/// A machine.
-pub struct Node {
-    pub name: String,
-    key: String,
-    boot: u64,
+/// A simulated machine with one server process.
+pub struct SimNode {
+    pub node_id: String,
+    cluster_secret: String,
+    incarnation: u64,
     pub up: bool,
     clock: Clock,
-    /// Local microseconds in a thousand.
-    rate: u64,
-    /// Away while its turn runs.
-    looper: Option<Looper>,
-    pub peer: Option<Peer>,
-    gauges: Arc<Gauges>,
+    /// Clock speed in thousandths of real time.
+    clock_rate: u64,
+    /// `None` while the server runs an iteration or is down.
+    server: Option<SimServer>,
+    pub raft: Option<MultiRaft>,
+    status: Arc<SharedRaftStatus>,
     disk: Disk,
-    given: Given,
-    packets: Vec<(String, Packet)>,
-    told: Vec<Told>,
-    written: Vec<Written>,
-    sent: Vec<(u64, u64, bool)>,
+    input: LoopInput,
+    inbox: Vec<(String, ClusterMessage)>,
+    cluster_requests: Vec<ClusterRequest>,
+    written: Vec<WrittenBatch>,
+    snapshot_reports: Vec<(u64, u64, bool)>,
     tick_due: bool,
-    peer_woken: bool,
-    /// When the next turn of its server is planned.
-    loop_at: u64,
-    /// Nothing runs until then.
-    pub stopped_until: u64,
-    /// A command runs until then.
+    raft_scheduled: bool,
+    /// When the main thread's next iteration is scheduled.
+    main_due_at: u64,
+    /// The whole process is paused until this time.
+    pub paused_until: u64,
+    /// The main thread runs a slow command until this time.
     pub busy_until: u64,
     pub slow_disk_until: u64,
-    /// Whether it lost power and has not caught up.
-    lost: bool,
-    /// Turns one after another without a pause.
-    busy_turns: u64,
+    /// The machine lost power and has not restarted since.
+    lost_power: bool,
+    /// Consecutive iterations without sleeping.
+    busy_iterations: u64,
 }
 
-/// What the network does, in a thousand letters.
+/// The current network faults: directed links that are cut, and rates per thousand messages.
 #[derive(Default)]
 pub struct Network {
-    pub cut: BTreeSet<(usize, usize)>,
-    pub lost: u64,
-    pub late: u64,
+    pub cut_links: BTreeSet<(usize, usize)>,
+    pub loss_rate: u64,
+    pub delay_rate: u64,
 }
 
-/// What a run came to.
+/// Counters of one run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
+pub struct SimStats {
     pub elections: u64,
-    pub answered: u64,
+    pub succeeded: u64,
     pub unknown: u64,
     pub snapshots: u64,
-    pub moved: u64,
-    pub carried: u64,
+    pub key_migrations: u64,
+    pub atomic_migrations: u64,
     pub failovers: u64,
-    /// Members that had more than their shard has gone on with, and began anew.
-    pub renewed: u64,
+    /// Members that were replaced because their committed log conflicted with the leader's.
+    pub replaced_members: u64,
 }
 
-impl Counts {
-    pub fn add(&mut self, other: &Counts) {
+impl SimStats {
+    pub fn add(&mut self, other: &SimStats) {
         self.elections += other.elections;
-        self.answered += other.answered;
+        self.succeeded += other.succeeded;
         self.unknown += other.unknown;
         self.snapshots += other.snapshots;
-        self.moved += other.moved;
-        self.carried += other.carried;
+        self.key_migrations += other.key_migrations;
+        self.atomic_migrations += other.atomic_migrations;
         self.failovers += other.failovers;
-        self.renewed += other.renewed;
+        self.replaced_members += other.replaced_members;
     }
 }
 
-/// Everything.
+/// The state of one simulation run. All times are in microseconds.
 pub struct World {
     pub now: u64,
-    order: u64,
+    event_seq: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
-    coming: BTreeMap<u64, Happens>,
+    events: BTreeMap<u64, SimEvent>,
     pub rng: Rng,
     pub everysec: bool,
-    folder: PathBuf,
-    files: u64,
-    pub nodes: Vec<Node>,
+    dir: PathBuf,
+    file_count: u64,
+    pub nodes: Vec<SimNode>,
     pub network: Network,
     pub connections: BTreeMap<u64, Connection>,
     last_connection: u64,
-    /// When the last bytes between two machines arrive: they keep their order.
-    arrived: BTreeMap<(usize, usize), u64>,
+    /// Arrival time of the last request bytes between each pair of nodes, which keeps them in order.
+    last_request_at: BTreeMap<(usize, usize), u64>,
     running: Vec<usize>,
     pub workers: Vec<Worker>,
-    pub home_after_asking: BTreeMap<usize, (u8, usize)>,
-    value: u32,
+    pub owner_before_ask: BTreeMap<usize, (u8, usize)>,
+    last_value: u32,
     pub ops: Vec<Op>,
-    /// What replicas have said: key, node, time and list.
-    pub old_reads: Vec<(u8, usize, u64, Vec<u32>)>,
+    /// Reads from replicas: key, node, time and list.
+    pub replica_reads: Vec<(u8, usize, u64, Vec<u32>)>,
     pub healed: bool,
     pub failure: Option<String>,
-    pub counts: Counts,
+    pub stats: SimStats,
     trace: bool,
 }
 
@@ -201,42 +215,43 @@ thread_local! {
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };
 }
 
-/// Makes this the world, or ends it.
-pub fn begin(new: Option<World>) {
+/// Installs the thread's world, or removes it.
+pub fn set_world(new: Option<World>) {
     let old = WORLD.replace(new);
     drop(old);
 }
 
-/// Does something in the world.
-pub fn world<R>(work: impl FnOnce(&mut World) -> R) -> R {
-    WORLD.with_borrow_mut(|world| work(world.as_mut().expect("a run has begun")))
+/// Runs a function on the thread's world.
+pub fn world<R>(action: impl FnOnce(&mut World) -> R) -> R {
+    WORLD.with_borrow_mut(|world| action(world.as_mut().expect("a simulation is running")))
 }
 
-/// Ends a connection, unless the world is just ending the server that has it.
-pub fn hang_up(name: u64) {
+/// Closes a connection. Does nothing if the world is borrowed, which happens when it drops the server that
+/// owns the connection.
+pub fn close_connection(conn_id: u64) {
     WORLD.with(|world| {
         if let Ok(mut world) = world.try_borrow_mut()
             && let Some(world) = world.as_mut()
         {
-            world.hang_up(name);
+            world.close_connection(conn_id);
         }
     });
 }
 
-/// Lets the next thing happen.
+/// Runs the next event.
 pub fn step() {
-    let Some(what) = world(World::next) else { return };
-    if let Happens::Loop(at, boot) = what {
-        turn(at, boot);
+    let Some(event) = world(World::next) else { return };
+    if let SimEvent::MainThread(idx, incarnation) = event {
+        run_main_thread(idx, incarnation);
     } else {
-        world(|world| world.happen(what));
+        world(|world| world.handle_event(event));
     }
 }
 
-/// Goes on until something is so, or for so long; whether it is so.
-pub fn step_until(most: Duration, is_so: impl Fn() -> bool) -> bool {
-    let until = world(|world| world.now) + most.as_micros() as u64;
-    while !is_so() {
+/// Runs events until `done` returns true. Returns false on timeout or failure.
+pub fn step_until(timeout: Duration, done: impl Fn() -> bool) -> bool {
+    let until = world(|world| world.now) + timeout.as_micros() as u64;
+    while !done() {
         if world(|world| world.now >= until || world.failure.is_some()) {
             return false;
         }
@@ -246,546 +261,570 @@ pub fn step_until(most: Duration, is_so: impl Fn() -> bool) -> bool {
     true
 }
 
-fn turn(at: usize, boot: u64) {
-    let Some((mut looper, given)) = world(|world| world.begin_turn(at, boot)) else { return };
-    let made = looper.turn(given);
-    world(|world| world.end_turn(at, boot, looper, made));
+fn run_main_thread(idx: usize, incarnation: u64) {
+    let Some((mut server, input)) = world(|world| world.start_iteration(idx, incarnation)) else { return };
+    let output = server.run_iteration(input);
+    world(|world| world.finish_iteration(idx, incarnation, server, output));
 }
 
 impl World {
-    pub fn new(seed: u64, size: usize, everysec: bool, folder: PathBuf) -> World {
+    pub fn new(seed: u64, size: usize, everysec: bool, dir: PathBuf) -> World {
         let mut world = World {
             now: 1_000_000,
-            order: 0,
+            event_seq: 0,
             queue: BinaryHeap::new(),
-            coming: BTreeMap::new(),
+            events: BTreeMap::new(),
             rng: Rng::from_seed(seed),
             everysec,
-            folder,
-            files: 0,
+            dir,
+            file_count: 0,
             nodes: Vec::new(),
             network: Network::default(),
             connections: BTreeMap::new(),
             last_connection: 0,
-            arrived: BTreeMap::new(),
+            last_request_at: BTreeMap::new(),
             running: Vec::new(),
             workers: (0..WORKERS).map(|_| Worker::default()).collect(),
-            home_after_asking: BTreeMap::new(),
-            value: 0,
+            owner_before_ask: BTreeMap::new(),
+            last_value: 0,
             ops: Vec::new(),
-            old_reads: Vec::new(),
+            replica_reads: Vec::new(),
             healed: false,
             failure: None,
-            counts: Counts::default(),
+            stats: SimStats::default(),
             trace: std::env::var("AIKV_TRACE").is_ok(),
         };
         for _ in 0..size {
-            let node = Node::new(&mut world.rng);
+            let node = SimNode::new(&mut world.rng);
             world.nodes.push(node);
         }
         world
     }
 
-    pub fn soon(&mut self, after_us: u64, what: Happens) {
-        self.order += 1;
-        self.queue.push(Reverse((self.now + after_us, self.order)));
-        self.coming.insert(self.order, what);
+    pub fn schedule(&mut self, after_us: u64, event: SimEvent) {
+        self.event_seq += 1;
+        self.queue.push(Reverse((self.now + after_us, self.event_seq)));
+        self.events.insert(self.event_seq, event);
     }
 
-    pub fn say(&self, what: impl FnOnce() -> String) {
+    pub fn log_trace(&self, line: impl FnOnce() -> String) {
         if self.trace {
-            println!("{:>9} {}", self.now, what());
+            println!("{:>9} {}", self.now, line());
         }
     }
 
     pub fn next_value(&mut self) -> u32 {
-        self.value += 1;
-        self.value
+        self.last_value += 1;
+        self.last_value
     }
 
-    fn local_us(&self, at: usize) -> u64 {
-        self.now * self.nodes[at].rate / 1000
+    fn local_us(&self, idx: usize) -> u64 {
+        self.now * self.nodes[idx].clock_rate / 1000
     }
 
-    fn set_clock(&mut self, at: usize) {
-        let (now_us, clock) = (self.local_us(at), &self.nodes[at].clock);
+    fn set_clock(&mut self, idx: usize) {
+        let (now_us, clock) = (self.local_us(idx), &self.nodes[idx].clock);
         clock.advance((now_us * 1000).saturating_sub(clock.mono_ns()));
     }
 
-    /// The server whose turn runs.
+    /// Returns the node whose main thread is running.
     pub fn running(&self) -> usize {
         *self.running.last().expect("only servers dial")
     }
 
     fn set_running_clock(&mut self) {
-        if let Some(at) = self.running.last().copied() {
-            self.set_clock(at);
+        if let Some(idx) = self.running.last().copied() {
+            self.set_clock(idx);
         }
     }
 
-    // ---- machines start and stop ----
+    // ---- starting and stopping machines ----
 
-    /// Starts the process of a machine that has none.
-    pub fn boot(&mut self, at: usize) {
+    /// Starts a node's process, unless it is running.
+    pub fn boot(&mut self, idx: usize) {
         let seed = self.rng.next_u64();
-        self.set_clock(at);
-        let dir = self.folder.join(format!("node-{at}"));
-        std::fs::create_dir_all(&dir).expect("there is a folder");
-        let node = &mut self.nodes[at];
+        self.set_clock(idx);
+        let node_dir = self.dir.join(format!("node-{idx}"));
+        std::fs::create_dir_all(&node_dir).expect("create node directory");
+        let node = &mut self.nodes[idx];
         if node.up {
             return;
         }
-        let lost = std::mem::take(&mut node.lost);
-        (node.up, node.boot) = (true, node.boot + 1);
-        let mut found = Vec::new();
-        for (member, kept) in &mut node.disk.members {
-            kept.written.lost |= lost;
-            kept.written.recover(kept.kind);
-            // Whoever starts syncs what it found before it speaks.
-            kept.synced = kept.written.clone();
-            found.push(Found {
-                group: kept.group,
-                member: *member,
-                kind: kept.kind,
-                log: kept.written.clone(),
+        let lost_power = std::mem::take(&mut node.lost_power);
+        (node.up, node.incarnation) = (true, node.incarnation + 1);
+        let mut members = Vec::new();
+        for (member, stored) in &mut node.disk.members {
+            stored.written.lost_tail |= lost_power;
+            stored.written.recover(stored.kind);
+            // Like `Wal::open`, fsync the recovered log before sending anything.
+            stored.synced = stored.written.clone();
+            members.push(RecoveredMember {
+                group_id: stored.group,
+                member_id: *member,
+                kind: stored.kind,
+                log: stored.written.clone(),
             });
         }
-        let identity = Identity {
-            name: node.name.clone(),
-            key: node.key.clone(),
-            boot: node.boot,
-            machine: String::new(),
+        let identity = NodeIdentity {
+            node_id: node.node_id.clone(),
+            cluster_secret: node.cluster_secret.clone(),
+            incarnation: node.incarnation,
+            boot_id: String::new(),
         };
-        let settings = Settings {
+        let config = RaftConfig {
             tick_us: TICK_US,
             heartbeat_ticks: 2,
             election_ticks: 15,
-            election_ticks_max: 27,
-            entries_kept: 20,
-            log_bytes_max: 2_000,
-            witness_bytes_max: u64::MAX,
-            waiting_bytes_max: 4_000,
-            ..Settings::default()
+            max_election_ticks: 27,
+            retained_entries: 20,
+            snapshot_threshold_bytes: 2_000,
+            max_witness_log_bytes: u64::MAX,
+            max_pending_bytes: 4_000,
+            ..RaftConfig::default()
         };
-        let beginning = Beginning { identity, found, dir, settings, rules: Rules::default(), seed };
+        let bootstrap = NodeBootstrap {
+            identity,
+            recovered: members,
+            dir: node_dir,
+            settings: config,
+            rules: SafetyRules::default(),
+            seed,
+        };
         let clock = node.clock.clone();
-        node.looper = Some(Looper::start(at, clock, beginning));
-        self.say(|| format!("node {at} starts"));
-        self.wake_loop(at, 0);
+        node.server = Some(SimServer::start(idx, clock, bootstrap));
+        self.log_trace(|| format!("node {idx} starts"));
+        self.wake_main_thread(idx, 0);
     }
 
-    /// Ends a process. What was on its way to the disk may or may not get there.
-    pub fn kill(&mut self, at: usize) {
-        let under_way = self.nodes[at].disk.queue.len() as u64;
-        let landing = self.rng.below(under_way + 1);
-        if !self.nodes[at].up {
+    /// Kills a node's process. A random prefix of its pending disk jobs still completes.
+    pub fn kill(&mut self, idx: usize) {
+        let queued = self.nodes[idx].disk.queue.len() as u64;
+        let completed = self.rng.below(queued + 1);
+        if !self.nodes[idx].up {
             return;
         }
-        self.say(|| format!("node {at} is killed"));
-        for _ in 0..landing {
-            self.land(at);
+        self.log_trace(|| format!("node {idx} is killed"));
+        for _ in 0..completed {
+            self.complete_disk_job(idx);
         }
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[idx];
         node.disk.queue.clear();
-        (node.up, node.looper, node.peer) = (false, None, None);
-        node.given = Given::default();
-        (node.packets, node.told, node.written, node.sent) = Default::default();
-        (node.peer_woken, node.loop_at, node.tick_due) = (false, u64::MAX, false);
-        (node.stopped_until, node.busy_until) = (0, 0);
+        (node.up, node.server, node.raft) = (false, None, None);
+        node.input = LoopInput::default();
+        (node.inbox, node.cluster_requests, node.written, node.snapshot_reports) = Default::default();
+        (node.raft_scheduled, node.main_due_at, node.tick_due) = (false, u64::MAX, false);
+        (node.paused_until, node.busy_until) = (0, 0);
         let broken: Vec<u64> =
-            self.connections.iter().filter(|(_, c)| c.to == at).map(|(name, _)| *name).collect();
-        broken.into_iter().for_each(|name| self.soon(100, Happens::Ended(name)));
-        let own = |connection: &Connection| connection.asker == Asker::Node(at);
-        let own: Vec<u64> = self.connections.iter().filter(|(_, c)| own(c)).map(|(name, _)| *name).collect();
-        own.into_iter().for_each(|name| self.hang_up(name));
+            self.connections.iter().filter(|(_, c)| c.to == idx).map(|(conn_id, _)| *conn_id).collect();
+        broken.into_iter().for_each(|conn_id| self.schedule(100, SimEvent::ServerClosed(conn_id)));
+        let is_outgoing = |connection: &Connection| connection.owner == ConnOwner::Node(idx);
+        let outgoing: Vec<u64> =
+            self.connections.iter().filter(|(_, c)| is_outgoing(c)).map(|(conn_id, _)| *conn_id).collect();
+        outgoing.into_iter().for_each(|conn_id| self.close_connection(conn_id));
     }
 
-    /// Ends it by a loss of power: only what was synced stays.
-    pub fn cut_power(&mut self, at: usize) {
-        self.kill(at);
+    /// Simulates a power loss: kills the process and discards everything that was not fsynced.
+    pub fn cut_power(&mut self, idx: usize) {
+        self.kill(idx);
         let everysec = self.everysec;
-        let node = &mut self.nodes[at];
-        node.lost = everysec;
-        for kept in node.disk.members.values_mut() {
+        let node = &mut self.nodes[idx];
+        node.lost_power = everysec;
+        for stored in node.disk.members.values_mut() {
             if everysec {
-                let state = &kept.written.state;
-                (kept.synced.state.term, kept.synced.state.vote) = (state.term, state.vote);
-                kept.written = kept.synced.clone();
+                let state = &stored.written.hard_state;
+                (stored.synced.hard_state.term, stored.synced.hard_state.vote) = (state.term, state.vote);
+                stored.written = stored.synced.clone();
             }
         }
     }
 
-    /// Whether some node lacks what it had acknowledged.
-    pub fn lacks(&self) -> bool {
-        self.nodes.iter().any(|node| node.lost || node.disk.members.values().any(|kept| kept.written.lost))
+    /// Returns true if any node may be missing entries that it acknowledged.
+    pub fn any_lost_tail(&self) -> bool {
+        self.nodes
+            .iter()
+            .any(|node| node.lost_power || node.disk.members.values().any(|stored| stored.written.lost_tail))
     }
 
-    // ---- a server's turn ----
+    // ---- main thread ----
 
-    fn wake_loop(&mut self, at: usize, after_us: u64) {
+    fn wake_main_thread(&mut self, idx: usize, after_us: u64) {
         let now = self.now;
-        let node = &mut self.nodes[at];
-        let due = (now + after_us).max(node.stopped_until).max(node.busy_until);
-        if node.up && due < node.loop_at {
-            node.loop_at = due;
-            let boot = node.boot;
-            self.soon(due - now, Happens::Loop(at, boot));
+        let node = &mut self.nodes[idx];
+        let due = (now + after_us).max(node.paused_until).max(node.busy_until);
+        if node.up && due < node.main_due_at {
+            node.main_due_at = due;
+            let incarnation = node.incarnation;
+            self.schedule(due - now, SimEvent::MainThread(idx, incarnation));
         }
     }
 
-    /// Nothing holds a machine up any more. A slow disk would be busy for minutes with what waits for it.
-    pub fn relieve(&mut self, at: usize) {
-        while !self.nodes[at].disk.queue.is_empty() {
-            self.land(at);
+    /// Ends all pauses and disk faults of a node. Pending disk jobs complete at once, because a slow disk
+    /// could take minutes to drain them.
+    pub fn clear_node_faults(&mut self, idx: usize) {
+        while !self.nodes[idx].disk.queue.is_empty() {
+            self.complete_disk_job(idx);
         }
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[idx];
         node.disk.free_at = 0;
-        (node.stopped_until, node.busy_until, node.slow_disk_until) = (0, 0, 0);
-        (node.peer_woken, node.loop_at) = (false, u64::MAX);
-        self.wake_peer(at, 0);
-        self.wake_loop(at, 0);
+        (node.paused_until, node.busy_until, node.slow_disk_until) = (0, 0, 0);
+        (node.raft_scheduled, node.main_due_at) = (false, u64::MAX);
+        self.wake_raft_thread(idx, 0);
+        self.wake_main_thread(idx, 0);
     }
 
-    /// Its disk does nothing until it is relieved.
-    pub fn hang_disk(&mut self, at: usize) {
-        self.nodes[at].disk.free_at = u64::MAX / 2;
+    /// Stalls a node's disk until [`World::clear_node_faults`] is called.
+    pub fn stall_disk(&mut self, idx: usize) {
+        self.nodes[idx].disk.free_at = u64::MAX / 2;
     }
 
-    fn begin_turn(&mut self, at: usize, boot: u64) -> Option<(Looper, Given)> {
+    fn start_iteration(&mut self, idx: usize, incarnation: u64) -> Option<(SimServer, LoopInput)> {
         let now = self.now;
-        let node = &mut self.nodes[at];
-        if node.boot != boot || node.loop_at != now {
+        let node = &mut self.nodes[idx];
+        if node.incarnation != incarnation || node.main_due_at != now {
             return None;
         }
-        node.loop_at = u64::MAX;
-        let due = node.stopped_until.max(node.busy_until);
+        node.main_due_at = u64::MAX;
+        let due = node.paused_until.max(node.busy_until);
         if due > now {
-            self.wake_loop(at, 0);
+            self.wake_main_thread(idx, 0);
             return None;
         }
-        // One that waits for another server looks again when its turn has ended.
-        let looper = node.looper.take()?;
-        let given = std::mem::take(&mut node.given);
-        self.set_clock(at);
-        self.running.push(at);
-        Some((looper, given))
+        // A server that is blocked on another one is rescheduled when its current iteration ends.
+        let server = node.server.take()?;
+        let input = std::mem::take(&mut node.input);
+        self.set_clock(idx);
+        self.running.push(idx);
+        Some((server, input))
     }
 
-    fn end_turn(&mut self, at: usize, boot: u64, looper: Looper, made: Made) {
+    fn finish_iteration(&mut self, idx: usize, incarnation: u64, server: SimServer, output: LoopOutput) {
         self.running.pop();
-        if self.nodes[at].boot != boot || !self.nodes[at].up {
+        if self.nodes[idx].incarnation != incarnation || !self.nodes[idx].up {
             return;
         }
-        self.nodes[at].looper = Some(looper);
-        for asked in made.asked {
-            self.do_for_server(at, asked);
+        self.nodes[idx].server = Some(server);
+        for op in output.net_ops {
+            self.handle_net_op(idx, op);
         }
-        if !made.told.is_empty() {
-            self.nodes[at].told.extend(made.told);
+        if !output.cluster_requests.is_empty() {
+            self.nodes[idx].cluster_requests.extend(output.cluster_requests);
             let after = self.rng.below(100);
-            self.wake_peer(at, after);
+            self.wake_raft_thread(idx, after);
         }
-        for (name, bytes) in made.replies {
+        for (conn_id, bytes) in output.replies {
             let earliest = self.now + 50 + self.rng.below(200);
-            let Some(connection) = self.connections.get_mut(&name) else { continue };
-            // Bytes keep their order.
-            connection.answered_at = earliest.max(connection.answered_at + 1);
-            let after = connection.answered_at - self.now;
-            self.soon(after, Happens::Answered(name, bytes));
+            let Some(connection) = self.connections.get_mut(&conn_id) else { continue };
+            // Keep the bytes of a connection in order.
+            connection.last_reply_at = earliest.max(connection.last_reply_at + 1);
+            let after = connection.last_reply_at - self.now;
+            self.schedule(after, SimEvent::ReplyBytes(conn_id, bytes));
         }
-        made.closed.into_iter().for_each(|connection| self.soon(300, Happens::Ended(connection)));
-        let next_us = if self.nodes[at].given.is_empty() { made.next_us } else { 50 };
-        let busy_turns = if made.next_us == 50 { self.nodes[at].busy_turns + 1 } else { 0 };
-        self.nodes[at].busy_turns = busy_turns;
-        if busy_turns > BUSY_TURNS_MAX {
-            self.failure.get_or_insert(format!("the server of node {at} goes round and round"));
+        output
+            .closed
+            .into_iter()
+            .for_each(|connection| self.schedule(300, SimEvent::ServerClosed(connection)));
+        let next_us = if self.nodes[idx].input.is_empty() { output.next_us } else { 50 };
+        let busy_iterations = if output.next_us == 50 { self.nodes[idx].busy_iterations + 1 } else { 0 };
+        self.nodes[idx].busy_iterations = busy_iterations;
+        if busy_iterations > MAX_BUSY_ITERATIONS {
+            self.failure.get_or_insert(format!("the server of node {idx} is in a busy loop"));
         }
-        self.wake_loop(at, next_us);
+        self.wake_main_thread(idx, next_us);
     }
 
-    fn do_for_server(&mut self, at: usize, asked: NetOp) {
-        match asked {
-            NetOp::Cluster(begun) => {
-                let node = &mut self.nodes[at];
-                node.gauges = begun.gauges;
-                for Found { group, member, kind, log } in begun.found {
-                    let kept = Kept { group, kind, written: log.clone(), synced: log };
-                    node.disk.members.entry(member).or_insert(kept);
+    fn handle_net_op(&mut self, idx: usize, op: NetOp) {
+        match op {
+            NetOp::StartRaftThread(params) => {
+                let node = &mut self.nodes[idx];
+                node.status = params.status;
+                for RecoveredMember { group_id: group, member_id: member, kind, log } in params.recovered {
+                    let stored = MemberDisk { group, kind, written: log.clone(), synced: log };
+                    node.disk.members.entry(member).or_insert(stored);
                 }
-                node.peer = Some(begun.peer);
-                let boot = node.boot;
-                self.soon(TICK_US, Happens::Tick(at, boot));
+                node.raft = Some(params.multi_raft);
+                let incarnation = node.incarnation;
+                self.schedule(TICK_US, SimEvent::Tick(idx, incarnation));
                 if self.everysec {
-                    self.soon(50_000, Happens::Sync(at, boot));
+                    self.schedule(50_000, SimEvent::Fsync(idx, incarnation));
                 }
             }
-            NetOp::JoinCluster(joining) => self.nodes[at].key = joining.key,
-            NetOp::Invite(token, address, _, words) => {
-                let to = self.node_at(&address.host).expect("it is a node");
-                let words: Vec<String> =
-                    words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();
-                let connection = self.connect(to, Asker::Invitation(at, token));
-                self.ask(connection, request(&words.iter().map(String::as_str).collect::<Vec<_>>()));
+            NetOp::JoinCluster(target) => self.nodes[idx].cluster_secret = target.cluster_secret,
+            NetOp::Meet(proposal_id, address, _, args) => {
+                let to = self.node_at(&address.host).expect("meet with a known node");
+                let args: Vec<String> =
+                    args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
+                let connection = self.connect(to, ConnOwner::Meet(idx, proposal_id));
+                self.send_request(connection, request(&args.iter().map(String::as_str).collect::<Vec<_>>()));
             }
-            NetOp::Fail(error) => drop(self.failure.get_or_insert(format!("node {at} fails: {error}"))),
+            NetOp::Fail(error) => drop(self.failure.get_or_insert(format!("node {idx} fails: {error}"))),
             _ => {}
         }
     }
 
-    // ---- the groups' turn ----
+    // ---- Raft thread ----
 
-    fn wake_peer(&mut self, at: usize, after_us: u64) {
+    fn wake_raft_thread(&mut self, idx: usize, after_us: u64) {
         let now = self.now;
-        let node = &mut self.nodes[at];
-        if node.up && !std::mem::replace(&mut node.peer_woken, true) {
-            let (boot, wait) = (node.boot, node.stopped_until.saturating_sub(now));
-            self.soon(after_us.max(wait), Happens::Peer(at, boot));
+        let node = &mut self.nodes[idx];
+        if node.up && !std::mem::replace(&mut node.raft_scheduled, true) {
+            let (incarnation, wait) = (node.incarnation, node.paused_until.saturating_sub(now));
+            self.schedule(after_us.max(wait), SimEvent::RaftThread(idx, incarnation));
         }
     }
 
-    fn peer_turn(&mut self, at: usize) {
-        let now_us = self.local_us(at);
-        let node = &mut self.nodes[at];
-        node.peer_woken = false;
-        if node.stopped_until > self.now {
-            return self.wake_peer(at, 0);
+    fn run_raft_thread(&mut self, idx: usize) {
+        let now_us = self.local_us(idx);
+        let node = &mut self.nodes[idx];
+        node.raft_scheduled = false;
+        if node.paused_until > self.now {
+            return self.wake_raft_thread(idx, 0);
         }
-        let Some(mut peer) = node.peer.take() else { return };
-        let mut post = Post::default();
-        for (from, packet) in std::mem::take(&mut node.packets) {
-            peer.hear(&from, packet, &mut post);
+        let Some(mut raft) = node.raft.take() else { return };
+        let mut ready = MultiRaftReady::default();
+        for (from, message) in std::mem::take(&mut node.inbox) {
+            raft.handle_message(&from, message, &mut ready);
         }
-        for (member, number, letters) in std::mem::take(&mut node.written) {
-            peer.written(member, number, &mut post);
-            letters.into_iter().for_each(|(group, letter)| peer.route(group, letter, &mut post));
+        for (member, ready_number, messages) in std::mem::take(&mut node.written) {
+            raft.on_persisted(member, ready_number, &mut ready);
+            messages.into_iter().for_each(|(group, envelope)| raft.route(group, envelope, &mut ready));
         }
-        for told in std::mem::take(&mut node.told) {
-            peer.hear_loop(told, &mut post);
+        for cluster_request in std::mem::take(&mut node.cluster_requests) {
+            raft.handle_request(cluster_request, &mut ready);
         }
-        for (from, to, arrived) in std::mem::take(&mut node.sent) {
-            peer.snapshot_sent(from, to, arrived, &mut post);
+        for (from, to, succeeded) in std::mem::take(&mut node.snapshot_reports) {
+            raft.report_snapshot(from, to, succeeded, &mut ready);
         }
         if std::mem::take(&mut node.tick_due) {
-            peer.tick(now_us, &mut post);
+            raft.tick(now_us, &mut ready);
         }
-        peer.settle(&mut post);
-        peer.show(&node.gauges, &mut post);
-        node.peer = Some(peer);
-        self.deliver(at, post);
+        raft.handle_ready(&mut ready);
+        raft.publish_status(&node.status, &mut ready);
+        node.raft = Some(raft);
+        self.deliver(idx, ready);
     }
 
-    fn deliver(&mut self, at: usize, post: Post) {
-        post.packets.into_iter().for_each(|(name, packet)| self.send(at, &name, packet));
-        for note in &post.notes {
-            self.say(|| format!("node {at}: {note}"));
-            self.counts.elections += u64::from(note.starts_with("Elected"));
-            self.counts.renewed += u64::from(note.ends_with("anew"));
+    fn deliver(&mut self, idx: usize, ready: MultiRaftReady) {
+        ready.messages.into_iter().for_each(|(node_id, message)| self.send(idx, &node_id, message));
+        for line in &ready.log_lines {
+            self.log_trace(|| format!("node {idx}: {line}"));
+            self.stats.elections += u64::from(line.starts_with("Elected"));
+            self.stats.replaced_members += u64::from(line.ends_with("resynchronizing"));
         }
-        for (group, member, kind, write) in post.writes {
-            self.counts.snapshots += u64::from(write.snapshot.is_some() && !is_map(group));
-            self.queue_for_disk(at, Job::Write(group, member, kind, Box::new(write)));
+        for (group, member, kind, batch) in ready.wal_batches {
+            self.stats.snapshots += u64::from(batch.snapshot.is_some() && !is_meta_group(group));
+            self.queue_for_disk(idx, DiskJob::Write(group, member, kind, Box::new(batch)));
         }
-        post.dropped.into_iter().for_each(|(_, member)| self.queue_for_disk(at, Job::Drop(member)));
-        if !post.says.is_empty() {
-            self.nodes[at].given.says.extend(post.says);
+        ready
+            .dropped_members
+            .into_iter()
+            .for_each(|(_, member)| self.queue_for_disk(idx, DiskJob::Drop(member)));
+        if !ready.events.is_empty() {
+            self.nodes[idx].input.events.extend(ready.events);
             let after = self.rng.below(150);
-            self.wake_loop(at, after);
+            self.wake_main_thread(idx, after);
         }
     }
 
     // ---- disks ----
 
-    fn queue_for_disk(&mut self, at: usize, job: Job) {
-        let quick = self.everysec && !matches!(&job, Job::Write(_, _, _, write) if write.sync);
-        let mut took = if quick { 10 } else { 60 + self.rng.below(300) };
-        if self.nodes[at].slow_disk_until > self.now {
-            took += self.rng.below(100_000);
+    fn queue_for_disk(&mut self, idx: usize, job: DiskJob) {
+        let quick = self.everysec && !matches!(&job, DiskJob::Write(_, _, _, batch) if batch.must_sync);
+        let mut latency = if quick { 10 } else { 60 + self.rng.below(300) };
+        if self.nodes[idx].slow_disk_until > self.now {
+            latency += self.rng.below(100_000);
         }
-        let (now, node) = (self.now, &mut self.nodes[at]);
-        node.disk.free_at = node.disk.free_at.max(now) + took;
+        let (now, node) = (self.now, &mut self.nodes[idx]);
+        node.disk.free_at = node.disk.free_at.max(now) + latency;
         node.disk.queue.push_back(job);
-        let (after, boot) = (node.disk.free_at - now, node.boot);
-        self.soon(after, Happens::DiskDone(at, boot));
+        let (after, incarnation) = (node.disk.free_at - now, node.incarnation);
+        self.schedule(after, SimEvent::DiskDone(idx, incarnation));
     }
 
-    /// What a disk was told until now survives a loss of power.
-    pub fn sync(&mut self, at: usize) {
-        self.nodes[at].disk.members.values_mut().for_each(|kept| kept.synced = kept.written.clone());
+    /// Fsyncs all logs of a node.
+    pub fn sync(&mut self, idx: usize) {
+        self.nodes[idx].disk.members.values_mut().for_each(|stored| stored.synced = stored.written.clone());
     }
 
-    /// The next thing that waits for a disk is done.
-    fn land(&mut self, at: usize) {
+    /// Completes the next pending disk job.
+    fn complete_disk_job(&mut self, idx: usize) {
         let everysec = self.everysec;
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[idx];
         match node.disk.queue.pop_front() {
             None => {}
-            Some(Job::Drop(member)) => drop(node.disk.members.remove(&member)),
-            Some(Job::Write(group, member, kind, write)) => {
-                let new = || Kept { group, kind, written: Log::default(), synced: Log::default() };
-                let kept = node.disk.members.entry(member).or_insert_with(new);
-                kept.written.take(&write);
-                let whole = write.sync || write.snapshot.is_some() || write.install.is_some();
-                if !everysec || whole || write.lost == Some(false) {
-                    kept.synced = kept.written.clone();
+            Some(DiskJob::Drop(member)) => drop(node.disk.members.remove(&member)),
+            Some(DiskJob::Write(group, member, kind, batch)) => {
+                let new = || MemberDisk {
+                    group,
+                    kind,
+                    written: MemberLog::default(),
+                    synced: MemberLog::default(),
+                };
+                let stored = node.disk.members.entry(member).or_insert_with(new);
+                stored.written.apply_batch(&batch);
+                let must_sync =
+                    batch.must_sync || batch.snapshot.is_some() || batch.install_snapshot.is_some();
+                if !everysec || must_sync || batch.lost_tail == Some(false) {
+                    stored.synced = stored.written.clone();
                 } else {
-                    let state = &kept.written.state;
-                    (kept.synced.state.term, kept.synced.state.vote) = (state.term, state.vote);
-                    kept.synced.lost = kept.written.lost;
+                    let state = &stored.written.hard_state;
+                    (stored.synced.hard_state.term, stored.synced.hard_state.vote) = (state.term, state.vote);
+                    stored.synced.lost_tail = stored.written.lost_tail;
                 }
-                let letters = write.letters.into_iter().map(|letter| (group, letter)).collect();
-                node.written.push((member, write.number, letters));
+                let messages = batch.messages.into_iter().map(|envelope| (group, envelope)).collect();
+                node.written.push((member, batch.ready_number, messages));
             }
         }
     }
 
-    // ---- the network between nodes ----
+    // ---- node-to-node network ----
 
-    /// Whether two machines can speak.
-    pub fn reaches(&self, from: usize, to: usize) -> bool {
-        !self.network.cut.contains(&(from, to)) && !self.network.cut.contains(&(to, from))
+    /// Returns true if two nodes can communicate in both directions.
+    pub fn can_reach(&self, from: usize, to: usize) -> bool {
+        !self.network.cut_links.contains(&(from, to)) && !self.network.cut_links.contains(&(to, from))
     }
 
-    fn send(&mut self, at: usize, name: &str, mut packet: Packet) {
-        let to = self.nodes.iter().position(|node| node.name == name).expect("it is a node");
-        let same_cluster = self.nodes[at].key == self.nodes[to].key;
-        let cut = self.network.cut.contains(&(at, to)) || !same_cluster;
-        let lost = cut || !self.nodes[to].up || self.rng.below(1000) < self.network.lost;
+    fn send(&mut self, idx: usize, node_id: &str, mut message: ClusterMessage) {
+        let to = self.nodes.iter().position(|node| node.node_id == node_id).expect("message to a known node");
+        let same_cluster = self.nodes[idx].cluster_secret == self.nodes[to].cluster_secret;
+        let cut = self.network.cut_links.contains(&(idx, to)) || !same_cluster;
+        let lost = cut || !self.nodes[to].up || self.rng.below(1000) < self.network.loss_rate;
         let mut after = 80 + self.rng.below(150);
-        if let Packet::Letter(group, letter) = &mut packet
-            && let Some(data) = letter.snapshot()
+        if let ClusterMessage::Raft(group, envelope) = &mut message
+            && let Some(data) = envelope.snapshot_data()
         {
-            let ends = (letter.from, letter.to);
-            let mut arrived = !lost;
-            if !is_map(*group) && !data.is_empty() {
+            let ends = (envelope.from, envelope.to);
+            let mut succeeded = !lost;
+            if !is_meta_group(*group) && !data.is_empty() {
                 let path = PathBuf::from(String::from_utf8_lossy(data).into_owned());
-                self.files += 1;
-                let copy = self.folder.join(format!("received-{}.rdb", self.files));
-                arrived &= std::fs::copy(path, &copy).is_ok();
-                letter.set_snapshot(copy.to_string_lossy().into_owned().into_bytes().into());
+                self.file_count += 1;
+                let copy = self.dir.join(format!("received-{}.rdb", self.file_count));
+                succeeded &= std::fs::copy(path, &copy).is_ok();
+                envelope.set_snapshot_data(copy.to_string_lossy().into_owned().into_bytes().into());
                 after += 2_000 + self.rng.below(5_000);
             }
-            let (group, boot) = (*group, self.nodes[at].boot);
-            self.say(|| format!("node {at} sends a snapshot of {group:x} to node {to}: {arrived}"));
-            self.soon(after, Happens::Sent(at, boot, (ends.0, ends.1, arrived)));
+            let (group, incarnation) = (*group, self.nodes[idx].incarnation);
+            self.log_trace(|| format!("node {idx} sends a snapshot of {group:x} to node {to}: {succeeded}"));
+            self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, (ends.0, ends.1, succeeded)));
         }
         if lost {
             return;
         }
-        if self.rng.below(1000) < self.network.late {
-            let most = [3_000, 40_000, 400_000][self.rng.below(3) as usize];
-            after += self.rng.below(most);
+        if self.rng.below(1000) < self.network.delay_rate {
+            let max_delay = [3_000, 40_000, 400_000][self.rng.below(3) as usize];
+            after += self.rng.below(max_delay);
         }
-        let from = self.nodes[at].name.clone();
-        self.soon(after, Happens::Arrive(to, from, Box::new(packet)));
+        let from = self.nodes[idx].node_id.clone();
+        self.schedule(after, SimEvent::Deliver(to, from, Box::new(message)));
     }
 
-    // ---- connections to servers ----
+    // ---- client connections ----
 
-    /// A new connection to a server.
-    pub fn connect(&mut self, to: usize, asker: Asker) -> u64 {
+    /// Opens a connection to a server and returns its ID.
+    pub fn connect(&mut self, to: usize, owner: ConnOwner) -> u64 {
         self.last_connection += 1;
-        let boot = self.nodes[to].boot;
-        let connection = Connection { to, boot, asker, input: Vec::new(), ended: false, answered_at: 0 };
+        let incarnation = self.nodes[to].incarnation;
+        let connection =
+            Connection { to, incarnation, owner, input: Vec::new(), ended: false, last_reply_at: 0 };
         self.connections.insert(self.last_connection, connection);
         self.last_connection
     }
 
-    /// The address from which a connection comes.
-    pub fn host_of_asker(&self, name: u64) -> String {
-        match self.connections.get(&name).map(|connection| connection.asker) {
-            Some(Asker::Node(at) | Asker::Invitation(at, _)) => host(at),
+    /// Returns the client's IP address of a connection.
+    pub fn client_host(&self, conn_id: u64) -> String {
+        match self.connections.get(&conn_id).map(|connection| connection.owner) {
+            Some(ConnOwner::Node(idx) | ConnOwner::Meet(idx, _)) => host(idx),
             _ => "10.0.1.1".to_owned(),
         }
     }
 
-    /// Sends bytes to the server of a connection.
-    pub fn ask(&mut self, name: u64, bytes: Vec<u8>) {
-        let Some(connection) = self.connections.get(&name) else { return };
-        let (to, from) = (connection.to, connection.asker);
+    /// Sends request bytes on a connection.
+    pub fn send_request(&mut self, conn_id: u64, bytes: Vec<u8>) {
+        let Some(connection) = self.connections.get(&conn_id) else { return };
+        let (to, from) = (connection.to, connection.owner);
         let after = 50 + self.rng.below(200);
-        let at = match from {
-            Asker::Node(from) => {
-                let last = self.arrived.entry((from, to)).or_insert(0);
+        let time = match from {
+            ConnOwner::Node(from) => {
+                let last = self.last_request_at.entry((from, to)).or_insert(0);
                 *last = (*last + 1).max(self.now + after);
                 *last
             }
             _ => self.now + after,
         };
-        self.soon(at - self.now, Happens::Asked(name, bytes));
+        self.schedule(time - self.now, SimEvent::RequestBytes(conn_id, bytes));
     }
 
-    /// Who has made a connection ends it.
-    pub fn hang_up(&mut self, name: u64) {
-        self.soon(200, Happens::HungUp(name));
-        if let Some(connection) = self.connections.get_mut(&name) {
+    /// Closes a connection from the client side.
+    pub fn close_connection(&mut self, conn_id: u64) {
+        self.schedule(200, SimEvent::ClientClosed(conn_id));
+        if let Some(connection) = self.connections.get_mut(&conn_id) {
             connection.ended = true;
         }
     }
 
     fn is_cut(&self, connection: &Connection) -> bool {
-        matches!(connection.asker, Asker::Node(from) | Asker::Invitation(from, _) if !self.reaches(from, connection.to))
+        matches!(connection.owner, ConnOwner::Node(from) | ConnOwner::Meet(from, _) if !self.can_reach(from, connection.to))
     }
 
-    fn bytes_arrive(&mut self, name: u64, bytes: Vec<u8>) {
-        let Some(connection) = self.connections.get(&name) else { return };
+    fn on_request_bytes(&mut self, conn_id: u64, bytes: Vec<u8>) {
+        let Some(connection) = self.connections.get(&conn_id) else { return };
         let (to, node) = (connection.to, &self.nodes[connection.to]);
-        if !node.up || node.boot != connection.boot {
-            return self.soon(50, Happens::Ended(name));
+        if !node.up || node.incarnation != connection.incarnation {
+            return self.schedule(50, SimEvent::ServerClosed(conn_id));
         }
         if !self.is_cut(connection) {
-            self.nodes[to].given.requests.push((name, bytes));
+            self.nodes[to].input.requests.push((conn_id, bytes));
             let after = self.rng.below(100);
-            self.wake_loop(to, after);
+            self.wake_main_thread(to, after);
         }
     }
 
-    fn answer_arrives(&mut self, name: u64, bytes: &[u8]) {
-        let Some(connection) = self.connections.get(&name) else { return };
+    fn on_reply_bytes(&mut self, conn_id: u64, bytes: &[u8]) {
+        let Some(connection) = self.connections.get(&conn_id) else { return };
         if self.is_cut(connection) || connection.ended {
             return;
         }
-        let asker = connection.asker;
-        self.connections.get_mut(&name).expect("it is there").input.extend_from_slice(bytes);
-        match asker {
-            Asker::Worker(worker) => self.answer_worker(worker, name),
-            Asker::Invitation(at, token) => {
-                let answer = Answer::parse(&self.connections[&name].input);
-                let Some((answer, _)) = answer else { return };
-                let answer = match answer {
-                    Answer::Error(error) => Err(error),
+        let owner = connection.owner;
+        self.connections.get_mut(&conn_id).expect("the connection exists").input.extend_from_slice(bytes);
+        match owner {
+            ConnOwner::Worker(worker) => self.on_worker_input(worker, conn_id),
+            ConnOwner::Meet(idx, proposal_id) => {
+                let reply = RespReply::parse(&self.connections[&conn_id].input);
+                let Some((reply, _)) = reply else { return };
+                let reply = match reply {
+                    RespReply::Error(error) => Err(error),
                     other => Ok(other.text()),
                 };
-                self.hang_up(name);
-                self.nodes[at].given.says.push(Says::Invited(token, answer));
-                self.wake_loop(at, 0);
+                self.close_connection(conn_id);
+                self.nodes[idx].input.events.push(ClusterEvent::MeetResponse(proposal_id, reply));
+                self.wake_main_thread(idx, 0);
             }
-            Asker::Node(_) | Asker::Operator => {}
+            ConnOwner::Node(_) | ConnOwner::Operator => {}
         }
     }
 
-    fn connection_ends(&mut self, name: u64) {
-        let Some(connection) = self.connections.get_mut(&name) else { return };
-        let (asker, was_open) = (connection.asker, !connection.ended);
+    fn on_server_closed(&mut self, conn_id: u64) {
+        let Some(connection) = self.connections.get_mut(&conn_id) else { return };
+        let (owner, was_open) = (connection.owner, !connection.ended);
         connection.ended = true;
-        match asker {
-            Asker::Worker(worker) if was_open => self.worker_is_cut_off(worker, name),
-            Asker::Invitation(at, token) if was_open => {
-                let gone = Err("it has closed the connection".to_owned());
-                self.nodes[at].given.says.push(Says::Invited(token, gone));
-                self.wake_loop(at, 0);
+        match owner {
+            ConnOwner::Worker(worker) if was_open => self.on_worker_disconnected(worker, conn_id),
+            ConnOwner::Meet(idx, proposal_id) if was_open => {
+                let error = Err("connection closed".to_owned());
+                self.nodes[idx].input.events.push(ClusterEvent::MeetResponse(proposal_id, error));
+                self.wake_main_thread(idx, 0);
             }
             _ => {}
         }
     }
 
-    /// The list that a server has, whoever may read it.
-    pub fn list(&mut self, at: usize, key: &str) -> Vec<u32> {
-        let looper = self.nodes[at].looper.as_ref().expect("its turn is over");
-        let entry = looper.server.keyspace.peek(0, Key::new(key.as_bytes()));
+    /// Reads a list directly from a node's keyspace, regardless of its role and slots.
+    pub fn list(&mut self, idx: usize, key: &str) -> Vec<u32> {
+        let server = self.nodes[idx].server.as_ref().expect("the server is between iterations");
+        let entry = server.server.keyspace.peek(0, HashedKey::new(key.as_bytes()));
         let mut all = Vec::new();
-        let mut add = |value: Value<'_>| match value {
-            Value::Int(number) => all.push(number as u32),
-            Value::Str(other) => panic!("{other:?} is no number"),
+        let mut add = |value: ListpackValue<'_>| match value {
+            ListpackValue::Int(number) => all.push(number as u32),
+            ListpackValue::Str(other) => panic!("{other:?} is not a number"),
         };
         entry.iter().for_each(|entry| {
             let list = list::view(entry);
@@ -796,102 +835,104 @@ impl World {
 
     // ---- events ----
 
-    fn next(&mut self) -> Option<Happens> {
-        let Reverse((at, order)) = self.queue.pop().expect("clocks tick on");
-        self.now = at;
-        let what = self.coming.remove(&order).expect("it was planned");
-        let lives = |at: &usize, boot: &u64| self.nodes[*at].up && self.nodes[*at].boot == *boot;
-        let counts = match &what {
-            Happens::Peer(at, boot)
-            | Happens::Loop(at, boot)
-            | Happens::Tick(at, boot)
-            | Happens::DiskDone(at, boot)
-            | Happens::Sync(at, boot)
-            | Happens::Sent(at, boot, _) => lives(at, boot),
+    fn next(&mut self) -> Option<SimEvent> {
+        let Reverse((time, event_seq)) = self.queue.pop().expect("ticks keep the queue non-empty");
+        self.now = time;
+        let event = self.events.remove(&event_seq).expect("the event was scheduled");
+        let is_running = |idx: &usize, incarnation: &u64| {
+            self.nodes[*idx].up && self.nodes[*idx].incarnation == *incarnation
+        };
+        let is_current = match &event {
+            SimEvent::RaftThread(idx, incarnation)
+            | SimEvent::MainThread(idx, incarnation)
+            | SimEvent::Tick(idx, incarnation)
+            | SimEvent::DiskDone(idx, incarnation)
+            | SimEvent::Fsync(idx, incarnation)
+            | SimEvent::SnapshotSent(idx, incarnation, _) => is_running(idx, incarnation),
             _ => true,
         };
-        counts.then_some(what)
+        is_current.then_some(event)
     }
 
-    fn happen(&mut self, what: Happens) {
-        match what {
-            Happens::Peer(at, _) => self.peer_turn(at),
-            Happens::Tick(at, boot) => {
-                self.nodes[at].tick_due = true;
-                self.wake_peer(at, 0);
-                let after = TICK_US * 1000 / self.nodes[at].rate;
-                self.soon(after, Happens::Tick(at, boot));
+    fn handle_event(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::RaftThread(idx, _) => self.run_raft_thread(idx),
+            SimEvent::Tick(idx, incarnation) => {
+                self.nodes[idx].tick_due = true;
+                self.wake_raft_thread(idx, 0);
+                let after = TICK_US * 1000 / self.nodes[idx].clock_rate;
+                self.schedule(after, SimEvent::Tick(idx, incarnation));
             }
-            Happens::DiskDone(at, _) => {
-                self.land(at);
-                self.wake_peer(at, 0);
+            SimEvent::DiskDone(idx, _) => {
+                self.complete_disk_job(idx);
+                self.wake_raft_thread(idx, 0);
             }
-            Happens::Sync(at, boot) => {
-                self.sync(at);
-                self.soon(400_000, Happens::Sync(at, boot));
+            SimEvent::Fsync(idx, incarnation) => {
+                self.sync(idx);
+                self.schedule(400_000, SimEvent::Fsync(idx, incarnation));
             }
-            Happens::Sent(at, _, sent) => {
-                self.nodes[at].sent.push(sent);
-                self.wake_peer(at, 0);
+            SimEvent::SnapshotSent(idx, _, report) => {
+                self.nodes[idx].snapshot_reports.push(report);
+                self.wake_raft_thread(idx, 0);
             }
-            Happens::Arrive(to, from, packet) => {
+            SimEvent::Deliver(to, from, message) => {
                 if self.nodes[to].up {
-                    self.nodes[to].packets.push((from, *packet));
+                    self.nodes[to].inbox.push((from, *message));
                     let after = self.rng.below(60);
-                    self.wake_peer(to, after);
+                    self.wake_raft_thread(to, after);
                 }
             }
-            Happens::Asked(name, bytes) => self.bytes_arrive(name, bytes),
-            Happens::Answered(name, bytes) => self.answer_arrives(name, &bytes),
-            Happens::HungUp(name) => {
-                if let Some(connection) = self.connections.remove(&name)
-                    && self.nodes[connection.to].boot == connection.boot
+            SimEvent::RequestBytes(conn_id, bytes) => self.on_request_bytes(conn_id, bytes),
+            SimEvent::ReplyBytes(conn_id, bytes) => self.on_reply_bytes(conn_id, &bytes),
+            SimEvent::ClientClosed(conn_id) => {
+                if let Some(connection) = self.connections.remove(&conn_id)
+                    && self.nodes[connection.to].incarnation == connection.incarnation
                 {
-                    self.nodes[connection.to].given.hung_up.push(name);
-                    self.wake_loop(connection.to, 0);
+                    self.nodes[connection.to].input.disconnected.push(conn_id);
+                    self.wake_main_thread(connection.to, 0);
                 }
             }
-            Happens::Ended(name) => self.connection_ends(name),
-            Happens::Work(worker) => self.work(worker),
-            Happens::TryAgain(worker, op, asking) => self.try_again(worker, op, asking),
-            Happens::Impatient(worker, op) => self.give_up(worker, op),
-            Happens::Fault => self.fault(),
-            Happens::Boot(at) => self.boot(at),
-            Happens::Loop(..) => {}
+            SimEvent::ServerClosed(conn_id) => self.on_server_closed(conn_id),
+            SimEvent::StartOp(worker) => self.start_op(worker),
+            SimEvent::RetryOp(worker, op, asking) => self.retry_op(worker, op, asking),
+            SimEvent::OpTimeout(worker, op) => self.on_op_timeout(worker, op),
+            SimEvent::Fault => self.inject_fault(),
+            SimEvent::Boot(idx) => self.boot(idx),
+            SimEvent::MainThread(..) => {}
         }
     }
 }
 
-impl Node {
-    fn new(rng: &mut Rng) -> Node {
-        Node {
-            name: random_hex(rng, 40),
-            key: random_hex(rng, 64),
-            boot: 0,
+impl SimNode {
+    fn new(rng: &mut Rng) -> SimNode {
+        SimNode {
+            node_id: random_hex(rng, 40),
+            cluster_secret: random_hex(rng, 64),
+            incarnation: 0,
             up: false,
             clock: Clock::fake(START_MS),
-            rate: 990 + rng.below(21),
-            looper: None,
-            peer: None,
-            gauges: Arc::default(),
+            clock_rate: 990 + rng.below(21),
+            server: None,
+            raft: None,
+            status: Arc::default(),
             disk: Disk::default(),
-            given: Given::default(),
-            packets: Vec::new(),
-            told: Vec::new(),
+            input: LoopInput::default(),
+            inbox: Vec::new(),
+            cluster_requests: Vec::new(),
             written: Vec::new(),
-            sent: Vec::new(),
+            snapshot_reports: Vec::new(),
             tick_due: false,
-            peer_woken: false,
-            loop_at: u64::MAX,
-            stopped_until: 0,
+            raft_scheduled: false,
+            main_due_at: u64::MAX,
+            paused_until: 0,
             busy_until: 0,
             slow_disk_until: 0,
-            lost: false,
-            busy_turns: 0,
+            lost_power: false,
+            busy_iterations: 0,
         }
     }
 
-    /// Lets its wall clock jump.
+    /// Moves the node's wall clock by `ms`.
     pub fn jump_clock(&self, ms: i64) {
         self.clock.jump_wall_ms(ms);
     }

@@ -1,5 +1,4 @@
-//! A real browser (Debian's chromium) that shows a page, asked by its own protocol: JSON over a web socket, of which
-//! this knows just enough.
+//! Drives a headless Chromium through the DevTools protocol, with a minimal WebSocket client.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -7,18 +6,18 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// A browser that shows one page.
+/// A headless browser with one open page.
 pub struct Browser {
     child: Child,
     socket: TcpStream,
 }
 
 impl Browser {
-    /// Opens a page; `profile` is a folder for what the browser keeps.
+    /// Opens `url`. The browser stores its profile in the directory `profile`.
     pub fn open(url: &str, profile: &Path) -> Browser {
         let mut command = Command::new("chromium");
         command.args(["--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-port=0"]);
-        command.arg("--disable-dev-shm-usage"); // containers have little of it
+        command.arg("--disable-dev-shm-usage"); // /dev/shm is small in containers
         command.arg(format!("--user-data-dir={}", profile.display())).arg(url);
         let mut child =
             command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("chromium starts");
@@ -26,7 +25,7 @@ impl Browser {
         let mut line = String::new();
         while !line.contains("ws://127.0.0.1:") {
             line.clear();
-            assert!(log.read_line(&mut line).expect("text") > 0, "chromium ended");
+            assert!(log.read_line(&mut line).expect("text") > 0, "chromium exited");
         }
         std::thread::spawn(move || std::io::copy(&mut log, &mut std::io::sink()));
         let port =
@@ -38,46 +37,46 @@ impl Browser {
         Browser { child, socket: socket.expect("the page opens") }
     }
 
-    /// The value of an expression in the page, as JSON.
-    pub fn ask(&mut self, expression: &str) -> String {
+    /// Evaluates a JavaScript expression in the page and returns its value as JSON.
+    pub fn evaluate(&mut self, expression: &str) -> String {
         let text = expression.replace('\\', "\\\\").replace('"', "\\\"");
         self.send(&format!(
             "{{\"id\":1,\"method\":\"Runtime.evaluate\",\"params\":{{\"returnByValue\":true,\"expression\":\"{text}\"}}}}"
         ));
         loop {
-            let answer = self.receive();
-            if answer.contains("\"id\":1") {
-                assert!(!answer.contains("exceptionDetails"), "{expression}: {answer}");
-                let value = answer.split("\"value\":").nth(1).unwrap_or("null");
+            let response = self.receive();
+            if response.contains("\"id\":1") {
+                assert!(!response.contains("exceptionDetails"), "{expression}: {response}");
+                let value = response.split("\"value\":").nth(1).unwrap_or("null");
                 return value.trim_end_matches('}').to_owned();
             }
         }
     }
 
-    /// Waits until an expression is true.
+    /// Waits until a JavaScript expression is true. Panics after 30 seconds.
     pub fn wait_for(&mut self, expression: &str) {
         for _ in 0..300 {
-            if self.ask(expression) == "true" {
+            if self.evaluate(expression) == "true" {
                 return;
             }
             std::thread::sleep(Duration::from_millis(100));
         }
-        panic!("not within half a minute: {expression}\n{}", self.ask("document.body.innerText"));
+        panic!("still false after 30 seconds: {expression}\n{}", self.evaluate("document.body.innerText"));
     }
 
-    /// A frame with a mask of zeros.
+    /// Sends a WebSocket text frame with an all-zero mask.
     fn send(&mut self, text: &str) {
         let mut frame = vec![0x81, 0x80 | 126];
         frame.extend_from_slice(&(text.len() as u16).to_be_bytes());
         frame.extend_from_slice(&[0; 4]);
         frame.extend_from_slice(text.as_bytes());
-        self.socket.write_all(&frame).expect("the browser reads");
+        self.socket.write_all(&frame).expect("send frame");
     }
 
     fn receive(&mut self) -> String {
         let mut read = |len: usize| {
             let mut bytes = vec![0; len];
-            self.socket.read_exact(&mut bytes).expect("the browser answers");
+            self.socket.read_exact(&mut bytes).expect("read frame");
             bytes
         };
         let len = match read(2)[1] {
@@ -89,7 +88,7 @@ impl Browser {
     }
 }
 
-/// The web socket of the page, once it is there.
+/// Opens the page's DevTools WebSocket. Returns `None` if the page is not available yet.
 fn connect(port: u16, url: &str) -> Option<TcpStream> {
     let mut list = TcpStream::connect(("127.0.0.1", port)).ok()?;
     write!(list, "GET /json/list HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\r\n").ok()?;
@@ -119,7 +118,7 @@ fn connect(port: u16, url: &str) -> Option<TcpStream> {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        let _ended_already = self.child.kill();
-        let _ended_already = self.child.wait();
+        let _already_exited = self.child.kill();
+        let _already_exited = self.child.wait();
     }
 }

@@ -1,5 +1,5 @@
-//! A way to a server that can be cut: a relay of TCP connections. Its port stays while the server behind it is
-//! started anew at others, so it is what replicas are told. It lives until the test ends.
+//! A TCP proxy that can cut its connections on demand. Its port stays the same when the server restarts on
+//! another one, so replicas connect to the proxy. Its threads run until the test process exits.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -7,113 +7,118 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 
-/// No limit.
-const ENDLESS: u64 = u64::MAX;
+/// Budget value that disables the scheduled cut.
+const UNLIMITED: u64 = u64::MAX;
 
-/// The relay.
-pub struct Door {
-    /// Where it listens.
+/// A TCP proxy for injecting connection failures.
+pub struct FaultProxy {
+    /// The port on which the proxy listens.
     pub port: u16,
-    ways: Arc<Ways>,
+    state: Arc<ProxyState>,
 }
 
-struct Ways {
-    /// Where connections lead.
+struct ProxyState {
+    /// The server port to which new connections are forwarded.
     target: AtomicU16,
-    /// Bytes from the server after which all connections end.
-    fuse: AtomicU64,
+    /// Remaining bytes from the server until all connections are cut.
+    byte_budget: AtomicU64,
     open: Mutex<Vec<TcpStream>>,
 }
 
-impl Door {
-    /// A door to a server that is told by [`Door::lead_to`].
-    pub fn new() -> Door {
+impl FaultProxy {
+    /// Starts a proxy. Call [`FaultProxy::set_target`] before connecting to it.
+    pub fn new() -> FaultProxy {
         let port = super::port::free_port();
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a free port");
-        let ways = Ways { target: AtomicU16::new(0), fuse: AtomicU64::new(ENDLESS), open: Mutex::default() };
-        let ways = Arc::new(ways);
-        let of_thread = Arc::clone(&ways);
-        thread::spawn(move || listener.incoming().flatten().for_each(|client| of_thread.join(client)));
-        Door { port, ways }
+        let state = ProxyState {
+            target: AtomicU16::new(0),
+            byte_budget: AtomicU64::new(UNLIMITED),
+            open: Mutex::default(),
+        };
+        let state = Arc::new(state);
+        let thread_state = Arc::clone(&state);
+        thread::spawn(move || listener.incoming().flatten().for_each(|client| thread_state.accept(client)));
+        FaultProxy { port, state: state }
     }
 
-    /// Connections lead to this port from now on.
-    pub fn lead_to(&self, port: u16) {
-        self.ways.target.store(port, Ordering::SeqCst);
+    /// Forwards new connections to this port.
+    pub fn set_target(&self, port: u16) {
+        self.state.target.store(port, Ordering::SeqCst);
     }
 
-    /// Ends all connections. New ones may come at once.
+    /// Closes all connections. New ones are accepted immediately.
     pub fn cut(&self) {
-        self.ways.cut();
+        self.state.cut();
     }
 
-    /// Ends all connections once the server has sent so many more bytes.
+    /// Closes all connections after the server has sent `bytes` more bytes.
     pub fn cut_after(&self, bytes: u64) {
-        self.ways.fuse.store(bytes, Ordering::SeqCst);
+        self.state.byte_budget.store(bytes, Ordering::SeqCst);
     }
 
-    /// There will be no cut.
-    pub fn keep(&self) {
-        self.ways.fuse.store(ENDLESS, Ordering::SeqCst);
+    /// Cancels the cut that [`FaultProxy::cut_after`] scheduled.
+    pub fn cancel_cut(&self) {
+        self.state.byte_budget.store(UNLIMITED, Ordering::SeqCst);
     }
 }
 
-impl Ways {
+impl ProxyState {
     fn open(&self) -> MutexGuard<'_, Vec<TcpStream>> {
-        self.open.lock().expect("nobody panics with it")
+        self.open.lock().expect("lock is not poisoned")
     }
 
     fn cut(&self) {
         for stream in self.open().drain(..) {
-            let _gone_already = stream.shutdown(Shutdown::Both);
+            let _already_closed = stream.shutdown(Shutdown::Both);
         }
     }
 
-    fn join(self: &Arc<Self>, client: TcpStream) {
+    fn accept(self: &Arc<Self>, client: TcpStream) {
         let Ok(server) = TcpStream::connect(("127.0.0.1", self.target.load(Ordering::SeqCst))) else {
             return;
         };
-        let copy = |stream: &TcpStream| stream.try_clone().expect("a copy of a socket");
+        let copy = |stream: &TcpStream| stream.try_clone().expect("clone socket");
         for stream in [&client, &server] {
             stream.set_nodelay(true).expect("a socket option");
             self.open().push(copy(stream));
         }
         let (to_server, to_client) = ((copy(&client), copy(&server)), (server, client));
-        for ((from, to), is_answer) in [(to_server, false), (to_client, true)] {
-            let ways = Arc::clone(self);
-            thread::spawn(move || ways.pass(from, to, is_answer));
+        for ((from, to), from_server) in [(to_server, false), (to_client, true)] {
+            let state = Arc::clone(self);
+            thread::spawn(move || state.forward(from, to, from_server));
         }
     }
 
-    fn pass(&self, mut from: TcpStream, mut to: TcpStream, is_answer: bool) {
-        let mut piece = [0; 16 * 1024];
+    fn forward(&self, mut from: TcpStream, mut to: TcpStream, from_server: bool) {
+        let mut chunk = [0; 16 * 1024];
         loop {
-            let got = match from.read(&mut piece) {
+            let len = match from.read(&mut chunk) {
                 Ok(0) => break,
-                Ok(got) => got,
+                Ok(len) => len,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(_) => break,
             };
-            let left = if is_answer { self.burn(got as u64) } else { ENDLESS };
-            let passed = got.min(usize::try_from(left).unwrap_or(usize::MAX));
-            if to.write_all(&piece[..passed]).is_err() {
+            let left = if from_server { self.consume_budget(len as u64) } else { UNLIMITED };
+            let passed = len.min(usize::try_from(left).unwrap_or(usize::MAX));
+            if to.write_all(&chunk[..passed]).is_err() {
                 break;
             }
-            if left <= got as u64 {
+            if left <= len as u64 {
                 self.cut();
             }
         }
-        let _gone_already = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+        let _already_closed = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
     }
 
-    /// How many bytes may pass before the cut, if it comes with these.
-    fn burn(&self, bytes: u64) -> u64 {
+    /// Subtracts `bytes` from the budget and returns the budget before that. An exhausted budget becomes
+    /// unlimited.
+    fn consume_budget(&self, bytes: u64) -> u64 {
         let order = (Ordering::SeqCst, Ordering::SeqCst);
-        let burnt = self.fuse.fetch_update(order.0, order.1, |left| match left {
-            ENDLESS => None,
-            left if left <= bytes => Some(ENDLESS),
+        let previous = self.byte_budget.fetch_update(order.0, order.1, |left| match left {
+            UNLIMITED => None,
+            left if left <= bytes => Some(UNLIMITED),
             left => Some(left - bytes),
         });
-        burnt.unwrap_or(ENDLESS)
+        previous.unwrap_or(UNLIMITED)
     }
 }

@@ -1,5 +1,5 @@
-//! A server as a process of its own, and a connection to it: what tests of whole servers share.
-#![allow(dead_code)] // each test uses its part
+//! Shared test harness: starts server processes and talks to them with a minimal blocking client.
+#![allow(dead_code)] // each test binary uses only part of this module
 
 pub mod door;
 pub mod port;
@@ -11,177 +11,175 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Nothing here takes that long, on a busy machine either.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper bound for any wait in a test, generous enough for a loaded machine.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running server. It is killed when dropped.
-pub struct Running {
-    /// The process.
+/// A server process that is killed when dropped.
+pub struct ServerProcess {
     pub child: Child,
-    /// Its port.
+    /// The client port.
     pub port: u16,
 }
 
-impl Running {
-    /// Starts AiKv in a folder and waits until it has loaded its data.
-    pub fn aikv(dir: &Path, args: &[&str]) -> Running {
-        let mut all = vec!["--bind", "127.0.0.1", "--dir", dir.to_str().expect("a plain path")];
+impl ServerProcess {
+    /// Starts AiKv in `dir` and waits until it has loaded its data.
+    pub fn aikv(dir: &Path, args: &[&str]) -> ServerProcess {
+        let mut all = vec!["--bind", "127.0.0.1", "--dir", dir.to_str().expect("a UTF-8 path")];
         all.extend_from_slice(args);
-        Running::start(env!("CARGO_BIN_EXE_aikv"), dir, &all)
+        ServerProcess::start(env!("CARGO_BIN_EXE_aikv"), dir, &all)
     }
 
-    /// Starts a Redis server in the same way.
-    pub fn redis(dir: &Path, args: &[&str]) -> Running {
-        Running::program("redis-server", dir, args)
+    /// Starts `redis-server` in `dir` and waits until it is ready.
+    pub fn redis(dir: &Path, args: &[&str]) -> ServerProcess {
+        ServerProcess::program("redis-server", dir, args)
     }
 
-    /// The same with another program that takes Redis' options.
-    pub fn program(program: &str, dir: &Path, args: &[&str]) -> Running {
-        let mut all = vec!["--dir", dir.to_str().expect("a plain path"), "--daemonize", "no"];
+    /// Starts any server that accepts Redis options, and waits until it is ready.
+    pub fn program(program: &str, dir: &Path, args: &[&str]) -> ServerProcess {
+        let mut all = vec!["--dir", dir.to_str().expect("a UTF-8 path"), "--daemonize", "no"];
         all.extend_from_slice(args);
-        Running::start(program, dir, &all)
+        ServerProcess::start(program, dir, &all)
     }
 
-    fn start(program: &str, dir: &Path, args: &[&str]) -> Running {
-        // A server that comes back may have to do so at its old port.
-        let own = args.iter().position(|arg| *arg == "--port").and_then(|at| args.get(at + 1)?.parse().ok());
-        let port = own.unwrap_or_else(free_port);
+    fn start(program: &str, dir: &Path, args: &[&str]) -> ServerProcess {
+        // The caller may pass `--port`, for example to restart a server on its old port.
+        let fixed_port =
+            args.iter().position(|arg| *arg == "--port").and_then(|pos| args.get(pos + 1)?.parse().ok());
+        let port = fixed_port.unwrap_or_else(free_port);
         let log = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("server.log"));
         let log = log.expect("a log file");
         let mut command = Command::new(program);
         command.args(["--port", &port.to_string()]).args(args).current_dir(dir);
-        command.stdout(log.try_clone().expect("a copy")).stderr(log).stdin(Stdio::null());
-        let child = command.spawn().expect("the program starts");
-        let mut running = Running { child, port };
-        let begin = Instant::now();
-        while !running.answers() {
-            let ended = running.child.try_wait().expect("it is our child");
-            if ended.is_some() && own.is_none() && Running::try_connect(port).is_some() {
-                // Another process has taken the port since the look at it.
-                return Running::start(program, dir, args);
+        command.stdout(log.try_clone().expect("clone log handle")).stderr(log).stdin(Stdio::null());
+        let child = command.spawn().expect("start server");
+        let mut running = ServerProcess { child, port };
+        let started = Instant::now();
+        while !running.is_ready() {
+            let exit_status = running.child.try_wait().expect("wait for child");
+            if exit_status.is_some() && fixed_port.is_none() && ServerProcess::try_connect(port).is_some() {
+                // Another process took the port after it was found to be free. Try a new one.
+                return ServerProcess::start(program, dir, args);
             }
             let log = || std::fs::read_to_string(dir.join("server.log")).unwrap_or_default();
-            assert!(ended.is_none(), "the server ended: {ended:?}\n{}", log());
-            assert!(begin.elapsed() < PATIENCE, "the server is not ready\n{}", log());
+            assert!(exit_status.is_none(), "the server exited: {exit_status:?}\n{}", log());
+            assert!(started.elapsed() < TEST_TIMEOUT, "the server is not ready\n{}", log());
             std::thread::sleep(Duration::from_millis(10));
         }
         running
     }
 
-    fn answers(&self) -> bool {
-        let Some(mut client) = Running::try_connect(self.port) else { return false };
-        // It could be another server.
+    fn is_ready(&self) -> bool {
+        let Some(mut client) = ServerProcess::try_connect(self.port) else { return false };
+        // Check the process ID, because another server could be listening on the port.
         client.try_call(&[b"PING"]) == Some(Reply::Text("PONG".into()))
             && client.info("process_id") == self.child.id().to_string()
     }
 
-    /// A connection to a port where perhaps nobody listens.
+    /// Connects to a local port. Returns `None` if the connection fails.
     pub fn try_connect(port: u16) -> Option<Client> {
-        TcpStream::connect(("127.0.0.1", port)).ok().map(Client::of)
+        TcpStream::connect(("127.0.0.1", port)).ok().map(Client::from_stream)
     }
 
-    /// A connection.
     pub fn connect(&self) -> Client {
-        Client::of(TcpStream::connect(("127.0.0.1", self.port)).expect("the server listens"))
+        Client::from_stream(TcpStream::connect(("127.0.0.1", self.port)).expect("connect to server"))
     }
 
-    /// Kills it at once.
+    /// Kills the server with SIGKILL and waits for it.
     pub fn kill(&mut self) {
-        self.child.kill().expect("it can be killed");
-        self.child.wait().expect("it is our child");
+        self.child.kill().expect("kill server");
+        self.child.wait().expect("wait for child");
     }
 
-    /// Ends it in order.
-    pub fn shut_down(&mut self, how: &[u8]) {
-        let _closed_without_reply = self.connect().try_call(&[b"SHUTDOWN", how]);
-        let status = self.child.wait().expect("it is our child");
+    /// Sends `SHUTDOWN <mode>` and checks that the server exits successfully.
+    pub fn shut_down(&mut self, mode: &[u8]) {
+        let _closed_without_reply = self.connect().try_call(&[b"SHUTDOWN", mode]);
+        let status = self.child.wait().expect("wait for child");
         assert!(status.success(), "{status}");
     }
 }
 
-impl Drop for Running {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
-        let _ended_already = self.child.kill();
-        let _ended_already = self.child.wait();
+        let _already_exited = self.child.kill();
+        let _already_exited = self.child.wait();
     }
 }
 
 /// Sends a signal (`libc::SIGTERM`, ...) to a process.
 pub fn signal(pid: u32, signal: i32) {
-    aikv::sys::fork::kill(pid as i32, signal).expect("the process is there");
+    aikv::sys::fork::kill(pid as i32, signal).expect("send signal");
 }
 
-/// Whether a program is there.
+/// Returns true if a program is installed.
 pub fn has(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
 
-/// Whether a program is there that a test needs. Where everything is checked (`CI` is set) it has to be.
+/// Returns true if a program that the test needs is installed.
+///
+/// # Panics
+/// Panics if the program is missing and `CI` is set, because CI must not skip tests.
 pub fn must_have(program: &str) -> bool {
-    let there = has(program);
-    assert!(there || std::env::var_os("CI").is_none(), "{program} is missing: this test cannot run");
-    if !there {
-        println!("{program} is not installed: nothing to compare with");
+    let installed = has(program);
+    assert!(installed || std::env::var_os("CI").is_none(), "{program} is missing: this test cannot run");
+    if !installed {
+        println!("skipped: {program} is not installed");
     }
-    there
+    installed
 }
 
-/// The same for a test that expects the words of Redis: of one version (`7.0.`) or of any (an empty text).
-/// Valkey has others, and some systems have it under the name redis-server.
+/// Like [`must_have`], but also requires a real Redis whose version starts with `version` (empty for any).
+/// Some systems install Valkey as `redis-server`, and its texts differ.
 pub fn must_have_redis(program: &str, version: &str) -> bool {
     if !must_have(program) {
         return false;
     }
-    let output = Command::new(program).arg("--version").output().expect("the program runs");
-    let (found, wanted) = (String::from_utf8_lossy(&output.stdout), format!("Redis server v={version}"));
-    if !found.starts_with(&wanted) {
-        println!("left out: compares with {wanted}, not with {found}");
+    let output = Command::new(program).arg("--version").output().expect("run program");
+    let (found, expected) = (String::from_utf8_lossy(&output.stdout), format!("Redis server v={version}"));
+    if !found.starts_with(&expected) {
+        println!("skipped: needs {expected}, found {found}");
     }
-    found.starts_with(&wanted)
+    found.starts_with(&expected)
 }
 
-/// A reply.
+/// A RESP2 reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// A simple or bulk string.
     Text(String),
-    /// An error.
     Error(String),
-    /// A number.
     Int(i64),
-    /// Nothing.
     Nil,
-    /// Several.
     Array(Vec<Reply>),
 }
 
-/// A connection.
+/// A blocking RESP2 client connection.
 pub struct Client {
     reader: BufReader<TcpStream>,
 }
 
 impl Client {
-    fn of(stream: TcpStream) -> Client {
-        stream.set_read_timeout(Some(PATIENCE)).expect("a time limit");
+    fn from_stream(stream: TcpStream) -> Client {
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("set read timeout");
         stream.set_nodelay(true).expect("a socket option");
         Client { reader: BufReader::new(stream) }
     }
 
-    /// A connection to another host, if it comes about; answers may take so long, too.
-    pub fn reach(host: &str, port: u16, patience: Duration) -> Option<Client> {
+    /// Connects to any host. `timeout` applies to connecting and to each read. Returns `None` on failure.
+    pub fn connect_timeout(host: &str, port: u16, timeout: Duration) -> Option<Client> {
         let address = format!("{host}:{port}").parse().expect("an address");
-        let stream = TcpStream::connect_timeout(&address, patience).ok()?;
-        let client = Client::of(stream);
-        client.reader.get_ref().set_read_timeout(Some(patience)).ok()?;
+        let stream = TcpStream::connect_timeout(&address, timeout).ok()?;
+        let client = Client::from_stream(stream);
+        client.reader.get_ref().set_read_timeout(Some(timeout)).ok()?;
         Some(client)
     }
 
-    /// The socket, of which everything was read that was asked for.
+    /// Returns the socket. Buffered input is discarded, so all expected replies must have been read.
     pub fn into_stream(self) -> TcpStream {
         self.reader.into_inner()
     }
 
-    /// Sends a request.
+    /// Sends a request. Returns `None` if the write fails.
     pub fn send(&mut self, args: &[&[u8]]) -> Option<()> {
         let mut out = format!("*{}\r\n", args.len()).into_bytes();
         for arg in args {
@@ -192,7 +190,7 @@ impl Client {
         self.reader.get_mut().write_all(&out).ok()
     }
 
-    /// Reads a reply; nothing when the connection has ended.
+    /// Reads one reply. Returns `None` if the connection was closed or the read timed out.
     pub fn read(&mut self) -> Option<Reply> {
         let mut line = Vec::new();
         if self.reader.read_until(b'\n', &mut line).ok()? == 0 || !line.ends_with(b"\n") {
@@ -214,30 +212,30 @@ impl Client {
             }
             "*" if number()? < 0 => Reply::Nil,
             "*" => Reply::Array((0..number()?).map(|_| self.read()).collect::<Option<_>>()?),
-            _ => panic!("a reply begins with {kind}"),
+            _ => panic!("unexpected RESP type {kind}"),
         })
     }
 
-    /// Sends a request and reads its reply; nothing when the connection ended before it.
+    /// Sends a request and reads the reply. Returns `None` if no reply arrives.
     pub fn try_call(&mut self, args: &[&[u8]]) -> Option<Reply> {
         self.send(args)?;
         self.read()
     }
 
-    /// The same where the server has to answer.
+    /// Like [`Client::try_call`], but panics if no reply arrives.
     pub fn call(&mut self, args: &[&[u8]]) -> Reply {
-        self.try_call(args).expect("the server answers")
+        self.try_call(args).expect("the server replies")
     }
 
-    /// Words of a line.
+    /// Splits a line at whitespace and calls it as a command.
     pub fn line(&mut self, line: &str) -> Reply {
-        let words: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
-        self.call(&words)
+        let args: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
+        self.call(&args)
     }
 
-    /// A field of INFO.
+    /// Returns the value of an INFO field, or an empty string if it is missing.
     pub fn info(&mut self, field: &str) -> String {
-        let Reply::Text(text) = self.line("INFO everything") else { panic!("INFO is a text") };
+        let Reply::Text(text) = self.line("INFO everything") else { panic!("INFO must return a string") };
         let prefix = format!("{field}:");
         let found = text.lines().find_map(|line| line.strip_prefix(&prefix));
         found.unwrap_or_default().to_owned()

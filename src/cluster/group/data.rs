@@ -1,476 +1,509 @@
-//! Keeps the data of a member in line with its log. The data live on another thread, which runs commands on
-//! them: it gets [`Order`]s, in order, and says what it has [`Done`]. A primary executes first and learns
-//! later that its effects are committed; if it steps down in between, this compares what it did with what the
-//! group decided, and has the data loaded anew where they differ.
+//! Keeps a member's state machine consistent with its Raft log.
+//!
+//! A shard's state machine is the keyspace on the main thread. It processes [`ApplyTask`]s in order and
+//! reports [`ApplyResult`]s. Unlike in standard Raft, a primary executes commands *before* they are
+//! committed, so after stepping down it may have an uncommitted tail. This module compares that tail with the
+//! entries that are later committed, and reloads the state machine from the last snapshot if they differ.
 //!
 //! ```text
-//! Loading --Loaded--> Following --all committed entries done--> Leading
-//!    ^                    | ^                                      | stepped down
-//!    |  the tail differs  | +---------------- Stopped ---------- Stopping
-//!    +--------------------+
+//! Loading --SnapshotLoaded--> Following --elected, earlier terms applied--> Leading
+//!    ^                          |   ^                                          | leadership lost
+//!    +---- tail conflicts ------+   +------------ SteppedDown ----------- Stopping
 //! ```
 
-use super::log::{ENTRY_BYTES_MAX, Log, Place, Snapshot};
-use super::rules::Rule;
-use super::{Group, Kind, Output};
+use super::log::{GroupSnapshot, LogId, MAX_ENTRY_BYTES, MemberLog};
+use super::rules::SafetyRule;
+use super::{GroupReady, MemberKind, RaftGroup};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bytes of entries in one order.
-const ORDER_BYTES_MAX: usize = 1 << 20;
+/// An [`ApplyTask::Apply`] batch ends once it reaches this many payload bytes.
+const MAX_APPLY_BATCH_BYTES: usize = 1 << 20;
 
-/// Ticks between a snapshot that failed and the next try: each takes a child process.
-const SAVE_AGAIN_TICKS: u64 = 100;
-/// Entries of which a primary knows the position: replicas that lack more count as far behind.
-const SENT_MAX: usize = 4096;
+/// Delay before retrying a failed snapshot. Each attempt forks a child process.
+const SNAPSHOT_RETRY_TICKS: u64 = 100;
+/// Number of recent entries whose replication offset the primary remembers. A replica that lags further is
+/// reported at offset 0.
+const MAX_TRACKED_OFFSETS: usize = 4096;
 
-/// What has to be done to the data.
+/// An instruction from the Raft thread to the state machine. Tasks must be processed in order.
 #[derive(Clone, Debug)]
-pub enum Order {
-    /// Do these committed effects. The number is that of the last one's entry.
+pub enum ApplyTask {
+    /// `(payloads, last_index)`: apply these committed entries, the last of which has index `last_index`.
     Apply(Vec<Bytes>, u64),
-    /// Effects that were reported up to this position are committed.
+    /// `(offset)`: the primary's writes up to this replication offset are committed, so their replies can be
+    /// sent.
     Committed(u64),
-    /// Serve as primary of this term; say [`Done::Leads`] first.
-    Lead(u64),
-    /// Execute nothing more for now; say [`Done::Still`] when all effects were reported.
-    Still(u64),
-    /// Serve as primary no longer; say [`Done::Stopped`] when all effects were reported.
-    Stop(u64),
-    /// Load the newest snapshot instead of all there is; say [`Done::Loaded`]. What came after it is applied
-    /// next.
-    Load(Arc<Snapshot>),
-    /// Make a snapshot with this number; say [`Done::Saving`] at the moment whose data it has, and
-    /// [`Done::Saved`].
-    Save(u64),
+    /// `(term)`: serve as primary. Report [`ApplyResult::BecamePrimary`] before any write.
+    BecomePrimary(u64),
+    /// `(term)`: pause execution for a leadership transfer. Report all executed writes, then
+    /// [`ApplyResult::Paused`].
+    Pause(u64),
+    /// `(term)`: stop serving as primary. Report all executed writes, then [`ApplyResult::SteppedDown`].
+    StepDown(u64),
+    /// Replace all data with this snapshot and report [`ApplyResult::SnapshotLoaded`]. The entries after the
+    /// snapshot follow as separate tasks.
+    LoadSnapshot(Arc<GroupSnapshot>),
+    /// `(snapshot_seq)`: take a snapshot. Report [`ApplyResult::SnapshotStarted`] at the point in time that
+    /// it captures, and [`ApplyResult::SnapshotFinished`] when it is complete.
+    SaveSnapshot(u64),
 }
 
-/// What was done to the data.
+/// A report from the state machine to the Raft thread.
 #[derive(Clone, Debug)]
-pub enum Done {
-    /// A primary of this term did something, up to this position.
+pub enum ApplyResult {
+    /// The primary executed writes that must now be appended to the log.
     Executed {
-        /// The term in which it was told to lead.
+        /// The term from [`ApplyTask::BecomePrimary`].
         term: u64,
-        /// What has to be done elsewhere.
-        effects: Bytes,
-        /// The position behind it.
-        upto: u64,
+        /// The propagated commands, which become the payload of one entry.
+        commands: Bytes,
+        /// The replication offset after these commands.
+        end_offset: u64,
     },
-    /// It leads in this term.
-    Leads(u64),
-    /// It stands still in this term.
-    Still(u64),
-    /// It has stopped leading in this term.
-    Stopped(u64),
-    /// The order to load was carried out.
-    Loaded,
-    /// The snapshot with this number is being made, of the data as they are now.
-    Saving(u64, Source),
-    /// It was made, or not.
-    Saved(u64, Option<Bytes>),
+    /// `(term)`: the state machine is serving as primary.
+    BecamePrimary(u64),
+    /// `(term)`: execution is paused, and all writes were reported.
+    Paused(u64),
+    /// `(term)`: the state machine is no longer primary, and all writes were reported.
+    SteppedDown(u64),
+    /// [`ApplyTask::LoadSnapshot`] has completed.
+    SnapshotLoaded,
+    /// `(snapshot_seq, source)`: the snapshot captures the state at this point in the sequence of results.
+    SnapshotStarted(u64, SnapshotSource),
+    /// `(snapshot_seq, data)`: the snapshot is complete. `data` is `None` if it failed.
+    SnapshotFinished(u64, Option<Bytes>),
 }
 
-/// What is in a snapshot.
+/// Identifies the log position that a new snapshot captures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
-    /// All that the primary of this term has reported.
+pub enum SnapshotSource {
+    /// `(term)`: all writes that the primary of this term has reported so far, committed or not.
     Primary(u64),
-    /// All up to this entry, which was the last to be applied. Who led since, and has applied nothing after
-    /// that, cannot say what it has: there is no snapshot then.
+    /// `(index)`: the log up to the last applied entry. A former primary that has applied nothing since it
+    /// stepped down does not know its position and cannot take a snapshot.
     Applied(u64),
 }
 
+/// The role of the state machine, as the Raft thread tracks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    /// The newest snapshot is being loaded; `after` is the write that has to be done first.
-    Loading {
-        after: u64,
-        told: bool,
-    },
+enum ApplyPhase {
+    /// The newest snapshot must be loaded. `wait_for_ready` is the WAL batch that must be written first,
+    /// or 0. `task_sent` is true once [`ApplyTask::LoadSnapshot`] was issued.
+    Loading { wait_for_ready: u64, task_sent: bool },
+    /// Applies committed entries.
     Following,
-    /// It serves in this term; `sure`: it has said so.
-    Leading {
-        term: u64,
-        sure: bool,
-    },
+    /// Executes commands as primary of `term`. `confirmed` is true once [`ApplyResult::BecamePrimary`]
+    /// arrived.
+    Leading { term: u64, confirmed: bool },
+    /// `(term)`: waiting for [`ApplyResult::SteppedDown`].
     Stopping(u64),
 }
 
-/// What is known of the data.
-pub struct Data {
-    kind: Kind,
-    phase: Phase,
-    /// They have the log up to here.
-    has: u64,
-    /// Up to here that is the log that was committed.
-    sure: u64,
-    /// The term of all that lies behind `sure`.
+/// Tracks which part of the Raft log the state machine reflects, including any uncommitted tail.
+pub struct ApplyState {
+    kind: MemberKind,
+    phase: ApplyPhase,
+    /// Last index that the state machine has executed or has been sent.
+    applied_index: u64,
+    /// Last index up to which the state machine is known to match the committed log.
+    verified_index: u64,
+    /// Term of the former primary's unverified entries after `verified_index`, or 0 if there are none.
     tail_term: u64,
-    /// Something was done to them that did not get into the log.
-    astray: bool,
-    /// Entries of this primary that are not committed, with the positions behind them.
-    proposed: VecDeque<(u64, u64)>,
-    /// The last entries of this primary, committed or not, with the positions behind them.
-    sent: VecDeque<(u64, u64)>,
-    /// A snapshot that is being made or waits to be committed: its place, and its data when it is there.
-    saving: Option<(Place, Option<Bytes>)>,
-    /// Snapshots that were asked for, and whether the last one is awaited.
-    saves: u64,
-    asked: bool,
-    /// After one that failed the next one waits until then.
-    save_at_tick: u64,
-    /// Bytes of entries since the newest snapshot.
-    log_bytes: u64,
+    /// The state machine executed writes that never became a log entry, so it must be reloaded.
+    diverged: bool,
+    /// `(index, end_offset)` of this primary's uncommitted entries.
+    uncommitted: VecDeque<(u64, u64)>,
+    /// `(index, end_offset)` of this primary's most recent entries, committed or not.
+    recent_offsets: VecDeque<(u64, u64)>,
+    /// The log ID of a snapshot that is being written or is waiting to be committed, and its data once
+    /// written.
+    pending_snapshot: Option<(LogId, Option<Bytes>)>,
+    /// Sequence number of the latest [`ApplyTask::SaveSnapshot`].
+    snapshot_seq: u64,
+    /// The result of that task is still expected.
+    snapshot_requested: bool,
+    /// No snapshot is requested before this tick, because the last one failed.
+    snapshot_retry_tick: u64,
+    /// Payload bytes since the newest snapshot.
+    bytes_since_snapshot: u64,
 }
 
-impl Data {
-    pub fn new(kind: Kind, at: u64) -> Data {
+impl ApplyState {
+    pub fn new(kind: MemberKind, snapshot_index: u64) -> ApplyState {
         let phase = match kind {
-            Kind::Data | Kind::Agreed => Phase::Loading { after: 0, told: false },
-            Kind::Witness => Phase::Following,
+            MemberKind::Data | MemberKind::Meta => {
+                ApplyPhase::Loading { wait_for_ready: 0, task_sent: false }
+            }
+            MemberKind::Witness => ApplyPhase::Following,
         };
-        let (proposed, sent, saving) = (VecDeque::new(), VecDeque::new(), None);
-        let (has, sure, tail_term, log_bytes) = (at, at, 0, 0);
-        Data {
+        let (uncommitted, recent_offsets, pending_snapshot) = (VecDeque::new(), VecDeque::new(), None);
+        let (applied_index, verified_index, tail_term, bytes_since_snapshot) =
+            (snapshot_index, snapshot_index, 0, 0);
+        ApplyState {
             kind,
             phase,
-            has,
-            sure,
+            applied_index,
+            verified_index,
             tail_term,
-            astray: false,
-            proposed,
-            sent,
-            saving,
-            saves: 0,
-            asked: false,
-            save_at_tick: 0,
-            log_bytes,
+            diverged: false,
+            uncommitted,
+            recent_offsets,
+            pending_snapshot,
+            snapshot_seq: 0,
+            snapshot_requested: false,
+            snapshot_retry_tick: 0,
+            bytes_since_snapshot,
         }
     }
 
     pub fn describe(&self) -> String {
-        format!("{:?} at {}, sure to {}", self.phase, self.has, self.sure)
+        format!("{:?} at {}, verified to {}", self.phase, self.applied_index, self.verified_index)
     }
 
-    /// Whether this member serves as primary, and knows it.
-    pub fn leads(&self) -> bool {
-        matches!(self.phase, Phase::Leading { sure: true, .. })
+    /// Returns true if the state machine has confirmed that it is serving as primary.
+    pub fn is_primary(&self) -> bool {
+        matches!(self.phase, ApplyPhase::Leading { confirmed: true, .. })
     }
 
-    /// Whether they have the log up to an entry, as it was committed.
-    pub fn has(&self, index: u64) -> bool {
-        self.sure >= index
+    /// Returns true if the state machine matches the committed log up to `index`.
+    pub fn has_applied(&self, index: u64) -> bool {
+        self.verified_index >= index
     }
 
-    /// The position behind the effects of this primary up to an entry; nothing if it has made none.
-    pub fn position_of(&self, index: u64) -> Option<u64> {
-        let known = self.sent.partition_point(|(sent, _)| *sent <= index);
-        match known.checked_sub(1) {
-            Some(last) => Some(self.sent[last].1),
-            None => self.sent.front().map(|_| 0),
+    /// Returns the replication offset after this primary's writes up to `index`. Returns 0 if `index`
+    /// precedes all remembered entries, and `None` if this primary has not written anything.
+    pub fn offset_at(&self, index: u64) -> Option<u64> {
+        let count = self.recent_offsets.partition_point(|(entry_index, _)| *entry_index <= index);
+        match count.checked_sub(1) {
+            Some(last) => Some(self.recent_offsets[last].1),
+            None => self.recent_offsets.front().map(|_| 0),
         }
     }
 
-    pub fn retire(&mut self) {
-        (self.kind, self.phase) = (Kind::Witness, Phase::Following);
+    pub fn demote_to_witness(&mut self) {
+        (self.kind, self.phase) = (MemberKind::Witness, ApplyPhase::Following);
     }
 
-    /// Whether they could not be served now: they are being loaded, or whoever holds them is so busy that it
-    /// has not yet heard of the end of its last term.
-    pub fn is_unready(&self) -> bool {
-        matches!(self.phase, Phase::Loading { .. } | Phase::Stopping(_))
+    /// Returns true if the state machine cannot serve now: it is loading, or the main thread has not yet
+    /// processed the end of its last term.
+    pub fn is_busy(&self) -> bool {
+        matches!(self.phase, ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_))
     }
 
-    pub fn stop_leading(&mut self, out: &mut Output) {
-        if let Phase::Leading { term, .. } = self.phase {
-            self.phase = Phase::Stopping(term);
+    pub fn step_down(&mut self, out: &mut GroupReady) {
+        if let ApplyPhase::Leading { term, .. } = self.phase {
+            self.phase = ApplyPhase::Stopping(term);
             self.tail_term = term;
-            out.orders.push(Order::Stop(term));
+            out.apply_tasks.push(ApplyTask::StepDown(term));
         }
-        self.proposed.clear();
-        self.saving = None;
-        self.asked = false;
+        self.uncommitted.clear();
+        self.pending_snapshot = None;
+        self.snapshot_requested = false;
     }
 
-    /// Asks a primary to stand still.
-    pub fn stand_still(&mut self, out: &mut Output) -> bool {
-        let Phase::Leading { term, sure: true } = self.phase else { return false };
-        out.orders.push(Order::Still(term));
+    /// Requests that the primary pause execution. Returns false if the state machine is not serving.
+    pub fn pause(&mut self, out: &mut GroupReady) -> bool {
+        let ApplyPhase::Leading { term, confirmed: true } = self.phase else { return false };
+        out.apply_tasks.push(ApplyTask::Pause(term));
         true
     }
 
-    /// Lets it go on.
-    pub fn go_on(&mut self, out: &mut Output) {
-        if let Phase::Leading { term, .. } = self.phase {
-            out.orders.push(Order::Lead(term));
+    /// Resumes execution after [`ApplyState::pause`].
+    pub fn resume(&mut self, out: &mut GroupReady) {
+        if let ApplyPhase::Leading { term, .. } = self.phase {
+            out.apply_tasks.push(ApplyTask::BecomePrimary(term));
         }
     }
 
-    /// A snapshot of the leader takes the place of the data, when it is written.
-    pub fn replace(&mut self, at: u64, after: u64) {
-        (self.saving, self.asked, self.log_bytes) = (None, false, 0);
+    /// Schedules loading the leader's snapshot at `index` once the batch `wait_for_ready` is written.
+    pub fn install_snapshot(&mut self, index: u64, wait_for_ready: u64) {
+        (self.pending_snapshot, self.snapshot_requested, self.bytes_since_snapshot) = (None, false, 0);
         match self.kind {
-            Kind::Data | Kind::Agreed => self.load(after),
-            Kind::Witness => (self.has, self.sure) = (at, at),
+            MemberKind::Data | MemberKind::Meta => self.schedule_load(wait_for_ready),
+            MemberKind::Witness => (self.applied_index, self.verified_index) = (index, index),
         }
     }
 
-    fn load(&mut self, after: u64) {
-        // Whoever was told to stop says so before it loads; that is heard as nothing.
-        self.phase = Phase::Loading { after, told: false };
-        (self.tail_term, self.astray) = (0, false);
+    fn schedule_load(&mut self, wait_for_ready: u64) {
+        // If this interrupts `Stopping`, the `SteppedDown` result still arrives and is ignored.
+        self.phase = ApplyPhase::Loading { wait_for_ready, task_sent: false };
+        (self.tail_term, self.diverged) = (0, false);
     }
 
-    /// Something was written.
-    pub fn written(&mut self, number: u64) {
-        if let Phase::Loading { after, .. } = &mut self.phase
-            && number >= *after
+    /// Unblocks a pending snapshot load once its WAL batch is written.
+    pub fn on_persisted(&mut self, ready_number: u64) {
+        if let ApplyPhase::Loading { wait_for_ready, .. } = &mut self.phase
+            && ready_number >= *wait_for_ready
         {
-            *after = 0;
+            *wait_for_ready = 0;
         }
     }
 
-    fn tell_to_load(&mut self, snapshot: &Arc<Snapshot>, out: &mut Output) {
-        if let Phase::Loading { after: 0, told } = &mut self.phase
-            && !*told
+    fn maybe_send_load_task(&mut self, snapshot: &Arc<GroupSnapshot>, out: &mut GroupReady) {
+        if let ApplyPhase::Loading { wait_for_ready: 0, task_sent } = &mut self.phase
+            && !*task_sent
         {
-            *told = true;
-            (self.has, self.sure) = (snapshot.at.index, snapshot.at.index);
-            out.orders.push(Order::Load(Arc::clone(snapshot)));
+            *task_sent = true;
+            (self.applied_index, self.verified_index) =
+                (snapshot.last_included.index, snapshot.last_included.index);
+            out.apply_tasks.push(ApplyTask::LoadSnapshot(Arc::clone(snapshot)));
         }
     }
 
-    /// Compares what the data have with what was committed; false where they differ.
-    fn compare(&mut self, log: &Log, committed: u64) -> bool {
-        while self.sure < committed.min(self.has) {
-            let next = self.sure + 1;
+    /// Checks a former primary's tail against newly committed entries. Returns false on a conflict. Comparing
+    /// terms is enough, by the Log Matching Property (Raft paper, section 5.3).
+    fn verify_tail(&mut self, log: &MemberLog, commit_index: u64) -> bool {
+        while self.verified_index < commit_index.min(self.applied_index) {
+            let next = self.verified_index + 1;
             if self.tail_term > 0 && log.term_of(next) != Some(self.tail_term) {
                 return false;
             }
-            self.sure = next;
+            self.verified_index = next;
         }
-        if self.sure == self.has {
+        if self.verified_index == self.applied_index {
             self.tail_term = 0;
         }
         true
     }
 
-    /// Gives the data what was committed since.
-    fn feed(&mut self, log: &Log, committed: u64, out: &mut Output) {
-        let (mut effects, mut bytes) = (Vec::new(), 0);
-        while self.has < committed {
-            let entry = log.entry(self.has + 1).expect("what the data lack is kept");
-            self.has += 1;
+    /// Sends the committed entries after `applied_index` to the state machine.
+    fn send_committed(&mut self, log: &MemberLog, commit_index: u64, out: &mut GroupReady) {
+        let (mut payloads, mut bytes) = (Vec::new(), 0);
+        while self.applied_index < commit_index {
+            let entry = log.entry(self.applied_index + 1).expect("unapplied entries are never compacted");
+            self.applied_index += 1;
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
                 bytes += entry.data.len();
-                effects.push(entry.data.clone());
+                payloads.push(entry.data.clone());
             }
-            if bytes >= ORDER_BYTES_MAX || self.has == committed {
-                self.log_bytes += bytes as u64;
-                out.orders.push(Order::Apply(std::mem::take(&mut effects), self.has));
+            if bytes >= MAX_APPLY_BATCH_BYTES || self.applied_index == commit_index {
+                self.bytes_since_snapshot += bytes as u64;
+                out.apply_tasks.push(ApplyTask::Apply(std::mem::take(&mut payloads), self.applied_index));
                 bytes = 0;
             }
         }
-        self.sure = self.has;
+        self.verified_index = self.applied_index;
     }
 }
 
-impl Group {
-    /// The data side says what it has done.
-    pub fn hear_data(&mut self, done: Done, out: &mut Output) {
-        match done {
-            Done::Executed { term, effects, upto } => self.propose(term, effects, upto, out),
-            Done::Leads(of) => {
-                if let Phase::Leading { term, sure } = &mut self.data.phase
-                    && *term == of
+impl RaftGroup {
+    /// Handles a report from the state machine.
+    pub fn on_apply_result(&mut self, result: ApplyResult, out: &mut GroupReady) {
+        match result {
+            ApplyResult::Executed { term, commands, end_offset } => {
+                self.propose_executed(term, commands, end_offset, out)
+            }
+            ApplyResult::BecamePrimary(result_term) => {
+                if let ApplyPhase::Leading { term, confirmed } = &mut self.apply_state.phase
+                    && *term == result_term
                 {
-                    *sure = true;
+                    *confirmed = true;
                 }
             }
-            Done::Still(term) => self.stands_still(term),
-            Done::Stopped(term) => {
-                if self.data.phase == Phase::Stopping(term) {
-                    self.data.phase = Phase::Following;
-                    if std::mem::take(&mut self.data.astray) && self.rules.keep(Rule::Undo) {
-                        self.data.load(0);
+            ApplyResult::Paused(term) => self.on_paused(term),
+            ApplyResult::SteppedDown(term) => {
+                if self.apply_state.phase == ApplyPhase::Stopping(term) {
+                    self.apply_state.phase = ApplyPhase::Following;
+                    if std::mem::take(&mut self.apply_state.diverged)
+                        && self.rules.is_enabled(SafetyRule::UndoUncommitted)
+                    {
+                        self.apply_state.schedule_load(0);
                     }
                 }
             }
-            Done::Loaded => {
-                if matches!(self.data.phase, Phase::Loading { told: true, .. }) {
-                    self.data.phase = Phase::Following;
+            ApplyResult::SnapshotLoaded => {
+                if matches!(self.apply_state.phase, ApplyPhase::Loading { task_sent: true, .. }) {
+                    self.apply_state.phase = ApplyPhase::Following;
                 }
             }
-            Done::Saving(number, source) => {
-                if number == self.data.saves && self.data.asked {
-                    self.note_saving(source);
+            ApplyResult::SnapshotStarted(seq, source) => {
+                if seq == self.apply_state.snapshot_seq && self.apply_state.snapshot_requested {
+                    self.on_snapshot_started(source);
                 }
             }
-            Done::Saved(number, data) => {
-                if number != self.data.saves || !std::mem::take(&mut self.data.asked) {
+            ApplyResult::SnapshotFinished(seq, data) => {
+                if seq != self.apply_state.snapshot_seq
+                    || !std::mem::take(&mut self.apply_state.snapshot_requested)
+                {
                     return;
                 }
                 if data.is_none() {
-                    self.data.saving = None;
-                    self.data.save_at_tick = self.ticks + SAVE_AGAIN_TICKS;
-                } else if let Some((_, saved)) = &mut self.data.saving {
+                    self.apply_state.pending_snapshot = None;
+                    self.apply_state.snapshot_retry_tick = self.ticks + SNAPSHOT_RETRY_TICKS;
+                } else if let Some((_, saved)) = &mut self.apply_state.pending_snapshot {
                     *saved = data;
                 }
             }
         }
     }
 
-    /// Whether a snapshot with these data is to become part of the log: it waits for what is in it to be
-    /// committed, or it has come from the leader just now.
-    pub fn awaits(&self, data: &Bytes) -> bool {
-        let saved = self.data.saving.as_ref().and_then(|(_, saved)| saved.as_ref());
-        let came = self.raft.raft.raft_log.unstable.snapshot.as_ref().map(|snapshot| &snapshot.data);
-        [saved, came].contains(&Some(data))
+    /// Returns true if a snapshot with this `data` is about to be adopted: it is waiting for its index to be
+    /// committed, or it has just arrived from the leader.
+    pub fn is_snapshot_pending(&self, data: &Bytes) -> bool {
+        let saved = self.apply_state.pending_snapshot.as_ref().and_then(|(_, saved)| saved.as_ref());
+        let received = self.raft.raft.raft_log.unstable.snapshot.as_ref().map(|snapshot| &snapshot.data);
+        [saved, received].contains(&Some(data))
     }
 
-    /// Has the data loaded from the newest snapshot, whatever they are.
-    pub fn load_anew(&mut self) {
-        self.data.load(0);
+    /// Forces the state machine to reload the newest snapshot.
+    pub fn reload_state_machine(&mut self) {
+        self.apply_state.schedule_load(0);
     }
 
-    /// Makes an entry of something that is done once it is committed. False if this member does not lead, or
-    /// cannot take it now.
-    pub fn decide(&mut self, what: &[u8]) -> bool {
-        self.kind == Kind::Agreed && self.leads() && self.raft.propose(Vec::new(), what.to_vec()).is_ok()
+    /// Proposes an entry in the metadata group, where entries take effect only after commit. Returns false if
+    /// this member is not the leader or `raft` dropped the proposal.
+    pub fn propose(&mut self, payload: &[u8]) -> bool {
+        self.kind == MemberKind::Meta
+            && self.is_leader()
+            && self.raft.propose(Vec::new(), payload.to_vec()).is_ok()
     }
 
-    /// Makes an entry of what a primary did.
-    fn propose(&mut self, term: u64, effects: Bytes, upto: u64, out: &mut Output) {
-        let serves = matches!(self.data.phase, Phase::Leading { term: of, .. } if of == term);
-        if !serves || !self.leads() || self.raft.raft.term != term {
-            self.data.astray = true;
+    /// Appends writes that the primary has already executed to the log. If that is impossible, marks the
+    /// state machine as diverged.
+    fn propose_executed(&mut self, term: u64, commands: Bytes, end_offset: u64, out: &mut GroupReady) {
+        let is_primary = matches!(self.apply_state.phase, ApplyPhase::Leading { term: current_term, .. } if current_term == term);
+        if !is_primary || !self.is_leader() || self.raft.raft.term != term {
+            self.apply_state.diverged = true;
             return;
         }
-        let length = effects.len();
+        let length = commands.len();
         let mut message = Message { from: self.id, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
-        message.entries.push(Entry { data: effects, ..Entry::default() });
-        if length > ENTRY_BYTES_MAX || self.raft.raft.step(message).is_err() {
-            // It was executed and has no entry: that must not stay.
-            self.data.astray = true;
+        message.entries.push(Entry { data: commands, ..Entry::default() });
+        if length > MAX_ENTRY_BYTES || self.raft.raft.step(message).is_err() {
+            // The writes were executed but have no entry. Step down, which reloads the state machine.
+            self.apply_state.diverged = true;
             return self.step_down(out);
         }
         let index = self.raft.raft.raft_log.last_index();
-        self.data.has = index;
-        self.data.proposed.push_back((index, upto));
-        if self.data.sent.len() == SENT_MAX {
-            self.data.sent.pop_front();
+        self.apply_state.applied_index = index;
+        self.apply_state.uncommitted.push_back((index, end_offset));
+        if self.apply_state.recent_offsets.len() == MAX_TRACKED_OFFSETS {
+            self.apply_state.recent_offsets.pop_front();
         }
-        self.data.sent.push_back((index, upto));
-        self.data.log_bytes += length as u64;
+        self.apply_state.recent_offsets.push_back((index, end_offset));
+        self.apply_state.bytes_since_snapshot += length as u64;
     }
 
-    /// Brings the data in line with the log, as far as they are not busy.
-    pub(super) fn feed_data(&mut self, out: &mut Output) {
-        if self.kind == Kind::Witness {
+    /// Issues the tasks that bring the state machine up to date with the log.
+    pub(super) fn drive_state_machine(&mut self, out: &mut GroupReady) {
+        if self.kind == MemberKind::Witness {
             return;
         }
-        let committed = self.committed();
-        match self.data.phase {
-            Phase::Leading { .. } => {
-                // A primary has done everything before it is in the log.
-                self.data.has = self.raft.raft.raft_log.last_index();
-                self.data.sure = committed;
-                let mut upto = None;
-                while self.data.proposed.front().is_some_and(|(index, _)| *index <= committed) {
-                    upto = self.data.proposed.pop_front().map(|(_, upto)| upto);
+        let commit_index = self.commit_index();
+        match self.apply_state.phase {
+            ApplyPhase::Leading { .. } => {
+                // A primary executes every entry before appending it.
+                self.apply_state.applied_index = self.raft.raft.raft_log.last_index();
+                self.apply_state.verified_index = commit_index;
+                let mut end_offset = None;
+                while self.apply_state.uncommitted.front().is_some_and(|(index, _)| *index <= commit_index) {
+                    end_offset = self.apply_state.uncommitted.pop_front().map(|(_, end_offset)| end_offset);
                 }
-                out.orders.extend(upto.map(Order::Committed));
+                out.apply_tasks.extend(end_offset.map(ApplyTask::Committed));
             }
-            Phase::Following => {
-                let same = self.data.compare(&self.raft.store().log, committed);
-                if !same && self.rules.keep(Rule::Undo) {
-                    self.data.load(0);
-                } else if self.data.has < committed {
-                    self.data.feed(&self.raft.store().log, committed, out);
+            ApplyPhase::Following => {
+                let tail_matches = self.apply_state.verify_tail(&self.raft.store().log, commit_index);
+                if !tail_matches && self.rules.is_enabled(SafetyRule::UndoUncommitted) {
+                    self.apply_state.schedule_load(0);
+                } else if self.apply_state.applied_index < commit_index {
+                    self.apply_state.send_committed(&self.raft.store().log, commit_index, out);
                 }
-                self.lead_if_ready(out);
+                self.maybe_become_primary(out);
             }
-            Phase::Loading { .. } | Phase::Stopping(_) => {}
+            ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_) => {}
         }
-        self.data.tell_to_load(&self.raft.store().log.snapshot, out);
+        self.apply_state.maybe_send_load_task(&self.raft.store().log.snapshot, out);
     }
 
-    /// A new leader serves once all that was committed before its term is in its data.
-    fn lead_if_ready(&mut self, out: &mut Output) {
-        let Some(led) = &self.led else { return };
-        let up_to_date =
-            self.committed() >= led.first && self.data.has >= led.first && self.data.tail_term == 0;
-        if self.kind == Kind::Data
-            && self.data.phase == Phase::Following
-            && (up_to_date || !self.rules.keep(Rule::ApplyFirst))
+    /// Promotes a new leader to primary once its first entry is committed and all earlier entries are applied
+    /// (Raft paper, section 8).
+    fn maybe_become_primary(&mut self, out: &mut GroupReady) {
+        let Some(leader_state) = &self.leader_state else { return };
+        let up_to_date = self.commit_index() >= leader_state.first_index
+            && self.apply_state.applied_index >= leader_state.first_index
+            && self.apply_state.tail_term == 0;
+        if self.kind == MemberKind::Data
+            && self.apply_state.phase == ApplyPhase::Following
+            && (up_to_date || !self.rules.is_enabled(SafetyRule::ApplyBeforeServing))
         {
-            self.data.phase = Phase::Leading { term: led.term, sure: false };
-            self.data.proposed.clear();
-            self.data.sent.clear();
-            out.orders.push(Order::Lead(led.term));
+            self.apply_state.phase = ApplyPhase::Leading { term: leader_state.term, confirmed: false };
+            self.apply_state.uncommitted.clear();
+            self.apply_state.recent_offsets.clear();
+            out.apply_tasks.push(ApplyTask::BecomePrimary(leader_state.term));
         }
     }
 
     // ---- snapshots ----
 
-    /// Has a snapshot made when somebody needs one, or when the log has become long.
-    pub(super) fn save_if_due(&mut self, out: &mut Output) {
-        self.publish_if_committed(out);
-        let wanted =
-            self.raft.store().wants_snapshot.get() || self.data.log_bytes >= self.settings.log_bytes_max;
-        // One that waits to be committed is as good as the next: without a majority both wait.
-        let able =
-            matches!(self.data.phase, Phase::Following | Phase::Leading { .. }) && self.data.saving.is_none();
-        let able = able && self.ticks >= self.data.save_at_tick;
-        if wanted && able && !self.data.asked && self.kind != Kind::Witness && self.data.tail_term == 0 {
-            self.data.asked = true;
-            self.raft.store().wants_snapshot.set(false);
-            self.data.saves += 1;
-            out.orders.push(Order::Save(self.data.saves));
+    /// Requests a snapshot if a follower needs one or the log has grown past the threshold (Raft paper,
+    /// section 7).
+    pub(super) fn maybe_snapshot(&mut self, out: &mut GroupReady) {
+        self.maybe_adopt_snapshot(out);
+        let needed = self.raft.store().snapshot_needed.get()
+            || self.apply_state.bytes_since_snapshot >= self.config.snapshot_threshold_bytes;
+        // Do not start another snapshot while one awaits commit. Without a quorum, the new one would wait
+        // too.
+        let can_start = matches!(self.apply_state.phase, ApplyPhase::Following | ApplyPhase::Leading { .. })
+            && self.apply_state.pending_snapshot.is_none();
+        let can_start = can_start && self.ticks >= self.apply_state.snapshot_retry_tick;
+        if needed
+            && can_start
+            && !self.apply_state.snapshot_requested
+            && self.kind != MemberKind::Witness
+            && self.apply_state.tail_term == 0
+        {
+            self.apply_state.snapshot_requested = true;
+            self.raft.store().snapshot_needed.set(false);
+            self.apply_state.snapshot_seq += 1;
+            out.apply_tasks.push(ApplyTask::SaveSnapshot(self.apply_state.snapshot_seq));
         }
     }
 
-    fn note_saving(&mut self, source: Source) {
+    fn on_snapshot_started(&mut self, source: SnapshotSource) {
         let index = match source {
-            Source::Applied(index) => Some(index),
-            Source::Primary(term) => match self.data.phase {
-                Phase::Leading { term: now, .. } if now == term => Some(self.raft.raft.raft_log.last_index()),
+            SnapshotSource::Applied(index) => Some(index),
+            SnapshotSource::Primary(term) => match self.apply_state.phase {
+                ApplyPhase::Leading { term: current_term, .. } if current_term == term => {
+                    Some(self.raft.raft.raft_log.last_index())
+                }
                 _ => None,
             },
         };
-        let place = index.and_then(|index| Some(Place { term: self.log_term(index)?, index }));
-        self.data.saving = place.map(|place| (place, None));
+        let log_id = index.and_then(|index| Some(LogId { term: self.log_term(index)?, index }));
+        self.apply_state.pending_snapshot = log_id.map(|log_id| (log_id, None));
     }
 
     fn log_term(&self, index: u64) -> Option<u64> {
         self.raft.raft.raft_log.term(index).ok().filter(|term| *term > 0)
     }
 
-    /// A snapshot can hold what is not committed: it counts when that is.
-    fn publish_if_committed(&mut self, out: &mut Output) {
-        let committed = self.committed().min(self.applied);
-        let early = !self.rules.keep(Rule::SnapshotOfCommitted);
-        let Some((at, Some(_))) = &self.data.saving else { return };
-        if at.index > committed && !early {
+    /// Adopts a finished snapshot and compacts the log. A primary's snapshot may contain uncommitted writes,
+    /// so this waits until its index is committed.
+    fn maybe_adopt_snapshot(&mut self, out: &mut GroupReady) {
+        let commit_index = self.commit_index().min(self.applied_index);
+        let skip_commit_check = !self.rules.is_enabled(SafetyRule::SnapshotAfterCommit);
+        let Some((last_included, Some(_))) = &self.apply_state.pending_snapshot else { return };
+        if last_included.index > commit_index && !skip_commit_check {
             return;
         }
-        let Some((at, Some(data))) = self.data.saving.take() else { return };
-        if at.index <= self.log().snapshot.at.index {
+        let Some((last_included, Some(data))) = self.apply_state.pending_snapshot.take() else { return };
+        if last_included.index <= self.log().snapshot.last_included.index {
             return;
         }
-        let members = match self.rules.keep(Rule::MembersOfSnapshot) {
-            true => self.members.at(at.index),
-            false => self.members.now(),
+        let conf_state = match self.rules.is_enabled(SafetyRule::SnapshotMembership) {
+            true => self.membership.at_index(last_included.index),
+            false => self.membership.current(),
         };
-        let snapshot = Arc::new(Snapshot { at, members: members.clone(), data });
-        self.data.log_bytes = 0;
-        // Who asked while it was being made is asked whether it is good for it first.
-        self.raft.store().wants_snapshot.set(false);
-        let upto = self.first_kept(at.index) - 1;
-        self.forget(upto.min(self.data.sure), snapshot, out);
+        let snapshot = Arc::new(GroupSnapshot { last_included, conf_state: conf_state.clone(), data });
+        self.apply_state.bytes_since_snapshot = 0;
+        // This snapshot may satisfy requests made while it was being written. If not, `raft` will request
+        // again.
+        self.raft.store().snapshot_needed.set(false);
+        let compact_index = self.first_retained_index(last_included.index) - 1;
+        self.compact(compact_index.min(self.apply_state.verified_index), snapshot, out);
     }
 }

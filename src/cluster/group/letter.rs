@@ -1,79 +1,77 @@
-//! What members of a group say to each other: the messages of the crate `raft`, and around them how the
-//! sender stands. Knows no connection.
+//! Messages between members of a Raft group. [`RaftMessage`] wraps a `raft` message, or one of our recovery
+//! messages, and adds the sender's log and snapshot indexes.
 
-use super::log::Place;
+use super::log::LogId;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
-/// How a member stands; each of its letters says so.
+/// The sender's log state, attached to every [`RaftMessage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stand {
-    /// The end of its log.
-    pub last: Place,
-    /// Whether it may lack what it had acknowledged.
-    pub lost: bool,
-    /// The newest change of members that it has applied and cannot forget.
-    pub members_at: u64,
-    /// The newest entry of its newest snapshot: no loss of power takes it away.
-    pub saved: u64,
-    /// From a leader: what every member with data has saved.
-    pub shared: u64,
+pub struct SenderStatus {
+    /// The last entry of the sender's log.
+    pub last_id: LogId,
+    /// The sender may be missing entries that it acknowledged.
+    pub lost_tail: bool,
+    /// Index of the newest configuration change that the sender has applied and durably committed.
+    pub conf_index: u64,
+    /// Index of the sender's newest durable snapshot.
+    pub snapshot_index: u64,
+    /// From a leader, the lowest snapshot index among the data members. Otherwise 0.
+    pub min_snapshot_index: u64,
 }
 
-/// What is said.
+/// The content of a [`RaftMessage`].
 #[derive(Clone, Debug)]
-pub enum Word {
-    /// A message of the crate.
+pub enum MessageBody {
+    /// A message of the `raft` crate.
     Raft(Box<Message>),
-    /// A mute member asks the leader where the log ends. The number tells its questions apart.
-    Hello(u64),
-    /// The leader of a term answers: the log ends there. Who has it all again is a whole member.
-    Welcome {
-        /// The number of the question.
-        number: u64,
+    /// `(request_id)`: a recovering member requests the leader's last index. A removed member sends ID 0 to
+    /// learn whether it may shut down.
+    RecoveryRequest(u64),
+    /// The leader's response, sent after it has reset the member's replication progress.
+    RecoveryResponse {
+        request_id: u64,
         /// The leader's term.
         term: u64,
-        /// The last entry.
-        last: u64,
+        /// The leader's last index. Recovery ends when the member has acknowledged it.
+        last_index: u64,
     },
-    /// To who is no member any more: it may go.
-    Farewell,
+    /// The receiver was removed from the group and may delete its log.
+    MemberRemoved,
 }
 
-impl Letter {
-    /// Whether it brings a part of the log, or what stands for it.
-    pub fn has_log(&self) -> bool {
-        matches!(&self.word, Word::Raft(message)
+impl RaftMessage {
+    /// Returns true if the message is an append or a snapshot.
+    pub fn has_log_data(&self) -> bool {
+        matches!(&self.body, MessageBody::Raft(message)
             if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgSnapshot))
     }
 
-    /// The data of a snapshot that is sent with it, or where they are.
-    pub fn snapshot(&self) -> Option<&Bytes> {
-        match &self.word {
-            Word::Raft(message) if message.get_msg_type() == MessageType::MsgSnapshot => {
+    /// Returns the `data` field of the snapshot in this message, if it is a snapshot message.
+    pub fn snapshot_data(&self) -> Option<&Bytes> {
+        match &self.body {
+            MessageBody::Raft(message) if message.get_msg_type() == MessageType::MsgSnapshot => {
                 Some(&message.get_snapshot().data)
             }
             _ => None,
         }
     }
 
-    /// Puts something else in the place of those data.
-    pub fn set_snapshot(&mut self, data: Bytes) {
-        if let Word::Raft(message) = &mut self.word {
+    /// Replaces the `data` field of the snapshot. Call this only on a snapshot message.
+    pub fn set_snapshot_data(&mut self, data: Bytes) {
+        if let MessageBody::Raft(message) = &mut self.body {
             message.mut_snapshot().data = data;
         }
     }
 }
 
-/// A letter from one member to another.
+/// A message from one member of a Raft group to another.
 #[derive(Clone, Debug)]
-pub struct Letter {
-    /// Who sends it.
+pub struct RaftMessage {
+    /// Member ID of the sender.
     pub from: u64,
-    /// Who gets it.
+    /// Member ID of the receiver.
     pub to: u64,
-    /// How the sender stands.
-    pub stand: Stand,
-    /// What it says.
-    pub word: Word,
+    pub status: SenderStatus,
+    pub body: MessageBody,
 }

@@ -1,13 +1,18 @@
-//! One member of a Raft group: a shard's data, or the map of the cluster. The consensus is the crate
-//! `raft`'s, which only this folder names; around it stand the rules that Raft leaves to its user: leases,
-//! members that lost the end of their log, witnesses, snapshots, and who the members are. It does no I/O, has
-//! no thread and no clock: letters, reports and ticks come in, an [`Output`] goes out.
+//! This node's member of one Raft group, which is either a shard or the metadata group.
 //!
-//! - `log`: what a member keeps, and what a disk has to do. `letter`: what members say.
-//! - `data`: how the data, which live on another thread, are kept in line with the log.
-//! - `votes`: which votes count after a loss of power. `lead`: what a leader does. `members`: who belongs.
-//! - `slow`: what follows from a disk that is slow or full.
-//! - `rules`: the names of the rules; tests switch them off one by one.
+//! The `raft` crate implements the consensus algorithm. [`RaftGroup`] adds what that crate leaves to the
+//! application: leader leases, recovery after losing an unsynced WAL tail, witnesses, snapshots and
+//! membership changes. A `RaftGroup` has no I/O, threads or clock. The caller passes in messages, completions
+//! and ticks, calls [`RaftGroup::handle_ready`], and acts on the resulting [`GroupReady`].
+//!
+//! - `storage`: the in-memory log and the batches that persist it.
+//! - `message`: messages between members.
+//! - `apply`: keeps the state machine, which runs on another thread, consistent with the log.
+//! - `leader`, `lease`: leader duties, leadership transfer and the read lease.
+//! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
+//! - `membership`: configuration changes.
+//! - `backpressure`: slow or stalled disks and lagging replicas.
+//! - `safety_rules`: mechanisms that the simulator can disable one at a time.
 
 mod data;
 mod lead;
@@ -19,276 +24,282 @@ mod slow;
 mod votes;
 
 use crate::util::rng::Rng;
-use data::Data;
-pub use data::{Done, Order, Source};
-use lead::Led;
-pub use letter::{Letter, Stand, Word};
-pub use log::{Kind, Log, Place, Snapshot, Write};
-use members::Members;
-pub use members::{Follower, Wanted};
+use data::ApplyState;
+pub use data::{ApplyResult, ApplyTask, SnapshotSource};
+use lead::LeaderState;
+pub use letter::{MessageBody, RaftMessage, SenderStatus};
+pub use log::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
+use members::Membership;
+pub use members::{DesiredMembership, Follower};
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raft::{Config, Progress, ProgressState, RawNode, StateRole};
-use rules::{Rule, Rules};
-use slow::Glimpse;
+use rules::{SafetyRule, SafetyRules};
+use slow::StalenessProbe;
 use std::sync::Arc;
-use votes::{Mute, Poll};
+use votes::{RecoveryState, VoteTally};
 
-/// How a group keeps time, and how much it keeps.
+/// Timing and size limits of a Raft group. All members must use the same timing, because the lease depends on
+/// it.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
-    /// Microseconds of a tick.
+pub struct RaftConfig {
+    /// Duration of one tick.
     pub tick_us: u64,
-    /// Ticks between two heartbeats.
+    /// Heartbeat interval.
     pub heartbeat_ticks: usize,
-    /// Ticks without a leader after which the first member stands for election.
+    /// Minimum election timeout.
     pub election_ticks: usize,
-    /// Ticks after which the last one does.
-    pub election_ticks_max: usize,
-    /// Bytes of entries that go into one message.
-    pub message_bytes_max: u64,
-    /// Messages with entries under way to one member.
-    pub messages_max: usize,
-    /// Entries that are kept behind a snapshot for members that are a little behind, if they take no more
-    /// than half of `log_bytes_max`.
-    pub entries_kept: u64,
-    /// Bytes of log after which a new snapshot is wanted.
-    pub log_bytes_max: u64,
-    /// Bytes of log that a witness keeps for a member that is gone: one that lacks more can only be helped by
-    /// others who have the data.
-    pub witness_bytes_max: u64,
-    /// Bytes of log that may wait for its disk, or for a majority, before a primary takes no more writes.
-    pub waiting_bytes_max: u64,
+    /// Upper bound of the election timeout for a member that is able to serve. Other members wait longer.
+    pub max_election_ticks: usize,
+    /// Maximum size of the entries in one append message.
+    pub max_message_bytes: u64,
+    /// Maximum number of unacknowledged append messages per follower.
+    pub max_inflight_messages: usize,
+    /// Entries to keep before a snapshot's index, so that slightly lagging members need no snapshot. Also
+    /// limited to half of `snapshot_threshold_bytes`.
+    pub retained_entries: u64,
+    /// Entry bytes since the last snapshot that trigger a new snapshot.
+    pub snapshot_threshold_bytes: u64,
+    /// Maximum log size that a witness retains for a lagging or absent data member. A member that lags
+    /// further can catch up only from another data member.
+    pub max_witness_log_bytes: u64,
+    /// Maximum bytes that may be unpersisted or uncommitted before the primary stalls writes.
+    pub max_pending_bytes: u64,
 }
 
-impl Default for Settings {
-    /// Failover in half a second, and no false one when a process stands still for a quarter.
-    fn default() -> Settings {
-        Settings {
+impl Default for RaftConfig {
+    /// Fails over in about 500 ms, and tolerates a process pause of 250 ms without an election.
+    fn default() -> RaftConfig {
+        RaftConfig {
             tick_us: 10_000,
             heartbeat_ticks: 5,
             election_ticks: 40,
-            election_ticks_max: 61,
-            message_bytes_max: 1 << 20,
-            messages_max: 128,
-            entries_kept: 10_000,
-            log_bytes_max: 64 << 20,
-            witness_bytes_max: 256 << 20,
-            waiting_bytes_max: 256 << 20,
+            max_election_ticks: 61,
+            max_message_bytes: 1 << 20,
+            max_inflight_messages: 128,
+            retained_entries: 10_000,
+            snapshot_threshold_bytes: 64 << 20,
+            max_witness_log_bytes: 256 << 20,
+            max_pending_bytes: 256 << 20,
         }
     }
 }
 
-/// From where a start counts what it asks, so that no two starts ask the same: it is a time in milliseconds,
-/// and each of them has room for a million questions.
-pub const fn numbers_from(boot: u64) -> u64 {
-    boot << 20
+/// Returns the base for the request IDs of one incarnation, so that they exceed the IDs of earlier ones.
+/// Incarnations grow with the Unix time in milliseconds, which leaves about a million IDs per millisecond of
+/// uptime.
+pub const fn request_id_base(incarnation: u64) -> u64 {
+    incarnation << 20
 }
 
-/// With what a member starts.
-pub struct Start {
-    /// Its number in the group; never that of another one, nor of one that was removed.
+/// Parameters for [`RaftGroup::new`].
+pub struct GroupParams {
+    /// The member ID. IDs are never reused, even after a member is removed.
     pub id: u64,
-    /// What it is to the group.
-    pub kind: Kind,
-    /// What its disk has.
-    pub log: Log,
-    /// The number of this start ([`numbers_from`]); 1: the first one.
-    pub boot: u64,
-    /// Times and limits.
-    pub settings: Settings,
-    /// Rules that are kept.
-    pub rules: Rules,
-    /// Makes its choices repeatable.
+    pub kind: MemberKind,
+    /// The log as recovered from disk.
+    pub log: MemberLog,
+    /// The node's incarnation, which is 1 on its first start. See [`request_id_base`].
+    pub incarnation: u64,
+    pub config: RaftConfig,
+    pub rules: SafetyRules,
+    /// Random seed, which makes election timeouts reproducible.
     pub seed: u64,
 }
 
-/// What a member wants done, each list in its order.
+/// The work that a [`RaftGroup`] produced, like `raft::Ready`. Each list must be processed in order.
 #[derive(Debug, Default)]
-pub struct Output {
-    /// To be sent now.
-    pub letters: Vec<Letter>,
-    /// To be written.
-    pub writes: Vec<Write>,
-    /// To be done to the data.
-    pub orders: Vec<Order>,
-    /// What happened.
-    pub events: Vec<Event>,
+pub struct GroupReady {
+    /// Messages to send immediately. Those that must wait for the disk are in [`WalBatch::messages`].
+    pub messages: Vec<RaftMessage>,
+    /// Batches to persist. Report each completion to [`RaftGroup::on_persisted`].
+    pub wal_batches: Vec<WalBatch>,
+    /// Tasks for the state machine.
+    pub apply_tasks: Vec<ApplyTask>,
+    pub events: Vec<GroupEvent>,
 }
 
-/// What others may want to know.
+/// A change in a member's role or membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// This member was elected. `lossy`: so many members had lost the end of their logs that writes may be
-    /// missing.
+pub enum GroupEvent {
+    /// This member won an election.
     Elected {
-        /// The term.
         term: u64,
-        /// Whether acknowledged writes may be missing.
-        lossy: bool,
+        /// A majority of the voters had lost their unsynced WAL tails, so acknowledged writes may be missing.
+        may_have_lost_writes: bool,
     },
-    /// It does not lead any more.
+    /// This member is no longer the leader.
     SteppedDown {
-        /// The term in which it led.
+        /// The term in which it was the leader.
         term: u64,
     },
-    /// It is no member any more, and the others know it.
+    /// This member was removed, and all remaining voters have persisted the removal. Its files can be
+    /// deleted.
     Removed,
 }
 
-/// A member.
-pub struct Group {
+/// This node's member of one Raft group: a `raft::RawNode` plus the extensions listed in the module
+/// documentation.
+pub struct RaftGroup {
     id: u64,
-    kind: Kind,
-    raft: RawNode<log::Store>,
-    settings: Settings,
-    rules: Rules,
+    kind: MemberKind,
+    raft: RawNode<log::RaftStorage>,
+    config: RaftConfig,
+    rules: SafetyRules,
     rng: Rng,
-    members: Members,
-    data: Data,
-    /// Entries up to here were taken from the crate.
-    applied: u64,
-    led: Option<Led>,
-    /// How often it has led, and in which term no lease is to be had.
-    unleased_term: u64,
-    /// Ticks for which it grants no vote.
-    deaf_ticks: usize,
-    mute: Option<Mute>,
-    /// Where power was lost everywhere, the others have gone on without what was committed here.
-    overruled: bool,
-    /// Questions of mute members that were asked.
-    questions: u64,
-    poll: Poll,
-    /// What the election timeout was drawn for, and the timeout in ticks of a member that could serve.
-    drawn: (u64, StateRole, usize),
-    /// What every member with data has saved, as the last leader said.
-    shared: u64,
-    /// The last entry of the newest snapshot that its disk has for sure, and that of a later one with the
-    /// write after which it has that, too.
-    saved: u64,
-    saving: Option<Saving>,
-    /// The tick at which its disk hangs if it does nothing until then.
-    disk_due: u64,
-    glimpse: Glimpse,
-    /// How long its newest snapshot is, if that is known.
-    data_bytes: u64,
+    membership: Membership,
+    apply_state: ApplyState,
+    /// Index of the last committed entry taken from `raft`. The state machine may lag; see [`ApplyState`].
+    applied_index: u64,
+    /// `Some` while this member is the leader.
+    leader_state: Option<LeaderState>,
+    /// The last term in which a leadership transfer was attempted. No lease is valid in that term.
+    no_lease_term: u64,
+    /// Remaining ticks during which vote requests are ignored, to honor a lease granted before a restart.
+    vote_blackout_ticks: usize,
+    /// `Some` while this member may be missing entries that it acknowledged.
+    recovery: Option<RecoveryState>,
+    /// The leader's log conflicts with an entry committed here. Possible only after a majority lost power.
+    log_conflict: bool,
+    /// ID of the latest recovery request.
+    recovery_request_id: u64,
+    tally: VoteTally,
+    /// The term and role for which the election timeout was drawn, and that timeout in ticks, without the
+    /// extra delay for a member that cannot serve.
+    election_timeout: (u64, StateRole, usize),
+    /// The lowest snapshot index among the data members, as computed by the leader. A witness may compact its
+    /// log up to this index.
+    min_snapshot_index: u64,
+    /// Index of the newest snapshot that is known to be durable.
+    durable_snapshot_index: u64,
+    /// The WAL batch being waited for. While this is `Some`, the disk stall timer runs.
+    pending_write: Option<PendingWrite>,
+    /// The tick at which the disk counts as stalled unless it completes a write.
+    disk_stall_tick: u64,
+    staleness: StalenessProbe,
+    /// Size of the newest snapshot's data, or 0 if unknown.
+    snapshot_bytes: u64,
     ticks: u64,
 }
 
-/// What the disk has for sure after a write.
-struct Saving {
-    with: u64,
-    saved: u64,
+/// Once the batch `ready_number` is persisted, the snapshot at `snapshot_index` is durable too, because the
+/// WAL writes batches in order.
+struct PendingWrite {
+    ready_number: u64,
+    snapshot_index: u64,
 }
 
-impl Group {
-    /// A member that starts, with the log that its disk has.
-    pub fn new(start: Start) -> Group {
-        let Start { id, kind, mut log, boot, settings, rules, seed } = start;
+impl RaftGroup {
+    /// Creates a member from its recovered log.
+    pub fn new(params: GroupParams) -> RaftGroup {
+        let GroupParams { id, kind, mut log, incarnation, config: settings, rules, seed } = params;
         log.recover(kind);
         let snapshot = Arc::clone(&log.snapshot);
-        let lost = log.lost && rules.keep(Rule::Mute);
-        let spread = settings.election_ticks_max - settings.election_ticks;
-        let config = Config {
+        let lost_tail = log.lost_tail && rules.is_enabled(SafetyRule::RecoverLostTail);
+        let spread = settings.max_election_ticks - settings.election_ticks;
+        let raft_config = Config {
             id,
             election_tick: settings.election_ticks,
             heartbeat_tick: settings.heartbeat_ticks,
             min_election_tick: settings.election_ticks,
-            max_election_tick: settings.election_ticks_max + spread,
-            applied: snapshot.at.index,
-            max_size_per_msg: settings.message_bytes_max,
-            max_inflight_msgs: settings.messages_max,
+            max_election_tick: settings.max_election_ticks + spread,
+            applied: snapshot.last_included.index,
+            max_size_per_msg: settings.max_message_bytes,
+            max_inflight_msgs: settings.max_inflight_messages,
             check_quorum: true,
             pre_vote: true,
-            // The next entry or heartbeat says it. Of the map all want to know at once.
-            skip_bcast_commit: kind != Kind::Agreed,
+            // In a shard, the next append or heartbeat carries the commit index. Topology changes should take
+            // effect on all nodes immediately.
+            skip_bcast_commit: kind != MemberKind::Meta,
             ..Config::default()
         };
-        let quiet = slog::Logger::root(slog::Discard, slog::o!());
-        let raft = RawNode::new(&config, log::Store::new(log, kind), &quiet).expect("the settings are valid");
-        // An answer may come late.
-        let questions = numbers_from(boot);
-        let deaf = boot > 1 && rules.keep(Rule::DeafAtStart);
-        Group {
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raft = RawNode::new(&raft_config, log::RaftStorage::new(log, kind), &logger)
+            .expect("the Raft configuration is valid");
+        // Start above the request IDs of earlier incarnations, so that a delayed response cannot match.
+        let recovery_request_id = request_id_base(incarnation);
+        let blackout = incarnation > 1 && rules.is_enabled(SafetyRule::VoteBlackout);
+        RaftGroup {
             id,
             kind,
             raft,
-            settings,
+            config: settings,
             rules,
             rng: Rng::from_seed(seed),
-            members: Members::new(snapshot.at.index, snapshot.members.clone()),
-            data: Data::new(kind, snapshot.at.index),
-            applied: snapshot.at.index,
-            led: None,
-            unleased_term: 0,
-            deaf_ticks: if deaf { settings.election_ticks + 1 } else { 0 },
-            overruled: false,
-            mute: lost.then(|| Mute::new(questions)),
-            questions,
-            poll: Poll::default(),
-            drawn: (0, StateRole::Leader, settings.election_ticks),
-            shared: 0,
-            saved: snapshot.at.index,
-            saving: None,
-            disk_due: 0,
-            glimpse: Glimpse::default(),
-            data_bytes: 0,
+            membership: Membership::new(snapshot.last_included.index, snapshot.conf_state.clone()),
+            apply_state: ApplyState::new(kind, snapshot.last_included.index),
+            applied_index: snapshot.last_included.index,
+            leader_state: None,
+            no_lease_term: 0,
+            vote_blackout_ticks: if blackout { settings.election_ticks + 1 } else { 0 },
+            log_conflict: false,
+            recovery: lost_tail.then(|| RecoveryState::new(recovery_request_id)),
+            recovery_request_id,
+            tally: VoteTally::default(),
+            election_timeout: (0, StateRole::Leader, settings.election_ticks),
+            min_snapshot_index: 0,
+            durable_snapshot_index: snapshot.last_included.index,
+            pending_write: None,
+            disk_stall_tick: 0,
+            staleness: StalenessProbe::default(),
+            snapshot_bytes: 0,
             ticks: 0,
         }
     }
 
-    // ---- what others ask ----
+    // ---- status ----
 
-    /// Its number.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// What it is to the group.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> MemberKind {
         self.kind
     }
 
-    /// The term it is in.
     pub fn term(&self) -> u64 {
         self.raft.raft.term
     }
 
-    /// Who leads, as far as it knows; 0: nobody.
-    pub fn leader(&self) -> u64 {
+    /// Returns the member ID of the last known leader, or 0 if there is none.
+    pub fn leader_id(&self) -> u64 {
         self.raft.raft.leader_id
     }
 
-    /// Whether somebody leads: who only learns the log does not notice by itself that its leader is silent.
+    /// Returns true if this member is the leader or has had contact with one within the election timeout. The
+    /// time check is needed because a learner never campaigns, so it never clears its leader ID.
     pub fn has_leader(&self) -> bool {
         let raft = &self.raft.raft;
-        let is_heard = raft.leader_id != 0 && raft.election_elapsed <= self.settings.election_ticks_max;
-        self.leads() || is_heard
+        let in_contact = raft.leader_id != 0 && raft.election_elapsed <= self.config.max_election_ticks;
+        self.is_leader() || in_contact
     }
 
-    /// Who leads, if that one is not silent; 0: nobody.
-    pub fn heard_leader(&self) -> u64 {
-        if self.has_leader() { self.leader() } else { 0 }
+    /// Returns the leader's member ID if the leader is in contact, and 0 otherwise.
+    pub fn live_leader_id(&self) -> u64 {
+        if self.has_leader() { self.leader_id() } else { 0 }
     }
 
-    /// Whether it leads; it may not serve yet.
-    pub fn leads(&self) -> bool {
-        self.led.is_some()
+    /// Returns true if this member is the Raft leader. A leader may not be serving yet; see
+    /// [`RaftGroup::is_serving`].
+    pub fn is_leader(&self) -> bool {
+        self.leader_state.is_some()
     }
 
-    /// Whether it serves clients as primary.
-    pub fn serves(&self) -> bool {
-        match (&self.led, self.kind) {
-            (Some(led), Kind::Agreed) => self.data.has(led.first),
-            (led, _) => led.is_some() && self.data.leads(),
+    /// Returns true if this member is the leader and its state machine has applied all earlier terms. In a
+    /// shard, this means that the node is the primary.
+    pub fn is_serving(&self) -> bool {
+        match (&self.leader_state, self.kind) {
+            (Some(leader_state), MemberKind::Meta) => self.apply_state.has_applied(leader_state.first_index),
+            (leader_state, _) => leader_state.is_some() && self.apply_state.is_primary(),
         }
     }
 
-    /// How it stands, in one line.
+    /// Returns a one-line status for debugging.
     pub fn describe(&self) -> String {
-        let (raft, members) = (&self.raft.raft, self.members.now());
-        let (last, committed, base) = (raft.raft_log.last_index(), self.committed(), self.log().base.index);
+        let (raft, members) = (&self.raft.raft, self.membership.current());
+        let (last, committed, base) =
+            (raft.raft_log.last_index(), self.commit_index(), self.log().base.index);
         format!(
-            "member {} {:?} {:?} term {} leader {} log {base}..{last} committed {committed} mute {} \
+            "member {} {:?} {:?} term {} leader {} log {base}..{last} committed {committed} recovering {} \
              voters {:?} \
              learners {:?} data {}",
             self.id,
@@ -296,327 +307,359 @@ impl Group {
             raft.state,
             raft.term,
             raft.leader_id,
-            self.mute.is_some(),
+            self.recovery.is_some(),
             members.voters,
             members.learners,
-            self.data.describe(),
+            self.apply_state.describe(),
         )
     }
 
-    /// The log, for who has to restore it.
-    pub fn log(&self) -> &Log {
+    /// Returns the in-memory log.
+    pub fn log(&self) -> &MemberLog {
         &self.raft.store().log
     }
 
-    /// The members, as far as it has applied their changes.
-    pub fn members(&self) -> &raft::eraftpb::ConfState {
-        self.members.now()
+    /// Returns the membership as of the last applied configuration change.
+    pub fn conf_state(&self) -> &raft::eraftpb::ConfState {
+        self.membership.current()
     }
 
-    /// Up to where this member has applied it: [`Group::members`] are those at that entry.
+    /// Returns the index at which [`RaftGroup::conf_state`] is valid.
     #[cfg(test)]
-    pub fn applied(&self) -> u64 {
-        self.applied
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index
     }
 
-    /// Whether its group has gone on without what is committed here: it can only begin anew, as another
-    /// member.
-    pub fn is_overruled(&self) -> bool {
-        self.overruled
+    /// Returns true if the leader's log conflicts with an entry committed here. The member cannot recover
+    /// from this and must be replaced under a new member ID.
+    pub fn has_log_conflict(&self) -> bool {
+        self.log_conflict
     }
 
-    /// Up to where the log is committed.
-    pub fn committed(&self) -> u64 {
+    pub fn commit_index(&self) -> u64 {
         self.raft.raft.raft_log.committed
     }
 
-    // ---- what comes in ----
+    // ---- inputs ----
 
-    /// Time passes.
-    pub fn tick(&mut self, now_us: u64, out: &mut Output) {
+    /// Advances the logical clock by one tick. `now_us` must come from the clock against which the lease is
+    /// checked.
+    pub fn tick(&mut self, now_us: u64, out: &mut GroupReady) {
         self.ticks += 1;
-        self.ask_leader(out);
-        self.draw_timeout();
-        self.deaf_ticks = self.deaf_ticks.saturating_sub(1);
-        if self.ticks == 1 && self.members.now().voters == [self.id] {
-            // There is nobody to wait for.
-            self.stand();
+        self.send_recovery_requests(out);
+        self.randomize_election_timeout();
+        self.vote_blackout_ticks = self.vote_blackout_ticks.saturating_sub(1);
+        if self.ticks == 1 && self.membership.current().voters == [self.id] {
+            // A sole voter need not wait for an election timeout.
+            self.campaign();
         }
-        self.hold_back();
+        self.suppress_campaign();
         self.raft.tick();
         if self.raft.raft.state == StateRole::PreCandidate && self.raft.raft.election_elapsed == 0 {
-            self.poll.rounds += 1;
+            self.tally.pre_vote_rounds += 1;
         }
-        self.note_role(out);
-        if self.leads() {
-            self.lead_on(now_us, out);
+        self.check_role_change(out);
+        if self.is_leader() {
+            self.tick_leader(now_us, out);
         }
     }
 
-    /// Each member stands for election at its own time, so that votes are not split; witnesses come last.
-    fn draw_timeout(&mut self) {
+    /// Draws a new election timeout when the term or role has changed (Raft paper, section 5.2).
+    ///
+    /// To avoid split votes, each voter draws from the third of the range that its rank selects. Members that
+    /// cannot serve, such as witnesses, time out after all others.
+    fn randomize_election_timeout(&mut self) {
         let (term, state) = (self.raft.raft.term, self.raft.raft.state);
-        if (self.drawn.0, self.drawn.1) != (term, state) {
-            let spread = self.settings.election_ticks_max - self.settings.election_ticks;
+        if (self.election_timeout.0, self.election_timeout.1) != (term, state) {
+            let spread = self.config.max_election_ticks - self.config.election_ticks;
             let third = (spread / 3).max(1);
-            let rank = self.members.now().voters.iter().filter(|id| **id < self.id).count() % 3;
-            let own = rank * third + self.rng.below(third as u64) as usize;
-            self.drawn = (term, state, self.settings.election_ticks + own.min(spread - 1));
+            let rank = self.membership.current().voters.iter().filter(|id| **id < self.id).count() % 3;
+            let offset = rank * third + self.rng.below(third as u64) as usize;
+            self.election_timeout = (term, state, self.config.election_ticks + offset.min(spread - 1));
         }
-        self.raft.raft.set_randomized_election_timeout(self.timeout_ticks());
+        self.raft.raft.set_randomized_election_timeout(self.election_timeout_ticks());
     }
 
-    fn timeout_ticks(&self) -> usize {
-        let spread = self.settings.election_ticks_max - self.settings.election_ticks;
-        self.drawn.2 + if self.is_unfit() { spread } else { 0 }
+    fn election_timeout_ticks(&self) -> usize {
+        let spread = self.config.max_election_ticks - self.config.election_ticks;
+        self.election_timeout.2 + if self.cannot_serve() { spread } else { 0 }
     }
 
-    /// Who takes over only when told to does not stand for election by itself: it goes on waiting. So does
-    /// who cannot stand yet, or cannot write down for whom it votes.
-    fn hold_back(&mut self) {
-        let waits = self.members.is_reluctant(self.id) || self.would_lead_too_early() || self.disk_hangs();
-        let (due, raft) = (self.timeout_ticks().saturating_sub(1), &mut self.raft.raft);
-        if waits && raft.state == StateRole::Follower && raft.election_elapsed >= due {
-            (raft.election_elapsed, raft.leader_id) = (due.saturating_sub(1), 0);
+    /// Keeps a follower's election timer from firing if the member has `no_failover` set, cannot campaign
+    /// yet, or could not persist its vote because its disk is stalled. The leader ID is still cleared, so
+    /// that the member can vote for others.
+    fn suppress_campaign(&mut self) {
+        let suppress = self.membership.is_no_failover(self.id)
+            || self.is_unpersisted_sole_voter()
+            || self.is_disk_stalled();
+        let (last_tick, raft) = (self.election_timeout_ticks().saturating_sub(1), &mut self.raft.raft);
+        if suppress && raft.state == StateRole::Follower && raft.election_elapsed >= last_tick {
+            (raft.election_elapsed, raft.leader_id) = (last_tick.saturating_sub(1), 0);
         }
     }
 
-    /// Who needs no other votes leads at once when it stands: the crate wants all of its log written then.
-    fn would_lead_too_early(&self) -> bool {
-        let (members, log) = (self.members.now(), &self.raft.raft.raft_log);
-        let is_alone = members.voters == [self.id] && members.voters_outgoing.is_empty();
-        is_alone && log.persisted < log.last_index()
+    /// Returns true if this member is the sole voter and has unpersisted entries. Campaigning would make it
+    /// leader at once, and `raft` asserts that a new leader's log is fully persisted.
+    fn is_unpersisted_sole_voter(&self) -> bool {
+        let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
+        let is_sole_voter = members.voters == [self.id] && members.voters_outgoing.is_empty();
+        is_sole_voter && log.persisted < log.last_index()
     }
 
-    /// Whether it could serve at once if its leader let it.
+    /// Returns true if this follower could serve immediately after a leadership transfer.
     pub fn is_ready_to_lead(&self) -> bool {
-        !self.leads() && !self.is_unfit() && self.mute.is_none() && !self.disk_hangs()
+        !self.is_leader() && !self.cannot_serve() && self.recovery.is_none() && !self.is_disk_stalled()
     }
 
-    /// Whether it could lead, but not serve.
-    fn is_unfit(&self) -> bool {
-        self.kind == Kind::Witness || self.data.is_unready()
+    /// Returns true if this member could win an election but not serve: it is a witness, or its state machine
+    /// is not ready.
+    fn cannot_serve(&self) -> bool {
+        self.kind == MemberKind::Witness || self.apply_state.is_busy()
     }
 
-    /// Another member says something.
-    pub fn hear(&mut self, letter: Letter, out: &mut Output) {
-        let Letter { from, stand, word, .. } = letter;
-        match word {
-            Word::Raft(message) => self.hear_raft(*message, stand, out),
-            Word::Hello(number) => self.welcome(from, number, out),
-            Word::Welcome { number, term, last } => self.welcomed(from, number, term, last),
-            Word::Farewell => out.events.push(Event::Removed),
+    /// Handles a message from another member.
+    pub fn step(&mut self, envelope: RaftMessage, out: &mut GroupReady) {
+        let RaftMessage { from, status, body, .. } = envelope;
+        match body {
+            MessageBody::Raft(message) => self.handle_raft_message(*message, status, out),
+            MessageBody::RecoveryRequest(request_id) => self.on_recovery_request(from, request_id, out),
+            MessageBody::RecoveryResponse { request_id, term, last_index } => {
+                self.on_recovery_response(from, request_id, term, last_index)
+            }
+            MessageBody::MemberRemoved => out.events.push(GroupEvent::Removed),
         }
     }
 
-    fn hear_raft(&mut self, mut message: Message, stand: Stand, out: &mut Output) {
+    fn handle_raft_message(&mut self, mut message: Message, status: SenderStatus, out: &mut GroupReady) {
         use MessageType::{MsgPropose, MsgRequestPreVote, MsgRequestPreVoteResponse};
         use MessageType::{MsgRequestVote, MsgRequestVoteResponse};
-        let kind = message.get_msg_type();
-        let asks = matches!(kind, MsgRequestVote | MsgRequestPreVote);
-        if (asks && self.deaf_ticks > 0) || kind == MsgPropose {
+        let msg_type = message.get_msg_type();
+        let is_vote_request = matches!(msg_type, MsgRequestVote | MsgRequestPreVote);
+        if (is_vote_request && self.vote_blackout_ticks > 0) || msg_type == MsgPropose {
             return;
         }
-        if asks && self.leads() && !self.members.has(message.from) {
-            return self.bid_farewell(message.from, out);
+        if is_vote_request && self.is_leader() && !self.membership.contains(message.from) {
+            return self.maybe_notify_removed(message.from, out);
         }
-        if !self.may_hear(&mut message) {
+        if !self.should_accept(&mut message) {
             return;
         }
-        if self.contradicts(&message) {
-            // The crate takes what is committed here for what the leader has, and would acknowledge that.
-            self.overruled = true;
+        if self.conflicts_with_committed(&message) {
+            // Drop the message. `raft` assumes that committed entries match the leader's and would
+            // acknowledge it.
+            self.log_conflict = true;
             return;
         }
-        self.shared = self.shared.max(stand.shared);
-        if self.leads() {
-            self.members.note_stand(message.from, stand, self.ticks);
+        self.min_snapshot_index = self.min_snapshot_index.max(status.min_snapshot_index);
+        if self.is_leader() {
+            self.membership.record_status(message.from, status, self.ticks);
         }
-        if kind == MessageType::MsgHeartbeat && message.term >= self.term() {
-            // Entries take a way of their own, and may be under way for long.
-            self.look_at_leader(message.term, stand.last.index);
+        if msg_type == MessageType::MsgHeartbeat && message.term >= self.term() {
+            // Sample only heartbeats. Appends use the bulk connection and may be arbitrarily old.
+            self.sample_leader_index(message.term, status.last_id.index);
         }
-        if kind == MessageType::MsgAppend && self.is_behind_with_writing() {
-            // The leader sends it again when this member has room.
+        if msg_type == MessageType::MsgAppend && self.is_wal_backlog_full() {
+            // Drop the append to bound memory use. The leader will resend it.
             return;
         }
-        if matches!(kind, MsgRequestVoteResponse | MsgRequestPreVoteResponse) {
-            self.hear_vote(message, stand);
+        if matches!(msg_type, MsgRequestVoteResponse | MsgRequestPreVoteResponse) {
+            self.on_vote_response(message, status);
         } else {
-            self.step(message);
+            self.step_raft(message);
         }
-        self.mute_until_known();
-        self.note_role(out);
+        self.restart_recovery_on_new_term();
+        self.check_role_change(out);
     }
 
-    /// Whether a leader's log differs from what is committed here. That happens only after an election in
-    /// which not all that was committed could be found again.
-    fn contradicts(&self, message: &Message) -> bool {
+    /// Returns true if a message from a current leader conflicts with an entry committed here. This is
+    /// impossible in standard Raft, and happens here only after an election that lost committed entries.
+    fn conflicts_with_committed(&self, message: &Message) -> bool {
         let (index, term) = match message.get_msg_type() {
             MessageType::MsgAppend => (message.index, message.log_term),
             MessageType::MsgSnapshot => {
-                let place = message.get_snapshot().get_metadata();
-                (place.index, place.term)
+                let metadata = message.get_snapshot().get_metadata();
+                (metadata.index, metadata.term)
             }
             _ => return false,
         };
         let differs = |(index, term): (u64, u64)| {
-            index <= self.committed() && self.log().term_of(index).is_some_and(|own| own != term)
+            index <= self.commit_index()
+                && self.log().term_of(index).is_some_and(|local_term| local_term != term)
         };
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
         message.term >= self.term() && entries.chain([(index, term)]).any(differs)
     }
 
-    fn step(&mut self, message: Message) {
-        // What the crate refuses is a message that makes no sense any more.
-        let _refused = self.raft.step(message);
+    fn step_raft(&mut self, message: Message) {
+        // `raft` rejects only messages that are obsolete, such as a response from a removed member.
+        let _ignored = self.raft.step(message);
     }
 
-    /// What was written: the number of a [`Write`].
-    pub fn written(&mut self, number: u64, out: &mut Output) {
-        if number > 0 {
-            self.raft.on_persist_ready(number);
-            self.members.written(number);
-            if let Some(saving) = self.saving.take_if(|saving| saving.with <= number) {
-                self.saved = saving.saved;
+    /// Reports that the [`WalBatch`] with this ready number was written. 0 is a batch that no `raft::Ready`
+    /// produced.
+    pub fn on_persisted(&mut self, ready_number: u64, out: &mut GroupReady) {
+        if ready_number > 0 {
+            self.raft.on_persist_ready(ready_number);
+            self.membership.on_persisted(ready_number);
+            if let Some(pending_write) =
+                self.pending_write.take_if(|pending_write| pending_write.ready_number <= ready_number)
+            {
+                self.durable_snapshot_index = pending_write.snapshot_index;
             }
-            self.advance();
-            self.note_role(out);
+            self.advance_applied();
+            self.check_role_change(out);
         }
-        self.disk_works();
-        self.data.written(number);
+        self.reset_disk_stall_timer();
+        self.apply_state.on_persisted(ready_number);
     }
 
-    /// Files have the data of these entries.
-    pub fn filed(&mut self, filed: Vec<(Place, bytes::Bytes)>) {
-        self.raft.mut_store().log.take_from_file(filed);
+    /// Replaces entry payloads on the heap with their memory-mapped copies in the WAL.
+    pub fn offload(&mut self, payloads: Vec<(LogId, bytes::Bytes)>) {
+        self.raft.mut_store().log.offload(payloads);
     }
 
-    /// A snapshot of its data is so long.
-    pub fn note_data_bytes(&mut self, bytes: u64) {
-        self.data_bytes = bytes;
+    /// Records the size of the newest snapshot, which bounds the log retained for a member that is catching
+    /// up.
+    pub fn set_snapshot_bytes(&mut self, bytes: u64) {
+        self.snapshot_bytes = bytes;
     }
 
-    /// How sending a snapshot to a member has ended.
-    pub fn snapshot_sent(&mut self, to: u64, arrived: bool) {
+    /// Reports whether a snapshot transfer succeeded. Must be called for every transfer, because the leader
+    /// sends that member no entries until then.
+    pub fn report_snapshot(&mut self, to: u64, succeeded: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
-        self.raft.report_snapshot(to, if arrived { Finish } else { Failure });
+        self.raft.report_snapshot(to, if succeeded { Finish } else { Failure });
     }
 
-    // ---- what goes out ----
+    // ---- outputs ----
 
-    /// Collects what has to be done after whatever came in.
-    pub fn settle(&mut self, now_us: u64, out: &mut Output) {
-        if self.disk_hangs() {
-            self.speak_without_disk(now_us, out);
+    /// Collects all pending work into `out`. Call this after each batch of inputs.
+    pub fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+        if self.is_disk_stalled() {
+            self.drain_without_disk(now_us, out);
         }
         while self.raft.has_ready() {
-            self.take_ready(now_us, out);
+            self.process_one_ready(now_us, out);
         }
-        self.forget_as_witness(out);
-        self.end_recovery(out);
-        self.feed_data(out);
-        self.save_if_due(out);
-        if self.leads() && !self.members.has(self.id) {
+        self.compact_witness_log(out);
+        self.maybe_finish_leader_recovery(out);
+        self.drive_state_machine(out);
+        self.maybe_snapshot(out);
+        if self.is_leader() && !self.membership.contains(self.id) {
             self.step_down(out);
         }
     }
 
-    fn take_ready(&mut self, now_us: u64, out: &mut Output) {
+    fn process_one_ready(&mut self, now_us: u64, out: &mut GroupReady) {
         let mut ready = self.raft.ready();
-        let number = ready.number();
-        let mut write = Write { number, ..Write::default() };
+        let ready_number = ready.number();
+        let mut batch = WalBatch { ready_number, ..WalBatch::default() };
         for message in ready.take_messages() {
-            out.letters.push(self.letter(message));
+            out.messages.push(self.envelope(message));
         }
         if !ready.snapshot().is_empty() {
-            write.install = Some(self.install(ready.snapshot(), number));
+            batch.install_snapshot = Some(self.install_snapshot(ready.snapshot(), ready_number));
         }
         if !ready.entries().is_empty() {
-            write.entries = ready.take_entries();
-            self.raft.mut_store().log.append(&write.entries);
+            batch.entries = ready.take_entries();
+            self.raft.mut_store().log.append(&batch.entries);
         }
         if let Some(state) = ready.hs() {
-            write.state = Some(state.clone());
-            self.raft.mut_store().log.state = state.clone();
+            batch.hard_state = Some(state.clone());
+            self.raft.mut_store().log.hard_state = state.clone();
         }
         for state in ready.take_read_states() {
-            self.round_confirmed(&state.request_ctx, now_us);
+            self.on_heartbeat_quorum(&state.request_ctx, now_us);
         }
         for entry in ready.take_committed_entries() {
-            if self.apply(&entry) {
-                // Whoever was removed may go only when no loss of power brings it back here.
-                self.members.keep_with(number);
-                (write.state, write.sync) = (Some(self.raft.raft.hard_state()), true);
+            if self.apply_conf_change(&entry) {
+                // Fsync the commit index. A removed member may be deleted only when no power loss can undo
+                // its removal here.
+                self.membership.mark_durable_after(ready_number);
+                (batch.hard_state, batch.must_sync) = (Some(self.raft.raft.hard_state()), true);
             }
         }
-        let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
-        write.sync |= self.rules.keep(Rule::SyncMembers) && write.entries.iter().any(is_change);
-        // Changes of the map are few, and what followed from them on other disks cannot be taken back.
-        write.sync |= self.kind == Kind::Agreed && !write.entries.is_empty();
+        let is_conf_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
+        batch.must_sync |=
+            self.rules.is_enabled(SafetyRule::SyncConfChanges) && batch.entries.iter().any(is_conf_change);
+        // Always fsync topology changes: they are rare, and their effects on other disks cannot be undone.
+        batch.must_sync |= self.kind == MemberKind::Meta && !batch.entries.is_empty();
         let messages = ready.take_persisted_messages();
-        self.end_mute(&messages, &mut write);
+        self.maybe_finish_recovery(&messages, &mut batch);
         for message in messages {
-            // A heartbeat asks whether this member lives, not what its disk has.
-            let is_pulse = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-            let letters = if is_pulse { &mut out.letters } else { &mut write.letters };
-            letters.push(self.letter(message));
+            // A heartbeat response proves liveness, not persistence, so it does not wait for the disk.
+            let is_heartbeat_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+            let queue = if is_heartbeat_response { &mut out.messages } else { &mut batch.messages };
+            queue.push(self.envelope(message));
         }
-        if self.saving.is_none() {
-            self.saving = Some(Saving { with: number, saved: self.log().snapshot.at.index });
-            self.disk_works();
+        if self.pending_write.is_none() {
+            self.pending_write = Some(PendingWrite {
+                ready_number: ready_number,
+                snapshot_index: self.log().snapshot.last_included.index,
+            });
+            self.reset_disk_stall_timer();
         }
-        let installs = write.install.is_some();
+        let installs_snapshot = batch.install_snapshot.is_some();
         self.raft.advance_append_async(ready);
-        if installs {
-            self.raft.on_persist_ready(number);
+        if installs_snapshot {
+            // `raft` requires a snapshot to be reported as persisted before the next tick.
+            self.raft.on_persist_ready(ready_number);
         }
-        out.writes.push(write);
-        self.advance();
+        out.wal_batches.push(batch);
+        self.advance_applied();
     }
 
-    /// Tells the crate what was applied: never more than is committed and written here.
-    fn advance(&mut self) {
+    /// Advances the applied index of `raft`, which must not exceed the committed or the persisted index.
+    fn advance_applied(&mut self) {
         let log = &self.raft.raft.raft_log;
-        let upto = self.applied.min(log.persisted).min(log.committed);
-        if upto > log.applied {
-            self.raft.advance_apply_to(upto);
+        let index = self.applied_index.min(log.persisted).min(log.committed);
+        if index > log.applied {
+            self.raft.advance_apply_to(index);
         }
     }
 
-    fn letter(&self, message: Message) -> Letter {
-        self.letter_to(message.to, Word::Raft(Box::new(message)))
+    fn envelope(&self, message: Message) -> RaftMessage {
+        self.envelope_to(message.to, MessageBody::Raft(Box::new(message)))
     }
 
-    fn letter_to(&self, to: u64, word: Word) -> Letter {
+    fn envelope_to(&self, to: u64, body: MessageBody) -> RaftMessage {
         let log = &self.raft.raft.raft_log;
-        let stand = Stand {
-            last: Place { term: log.last_term(), index: log.last_index() },
-            lost: self.log().lost,
-            members_at: self.members.kept_at,
-            // A witness says where its log begins.
-            saved: if self.kind == Kind::Witness { self.log().snapshot.at.index } else { self.saved },
-            shared: if self.leads() { self.shared } else { 0 },
+        let status = SenderStatus {
+            last_id: LogId { term: log.last_term(), index: log.last_index() },
+            lost_tail: self.log().lost_tail,
+            conf_index: self.membership.durable_conf_index,
+            // A witness has no data. It reports the index up to which it may be unable to supply entries.
+            snapshot_index: if self.kind == MemberKind::Witness {
+                self.log().snapshot.last_included.index
+            } else {
+                self.durable_snapshot_index
+            },
+            min_snapshot_index: if self.is_leader() { self.min_snapshot_index } else { 0 },
         };
-        Letter { from: self.id, to, stand, word }
+        RaftMessage { from: self.id, to, status, body }
     }
 
-    /// A snapshot of the leader takes the place of the log.
-    fn install(&mut self, raft: &raft::eraftpb::Snapshot, number: u64) -> Arc<Snapshot> {
-        let metadata = raft.get_metadata();
-        let at = Place { term: metadata.term, index: metadata.index };
-        let members = metadata.get_conf_state().clone();
-        self.members.replace(at.index, members.clone());
-        let snapshot = Arc::new(Snapshot { at, members, data: raft.data.clone() });
-        self.raft.mut_store().log.install(Arc::clone(&snapshot));
-        self.applied = at.index;
-        self.data.replace(at.index, number);
+    /// Replaces the log with a snapshot from the leader. The state machine loads it after the batch
+    /// `ready_number` is written.
+    fn install_snapshot(
+        &mut self,
+        received: &raft::eraftpb::Snapshot,
+        ready_number: u64,
+    ) -> Arc<GroupSnapshot> {
+        let metadata = received.get_metadata();
+        let last_included = LogId { term: metadata.term, index: metadata.index };
+        let conf_state = metadata.get_conf_state().clone();
+        self.membership.reset(last_included.index, conf_state.clone());
+        let snapshot = Arc::new(GroupSnapshot { last_included, conf_state, data: received.data.clone() });
+        self.raft.mut_store().log.install_snapshot(Arc::clone(&snapshot));
+        self.applied_index = last_included.index;
+        self.apply_state.install_snapshot(last_included.index, ready_number);
         snapshot
     }
 
-    /// A committed entry: changes of members take effect, which it tells; the data are looked after
-    /// elsewhere.
-    fn apply(&mut self, entry: &Entry) -> bool {
+    /// Applies a committed entry if it is a configuration change, and returns true in that case. Normal
+    /// entries reach the state machine through `ApplyState`.
+    fn apply_conf_change(&mut self, entry: &Entry) -> bool {
         let changed = match entry.get_entry_type() {
             EntryType::EntryNormal => None,
             EntryType::EntryConfChange => {
@@ -626,69 +669,80 @@ impl Group {
                 parse::<ConfChangeV2>(&entry.data).map(|change| self.raft.apply_conf_change(&change))
             }
         };
-        self.applied = entry.index;
+        self.applied_index = entry.index;
         let Some(Ok(members)) = changed else { return false };
-        self.members.change(entry.index, members);
+        self.membership.push_change(entry.index, members);
         true
     }
 
-    /// Forgets entries that this member needs no longer.
-    fn forget(&mut self, upto: u64, snapshot: Arc<Snapshot>, out: &mut Output) {
-        let forget = upto.min(self.raft.raft.raft_log.applied);
+    /// Makes `snapshot` the current snapshot and compacts the log up to `index`, but not past the applied
+    /// index.
+    fn compact(&mut self, index: u64, snapshot: Arc<GroupSnapshot>, out: &mut GroupReady) {
+        let compact_index = index.min(self.raft.raft.raft_log.applied);
         let log = &mut self.raft.mut_store().log;
         log.snapshot = Arc::clone(&snapshot);
-        log.forget(forget);
-        self.members.forget(snapshot.at.index);
-        out.writes.push(Write { snapshot: Some(snapshot), forget, ..Write::default() });
+        log.compact(compact_index);
+        self.membership.compact(snapshot.last_included.index);
+        out.wal_batches.push(WalBatch { snapshot: Some(snapshot), compact_index, ..WalBatch::default() });
     }
 
-    /// The first entry that stays for members that are a little behind, when those up to `index` are not
-    /// needed any more. To who is being sent a snapshot that is of no use without what follows it, nor is it
-    /// once it has come: a leader keeps as much for it as it would have to send instead.
-    fn first_kept(&self, index: u64) -> u64 {
-        let few = index.saturating_sub(self.settings.entries_kept) + 1;
-        let few = few.max(self.log().first_within(index, self.settings.log_bytes_max / 2));
-        let since = self.ticks.saturating_sub(self.settings.election_ticks as u64);
-        let fetches = |(id, progress): (&u64, &Progress)| {
-            let is_there = *id != self.id && self.members.heard_at(*id) >= since;
+    /// Returns the first index to retain when a snapshot covers the log up to `index`.
+    ///
+    /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
+    /// reachable members still need, in particular those after a snapshot in transfer, which would otherwise
+    /// be obsolete on arrival. That extra log is limited to the size of a snapshot or
+    /// `max_witness_log_bytes`, whichever is larger.
+    fn first_retained_index(&self, index: u64) -> u64 {
+        let baseline = index.saturating_sub(self.config.retained_entries) + 1;
+        let baseline =
+            baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
+        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
+        let next_needed = |(id, progress): (&u64, &Progress)| {
+            let is_reachable = *id != self.id && self.membership.last_seen_tick(*id) >= since;
             let next = match progress.state {
                 ProgressState::Snapshot => progress.pending_snapshot + 1,
                 ProgressState::Probe => progress.next_idx,
                 ProgressState::Replicate => progress.matched + 1,
             };
-            is_there.then_some(next)
+            is_reachable.then_some(next)
         };
-        let fetched = self.raft.raft.prs().iter().filter_map(fetches).min();
-        let most = self.log().first_within(index, self.settings.witness_bytes_max.max(self.data_bytes));
-        fetched.filter(|_| self.leads()).map_or(few, |first| few.min(first.max(most)))
+        let min_needed = self.raft.raft.prs().iter().filter_map(next_needed).min();
+        let limit =
+            self.log().first_index_within(index, self.config.max_witness_log_bytes.max(self.snapshot_bytes));
+        min_needed.filter(|_| self.is_leader()).map_or(baseline, |first| baseline.min(first.max(limit)))
     }
 
-    /// A witness forgets what every member with data has saved. Its snapshot is only a place and the members
-    /// there.
-    fn forget_as_witness(&mut self, out: &mut Output) {
-        const AT_ONCE: u64 = 16;
-        if self.kind != Kind::Witness {
+    /// Compacts a witness's log up to the index that every data member has in a snapshot, or further if the
+    /// log exceeds `max_witness_log_bytes`. A witness's snapshot holds only a log ID and the membership.
+    fn compact_witness_log(&mut self, out: &mut GroupReady) {
+        const MIN_COMPACTION_ENTRIES: u64 = 16;
+        if self.kind != MemberKind::Witness {
             return;
         }
         let applied = self.raft.raft.raft_log.applied;
-        let upto = match self.rules.keep(Rule::WitnessKeepsLog) {
+        let index = match self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
             true => {
-                // Each time takes new files: it makes room for a while.
-                let most = self.settings.witness_bytes_max;
-                let stays = if self.log().bytes_behind(0) > most { most - most / 8 } else { most };
-                // One entry alone may be longer than that.
-                let too_old = self.log().first_within(applied, stays).saturating_sub(2);
-                (self.first_kept(self.shared) - 1).max(too_old).min(applied)
+                // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
+                let max_bytes = self.config.max_witness_log_bytes;
+                let keep_bytes =
+                    if self.log().bytes_after(0) > max_bytes { max_bytes - max_bytes / 8 } else { max_bytes };
+                // Keep the last entries even if one of them alone exceeds the limit.
+                let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
+                (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)
             }
             false => applied,
         };
-        if upto <= self.log().base.index + AT_ONCE || applied != self.applied {
+        if index <= self.log().base.index + MIN_COMPACTION_ENTRIES || applied != self.applied_index {
             return;
         }
         let Some(term) = self.log().term_of(applied) else { return };
-        let at = Place { term, index: applied };
-        let snapshot = Snapshot { at, members: self.members.now().clone(), data: bytes::Bytes::new() };
-        self.forget(upto, Arc::new(snapshot), out);
+        let last_included = LogId { term, index: applied };
+        let snapshot = GroupSnapshot {
+            last_included,
+            conf_state: self.membership.current().clone(),
+            data: bytes::Bytes::new(),
+        };
+        self.compact(index, Arc::new(snapshot), out);
     }
 }
 

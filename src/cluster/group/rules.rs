@@ -1,61 +1,61 @@
-//! The rules that keep a group safe, by name. The product keeps them all; a test switches one off to show
-//! what breaks without it.
+//! The safety mechanisms that this crate adds to Raft. Production builds always enable all of them. The
+//! simulator disables one at a time to show that each is necessary.
 
-/// A rule that can be switched off in tests.
+/// A safety mechanism that the simulator can disable. `docs/design/cluster.md` explains why each is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
-    /// Who steps down answers nobody any more with what it held back.
+pub enum SafetyRule {
+    /// A primary that steps down never sends the replies that it was holding.
     Fence,
-    /// A new primary serves nothing before it has applied all that its predecessors had committed.
-    ApplyFirst,
-    /// Reads are answered only under a lease, or after another round with the majority.
+    /// A new leader serves only after it has applied all entries committed in earlier terms.
+    ApplyBeforeServing,
+    /// A read requires a valid lease or waits until a later entry is committed.
     Lease,
-    /// A lease counts from the moment its heartbeats were sent.
-    LeaseFromSending,
-    /// Who restarts grants no vote for one election timeout: it may have granted a lease.
-    DeafAtStart,
-    /// No lease once a hand-over was tried in a term.
-    NoLeaseAfterHandOver,
-    /// What was executed and did not become an entry is undone.
-    Undo,
-    /// The commit index is kept no more durably than the log.
-    CommitWithLog,
-    /// A snapshot counts only once everything in it is committed.
-    SnapshotOfCommitted,
-    /// A snapshot names the members at its index, not those of today.
-    MembersOfSnapshot,
-    /// A witness keeps what some member lacks.
+    /// The lease starts when the heartbeat was sent, not when the responses arrived.
+    LeaseFromSendTime,
+    /// A restarted member ignores vote requests for one election timeout, because it may have granted a
+    /// lease.
+    VoteBlackout,
+    /// No lease is used in a term in which a leadership transfer was attempted.
+    NoLeaseAfterTransfer,
+    /// Writes that were executed but not committed are undone by reloading the state machine.
+    UndoUncommitted,
+    /// The commit index is never more durable than the entries that it covers.
+    CommitIndexWithLog,
+    /// A snapshot is adopted only after its last index is committed.
+    SnapshotAfterCommit,
+    /// A snapshot records the membership at its index, not the current one.
+    SnapshotMembership,
+    /// A witness retains the entries that a data member may still need.
     WitnessKeepsLog,
-    /// A witness that leads hands over.
-    WitnessHandsOver,
-    /// Entries about members are synced before they are acknowledged.
-    SyncMembers,
-    /// A removed member stands by until all the others know of its removal.
-    FarewellLast,
-    /// Who lost the end of its log stays mute until it has all of it again.
-    Mute,
-    /// Votes of members that lost the end of their logs count only when all have answered.
-    VotesOfMute,
+    /// A leader that cannot serve, such as a witness, transfers leadership.
+    WitnessTransfers,
+    /// Configuration changes are fsynced before they are acknowledged.
+    SyncConfChanges,
+    /// A removed member keeps running until all remaining voters have durably committed its removal.
+    DelayRemoval,
+    /// A member that may have lost its WAL tail has the leader reset its progress, and is recovering until it
+    /// has caught up.
+    RecoverLostTail,
+    /// An election can rely on the votes of recovering members only after all voters have responded.
+    RecoveringVotes,
 }
 
-/// The rules that are kept.
+/// The set of enabled [`SafetyRule`]s. Zero-sized outside tests, where all rules are enabled.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Rules {
-    /// The one that a test has switched off.
+pub struct SafetyRules {
+    /// The rule that a test has disabled.
     #[cfg(test)]
-    pub broken: Option<Rule>,
+    pub disabled: Option<SafetyRule>,
 }
 
-impl Rules {
-    /// Whether a rule is kept.
+impl SafetyRules {
     #[cfg(not(test))]
-    pub const fn keep(self, _rule: Rule) -> bool {
+    pub const fn is_enabled(self, _rule: SafetyRule) -> bool {
         true
     }
 
-    /// Whether a rule is kept.
     #[cfg(test)]
-    pub fn keep(self, rule: Rule) -> bool {
-        self.broken != Some(rule)
+    pub fn is_enabled(self, rule: SafetyRule) -> bool {
+        self.disabled != Some(rule)
     }
 }

@@ -1,156 +1,177 @@
-//! What follows from a disk that is slow, hangs or is full:
+//! Handling of slow, stalled or full disks and of lagging replicas.
 //!
-//! - A member whose disk hangs is as good as gone: it answers nobody and stands for nothing, and nothing
-//!   piles up for its disk that nobody needs later. If it leads, others are asked to take over.
-//! - A member that is only slow is waited for: a witness keeps only so much of the log for it, and without
-//!   that it could not take over.
-//! - A replica whose data stay behind does not show them.
+//! - A follower whose disk is stalled behaves as if it were down: it neither responds nor campaigns, and it
+//!   queues no new writes for messages that would be obsolete. A primary with a stalled disk invites replicas
+//!   to take over.
+//! - The primary stalls writes for a replica that is slow but making progress. A witness retains only a
+//!   bounded log, so a replica that lags further could not take over.
+//! - A replica whose data lags by several seconds stops serving reads.
 
-use super::{Follower, Group, Output};
+use super::{Follower, GroupReady, RaftGroup};
 use raft::StateRole;
 use std::mem::take;
 
-/// Bytes that even a slow disk takes in a tick.
+/// Throughput assumed of even a slow disk. Extends the stall timeout for large writes.
 const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 
-/// A member that could take over, and has had all of the log.
+/// A replica that may become primary and has caught up before. The primary limits how far it runs ahead of
+/// the most advanced candidate.
 #[derive(Clone, Copy)]
-pub struct Heir {
+pub struct FailoverCandidate {
     id: u64,
-    /// Up to where it has the log.
-    has: u64,
-    /// The tick at which it last got further, or lacked next to nothing.
-    tick: u64,
+    /// The candidate's Raft match index.
+    match_index: u64,
+    /// The tick at which the candidate last made progress or was caught up.
+    progress_tick: u64,
 }
 
-/// How old a replica's data are, by where its leader's log ended at some time.
+/// Measures how stale a replica is: it samples the leader's last index from a heartbeat, and times how long
+/// the replica takes to apply the log up to that index.
 #[derive(Default)]
-pub struct Glimpse {
-    /// The term of that leader.
+pub struct StalenessProbe {
+    /// The term of the sampled leader.
     term: u64,
-    /// The last entry then; 0: it has heard no leader yet.
-    last: u64,
-    tick: u64,
-    /// Whether it soon had all that there was when it looked the last time.
-    was_in_time: bool,
+    /// The sampled last index, or 0 if there is no sample yet.
+    last_index: u64,
+    /// The tick at which the sample was taken.
+    sample_tick: u64,
+    /// The previous sample was reached within the stall timeout.
+    was_on_time: bool,
 }
 
-impl Group {
-    /// Ticks after which a disk that has done nothing hangs, and data are old.
-    fn late_ticks(&self) -> u64 {
-        10 * self.settings.election_ticks as u64
+impl RaftGroup {
+    /// Returns the time after which a disk without progress is stalled and a lagging replica is stale.
+    fn stall_timeout_ticks(&self) -> u64 {
+        10 * self.config.election_ticks as u64
     }
 
-    // ---- a disk that hangs ----
+    // ---- disk stalls ----
 
-    /// The disk does something, perhaps for another group, or begins to. What is long may take longer.
-    pub fn disk_works(&mut self) {
-        let waits = self.log().bytes_behind(self.raft.raft.raft_log.persisted);
-        self.disk_due = self.ticks + self.late_ticks() + waits / DISK_BYTES_PER_TICK;
+    /// Restarts the disk stall timer, because a write was submitted or completed, possibly for another group.
+    /// The timeout grows with the amount of unpersisted data.
+    pub fn reset_disk_stall_timer(&mut self) {
+        let unpersisted = self.log().bytes_after(self.raft.raft.raft_log.persisted);
+        self.disk_stall_tick = self.ticks + self.stall_timeout_ticks() + unpersisted / DISK_BYTES_PER_TICK;
     }
 
-    /// Whether its disk has done nothing for so long that it is full or broken, and not just slow.
-    pub fn disk_hangs(&self) -> bool {
-        self.saving.is_some() && self.ticks >= self.disk_due
+    /// Returns true if a pending write has made no progress for so long that the disk is presumably full or
+    /// broken.
+    pub fn is_disk_stalled(&self) -> bool {
+        self.pending_write.is_some() && self.ticks >= self.disk_stall_tick
     }
 
-    /// Keeps what is only said from a disk that hangs. A leader may say it at once, and what others would say
-    /// is of no use any more when it is written.
-    pub(super) fn speak_without_disk(&mut self, now_us: u64, out: &mut Output) {
+    /// Drains outgoing messages without creating a `Ready`, so that no batches pile up for a stalled disk. A
+    /// leader's messages need no persistence and are sent. A follower's would be obsolete by the time they
+    /// could be sent, and are dropped.
+    pub(super) fn drain_without_disk(&mut self, now_us: u64, out: &mut GroupReady) {
         let messages = take(&mut self.raft.raft.msgs);
         if self.raft.raft.state == StateRole::Leader {
-            out.letters.extend(messages.into_iter().map(|message| self.letter(message)));
+            out.messages.extend(messages.into_iter().map(|message| self.envelope(message)));
             for state in take(&mut self.raft.raft.read_states) {
-                self.round_confirmed(&state.request_ctx, now_us);
+                self.on_heartbeat_quorum(&state.request_ctx, now_us);
             }
         }
     }
 
-    /// Members that could lead, and be elected, instead of a primary whose disk hangs, or is much slower than
-    /// those of a majority.
-    pub fn quicker_members(&self) -> Vec<u64> {
+    /// Returns the members that should be invited to take over because this primary's disk is stalled or far
+    /// behind the quorum. The result is empty if the disk keeps up or no successor could be elected without
+    /// this member.
+    pub fn faster_successors(&self) -> Vec<u64> {
         let log = &self.raft.raft.raft_log;
-        let bytes_behind = |index| self.log().bytes_behind(index);
-        let lack = bytes_behind(log.persisted).saturating_sub(bytes_behind(log.committed));
-        // Who shares its disk cannot vote either, and is silent by then.
-        let is_sure = self.ticks >= self.disk_due + 2 * self.settings.election_ticks as u64;
-        let lags = lack > self.settings.waiting_bytes_max / 4 || (self.disk_hangs() && is_sure);
-        if !lags || !self.serves() || !self.is_dispensable() {
+        let bytes_after = |index| self.log().bytes_after(index);
+        let disk_lag = bytes_after(log.persisted).saturating_sub(bytes_after(log.committed));
+        // Wait two more election timeouts. A voter that shares this disk will have stopped responding by then
+        // and no longer count toward the quorum.
+        let stall_confirmed = self.ticks >= self.disk_stall_tick + 2 * self.config.election_ticks as u64;
+        let lags =
+            disk_lag > self.config.max_pending_bytes / 4 || (self.is_disk_stalled() && stall_confirmed);
+        if !lags || !self.is_serving() || !self.has_quorum_without_self() {
             return Vec::new();
         }
-        // What it lacks has to arrive while nobody leads.
-        let is_near = |matched| bytes_behind(matched) <= self.settings.waiting_bytes_max / 32;
-        let fit = self.successors().into_iter();
-        fit.filter(|(matched, _)| *matched >= log.committed && is_near(*matched)).map(|(_, id)| id).collect()
+        // Writes are paused while the successor catches up, so it must be nearly up to date.
+        let is_close = |matched| bytes_after(matched) <= self.config.max_pending_bytes / 32;
+        let successors = self.successors().into_iter();
+        successors
+            .filter(|(matched, _)| *matched >= log.committed && is_close(*matched))
+            .map(|(_, id)| id)
+            .collect()
     }
 
-    // ---- who is slow ----
+    // ---- backpressure ----
 
-    /// Whether so much of what this primary did waits in memory, for its disk or for a majority, or is yet to
-    /// come to who would take over, that it should do no more for now; `held`: whether it was so before.
-    pub fn is_swamped(&self, held: bool) -> bool {
-        let most = self.settings.waiting_bytes_max / if held { 2 } else { 1 };
-        let waits = self.log().bytes_behind(self.raft.raft.raft_log.applied) > most;
-        self.serves() && (waits || self.bytes_ahead_of_heirs() > most / 4)
+    /// Returns true if this primary should stall writes, because too much of its log is unpersisted,
+    /// uncommitted or missing on the failover candidates. If writes are `already_stalled`, the limits are
+    /// halved for hysteresis.
+    pub fn should_stall_writes(&self, already_stalled: bool) -> bool {
+        let limit = self.config.max_pending_bytes / if already_stalled { 2 } else { 1 };
+        let over_limit = self.log().bytes_after(self.raft.raft.raft_log.applied) > limit;
+        self.is_serving() && (over_limit || self.candidate_lag_bytes() > limit / 4)
     }
 
-    /// What all lack who would take over, if there is anybody.
-    fn bytes_ahead_of_heirs(&self) -> u64 {
-        let heirs = self.led.iter().flat_map(|led| &led.heirs);
-        heirs.map(|heir| heir.has).max().map_or(0, |has| self.log().bytes_behind(has))
+    /// Returns by how many bytes the most advanced failover candidate lags, or 0 if there is no candidate.
+    fn candidate_lag_bytes(&self) -> u64 {
+        let candidates = self.leader_state.iter().flat_map(|leader_state| &leader_state.failover_candidates);
+        candidates
+            .map(|candidate| candidate.match_index)
+            .max()
+            .map_or(0, |match_index| self.log().bytes_after(match_index))
     }
 
-    /// Who has caught up is waited for while it is there and gets further; who comes back is not, before it
-    /// has done so again.
-    pub(super) fn review_heirs(&mut self) {
-        let Some(led) = &self.led else { return };
-        let (tick, late_ticks, followers) = (self.ticks, self.late_ticks(), self.followers());
-        let patience_us = self.settings.election_ticks as u64 * self.settings.tick_us;
-        let heir = |(has, id): (u64, u64)| {
-            let is_there = |follower: &&Follower| follower.id == id && follower.silent_us <= patience_us;
-            let follower = followers.iter().find(is_there)?;
-            let before = led.heirs.iter().find(|heir| heir.id == id);
-            if follower.is_full || before.is_some_and(|heir| heir.has < has) {
-                return Some(Heir { id, has, tick });
+    /// Updates the failover candidates. A replica becomes one by catching up, and remains one while it is
+    /// reachable and makes progress. After dropping out, it must catch up again.
+    pub(super) fn update_failover_candidates(&mut self) {
+        let Some(leader_state) = &self.leader_state else { return };
+        let (now, stall_timeout_ticks, followers) =
+            (self.ticks, self.stall_timeout_ticks(), self.followers());
+        let timeout_us = self.config.election_ticks as u64 * self.config.tick_us;
+        let candidate = |(match_index, id): (u64, u64)| {
+            let is_reachable = |follower: &&Follower| follower.id == id && follower.idle_us <= timeout_us;
+            let follower = followers.iter().find(is_reachable)?;
+            let previous = leader_state.failover_candidates.iter().find(|candidate| candidate.id == id);
+            if follower.is_online || previous.is_some_and(|candidate| candidate.match_index < match_index) {
+                return Some(FailoverCandidate { id, match_index, progress_tick: now });
             }
-            before.filter(|heir| tick <= heir.tick + late_ticks).copied()
+            previous.filter(|candidate| now <= candidate.progress_tick + stall_timeout_ticks).copied()
         };
-        let heirs = self.successors().into_iter().filter_map(heir).collect();
-        self.led.as_mut().expect("it leads").heirs = heirs;
+        let candidates = self.successors().into_iter().filter_map(candidate).collect();
+        self.leader_state.as_mut().expect("this member is the leader").failover_candidates = candidates;
     }
 
-    /// Whether so much waits in memory for the disk of this member that it takes no more from its leader.
-    pub(super) fn is_behind_with_writing(&self) -> bool {
+    /// Returns true if this follower has so many unpersisted bytes that it must drop further appends.
+    pub(super) fn is_wal_backlog_full(&self) -> bool {
         let log = &self.raft.raft.raft_log;
-        !self.leads() && self.log().bytes_behind(log.persisted) > self.settings.waiting_bytes_max
+        !self.is_leader() && self.log().bytes_after(log.persisted) > self.config.max_pending_bytes
     }
 
-    // ---- whose data are old ----
+    // ---- replica staleness ----
 
-    /// The leader of a term says where its log ends.
-    pub(super) fn look_at_leader(&mut self, term: u64, last: u64) {
-        if term > self.glimpse.term {
-            // It need not have all that the one before it had.
-            (self.glimpse.term, self.glimpse.last) = (term, self.glimpse.last.min(last));
+    /// Handles the leader's last index from a heartbeat. Takes a new sample once the previous one has been
+    /// applied.
+    pub(super) fn sample_leader_index(&mut self, term: u64, last_index: u64) {
+        if term > self.staleness.term {
+            // A new leader's log may be shorter than the sampled one.
+            (self.staleness.term, self.staleness.last_index) =
+                (term, self.staleness.last_index.min(last_index));
         }
-        let before = self.glimpse.last;
-        if self.data.has(before) {
-            let was_in_time = before > 0 && !self.is_late();
-            self.glimpse = Glimpse { term, last, tick: self.ticks, was_in_time };
+        let previous = self.staleness.last_index;
+        if self.apply_state.has_applied(previous) {
+            let was_on_time = previous > 0 && !self.is_sample_overdue();
+            self.staleness = StalenessProbe { term, last_index, sample_tick: self.ticks, was_on_time };
         }
     }
 
-    fn is_late(&self) -> bool {
-        self.ticks > self.glimpse.tick + self.late_ticks()
+    fn is_sample_overdue(&self) -> bool {
+        self.ticks > self.staleness.sample_tick + self.stall_timeout_ticks()
     }
 
-    /// Whether its data are a little old at most.
+    /// Returns true if this member is the leader, or its data lags by at most the stall timeout.
     pub fn has_caught_up(&self) -> bool {
-        self.leads() || (self.glimpse.was_in_time && !self.is_late())
+        self.is_leader() || (self.staleness.was_on_time && !self.is_sample_overdue())
     }
 
-    /// It was out of touch: what it has heard of before tells nothing of how old its data are.
-    pub fn lose_touch(&mut self) {
-        self.glimpse = Glimpse::default();
+    /// Discards the staleness sample after contact with the leader was lost, because it no longer bounds the
+    /// lag.
+    pub fn reset_staleness_probe(&mut self) {
+        self.staleness = StalenessProbe::default();
     }
 }

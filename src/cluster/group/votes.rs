@@ -1,262 +1,284 @@
-//! Which votes count. A member that lost power may lack entries that it had acknowledged (unless each was
-//! synced): it keeps its number and its data, but is *mute* until it has all of the log again: no vote of its
-//! own weight, no acknowledgement that counts. Where power was lost everywhere, nobody would be left to vote:
-//! then the votes of mute members count once **all** members have answered and none has a newer log.
+//! Elections and catch-up when members may have lost acknowledged entries.
+//!
+//! Standard Raft fsyncs entries before acknowledging them. Unless `appendfsync` is `always`, a shard member
+//! acknowledges after `write`, so a power loss can remove the tail of its log. Such a member keeps its ID and
+//! data but is *recovering* until it has caught up: the leader discards its earlier acknowledgments, and its
+//! vote does not prove that a candidate has all committed entries.
+//!
+//! If a majority is recovering, no such proof is possible. A candidate then wins only after **all** voters
+//! have responded and none has a more up-to-date log.
 
-use super::rules::Rule;
-use super::{Event, Group, Kind, Output, Stand, Word, Write};
+use super::rules::SafetyRule;
+use super::{GroupEvent, GroupReady, MemberKind, MessageBody, RaftGroup, SenderStatus, WalBatch};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A member that may lack what it had acknowledged.
+/// The state of a member that may be missing entries that it acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub struct Mute {
-    /// Its question to the leader.
-    number: u64,
-    /// Who seems to lead: a newcomer knows no members yet. 0: nobody.
-    heard: u64,
-    /// The leader that has answered: its number, its term, and the last entry that was there then.
-    follows: Option<(u64, u64, u64)>,
+pub struct RecoveryState {
+    /// ID of the current recovery request.
+    request_id: u64,
+    /// The apparent leader, or 0. Needed because a member without a log has no membership to send requests
+    /// to.
+    leader_hint: u64,
+    /// From the recovery response: the leader's member ID, its term and its last index.
+    target: Option<(u64, u64, u64)>,
 }
 
-impl Mute {
-    pub fn new(number: u64) -> Mute {
-        Mute { number, heard: 0, follows: None }
+impl RecoveryState {
+    pub fn new(request_id: u64) -> RecoveryState {
+        RecoveryState { request_id, leader_hint: 0, target: None }
     }
 }
 
-/// The answers to one round of asking for votes.
+/// The responses to one round of PreVote or RequestVote. Granted votes are withheld from `raft` until they
+/// are safe to count.
 #[derive(Default)]
-pub struct Poll {
-    /// Rounds of asking before an election.
-    pub rounds: u64,
-    of: (u64, bool, u64),
-    answers: BTreeMap<u64, Stand>,
-    yes: BTreeSet<u64>,
-    /// Votes that the crate has not seen: they do not count yet.
-    held: Vec<Message>,
-    /// The term in which so many members were mute that writes may be missing.
+pub struct VoteTally {
+    /// Number of PreVote rounds started. PreVote does not increase the term, so this distinguishes its
+    /// rounds.
+    pub pre_vote_rounds: u64,
+    /// The round being tallied: term, whether it is a PreVote, and the PreVote round number.
+    round: (u64, bool, u64),
+    responses: BTreeMap<u64, SenderStatus>,
+    granted: BTreeSet<u64>,
+    /// Granted votes that have not been passed to `raft` yet.
+    withheld: Vec<Message>,
+    /// The term whose election relied on recovering voters, or 0.
     lossy_term: u64,
 }
 
-/// What the votes that came amount to.
+/// Whether the votes received so far may be counted.
 #[derive(PartialEq, Eq)]
-enum Verdict {
-    /// Others have to answer first.
-    Open,
-    /// Nothing that was acknowledged can be missing.
-    Whole,
-    /// It is the best there is.
+enum VoteResult {
+    /// More responses are needed.
+    Pending,
+    /// The candidate has every committed entry.
+    Safe,
+    /// The candidate has the most up-to-date surviving log, but committed entries may have been lost.
     Lossy,
 }
 
-impl Group {
-    // ---- a mute member comes back ----
+impl RaftGroup {
+    // ---- recovery ----
 
-    /// A mute member asks who leads where the log ends; one that was removed, whether it may go.
-    pub(super) fn ask_leader(&self, out: &mut Output) {
-        let (number, heard) = match self.mute {
-            Some(Mute { number, heard, follows: None }) => (number, heard),
+    /// Sends a recovery request to all other members while this member is recovering and has no response yet.
+    /// A removed member does the same, to learn when it may shut down.
+    pub(super) fn send_recovery_requests(&self, out: &mut GroupReady) {
+        let (request_id, leader_hint) = match self.recovery {
+            Some(RecoveryState { request_id, leader_hint, target: None }) => (request_id, leader_hint),
             None if self.was_removed() => (0, 0),
             _ => return,
         };
-        let mut others = self.members.all();
-        others.insert(heard);
+        let mut others = self.membership.all_ids();
+        others.insert(leader_hint);
         let others = others.into_iter().filter(|id| *id != self.id && *id != 0);
-        out.letters.extend(others.map(|id| self.letter_to(id, Word::Hello(number))));
+        out.messages.extend(others.map(|id| self.envelope_to(id, MessageBody::RecoveryRequest(request_id))));
     }
 
     fn was_removed(&self) -> bool {
-        !self.members.has(self.id) && !self.members.all().is_empty()
+        !self.membership.contains(self.id) && !self.membership.all_ids().is_empty()
     }
 
-    /// The leader answers a mute member, and forgets what that had acknowledged before.
-    pub(super) fn welcome(&mut self, from: u64, number: u64, out: &mut Output) {
-        if !self.leads() {
+    /// Handles a recovery request on the leader: resets the member's progress, which discards its earlier
+    /// acknowledgments, and responds with the last index.
+    pub(super) fn on_recovery_request(&mut self, from: u64, request_id: u64, out: &mut GroupReady) {
+        if !self.is_leader() {
             return;
         }
-        if !self.members.has(from) {
-            return self.bid_farewell(from, out);
+        if !self.membership.contains(from) {
+            return self.maybe_notify_removed(from, out);
         }
-        let (last, term) = (self.raft.raft.raft_log.last_index(), self.raft.raft.term);
+        let (last_index, term) = (self.raft.raft.raft_log.last_index(), self.raft.raft.term);
         let Some(progress) = self.raft.raft.mut_prs().get_mut(from) else { return };
         progress.matched = 0;
         progress.become_probe();
-        progress.next_idx = last + 1;
-        out.letters.push(self.letter_to(from, Word::Welcome { number, term, last }));
+        progress.next_idx = last_index + 1;
+        out.messages
+            .push(self.envelope_to(from, MessageBody::RecoveryResponse { request_id, term, last_index }));
     }
 
-    pub(super) fn welcomed(&mut self, from: u64, number: u64, term: u64, last: u64) {
-        let own = self.raft.raft.term;
-        if let Some(mute) = &mut self.mute
-            && mute.number == number
-            && mute.follows.is_none()
-            && term >= own
+    pub(super) fn on_recovery_response(&mut self, from: u64, request_id: u64, term: u64, last_index: u64) {
+        let local_term = self.raft.raft.term;
+        if let Some(recovery) = &mut self.recovery
+            && recovery.request_id == request_id
+            && recovery.target.is_none()
+            && term >= local_term
         {
-            mute.follows = Some((from, term, last));
+            recovery.target = Some((from, term, last_index));
         }
     }
 
-    /// Whether a message of the crate may be heard. A mute member hears a leader only once that knows of it.
-    pub(super) fn may_hear(&mut self, message: &mut Message) -> bool {
+    /// Returns true if a message may be passed to `raft`. A recovering member accepts messages from a leader
+    /// only after that leader has reset its progress.
+    pub(super) fn should_accept(&mut self, message: &mut Message) -> bool {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot, MsgTimeoutNow};
-        let kind = message.get_msg_type();
-        let (own, last) = (self.raft.raft.term, self.raft.raft.raft_log.last_index());
-        if kind == MsgHeartbeat {
-            // It may be meant for an older member of this number: the crate panics when it is told of more
-            // than there is.
-            message.commit = message.commit.min(last);
+        let msg_type = message.get_msg_type();
+        let (local_term, last_index) = (self.raft.raft.term, self.raft.raft.raft_log.last_index());
+        if msg_type == MsgHeartbeat {
+            // The leader may remember a match index for entries that this member no longer has, and `raft`
+            // panics on a commit index beyond its log.
+            message.commit = message.commit.min(last_index);
         }
-        let Some(mute) = &mut self.mute else { return true };
-        if kind == MsgTimeoutNow {
+        let Some(recovery) = &mut self.recovery else { return true };
+        if msg_type == MsgTimeoutNow {
             return false;
         }
-        // An older leader gets the crate's answer, and steps down.
-        if !matches!(kind, MsgAppend | MsgHeartbeat | MsgSnapshot) || message.term < own {
+        // Let `raft` respond to a stale leader, which makes that leader step down.
+        if !matches!(msg_type, MsgAppend | MsgHeartbeat | MsgSnapshot) || message.term < local_term {
             return true;
         }
-        let Some((leader, term, _)) = mute.follows else {
-            mute.heard = message.from;
+        let Some((leader, term, _)) = recovery.target else {
+            recovery.leader_hint = message.from;
             self.raft.raft.election_elapsed = 0;
             return false;
         };
         if message.term > term {
-            self.questions += 1;
-            *mute = Mute::new(self.questions);
+            self.recovery_request_id += 1;
+            *recovery = RecoveryState::new(self.recovery_request_id);
             return false;
         }
         message.from == leader && message.term == term
     }
 
-    /// In a new term a mute member has to ask again.
-    pub(super) fn mute_until_known(&mut self) {
+    /// Restarts recovery if the term has advanced, because the response of the previous leader no longer
+    /// applies.
+    pub(super) fn restart_recovery_on_new_term(&mut self) {
         let term = self.raft.raft.term;
-        if let Some(Mute { follows: Some((_, known, _)), .. }) = self.mute
-            && term > known
+        if let Some(RecoveryState { target: Some((_, target_term, _)), .. }) = self.recovery
+            && term > target_term
         {
-            self.questions += 1;
-            self.mute = Some(Mute::new(self.questions));
+            self.recovery_request_id += 1;
+            self.recovery = Some(RecoveryState::new(self.recovery_request_id));
         }
     }
 
-    /// A mute member is whole again when it acknowledges all that the leader had when it answered.
-    pub(super) fn end_mute(&mut self, messages: &[Message], write: &mut Write) {
-        let Some(Mute { follows: Some((leader, term, last)), .. }) = self.mute else { return };
-        let is_last = |message: &Message| {
+    /// Ends recovery when `messages` acknowledge the last index from the recovery response.
+    pub(super) fn maybe_finish_recovery(&mut self, messages: &[Message], batch: &mut WalBatch) {
+        let Some(RecoveryState { target: Some((leader, term, last_index)), .. }) = self.recovery else {
+            return;
+        };
+        let acks_target = |message: &Message| {
             message.get_msg_type() == MessageType::MsgAppendResponse
                 && (message.to, message.term, message.reject) == (leader, term, false)
-                && message.index >= last
+                && message.index >= last_index
         };
-        if messages.iter().any(is_last) {
-            self.be_whole(write);
-            // As after a restart: it may have granted a lease before it lost power.
-            self.deaf_ticks = self.settings.election_ticks + 1;
+        if messages.iter().any(acks_target) {
+            self.finish_recovery(batch);
+            // As after a restart, the member may have granted a lease before it lost power.
+            self.vote_blackout_ticks = self.config.election_ticks + 1;
         }
     }
 
-    fn be_whole(&mut self, write: &mut Write) {
-        self.mute = None;
-        self.raft.mut_store().log.lost = false;
-        write.lost = Some(false);
+    fn finish_recovery(&mut self, batch: &mut WalBatch) {
+        self.recovery = None;
+        self.raft.mut_store().log.lost_tail = false;
+        batch.lost_tail = Some(false);
     }
 
-    /// A leader that was elected although it may lack something is whole once its first entry is committed:
-    /// its log is the group's now.
-    pub(super) fn end_recovery(&mut self, out: &mut Output) {
-        let committed = self.committed();
-        if self.log().lost && self.led.as_ref().is_some_and(|led| committed >= led.first) {
-            let mut write = Write::default();
-            self.be_whole(&mut write);
-            out.writes.push(write);
+    /// Clears the lost-tail flag of a leader once its first entry is committed, because its log is now
+    /// authoritative.
+    pub(super) fn maybe_finish_leader_recovery(&mut self, out: &mut GroupReady) {
+        let committed = self.commit_index();
+        if self.log().lost_tail
+            && self.leader_state.as_ref().is_some_and(|leader_state| committed >= leader_state.first_index)
+        {
+            let mut batch = WalBatch::default();
+            self.finish_recovery(&mut batch);
+            out.wal_batches.push(batch);
         }
     }
 
-    // ---- an election ----
+    // ---- elections ----
 
-    /// A vote goes to the crate only when it is lawful.
-    pub(super) fn hear_vote(&mut self, message: Message, stand: Stand) {
+    /// Tallies a vote response. Rejections reach `raft` immediately, and granted votes once they are safe to
+    /// count.
+    pub(super) fn on_vote_response(&mut self, message: Message, status: SenderStatus) {
         let (term, state) = (self.raft.raft.term, self.raft.raft.state);
-        let kind = message.get_msg_type();
-        let expected =
-            match state {
-                StateRole::PreCandidate if kind == MessageType::MsgRequestPreVoteResponse => {
-                    if message.reject { message.term <= term } else { message.term == term + 1 }
-                }
-                StateRole::Candidate => kind == MessageType::MsgRequestVoteResponse && message.term == term,
-                _ => false,
-            };
+        let msg_type = message.get_msg_type();
+        let expected = match state {
+            StateRole::PreCandidate if msg_type == MessageType::MsgRequestPreVoteResponse => {
+                if message.reject { message.term <= term } else { message.term == term + 1 }
+            }
+            StateRole::Candidate => msg_type == MessageType::MsgRequestVoteResponse && message.term == term,
+            _ => false,
+        };
         if !expected {
-            return self.step(message);
+            return self.step_raft(message);
         }
-        let asks_before = state == StateRole::PreCandidate;
-        let of = (term, asks_before, if asks_before { self.poll.rounds } else { 0 });
-        if self.poll.of != of {
-            self.poll = Poll { of, rounds: self.poll.rounds, ..Poll::default() };
+        let is_pre_vote = state == StateRole::PreCandidate;
+        let round = (term, is_pre_vote, if is_pre_vote { self.tally.pre_vote_rounds } else { 0 });
+        if self.tally.round != round {
+            self.tally =
+                VoteTally { round, pre_vote_rounds: self.tally.pre_vote_rounds, ..VoteTally::default() };
         }
-        self.poll.answers.insert(message.from, stand);
+        self.tally.responses.insert(message.from, status);
         if message.reject {
-            self.step(message);
+            self.step_raft(message);
             if self.raft.raft.state != state {
                 return;
             }
         } else {
-            self.poll.yes.insert(message.from);
-            self.poll.held.push(message);
+            self.tally.granted.insert(message.from);
+            self.tally.withheld.push(message);
         }
-        match self.judge() {
-            Verdict::Open => return,
-            Verdict::Whole => self.poll.lossy_term = 0,
-            Verdict::Lossy => self.poll.lossy_term = term,
+        match self.evaluate_votes() {
+            VoteResult::Pending => return,
+            VoteResult::Safe => self.tally.lossy_term = 0,
+            VoteResult::Lossy => self.tally.lossy_term = term,
         }
-        for vote in std::mem::take(&mut self.poll.held) {
-            self.step(vote);
+        for vote in std::mem::take(&mut self.tally.withheld) {
+            self.step_raft(vote);
         }
     }
 
-    fn judge(&self) -> Verdict {
-        if !self.rules.keep(Rule::VotesOfMute) {
-            return Verdict::Whole;
+    /// Decides whether the tallied votes preserve the Leader Completeness Property (Raft paper, section 5.4).
+    /// This is an extra condition: `raft` still requires a majority.
+    fn evaluate_votes(&self) -> VoteResult {
+        if !self.rules.is_enabled(SafetyRule::RecoveringVotes) {
+            return VoteResult::Safe;
         }
-        let (answers, members) = (&self.poll.answers, self.members.now());
-        let own_lost = self.log().lost;
-        let is_lost = |id: u64| match id == self.id {
-            true => own_lost,
-            false => answers.get(&id).is_some_and(|stand| stand.lost),
+        let (responses, members) = (&self.tally.responses, self.membership.current());
+        let local_lost_tail = self.log().lost_tail;
+        let is_recovering = |id: u64| match id == self.id {
+            true => local_lost_tail,
+            false => responses.get(&id).is_some_and(|status| status.lost_tail),
         };
-        let says_yes = |id: u64| id == self.id || self.poll.yes.contains(&id);
-        let mut verdict = Verdict::Whole;
+        let has_granted = |id: u64| id == self.id || self.tally.granted.contains(&id);
+        let mut result = VoteResult::Safe;
         for voters in [&members.voters, &members.voters_outgoing] {
             let quorum = voters.len() / 2 + 1;
-            // So many that each majority which acknowledged something has one of them.
-            let enough = (voters.len() + 1).saturating_sub(quorum);
-            if voters.iter().filter(|id| says_yes(**id) && !is_lost(**id)).count() >= enough {
+            // This many voters intersect every quorum, so one of them has each committed entry.
+            let min_intact = (voters.len() + 1).saturating_sub(quorum);
+            if voters.iter().filter(|id| has_granted(**id) && !is_recovering(**id)).count() >= min_intact {
                 continue;
             }
-            let mute = voters.iter().filter(|id| is_lost(**id)).count();
-            let all = voters.iter().all(|id| *id == self.id || answers.contains_key(id));
-            if mute < quorum || !all {
-                return Verdict::Open;
+            let recovering = voters.iter().filter(|id| is_recovering(**id)).count();
+            let all_responded = voters.iter().all(|id| *id == self.id || responses.contains_key(id));
+            if recovering < quorum || !all_responded {
+                return VoteResult::Pending;
             }
-            verdict = Verdict::Lossy;
+            result = VoteResult::Lossy;
         }
         let log = &self.raft.raft.raft_log;
-        let last = super::Place { term: log.last_term(), index: log.last_index() };
-        if verdict == Verdict::Lossy {
-            let newer = answers.values().any(|stand| stand.last > last);
-            // A witness can help only a member whose log reaches its own.
-            let reached = answers.values().any(|stand| stand.last.index >= self.log().base.index);
-            if newer || (self.kind == Kind::Witness && !reached) {
-                return Verdict::Open;
+        let last_id = super::LogId { term: log.last_term(), index: log.last_index() };
+        if result == VoteResult::Lossy {
+            let newer_log_exists = responses.values().any(|status| status.last_id > last_id);
+            // A witness cannot send a snapshot, so some other member's log must reach the start of its own.
+            let can_catch_up_member =
+                responses.values().any(|status| status.last_id.index >= self.log().base.index);
+            if newer_log_exists || (self.kind == MemberKind::Witness && !can_catch_up_member) {
+                return VoteResult::Pending;
             }
         }
-        verdict
+        result
     }
 
-    /// What is said of an election that was won.
-    pub(super) fn elected(&mut self) -> Event {
+    /// Ends recovery for a newly elected leader and returns the election event.
+    pub(super) fn on_elected(&mut self) -> GroupEvent {
         let term = self.raft.raft.term;
-        self.mute = None;
-        Event::Elected { term, lossy: self.poll.lossy_term == term }
+        self.recovery = None;
+        GroupEvent::Elected { term, may_have_lost_writes: self.tally.lossy_term == term }
     }
 }

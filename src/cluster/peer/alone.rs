@@ -1,140 +1,156 @@
-//! How a node goes on when a majority is gone for good (CLUSTER FAILOVER TAKEOVER): that of its shard, or
-//! that of the group which decides on the map. What others had acknowledged and never sent to this node is
-//! lost then, so it takes an operator's word, and nobody else who leads after all.
+//! Forced recovery after the permanent loss of a quorum (`CLUSTER FAILOVER TAKEOVER`), in a shard or in the
+//! metadata group.
 //!
-//! The shard's log becomes that of a new shard with this node as its only member who votes. All others get
-//! new numbers there, and begin anew when they come back: what members of the old shard still say to each
-//! other concerns nobody any more. The map's group is founded anew in the same way, and each node follows the
-//! one with the greatest number.
+//! Writes that were acknowledged but never reached this node are lost. A takeover therefore requires an
+//! operator's command, and proceeds only if the group still has no leader after a grace period.
+//!
+//! This node's log seeds a new shard, with a new group ID and this node as the only voter. The other members
+//! get new member IDs and start with an empty log when they return, so messages of the old group cannot
+//! affect the new one. The metadata group is replaced in the same way, and every node follows the one with
+//! the highest group ID.
 
-use super::{Chart, Peer, Post, Says};
-use crate::cluster::group::{Group, Kind, Log, Snapshot, Start};
-use crate::cluster::map::{Change, Map};
-use crate::cluster::packet::{Packet, map_after};
+use super::{ClusterEvent, MetaGroup, MultiRaft, MultiRaftReady};
+use crate::cluster::group::{GroupParams, GroupSnapshot, MemberKind, MemberLog, RaftGroup};
+use crate::cluster::map::{Topology, TopologyChange};
+use crate::cluster::packet::{ClusterMessage, next_meta_group_id};
 use std::sync::Arc;
 
-/// Microseconds for which a majority may still show itself.
-const PATIENCE_US: u64 = 3_000_000;
-/// For so many microseconds a new primary takes the command as carried out: one to another node may have
-/// brought back the map's majority, whereupon it took over by itself.
-const JUST_US: u64 = 30_000_000;
-/// What a client is told that means a node which leads.
-const LEADS: &str = "ERR You should send CLUSTER FAILOVER to a replica";
-/// What it is told where the primary is there and stays.
-const STAYS: &str = "ERR The primary is there, and does not let this node lead";
-/// What it is told where there is nothing to go on with.
-const HAS_NOTHING: &str = "ERR This node has no data of its shard yet";
+/// Time to wait for a regular election before forcing a takeover.
+const TAKEOVER_GRACE_US: u64 = 3_000_000;
+/// For this long after its promotion, a primary replies OK to a takeover. A takeover on another node may have
+/// restored the metadata quorum and thereby let this node fail over on its own.
+const RECENT_PROMOTION_US: u64 = 30_000_000;
+/// Error for a takeover on a node that is already the primary.
+const ALREADY_PRIMARY: &str = "ERR You should send CLUSTER FAILOVER to a replica";
+/// Error for a takeover while another member remains the leader.
+const PRIMARY_REACHABLE: &str =
+    "ERR Failover rejected: the primary is reachable and did not transfer leadership";
+/// Error for a takeover on a replica with an empty log.
+const NO_DATA: &str = "ERR Failover rejected: this node has not received any data from its shard yet";
 
-impl Peer {
-    /// Waits a moment for a majority first.
-    pub(super) fn plan_to_go_on_alone(&mut self, token: u64, post: &mut Post) {
-        let leads = self.home.1.leads() && self.chart.group.has_leader();
-        let answer = match () {
-            () if leads && self.followed_us.is_some_and(|us| self.now_us < us + JUST_US) => Ok(()),
-            () if leads => Err(LEADS.to_owned()),
-            () if self.home.1.log().last().index == 0 => Err(HAS_NOTHING.to_owned()),
+impl MultiRaft {
+    /// Schedules a forced takeover after the grace period, or reports the result at once if none is needed or
+    /// possible.
+    pub(super) fn schedule_takeover(&mut self, proposal_id: u64, ready: &mut MultiRaftReady) {
+        let is_leader = self.data_group.1.is_leader() && self.meta.group.has_leader();
+        let result = match () {
+            () if is_leader
+                && self.last_replica_us.is_some_and(|us| self.now_us < us + RECENT_PROMOTION_US) =>
+            {
+                Ok(())
+            }
+            () if is_leader => Err(ALREADY_PRIMARY.to_owned()),
+            () if self.data_group.1.log().last_id().index == 0 => Err(NO_DATA.to_owned()),
             () => {
-                self.alone = Some((token, self.now_us + PATIENCE_US));
+                self.pending_takeover = Some((proposal_id, self.now_us + TAKEOVER_GRACE_US));
                 return;
             }
         };
-        post.says.push(Says::Answer(token, answer));
+        ready.events.push(ClusterEvent::ProposalResult(proposal_id, result));
     }
 
-    /// Somebody else is about to do it. Two who found a map at the same time would each lose what the other
-    /// did.
-    pub(super) fn let_go_first(&mut self, name: &str) {
-        if let Some((_, due_us)) = self.alone.as_mut().filter(|_| *name < *self.name) {
-            *due_us = self.now_us + PATIENCE_US;
+    /// Postpones this node's takeover if a node with a lower ID is planning one. If both created a metadata
+    /// group, the changes made in one of them would be lost.
+    pub(super) fn on_takeover_intent(&mut self, node_id: &str) {
+        if let Some((_, due_us)) = self.pending_takeover.as_mut().filter(|_| *node_id < *self.node_id) {
+            *due_us = self.now_us + TAKEOVER_GRACE_US;
         }
     }
 
-    /// Goes on alone if that is due and still needed.
-    pub(super) fn go_on_alone(&mut self, post: &mut Post) {
-        let Some((token, due_us)) = self.alone else { return };
-        let (leads, has_leader) = (self.home.1.leads(), self.home.1.has_leader());
-        let has_map = self.chart.group.has_leader();
+    /// Advances a pending takeover: announces it during the grace period, then replaces each group that still
+    /// has no leader.
+    pub(super) fn advance_takeover(&mut self, ready: &mut MultiRaftReady) {
+        let Some((proposal_id, due_us)) = self.pending_takeover else { return };
+        let (is_leader, has_leader) = (self.data_group.1.is_leader(), self.data_group.1.has_leader());
+        let has_meta_leader = self.meta.group.has_leader();
         if self.now_us < due_us {
-            if !leads || !has_map {
-                let others = self.chart.map.nodes.keys().filter(|name| **name != self.name);
-                post.packets.extend(others.map(|name| (name.clone(), Packet::Alone)));
-            } else if token > 0 {
-                // It is done, unless whoever decides on the map has gone at the same time.
-                self.ask(token, &Change::NONE);
-                self.alone = Some((0, due_us));
+            if !is_leader || !has_meta_leader {
+                let others = self.meta.topology.nodes.keys().filter(|node_id| **node_id != self.node_id);
+                ready
+                    .messages
+                    .extend(others.map(|node_id| (node_id.clone(), ClusterMessage::TakeoverIntent)));
+            } else if proposal_id > 0 {
+                // The failover has succeeded. Stay armed in case the metadata leader was lost at the same
+                // time.
+                self.propose(proposal_id, &TopologyChange::NOOP);
+                self.pending_takeover = Some((0, due_us));
             }
             return;
         }
-        self.alone = None;
-        if !has_map {
-            self.found_map(post);
+        self.pending_takeover = None;
+        if !has_meta_leader {
+            self.force_new_meta_group(ready);
         }
-        if token == 0 {
+        if proposal_id == 0 {
             return;
         }
-        let (shard, name) = (self.home.0, self.name.clone());
-        let number = self.rng.next_u64() | 1;
+        let (shard, node_id) = (self.data_group.0, self.node_id.clone());
+        let member_id = self.rng.next_u64() | 1;
         match () {
-            () if leads => self.ask(token, &Change::NONE),
-            () if has_leader => post.says.push(Says::Answer(token, Err(STAYS.to_owned()))),
+            () if is_leader => self.propose(proposal_id, &TopologyChange::NOOP),
+            () if has_leader => ready
+                .events
+                .push(ClusterEvent::ProposalResult(proposal_id, Err(PRIMARY_REACHABLE.to_owned()))),
             () => {
-                post.notes.push(format!(
-                    "No majority of shard {shard:x} can be reached: going on alone, as an operator wants it. \
-                     What other nodes had acknowledged and never sent here is lost"
+                ready.log_lines.push(format!(
+                    "Forced takeover of shard {shard:x}, which has no reachable quorum; acknowledged writes \
+                     that never reached this node are lost"
                 ));
                 let id = self.rng.next_u64() | 1;
-                self.ask(token, &Change::Alone(name, shard, (id, number)));
+                self.propose(proposal_id, &TopologyChange::ForceNewShard(node_id, shard, (id, member_id)));
             }
         }
     }
 
-    /// Founds a new group that decides on the map, which this node has alone until others hear of it.
-    fn found_map(&mut self, post: &mut Post) {
-        let mut map = Map { joins: None, ..Map::clone(&self.chart.map) };
-        map.nodes.values_mut().for_each(|node| node.member = self.rng.next_u64() | 1);
-        let Some(member) = map.nodes.get(&self.name).map(|node| node.member) else { return };
-        let mut log = Log::first(&[member]);
-        log.snapshot = Arc::new(Snapshot { data: map.text().into(), ..Snapshot::clone(&log.snapshot) });
-        let id = map_after(self.chart.id, self.rng.next_u64());
-        post.notes.push(
-            "No majority of the nodes that decide on the cluster's map can be reached: going on without \
-             them, as an operator wants it"
+    /// Replaces the metadata group with a new one that starts from the local topology and has this node as
+    /// its only voter.
+    fn force_new_meta_group(&mut self, ready: &mut MultiRaftReady) {
+        let mut topology = Topology { merging_into: None, ..Topology::clone(&self.meta.topology) };
+        topology.nodes.values_mut().for_each(|node| node.meta_member_id = self.rng.next_u64() | 1);
+        let Some(member) = topology.nodes.get(&self.node_id).map(|node| node.meta_member_id) else { return };
+        let mut log = MemberLog::bootstrap(&[member]);
+        log.snapshot =
+            Arc::new(GroupSnapshot { data: topology.encode().into(), ..GroupSnapshot::clone(&log.snapshot) });
+        let id = next_meta_group_id(self.meta.id, self.rng.next_u64());
+        ready.log_lines.push(
+            "Forced takeover of the metadata group, which has no reachable quorum; continuing with the \
+             topology known to this node"
                 .to_owned(),
         );
-        let group = self.begin_on_disk(id, (member, Kind::Agreed), log, post);
-        let new = Chart { map: Arc::new(map), ..Chart::new(id, group) };
-        let old = std::mem::replace(&mut self.chart, new);
-        post.dropped.push((old.id, old.group.id()));
-        self.next = None;
-        self.told_term = 0;
+        let group = self.create_persisted_member(id, (member, MemberKind::Meta), log, ready);
+        let new = MetaGroup { topology: Arc::new(topology), ..MetaGroup::new(id, group) };
+        let old = std::mem::replace(&mut self.meta, new);
+        ready.dropped_members.push((old.id, old.group.id()));
+        self.next_meta = None;
+        self.announced_term = 0;
     }
 
-    /// Whether a shard goes on with the log that this node has of an older one.
-    pub(super) fn is_heir(&self, shard: u64) -> bool {
-        self.chart.map.shards.get(&shard).is_some_and(|shard| shard.heir_of == self.home.1.id())
+    /// Returns true if `shard` must be seeded from the log of this node's current data member.
+    pub(super) fn should_seed_shard(&self, shard: u64) -> bool {
+        self.meta.topology.shards.get(&shard).is_some_and(|shard| shard.seeded_from == self.data_group.1.id())
     }
 
-    /// The member of the new shard that goes on with the old one's log.
-    pub(super) fn hand_down(&mut self, shard: u64, member: u64, post: &mut Post) -> Group {
-        let log = self.home.1.log().handed_down(member);
-        self.begin_on_disk(shard, (member, Kind::Data), log, post)
+    /// Creates the first member of a forced shard from a copy of the current data member's log.
+    pub(super) fn seed_shard(&mut self, shard: u64, member: u64, ready: &mut MultiRaftReady) -> RaftGroup {
+        let log = self.data_group.1.log().fork_for_takeover(member);
+        self.create_persisted_member(shard, (member, MemberKind::Data), log, ready)
     }
 
-    /// A member that begins with a log. That is on disk before what it takes the place of goes: a node that
-    /// starts finds one of the two.
-    pub(super) fn begin_on_disk(
+    /// Creates a member and queues its log for writing. The log is written before the replaced member's files
+    /// are deleted, so at least one of the two survives a crash.
+    pub(super) fn create_persisted_member(
         &mut self,
         group: u64,
-        (id, kind): (u64, Kind),
-        log: Log,
-        post: &mut Post,
-    ) -> Group {
-        post.writes.push((group, id, kind, log.whole()));
-        self.begin(id, kind, log)
+        (id, kind): (u64, MemberKind),
+        log: MemberLog,
+        ready: &mut MultiRaftReady,
+    ) -> RaftGroup {
+        ready.wal_batches.push((group, id, kind, log.to_wal_batch()));
+        self.create_member(id, kind, log)
     }
 
-    pub(super) fn begin(&mut self, id: u64, kind: Kind, log: Log) -> Group {
-        let (settings, rules, seed) = (self.settings, self.rules, self.rng.next_u64());
-        Group::new(Start { id, kind, log, boot: self.boot, settings, rules, seed })
+    pub(super) fn create_member(&mut self, id: u64, kind: MemberKind, log: MemberLog) -> RaftGroup {
+        let (config, rules, seed) = (self.config, self.rules, self.rng.next_u64());
+        RaftGroup::new(GroupParams { id, kind, log, incarnation: self.incarnation, config, rules, seed })
     }
 }

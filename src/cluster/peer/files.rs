@@ -1,42 +1,43 @@
-//! Files with the data of a shard that come to this node: made by the loop, or sent by a primary. Until a log
-//! names one it is looked after here; one that turns out to be of no use goes. From then on the disk removes
-//! it together with what names it.
+//! Garbage collection of RDB snapshot files that the main thread wrote or a leader sent.
+//!
+//! A file is tracked here until a member's log adopts it, and is deleted if no log does. After adoption, the
+//! WAL deletes the file together with the snapshot that refers to it.
 
-use super::{Peer, Post, Told};
-use crate::cluster::group::{Done, Group};
-use crate::cluster::packet::{Packet, is_map};
+use super::{ClusterRequest, MultiRaft, MultiRaftReady};
+use crate::cluster::group::{ApplyResult, RaftGroup};
+use crate::cluster::packet::{ClusterMessage, is_meta_group};
 use bytes::Bytes;
 
-impl Peer {
-    pub(super) fn note_file(&mut self, name: &Bytes) {
-        if !name.is_empty() {
-            self.loose_files.push(name.clone());
+impl MultiRaft {
+    pub(super) fn track_snapshot_file(&mut self, path: &Bytes) {
+        if !path.is_empty() {
+            self.unclaimed_files.push(path.clone());
         }
     }
 
-    pub(super) fn note_file_of_loop(&mut self, told: &Told) {
-        if let Told::Done(_, Done::Saved(_, Some(name))) = told {
-            self.note_file(name);
+    pub(super) fn track_file_in_request(&mut self, request: &ClusterRequest) {
+        if let ClusterRequest::ApplyResult(_, ApplyResult::SnapshotFinished(_, Some(path))) = request {
+            self.track_snapshot_file(path);
         }
     }
 
-    pub(super) fn note_file_of_packet(&mut self, packet: &Packet) {
-        if let Packet::Letter(group, letter) = packet
-            && !is_map(*group)
-            && let Some(name) = letter.snapshot()
+    pub(super) fn track_file_in_message(&mut self, message: &ClusterMessage) {
+        if let ClusterMessage::Raft(group, envelope) = message
+            && !is_meta_group(*group)
+            && let Some(path) = envelope.snapshot_data()
         {
-            self.note_file(&name.clone());
+            self.track_snapshot_file(&path.clone());
         }
     }
 
-    pub(super) fn drop_useless_files(&mut self, post: &mut Post) {
-        for name in std::mem::take(&mut self.loose_files) {
-            let mut members = self.others.iter().map(|(_, group)| group).chain([&self.home.1]);
-            let is_named = |group: &Group| group.log().snapshot.data == name;
-            if members.clone().any(|group| group.awaits(&name)) {
-                self.loose_files.push(name);
-            } else if !members.any(is_named) {
-                post.useless_files.push(name);
+    pub(super) fn collect_obsolete_files(&mut self, ready: &mut MultiRaftReady) {
+        for path in std::mem::take(&mut self.unclaimed_files) {
+            let mut members = self.other_groups.iter().map(|(_, group)| group).chain([&self.data_group.1]);
+            let is_adopted = |group: &RaftGroup| group.log().snapshot.data == path;
+            if members.clone().any(|group| group.is_snapshot_pending(&path)) {
+                self.unclaimed_files.push(path);
+            } else if !members.any(is_adopted) {
+                ready.obsolete_files.push(path);
             }
         }
     }

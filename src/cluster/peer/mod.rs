@@ -1,12 +1,18 @@
-//! This node among the others: the groups it is a member of, the map they have decided on, and what follows
-//! from that: which groups it joins, which member leads, who bears witness. It lives on a thread of its own,
-//! so that a slow command does not look like a dead node; like everything here it does no I/O.
+//! All Raft groups of this node: the metadata group, the node's shard, and the shards for which it is a
+//! witness.
 //!
-//! `alone`: how it goes on without a majority. `files`: which snapshots are of use. `reach`: which
-//! nodes are there. `slow`: what follows from a slow disk. `union`: when all go to another cluster.
+//! [`MultiRaft`] routes messages to these groups, applies the metadata log to the topology, and starts and
+//! stops members as the topology requires. It does no I/O. The server runs it on the Raft thread, so that a
+//! slow command on the main thread does not look like a node failure.
 //!
-//! A request for a change of the map goes to whoever leads the map's group, again and again until this node
-//! applies it: then its answer is known.
+//! A topology proposal is sent to the metadata leader and retried until this node applies it, which yields
+//! the result. A per-node sequence number makes the retries idempotent.
+//!
+//! - `takeover`: forced recovery after the permanent loss of a quorum.
+//! - `failure_detector`: node liveness and the metadata leader's periodic checks.
+//! - `backpressure`: write stalls and failover from a slow disk.
+//! - `snapshot_gc`: removal of RDB files that no log adopted.
+//! - `merge`: when to switch to another cluster's metadata group.
 
 mod alone;
 mod files;
@@ -16,466 +22,515 @@ mod slow;
 mod tests;
 mod union;
 
-use crate::cluster::group::rules::Rules;
+use crate::cluster::group::rules::SafetyRules;
 use crate::cluster::group::{
-    Done, Event, Follower, Group, Kind, Letter, Log, Order, Output, Settings, Snapshot, Source, Start,
+    ApplyResult, ApplyTask, Follower, GroupEvent, GroupParams, GroupReady, GroupSnapshot, MemberKind,
+    MemberLog, RaftConfig, RaftGroup, RaftMessage, SnapshotSource,
 };
-use crate::cluster::group::{Wanted, Write, numbers_from};
-use crate::cluster::map::{Change, Joining, Map, Name, Node, Refusal, Shard};
-use crate::cluster::packet::{MAP, Packet, is_map};
-use crate::cluster::transfer::Piece;
+use crate::cluster::group::{DesiredMembership, WalBatch, request_id_base};
+use crate::cluster::map::{ClusterNode, JoinTarget, NodeId, Shard, Topology, TopologyChange, TopologyError};
+use crate::cluster::packet::{ClusterMessage, INITIAL_META_GROUP, is_meta_group};
+use crate::cluster::transfer::MigrationChunk;
 use crate::util::rng::Rng;
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
-use reach::Heard;
+use reach::FailureDetector;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Microseconds after which a request is sent again.
-const ASK_AGAIN_US: u64 = 200_000;
-/// Microseconds without a leader after which a group counts as gone.
-const UNLED_US: u64 = 3_000_000;
-/// Microseconds of silence all around after which a node is most likely cut off: others are chosen then.
-const CUT_OFF_US: u64 = 400_000;
-/// Microseconds between two ticks after which this thread was paused, and could hear nobody.
-const PAUSE_US: u64 = 100_000;
-/// Microseconds between two looks at the followers when nobody waits for them.
-const SHOW_EVERY_US: u64 = 10_000;
-/// Microseconds after which nobody waits for an answer any more.
-const GIVE_UP_US: u64 = 10_000_000;
-/// Microseconds for which a node waits for the cluster that it joins.
-const JOIN_US: u64 = 5_000_000;
-/// Microseconds for which a node stays after all know that they join another cluster.
-const UNITE_US: u64 = 500_000;
-/// Microseconds between two looks at what the cluster needs.
-const UPKEEP_US: u64 = 250_000;
-/// What a client is told whose request found no majority.
+/// Interval at which a pending proposal is resent.
+const PROPOSAL_RETRY_US: u64 = 200_000;
+/// Time without a leader after which a group's local state is considered stale.
+const LEADERLESS_TIMEOUT_US: u64 = 3_000_000;
+/// Time without a message from any node after which this node assumes that it is partitioned. Equals the
+/// default election timeout, so the others may have elected a new leader by then.
+const PARTITION_TIMEOUT_US: u64 = 400_000;
+/// A longer gap between ticks means that this thread was paused. The gap does not count against other nodes.
+const PAUSE_THRESHOLD_US: u64 = 100_000;
+/// Interval at which the shared status is refreshed while the main thread is not watching the followers.
+const STATUS_INTERVAL_US: u64 = 10_000;
+/// Time after which a pending proposal fails with [`NO_QUORUM`].
+const PROPOSAL_TIMEOUT_US: u64 = 10_000_000;
+/// How long a single node withholds proposals while it waits for the topology of the cluster that it is
+/// joining.
+const JOIN_TIMEOUT_US: u64 = 5_000_000;
+/// Delay before switching clusters in a merge, so that all nodes learn that the decision is committed.
+const MERGE_DELAY_US: u64 = 500_000;
+/// Interval of the periodic cluster checks.
+const CRON_INTERVAL_US: u64 = 250_000;
+/// Error for a proposal that timed out. The change may still be committed later.
 pub const NO_QUORUM: &str =
-    "ERR No majority of the cluster's nodes can be reached: nothing was changed, as far as known";
+    "ERR Timed out waiting for a majority of the cluster nodes; the change was probably not applied";
 
-/// A member as its disk knows it.
+/// A Raft member as loaded from disk.
 #[derive(Clone, Debug)]
-pub struct Found {
-    /// Its group.
-    pub group: u64,
-    /// Its number there.
-    pub member: u64,
-    /// What it is.
-    pub kind: Kind,
-    /// Its log.
-    pub log: Log,
+pub struct RecoveredMember {
+    /// The group ID.
+    pub group_id: u64,
+    /// The member ID.
+    pub member_id: u64,
+    pub kind: MemberKind,
+    pub log: MemberLog,
 }
 
-/// With what a node starts.
-pub struct Begin {
-    /// Its name.
-    pub name: Name,
-    /// The number of this start.
-    pub boot: u64,
-    /// What its disk has (or [`first`]).
-    pub found: Vec<Found>,
-    /// Times and limits of its groups.
-    pub settings: Settings,
-    /// Microseconds after which a silent node counts as failed.
+/// Parameters for [`MultiRaft::new`].
+pub struct MultiRaftParams {
+    pub node_id: NodeId,
+    /// The node's incarnation, which increases with every start.
+    pub incarnation: u64,
+    /// The members loaded from disk, or those from [`bootstrap_members`] on the first start.
+    pub members: Vec<RecoveredMember>,
+    /// Configuration for all groups.
+    pub config: RaftConfig,
+    /// Time without contact after which a node is marked as failed (`cluster-node-timeout`).
     pub node_timeout_us: u64,
-    /// Rules that are kept.
-    pub rules: Rules,
-    /// Makes its choices repeatable.
+    pub rules: SafetyRules,
+    /// Random seed, which makes the behavior reproducible.
     pub seed: u64,
-    /// The time, in microseconds.
+    /// The current time on the clock that is passed to [`MultiRaft::tick`].
     pub now_us: u64,
 }
 
-/// How a node comes to lead its shard (CLUSTER FAILOVER).
+/// The variant of `CLUSTER FAILOVER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TakeOver {
-    /// The primary lets it lead.
-    Asked,
-    /// The same, and it stands for election.
-    Forced,
-    /// The same; where no majority is left, it goes on alone. The number is for the answer.
-    Alone(u64),
+pub enum FailoverMode {
+    /// No option: requests a leadership transfer from the primary.
+    Graceful,
+    /// `FORCE`: also starts an election.
+    Force,
+    /// `TAKEOVER`: like `FORCE`, and replaces the shard or the metadata group if it has no quorum. The field
+    /// is the proposal ID under which the result is reported.
+    Takeover(u64),
 }
 
-/// What the loop says.
+/// A message from the main thread to the Raft thread.
 #[derive(Clone, Debug)]
-pub enum Told {
-    /// Something was done to the data of this member.
-    Done(u64, Done),
-    /// The map is to be changed; the number is for the answer.
-    Ask(u64, Change),
-    /// This node has said that it joins another cluster: until then it asks for nothing in its own, where it
-    /// would be forgotten.
-    Joins,
-    /// After this time without a word a node counts as gone, in microseconds.
-    NodeTimeout(u64),
-    /// This node is to lead its shard.
-    TakeOver(TakeOver),
-    /// A message for other nodes.
+pub enum ClusterRequest {
+    /// `(member_id, result)`: a report from the state machine of that member.
+    ApplyResult(u64, ApplyResult),
+    /// `(proposal_id, change)`: proposes a topology change. The result arrives as
+    /// [`ClusterEvent::ProposalResult`], unless the ID is 0.
+    Propose(u64, TopologyChange),
+    /// This single node has agreed to join another cluster. Its proposals are withheld for a while, because
+    /// changes to its old topology would be lost.
+    JoinPending,
+    /// A new `cluster-node-timeout`, in microseconds.
+    SetNodeTimeout(u64),
+    /// Makes this node the primary of its shard (`CLUSTER FAILOVER`).
+    Failover(FailoverMode),
+    /// Forwards a Pub/Sub message to other nodes.
     Publish {
-        /// The channel.
         channel: Vec<u8>,
-        /// The message.
         message: Vec<u8>,
-        /// Whether the channel belongs to a slot: then only its shard gets it.
-        of_slot: bool,
+        /// True for `SPUBLISH`, which reaches only the nodes of this shard.
+        is_sharded: bool,
     },
-    /// Something for the loop of one other node.
-    Send(Name, Packet),
+    /// `(node_id, message)`: sends a message to the main thread of another node.
+    Send(NodeId, ClusterMessage),
 }
 
-/// What the loop is told.
+/// A message from the Raft thread to the main thread.
 #[derive(Clone, Debug)]
-pub enum Says {
-    /// This is the map now.
-    Map(Arc<Map>),
-    /// What another server said that was invited to the cluster, for this request: its own words, or why
-    /// there are none.
-    Invited(u64, Result<String, String>),
-    /// Something has to be done to the data of this member.
-    Order(u64, Order),
-    /// This node joins another cluster, as all others of its own one.
-    Joins(Joining),
-    /// What became of a request.
-    Answer(u64, Result<(), Refusal>),
-    /// Others find this node at this host, and not where the map has it.
-    At(String),
-    /// A message from another node.
+pub enum ClusterEvent {
+    /// The topology has changed.
+    Topology(Arc<Topology>),
+    /// `(proposal_id, response)`: the other server's response to `CLUSTER MEET`, or the error that prevented
+    /// one.
+    MeetResponse(u64, Result<String, String>),
+    /// `(member_id, task)`: a task for the state machine of that member.
+    ApplyTask(u64, ApplyTask),
+    /// This cluster is merging into another one, and this node must switch over now.
+    JoinCluster(JoinTarget),
+    /// `(proposal_id, result)`: a proposal was applied, was rejected or timed out.
+    ProposalResult(u64, Result<(), TopologyError>),
+    /// Another node reached this node at the given host, which differs from the one in the topology.
+    ObservedAddress(String),
+    /// `(channel, message, is_sharded)`: a Pub/Sub message from another node.
     Publish(Vec<u8>, Bytes, bool),
-    /// Some of the slots that another node gives to this one's shard.
-    Carry(Name, Piece),
-    /// Up to where another node has what is carried to it ([`Packet::Carried`]).
-    Carried(u64, u64, u64),
-    /// Other nodes have more of what this primary did ([`Gauges::followers`]).
-    Followed,
-    /// Whether writes of clients have to wait: so much is not yet on disk, or with a majority.
-    HoldWrites(bool),
+    /// `(source_node_id, chunk)`: data of a slot migration to this shard.
+    MigrationChunk(NodeId, MigrationChunk),
+    /// `(migration_id, stream_id, offset)`: the target's acknowledgment; see
+    /// [`ClusterMessage::MigrationAck`].
+    MigrationAck(u64, u64, u64),
+    /// [`SharedRaftStatus::followers`] changed while the main thread was watching.
+    FollowersAdvanced,
+    /// Client writes must pause (`true`) or may resume (`false`). See `RaftGroup::should_stall_writes`.
+    WriteStall(bool),
 }
 
-/// What has to be done, each list in its order.
+/// The work that [`MultiRaft`] produced. Each list must be processed in order.
 #[derive(Debug, Default)]
-pub struct Post {
-    /// To be sent, by the name of the node.
-    pub packets: Vec<(Name, Packet)>,
-    /// To be written, by group and member.
-    pub writes: Vec<(u64, u64, Kind, Write)>,
-    /// Members whose files are not needed any more.
-    pub dropped: Vec<(u64, u64)>,
-    /// Files with data that are to be removed.
-    pub useless_files: Vec<Bytes>,
-    /// To be told to the loop.
-    pub says: Vec<Says>,
-    /// To be noted in the log.
-    pub notes: Vec<String>,
+pub struct MultiRaftReady {
+    /// Messages to send, with the destination node.
+    pub messages: Vec<(NodeId, ClusterMessage)>,
+    /// `(group_id, member_id, kind, batch)` to persist. Report each completion to
+    /// [`MultiRaft::on_persisted`].
+    pub wal_batches: Vec<(u64, u64, MemberKind, WalBatch)>,
+    /// `(group_id, member_id)` of members whose files must be deleted, after `wal_batches` are written.
+    pub dropped_members: Vec<(u64, u64)>,
+    /// Paths of RDB files to delete.
+    pub obsolete_files: Vec<Bytes>,
+    /// Events for the main thread.
+    pub events: Vec<ClusterEvent>,
+    /// Lines for the server log.
+    pub log_lines: Vec<String>,
 }
 
-struct Asked {
-    number: u64,
-    token: u64,
-    text: String,
-    since_us: u64,
+/// A topology proposal of this node that has not been applied yet.
+struct InFlightProposal {
+    /// Increases across restarts. Duplicates in the metadata log are detected by this number.
+    seq: u64,
+    /// The main thread's ID for the result, or 0 if no result is wanted.
+    proposal_id: u64,
+    /// The encoded log entry.
+    entry: String,
+    created_us: u64,
     sent_us: u64,
-    /// The leader that it was sent to.
+    /// Member ID of the leader to which the proposal was last sent.
     sent_to: u64,
 }
 
-/// What the thread of the groups shows the loop.
+/// Status that the Raft thread and the main thread share without exchanging messages. The Raft thread writes
+/// all fields unless noted otherwise.
 #[derive(Debug, Default)]
-pub struct Gauges {
-    /// Up to when reads are the newest there are: microseconds of a clock that both threads read alike.
-    pub lease_end_us: AtomicU64,
-    /// From the loop: how long the last snapshot of this node's data was.
+pub struct SharedRaftStatus {
+    /// When the leader lease expires, on a clock that both threads read. 0 if there is no lease.
+    pub lease_expiry_us: AtomicU64,
+    /// Size of the last snapshot of this node's data. Written by the main thread.
     pub snapshot_bytes: AtomicU64,
-    /// Bytes of memory that the logs of its groups take.
+    /// Heap memory used by the Raft logs of all groups.
     pub log_bytes: AtomicU64,
-    /// Whether this node is a full member of its shard, which could take over.
-    pub is_full_member: AtomicBool,
-    /// The member that leads this node's shard, if one does and is heard; else 0.
-    pub leader: AtomicU64,
-    /// Whether no other node has been heard for so long that they have most likely gone on without this one.
-    pub is_cut_off: AtomicBool,
-    /// Whether the map may be old: nobody has decided on it for seconds, as far as this node hears.
-    pub has_no_map: AtomicBool,
-    /// Whether nobody has led this node's shard for seconds, as far as it hears: its data may be old.
-    pub is_out_of_touch: AtomicBool,
-    /// Whether the data of this node are at most a little older than those of its primary.
+    /// This node is a voter in its shard.
+    pub is_voter: AtomicBool,
+    /// Member ID of the shard's leader, or 0 if no leader is in contact.
+    pub leader_id: AtomicU64,
+    /// No node has been in contact for an election timeout, so the others may have elected a new primary.
+    pub is_partitioned: AtomicBool,
+    /// The metadata group has had no reachable leader for seconds, so the topology may be outdated.
+    pub is_topology_stale: AtomicBool,
+    /// The shard has had no reachable leader for seconds, so the data may be outdated.
+    pub is_stale: AtomicBool,
+    /// This node is the leader, or its data lags the primary's by at most a few seconds.
     pub has_caught_up: AtomicBool,
-    /// Whether the others have said that this node is none of theirs any more.
+    /// The cluster has removed this node (`CLUSTER FORGET`).
     pub is_forgotten: AtomicBool,
-    /// The other nodes with the data, if this one is the primary. As they were some milliseconds ago, unless
-    /// `watched`.
+    /// The shard's other data members, if this node is the leader. May be a few milliseconds old unless
+    /// `watch_followers` is set.
     pub followers: Mutex<Vec<Follower>>,
-    /// Whether the loop wants to be told of it when they are further.
-    pub watched: AtomicBool,
+    /// Set by the main thread to receive [`ClusterEvent::FollowersAdvanced`].
+    pub watch_followers: AtomicBool,
 }
 
-/// Whether a node joins another cluster together with all others of its own one.
+/// Progress of merging this cluster into another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Uniting {
-    No,
-    /// First all have to know it: they do not understand each other between the two, and who is away would
-    /// stay behind. The leader waits until all have its log up to here, and the others until it has gone.
-    At {
-        us: u64,
+enum MergeState {
+    Idle,
+    /// The merge is committed, but all nodes must learn of it first: the two clusters use different secrets,
+    /// so a node that misses it would be left behind. The leader waits until every healthy node has the log
+    /// up to `index`, and the followers wait until the leader has left.
+    Waiting {
+        switch_at_us: u64,
         leader: u64,
-        upto: u64,
-        /// For no longer than this: a disk may be full.
-        latest_us: u64,
+        index: u64,
+        /// The leader stops waiting for other nodes at this time, because one may have a full disk.
+        deadline_us: u64,
     },
-    Now,
+    /// The main thread was notified, and this node accepts the other cluster's metadata group.
+    Switching,
 }
 
-/// Who asked for a change, with what number, and what came of it.
-type Outcome = (Name, u64, Result<(), Refusal>);
+/// An applied proposal: the proposing node, its sequence number and the result.
+type ProposalOutcome = (NodeId, u64, Result<(), TopologyError>);
 
-/// The map as its group has decided it.
-struct Chart {
-    /// The number of the group.
+/// This node's member of the metadata group, together with its state machine, the topology.
+struct MetaGroup {
+    /// The group ID.
     id: u64,
-    group: Group,
-    map: Arc<Map>,
-    applied: u64,
+    group: RaftGroup,
+    topology: Arc<Topology>,
+    applied_index: u64,
 }
 
-/// This node.
-pub struct Peer {
-    name: Name,
-    boot: u64,
-    settings: Settings,
-    rules: Rules,
+/// All Raft groups of this node. See the module documentation.
+pub struct MultiRaft {
+    node_id: NodeId,
+    incarnation: u64,
+    config: RaftConfig,
+    rules: SafetyRules,
     node_timeout_us: u64,
     rng: Rng,
-    chart: Chart,
-    /// Another cluster's map, which is about to become this node's.
-    next: Option<Chart>,
-    /// The member with this node's data, and its shard.
-    home: (u64, Group),
-    /// Members without data: witnesses, and those that may not go yet.
-    others: Vec<(u64, Group)>,
-    /// Whether the map was the newest at some time since the start.
-    is_current: bool,
-    /// Whether the others have taken it out of the map.
+    meta: MetaGroup,
+    /// A metadata group that will replace `meta` once its topology lists this node, after a join or a
+    /// takeover.
+    next_meta: Option<MetaGroup>,
+    /// The ID of this node's shard, and the member that holds the node's data.
+    data_group: (u64, RaftGroup),
+    /// Members without data, with their shard IDs: witnesses, and former data members that await removal.
+    other_groups: Vec<(u64, RaftGroup)>,
+    /// The topology has been up to date at least once since startup.
+    topology_is_current: bool,
+    /// The cluster has removed this node.
     is_forgotten: bool,
-    /// Members of this node that were on the map since it started. Others are newer than the map as far as it
-    /// is known: after a start it takes a moment to be the newest.
-    seen: BTreeSet<u64>,
-    /// Where members are that the map does not know.
-    routes: BTreeMap<u64, Name>,
-    /// Files with data that no log names yet.
-    loose_files: Vec<Bytes>,
-    asked: Vec<Asked>,
-    requests: u64,
-    told_term: u64,
-    /// All nodes of its cluster join another one.
-    uniting: Uniting,
-    /// The number of a request to go on alone, and when that is due. Number 0: it was answered, and only the
-    /// map's group may still have to be founded.
-    alone: Option<(u64, u64)>,
-    /// Up to when it waits for the map of a cluster that it joins.
-    joins_until_us: u64,
-    heard: Heard,
-    looked_us: u64,
+    /// Member IDs that the topology has assigned to this node since startup. Any other local member may be
+    /// newer than the topology replayed so far, and must not be dropped.
+    seen_members: BTreeSet<u64>,
+    /// The node from which each member last sent a message. Used for members that are not in the topology.
+    routes: BTreeMap<u64, NodeId>,
+    /// RDB files that no log has adopted yet.
+    unclaimed_files: Vec<Bytes>,
+    proposals: Vec<InFlightProposal>,
+    proposal_count: u64,
+    /// The highest term for which this node has proposed itself as primary.
+    announced_term: u64,
+    merge_state: MergeState,
+    /// The proposal ID and the due time of a pending forced takeover. ID 0 means that the client already has
+    /// its result, and only the metadata group may still need to be replaced.
+    pending_takeover: Option<(u64, u64)>,
+    /// Proposals are withheld until this time while this single node joins another cluster.
+    join_deadline_us: u64,
+    detector: FailureDetector,
+    last_cron_us: u64,
     now_us: u64,
-    /// When the loop was shown the followers.
-    shown_us: u64,
-    /// When somebody led the map's group, and when somebody led this node's shard.
-    map_led_us: u64,
-    home_led_us: u64,
-    /// When this node last was a replica, if it has been one since it started.
-    followed_us: Option<u64>,
-    /// Whether the loop was told to hold writes back.
-    holds_writes: bool,
-    /// When that was last noted.
-    held_us: u64,
+    /// When the shared status was last refreshed.
+    last_status_us: u64,
+    /// When the metadata group and the shard, respectively, last had a reachable leader.
+    meta_leader_seen_us: u64,
+    shard_leader_seen_us: u64,
+    /// When this node was last a replica, or `None` if it has not been one since startup.
+    last_replica_us: Option<u64>,
+    /// The last value sent in [`ClusterEvent::WriteStall`].
+    writes_stalled: bool,
+    /// When a write stall was last logged.
+    last_stall_log_us: u64,
 }
 
-impl Chart {
-    fn new(id: u64, group: Group) -> Chart {
-        Chart { id, group, map: Arc::new(Map::default()), applied: 0 }
+impl MetaGroup {
+    fn new(id: u64, group: RaftGroup) -> MetaGroup {
+        MetaGroup { id, group, topology: Arc::new(Topology::default()), applied_index: 0 }
     }
 
-    /// The node that leads the group, as far as it is known.
-    fn leader(&self) -> Option<&Name> {
-        let leads = self.group.leader();
-        self.map.nodes.iter().find(|(_, node)| node.member == leads).map(|(name, _)| name)
+    /// Returns the node ID of the metadata leader, if known.
+    fn leader_node(&self) -> Option<&NodeId> {
+        let leader_id = self.group.leader_id();
+        self.topology
+            .nodes
+            .iter()
+            .find(|(_, node)| node.meta_member_id == leader_id)
+            .map(|(node_id, _)| node_id)
     }
 
-    /// Does what the group has decided. Gives whether the map has changed, and what came of requests.
-    fn carry_out(&mut self, out: &mut Output) -> (bool, Vec<Outcome>) {
+    /// Runs the group's apply tasks on the topology. Returns whether the topology changed, and the results of
+    /// the applied proposals.
+    fn run_apply_tasks(&mut self, out: &mut GroupReady) -> (bool, Vec<ProposalOutcome>) {
         let (mut changed, mut results) = (false, Vec::new());
-        for order in std::mem::take(&mut out.orders) {
-            match order {
-                Order::Apply(entries, upto) => {
+        for task in std::mem::take(&mut out.apply_tasks) {
+            match task {
+                ApplyTask::Apply(entries, last_index) => {
                     for entry in &entries {
-                        let outcome = carry_out(Arc::make_mut(&mut self.map), entry);
-                        // For each new map the loop asks again for what it still wants: a refusal makes none.
+                        let outcome = apply_entry(Arc::make_mut(&mut self.topology), entry);
+                        // A rejected change must not publish a topology. The main thread reproposes whatever
+                        // it still needs on every new topology, so that would loop forever.
                         changed |= outcome.as_ref().is_some_and(|(_, _, result)| result.is_ok());
                         results.extend(outcome);
                     }
-                    self.applied = upto;
+                    self.applied_index = last_index;
                 }
-                Order::Load(snapshot) => {
+                ApplyTask::LoadSnapshot(snapshot) => {
                     let text = String::from_utf8_lossy(&snapshot.data);
-                    self.map = Arc::new(Map::parse(&text).unwrap_or_default());
-                    (self.applied, changed) = (snapshot.at.index, true);
-                    self.group.hear_data(Done::Loaded, out);
+                    self.topology = Arc::new(Topology::decode(&text).unwrap_or_default());
+                    (self.applied_index, changed) = (snapshot.last_included.index, true);
+                    self.group.on_apply_result(ApplyResult::SnapshotLoaded, out);
                 }
-                Order::Save(number) => {
-                    let source = Source::Applied(self.applied);
-                    self.group.hear_data(Done::Saving(number, source), out);
-                    self.group.hear_data(Done::Saved(number, Some(self.map.text().into())), out);
+                ApplyTask::SaveSnapshot(seq) => {
+                    let source = SnapshotSource::Applied(self.applied_index);
+                    self.group.on_apply_result(ApplyResult::SnapshotStarted(seq, source), out);
+                    self.group.on_apply_result(
+                        ApplyResult::SnapshotFinished(seq, Some(self.topology.encode().into())),
+                        out,
+                    );
                 }
-                Order::Committed(_) | Order::Lead(_) | Order::Still(_) | Order::Stop(_) => {}
+                ApplyTask::Committed(_)
+                | ApplyTask::BecomePrimary(_)
+                | ApplyTask::Pause(_)
+                | ApplyTask::StepDown(_) => {}
             }
         }
         (changed, results)
     }
 }
 
-/// A request is carried out once, however often it came.
-fn carry_out(map: &mut Map, entry: &[u8]) -> Option<Outcome> {
-    let (name, rest) = std::str::from_utf8(entry).ok()?.split_once(' ')?;
-    let (number, change) = rest.split_once(' ')?;
-    let number = number.parse::<u64>().ok()?;
-    if map.nodes.get(name).is_some_and(|node| node.served >= number) {
+/// Applies one metadata log entry. Returns `None` if the entry is malformed or a duplicate. Sequence numbers
+/// make each proposal take effect at most once (Raft dissertation, section 6.3).
+fn apply_entry(topology: &mut Topology, entry: &[u8]) -> Option<ProposalOutcome> {
+    let (node_id, rest) = std::str::from_utf8(entry).ok()?.split_once(' ')?;
+    let (seq, change) = rest.split_once(' ')?;
+    let seq = seq.parse::<u64>().ok()?;
+    if topology.nodes.get(node_id).is_some_and(|node| node.last_proposal_seq >= seq) {
         return None;
     }
-    let result = match Change::parse(change) {
-        Some(change) => map.apply(map.at + 1, &change),
-        None => Err("ERR This change is of a newer version".to_owned()),
+    let result = match TopologyChange::decode(change) {
+        Some(change) => topology.apply(topology.version + 1, &change),
+        None => Err("ERR Unknown topology change; it may come from a newer version".to_owned()),
     };
-    if let Some(node) = map.nodes.get_mut(name) {
-        node.served = number;
+    if let Some(node) = topology.nodes.get_mut(node_id) {
+        node.last_proposal_seq = seq;
     }
-    Some((name.to_owned(), number, result))
+    Some((node_id.to_owned(), seq, result))
 }
 
-impl Peer {
-    /// A node that starts.
-    pub fn new(begin: Begin) -> Peer {
-        let Begin { name, boot, found, settings, node_timeout_us, rules, seed, now_us } = begin;
+impl MultiRaft {
+    /// Starts all members of a node.
+    ///
+    /// # Panics
+    /// Panics unless the members include a metadata member and a data member.
+    pub fn new(params: MultiRaftParams) -> MultiRaft {
+        let MultiRaftParams {
+            node_id,
+            incarnation,
+            members: found,
+            config: settings,
+            node_timeout_us,
+            rules,
+            seed,
+            now_us,
+        } = params;
         let mut rng = Rng::from_seed(seed);
-        let mut start = |found: Found| {
-            let Found { member: id, kind, log, .. } = found;
-            Group::new(Start { id, kind, log, boot, settings, rules, seed: rng.next_u64() })
+        let mut start = |recovered: RecoveredMember| {
+            let RecoveredMember { member_id: id, kind, log, .. } = recovered;
+            RaftGroup::new(GroupParams {
+                id,
+                kind,
+                log,
+                incarnation,
+                config: settings,
+                rules,
+                seed: rng.next_u64(),
+            })
         };
-        let (mut chart, mut home, mut others): (Option<Chart>, _, _) = (None, None, Vec::new());
-        let map_member = latest_map(&found).map(|found| found.member);
-        for found in found {
-            match (found.group, found.kind) {
-                (id, _) if is_map(id) => {
-                    if map_member == Some(found.member) {
-                        chart = Some(Chart::new(id, start(found)));
+        let (mut meta, mut data_group, mut other_groups): (Option<MetaGroup>, _, _) =
+            (None, None, Vec::new());
+        let meta_member = current_meta_member(&found).map(|recovered| recovered.member_id);
+        for recovered in found {
+            match (recovered.group_id, recovered.kind) {
+                (id, _) if is_meta_group(id) => {
+                    if meta_member == Some(recovered.member_id) {
+                        meta = Some(MetaGroup::new(id, start(recovered)));
                     }
                 }
-                (shard, Kind::Witness) => others.push((shard, start(found))),
-                // Of several the map will tell which one it is.
-                (shard, _) => others.extend(home.replace((shard, start(found)))),
+                (shard, MemberKind::Witness) => other_groups.push((shard, start(recovered))),
+                // A crash during a shard change can leave several data members. The topology decides later.
+                (shard, _) => other_groups.extend(data_group.replace((shard, start(recovered)))),
             }
         }
-        Peer {
-            name,
-            boot,
-            settings,
+        MultiRaft {
+            node_id,
+            incarnation,
+            config: settings,
             rules,
             node_timeout_us,
             rng,
-            chart: chart.expect("a node has a map"),
-            next: None,
-            home: home.expect("a node has a shard"),
-            others,
-            is_current: false,
+            meta: meta.expect("a node has a metadata member"),
+            next_meta: None,
+            data_group: data_group.expect("a node has a data member"),
+            other_groups,
+            topology_is_current: false,
             is_forgotten: false,
-            seen: BTreeSet::new(),
+            seen_members: BTreeSet::new(),
             routes: BTreeMap::new(),
-            loose_files: Vec::new(),
-            asked: Vec::new(),
-            requests: 0,
-            told_term: 0,
-            uniting: Uniting::No,
-            alone: None,
-            joins_until_us: 0,
-            heard: Heard::new(now_us),
-            looked_us: 0,
+            unclaimed_files: Vec::new(),
+            proposals: Vec::new(),
+            proposal_count: 0,
+            announced_term: 0,
+            merge_state: MergeState::Idle,
+            pending_takeover: None,
+            join_deadline_us: 0,
+            detector: FailureDetector::new(now_us),
+            last_cron_us: 0,
             now_us,
-            shown_us: 0,
-            map_led_us: now_us,
-            home_led_us: now_us,
-            followed_us: None,
-            holds_writes: false,
-            held_us: 0,
+            last_status_us: 0,
+            meta_leader_seen_us: now_us,
+            shard_leader_seen_us: now_us,
+            last_replica_us: None,
+            writes_stalled: false,
+            last_stall_log_us: 0,
         }
     }
 
-    /// The map.
-    pub fn map(&self) -> &Arc<Map> {
-        &self.chart.map
+    /// Returns the topology as applied on this node.
+    pub fn topology(&self) -> &Arc<Topology> {
+        &self.meta.topology
     }
 
-    /// The number of the member that has this node's data.
-    pub fn home_member(&self) -> u64 {
-        self.home.1.id()
+    /// Returns the ID of the member that holds this node's data.
+    pub fn data_member_id(&self) -> u64 {
+        self.data_group.1.id()
     }
 
-    /// Up to when reads of this node's data are the newest there are, in microseconds; 0: that is not known.
-    pub fn lease_end_us(&self) -> u64 {
-        self.home.1.lease_end_us()
+    /// Returns when the shard's leader lease expires, or 0 if this node holds no lease.
+    pub fn lease_expiry_us(&self) -> u64 {
+        self.data_group.1.lease_expiry_us()
     }
 
-    /// Tells the loop what it may look at at any time.
-    pub fn show(&mut self, gauges: &Gauges, post: &mut Post) {
-        gauges.lease_end_us.store(self.lease_end_us(), Ordering::Release);
-        let groups = self.others.iter().map(|(_, group)| group).chain([&self.home.1, &self.chart.group]);
-        gauges.log_bytes.store(groups.map(|group| group.log().bytes()).sum(), Ordering::Relaxed);
-        self.home.1.note_data_bytes(gauges.snapshot_bytes.load(Ordering::Relaxed));
-        self.hold_writes_if_swamped(post);
-        let is_watched = gauges.watched.load(Ordering::SeqCst);
-        if is_watched || self.now_us >= self.shown_us + SHOW_EVERY_US {
-            self.shown_us = self.now_us;
-            // What is decided does not get to a node whose disk hangs.
-            if self.chart.group.has_leader() && !self.chart.group.disk_hangs() {
-                self.map_led_us = self.now_us;
+    /// Refreshes the status that the main thread reads, and emits events for write stalls and follower
+    /// progress.
+    pub fn publish_status(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
+        status.lease_expiry_us.store(self.lease_expiry_us(), Ordering::Release);
+        let groups =
+            self.other_groups.iter().map(|(_, group)| group).chain([&self.data_group.1, &self.meta.group]);
+        status.log_bytes.store(groups.map(|group| group.log().heap_bytes()).sum(), Ordering::Relaxed);
+        self.data_group.1.set_snapshot_bytes(status.snapshot_bytes.load(Ordering::Relaxed));
+        self.update_write_stall(ready);
+        let is_watched = status.watch_followers.load(Ordering::SeqCst);
+        if is_watched || self.now_us >= self.last_status_us + STATUS_INTERVAL_US {
+            self.last_status_us = self.now_us;
+            // A node with a stalled disk cannot apply topology changes.
+            if self.meta.group.has_leader() && !self.meta.group.is_disk_stalled() {
+                self.meta_leader_seen_us = self.now_us;
             }
-            gauges.has_no_map.store(self.now_us > self.map_led_us + UNLED_US, Ordering::Relaxed);
-            if self.home.1.has_leader() {
-                self.home_led_us = self.now_us;
+            status
+                .is_topology_stale
+                .store(self.now_us > self.meta_leader_seen_us + LEADERLESS_TIMEOUT_US, Ordering::Relaxed);
+            if self.data_group.1.has_leader() {
+                self.shard_leader_seen_us = self.now_us;
             }
-            let is_out_of_touch = self.now_us > self.home_led_us + UNLED_US;
-            gauges.is_out_of_touch.store(is_out_of_touch, Ordering::Relaxed);
-            if is_out_of_touch {
-                self.home.1.lose_touch();
+            let is_stale = self.now_us > self.shard_leader_seen_us + LEADERLESS_TIMEOUT_US;
+            status.is_stale.store(is_stale, Ordering::Relaxed);
+            if is_stale {
+                self.data_group.1.reset_staleness_probe();
             }
-            gauges.leader.store(self.home.1.heard_leader(), Ordering::Relaxed);
-            let nodes = &self.chart.map.nodes;
-            let is_other = |name: &Name| *name != self.name && nodes.contains_key(name);
-            let others = self.heard.here_us.iter().filter(|(name, _)| is_other(name));
-            let heard_us = others.map(|(_, heard_us)| heard_us).max();
-            let is_cut_off = heard_us.is_some_and(|heard_us| self.now_us > heard_us + CUT_OFF_US);
-            gauges.is_cut_off.store(is_cut_off, Ordering::Relaxed);
-            gauges.is_full_member.store(self.home.1.is_full_member(), Ordering::Relaxed);
-            gauges.is_forgotten.store(self.is_forgotten, Ordering::Relaxed);
-            gauges.has_caught_up.store(self.home.1.has_caught_up(), Ordering::Relaxed);
-            let followers = self.home.1.followers();
-            let mut shown = gauges.followers.lock().unwrap_or_else(PoisonError::into_inner);
-            let are_further = |(old, new): (&Follower, &Follower)| old.has != new.has;
-            if is_watched && (shown.len() != followers.len() || shown.iter().zip(&followers).any(are_further))
+            status.leader_id.store(self.data_group.1.live_leader_id(), Ordering::Relaxed);
+            let nodes = &self.meta.topology.nodes;
+            let is_other = |node_id: &NodeId| *node_id != self.node_id && nodes.contains_key(node_id);
+            let others = self.detector.last_seen_us.iter().filter(|(node_id, _)| is_other(node_id));
+            let seen_us = others.map(|(_, seen_us)| seen_us).max();
+            let is_partitioned = seen_us.is_some_and(|seen_us| self.now_us > seen_us + PARTITION_TIMEOUT_US);
+            status.is_partitioned.store(is_partitioned, Ordering::Relaxed);
+            status.is_voter.store(self.data_group.1.is_voter(), Ordering::Relaxed);
+            status.is_forgotten.store(self.is_forgotten, Ordering::Relaxed);
+            status.has_caught_up.store(self.data_group.1.has_caught_up(), Ordering::Relaxed);
+            let followers = self.data_group.1.followers();
+            let mut published = status.followers.lock().unwrap_or_else(PoisonError::into_inner);
+            let has_advanced = |(old, new): (&Follower, &Follower)| old.acked_offset != new.acked_offset;
+            if is_watched
+                && (published.len() != followers.len() || published.iter().zip(&followers).any(has_advanced))
             {
-                post.says.push(Says::Followed);
+                ready.events.push(ClusterEvent::FollowersAdvanced);
             }
-            *shown = followers;
+            *published = followers;
         }
     }
 
-    /// Whether nobody else has yet what one of its groups has: a shard whose replicas are still to come.
-    pub fn stands_alone(&self) -> bool {
-        [&self.chart.group, &self.home.1].iter().any(|group| group.members().voters.len() < 2)
+    /// Returns true if the metadata group or this node's shard has fewer than two voters, so that no other
+    /// node is guaranteed to have its committed entries.
+    pub fn has_single_voter(&self) -> bool {
+        [&self.meta.group, &self.data_group.1].iter().any(|group| group.conf_state().voters.len() < 2)
     }
 
-    /// How its groups stand, for who looks for a fault.
+    /// Returns one status line per group, for debugging.
     pub fn describe(&self) -> Vec<String> {
-        let groups = [(self.chart.id, &self.chart.group), (self.home.0, &self.home.1)];
-        let others = self.others.iter().map(|(id, group)| (*id, group));
+        let groups = [(self.meta.id, &self.meta.group), (self.data_group.0, &self.data_group.1)];
+        let others = self.other_groups.iter().map(|(id, group)| (*id, group));
         groups
             .into_iter()
             .chain(others)
@@ -483,503 +538,616 @@ impl Peer {
             .collect()
     }
 
-    // ---- what comes in ----
+    // ---- inputs ----
 
-    /// Time passes.
-    pub fn tick(&mut self, now_us: u64, post: &mut Post) {
-        let still_us = now_us.saturating_sub(self.now_us);
-        if still_us > PAUSE_US {
-            self.heard.here_us.values_mut().for_each(|heard_us| *heard_us += still_us);
+    /// Advances all groups by one tick and runs the periodic work that is due.
+    pub fn tick(&mut self, now_us: u64, ready: &mut MultiRaftReady) {
+        let gap_us = now_us.saturating_sub(self.now_us);
+        if gap_us > PAUSE_THRESHOLD_US {
+            self.detector.last_seen_us.values_mut().for_each(|seen_us| *seen_us += gap_us);
         }
-        if still_us > UNLED_US {
-            self.home.1.lose_touch();
+        if gap_us > LEADERLESS_TIMEOUT_US {
+            self.data_group.1.reset_staleness_probe();
         }
         self.now_us = now_us;
-        self.each(post, |group, out| group.tick(now_us, out));
-        let home = &self.home.1;
-        if !home.leads() && (home.leader() != 0 || self.followed_us.is_some()) {
-            self.followed_us = Some(now_us);
+        self.for_each_member(ready, |group, out| group.tick(now_us, out));
+        let data_group = &self.data_group.1;
+        if !data_group.is_leader() && (data_group.leader_id() != 0 || self.last_replica_us.is_some()) {
+            self.last_replica_us = Some(now_us);
         }
-        self.send_requests(post);
-        self.give_up_requests(post);
-        if let Some(joining) = self.chart.map.joins.clone()
-            && self.is_time_to_unite()
+        self.send_proposals(ready);
+        self.expire_proposals(ready);
+        if let Some(target) = self.meta.topology.merging_into.clone()
+            && self.should_switch_cluster()
         {
-            self.uniting = Uniting::Now;
-            post.says.push(Says::Joins(joining));
+            self.merge_state = MergeState::Switching;
+            ready.events.push(ClusterEvent::JoinCluster(target));
         }
-        self.go_on_alone(post);
-        self.call_for_leader(post);
-        if now_us >= self.looked_us + UPKEEP_US {
-            self.looked_us = now_us;
-            if !self.is_current {
-                self.follow_map(post);
+        self.advance_takeover(ready);
+        self.send_leader_probe(ready);
+        if now_us >= self.last_cron_us + CRON_INTERVAL_US {
+            self.last_cron_us = now_us;
+            if !self.topology_is_current {
+                self.reconcile_with_topology(ready);
             }
-            self.renew_overruled(post);
-            self.look_for_quicker(post);
-            self.look_after_cluster();
+            self.replace_conflicting_members(ready);
+            self.invite_faster_successors(ready);
+            self.meta_leader_cron();
         }
     }
 
-    /// Another node sends something.
-    pub fn hear(&mut self, from: &str, packet: Packet, post: &mut Post) {
-        self.heard.here_us.insert(from.to_owned(), self.now_us);
-        self.note_file_of_packet(&packet);
-        match packet {
-            Packet::Letter(group, letter) => {
-                self.routes.insert(letter.from, from.to_owned());
-                self.hear_letter(group, letter, post);
+    /// Handles a message from the node `from`.
+    pub fn handle_message(&mut self, from: &str, message: ClusterMessage, ready: &mut MultiRaftReady) {
+        self.detector.last_seen_us.insert(from.to_owned(), self.now_us);
+        self.track_file_in_message(&message);
+        match message {
+            ClusterMessage::Raft(group, envelope) => {
+                self.routes.insert(envelope.from, from.to_owned());
+                self.handle_raft_message(group, envelope, ready);
             }
-            Packet::Ask(text) => {
-                // If it cannot be done now, it is asked again.
-                let _later = self.chart.group.decide(text.as_bytes());
+            ClusterMessage::Propose(entry) => {
+                // If the proposal is dropped, its sender retries.
+                let _proposed = self.meta.group.propose(entry.as_bytes());
             }
-            Packet::TakeOver(_, member) if member == self.home.1.id() => self.help_primary(from, post),
-            Packet::TakeOver(shard, member) => {
-                let groups = self.others.iter().chain([&self.home]);
-                let own = groups.filter(|(id, _)| *id == shard).map(|(_, group)| group.id());
-                for id in own.collect::<Vec<_>>() {
-                    self.member(id, post, |group, out| group.hand_over(member, out));
+            ClusterMessage::TransferLeadership(_, member) if member == self.data_group.1.id() => {
+                self.on_failover_invitation(from, ready)
+            }
+            ClusterMessage::TransferLeadership(shard, member) => {
+                let groups = self.other_groups.iter().chain([&self.data_group]);
+                let local = groups.filter(|(id, _)| *id == shard).map(|(_, group)| group.id());
+                for id in local.collect::<Vec<_>>() {
+                    self.with_member(id, ready, |group, out| group.transfer_leadership(member, out));
                 }
             }
-            Packet::Call(name, request) => self.hear_call(from, name, request, post),
-            Packet::Alone => self.let_go_first(from),
-            Packet::At(host) => post.says.push(Says::At(host)),
-            Packet::Publish(channel, message, of_slot) => {
-                post.says.push(Says::Publish(channel, message, of_slot));
+            ClusterMessage::LeaderProbe(node_id, request) => {
+                self.on_leader_probe(from, node_id, request, ready)
             }
-            Packet::Carry(piece) => post.says.push(Says::Carry(from.to_owned(), piece)),
-            Packet::Carried(id, run, upto) => post.says.push(Says::Carried(id, run, upto)),
+            ClusterMessage::TakeoverIntent => self.on_takeover_intent(from),
+            ClusterMessage::ObservedAddress(host) => ready.events.push(ClusterEvent::ObservedAddress(host)),
+            ClusterMessage::Publish(channel, message, is_sharded) => {
+                ready.events.push(ClusterEvent::Publish(channel, message, is_sharded));
+            }
+            ClusterMessage::MigrationChunk(chunk) => {
+                ready.events.push(ClusterEvent::MigrationChunk(from.to_owned(), chunk))
+            }
+            ClusterMessage::MigrationAck(id, stream_id, offset) => {
+                ready.events.push(ClusterEvent::MigrationAck(id, stream_id, offset))
+            }
         }
     }
 
-    fn hear_letter(&mut self, group: u64, letter: Letter, post: &mut Post) {
-        if is_map(group) && (group, letter.to) != (self.chart.id, self.chart.group.id()) {
-            return self.hear_invitation(group, letter, post);
+    fn handle_raft_message(&mut self, group: u64, envelope: RaftMessage, ready: &mut MultiRaftReady) {
+        if is_meta_group(group) && (group, envelope.to) != (self.meta.id, self.meta.group.id()) {
+            return self.handle_new_meta_message(group, envelope, ready);
         }
-        let mut out = Output::default();
-        let found = match group {
-            _ if is_map(group) => Some(&mut self.chart.group),
-            _ if self.home.1.id() == letter.to => Some(&mut self.home.1),
-            _ => self.others.iter_mut().map(|(_, group)| group).find(|group| group.id() == letter.to),
+        let mut out = GroupReady::default();
+        let receiver = match group {
+            _ if is_meta_group(group) => Some(&mut self.meta.group),
+            _ if self.data_group.1.id() == envelope.to => Some(&mut self.data_group.1),
+            _ => self.other_groups.iter_mut().map(|(_, group)| group).find(|group| group.id() == envelope.to),
         };
-        let Some(member) = found else { return };
+        let Some(member) = receiver else { return };
         let (id, kind) = (member.id(), member.kind());
-        member.hear(letter, &mut out);
-        self.take(group, id, kind, out, post);
+        member.step(envelope, &mut out);
+        self.collect_output(group, id, kind, out, ready);
     }
 
-    /// Another cluster has taken this node in, or its own one goes on without the majority that decided on
-    /// the map: the new map takes the place of the old one when this node is in it.
-    fn hear_invitation(&mut self, id: u64, letter: Letter, post: &mut Post) {
-        if self.chart.map.nodes.len() > 1 && id <= self.chart.id && self.uniting != Uniting::Now {
+    /// Handles a message for a metadata member that this node does not have yet, because it is joining a
+    /// cluster or a takeover has replaced the metadata group. The new member replaces the old one once its
+    /// topology lists this node.
+    fn handle_new_meta_message(&mut self, id: u64, envelope: RaftMessage, ready: &mut MultiRaftReady) {
+        if self.meta.topology.nodes.len() > 1
+            && id <= self.meta.id
+            && self.merge_state != MergeState::Switching
+        {
             return;
         }
-        if self.next.as_ref().is_none_or(|next| (next.id, next.group.id()) != (id, letter.to)) {
-            let group = self.new_member(letter.to, Kind::Agreed);
-            self.next = Some(Chart::new(id, group));
+        if self
+            .next_meta
+            .as_ref()
+            .is_none_or(|next_meta| (next_meta.id, next_meta.group.id()) != (id, envelope.to))
+        {
+            let group = self.new_member(envelope.to, MemberKind::Meta);
+            self.next_meta = Some(MetaGroup::new(id, group));
         }
-        let Some(next) = &mut self.next else { return };
-        let (chart, id, mut out) = (next.id, next.group.id(), Output::default());
-        next.group.hear(letter, &mut out);
-        self.take(chart, id, Kind::Agreed, out, post);
+        let Some(next_meta) = &mut self.next_meta else { return };
+        let (group_id, id, mut out) = (next_meta.id, next_meta.group.id(), GroupReady::default());
+        next_meta.group.step(envelope, &mut out);
+        self.collect_output(group_id, id, MemberKind::Meta, out, ready);
     }
 
-    fn new_member(&mut self, id: u64, kind: Kind) -> Group {
-        self.begin(id, kind, Log::default())
+    fn new_member(&mut self, id: u64, kind: MemberKind) -> RaftGroup {
+        self.create_member(id, kind, MemberLog::default())
     }
 
-    /// The loop says something.
-    pub fn hear_loop(&mut self, told: Told, post: &mut Post) {
-        self.note_file_of_loop(&told);
-        match told {
-            Told::Done(member, done) => {
-                if self.home.1.id() == member {
-                    self.home(post, |group, out| group.hear_data(done, out));
+    /// Handles a request from the main thread.
+    pub fn handle_request(&mut self, request: ClusterRequest, ready: &mut MultiRaftReady) {
+        self.track_file_in_request(&request);
+        match request {
+            ClusterRequest::ApplyResult(member, result) => {
+                if self.data_group.1.id() == member {
+                    self.with_data_group(ready, |group, out| group.on_apply_result(result, out));
                 }
             }
-            Told::Ask(token, change) => {
-                if let Change::Lead(_, _, term) = change {
-                    self.told_term = self.told_term.max(term);
+            ClusterRequest::Propose(proposal_id, change) => {
+                if let TopologyChange::SetPrimary(_, _, term) = change {
+                    self.announced_term = self.announced_term.max(term);
                 }
-                self.ask(token, &change);
+                self.propose(proposal_id, &change);
             }
-            Told::Send(name, packet) => post.packets.push((name, packet)),
-            Told::Joins => self.joins_until_us = self.now_us + JOIN_US,
-            Told::NodeTimeout(us) => self.node_timeout_us = us,
-            Told::TakeOver(how) => self.take_over(how, post),
-            Told::Publish { channel, message, of_slot } => {
-                let shard = self.home.0;
-                let wants = |node: &Node| !of_slot || node.shard == shard;
-                let to =
-                    self.chart.map.nodes.iter().filter(|(name, node)| **name != self.name && wants(node));
-                let packet = Packet::Publish(channel, message.into(), of_slot);
-                post.packets.extend(to.map(|(name, _)| (name.clone(), packet.clone())));
+            ClusterRequest::Send(node_id, message) => ready.messages.push((node_id, message)),
+            ClusterRequest::JoinPending => self.join_deadline_us = self.now_us + JOIN_TIMEOUT_US,
+            ClusterRequest::SetNodeTimeout(us) => self.node_timeout_us = us,
+            ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
+            ClusterRequest::Publish { channel, message, is_sharded } => {
+                let shard = self.data_group.0;
+                let is_recipient = |node: &ClusterNode| !is_sharded || node.shard_id == shard;
+                let to = self
+                    .meta
+                    .topology
+                    .nodes
+                    .iter()
+                    .filter(|(node_id, node)| **node_id != self.node_id && is_recipient(node));
+                let publish = ClusterMessage::Publish(channel, message.into(), is_sharded);
+                ready.messages.extend(to.map(|(node_id, _)| (node_id.clone(), publish.clone())));
             }
         }
     }
 
-    /// How sending a snapshot has ended, from one member to another.
-    pub fn snapshot_sent(&mut self, from: u64, to: u64, arrived: bool, post: &mut Post) {
-        self.member(from, post, |group, _| group.snapshot_sent(to, arrived));
+    /// Reports whether the transfer of a snapshot from the local member `from` to the member `to` succeeded.
+    pub fn report_snapshot(&mut self, from: u64, to: u64, succeeded: bool, ready: &mut MultiRaftReady) {
+        self.with_member(from, ready, |group, _| group.report_snapshot(to, succeeded));
     }
 
     // ---- groups ----
 
-    fn home(&mut self, post: &mut Post, act: impl FnOnce(&mut Group, &mut Output)) {
-        let mut out = Output::default();
-        let (shard, group) = &mut self.home;
-        act(group, &mut out);
+    fn with_data_group(
+        &mut self,
+        ready: &mut MultiRaftReady,
+        action: impl FnOnce(&mut RaftGroup, &mut GroupReady),
+    ) {
+        let mut out = GroupReady::default();
+        let (shard, group) = &mut self.data_group;
+        action(group, &mut out);
         let (shard, id, kind) = (*shard, group.id(), group.kind());
-        self.take(shard, id, kind, out, post);
+        self.collect_output(shard, id, kind, out, ready);
     }
 
-    fn member(&mut self, id: u64, post: &mut Post, act: impl FnOnce(&mut Group, &mut Output)) {
-        let Some((shard, group)) = self.find(id) else { return };
-        let mut out = Output::default();
-        act(group, &mut out);
+    fn with_member(
+        &mut self,
+        id: u64,
+        ready: &mut MultiRaftReady,
+        action: impl FnOnce(&mut RaftGroup, &mut GroupReady),
+    ) {
+        let Some((shard, group)) = self.find_member(id) else { return };
+        let mut out = GroupReady::default();
+        action(group, &mut out);
         let kind = group.kind();
-        self.take(shard, id, kind, out, post);
+        self.collect_output(shard, id, kind, out, ready);
     }
 
-    fn groups(&mut self) -> impl Iterator<Item = (u64, &mut Group)> {
-        let charts = [Some(&mut self.chart), self.next.as_mut()].into_iter().flatten();
+    fn groups(&mut self) -> impl Iterator<Item = (u64, &mut RaftGroup)> {
+        let metas = [Some(&mut self.meta), self.next_meta.as_mut()].into_iter().flatten();
         let groups =
-            charts.map(|chart| (chart.id, &mut chart.group)).chain([(self.home.0, &mut self.home.1)]);
-        groups.chain(self.others.iter_mut().map(|(shard, group)| (*shard, group)))
+            metas.map(|meta| (meta.id, &mut meta.group)).chain([(self.data_group.0, &mut self.data_group.1)]);
+        groups.chain(self.other_groups.iter_mut().map(|(shard, group)| (*shard, group)))
     }
 
-    fn find(&mut self, id: u64) -> Option<(u64, &mut Group)> {
+    fn find_member(&mut self, id: u64) -> Option<(u64, &mut RaftGroup)> {
         self.groups().find(|(_, group)| group.id() == id)
     }
 
-    fn each(&mut self, post: &mut Post, act: impl Fn(&mut Group, &mut Output)) {
-        for id in self.members() {
-            self.member(id, post, |group, out| act(group, out));
+    fn for_each_member(
+        &mut self,
+        ready: &mut MultiRaftReady,
+        action: impl Fn(&mut RaftGroup, &mut GroupReady),
+    ) {
+        for id in self.member_ids() {
+            self.with_member(id, ready, |group, out| action(group, out));
         }
     }
 
-    fn members(&self) -> Vec<u64> {
-        let charts =
-            [Some(&self.chart), self.next.as_ref()].into_iter().flatten().map(|chart| chart.group.id());
-        charts.chain([self.home.1.id()]).chain(self.others.iter().map(|(_, group)| group.id())).collect()
+    fn member_ids(&self) -> Vec<u64> {
+        let metas =
+            [Some(&self.meta), self.next_meta.as_ref()].into_iter().flatten().map(|meta| meta.group.id());
+        metas
+            .chain([self.data_group.1.id()])
+            .chain(self.other_groups.iter().map(|(_, group)| group.id()))
+            .collect()
     }
 
-    /// Takes what a group wants done.
-    fn take(&mut self, shard: u64, id: u64, kind: Kind, mut out: Output, post: &mut Post) {
-        if is_map(shard) {
-            self.take_decisions(id, &mut out, post);
+    /// Moves the output of one member into `ready`, after applying the tasks of a metadata group.
+    fn collect_output(
+        &mut self,
+        shard: u64,
+        id: u64,
+        kind: MemberKind,
+        mut out: GroupReady,
+        ready: &mut MultiRaftReady,
+    ) {
+        if is_meta_group(shard) {
+            self.apply_meta_output(id, &mut out, ready);
         }
-        for letter in out.letters {
-            self.route(shard, letter, post);
+        for envelope in out.messages {
+            self.route(shard, envelope, ready);
         }
-        post.writes.extend(out.writes.into_iter().map(|write| (shard, id, kind, write)));
-        if id == self.home.1.id() {
-            post.says.extend(out.orders.into_iter().map(|order| Says::Order(id, order)));
+        ready.wal_batches.extend(out.wal_batches.into_iter().map(|batch| (shard, id, kind, batch)));
+        if id == self.data_group.1.id() {
+            ready.events.extend(out.apply_tasks.into_iter().map(|task| ClusterEvent::ApplyTask(id, task)));
         }
         for event in out.events {
-            self.note(shard, event, post);
-            if is_map(shard) && matches!(event, Event::Elected { .. }) {
-                self.heard.leads_since_us = self.now_us;
+            self.log_event(shard, event, ready);
+            if is_meta_group(shard) && matches!(event, GroupEvent::Elected { .. }) {
+                self.detector.leader_since_us = self.now_us;
             }
-            if event == Event::Removed && is_map(shard) {
-                // The last map stays: without one a node cannot start.
+            if event == GroupEvent::Removed && is_meta_group(shard) {
+                // Keep the metadata member's files: a node cannot start without a topology.
                 self.is_forgotten = true;
-            } else if event == Event::Removed {
-                self.others.retain(|(_, group)| group.id() != id);
-                post.dropped.push((shard, id));
+            } else if event == GroupEvent::Removed {
+                self.other_groups.retain(|(_, group)| group.id() != id);
+                ready.dropped_members.push((shard, id));
             }
         }
     }
 
-    fn note(&self, shard: u64, event: Event, post: &mut Post) {
-        let what = if is_map(shard) { "the map".to_owned() } else { format!("shard {shard:x}") };
-        post.notes.extend(match event {
-            Event::Elected { term, lossy: false } => Some(format!("Elected to lead {what} in term {term}")),
-            Event::Elected { term, lossy: true } => Some(format!(
-                "Elected to lead {what} in term {term}. So many nodes had lost power that up to 2 seconds of \
+    fn log_event(&self, shard: u64, event: GroupEvent, ready: &mut MultiRaftReady) {
+        let group_name =
+            if is_meta_group(shard) { "the metadata group".to_owned() } else { format!("shard {shard:x}") };
+        ready.log_lines.extend(match event {
+            GroupEvent::Elected { term, may_have_lost_writes: false } => Some(format!("Elected leader of {group_name} in term {term}")),
+            GroupEvent::Elected { term, may_have_lost_writes: true } => Some(format!(
+                "Elected leader of {group_name} in term {term} after a majority lost power; up to 2 seconds of \
                  acknowledged writes may be missing"
             )),
-            Event::SteppedDown { term } => Some(format!("No longer leading {what} (term {term})")),
-            Event::Removed => None,
+            GroupEvent::SteppedDown { term } => Some(format!("Stepped down as leader of {group_name} in term {term}")),
+            GroupEvent::Removed => None,
         });
     }
 
-    /// Sends a letter to the node where its receiver is.
-    pub fn route(&self, group: u64, mut letter: Letter, post: &mut Post) {
-        let map = &self.chart.map;
+    /// Addresses a Raft message to the node that hosts its receiver. Drops the message if that node is
+    /// unknown.
+    pub fn route(&self, group: u64, mut envelope: RaftMessage, ready: &mut MultiRaftReady) {
+        let topology = &self.meta.topology;
         let node = match group {
-            _ if is_map(group) => {
-                map.nodes.iter().find(|(_, node)| node.member == letter.to).map(|(name, _)| name)
-            }
-            _ => map.shards.get(&group).and_then(|shard| shard.node_of(letter.to)),
+            _ if is_meta_group(group) => topology
+                .nodes
+                .iter()
+                .find(|(_, node)| node.meta_member_id == envelope.to)
+                .map(|(node_id, _)| node_id),
+            _ => topology.shards.get(&group).and_then(|shard| shard.node_of(envelope.to)),
         };
-        if letter.snapshot().is_some()
-            && map.shards.get(&group).is_some_and(|s| s.witnesses.contains_key(&letter.to))
+        if envelope.snapshot_data().is_some()
+            && topology.shards.get(&group).is_some_and(|s| s.witnesses.contains_key(&envelope.to))
         {
-            // It needs the place only.
-            letter.set_snapshot(Bytes::new());
+            // A witness needs only the snapshot's metadata.
+            envelope.set_snapshot_data(Bytes::new());
         }
-        if let Some(name) = node.or_else(|| self.routes.get(&letter.to)) {
-            post.packets.push((name.clone(), Packet::Letter(group, letter)));
+        if let Some(node_id) = node.or_else(|| self.routes.get(&envelope.to)) {
+            ready.messages.push((node_id.clone(), ClusterMessage::Raft(group, envelope)));
         }
     }
 
-    // ---- the map ----
+    // ---- topology ----
 
-    /// What the group of the map has decided, and what follows for this node.
-    fn take_decisions(&mut self, id: u64, out: &mut Output, post: &mut Post) {
-        let is_next = self.next.as_ref().is_some_and(|next| next.group.id() == id);
-        let chart = if is_next { self.next.as_mut().expect("it is there") } else { &mut self.chart };
-        let (changed, results) = chart.carry_out(out);
+    /// Applies the committed entries of a metadata member, reacts to the new topology and reports proposal
+    /// results.
+    fn apply_meta_output(&mut self, id: u64, out: &mut GroupReady, ready: &mut MultiRaftReady) {
+        let is_next = self.next_meta.as_ref().is_some_and(|next_meta| next_meta.group.id() == id);
+        let meta = if is_next {
+            self.next_meta.as_mut().expect("is_next implies a next group")
+        } else {
+            &mut self.meta
+        };
+        let (changed, results) = meta.run_apply_tasks(out);
         if is_next {
-            let knows_me = chart.map.nodes.get(&self.name).is_some_and(|node| node.member == id);
-            if !changed || !knows_me {
+            let lists_this_node =
+                meta.topology.nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == id);
+            if !changed || !lists_this_node {
                 return;
             }
-            let next = self.next.take().expect("it is there");
-            let old = std::mem::replace(&mut self.chart, next);
-            // The new map does not know yet in which term this node leads.
-            (self.told_term, self.uniting, self.is_forgotten) = (0, Uniting::No, false);
-            post.dropped.push((old.id, old.group.id()));
-            post.notes.push(format!("Joined a cluster of {} nodes", self.chart.map.nodes.len()));
+            let next_meta = self.next_meta.take().expect("is_next implies a next group");
+            let old = std::mem::replace(&mut self.meta, next_meta);
+            // The new topology does not yet record the term in which this node is primary.
+            (self.announced_term, self.merge_state, self.is_forgotten) = (0, MergeState::Idle, false);
+            ready.dropped_members.push((old.id, old.group.id()));
+            ready.log_lines.push(format!("Joined a cluster of {} nodes", self.meta.topology.nodes.len()));
         }
         if changed {
-            if self.chart.map.joins.is_some() && self.uniting == Uniting::No {
-                let (leader, upto) = (self.chart.group.heard_leader(), self.chart.applied);
-                let latest_us = self.now_us + 2 * self.node_timeout_us;
-                self.uniting = Uniting::At { us: self.now_us + UNITE_US, leader, upto, latest_us };
+            if self.meta.topology.merging_into.is_some() && self.merge_state == MergeState::Idle {
+                let (leader, index) = (self.meta.group.live_leader_id(), self.meta.applied_index);
+                let deadline_us = self.now_us + 2 * self.node_timeout_us;
+                self.merge_state = MergeState::Waiting {
+                    switch_at_us: self.now_us + MERGE_DELAY_US,
+                    leader,
+                    index,
+                    deadline_us,
+                };
             }
-            self.follow_map(post);
-            post.says.push(Says::Map(Arc::clone(&self.chart.map)));
+            self.reconcile_with_topology(ready);
+            ready.events.push(ClusterEvent::Topology(Arc::clone(&self.meta.topology)));
         }
-        for (name, number, result) in results {
-            if name == self.name
-                && let Some(at) = self.asked.iter().position(|asked| asked.number == number)
+        for (node_id, seq, result) in results {
+            if node_id == self.node_id
+                && let Some(pos) = self.proposals.iter().position(|proposal| proposal.seq == seq)
             {
-                let asked = self.asked.swap_remove(at);
-                if asked.token > 0 {
-                    post.says.push(Says::Answer(asked.token, result));
+                let proposal = self.proposals.swap_remove(pos);
+                if proposal.proposal_id > 0 {
+                    ready.events.push(ClusterEvent::ProposalResult(proposal.proposal_id, result));
                 }
             }
         }
     }
 
-    /// Joins and leaves groups as the map says, and tells each whom it should have.
-    fn follow_map(&mut self, post: &mut Post) {
-        let map = Arc::clone(&self.chart.map);
-        let named = |members: &BTreeMap<u64, Name>| {
-            members.iter().find(|(_, name)| **name == self.name).map(|(member, _)| *member)
+    /// Starts and drops local members to match the topology, and sets the desired membership of each group.
+    fn reconcile_with_topology(&mut self, ready: &mut MultiRaftReady) {
+        let topology = Arc::clone(&self.meta.topology);
+        let local_member = |members: &BTreeMap<u64, NodeId>| {
+            members.iter().find(|(_, node_id)| **node_id == self.node_id).map(|(member, _)| *member)
         };
-        let home = map.shard_of(&self.name).and_then(|(id, shard)| Some((id, named(&shard.members)?)));
-        let duties: Vec<(u64, u64)> =
-            map.shards.iter().filter_map(|(id, shard)| Some((*id, named(&shard.witnesses)?))).collect();
-        self.seen.extend(duties.iter().chain(&home).map(|(_, member)| *member));
-        self.seen.extend(map.shards.values().map(|shard| shard.heir_of));
-        // After a start the map may be an old one: nobody takes up a duty that has ended, and nobody is
-        // taken out of a shard for that.
-        let group = &self.chart.group;
-        self.is_current |= if group.leads() { group.serves() } else { group.has_caught_up() };
-        let is_current = self.is_current;
-        if let Some((shard, member)) = home
-            && self.home.1.id() != member
-            // A kill amid a move leaves both, and the map need not tell any more where this node was before.
-            && (self.seen.contains(&self.home.1.id())
-                || (is_current && self.others.iter().any(|(_, group)| group.id() == member)))
+        let data_member = topology
+            .shard_of(&self.node_id)
+            .and_then(|(id, shard)| Some((id, local_member(&shard.members)?)));
+        let witness_roles: Vec<(u64, u64)> = topology
+            .shards
+            .iter()
+            .filter_map(|(id, shard)| Some((*id, local_member(&shard.witnesses)?)))
+            .collect();
+        self.seen_members.extend(witness_roles.iter().chain(&data_member).map(|(_, member)| *member));
+        self.seen_members.extend(topology.shards.values().map(|shard| shard.seeded_from));
+        // After a restart, the topology may be outdated. Until it is current, do not start witnesses or
+        // change shard memberships based on it.
+        let group = &self.meta.group;
+        self.topology_is_current |=
+            if group.is_leader() { group.is_serving() } else { group.has_caught_up() };
+        let topology_is_current = self.topology_is_current;
+        if let Some((shard, member)) = data_member
+            && self.data_group.1.id() != member
+            // A crash during a shard change leaves both members, and the topology may no longer list the old
+            // one.
+            && (self.seen_members.contains(&self.data_group.1.id())
+                || (topology_is_current && self.other_groups.iter().any(|(_, group)| group.id() == member)))
         {
-            self.move_home(shard, member, post);
+            self.switch_shard(shard, member, ready);
         }
-        for (shard, member) in duties.into_iter().filter(|_| is_current) {
-            if self.others.iter().all(|(_, group)| group.id() != member) {
-                let group = self.new_member(member, Kind::Witness);
-                self.others.push((shard, group));
+        for (shard, member) in witness_roles.into_iter().filter(|_| topology_is_current) {
+            if self.other_groups.iter().all(|(_, group)| group.id() != member) {
+                let group = self.new_member(member, MemberKind::Witness);
+                self.other_groups.push((shard, group));
             }
         }
-        let seen = &self.seen;
-        self.others.retain(|(shard, group)| {
-            let needed = map.shards.contains_key(shard) || !seen.contains(&group.id());
+        let seen_members = &self.seen_members;
+        self.other_groups.retain(|(shard, group)| {
+            let needed = topology.shards.contains_key(shard) || !seen_members.contains(&group.id());
             if !needed {
-                post.dropped.push((*shard, group.id()));
+                ready.dropped_members.push((*shard, group.id()));
             }
             needed
         });
-        let voters: BTreeSet<u64> = map.voters().into_iter().collect();
-        let learners = map.nodes.values().map(|node| node.member).filter(|id| !voters.contains(id)).collect();
-        self.chart.group.want(Wanted { data: voters, learners, ..Wanted::default() });
-        if !self.is_current {
+        let voters: BTreeSet<u64> = topology.meta_voters().into_iter().collect();
+        let learners = topology
+            .nodes
+            .values()
+            .map(|node| node.meta_member_id)
+            .filter(|id| !voters.contains(id))
+            .collect();
+        self.meta.group.set_desired_membership(DesiredMembership {
+            data_voters: voters,
+            learners,
+            ..DesiredMembership::default()
+        });
+        if !self.topology_is_current {
             return;
         }
-        for (id, group) in self.others.iter_mut().chain([&mut self.home]).map(|(id, group)| (*id, group)) {
-            if let Some(shard) = map.shards.get(&id) {
+        for (id, group) in
+            self.other_groups.iter_mut().chain([&mut self.data_group]).map(|(id, group)| (*id, group))
+        {
+            if let Some(shard) = topology.shards.get(&id) {
                 let (data, witnesses) = (&shard.members, &shard.witnesses);
-                // Who led last does not take over when it leads again.
-                let is_reluctant = |id: u64, name: &Name| {
-                    id != shard.primary && map.nodes.get(name).is_some_and(|node| node.reluctant)
+                // `no_failover` does not apply to the recorded primary: its reelection is not a failover.
+                let is_no_failover = |id: u64, node_id: &NodeId| {
+                    id != shard.primary && topology.nodes.get(node_id).is_some_and(|node| node.no_failover)
                 };
-                let reluctant = data.iter().filter(|(id, name)| is_reluctant(**id, name)).map(|(id, _)| *id);
-                let voters = map.electorate(shard);
-                group.want(Wanted {
+                let no_failover =
+                    data.iter().filter(|(id, node_id)| is_no_failover(**id, node_id)).map(|(id, _)| *id);
+                let voters = topology.data_voters(shard);
+                group.set_desired_membership(DesiredMembership {
                     learners: data.keys().copied().filter(|id| !voters.contains(id)).collect(),
-                    data: voters.into_iter().collect(),
+                    data_voters: voters.into_iter().collect(),
                     witnesses: witnesses.keys().copied().collect(),
-                    lacks_witness: map.next_witness(shard).is_some(),
-                    reluctant: reluctant.collect(),
+                    witness_pending: topology.next_witness(shard).is_some(),
+                    no_failover: no_failover.collect(),
                 });
             }
         }
     }
 
-    /// This node's data are another shard's from now on.
-    fn move_home(&mut self, shard: u64, member: u64, post: &mut Post) {
-        let known = self.others.iter().position(|(_, group)| group.id() == member);
-        let mut new = match known {
-            Some(at) => self.others.swap_remove(at).1,
-            None if self.is_heir(shard) => self.hand_down(shard, member, post),
-            None => self.begin_on_disk(shard, (member, Kind::Data), Log::default(), post),
-        };
-        new.load_anew();
-        let (old_shard, mut old) = std::mem::replace(&mut self.home, (shard, new));
-        self.told_term = 0;
-        if self.chart.map.shards.contains_key(&old_shard) {
-            old.retire();
-            self.others.push((old_shard, old));
-        } else {
-            post.dropped.push((old_shard, old.id()));
-        }
-    }
-
-    // ---- requests ----
-
-    /// Asks for a change of the map. `token` is for the answer; 0: nobody waits for it.
-    fn ask(&mut self, token: u64, change: &Change) {
-        self.requests += 1;
-        let number = numbers_from(self.boot) + self.requests;
-        let text = format!("{} {number} {}", self.name, change.text());
-        self.asked.push(Asked { number, token, text, since_us: self.now_us, sent_us: 0, sent_to: 0 });
-    }
-
-    fn send_requests(&mut self, post: &mut Post) {
-        if self.chart.map.nodes.len() == 1 && self.now_us < self.joins_until_us {
-            return;
-        }
-        let (leads, now_us) = (self.chart.group.leader(), self.now_us);
-        // One after the other: who is overtaken counts as carried out.
-        let Some(asked) = self.asked.iter_mut().min_by_key(|asked| asked.number) else { return };
-        if asked.sent_to == leads && now_us < asked.sent_us + ASK_AGAIN_US {
-            return;
-        }
-        if self.chart.group.leads() {
-            if self.chart.group.decide(asked.text.as_bytes()) {
-                (asked.sent_us, asked.sent_to) = (now_us, leads);
+    /// Makes `member` of `shard` this node's data member. The previous one stays as a witness until its group
+    /// removes it.
+    fn switch_shard(&mut self, shard: u64, member: u64, ready: &mut MultiRaftReady) {
+        let existing = self.other_groups.iter().position(|(_, group)| group.id() == member);
+        let mut new = match existing {
+            Some(pos) => self.other_groups.swap_remove(pos).1,
+            None if self.should_seed_shard(shard) => self.seed_shard(shard, member, ready),
+            None => {
+                self.create_persisted_member(shard, (member, MemberKind::Data), MemberLog::default(), ready)
             }
-        } else if let Some(name) = self.chart.leader() {
-            (asked.sent_us, asked.sent_to) = (now_us, leads);
-            post.packets.push((name.clone(), Packet::Ask(asked.text.clone())));
+        };
+        new.reload_state_machine();
+        let (old_shard, mut old) = std::mem::replace(&mut self.data_group, (shard, new));
+        self.announced_term = 0;
+        if self.meta.topology.shards.contains_key(&old_shard) {
+            old.demote_to_witness();
+            self.other_groups.push((old_shard, old));
+        } else {
+            ready.dropped_members.push((old_shard, old.id()));
         }
     }
 
-    fn give_up_requests(&mut self, post: &mut Post) {
+    // ---- proposals ----
+
+    /// Queues a topology proposal. `proposal_id` identifies the result for the main thread; 0 requests no
+    /// result.
+    fn propose(&mut self, proposal_id: u64, change: &TopologyChange) {
+        self.proposal_count += 1;
+        let seq = request_id_base(self.incarnation) + self.proposal_count;
+        let entry = format!("{} {seq} {}", self.node_id, change.encode());
+        self.proposals.push(InFlightProposal {
+            seq,
+            proposal_id,
+            entry,
+            created_us: self.now_us,
+            sent_us: 0,
+            sent_to: 0,
+        });
+    }
+
+    fn send_proposals(&mut self, ready: &mut MultiRaftReady) {
+        if self.meta.topology.nodes.len() == 1 && self.now_us < self.join_deadline_us {
+            return;
+        }
+        let (leader_id, now_us) = (self.meta.group.leader_id(), self.now_us);
+        // Send one proposal at a time, in order. One that is overtaken by a later one would be taken for a
+        // duplicate.
+        let Some(proposal) = self.proposals.iter_mut().min_by_key(|proposal| proposal.seq) else { return };
+        if proposal.sent_to == leader_id && now_us < proposal.sent_us + PROPOSAL_RETRY_US {
+            return;
+        }
+        if self.meta.group.is_leader() {
+            if self.meta.group.propose(proposal.entry.as_bytes()) {
+                (proposal.sent_us, proposal.sent_to) = (now_us, leader_id);
+            }
+        } else if let Some(node_id) = self.meta.leader_node() {
+            (proposal.sent_us, proposal.sent_to) = (now_us, leader_id);
+            ready.messages.push((node_id.clone(), ClusterMessage::Propose(proposal.entry.clone())));
+        }
+    }
+
+    fn expire_proposals(&mut self, ready: &mut MultiRaftReady) {
         let now_us = self.now_us;
-        let overdue = |asked: &mut Asked| now_us > asked.since_us + GIVE_UP_US;
-        for asked in self.asked.extract_if(.., overdue).filter(|asked| asked.token > 0) {
-            post.says.push(Says::Answer(asked.token, Err(NO_QUORUM.to_owned())));
+        let overdue = |proposal: &mut InFlightProposal| now_us > proposal.created_us + PROPOSAL_TIMEOUT_US;
+        for proposal in self.proposals.extract_if(.., overdue).filter(|proposal| proposal.proposal_id > 0) {
+            ready.events.push(ClusterEvent::ProposalResult(proposal.proposal_id, Err(NO_QUORUM.to_owned())));
         }
     }
 
-    fn take_over(&mut self, how: TakeOver, post: &mut Post) {
-        let (shard, member) = (self.home.0, self.home.1.id());
-        let map = &self.chart.map;
-        let (heard, primary) = (self.home.1.heard_leader(), map.primary_of(shard));
-        let leader = map.shards.get(&shard).and_then(|s| s.node_of(heard));
-        // Where nobody takes over by itself a witness leads. It hands over at once, which a candidate would
-        // not hear.
-        let is_stopgap = leader.is_some() && leader != primary;
-        let primary = leader.or(primary).filter(|name| **name != self.name);
-        let asks = primary.is_some();
-        post.packets.extend(primary.map(|name| (name.clone(), Packet::TakeOver(shard, member))));
-        if !self.home.1.leads() && !is_stopgap && (how != TakeOver::Asked || !asks) {
-            self.home(post, |group, _| group.stand());
+    fn start_failover(&mut self, mode: FailoverMode, ready: &mut MultiRaftReady) {
+        let (shard, member) = (self.data_group.0, self.data_group.1.id());
+        let topology = &self.meta.topology;
+        let (leader_id, primary) = (self.data_group.1.live_leader_id(), topology.primary_of(shard));
+        let leader = topology.shards.get(&shard).and_then(|s| s.node_of(leader_id));
+        // If all replicas have `no_failover` set, a witness becomes leader. It transfers leadership on
+        // request, but this node would miss that while campaigning.
+        let leader_is_interim = leader.is_some() && leader != primary;
+        let primary = leader.or(primary).filter(|node_id| **node_id != self.node_id);
+        let sent_request = primary.is_some();
+        ready.messages.extend(
+            primary.map(|node_id| (node_id.clone(), ClusterMessage::TransferLeadership(shard, member))),
+        );
+        if !self.data_group.1.is_leader()
+            && !leader_is_interim
+            && (mode != FailoverMode::Graceful || !sent_request)
+        {
+            self.with_data_group(ready, |group, _| group.campaign());
         }
-        if let TakeOver::Alone(token) = how {
-            self.plan_to_go_on_alone(token, post);
+        if let FailoverMode::Takeover(proposal_id) = mode {
+            self.schedule_takeover(proposal_id, ready);
         }
     }
 
-    /// Members whose group has gone on without what they have begin anew there.
-    fn renew_overruled(&mut self, post: &mut Post) {
-        let groups = self.others.iter().chain([&self.home]).filter(|(_, group)| group.is_overruled());
+    /// Proposes replacing each local member whose committed log conflicts with its leader's.
+    fn replace_conflicting_members(&mut self, ready: &mut MultiRaftReady) {
+        let groups =
+            self.other_groups.iter().chain([&self.data_group]).filter(|(_, group)| group.has_log_conflict());
         let members = groups.map(|(shard, group)| (*shard, group.id())).collect::<Vec<_>>();
         for (shard, member) in members {
-            let is_on_map = |s: &Shard| s.members.contains_key(&member) || s.witnesses.contains_key(&member);
-            if self.chart.map.shards.get(&shard).is_some_and(is_on_map)
-                && self.asked.iter().all(|asked| asked.token > 0)
+            let is_listed = |s: &Shard| s.members.contains_key(&member) || s.witnesses.contains_key(&member);
+            if self.meta.topology.shards.get(&shard).is_some_and(is_listed)
+                && self.proposals.iter().all(|proposal| proposal.proposal_id > 0)
             {
-                post.notes.push(format!(
-                    "Shard {shard:x} has gone on without some of what this node had when power was lost: \
-                     fetching its data anew"
+                ready.log_lines.push(format!(
+                    "Shard {shard:x} lost entries in a power failure that this node had committed; \
+                     discarding the local copy and resynchronizing"
                 ));
-                let number = self.rng.next_u64() | 1;
-                self.ask(0, &Change::Anew(shard, member, number));
+                let new_member_id = self.rng.next_u64() | 1;
+                self.propose(0, &TopologyChange::ReplaceMember(shard, member, new_member_id));
             }
         }
     }
 
-    /// Tells who leads this node's shard, if that is new.
-    fn tell_leader(&mut self) {
-        let (shard, group) = &self.home;
-        if group.serves() && self.told_term < group.term() {
-            let change = Change::Lead(*shard, group.id(), group.term());
-            self.told_term = group.term();
-            self.ask(0, &change);
+    /// Proposes recording this node as its shard's primary, once per term.
+    fn announce_primary(&mut self) {
+        let (shard, group) = &self.data_group;
+        if group.is_serving() && self.announced_term < group.term() {
+            let change = TopologyChange::SetPrimary(*shard, group.id(), group.term());
+            self.announced_term = group.term();
+            self.propose(0, &change);
         }
     }
 
-    /// Collects what has to be done after whatever came in.
-    pub fn settle(&mut self, post: &mut Post) {
-        self.tell_leader();
-        self.send_requests(post);
+    /// Collects the pending work of all groups into `ready`. Call this after each batch of inputs.
+    pub fn handle_ready(&mut self, ready: &mut MultiRaftReady) {
+        self.announce_primary();
+        self.send_proposals(ready);
         let now_us = self.now_us;
-        self.each(post, |group, out| group.settle(now_us, out));
-        // What the map's group has decided may have made work for the others, and answers for itself.
-        self.each(post, |group, out| group.settle(now_us, out));
-        self.drop_useless_files(post);
+        self.for_each_member(ready, |group, out| group.handle_ready(now_us, out));
+        // Run a second pass, because applied topology changes may have created work for any group.
+        self.for_each_member(ready, |group, out| group.handle_ready(now_us, out));
+        self.collect_obsolete_files(ready);
     }
 }
 
-/// The map as it was when a node ended, as far as its disk knows; nothing if that has none.
-pub fn last_map(found: &[Found]) -> Option<Map> {
-    map_of(latest_map(found)?)
+/// Returns the last committed topology that the recovered members contain, or `None` if there is no metadata
+/// member.
+pub fn recover_topology(members: &[RecoveredMember]) -> Option<Topology> {
+    replay_topology(current_meta_member(members)?)
 }
 
-/// A kill amid joining leaves two: that of the greater number counts, or of the cluster with more nodes.
-fn latest_map(found: &[Found]) -> Option<&Found> {
-    let nodes = |found: &Found| map_of(found).map_or(0, |map| map.nodes.len());
-    found.iter().filter(|found| is_map(found.group)).max_by_key(|found| (found.group, nodes(found)))
+/// Returns the current metadata member. A crash during a join or takeover can leave two; the higher group ID
+/// wins, then the larger cluster.
+fn current_meta_member(members: &[RecoveredMember]) -> Option<&RecoveredMember> {
+    let nodes =
+        |recovered: &RecoveredMember| replay_topology(recovered).map_or(0, |topology| topology.nodes.len());
+    members
+        .iter()
+        .filter(|recovered| is_meta_group(recovered.group_id))
+        .max_by_key(|recovered| (recovered.group_id, nodes(recovered)))
 }
 
-fn map_of(found: &Found) -> Option<Map> {
-    let log = &found.log;
-    let mut map = Map::parse(&String::from_utf8_lossy(&log.snapshot.data))?;
-    let decided = (log.snapshot.at.index + 1..=log.state.commit).filter_map(|index| log.entry(index));
-    for entry in decided.filter(|entry| entry.get_entry_type() == EntryType::EntryNormal) {
-        carry_out(&mut map, &entry.data);
+fn replay_topology(recovered: &RecoveredMember) -> Option<Topology> {
+    let log = &recovered.log;
+    let mut topology = Topology::decode(&String::from_utf8_lossy(&log.snapshot.data))?;
+    let committed =
+        (log.snapshot.last_included.index + 1..=log.hard_state.commit).filter_map(|index| log.entry(index));
+    for entry in committed.filter(|entry| entry.get_entry_type() == EntryType::EntryNormal) {
+        apply_entry(&mut topology, &entry.data);
     }
-    Some(map)
+    Some(topology)
 }
 
-/// What a node begins with that is alone: one member that has the map, and one that has the data.
-pub fn first(name: &str, alone: &Map) -> Vec<Found> {
-    let (shard, own) = alone.shard_of(name).expect("it is in its own map");
-    let member = *own.members.keys().next().expect("a shard has members");
-    let map_member = alone.nodes[name].member;
-    let with = |id: u64, data: String| {
-        let mut log = Log::first(&[id]);
-        let snapshot = Snapshot { data: data.into(), ..(*log.snapshot).clone() };
+/// Returns the initial members of a new single-node cluster: one for the metadata group and one for the
+/// shard.
+pub fn bootstrap_members(node_id: &str, topology: &Topology) -> Vec<RecoveredMember> {
+    let (shard, shard_entry) = topology.shard_of(node_id).expect("the node is in its own topology");
+    let member_id = *shard_entry.members.keys().next().expect("a shard has members");
+    let meta_member = topology.nodes[node_id].meta_member_id;
+    let initial_log = |id: u64, data: String| {
+        let mut log = MemberLog::bootstrap(&[id]);
+        let snapshot = GroupSnapshot { data: data.into(), ..(*log.snapshot).clone() };
         log.snapshot = Arc::new(snapshot);
         log
     };
     vec![
-        Found { group: MAP, member: map_member, kind: Kind::Agreed, log: with(map_member, alone.text()) },
-        Found { group: shard, member, kind: Kind::Data, log: with(member, String::new()) },
+        RecoveredMember {
+            group_id: INITIAL_META_GROUP,
+            member_id: meta_member,
+            kind: MemberKind::Meta,
+            log: initial_log(meta_member, topology.encode()),
+        },
+        RecoveredMember {
+            group_id: shard,
+            member_id,
+            kind: MemberKind::Data,
+            log: initial_log(member_id, String::new()),
+        },
     ]
 }

@@ -1,140 +1,171 @@
-//! Which nodes are there. Whoever leads the map's group hears each of them, or hears of it: a node that hears
-//! no such leader calls all others, which pass that on. So one broken link makes no node fail, and who starts
-//! at a new address is found. A leader that cannot reach a node which others hear lets one of those lead.
-//! So does one whose disk hangs. Such a node answers nobody and counts as gone, unless it is a primary.
+//! Failure detection, performed by the metadata leader.
+//!
+//! The leader normally receives Raft responses from every node. A node that has no contact with the leader
+//! sends a probe to all other nodes, which relay it. A single broken link therefore does not mark a node as
+//! failed, and a node that restarts at a new address is found.
+//!
+//! The leader transfers leadership if it cannot reach a node that others can reach, or if its own disk is
+//! stalled. A node with a stalled disk stops responding and is marked as failed, unless it is still a
+//! primary.
 
-use super::{Peer, Post};
-use crate::cluster::group::Output;
-use crate::cluster::map::{Change, Map, Name};
-use crate::cluster::packet::Packet;
+use super::{MultiRaft, MultiRaftReady};
+use crate::cluster::group::GroupReady;
+use crate::cluster::map::{NodeId, Topology, TopologyChange};
+use crate::cluster::packet::ClusterMessage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Microseconds between two calls of a node that hears nobody who leads the map's group: less than any time
-/// after which a node counts as gone.
-const CALL_US: u64 = 500_000;
+/// Interval between leader probes. Must be shorter than any node timeout.
+const PROBE_INTERVAL_US: u64 = 500_000;
 
-/// When each node was heard last.
+/// Records when each node was last known to be alive.
 #[derive(Debug)]
-pub struct Heard {
-    /// By this node.
-    pub here_us: BTreeMap<Name, u64>,
-    /// By others, which have passed on its call.
-    elsewhere_us: BTreeMap<Name, u64>,
-    /// When this node last called.
-    called_us: u64,
-    /// When it began to lead that group: before that it need not have heard anybody.
-    pub leads_since_us: u64,
-    /// For how long it leads before it lets another one do so that hears more: longer each time, as there may
-    /// be none that hears all.
-    patience_us: u64,
+pub struct FailureDetector {
+    /// When this node last received a message from each node.
+    pub last_seen_us: BTreeMap<NodeId, u64>,
+    /// When this node, as metadata leader, last received a relayed probe from each node.
+    last_relayed_us: BTreeMap<NodeId, u64>,
+    /// When this node last sent a probe.
+    last_probe_us: u64,
+    /// When this node became the metadata leader. Earlier silence means nothing, because followers do not
+    /// exchange messages.
+    pub leader_since_us: u64,
+    /// Minimum time as leader before transferring leadership because of a broken link. Grows with each
+    /// attempt, because no node may be able to reach all others.
+    transfer_backoff_us: u64,
 }
 
-impl Heard {
-    pub fn new(now_us: u64) -> Heard {
-        let (here_us, elsewhere_us) = (BTreeMap::new(), BTreeMap::new());
-        Heard { here_us, elsewhere_us, called_us: now_us, leads_since_us: now_us, patience_us: 0 }
+impl FailureDetector {
+    pub fn new(now_us: u64) -> FailureDetector {
+        let (last_seen_us, last_relayed_us) = (BTreeMap::new(), BTreeMap::new());
+        FailureDetector {
+            last_seen_us,
+            last_relayed_us,
+            last_probe_us: now_us,
+            leader_since_us: now_us,
+            transfer_backoff_us: 0,
+        }
     }
 }
 
-impl Peer {
-    /// Calls all nodes if nobody is heard who leads the map's group; with the next request to that one. A
-    /// primary is there as long as it leads: it calls that one in any case.
-    pub(super) fn call_for_leader(&mut self, post: &mut Post) {
-        let is_early = self.now_us < self.heard.called_us + CALL_US;
-        let has_leader = self.chart.group.has_leader();
-        if is_early || self.is_forgotten || (has_leader && !self.home.1.leads()) {
+impl MultiRaft {
+    /// Sends a probe, with the oldest pending proposal, to all nodes if no metadata leader is reachable. A
+    /// shard leader always probes the metadata leader, so that it is not marked as failed while it still
+    /// serves with a stalled disk.
+    pub(super) fn send_leader_probe(&mut self, ready: &mut MultiRaftReady) {
+        let is_early = self.now_us < self.detector.last_probe_us + PROBE_INTERVAL_US;
+        let has_leader = self.meta.group.has_leader();
+        if is_early || self.is_forgotten || (has_leader && !self.data_group.1.is_leader()) {
             return;
         }
-        self.heard.called_us = self.now_us;
-        let request = self.asked.iter().min_by_key(|asked| asked.number).map(|asked| asked.text.clone());
-        let call = Packet::Call(self.name.clone(), request.unwrap_or_default());
-        let leader = self.chart.leader();
-        let is_called = |name: &&Name| **name != self.name && (!has_leader || leader == Some(*name));
-        let others = self.chart.map.nodes.keys().filter(is_called);
-        post.packets.extend(others.map(|name| (name.clone(), call.clone())));
+        self.detector.last_probe_us = self.now_us;
+        let proposal =
+            self.proposals.iter().min_by_key(|pending| pending.seq).map(|pending| pending.entry.clone());
+        let probe = ClusterMessage::LeaderProbe(self.node_id.clone(), proposal.unwrap_or_default());
+        let leader = self.meta.leader_node();
+        let is_recipient =
+            |node_id: &&NodeId| **node_id != self.node_id && (!has_leader || leader == Some(*node_id));
+        let others = self.meta.topology.nodes.keys().filter(is_recipient);
+        ready.messages.extend(others.map(|node_id| (node_id.clone(), probe.clone())));
     }
 
-    /// A node hears nobody who leads the map's group. It may have been passed on, once.
-    pub(super) fn hear_call(&mut self, from: &str, name: Name, request: String, post: &mut Post) {
-        if !self.chart.map.nodes.contains_key(&name) {
+    /// Handles a probe that originated at `node_id`. The metadata leader records it, and other nodes relay it
+    /// at most once.
+    pub(super) fn on_leader_probe(
+        &mut self,
+        from: &str,
+        node_id: NodeId,
+        proposal: String,
+        ready: &mut MultiRaftReady,
+    ) {
+        if !self.meta.topology.nodes.contains_key(&node_id) {
             return;
         }
-        if self.chart.group.leads() {
-            if !request.is_empty() {
-                // If it cannot be done now, it is asked again.
-                let _later = self.chart.group.decide(request.as_bytes());
+        if self.meta.group.is_leader() {
+            if !proposal.is_empty() {
+                // If the proposal is dropped, its sender retries.
+                let _proposed = self.meta.group.propose(proposal.as_bytes());
             }
-            if name != from {
-                self.heard.elsewhere_us.insert(name, self.now_us);
+            if node_id != from {
+                self.detector.last_relayed_us.insert(node_id, self.now_us);
             }
-        } else if name == from
-            && let Some(leader) = self.chart.leader()
+        } else if node_id == from
+            && let Some(leader) = self.meta.leader_node()
         {
-            post.packets.push((leader.clone(), Packet::Call(name, request)));
+            ready.messages.push((leader.clone(), ClusterMessage::LeaderProbe(node_id, proposal)));
         }
     }
 
-    /// Whoever leads the map's group looks for nodes that are silent and for shards that need a witness.
-    pub(super) fn look_after_cluster(&mut self) {
-        let map = Arc::clone(&self.chart.map);
-        if self.chart.group.leads() && self.chart.group.disk_hangs() {
-            // What the others decide does not get to its own map.
-            return self.let_another_lead_map(&map);
+    /// Runs the metadata leader's periodic checks: `fail` flags, witness placement and broken links. Proposes
+    /// at most one change at a time.
+    pub(super) fn meta_leader_cron(&mut self) {
+        let topology = Arc::clone(&self.meta.topology);
+        if self.meta.group.is_leader() && self.meta.group.is_disk_stalled() {
+            // With a stalled disk, this leader cannot apply the changes that the group commits.
+            return self.transfer_meta_leadership(&topology);
         }
-        if !self.chart.group.serves() || self.asked.iter().any(|asked| asked.token == 0) {
+        if !self.meta.group.is_serving() || self.proposals.iter().any(|pending| pending.proposal_id == 0) {
             return;
         }
-        for (name, node) in map.nodes.iter().filter(|(name, _)| **name != self.name) {
-            // Who is gone stays so until it is heard again.
-            let since_us = if node.failed { 0 } else { self.heard.leads_since_us };
-            let silent = self.silent_us(name, since_us) > self.node_timeout_us;
+        for (node_id, node) in topology.nodes.iter().filter(|(node_id, _)| **node_id != self.node_id) {
+            // A failed node stays failed until it is actually seen, even if the leader has changed.
+            let since_us = if node.failed { 0 } else { self.detector.leader_since_us };
+            let silent = self.silence_us(node_id, since_us) > self.node_timeout_us;
             if silent != node.failed {
-                return self.ask(0, &Change::Failed(name.clone(), silent));
+                return self.propose(0, &TopologyChange::SetFailed(node_id.clone(), silent));
             }
         }
-        if let Some(change) = map.upkeep(self.rng.next_u64() | 1) {
-            return self.ask(0, &change);
+        if let Some(change) = topology.next_placement_change(self.rng.next_u64() | 1) {
+            return self.propose(0, &change);
         }
-        let leads_us = self.now_us.saturating_sub(self.heard.leads_since_us);
-        if !map.nodes.keys().any(|name| self.is_out_of_reach(name)) {
-            if leads_us > self.node_timeout_us {
-                self.heard.patience_us = 0;
+        let tenure_us = self.now_us.saturating_sub(self.detector.leader_since_us);
+        if !topology.nodes.keys().any(|node_id| self.has_broken_link(node_id)) {
+            if tenure_us > self.node_timeout_us {
+                self.detector.transfer_backoff_us = 0;
             }
-        } else if leads_us >= self.heard.patience_us {
-            self.heard.patience_us = (2 * leads_us).min(2 * self.node_timeout_us);
-            self.let_another_lead_map(&map);
+        } else if tenure_us >= self.detector.transfer_backoff_us {
+            self.detector.transfer_backoff_us = (2 * tenure_us).min(2 * self.node_timeout_us);
+            self.transfer_meta_leadership(&topology);
         }
     }
 
-    /// For how long this node has not heard another one, counted from a time on.
-    fn unheard_us(&self, name: &str, since_us: u64) -> u64 {
-        let heard_us = self.heard.here_us.get(name).copied().unwrap_or(0);
-        self.now_us.saturating_sub(heard_us.max(since_us))
+    /// Returns the time since the last direct message from a node, or since `since_us` if that is later.
+    fn direct_silence_us(&self, node_id: &str, since_us: u64) -> u64 {
+        let seen_us = self.detector.last_seen_us.get(node_id).copied().unwrap_or(0);
+        self.now_us.saturating_sub(seen_us.max(since_us))
     }
 
-    /// For how long nobody has heard it.
-    fn silent_us(&self, name: &str, since_us: u64) -> u64 {
-        let heard_us = self.heard.elsewhere_us.get(name).copied().unwrap_or(0);
-        self.unheard_us(name, since_us.max(heard_us))
+    /// Like `direct_silence_us`, but a relayed probe also counts as contact.
+    fn silence_us(&self, node_id: &str, since_us: u64) -> u64 {
+        let seen_us = self.detector.last_relayed_us.get(node_id).copied().unwrap_or(0);
+        self.direct_silence_us(node_id, since_us.max(seen_us))
     }
 
-    fn is_out_of_reach(&self, name: &str) -> bool {
-        let since_us = self.heard.leads_since_us;
-        let is_heard = self.silent_us(name, since_us) < 2 * CALL_US;
-        *name != *self.name && self.unheard_us(name, since_us) > 2 * CALL_US && is_heard
+    /// Returns true if a node is alive according to relayed probes, but has no direct contact with this node.
+    fn has_broken_link(&self, node_id: &str) -> bool {
+        let since_us = self.detector.leader_since_us;
+        let is_alive = self.silence_us(node_id, since_us) < 2 * PROBE_INTERVAL_US;
+        *node_id != *self.node_id
+            && self.direct_silence_us(node_id, since_us) > 2 * PROBE_INTERVAL_US
+            && is_alive
     }
 
-    /// By chance: there may be several broken links.
-    fn let_another_lead_map(&mut self, map: &Map) {
-        let voters = &self.chart.group.members().voters;
-        let may = |(name, _): &(&Name, u64)| **name != self.name && self.unheard_us(name, 0) < CALL_US;
-        let nodes = map.nodes.iter().map(|(name, node)| (name, node.member));
-        let able: Vec<u64> =
-            nodes.filter(may).map(|(_, member)| member).filter(|member| voters.contains(member)).collect();
-        if !able.is_empty() {
-            let to = able[self.rng.below(able.len() as u64) as usize];
-            self.chart.group.hand_over(to, &mut Output::default());
+    /// Transfers metadata leadership to a reachable voter. The choice is random, because several links may be
+    /// broken.
+    fn transfer_meta_leadership(&mut self, topology: &Topology) {
+        let voters = &self.meta.group.conf_state().voters;
+        let is_reachable = |(node_id, _): &(&NodeId, u64)| {
+            **node_id != self.node_id && self.direct_silence_us(node_id, 0) < PROBE_INTERVAL_US
+        };
+        let nodes = topology.nodes.iter().map(|(node_id, node)| (node_id, node.meta_member_id));
+        let candidates: Vec<u64> = nodes
+            .filter(is_reachable)
+            .map(|(_, member)| member)
+            .filter(|member| voters.contains(member))
+            .collect();
+        if !candidates.is_empty() {
+            let to = candidates[self.rng.below(candidates.len() as u64) as usize];
+            self.meta.group.transfer_leadership(to, &mut GroupReady::default());
         }
     }
 }

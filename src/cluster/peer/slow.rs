@@ -1,57 +1,62 @@
-//! What follows from a disk that is slow or full: a replica takes over from a primary, or writes wait. Else
-//! all that is not yet written would fill the memory.
+//! Node-level reaction to a slow or full disk: a replica takes over from the primary, or client writes stall.
+//! Otherwise unpersisted entries would fill the memory.
 
-use super::{Peer, Post, Says};
-use crate::cluster::group::Place;
-use crate::cluster::packet::Packet;
+use super::{ClusterEvent, MultiRaft, MultiRaftReady};
+use crate::cluster::group::LogId;
+use crate::cluster::packet::ClusterMessage;
 use bytes::Bytes;
 
-/// Microseconds between two notes that writes have to wait.
-const COMPLAIN_US: u64 = 10_000_000;
+/// Minimum interval between log messages about write stalls.
+const STALL_LOG_INTERVAL_US: u64 = 10_000_000;
 
-impl Peer {
-    /// Something was written for a member. One disk works for all groups, one after the other.
-    pub fn written(&mut self, member: u64, number: u64, post: &mut Post) {
-        self.member(member, post, |group, out| group.written(number, out));
-        self.groups().for_each(|(_, group)| group.disk_works());
+impl MultiRaft {
+    /// Reports that a member's WAL batch was written. All groups share one WAL thread, so this resets the
+    /// disk stall timer of every group.
+    pub fn on_persisted(&mut self, member: u64, ready_number: u64, ready: &mut MultiRaftReady) {
+        self.with_member(member, ready, |group, out| group.on_persisted(ready_number, out));
+        self.groups().for_each(|(_, group)| group.reset_disk_stall_timer());
     }
 
-    /// Files have the data of a member's entries.
-    pub fn filed(&mut self, member: u64, filed: Vec<(Place, Bytes)>) {
-        if let Some((_, group)) = self.find(member).filter(|_| !filed.is_empty()) {
-            group.filed(filed);
+    /// Replaces a member's entry payloads on the heap with their memory-mapped copies in the WAL.
+    pub fn offload(&mut self, member: u64, payloads: Vec<(LogId, Bytes)>) {
+        if let Some((_, group)) = self.find_member(member).filter(|_| !payloads.is_empty()) {
+            group.offload(payloads);
         }
     }
 
-    /// Has writes held back while too much waits for a disk.
-    pub(super) fn hold_writes_if_swamped(&mut self, post: &mut Post) {
-        let holds = self.home.1.is_swamped(self.holds_writes);
-        if std::mem::replace(&mut self.holds_writes, holds) == holds {
+    /// Notifies the main thread when client writes must stall or may resume.
+    pub(super) fn update_write_stall(&mut self, ready: &mut MultiRaftReady) {
+        let stall = self.data_group.1.should_stall_writes(self.writes_stalled);
+        if std::mem::replace(&mut self.writes_stalled, stall) == stall {
             return;
         }
-        post.says.push(Says::HoldWrites(holds));
-        if holds && self.now_us > self.held_us + COMPLAIN_US {
-            self.held_us = self.now_us;
-            post.notes.push("Writes wait for the disk of this node, or of its replicas".to_owned());
+        ready.events.push(ClusterEvent::WriteStall(stall));
+        if stall && self.now_us > self.last_stall_log_us + STALL_LOG_INTERVAL_US {
+            self.last_stall_log_us = self.now_us;
+            ready
+                .log_lines
+                .push("Stalling writes until this node's disk or its replicas catch up".to_owned());
         }
     }
 
-    /// A primary whose disk hangs, or is much slower than those of others, asks them to take over: one of
-    /// them may still load its data.
-    pub(super) fn look_for_quicker(&self, post: &mut Post) {
-        let (shard, group) = &self.home;
-        let node_of = |member| self.chart.map.shards.get(shard)?.node_of(member);
-        let members = group.quicker_members().into_iter();
-        let named = members.filter_map(|member| Some((node_of(member)?.clone(), member)));
-        post.packets.extend(named.map(|(name, member)| (name, Packet::TakeOver(*shard, member))));
+    /// Invites replicas to take over if this primary's disk is stalled or much slower than theirs. All
+    /// suitable replicas are invited, because some may still be loading their data.
+    pub(super) fn invite_faster_successors(&self, ready: &mut MultiRaftReady) {
+        let (shard, group) = &self.data_group;
+        let node_of = |member| self.meta.topology.shards.get(shard)?.node_of(member);
+        let members = group.faster_successors().into_iter();
+        let targets = members.filter_map(|member| Some((node_of(member)?.clone(), member)));
+        ready.messages.extend(
+            targets.map(|(node_id, member)| (node_id, ClusterMessage::TransferLeadership(*shard, member))),
+        );
     }
 
-    /// The primary of this node's shard asks it to take over.
-    pub(super) fn help_primary(&self, primary: &str, post: &mut Post) {
-        let (shard, group) = &self.home;
+    /// Accepts the primary's invitation to take over, if this replica is ready to serve.
+    pub(super) fn on_failover_invitation(&self, primary: &str, ready: &mut MultiRaftReady) {
+        let (shard, group) = &self.data_group;
         if group.is_ready_to_lead() {
-            post.notes.push("The disk of this shard's primary is slow: taking over".to_owned());
-            post.packets.push((primary.to_owned(), Packet::TakeOver(*shard, group.id())));
+            ready.log_lines.push("Requesting a failover because the primary's disk is slow".to_owned());
+            ready.messages.push((primary.to_owned(), ClusterMessage::TransferLeadership(*shard, group.id())));
         }
     }
 }

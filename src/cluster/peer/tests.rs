@@ -1,229 +1,251 @@
-//! A node that is alone, of which the tests play the loop and the disk.
+//! Tests of a single-node [`MultiRaft`]. The tests play the main thread and the disk.
 
 use super::*;
-use crate::cluster::group::log::ENTRY_BYTES_MAX;
-use crate::cluster::map::Newcomer;
+use crate::cluster::group::log::MAX_ENTRY_BYTES;
+use crate::cluster::map::JoiningNode;
 use raft::eraftpb::Entry;
 
-struct Node {
-    peer: Peer,
+struct TestNode {
+    raft: MultiRaft,
     now_us: u64,
-    post: Post,
-    /// Snapshots that were wanted.
-    saves: Vec<u64>,
-    /// What its disk has still to write, and whether that hangs.
+    ready: MultiRaftReady,
+    /// Sequence numbers of the requested snapshots.
+    snapshot_requests: Vec<u64>,
+    /// `(member_id, ready_number)` of the batches that are not written yet.
     unwritten: Vec<(u64, u64)>,
-    hangs: bool,
-    /// Members whose files were removed.
+    disk_stalled: bool,
+    /// `(group_id, member_id)` of the dropped members.
     dropped: Vec<(u64, u64)>,
-    /// What the loop was told of writes.
-    holds: Vec<bool>,
+    /// The write stall events received so far.
+    write_stalls: Vec<bool>,
 }
 
-impl Node {
-    /// It leads its shard.
-    fn new() -> Node {
-        let mut node = Node::with(first("a", &Node::map()));
-        node.go_on();
-        assert!(node.peer.home.1.serves());
+impl TestNode {
+    /// Creates a node that serves as primary of its shard.
+    fn new() -> TestNode {
+        let mut node = TestNode::recover(bootstrap_members("a", &TestNode::topology()));
+        node.run();
+        assert!(node.raft.data_group.1.is_serving());
         node
     }
 
-    fn map() -> Map {
-        Map::alone(Newcomer { shard: (11, 13), ..Newcomer::example("a", 1, vec![(0, 100)]) })
+    fn topology() -> Topology {
+        Topology::single_node(JoiningNode { shard: (11, 13), ..JoiningNode::example("a", 1, vec![(0, 100)]) })
     }
 
-    /// It starts with this on its disk.
-    fn with(found: Vec<Found>) -> Node {
-        let peer = Peer::new(Begin {
-            name: "a".to_owned(),
-            boot: 1,
-            found,
-            settings: Settings { log_bytes_max: 10, waiting_bytes_max: 10_000, ..Settings::default() },
+    /// Starts a node from the given on-disk members.
+    fn recover(members: Vec<RecoveredMember>) -> TestNode {
+        let raft = MultiRaft::new(MultiRaftParams {
+            node_id: "a".to_owned(),
+            incarnation: 1,
+            members,
+            config: RaftConfig {
+                snapshot_threshold_bytes: 10,
+                max_pending_bytes: 10_000,
+                ..RaftConfig::default()
+            },
             node_timeout_us: 1_000_000,
-            rules: Rules::default(),
+            rules: SafetyRules::default(),
             seed: 1,
             now_us: 0,
         });
-        Node {
-            peer,
+        TestNode {
+            raft,
             now_us: 0,
-            post: Post::default(),
-            saves: Vec::new(),
+            ready: MultiRaftReady::default(),
+            snapshot_requests: Vec::new(),
             unwritten: Vec::new(),
-            hangs: false,
+            disk_stalled: false,
             dropped: Vec::new(),
-            holds: Vec::new(),
+            write_stalls: Vec::new(),
         }
     }
 
-    fn tell(&mut self, done: Done) {
-        self.peer.hear_loop(Told::Done(self.peer.home_member(), done), &mut self.post);
+    fn report(&mut self, result: ApplyResult) {
+        self.raft
+            .handle_request(ClusterRequest::ApplyResult(self.raft.data_member_id(), result), &mut self.ready);
     }
 
-    fn execute(&mut self, effects: Bytes) {
-        let (term, upto) = (self.peer.home.1.term(), effects.len() as u64);
-        self.tell(Done::Executed { term, effects, upto });
+    fn execute(&mut self, commands: Bytes) {
+        let (term, end_offset) = (self.raft.data_group.1.term(), commands.len() as u64);
+        self.report(ApplyResult::Executed { term, commands, end_offset });
     }
 
-    /// Half a second. Gives the files that are to be removed.
-    fn go_on(&mut self) -> Vec<Bytes> {
-        let mut useless = Vec::new();
+    /// Runs for half a second and returns the files that became obsolete.
+    fn run(&mut self) -> Vec<Bytes> {
+        let mut obsolete = Vec::new();
         for _ in 0..50 {
-            let post = self.turn();
-            useless.extend(post.useless_files);
-            self.dropped.extend(post.dropped);
-            for says in post.says {
-                self.obey(says);
+            let ready = self.tick();
+            obsolete.extend(ready.obsolete_files);
+            self.dropped.extend(ready.dropped_members);
+            for event in ready.events {
+                self.handle_event(event);
             }
         }
-        useless
+        obsolete
     }
 
-    /// Ten milliseconds.
-    fn turn(&mut self) -> Post {
+    /// Runs one tick of 10 ms.
+    fn tick(&mut self) -> MultiRaftReady {
         self.now_us += 10_000;
-        self.peer.tick(self.now_us, &mut self.post);
-        self.peer.settle(&mut self.post);
-        self.peer.show(&Gauges::default(), &mut self.post);
-        let post = std::mem::take(&mut self.post);
-        self.unwritten.extend(post.writes.iter().map(|(_, member, _, write)| (*member, write.number)));
-        for (member, number) in self.unwritten.extract_if(.., |_| !self.hangs) {
-            self.peer.written(member, number, &mut self.post);
+        self.raft.tick(self.now_us, &mut self.ready);
+        self.raft.handle_ready(&mut self.ready);
+        self.raft.publish_status(&SharedRaftStatus::default(), &mut self.ready);
+        let ready = std::mem::take(&mut self.ready);
+        self.unwritten
+            .extend(ready.wal_batches.iter().map(|(_, member, _, batch)| (*member, batch.ready_number)));
+        for (member, ready_number) in self.unwritten.extract_if(.., |_| !self.disk_stalled) {
+            self.raft.on_persisted(member, ready_number, &mut self.ready);
         }
-        post
+        ready
     }
 
-    fn obey(&mut self, says: Says) {
-        match says {
-            Says::Order(_, Order::Load(_)) => self.tell(Done::Loaded),
-            Says::Order(_, Order::Lead(term)) => self.tell(Done::Leads(term)),
-            Says::Order(_, Order::Stop(term)) => self.tell(Done::Stopped(term)),
-            Says::Order(_, Order::Save(number)) => {
-                self.saves.push(number);
-                self.tell(Done::Saving(number, Source::Primary(self.peer.home.1.term())));
+    fn handle_event(&mut self, event: ClusterEvent) {
+        match event {
+            ClusterEvent::ApplyTask(_, ApplyTask::LoadSnapshot(_)) => {
+                self.report(ApplyResult::SnapshotLoaded)
             }
-            Says::HoldWrites(holds) => self.holds.push(holds),
+            ClusterEvent::ApplyTask(_, ApplyTask::BecomePrimary(term)) => {
+                self.report(ApplyResult::BecamePrimary(term))
+            }
+            ClusterEvent::ApplyTask(_, ApplyTask::StepDown(term)) => {
+                self.report(ApplyResult::SteppedDown(term))
+            }
+            ClusterEvent::ApplyTask(_, ApplyTask::SaveSnapshot(seq)) => {
+                self.snapshot_requests.push(seq);
+                self.report(ApplyResult::SnapshotStarted(
+                    seq,
+                    SnapshotSource::Primary(self.raft.data_group.1.term()),
+                ));
+            }
+            ClusterEvent::WriteStall(stall) => self.write_stalls.push(stall),
             _ => {}
         }
     }
 }
 
 #[test]
-fn a_file_that_no_log_names_goes() {
-    let mut node = Node::new();
+fn unadopted_snapshot_file_is_deleted() {
+    let mut node = TestNode::new();
     node.execute(Bytes::from_static(b"SET a 1, SET b 2"));
-    assert!(node.go_on().is_empty());
-    assert_eq!(node.saves, [1]);
-    node.tell(Done::Saved(1, Some(Bytes::from_static(b"first"))));
-    assert!(node.go_on().is_empty());
-    node.tell(Done::Saved(1, Some(Bytes::from_static(b"second"))));
-    assert_eq!(node.go_on(), ["second"]);
+    assert!(node.run().is_empty());
+    assert_eq!(node.snapshot_requests, [1]);
+    node.report(ApplyResult::SnapshotFinished(1, Some(Bytes::from_static(b"first"))));
+    assert!(node.run().is_empty());
+    node.report(ApplyResult::SnapshotFinished(1, Some(Bytes::from_static(b"second"))));
+    assert_eq!(node.run(), ["second"]);
 }
 
-/// The disk knows of the last change of the map, but not that it was decided.
+/// The last topology change is in the WAL, but its commit index is not.
 #[test]
-fn a_node_that_starts_does_not_go_back_where_an_old_map_has_it() {
-    let mut found = first("a", &Node::map());
-    let moves = Change::Alone("a".to_owned(), 11, (31, 33));
-    let data = format!("a 5 {}", moves.text()).into();
-    found[0].log.append(&[Entry { term: 1, index: 2, data, ..Entry::default() }]);
-    found.push(Found { group: 31, member: 33, kind: Kind::Data, log: Log::first(&[33]) });
-    let mut node = Node::with(found);
-    node.go_on();
-    assert_eq!((node.peer.home_member(), &node.dropped[..]), (33, &[(11, 13)][..]));
-}
-
-#[test]
-fn what_is_too_long_for_the_others_is_undone() {
-    let mut node = Node::new();
-    let (term, last) = (node.peer.home.1.term(), node.peer.home.1.log().last());
-    node.execute(vec![0; ENTRY_BYTES_MAX + 1].into());
-    node.peer.settle(&mut node.post);
-    assert!(!node.peer.home.1.leads());
-    node.go_on();
-    let group = &node.peer.home.1;
-    assert!(group.serves() && group.term() > term && group.log().last().index <= last.index + 2);
+fn restart_with_outdated_topology_keeps_newer_data_member() {
+    let mut members = bootstrap_members("a", &TestNode::topology());
+    let takeover = TopologyChange::ForceNewShard("a".to_owned(), 11, (31, 33));
+    let data = format!("a 5 {}", takeover.encode()).into();
+    members[0].log.append(&[Entry { term: 1, index: 2, data, ..Entry::default() }]);
+    members.push(RecoveredMember {
+        group_id: 31,
+        member_id: 33,
+        kind: MemberKind::Data,
+        log: MemberLog::bootstrap(&[33]),
+    });
+    let mut node = TestNode::recover(members);
+    node.run();
+    assert_eq!((node.raft.data_member_id(), &node.dropped[..]), (33, &[(11, 13)][..]));
 }
 
 #[test]
-fn who_is_alone_leads_again_when_its_log_is_written() {
-    let mut node = Node::new();
-    node.hangs = true;
+fn oversized_entry_causes_step_down_and_is_undone() {
+    let mut node = TestNode::new();
+    let (term, last) = (node.raft.data_group.1.term(), node.raft.data_group.1.log().last_id());
+    node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
+    node.raft.handle_ready(&mut node.ready);
+    assert!(!node.raft.data_group.1.is_leader());
+    node.run();
+    let group = &node.raft.data_group.1;
+    assert!(group.is_serving() && group.term() > term && group.log().last_id().index <= last.index + 2);
+}
+
+#[test]
+fn sole_voter_is_reelected_only_after_log_is_persisted() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
     node.execute(Bytes::from_static(b"SET a 1"));
-    node.execute(vec![0; ENTRY_BYTES_MAX + 1].into());
-    (0..4).for_each(|_| drop(node.go_on()));
-    node.peer.take_over(TakeOver::Forced, &mut Post::default());
-    assert!(!node.peer.home.1.leads());
-    node.hangs = false;
-    (0..2).for_each(|_| drop(node.go_on()));
-    assert!(node.peer.home.1.serves());
+    node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
+    (0..4).for_each(|_| drop(node.run()));
+    node.raft.start_failover(FailoverMode::Force, &mut MultiRaftReady::default());
+    assert!(!node.raft.data_group.1.is_leader());
+    node.disk_stalled = false;
+    (0..2).for_each(|_| drop(node.run()));
+    assert!(node.raft.data_group.1.is_serving());
 }
 
-/// The loop would ask for it again at once, and so for ever.
+/// Otherwise the main thread would repeat the proposal immediately, forever.
 #[test]
-fn what_was_refused_makes_no_new_map() {
-    let mut node = Node::new();
-    let mut ask = |change| {
-        node.peer.hear_loop(Told::Ask(1, change), &mut node.post);
-        let (mut answer, mut maps) = (None, 0);
-        while answer.is_none() {
-            for says in node.turn().says {
-                match says {
-                    Says::Map(_) => maps += 1,
-                    Says::Answer(1, result) => answer = Some(result.is_ok()),
+fn rejected_proposal_publishes_no_topology() {
+    let mut node = TestNode::new();
+    let mut propose = |change| {
+        node.raft.handle_request(ClusterRequest::Propose(1, change), &mut node.ready);
+        let (mut succeeded, mut topologies) = (None, 0);
+        while succeeded.is_none() {
+            for event in node.tick().events {
+                match event {
+                    ClusterEvent::Topology(_) => topologies += 1,
+                    ClusterEvent::ProposalResult(1, result) => succeeded = Some(result.is_ok()),
                     _ => {}
                 }
             }
         }
-        (answer, maps)
+        (succeeded, topologies)
     };
-    assert_eq!(ask(Change::Take(7)), (Some(false), 0));
-    assert_eq!(ask(Change::Add(11, vec![(200, 200)])), (Some(true), 1));
+    assert_eq!(propose(TopologyChange::BeginImport(7)), (Some(false), 0));
+    assert_eq!(propose(TopologyChange::AddSlots(11, vec![(200, 200)])), (Some(true), 1));
 }
 
 #[test]
-fn nothing_piles_up_for_a_disk_that_hangs() {
-    let mut node = Node::new();
-    node.hangs = true;
+fn stalled_disk_accumulates_no_batches() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
     node.execute(Bytes::from_static(b"SET a 1"));
-    (0..10).for_each(|_| drop(node.go_on()));
+    (0..10).for_each(|_| drop(node.run()));
     let waiting = node.unwritten.len();
-    (0..100).for_each(|_| drop(node.go_on()));
+    (0..100).for_each(|_| drop(node.run()));
     assert_eq!(node.unwritten.len(), waiting);
-    assert!(node.peer.home.1.serves());
+    assert!(node.raft.data_group.1.is_serving());
 }
 
-/// It writes for one group after the other.
+/// One WAL thread writes for all groups in turn.
 #[test]
-fn a_disk_that_is_busy_with_one_group_hangs_for_none() {
-    let mut node = Node::new();
-    node.hangs = true;
-    let home = node.peer.home_member();
-    let hangs = |node: &Node| [&node.peer.home.1, &node.peer.chart.group].map(Group::disk_hangs);
+fn progress_in_one_group_resets_stall_timer_of_all() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
+    let data_member = node.raft.data_member_id();
+    let stalled =
+        |node: &TestNode| [&node.raft.data_group.1, &node.raft.meta.group].map(RaftGroup::is_disk_stalled);
     for _ in 0..30 {
         node.execute(Bytes::from_static(b"SET a 1"));
-        node.go_on();
-        assert_eq!(hangs(&node), [false; 2]);
-        let first = node.unwritten.iter().position(|(member, _)| *member == home).expect("it waits");
-        let (member, number) = node.unwritten.remove(first);
-        node.peer.written(member, number, &mut node.post);
+        node.run();
+        assert_eq!(stalled(&node), [false; 2]);
+        let first =
+            node.unwritten.iter().position(|(member, _)| *member == data_member).expect("a batch is pending");
+        let (member, ready_number) = node.unwritten.remove(first);
+        node.raft.on_persisted(member, ready_number, &mut node.ready);
     }
-    (0..10).for_each(|_| drop(node.go_on()));
-    assert_eq!(hangs(&node), [true; 2]);
+    (0..10).for_each(|_| drop(node.run()));
+    assert_eq!(stalled(&node), [true; 2]);
 }
 
 #[test]
-fn writes_wait_while_a_disk_has_too_much_to_do() {
-    let mut node = Node::new();
-    node.hangs = true;
+fn writes_stall_while_too_much_is_unpersisted() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
     node.execute(vec![0; 9_000].into());
-    node.go_on();
-    assert!(node.holds.is_empty());
+    node.run();
+    assert!(node.write_stalls.is_empty());
     node.execute(vec![0; 9_000].into());
-    node.go_on();
-    assert_eq!(node.holds, [true]);
-    node.hangs = false;
-    node.go_on();
-    assert_eq!(node.holds, [true, false]);
+    node.run();
+    assert_eq!(node.write_stalls, [true]);
+    node.disk_stalled = false;
+    node.run();
+    assert_eq!(node.write_stalls, [true, false]);
 }

@@ -1,21 +1,24 @@
-//! When the nodes of a cluster go to another one that it joins: together, and none that is there is left.
+//! Coordinates the switch to another cluster during a merge, so that no healthy node is left behind.
 
-use super::{Peer, UNITE_US, Uniting};
+use super::{MERGE_DELAY_US, MergeState, MultiRaft};
 
-impl Peer {
-    /// Whether this node goes to the cluster now that all others of its own one join, too.
-    pub(super) fn is_time_to_unite(&mut self) -> bool {
-        let Uniting::At { us, leader, upto, latest_us } = &mut self.uniting else { return false };
-        let group = &self.chart.group;
-        let is_led = *leader != 0 && group.heard_leader() == *leader;
-        if is_led && !group.leads() {
+impl MultiRaft {
+    /// Returns true if this node should switch to the other cluster now. The leader switches once all healthy
+    /// nodes have the merge entry, and followers switch once the leader has left.
+    pub(super) fn should_switch_cluster(&mut self) -> bool {
+        let MergeState::Waiting { switch_at_us, leader, index, deadline_us } = &mut self.merge_state else {
+            return false;
+        };
+        let group = &self.meta.group;
+        let same_leader = *leader != 0 && group.live_leader_id() == *leader;
+        if same_leader && !group.is_leader() {
             return false;
         }
-        let mut there = self.chart.map.nodes.values().filter(|node| !node.failed);
-        let may_wait = is_led && self.now_us < *latest_us;
-        if may_wait && !there.all(|node| group.is_known_to_have(node.member, *upto)) {
-            *us = self.now_us + UNITE_US;
+        let mut healthy = self.meta.topology.nodes.values().filter(|node| !node.failed);
+        let may_wait = same_leader && self.now_us < *deadline_us;
+        if may_wait && !healthy.all(|node| group.has_replicated(node.meta_member_id, *index)) {
+            *switch_at_us = self.now_us + MERGE_DELAY_US;
         }
-        self.now_us >= *us
+        self.now_us >= *switch_at_us
     }
 }

@@ -1,43 +1,43 @@
-//! What has to be true at the end of a run: the history can be ([`check_key`]), and all members have the same
-//! data.
+//! Final checks of a simulation run: the history is linearizable ([`check_key`]), and all data members are
+//! equal.
 
 use super::history::{Op, Reply, check_key};
-use super::{CLIENTS, KEYS, Kind, Sim};
+use super::{CLIENTS, KEYS, MemberKind, Sim};
 
-/// Longest time for which a log is not synced, in microseconds.
-const UNSYNCED_US: u64 = 410_000;
+/// Maximum time for which a written entry stays unsynced.
+const MAX_UNSYNCED_US: u64 = 410_000;
 
 impl Sim {
     pub(super) fn check(&self) -> Result<(), String> {
         for key in 0..KEYS as u8 {
-            let asked: Vec<_> = self.ops.iter().filter(|asked| asked.op.key == key).collect();
-            let last = asked.iter().rev().find_map(|asked| match &asked.op.reply {
-                Some(Reply::Value(value)) if asked.client == CLIENTS => Some(value.clone()),
+            let key_ops: Vec<_> = self.ops.iter().filter(|entry| entry.op.key == key).collect();
+            let final_value = key_ops.iter().rev().find_map(|client_op| match &client_op.op.reply {
+                Some(Reply::Value(value)) if client_op.client == CLIENTS => Some(value.clone()),
                 _ => None,
             });
-            let last = last.ok_or("nobody read the end")?;
-            let ops: Vec<&Op> = asked.iter().map(|asked| &asked.op).collect();
-            check_key(&ops, &last, |op| self.may_be_lost(op))
+            let final_value = final_value.ok_or("the final read is missing")?;
+            let ops: Vec<&Op> = key_ops.iter().map(|client_op| &client_op.op).collect();
+            check_key(&ops, &final_value, |op| self.may_be_lost(op))
                 .map_err(|error| format!("key {key}: {error}"))?;
         }
-        let lives = |at: &usize| self.machines[*at].id > 0 && self.dead != Some(*at);
-        let living = (0..self.machines.len()).filter(lives).map(|at| &self.machines[at]);
-        let data: Vec<_> = living.filter(|machine| machine.kind == Kind::Data).collect();
-        let wanted = data.iter().filter(|machine| self.wanted.data.contains(&machine.id));
-        let mut lists = wanted.map(|machine| (machine.id, &machine.toy.lists));
-        let first = lists.next().ok_or("no data are left")?;
+        let is_alive = |idx: &usize| self.machines[*idx].id > 0 && self.dead != Some(*idx);
+        let alive = (0..self.machines.len()).filter(is_alive).map(|idx| &self.machines[idx]);
+        let data: Vec<_> = alive.filter(|machine| machine.kind == MemberKind::Data).collect();
+        let desired = data.iter().filter(|machine| self.desired.data_voters.contains(&machine.id));
+        let mut lists = desired.map(|machine| (machine.id, &machine.state_machine.lists));
+        let first = lists.next().ok_or("no data member is left")?;
         match lists.find(|(_, lists)| *lists != first.1) {
             Some((id, _)) => Err(format!("members {} and {id} differ", first.0)),
             None => Ok(()),
         }
     }
 
-    /// Whether a write may be missing: a majority lost power while it was not synced.
+    /// Returns true if a write may legitimately be lost, because a majority lost power before it was fsynced.
     fn may_be_lost(&self, op: &Op) -> bool {
         let ended = if op.reply == Some(Reply::Done) { op.ended } else { u64::MAX };
-        let near = |at: u64| op.began <= at && ended.saturating_add(UNSYNCED_US) >= at;
-        self.plan.everysec
-            && self.counts.lossy > 0
-            && self.cuts.iter().any(|(at, majority)| *majority && near(*at))
+        let overlaps = |time: u64| op.began <= time && ended.saturating_add(MAX_UNSYNCED_US) >= time;
+        self.config.everysec
+            && self.stats.lossy_elections > 0
+            && self.power_losses.iter().any(|(time, majority)| *majority && overlaps(*time))
     }
 }

@@ -1,301 +1,311 @@
-//! What can happen to machines and the network between them.
+//! Fault injection for the simulated machines and network.
 
-use super::{Happens, Kind, Network, Sim};
+use super::{MemberKind, Network, Sim, SimEvent};
 use std::collections::BTreeSet;
 
-/// Which faults there are.
+/// The kinds of faults that a run injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Faults {
-    /// Everything, one at a time.
+pub enum FaultProfile {
+    /// All kinds, in random order.
     All,
-    /// Whatever could give two primaries at a time.
-    Hunt,
-    /// Losses of power, of some members or of all.
-    Power,
-    /// Members that are replaced all the time, and losses of power in between.
-    Members,
-    /// None but those that a test makes itself.
+    /// Faults that could produce two primaries at once, aimed at the lease rules.
+    SplitBrain,
+    /// All kinds, plus power losses of most or all members.
+    PowerLoss,
+    /// Frequent member replacements, mixed with power losses.
+    Membership,
+    /// No random faults. The test injects its own.
     None,
 }
 
 impl Sim {
     pub(super) fn leader(&self) -> Option<usize> {
-        let leads = |at: &usize| self.machines[*at].group.as_ref().is_some_and(|group| group.leads());
-        let term = |at: &usize| self.machines[*at].group.as_ref().map_or(0, |group| group.term());
-        (0..self.machines.len()).filter(leads).max_by_key(term)
+        let is_leader =
+            |idx: &usize| self.machines[*idx].group.as_ref().is_some_and(|group| group.is_leader());
+        let term = |idx: &usize| self.machines[*idx].group.as_ref().map_or(0, |group| group.term());
+        (0..self.machines.len()).filter(is_leader).max_by_key(term)
     }
 
-    fn used(&self) -> Vec<usize> {
-        (0..self.machines.len()).filter(|at| self.machines[*at].id > 0).collect()
+    fn used_machines(&self) -> Vec<usize> {
+        (0..self.machines.len()).filter(|idx| self.machines[*idx].id > 0).collect()
     }
 
-    fn any(&mut self, of: &[usize]) -> usize {
-        of[self.rng.below(of.len() as u64) as usize]
+    fn pick(&mut self, choices: &[usize]) -> usize {
+        choices[self.rng.below(choices.len() as u64) as usize]
     }
 
-    pub(super) fn fault(&mut self) {
-        let next = match self.plan.faults {
-            Faults::None => return,
-            Faults::Hunt => self.hunt(),
-            Faults::Power if self.rng.below(5) == 0 && self.cuts.len() < 4 => {
-                self.black_out();
+    pub(super) fn inject_fault(&mut self) {
+        let next = match self.config.faults {
+            FaultProfile::None => return,
+            FaultProfile::SplitBrain => self.split_brain_fault(),
+            FaultProfile::PowerLoss if self.rng.below(5) == 0 && self.power_losses.len() < 4 => {
+                self.mass_power_loss();
                 500_000
             }
-            Faults::Members if self.rng.below(3) > 0 => {
-                let used = self.used();
-                let victim = self.any(&used);
+            FaultProfile::Membership if self.rng.below(3) > 0 => {
+                let used_machines = self.used_machines();
+                let victim = self.pick(&used_machines);
                 match self.rng.below(6) {
-                    3 if self.cuts.len() < 3 && self.dead.is_none() => self.black_out(),
-                    0 => self.kill_for(victim, 50_000),
-                    1 if !self.machines.iter().any(|machine| machine.disk.written.lost) => {
-                        self.cut_some(&[victim])
+                    3 if self.power_losses.len() < 3 && self.dead.is_none() => self.mass_power_loss(),
+                    0 => self.kill_and_restart(victim, 50_000),
+                    1 if !self.machines.iter().any(|machine| machine.disk.written.lost_tail) => {
+                        self.power_loss(&[victim])
                     }
-                    // What was said before a loss of power is still on its way after it.
-                    2 => self.network.late = [0, 100, 500][self.rng.below(3) as usize],
-                    _ => self.replace(victim),
+                    // Delay messages, so that some that were sent before a power loss arrive after it.
+                    2 => self.network.delay_rate = [0, 100, 500][self.rng.below(3) as usize],
+                    _ => self.maybe_replace_member(victim),
                 }
                 150_000
             }
             _ => {
-                self.any_fault();
+                self.inject_random_fault();
                 400_000
             }
         };
         let after = 30_000 + self.rng.below(next);
-        self.soon(after, Happens::Fault);
+        self.schedule(after, SimEvent::Fault);
     }
 
-    pub(super) fn isolate(&mut self, at: usize, deaf: bool, dumb: bool) {
-        for other in (0..self.machines.len()).filter(|other| *other != at) {
-            if dumb {
-                self.network.cut.insert((at, other));
+    pub(super) fn isolate(&mut self, idx: usize, drop_incoming: bool, drop_outgoing: bool) {
+        for other in (0..self.machines.len()).filter(|other| *other != idx) {
+            if drop_outgoing {
+                self.network.cut_links.insert((idx, other));
             }
-            if deaf {
-                self.network.cut.insert((other, at));
+            if drop_incoming {
+                self.network.cut_links.insert((other, idx));
             }
         }
     }
 
-    fn kill_for(&mut self, at: usize, most_us: u64) {
-        self.kill(at);
-        let after = 2_000 + self.rng.below(most_us);
-        self.soon(after, Happens::Boot(at));
+    fn kill_and_restart(&mut self, idx: usize, max_down_us: u64) {
+        self.kill(idx);
+        let after = 2_000 + self.rng.below(max_down_us);
+        self.schedule(after, SimEvent::Boot(idx));
     }
 
-    fn any_fault(&mut self) {
-        let used = self.used();
-        let any = self.any(&used);
-        // The leader is the most interesting victim.
-        let victim = if self.rng.below(2) == 0 { self.leader().unwrap_or(any) } else { any };
+    fn inject_random_fault(&mut self) {
+        let used_machines = self.used_machines();
+        let random = self.pick(&used_machines);
+        // Prefer the leader as the victim.
+        let victim = if self.rng.below(2) == 0 { self.leader().unwrap_or(random) } else { random };
         let kind = self.rng.below(24);
-        self.say(|| format!("fault {kind} for {victim}"));
+        self.log_trace(|| format!("fault {kind} for {victim}"));
         match kind {
             0..=2 => self.isolate(victim, true, true),
             3 => self.isolate(victim, true, false),
             4 => self.isolate(victim, false, true),
             5 => {
-                let other = self.any(&used);
-                self.network.cut.insert((victim, other));
+                let other = self.pick(&used_machines);
+                self.network.cut_links.insert((victim, other));
             }
             6 => {
                 let side = self.rng.next_u64();
                 for a in 0..self.machines.len() {
                     for b in 0..self.machines.len() {
                         if (side >> a) & 1 != (side >> b) & 1 {
-                            self.network.cut.insert((a, b));
+                            self.network.cut_links.insert((a, b));
                         }
                     }
                 }
             }
-            7..=10 => self.network.cut.clear(),
+            7..=10 => self.network.cut_links.clear(),
             11..=12 => {
-                let most = [2_000, 50_000, 900_000][self.rng.below(3) as usize];
-                self.kill_for(victim, most);
+                let max_us = [2_000, 50_000, 900_000][self.rng.below(3) as usize];
+                self.kill_and_restart(victim, max_us);
             }
             13 => {
-                let lost = |sim: &Sim| sim.machines.iter().any(|machine| machine.disk.written.lost);
-                if self.plan.everysec && !lost(self) && self.machines[victim].group.is_some() {
-                    self.cut_some(&[victim]);
+                let any_lost_tail =
+                    |sim: &Sim| sim.machines.iter().any(|machine| machine.disk.written.lost_tail);
+                if self.config.everysec && !any_lost_tail(self) && self.machines[victim].group.is_some() {
+                    self.power_loss(&[victim]);
                 }
             }
             14..=15 => {
-                let most = [100_000, 400_000, 2_000_000][self.rng.below(3) as usize];
-                self.machines[victim].stopped_until = self.now + self.rng.below(most);
+                let max_us = [100_000, 400_000, 2_000_000][self.rng.below(3) as usize];
+                self.machines[victim].paused_until = self.now + self.rng.below(max_us);
             }
             16..=17 => self.machines[victim].busy_until = self.now + self.rng.below(3_000_000),
             18 => self.machines[victim].disk.slow_until = self.now + 800_000,
             19 => {
-                let mut pick = |of: [u64; 3]| of[self.rng.below(3) as usize];
-                let (lost, doubled, late) = (pick([0, 20, 200]), pick([0, 50, 300]), pick([0, 20, 200]));
+                let mut pick = |choices: [u64; 3]| choices[self.rng.below(3) as usize];
+                let (loss_rate, duplicate_rate, delay_rate) =
+                    (pick([0, 20, 200]), pick([0, 50, 300]), pick([0, 20, 200]));
                 self.network = Network {
-                    cut: std::mem::take(&mut self.network.cut),
-                    lost,
-                    doubled,
-                    late,
+                    cut_links: std::mem::take(&mut self.network.cut_links),
+                    loss_rate,
+                    duplicate_rate,
+                    delay_rate,
                     ..Network::default()
                 };
             }
-            20..=21 => self.hand_over(victim),
-            _ => self.replace(victim),
+            20..=21 => self.transfer_leadership(victim),
+            _ => self.maybe_replace_member(victim),
         }
     }
 
-    pub(super) fn hand_over(&mut self, to: usize) {
+    pub(super) fn transfer_leadership(&mut self, to: usize) {
         let id = self.machines[to].id;
-        let Some(at) = self.leader() else { return };
-        let mut out = super::Output::default();
-        if let Some(group) = &mut self.machines[at].group {
-            group.hand_over(id, &mut out);
+        let Some(idx) = self.leader() else { return };
+        let mut out = super::GroupReady::default();
+        if let Some(group) = &mut self.machines[idx].group {
+            group.transfer_leadership(id, &mut out);
         }
-        // Nothing but orders can come of it.
-        self.machines[at].orders.extend(out.orders);
-        self.wake_loop(at, 0);
+        // Starting a transfer produces only apply tasks.
+        self.machines[idx].apply_tasks.extend(out.apply_tasks);
+        self.wake_main_thread(idx, 0);
     }
 
-    /// A new member takes the place of another one, on a machine of its own.
-    fn replace(&mut self, old: usize) {
-        let settled =
-            self.leader().and_then(|at| self.machines[at].group.as_ref()).is_some_and(|g| g.is_as_wanted());
-        if !settled
-            || self.machines.iter().filter(|machine| machine.id > 0).count() > self.wanted.voters().len()
+    /// Replaces a member with a new one on a free machine, unless a membership change is in progress.
+    fn maybe_replace_member(&mut self, old: usize) {
+        let is_stable = self
+            .leader()
+            .and_then(|idx| self.machines[idx].group.as_ref())
+            .is_some_and(|g| g.has_desired_membership());
+        if !is_stable
+            || self.machines.iter().filter(|machine| machine.id > 0).count() > self.desired.voters().len()
         {
             return;
         }
-        self.renew(old);
+        self.replace_member(old);
     }
 
-    /// The same, however things stand.
-    pub(super) fn renew(&mut self, old: usize) {
+    /// Replaces a member even if a membership change is in progress. Does nothing if no machine is free.
+    pub(super) fn replace_member(&mut self, old: usize) {
         if self.machines.iter().all(|machine| machine.id > 0) {
             return;
         }
         let (old_id, kind) = (self.machines[old].id, self.machines[old].kind);
-        self.say(|| format!("somebody else takes the place of {old_id}"));
-        self.wanted_of(kind).remove(&old_id);
+        self.log_trace(|| format!("replacing member {old_id}"));
+        self.desired_ids(kind).remove(&old_id);
         self.add_member(kind);
     }
 
-    fn wanted_of(&mut self, kind: Kind) -> &mut BTreeSet<u64> {
-        if kind == Kind::Witness { &mut self.wanted.witnesses } else { &mut self.wanted.data }
+    fn desired_ids(&mut self, kind: MemberKind) -> &mut BTreeSet<u64> {
+        if kind == MemberKind::Witness { &mut self.desired.witnesses } else { &mut self.desired.data_voters }
     }
 
-    /// The group is to have another member. Where no machine is free for it, it never comes.
-    pub(super) fn add_member(&mut self, kind: Kind) {
+    /// Adds a member to the desired membership. If no machine is free, the member never starts.
+    pub(super) fn add_member(&mut self, kind: MemberKind) {
         let id = self.next_id;
         self.next_id += 1;
-        self.wanted_of(kind).insert(id);
+        self.desired_ids(kind).insert(id);
         if let Some(free) = self.machines.iter().position(|machine| machine.id == 0) {
-            self.say(|| format!("{id} is new at {free}"));
+            self.log_trace(|| format!("new member {id} on machine {free}"));
             self.machines[free].replace(id, kind);
             self.boot(free);
         }
-        let wanted = self.wanted.clone();
+        let desired = self.desired.clone();
         self.machines
             .iter_mut()
             .filter_map(|m| m.group.as_mut())
-            .for_each(|group| group.want(wanted.clone()));
+            .for_each(|group| group.set_desired_membership(desired.clone()));
     }
 
-    /// A member has left for good: now and then the leader goes in the same moment, and never comes back.
-    pub(super) fn leave_others_alone(&mut self) {
-        let someone_lacks = self.machines.iter().any(|machine| machine.disk.written.lost);
-        if self.plan.faults == Faults::Members && self.dead.is_none() && !someone_lacks && !self.healed {
+    /// Called when a removed member shuts down. Sometimes kills the leader permanently at the same moment.
+    pub(super) fn maybe_kill_leader_permanently(&mut self) {
+        let any_lost_tail = self.machines.iter().any(|machine| machine.disk.written.lost_tail);
+        if self.config.faults == FaultProfile::Membership
+            && self.dead.is_none()
+            && !any_lost_tail
+            && !self.healed
+        {
             self.dead = self.leader().filter(|_| self.rng.below(3) == 0);
             let dead = self.dead;
-            self.say(|| format!("{dead:?} never comes back"));
-            dead.into_iter().for_each(|at| self.kill(at));
+            self.log_trace(|| format!("{dead:?} fails permanently"));
+            dead.into_iter().for_each(|idx| self.kill(idx));
         }
     }
 
-    /// The power of some machines goes at the same moment.
-    fn cut_some(&mut self, who: &[usize]) {
+    /// Cuts the power of the given machines at the same time, and schedules their restarts.
+    fn power_loss(&mut self, victims: &[usize]) {
         if self.dead.is_some() {
             return;
         }
-        for at in who {
-            self.cut_power(*at);
+        for idx in victims {
+            self.cut_power(*idx);
             let after = 20_000 + self.rng.below(300_000);
-            self.soon(after, Happens::Boot(*at));
+            self.schedule(after, SimEvent::Boot(*idx));
         }
-        let mut groups = vec![self.wanted.voters()];
-        for members in self.machines.iter().filter_map(|machine| Some(machine.group.as_ref()?.members())) {
+        let mut groups = vec![self.desired.voters()];
+        for members in self.machines.iter().filter_map(|machine| Some(machine.group.as_ref()?.conf_state())) {
             groups.push(members.voters.iter().copied().collect());
             groups.push(members.voters_outgoing.iter().copied().collect());
         }
-        let is_lost = |id: &u64| self.machines.iter().any(|m| m.id == *id && m.disk.written.lost);
+        let is_lost = |id: &u64| self.machines.iter().any(|m| m.id == *id && m.disk.written.lost_tail);
         let majority =
             groups.iter().any(|group| group.iter().filter(|id| is_lost(id)).count() > group.len() / 2);
-        self.cuts.push((self.now, majority));
-        self.say(|| format!("power cut of {who:?}, of a majority: {majority}"));
+        self.power_losses.push((self.now, majority));
+        self.log_trace(|| format!("power loss on {victims:?}, majority: {majority}"));
     }
 
-    fn black_out(&mut self) {
-        let mut who = self.used();
+    fn mass_power_loss(&mut self) {
+        let mut victims = self.used_machines();
         if self.rng.below(2) == 0 {
-            let keep = self.rng.below(who.len() as u64) as usize;
-            who.remove(keep);
+            let keep = self.rng.below(victims.len() as u64) as usize;
+            victims.remove(keep);
         }
-        self.cut_some(&who);
+        self.power_loss(&victims);
     }
 
-    /// One member loses the leader or is told slowly to take over; then the leader is alone.
-    fn hunt(&mut self) -> u64 {
-        self.hunt += 1;
+    /// Runs the next step of a four-step cycle: disturb one follower or start a slow transfer, isolate the
+    /// leader, add pauses and delays, then heal. Returns the maximum random delay until the next step.
+    fn split_brain_fault(&mut self) -> u64 {
+        self.split_brain_step += 1;
         let Some(leader) = self.leader() else { return 50_000 };
-        let others: Vec<usize> = self.used().into_iter().filter(|at| *at != leader).collect();
-        let other = self.any(&others);
-        match self.hunt % 4 {
+        let others: Vec<usize> = self.used_machines().into_iter().filter(|idx| *idx != leader).collect();
+        let other = self.pick(&others);
+        match self.split_brain_step % 4 {
             1 => {
                 match self.rng.below(4) {
-                    0 => drop(self.network.cut.insert((leader, other))),
-                    // Nobody writes meanwhile: who is cut off stays up to date, and may be elected.
+                    0 => drop(self.network.cut_links.insert((leader, other))),
+                    // Block writes too, so that the partitioned follower stays up to date and can be elected.
                     1 => {
-                        self.network.cut.insert((leader, other));
-                        self.alone = Some(leader);
+                        self.network.cut_links.insert((leader, other));
+                        self.isolated_leader = Some(leader);
                     }
-                    2 => self.network.slow_answers = Some((leader, self.rng.below(400_000))),
+                    2 => self.network.slow_receiver = Some((leader, self.rng.below(400_000))),
                     _ => {
-                        self.network.slow_take_over_us = self.rng.below(700_000);
-                        self.hand_over(other);
+                        self.network.timeout_now_delay_us = self.rng.below(700_000);
+                        self.transfer_leadership(other);
                     }
                 }
                 self.rng.below(700_000) + 1
             }
             2 => {
-                let hears = self.rng.below(3) == 0;
-                self.isolate(leader, !hears, true);
-                self.alone = Some(leader);
-                for at in others {
+                let receives = self.rng.below(3) == 0;
+                self.isolate(leader, !receives, true);
+                self.isolated_leader = Some(leader);
+                for idx in others {
                     if self.rng.below(2) == 0 {
-                        self.kill_for(at, 3_000);
+                        self.kill_and_restart(idx, 3_000);
                     }
                 }
                 400_000
             }
             3 => {
-                self.machines[other].stopped_until = self.now + self.rng.below(400_000);
-                self.network.late = [0, 100, 500][self.rng.below(3) as usize];
+                self.machines[other].paused_until = self.now + self.rng.below(400_000);
+                self.network.delay_rate = [0, 100, 500][self.rng.below(3) as usize];
                 200_000
             }
             _ => {
-                (self.network, self.alone) = (Network::default(), None);
+                (self.network, self.isolated_leader) = (Network::default(), None);
                 500_000
             }
         }
     }
 
     pub(super) fn heal(&mut self) {
-        self.say(|| "everything is well again".to_owned());
+        self.log_trace(|| "all faults healed".to_owned());
         self.healed = true;
-        (self.network, self.alone) = (Network::default(), None);
-        for at in 0..self.machines.len() {
-            let machine = &mut self.machines[at];
-            (machine.stopped_until, machine.busy_until, machine.disk.slow_until) = (0, 0, 0);
-            (machine.peer_woken, machine.loop_woken) = (false, false);
-            self.boot(at);
-            self.wake_peer(at, 0);
-            self.wake_loop(at, 0);
+        (self.network, self.isolated_leader) = (Network::default(), None);
+        for idx in 0..self.machines.len() {
+            let machine = &mut self.machines[idx];
+            (machine.paused_until, machine.busy_until, machine.disk.slow_until) = (0, 0, 0);
+            (machine.raft_scheduled, machine.main_scheduled) = (false, false);
+            self.boot(idx);
+            self.wake_raft_thread(idx, 0);
+            self.wake_main_thread(idx, 0);
         }
-        self.check_on(false);
+        self.advance_final_check(false);
     }
 }

@@ -1,94 +1,98 @@
-//! What clients of a simulation did and saw, and whether that can be: each key holds a list to which numbers
-//! are appended. Nothing acknowledged is lost, doubled or out of order, and each read saw a state that was
-//! there while it ran. Knows no cluster: `tests/fleet` uses this file, too.
+//! Linearizability checker for append-only lists.
+//!
+//! Each key holds a list to which clients append unique numbers, so the final list fixes the order of all
+//! writes. The checker verifies that no acknowledged append is lost, duplicated or reordered, and that each
+//! read returned a state that existed while it ran. The cluster simulation in `tests/` includes this file
+//! too, so it must depend only on `std`.
 
 use std::collections::HashMap;
 
-/// What a client was told.
+/// The outcome of an operation, as the client saw it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// It was done.
+    /// The append was acknowledged.
     Done,
-    /// The list.
+    /// The list that a read returned.
     Value(Vec<u32>),
-    /// Nothing was done.
-    Refused,
-    /// Nobody knows whether it was done.
+    /// The operation definitely had no effect.
+    Rejected,
+    /// The operation may or may not have taken effect.
     Unknown,
 }
 
-/// A request: an append, or a read.
+/// One client operation: an append or a read.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Its key.
     pub key: u8,
-    /// The number that it appends; none twice.
+    /// The number to append, unique across all operations. `None` for a read.
     pub append: Option<u32>,
-    /// When it began.
+    /// Invocation time.
     pub began: u64,
-    /// When it ended, if it has.
+    /// Completion time, or `u64::MAX` if no reply arrived.
     pub ended: u64,
-    /// How.
     pub reply: Option<Reply>,
 }
 
-/// When a request began or ended, which state it needs at least, and which it leaves behind.
-type Moment = (u64, bool, usize, usize);
+/// An invocation or completion: the time, whether it is a completion, the list length that the operation
+/// observed, and the list length after it.
+type HistoryEvent = (u64, bool, usize, usize);
 
-/// Compares what was done to a key with the list that is there in the end. `may_be_lost`: an append that
-/// need not be there although it was acknowledged.
+/// Checks the operations on one key against its final list, `last`. `may_be_lost` returns true for an append
+/// that may be missing even though it was acknowledged.
 pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -> Result<(), String> {
-    let mut places = HashMap::new();
-    for (at, value) in last.iter().enumerate() {
-        if places.insert(*value, at).is_some() {
-            return Err(format!("{value} is there twice"));
+    let mut positions = HashMap::new();
+    for (pos, value) in last.iter().enumerate() {
+        if positions.insert(*value, pos).is_some() {
+            return Err(format!("{value} appears twice"));
         }
     }
     let by_value: HashMap<u32, &Op> = ops.iter().filter_map(|op| Some((op.append?, *op))).collect();
-    let mut moments: Vec<Moment> = Vec::new();
+    let mut events: Vec<HistoryEvent> = Vec::new();
     for op in ops {
-        let at = op.began;
-        let (needs, leaves, ends) = match (op.append, &op.reply) {
-            (Some(value), Some(Reply::Done)) => match places.get(&value) {
-                Some(at) => (*at, at + 1, true),
+        let start = op.began;
+        let (len_before, len_after, completes) = match (op.append, &op.reply) {
+            (Some(value), Some(Reply::Done)) => match positions.get(&value) {
+                Some(pos) => (*pos, pos + 1, true),
                 None if may_be_lost(op) => continue,
-                None => return Err(format!("acknowledged {value} is lost (asked for at {at})")),
+                None => return Err(format!("acknowledged append {value} is lost (sent at {start})")),
             },
-            (Some(value), Some(Reply::Refused)) if places.contains_key(&value) => {
-                return Err(format!("refused {value} is there (asked for at {at})"));
+            (Some(value), Some(Reply::Rejected)) if positions.contains_key(&value) => {
+                return Err(format!("rejected append {value} took effect (sent at {start})"));
             }
-            (Some(value), _) => match places.get(&value) {
-                Some(at) => (*at, *at, false),
+            (Some(value), _) => match positions.get(&value) {
+                Some(pos) => (*pos, *pos, false),
                 None => continue,
             },
             (None, Some(Reply::Value(seen))) => {
-                let same = seen.iter().zip(last).take_while(|(a, b)| a == b).count();
-                let lost = |value: &u32| !places.contains_key(value) && may_be_lost(by_value[value]);
-                if !seen[same..].iter().all(lost) {
-                    return Err(format!("what was read at {at} was never there: {seen:?}"));
+                let common_len = seen.iter().zip(last).take_while(|(a, b)| a == b).count();
+                let lost = |value: &u32| !positions.contains_key(value) && may_be_lost(by_value[value]);
+                if !seen[common_len..].iter().all(lost) {
+                    return Err(format!("the read at {start} returned a state that never existed: {seen:?}"));
                 }
-                (same, same, true)
+                (common_len, common_len, true)
             }
             _ => continue,
         };
-        moments.push((op.began, false, needs, leaves));
-        if ends {
-            moments.push((op.ended, true, needs, leaves));
+        events.push((op.began, false, len_before, len_after));
+        if completes {
+            events.push((op.ended, true, len_before, len_after));
         }
     }
-    in_order(moments)
+    check_real_time_order(events)
 }
 
-/// Nobody sees an older state than was seen before the question.
-fn in_order(mut moments: Vec<Moment>) -> Result<(), String> {
-    // Of what happens at one time, beginnings come first: such requests overlap.
-    moments.sort_unstable();
+/// Checks real-time order: no operation observes an older state than one that completed before it started.
+fn check_real_time_order(mut events: Vec<HistoryEvent>) -> Result<(), String> {
+    // At equal times, invocations sort before completions, so those operations count as concurrent.
+    events.sort_unstable();
     let mut seen = 0;
-    for (at, ends, needs, leaves) in moments {
-        if ends {
-            seen = seen.max(leaves);
-        } else if needs < seen {
-            return Err(format!("at {at} a request saw state {needs} after {seen} was seen"));
+    for (time, completes, len_before, len_after) in events {
+        if completes {
+            seen = seen.max(len_after);
+        } else if len_before < seen {
+            return Err(format!(
+                "at {time}, an operation saw state {len_before} after state {seen} was visible"
+            ));
         }
     }
     Ok(())

@@ -1,61 +1,73 @@
-//! Which runs there are: some seeds of each kind of fault, and for each rule a run that breaks without it.
+//! Simulation scenarios: random runs for each fault profile, directed tests, and a search that shows each
+//! safety rule to be necessary.
 
-use super::super::group::rules::{Rule, Rules};
-use super::{Faults, Group, Kind, Letter, Log, MessageType, Output, Plan, Settings, Sim, Start, Word};
-use crate::cluster::group::{Done, Order, Place, Stand};
+use super::super::group::rules::{SafetyRule, SafetyRules};
+use super::{
+    FaultProfile, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, MessageType, RaftConfig,
+    RaftGroup, RaftMessage, Sim, SimConfig,
+};
+use crate::cluster::group::{ApplyResult, ApplyTask, LogId, SenderStatus};
 use raft::eraftpb::{Entry, Message};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The plan of a seed.
-fn plan(seed: u64, faults: Faults, broken: Option<Rule>) -> Plan {
-    let (data, witnesses) = [(3, 0), (2, 1), (5, 0)][(seed % 3) as usize];
-    let settings = Settings {
+/// Derives the group size and configuration from a seed.
+fn sim_config(seed: u64, faults: FaultProfile, disabled: Option<SafetyRule>) -> SimConfig {
+    let (data_members, witnesses) = [(3, 0), (2, 1), (5, 0)][(seed % 3) as usize];
+    let raft_config = RaftConfig {
         tick_us: 20_000,
         heartbeat_ticks: 2,
         election_ticks: 10,
-        election_ticks_max: 20,
-        message_bytes_max: if seed % 11 < 4 { 64 } else { 1 << 20 },
-        messages_max: if seed % 13 < 4 { 3 } else { 128 },
-        entries_kept: 10,
-        log_bytes_max: 300,
-        witness_bytes_max: u64::MAX,
-        waiting_bytes_max: u64::MAX,
+        max_election_ticks: 20,
+        max_message_bytes: if seed % 11 < 4 { 64 } else { 1 << 20 },
+        max_inflight_messages: if seed % 13 < 4 { 3 } else { 128 },
+        retained_entries: 10,
+        snapshot_threshold_bytes: 300,
+        max_witness_log_bytes: u64::MAX,
+        max_pending_bytes: u64::MAX,
     };
-    let everysec =
-        matches!(faults, Faults::Power | Faults::Members) || (faults == Faults::All && seed / 3 % 2 == 1);
-    let faults_us = 3_000_000 + seed % 5 * 1_000_000;
-    Plan { data, witnesses, faults, everysec, rules: Rules { broken }, settings, faults_us }
+    let everysec = matches!(faults, FaultProfile::PowerLoss | FaultProfile::Membership)
+        || (faults == FaultProfile::All && seed / 3 % 2 == 1);
+    let fault_duration_us = 3_000_000 + seed % 5 * 1_000_000;
+    SimConfig {
+        data_members,
+        witnesses,
+        faults,
+        everysec,
+        rules: SafetyRules { disabled },
+        raft_config,
+        fault_duration_us,
+    }
 }
 
-fn run(seed: u64, faults: Faults, broken: Option<Rule>) -> Result<super::Counts, String> {
-    let mut sim = Sim::new(seed, plan(seed, faults, broken));
+fn run(seed: u64, faults: FaultProfile, disabled: Option<SafetyRule>) -> Result<super::SimStats, String> {
+    let mut sim = Sim::new(seed, sim_config(seed, faults, disabled));
     sim.trace = std::env::var("AIKV_TRACE").is_ok();
-    let ended = catch_unwind(AssertUnwindSafe(|| sim.run()));
+    let outcome = catch_unwind(AssertUnwindSafe(|| sim.run()));
     let text = |panic: Box<dyn std::any::Any + Send>| match panic.downcast::<String>() {
         Ok(text) => *text,
         Err(other) => other.downcast_ref::<&str>().map_or("a panic", |text| text).to_owned(),
     };
-    ended.unwrap_or_else(|panic| Err(text(panic))).map(|()| sim.counts)
+    outcome.unwrap_or_else(|panic| Err(text(panic))).map(|()| sim.stats)
 }
 
-fn number(name: &str, usual: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+fn env_or(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// `AIKV_SEEDS` seeds from `AIKV_SEED` on.
-fn run_many(faults: Faults, usual: u64) {
-    let (first, count) = (number("AIKV_SEED", 1), number("AIKV_SEEDS", usual));
-    let mut sum = super::Counts::default();
+/// Runs `AIKV_SEEDS` seeds, starting at `AIKV_SEED`.
+fn run_many(faults: FaultProfile, default: u64) {
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", default));
+    let mut total = super::SimStats::default();
     let mut failed = Vec::new();
     for seed in first..first + count {
         match run(seed, faults, None) {
-            Ok(counts) => {
-                sum.elections += counts.elections;
-                sum.lossy += counts.lossy;
-                sum.loads += counts.loads;
-                sum.answered += counts.answered;
-                sum.unknown += counts.unknown;
-                sum.snapshots += counts.snapshots;
+            Ok(stats) => {
+                total.elections += stats.elections;
+                total.lossy_elections += stats.lossy_elections;
+                total.loads += stats.loads;
+                total.succeeded += stats.succeeded;
+                total.unknown += stats.unknown;
+                total.snapshots += stats.snapshots;
             }
             Err(error) => failed.push(format!("AIKV_SEED={seed}: {error}")),
         }
@@ -63,415 +75,469 @@ fn run_many(faults: Faults, usual: u64) {
             break;
         }
     }
-    println!("{faults:?}: {count} seeds from {first}: {sum:?}");
+    println!("{faults:?}: {count} seeds from {first}: {total:?}");
     assert!(failed.is_empty(), "{faults:?}\n{}", failed.join("\n"));
-    assert!(sum.answered > 0 && sum.elections > 0);
+    assert!(total.succeeded > 0 && total.elections > 0);
 }
 
 #[test]
-fn nothing_is_lost_whatever_happens() {
-    run_many(Faults::All, 12);
+fn history_is_linearizable_under_all_faults() {
+    run_many(FaultProfile::All, 12);
 }
 
 #[test]
-fn there_is_one_primary_at_a_time() {
-    run_many(Faults::Hunt, 12);
+fn history_is_linearizable_under_split_brain_faults() {
+    run_many(FaultProfile::SplitBrain, 12);
 }
 
 #[test]
-fn members_come_and_go() {
-    run_many(Faults::Members, 12);
+fn history_is_linearizable_under_membership_changes() {
+    run_many(FaultProfile::Membership, 12);
 }
 
 #[test]
-fn what_was_synced_survives_a_loss_of_power() {
-    run_many(Faults::Power, 12);
+fn fsynced_writes_survive_power_loss() {
+    run_many(FaultProfile::PowerLoss, 12);
 }
 
-/// Microseconds from the moment at which something happens to a primary until another one serves.
-fn time_to_replace(seed: u64, what: &str) -> u64 {
-    let settings = Settings::default();
-    let plan =
-        Plan { data: 2, witnesses: 1, settings, faults_us: u64::MAX / 2, ..plan(1, Faults::None, None) };
-    let mut sim = Sim::new(seed, plan);
+/// Returns the microseconds from a fault on the primary until another member serves.
+fn failover_time_us(seed: u64, fault: &str) -> u64 {
+    let raft_config = RaftConfig::default();
+    let config = SimConfig {
+        data_members: 2,
+        witnesses: 1,
+        raft_config,
+        fault_duration_us: u64::MAX / 2,
+        ..sim_config(1, FaultProfile::None, None)
+    };
+    let mut sim = Sim::new(seed, config);
     sim.trace = std::env::var("AIKV_TRACE").is_ok();
-    sim.go_on_for(2_000_000 + seed * 7919 % 500_000);
-    let old = sim.leader().expect("somebody leads");
-    match what {
+    sim.run_for(2_000_000 + seed * 7919 % 500_000);
+    let old = sim.leader().expect("a leader is elected");
+    match fault {
         "killed" => sim.kill(old),
-        _ => sim.isolate(old, what != "dumb", what != "deaf"),
+        _ => sim.isolate(old, fault != "cannot send", fault != "cannot receive"),
     }
-    let begin = sim.now;
-    let serves = |sim: &Sim, at: usize| sim.machines[at].group.as_ref().is_some_and(Group::serves);
-    while !(0..3).any(|at| at != old && serves(&sim, at)) {
-        sim.next().expect("all is well");
+    let start = sim.now;
+    let is_serving =
+        |sim: &Sim, idx: usize| sim.machines[idx].group.as_ref().is_some_and(RaftGroup::is_serving);
+    while !(0..3).any(|idx| idx != old && is_serving(&sim, idx)) {
+        sim.step().expect("no invariant is violated");
     }
-    sim.now - begin
+    sim.now - start
 }
 
 #[test]
-fn a_lost_primary_is_soon_replaced() {
-    let first = number("AIKV_SEED", 1);
-    for what in ["killed", "cut off", "dumb", "deaf"] {
-        let times = (first..first + number("AIKV_SEEDS", 3)).map(|seed| (time_to_replace(seed, what), seed));
-        let (longest_us, seed) = times.max().expect("a seed");
-        assert!(longest_us < 1_000_000, "{what}: {longest_us} us with AIKV_SEED={seed}");
+fn failover_takes_less_than_a_second() {
+    let first = env_or("AIKV_SEED", 1);
+    for fault in ["killed", "partitioned", "cannot send", "cannot receive"] {
+        let times =
+            (first..first + env_or("AIKV_SEEDS", 3)).map(|seed| (failover_time_us(seed, fault), seed));
+        let (longest_us, seed) = times.max().expect("at least one seed");
+        assert!(longest_us < 1_000_000, "{fault}: {longest_us} us with AIKV_SEED={seed}");
     }
 }
 
-/// A group of one, and machines that have nothing yet.
-fn alone(seed: u64) -> Sim {
-    let settings = Settings { log_bytes_max: u64::MAX, ..Settings::default() };
-    let plan = Plan { data: 1, witnesses: 0, settings, ..plan(1, Faults::None, None) };
-    let mut sim = Sim::new(seed, Plan { faults_us: u64::MAX / 2, ..plan });
-    sim.go_on_for(1_000_000);
+/// Creates a single-member group with spare machines.
+fn single_member(seed: u64) -> Sim {
+    let raft_config = RaftConfig { snapshot_threshold_bytes: u64::MAX, ..RaftConfig::default() };
+    let config =
+        SimConfig { data_members: 1, witnesses: 0, raft_config, ..sim_config(1, FaultProfile::None, None) };
+    let mut sim = Sim::new(seed, SimConfig { fault_duration_us: u64::MAX / 2, ..config });
+    sim.run_for(1_000_000);
     sim
 }
 
 #[test]
-fn one_snapshot_is_enough_for_a_newcomer() {
+fn new_member_needs_only_one_snapshot() {
     for seed in 1..6 {
-        let mut sim = alone(seed);
-        sim.add_member(Kind::Data);
-        sim.go_on_for(3_000_000);
-        let members = sim.machines[0].group.as_ref().expect("it runs").members();
-        assert_eq!((members.voters.len(), sim.counts.saves), (2, 1), "seed {seed}");
+        let mut sim = single_member(seed);
+        sim.add_member(MemberKind::Data);
+        sim.run_for(3_000_000);
+        let members = sim.machines[0].group.as_ref().expect("the member is running").conf_state();
+        assert_eq!((members.voters.len(), sim.stats.snapshot_requests), (2, 1), "seed {seed}");
     }
 }
 
-/// While it is sent, more is written than the log otherwise has room for.
+/// During the transfer, the log grows past the snapshot threshold.
 #[test]
-fn one_snapshot_is_enough_however_long_it_takes() {
+fn slow_snapshot_transfer_needs_only_one_snapshot() {
     for seed in 1..6 {
-        let mut sim = alone(seed);
-        sim.plan.settings = Settings { log_bytes_max: 3_000, witness_bytes_max: 5_000, ..sim.plan.settings };
+        let mut sim = single_member(seed);
+        sim.config.raft_config = RaftConfig {
+            snapshot_threshold_bytes: 3_000,
+            max_witness_log_bytes: 5_000,
+            ..sim.config.raft_config
+        };
         sim.kill(0);
         sim.boot(0);
-        sim.go_on_for(1_000_000);
-        sim.machines[0].group.as_mut().expect("it runs").note_data_bytes(1 << 20);
-        sim.network.slow_snapshots_us = 2_000_000;
-        sim.add_member(Kind::Data);
-        let loads = sim.counts.loads;
-        sim.go_on_for(8_000_000);
-        let group = sim.machines[0].group.as_ref().expect("it runs");
-        // A newcomer first loads the nothing that it has.
-        assert_eq!((group.members().voters.len(), sim.counts.loads - loads), (2, 2), "seed {seed}");
+        sim.run_for(1_000_000);
+        sim.machines[0].group.as_mut().expect("the member is running").set_snapshot_bytes(1 << 20);
+        sim.network.snapshot_delay_us = 2_000_000;
+        sim.add_member(MemberKind::Data);
+        let loads_before = sim.stats.loads;
+        sim.run_for(8_000_000);
+        let group = sim.machines[0].group.as_ref().expect("the member is running");
+        // The new member first loads its own empty snapshot.
+        assert_eq!((group.conf_state().voters.len(), sim.stats.loads - loads_before), (2, 2), "seed {seed}");
     }
 }
 
 #[test]
-fn who_was_alone_does_not_wait_for_members_that_never_come() {
-    let mut sim = alone(1);
-    // More than there are machines.
-    (0..4).for_each(|_| sim.add_member(Kind::Data));
-    sim.go_on_for(3_000_000);
+fn sole_voter_promotes_ready_members_without_missing_ones() {
+    let mut sim = single_member(1);
+    // Add more members than there are free machines.
+    (0..4).for_each(|_| sim.add_member(MemberKind::Data));
+    sim.run_for(3_000_000);
     sim.kill(0);
-    sim.go_on_for(1_000_000);
-    assert!(sim.leader().is_some(), "two of three are there");
+    sim.run_for(1_000_000);
+    assert!(sim.leader().is_some(), "two of three voters are running");
 }
 
-/// Member 3 of three, a witness.
-fn witness(settings: Settings) -> Group {
-    let (kind, log, rules) = (Kind::Witness, Log::first(&[1, 2, 3]), Rules::default());
-    Group::new(Start { id: 3, kind, log, boot: 1, settings, rules, seed: 1 })
+/// Creates member 3 of a three-member group, as a witness.
+fn witness(raft_config: RaftConfig) -> RaftGroup {
+    let (kind, log, rules) = (MemberKind::Witness, MemberLog::bootstrap(&[1, 2, 3]), SafetyRules::default());
+    RaftGroup::new(GroupParams { id: 3, kind, log, incarnation: 1, config: raft_config, rules, seed: 1 })
 }
 
-/// An entry (its term and index) from member 1, behind another one.
-fn append((term, index): (u64, u64), behind: (u64, u64), commit: u64) -> Message {
+/// Builds an append from member 1 with one entry. Both pairs are `(term, index)`.
+fn append((term, index): (u64, u64), prev: (u64, u64), commit: u64) -> Message {
     let mut message = Message { from: 1, to: 3, term, commit, ..Message::default() };
-    (message.log_term, message.index) = behind;
+    (message.log_term, message.index) = prev;
     message.set_msg_type(MessageType::MsgAppend);
     message.entries.push(Entry { term, index, ..Entry::default() });
     message
 }
 
-/// Member 1 leads.
+/// Builds a heartbeat from member 1 as leader of term 2.
 fn heartbeat() -> Message {
     let mut message = Message { from: 1, to: 3, term: 2, ..Message::default() };
     message.set_msg_type(MessageType::MsgHeartbeat);
     message
 }
 
-/// What a member wants done when member 1 says something.
-fn hear(group: &mut Group, message: Message) -> Output {
-    let (mut out, to) = (Output::default(), message.to);
-    let (stand, word) = (Stand::default(), Word::Raft(Box::new(message)));
-    group.hear(Letter { from: 1, to, stand, word }, &mut out);
-    group.settle(0, &mut out);
+/// Delivers a message from member 1 and returns the resulting output.
+fn deliver(group: &mut RaftGroup, message: Message) -> GroupReady {
+    let (mut out, to) = (GroupReady::default(), message.to);
+    let (status, body) = (SenderStatus::default(), MessageBody::Raft(Box::new(message)));
+    group.step(RaftMessage { from: 1, to, status, body }, &mut out);
+    group.handle_ready(0, &mut out);
     out
 }
 
 #[test]
-fn who_has_a_slow_disk_is_not_taken_for_dead_but_who_has_a_hanging_one() {
-    let settings = Settings::default();
-    let mut group = witness(settings);
+fn heartbeat_responses_continue_on_slow_disk_and_stop_on_stall() {
+    let raft_config = RaftConfig::default();
+    let mut group = witness(raft_config);
     let append = append((2, 2), (1, 1), 1);
-    let appended = hear(&mut group, append);
-    assert!(appended.letters.is_empty() && appended.writes.iter().any(|write| !write.letters.is_empty()));
-    // Nothing is written yet.
-    let is_answer = |letter: &Letter| {
-        let kind = if let Word::Raft(message) = &letter.word { Some(message.get_msg_type()) } else { None };
+    let appended = deliver(&mut group, append);
+    assert!(
+        appended.messages.is_empty() && appended.wal_batches.iter().any(|batch| !batch.messages.is_empty())
+    );
+    // The heartbeat response must not wait for the pending write.
+    let is_heartbeat_response = |envelope: &RaftMessage| {
+        let kind =
+            if let MessageBody::Raft(message) = &envelope.body { Some(message.get_msg_type()) } else { None };
         kind == Some(MessageType::MsgHeartbeatResponse)
     };
-    assert!(is_answer(&hear(&mut group, heartbeat()).letters[0]));
-    let wait = |group: &mut Group, ticks: usize| {
+    assert!(is_heartbeat_response(&deliver(&mut group, heartbeat()).messages[0]));
+    let responds_after = |group: &mut RaftGroup, ticks: usize| {
         for tick in 0..ticks {
-            group.tick(tick as u64 * settings.tick_us, &mut Output::default());
+            group.tick(tick as u64 * raft_config.tick_us, &mut GroupReady::default());
             if tick % 10 == 0 {
-                hear(group, heartbeat());
+                deliver(group, heartbeat());
             }
         }
-        hear(group, heartbeat()).letters.iter().any(is_answer)
+        deliver(group, heartbeat()).messages.iter().any(is_heartbeat_response)
     };
-    let long = 10 * settings.election_ticks;
-    assert!(wait(&mut group, long / 2) && !wait(&mut group, long / 2));
-    // What is long may take longer.
-    group.written(u64::MAX, &mut Output::default());
+    let stall_ticks = 10 * raft_config.election_ticks;
+    assert!(responds_after(&mut group, stall_ticks / 2) && !responds_after(&mut group, stall_ticks / 2));
+    // A large write extends the stall timeout.
+    group.on_persisted(u64::MAX, &mut GroupReady::default());
     let mut append = self::append((2, 3), (2, 2), 1);
     append.entries[0].data = vec![b'x'; 50 << 20].into();
-    hear(&mut group, append);
-    assert!(wait(&mut group, 2 * long) && !wait(&mut group, long));
+    deliver(&mut group, append);
+    assert!(responds_after(&mut group, 2 * stall_ticks) && !responds_after(&mut group, stall_ticks));
 }
 
-/// What it has done gives it no time for later.
+/// Earlier large writes must not extend the timeout for later ones.
 #[test]
-fn a_disk_that_was_never_idle_is_soon_known_to_hang() {
-    let settings = Settings { election_ticks: 10, election_ticks_max: 20, ..Settings::default() };
-    let mut group = witness(settings);
-    let hangs_after = |group: &mut Group, ticks: usize| {
-        (0..ticks).for_each(|_| group.tick(0, &mut Output::default()));
-        group.disk_hangs()
+fn stall_is_detected_promptly_after_sustained_writes() {
+    let raft_config = RaftConfig { election_ticks: 10, max_election_ticks: 20, ..RaftConfig::default() };
+    let mut group = witness(raft_config);
+    let is_stalled_after = |group: &mut RaftGroup, ticks: usize| {
+        (0..ticks).for_each(|_| group.tick(0, &mut GroupReady::default()));
+        group.is_disk_stalled()
     };
     let mut unwritten = Vec::new();
     for index in 2..40 {
         let mut message = append((2, index), (if index == 2 { 1 } else { 2 }, index - 1), index - 1);
         message.entries[0].data = vec![b'x'; 1 << 20].into();
-        unwritten.extend(hear(&mut group, message).writes.iter().map(|write| write.number));
-        assert!(!hangs_after(&mut group, 2));
+        unwritten.extend(deliver(&mut group, message).wal_batches.iter().map(|batch| batch.ready_number));
+        assert!(!is_stalled_after(&mut group, 2));
         let last = unwritten.len() - 1;
-        unwritten.drain(..last).for_each(|number| group.written(number, &mut Output::default()));
+        unwritten
+            .drain(..last)
+            .for_each(|ready_number| group.on_persisted(ready_number, &mut GroupReady::default()));
     }
-    hear(&mut group, heartbeat());
-    assert!(!hangs_after(&mut group, 90) && hangs_after(&mut group, 30));
+    deliver(&mut group, heartbeat());
+    assert!(!is_stalled_after(&mut group, 90) && is_stalled_after(&mut group, 30));
 }
 
-/// Its disk writes nothing, so it takes no more; or what it gets was sent seconds ago.
+/// The replica lags either because its disk is stalled or because appends arrive seconds late.
 #[test]
-fn a_replica_whose_data_stay_behind_does_not_show_them() {
-    let settings = Settings { waiting_bytes_max: 1_000, ..Settings::default() };
-    let (log, rules) = (Log::first(&[1, 2, 3]), Rules::default());
-    let mut group = Group::new(Start { id: 3, kind: Kind::Data, log, boot: 1, settings, rules, seed: 1 });
-    let (mut end, mut unwritten) = (1, Vec::new());
-    // Seconds in which its disk writes, or does not. Its leader makes an entry ten times in each; so many are
-    // under way.
-    let mut go_on = |seconds: usize, writes: bool, under_way: u64| {
-        let mut tell = |group: &mut Group, message: Message, end: u64| {
-            let stand = Stand { last: Place { term: 2, index: end }, ..Stand::default() };
-            let (mut out, word) = (Output::default(), Word::Raft(Box::new(message)));
-            group.hear(Letter { from: 1, to: 3, stand, word }, &mut out);
-            group.settle(0, &mut out);
-            if out.orders.iter().any(|order| matches!(order, Order::Load(_))) {
-                group.hear_data(Done::Loaded, &mut out);
+fn lagging_replica_is_not_caught_up() {
+    let raft_config = RaftConfig { max_pending_bytes: 1_000, ..RaftConfig::default() };
+    let (log, rules) = (MemberLog::bootstrap(&[1, 2, 3]), SafetyRules::default());
+    let mut group = RaftGroup::new(GroupParams {
+        id: 3,
+        kind: MemberKind::Data,
+        log,
+        incarnation: 1,
+        config: raft_config,
+        rules,
+        seed: 1,
+    });
+    let (mut leader_last, mut unwritten) = (1, Vec::new());
+    // Runs for `seconds`. The leader appends ten entries per second, of which `in_flight` have not arrived
+    // yet. `writes` is false while the disk is stalled.
+    let mut run_for = |seconds: usize, writes: bool, in_flight: u64| {
+        let mut deliver_with_last = |group: &mut RaftGroup, message: Message, leader_last: u64| {
+            let status =
+                SenderStatus { last_id: LogId { term: 2, index: leader_last }, ..SenderStatus::default() };
+            let (mut out, body) = (GroupReady::default(), MessageBody::Raft(Box::new(message)));
+            group.step(RaftMessage { from: 1, to: 3, status, body }, &mut out);
+            group.handle_ready(0, &mut out);
+            if out.apply_tasks.iter().any(|order| matches!(order, ApplyTask::LoadSnapshot(_))) {
+                group.on_apply_result(ApplyResult::SnapshotLoaded, &mut out);
             }
-            unwritten.extend(out.writes.iter().map(|write| write.number));
+            unwritten.extend(out.wal_batches.iter().map(|batch| batch.ready_number));
             let written = unwritten.extract_if(.., |_| writes);
-            written.for_each(|number| group.written(number, &mut Output::default()));
+            written.for_each(|ready_number| group.on_persisted(ready_number, &mut GroupReady::default()));
         };
         for _ in 0..10 * seconds {
-            (0..10).for_each(|_| group.tick(0, &mut Output::default()));
-            end += 1;
-            tell(&mut group, heartbeat(), end);
+            (0..10).for_each(|_| group.tick(0, &mut GroupReady::default()));
+            leader_last += 1;
+            deliver_with_last(&mut group, heartbeat(), leader_last);
             let mut last = 0;
-            while group.log().last().index + under_way < end && group.log().last().index > last {
-                last = group.log().last().index;
+            while group.log().last_id().index + in_flight < leader_last && group.log().last_id().index > last
+            {
+                last = group.log().last_id().index;
                 let message = append((2, last + 1), (if last == 1 { 1 } else { 2 }, last), last);
-                // The end of the log as it was when this was sent.
-                tell(&mut group, message, last + 1);
+                // The append carries the leader's last index as of the time it was sent.
+                deliver_with_last(&mut group, message, last + 1);
             }
         }
         group.has_caught_up()
     };
-    assert!(go_on(1, true, 0) && go_on(3, false, 0));
-    assert!(!go_on(3, false, 0) && !go_on(60, false, 0));
-    assert!(go_on(1, true, 0));
-    assert!(!go_on(60, true, 100) && go_on(1, true, 0));
+    assert!(run_for(1, true, 0) && run_for(3, false, 0));
+    assert!(!run_for(3, false, 0) && !run_for(60, false, 0));
+    assert!(run_for(1, true, 0));
+    assert!(!run_for(60, true, 100) && run_for(1, true, 0));
 }
 
-/// After an election in which not everything could be found again, a leader may lack what is committed here.
+/// After an election that lost entries, the leader's log may conflict with entries committed here.
 #[test]
-fn nobody_acknowledges_what_a_leader_has_in_the_place_of_committed_entries() {
-    let mut group = witness(Settings::default());
-    for (index, behind) in [(2, 1), (3, 2), (4, 2)] {
-        let out = hear(&mut group, append((2, index), (behind, index - 1), index));
-        out.writes.iter().for_each(|write| group.written(write.number, &mut Output::default()));
+fn append_conflicting_with_committed_entry_is_not_acknowledged() {
+    let mut group = witness(RaftConfig::default());
+    for (index, prev) in [(2, 1), (3, 2), (4, 2)] {
+        let out = deliver(&mut group, append((2, index), (prev, index - 1), index));
+        out.wal_batches
+            .iter()
+            .for_each(|batch| group.on_persisted(batch.ready_number, &mut GroupReady::default()));
     }
-    assert_eq!((group.committed(), group.is_overruled()), (4, false));
+    assert_eq!((group.commit_index(), group.has_log_conflict()), (4, false));
     for message in [append((3, 3), (2, 2), 3), append((3, 5), (3, 4), 3)] {
-        let out = hear(&mut group, message);
-        let letters = out.letters.iter().chain(out.writes.iter().flat_map(|write| &write.letters));
-        assert!(letters.count() == 0 && group.is_overruled());
+        let out = deliver(&mut group, message);
+        let messages = out.messages.iter().chain(out.wal_batches.iter().flat_map(|batch| &batch.messages));
+        assert!(messages.count() == 0 && group.has_log_conflict());
     }
 }
 
-/// The witness keeps only so much of the log.
+/// The witness retains only a bounded log, so the primary must not run too far ahead of the replica.
 #[test]
-fn a_slow_replica_can_take_over_whenever_its_primary_dies() {
+fn slow_replica_can_take_over_when_primary_dies() {
     for seed in 1..6 {
-        let plan = plan(1, Faults::None, None);
-        let settings = Settings { waiting_bytes_max: 100_000, witness_bytes_max: 100_000, ..plan.settings };
-        let mut sim = Sim::new(seed, Plan { data: 2, witnesses: 1, settings, faults_us: 12_000_000, ..plan });
-        sim.go_on_for(2_000_000);
-        let primary = sim.leader().expect("somebody leads");
+        let config = sim_config(1, FaultProfile::None, None);
+        let raft_config =
+            RaftConfig { max_pending_bytes: 100_000, max_witness_log_bytes: 100_000, ..config.raft_config };
+        let mut sim = Sim::new(
+            seed,
+            SimConfig { data_members: 2, witnesses: 1, raft_config, fault_duration_us: 12_000_000, ..config },
+        );
+        sim.run_for(2_000_000);
+        let primary = sim.leader().expect("a leader is elected");
         sim.machines[1 - primary].disk.slow_until = u64::MAX;
-        let answered = sim.counts.answered;
-        sim.go_on_for(8_000_000);
-        assert!(sim.counts.answered > answered + 500);
+        let succeeded = sim.stats.succeeded;
+        sim.run_for(8_000_000);
+        assert!(sim.stats.succeeded > succeeded + 500);
         sim.dead = Some(primary);
         sim.kill(primary);
         sim.run().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
-/// Whether a primary ever takes no writes, and whether it does so seconds later, as this happens to its only
-/// replica.
-fn waits(happen: impl Fn(&mut Sim, usize)) -> (bool, bool) {
-    let plan = plan(1, Faults::None, None);
-    let settings = Settings { waiting_bytes_max: 8_000, ..plan.settings };
-    let mut sim = Sim::new(1, Plan { data: 2, witnesses: 1, settings, faults_us: u64::MAX / 2, ..plan });
-    sim.go_on_for(2_000_000);
-    let primary = sim.leader().expect("somebody leads");
-    happen(&mut sim, 1 - primary);
-    let mut waits_within = |seconds: usize| {
-        let waits = (0..100 * seconds).filter(|_| {
-            sim.go_on_for(10_000);
-            sim.machines[primary].is_swamped
+/// Applies `fault` to the only replica. Returns whether the primary stalls writes in the first five seconds,
+/// and whether it does in the next three.
+fn stalls_writes(fault: impl Fn(&mut Sim, usize)) -> (bool, bool) {
+    let config = sim_config(1, FaultProfile::None, None);
+    let raft_config = RaftConfig { max_pending_bytes: 8_000, ..config.raft_config };
+    let mut sim = Sim::new(
+        1,
+        SimConfig { data_members: 2, witnesses: 1, raft_config, fault_duration_us: u64::MAX / 2, ..config },
+    );
+    sim.run_for(2_000_000);
+    let primary = sim.leader().expect("a leader is elected");
+    fault(&mut sim, 1 - primary);
+    let mut stalls_within = |seconds: usize| {
+        let stalled_samples = (0..100 * seconds).filter(|_| {
+            sim.run_for(10_000);
+            sim.machines[primary].writes_stalled
         });
-        waits.count() > 0
+        stalled_samples.count() > 0
     };
-    (waits_within(5), waits_within(3))
+    (stalls_within(5), stalls_within(3))
 }
 
 #[test]
-fn writes_wait_for_who_could_take_over_and_gets_further() {
-    let has_slow_disk = |sim: &mut Sim, at: usize| sim.machines[at].disk.slow_until = u64::MAX;
-    assert_eq!(waits(has_slow_disk), (true, true));
-    assert_eq!(waits(|sim, at| sim.network.no_log_to = Some(at)), (true, false));
-    let takes_over_when_told = |sim: &mut Sim, at: usize| {
-        has_slow_disk(sim, at);
-        sim.wanted.reluctant.insert(sim.machines[at].id);
+fn writes_stall_only_for_failover_candidate_that_makes_progress() {
+    let has_slow_disk = |sim: &mut Sim, idx: usize| sim.machines[idx].disk.slow_until = u64::MAX;
+    assert_eq!(stalls_writes(has_slow_disk), (true, true));
+    assert_eq!(stalls_writes(|sim, idx| sim.network.no_log_to = Some(idx)), (true, false));
+    let has_no_failover = |sim: &mut Sim, idx: usize| {
+        has_slow_disk(sim, idx);
+        sim.desired.no_failover.insert(sim.machines[idx].id);
         let groups = sim.machines.iter_mut().filter_map(|machine| machine.group.as_mut());
-        groups.for_each(|group| group.want(sim.wanted.clone()));
+        groups.for_each(|group| group.set_desired_membership(sim.desired.clone()));
     };
-    assert_eq!(waits(takes_over_when_told), (false, false));
+    assert_eq!(stalls_writes(has_no_failover), (false, false));
 }
 
-/// The first one may still load its data.
+/// The best successor may still be loading its data, so all must be invited.
 #[test]
-fn all_are_asked_who_could_take_over_from_a_disk_that_hangs() {
-    let mut sim = Sim::new(1, Plan { data: 3, faults_us: u64::MAX / 2, ..plan(3, Faults::None, None) });
-    sim.go_on_for(1_000_000);
-    let primary = sim.leader().expect("somebody leads");
+fn primary_with_stalled_disk_invites_all_electable_successors() {
+    let mut sim = Sim::new(
+        1,
+        SimConfig {
+            data_members: 3,
+            fault_duration_us: u64::MAX / 2,
+            ..sim_config(3, FaultProfile::None, None)
+        },
+    );
+    sim.run_for(1_000_000);
+    let primary = sim.leader().expect("a leader is elected");
     sim.machines[primary].disk.free_at = u64::MAX / 2;
-    let quicker = |sim: &Sim| sim.machines[primary].group.as_ref().map_or(0, |g| g.quicker_members().len());
-    sim.go_on_for(1_000_000);
-    assert_eq!(quicker(&sim), 0);
-    sim.go_on_for(2_000_000);
-    assert_eq!(quicker(&sim), 2);
-    // Of two, one cannot be elected without the other's vote.
-    let others: Vec<usize> = (0..3).filter(|at| *at != primary).collect();
+    let successors =
+        |sim: &Sim| sim.machines[primary].group.as_ref().map_or(0, |g| g.faster_successors().len());
+    sim.run_for(1_000_000);
+    assert_eq!(successors(&sim), 0);
+    sim.run_for(2_000_000);
+    assert_eq!(successors(&sim), 2);
+    // With one follower down, the other cannot be elected without the primary's vote.
+    let others: Vec<usize> = (0..3).filter(|idx| *idx != primary).collect();
     sim.kill(others[0]);
-    sim.go_on_for(1_000_000);
-    assert_eq!(quicker(&sim), 0);
-    sim.hand_over(others[1]);
-    sim.go_on_for(1_000_000);
-    assert!(sim.leader() == Some(primary) && sim.machines[primary].lease_end_us > sim.local(primary));
+    sim.run_for(1_000_000);
+    assert_eq!(successors(&sim), 0);
+    sim.transfer_leadership(others[1]);
+    sim.run_for(1_000_000);
+    assert!(
+        sim.leader() == Some(primary) && sim.machines[primary].lease_expiry_us > sim.local_time_us(primary)
+    );
 }
 
 #[test]
-fn a_primary_stays_that_shares_a_hanging_disk_with_its_witness() {
-    let plan = plan(1, Faults::None, None);
-    let mut sim = Sim::new(1, Plan { data: 2, witnesses: 1, faults_us: u64::MAX / 2, ..plan });
-    sim.go_on_for(1_000_000);
-    let primary = sim.leader().expect("somebody leads");
-    for at in [primary, 2] {
-        sim.machines[at].disk.free_at = u64::MAX / 2;
+fn primary_keeps_serving_if_witness_shares_its_stalled_disk() {
+    let config = sim_config(1, FaultProfile::None, None);
+    let mut sim =
+        Sim::new(1, SimConfig { data_members: 2, witnesses: 1, fault_duration_us: u64::MAX / 2, ..config });
+    sim.run_for(1_000_000);
+    let primary = sim.leader().expect("a leader is elected");
+    for idx in [primary, 2] {
+        sim.machines[idx].disk.free_at = u64::MAX / 2;
     }
     for _ in 0..500 {
-        sim.go_on_for(10_000);
-        let group = sim.machines[primary].group.as_ref().expect("it runs");
-        assert!(group.serves() && group.quicker_members().is_empty());
+        sim.run_for(10_000);
+        let group = sim.machines[primary].group.as_ref().expect("the member is running");
+        assert!(group.is_serving() && group.faster_successors().is_empty());
     }
-    assert!(sim.machines[primary].lease_end_us > sim.local(primary));
+    assert!(sim.machines[primary].lease_expiry_us > sim.local_time_us(primary));
 }
 
-/// One member is away and takes nothing: a witness keeps the log for it, but no more than it may.
+/// No data member reports a snapshot, so the witness retains as much log as its limit allows.
 #[test]
-fn a_witness_keeps_a_bounded_log() {
-    const BYTES_MAX: u64 = 100_000;
-    let mut cuts = 0;
-    let mut group = witness(Settings { witness_bytes_max: BYTES_MAX, ..plan(1, Faults::All, None).settings });
+fn witness_log_is_bounded() {
+    const MAX_BYTES: u64 = 100_000;
+    let mut compactions = 0;
+    let mut group = witness(RaftConfig {
+        max_witness_log_bytes: MAX_BYTES,
+        ..sim_config(1, FaultProfile::All, None).raft_config
+    });
     for index in 2..2000 {
         let mut message = append((2, index), (if index == 2 { 1 } else { 2 }, index - 1), index - 1);
         message.entries[0].data = vec![b'x'; 100].into();
-        let out = hear(&mut group, message);
-        for number in out.writes.iter().map(|write| write.number) {
-            group.written(number, &mut Output::default());
+        let out = deliver(&mut group, message);
+        for ready_number in out.wal_batches.iter().map(|batch| batch.ready_number) {
+            group.on_persisted(ready_number, &mut GroupReady::default());
         }
-        cuts += out.writes.iter().filter(|write| write.snapshot.is_some()).count();
-        // It forgets some entries at once.
-        assert!(group.log().bytes() < BYTES_MAX * 3 / 2, "{} bytes at entry {index}", group.log().bytes());
+        compactions += out.wal_batches.iter().filter(|batch| batch.snapshot.is_some()).count();
+        // Compaction happens in batches, so allow some excess.
+        assert!(
+            group.log().heap_bytes() < MAX_BYTES * 3 / 2,
+            "{} bytes at entry {index}",
+            group.log().heap_bytes()
+        );
     }
-    assert_eq!(group.committed(), 1998);
-    assert!(group.log().bytes() > BYTES_MAX / 2 && cuts < 40, "{cuts} cuts");
+    assert_eq!(group.commit_index(), 1998);
+    assert!(group.log().heap_bytes() > MAX_BYTES / 2 && compactions < 40, "{compactions} compactions");
 }
 
-/// Its disk writes nothing, and its leader goes on.
+/// The follower's disk is stalled while the leader keeps appending.
 #[test]
-fn who_cannot_write_takes_no_more_than_has_room() {
-    let settings = Settings { waiting_bytes_max: 10_000, ..Settings::default() };
-    let mut group = witness(settings);
+fn follower_with_stalled_disk_drops_appends_over_limit() {
+    let raft_config = RaftConfig { max_pending_bytes: 10_000, ..RaftConfig::default() };
+    let mut group = witness(raft_config);
     for index in 2..1000 {
         let mut message = append((2, index), (if index == 2 { 1 } else { 2 }, index - 1), 1);
         message.entries[0].data = vec![b'x'; 100].into();
-        hear(&mut group, message);
+        deliver(&mut group, message);
     }
-    assert!((10_000..11_000).contains(&group.log().bytes_behind(1)), "{}", group.log().bytes_behind(1));
+    assert!((10_000..11_000).contains(&group.log().bytes_after(1)), "{}", group.log().bytes_after(1));
 }
 
-/// Each rule, and the faults that show what happens without it.
-const NEEDED: &[(Rule, Faults)] = &[
-    (Rule::Fence, Faults::All),
-    (Rule::ApplyFirst, Faults::All),
-    (Rule::Lease, Faults::Hunt),
-    (Rule::LeaseFromSending, Faults::Hunt),
-    (Rule::DeafAtStart, Faults::Hunt),
-    (Rule::NoLeaseAfterHandOver, Faults::Hunt),
-    (Rule::Undo, Faults::All),
-    (Rule::CommitWithLog, Faults::Power),
-    (Rule::SnapshotOfCommitted, Faults::All),
-    (Rule::MembersOfSnapshot, Faults::Members),
-    (Rule::WitnessKeepsLog, Faults::All),
-    (Rule::WitnessHandsOver, Faults::All),
-    (Rule::SyncMembers, Faults::Members),
-    (Rule::FarewellLast, Faults::Members),
-    (Rule::Mute, Faults::Power),
-    (Rule::VotesOfMute, Faults::Power),
+/// Each safety rule, with the fault profile that exposes a failure when the rule is disabled.
+const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
+    (SafetyRule::Fence, FaultProfile::All),
+    (SafetyRule::ApplyBeforeServing, FaultProfile::All),
+    (SafetyRule::Lease, FaultProfile::SplitBrain),
+    (SafetyRule::LeaseFromSendTime, FaultProfile::SplitBrain),
+    (SafetyRule::VoteBlackout, FaultProfile::SplitBrain),
+    (SafetyRule::NoLeaseAfterTransfer, FaultProfile::SplitBrain),
+    (SafetyRule::UndoUncommitted, FaultProfile::All),
+    (SafetyRule::CommitIndexWithLog, FaultProfile::PowerLoss),
+    (SafetyRule::SnapshotAfterCommit, FaultProfile::All),
+    (SafetyRule::SnapshotMembership, FaultProfile::Membership),
+    (SafetyRule::WitnessKeepsLog, FaultProfile::All),
+    (SafetyRule::WitnessTransfers, FaultProfile::All),
+    (SafetyRule::SyncConfChanges, FaultProfile::Membership),
+    (SafetyRule::DelayRemoval, FaultProfile::Membership),
+    (SafetyRule::RecoverLostTail, FaultProfile::PowerLoss),
+    (SafetyRule::RecoveringVotes, FaultProfile::PowerLoss),
 ];
 
 #[test]
-#[ignore = "minutes, and one rule is not shown yet: docs/known-gaps.md"]
+#[ignore = "takes minutes, and one rule has no failing seed yet; see docs/limitations.md"]
 fn every_rule_is_needed() {
     std::panic::set_hook(Box::new(|_| {}));
-    let most = number("AIKV_SEEDS", 2000);
-    let mut spared = Vec::new();
+    let max_seeds = env_or("AIKV_SEEDS", 2000);
+    let mut unproven = Vec::new();
     let only = std::env::var("AIKV_RULE").ok();
     for (rule, faults) in
-        NEEDED.iter().filter(|(rule, _)| only.as_ref().is_none_or(|o| format!("{rule:?}") == *o))
+        RULE_PROFILES.iter().filter(|(rule, _)| only.as_ref().is_none_or(|o| format!("{rule:?}") == *o))
     {
-        match (1..=most).find_map(|seed| Some((seed, run(seed, *faults, Some(*rule)).err()?))) {
+        match (1..=max_seeds).find_map(|seed| Some((seed, run(seed, *faults, Some(*rule)).err()?))) {
             Some((seed, error)) => println!("without {rule:?}, seed {seed}: {error}"),
-            None => spared.push(format!("{rule:?} with {faults:?}")),
+            None => unproven.push(format!("{rule:?} with {faults:?}")),
         }
     }
-    assert!(spared.is_empty(), "{most} seeds each did not need: {}", spared.join(", "));
+    assert!(unproven.is_empty(), "no failure in {max_seeds} seeds without: {}", unproven.join(", "));
 }

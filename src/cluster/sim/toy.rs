@@ -1,71 +1,75 @@
-//! Data as simple as can be, for the simulator: lists of numbers. Even keys log what was appended, odd ones
-//! their whole value, so that both kinds of effects are tried.
+//! The simulator's state machine: lists of numbers. Like the server, it executes before commit and holds
+//! replies until their offset is committed.
+//!
+//! Even keys log only the appended number, which exposes duplicated entries. Odd keys log the whole list,
+//! which exposes entries that were computed from the wrong state.
 
 use super::history::Reply;
-use crate::cluster::group::rules::{Rule, Rules};
-use crate::cluster::group::{Done, Log, Order, Source};
+use crate::cluster::group::rules::{SafetyRule, SafetyRules};
+use crate::cluster::group::{ApplyResult, ApplyTask, MemberLog, SnapshotSource};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 
 pub type Lists = BTreeMap<u8, Vec<u32>>;
 
-/// An effect that changes nothing: what comes behind it is a place to wait for.
-const NOTHING: u8 = 255;
+/// A command without effect. A read without a lease appends one and waits until it is committed.
+const NOOP: u8 = 255;
 
-/// A request: an append, or a read.
+/// A client request: an append, or a read if `append` is `None`.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
-    pub number: usize,
+    pub op_id: usize,
     pub key: u8,
     pub append: Option<u32>,
 }
 
-struct Held {
-    number: usize,
+/// A reply that is held until `offset` is committed.
+struct HeldReply {
+    op_id: usize,
     reply: Reply,
-    after: u64,
+    offset: u64,
 }
 
-/// What comes out of a turn.
+/// The output of one main thread iteration.
 #[derive(Default)]
-pub struct Said {
-    pub done: Vec<Done>,
+pub struct StepOutput {
+    pub results: Vec<ApplyResult>,
     pub replies: Vec<(usize, Reply)>,
 }
 
 #[derive(Default)]
-pub struct Toy {
+pub struct TestStateMachine {
     pub lists: Lists,
-    /// The last entry that was applied, if nothing else was done since.
+    /// Index of the last applied entry, or `None` if this member has been primary since.
     pub applied: Option<u64>,
     term: Option<u64>,
-    still: bool,
-    effects: Vec<u8>,
-    end: u64,
-    committed: u64,
-    /// The position behind the last write of each key.
-    written: HashMap<u8, u64>,
-    /// Reads of this turn: the lease decides how they are answered.
-    reads: Vec<Held>,
-    held: Vec<Held>,
-    save: Option<u64>,
-    pub saved: Option<(u64, Option<Bytes>)>,
-    pub rules: Rules,
+    paused: bool,
+    commands: Vec<u8>,
+    end_offset: u64,
+    committed_offset: u64,
+    /// The offset after the last write of each key.
+    last_write: HashMap<u8, u64>,
+    /// Reads of the current iteration. The lease is checked after they have run.
+    reads: Vec<HeldReply>,
+    held: Vec<HeldReply>,
+    snapshot_request: Option<u64>,
+    pub finished_snapshot: Option<(u64, Option<Bytes>)>,
+    pub rules: SafetyRules,
 }
 
 pub fn decode(mut bytes: &[u8], lists: &mut Lists) {
     while let Some((key, rest)) = bytes.split_first() {
         bytes = rest;
-        if *key == NOTHING {
+        if *key == NOOP {
             continue;
         }
-        let number = |at: usize| u32::from_le_bytes(*rest[at * 4..].first_chunk().expect("it is whole"));
-        let length = number(0) as usize;
+        let read_u32 = |i: usize| u32::from_le_bytes(*rest[i * 4..].first_chunk().expect("complete record"));
+        let length = read_u32(0) as usize;
         let list = lists.entry(*key).or_default();
         if key % 2 == 1 {
             list.clear();
         }
-        list.extend((1..=length).map(number));
+        list.extend((1..=length).map(read_u32));
         bytes = &rest[4 + 4 * length..];
     }
 }
@@ -76,97 +80,100 @@ fn encode(key: u8, values: &[u32], bytes: &mut Vec<u8>) {
     values.iter().for_each(|value| bytes.extend(value.to_le_bytes()));
 }
 
-impl Toy {
-    pub fn take(&mut self, order: Order, disk: &Log, said: &mut Said) {
-        match order {
-            Order::Apply(effects, upto) => {
-                effects.iter().for_each(|effects| decode(effects, &mut self.lists));
-                self.applied = Some(upto);
+impl TestStateMachine {
+    pub fn apply_task(&mut self, task: ApplyTask, disk: &MemberLog, output: &mut StepOutput) {
+        match task {
+            ApplyTask::Apply(commands, last_index) => {
+                commands.iter().for_each(|commands| decode(commands, &mut self.lists));
+                self.applied = Some(last_index);
             }
-            Order::Committed(upto) => self.committed = upto,
-            Order::Lead(term) => {
-                (self.term, self.still, self.applied) = (Some(term), false, None);
-                said.done.push(Done::Leads(term));
+            ApplyTask::Committed(offset) => self.committed_offset = offset,
+            ApplyTask::BecomePrimary(term) => {
+                (self.term, self.paused, self.applied) = (Some(term), false, None);
+                output.results.push(ApplyResult::BecamePrimary(term));
             }
-            Order::Still(term) => {
-                self.still = true;
-                self.report(said);
-                said.done.push(Done::Still(term));
+            ApplyTask::Pause(term) => {
+                self.paused = true;
+                self.report_writes(output);
+                output.results.push(ApplyResult::Paused(term));
             }
-            Order::Stop(term) => {
-                self.report(said);
+            ApplyTask::StepDown(term) => {
+                self.report_writes(output);
                 self.term = None;
-                if self.rules.keep(Rule::Fence) {
+                if self.rules.is_enabled(SafetyRule::Fence) {
                     let held = self.held.drain(..).chain(self.reads.drain(..));
-                    said.replies.extend(held.map(|held| (held.number, Reply::Unknown)));
+                    output.replies.extend(held.map(|held| (held.op_id, Reply::Unknown)));
                 }
-                said.done.push(Done::Stopped(term));
+                output.results.push(ApplyResult::SteppedDown(term));
             }
-            Order::Load(snapshot) => {
-                let has_all = disk.last().index >= snapshot.at.index;
-                assert!(disk.snapshot.at >= snapshot.at || has_all, "what is loaded is on disk");
+            ApplyTask::LoadSnapshot(snapshot) => {
+                let has_all = disk.last_id().index >= snapshot.last_included.index;
+                assert!(
+                    disk.snapshot.last_included >= snapshot.last_included || has_all,
+                    "a snapshot is loaded only after it is persisted"
+                );
                 self.lists.clear();
                 decode(&snapshot.data, &mut self.lists);
-                self.applied = Some(snapshot.at.index);
-                self.written.clear();
-                said.done.push(Done::Loaded);
+                self.applied = Some(snapshot.last_included.index);
+                self.last_write.clear();
+                output.results.push(ApplyResult::SnapshotLoaded);
             }
-            Order::Save(number) => self.save = Some(number),
+            ApplyTask::SaveSnapshot(seq) => self.snapshot_request = Some(seq),
         }
     }
 
-    pub fn run(&mut self, request: Request, said: &mut Said) {
-        let Request { number, key, append } = request;
-        if self.term.is_none() || self.still {
-            return said.replies.push((number, Reply::Refused));
+    pub fn execute(&mut self, request: Request, output: &mut StepOutput) {
+        let Request { op_id, key, append } = request;
+        if self.term.is_none() || self.paused {
+            return output.replies.push((op_id, Reply::Rejected));
         }
         match append {
             Some(value) => {
                 let list = self.lists.entry(key).or_default();
                 list.push(value);
                 let new = if key % 2 == 0 { &[value][..] } else { &list[..] };
-                let before = self.effects.len();
-                encode(key, new, &mut self.effects);
-                self.end += (self.effects.len() - before) as u64;
-                self.written.insert(key, self.end);
-                self.held.push(Held { number, reply: Reply::Done, after: self.end });
+                let before = self.commands.len();
+                encode(key, new, &mut self.commands);
+                self.end_offset += (self.commands.len() - before) as u64;
+                self.last_write.insert(key, self.end_offset);
+                self.held.push(HeldReply { op_id, reply: Reply::Done, offset: self.end_offset });
             }
             None => {
                 let reply = Reply::Value(self.lists.get(&key).cloned().unwrap_or_default());
-                let after = self.written.get(&key).copied().unwrap_or(0);
-                self.reads.push(Held { number, reply, after });
+                let offset = self.last_write.get(&key).copied().unwrap_or(0);
+                self.reads.push(HeldReply { op_id, reply, offset: offset });
             }
         }
     }
 
-    fn report(&mut self, said: &mut Said) {
+    fn report_writes(&mut self, output: &mut StepOutput) {
         if let Some(term) = self.term
-            && !self.effects.is_empty()
+            && !self.commands.is_empty()
         {
-            let effects = std::mem::take(&mut self.effects).into();
-            said.done.push(Done::Executed { term, effects, upto: self.end });
+            let commands = std::mem::take(&mut self.commands).into();
+            output.results.push(ApplyResult::Executed { term, commands, end_offset: self.end_offset });
         }
     }
 
-    /// The end of a turn: reads need a lease, or have to wait until something behind them is committed.
-    pub fn end_turn(&mut self, now_us: u64, lease_end_us: u64, said: &mut Said) {
-        let leased = now_us < lease_end_us || !self.rules.keep(Rule::Lease);
+    /// Ends an iteration: checks the lease for its reads, reports its writes and releases committed replies.
+    pub fn end_iteration(&mut self, now_us: u64, lease_expiry_us: u64, output: &mut StepOutput) {
+        let leased = now_us < lease_expiry_us || !self.rules.is_enabled(SafetyRule::Lease);
         if !self.reads.is_empty() && !leased {
-            self.effects.push(NOTHING);
-            self.end += 1;
-            self.reads.iter_mut().for_each(|read| read.after = self.end);
+            self.commands.push(NOOP);
+            self.end_offset += 1;
+            self.reads.iter_mut().for_each(|read| read.offset = self.end_offset);
         }
         self.held.append(&mut self.reads);
-        self.report(said);
-        if let Some(number) = self.save.take() {
-            let source = self.term.map(Source::Primary).or(self.applied.map(Source::Applied));
+        self.report_writes(output);
+        if let Some(seq) = self.snapshot_request.take() {
+            let source = self.term.map(SnapshotSource::Primary).or(self.applied.map(SnapshotSource::Applied));
             let mut bytes = Vec::new();
             self.lists.iter().for_each(|(key, values)| encode(*key, values, &mut bytes));
-            self.saved = Some((number, source.map(|_| bytes.into())));
-            said.done.extend(source.map(|source| Done::Saving(number, source)));
+            self.finished_snapshot = Some((seq, source.map(|_| bytes.into())));
+            output.results.extend(source.map(|source| ApplyResult::SnapshotStarted(seq, source)));
         }
-        let committed = self.committed;
-        let open = self.held.extract_if(.., |held| held.after <= committed);
-        said.replies.extend(open.map(|held| (held.number, held.reply)));
+        let committed_offset = self.committed_offset;
+        let released = self.held.extract_if(.., |held| held.offset <= committed_offset);
+        output.replies.extend(released.map(|held| (held.op_id, held.reply)));
     }
 }

@@ -1,84 +1,86 @@
-//! Hiding the memory latency of lookups to come: directory word, buckets and element are fetched in stages,
-//! each for many lookups before the next. Changes nothing, and looks at no key.
+//! Prefetching for batches of lookups. The directory word, the buckets and the element are prefetched in
+//! stages. Each stage runs for the entire batch before the next, so that the cache misses overlap.
+//! Prefetching never modifies the table or compares keys.
 
 use super::segment::slot_address;
-use super::{Dict, Ref, Slot};
+use super::{Dict, DictElement, DictRef};
 use crate::collections::prefetch;
 use std::ptr;
 
-/// Lookups that are fetched together: enough to overlap, few enough for their memory to stay in the
-/// first-level cache until it is used.
-pub const LOOKUPS_AHEAD: usize = 16;
+/// Number of lookups prefetched together: enough to overlap their cache misses, and few enough that the data
+/// stays in the L1 cache until it is used.
+pub const PREFETCH_BATCH_SIZE: usize = 16;
 
-/// Two cache lines that belong together.
-type Lines = [*const u8; 2];
+/// Addresses of two cache lines to prefetch for one element.
+type CacheLines = [*const u8; 2];
 
-impl<E: Slot> Dict<E> {
-    /// All stages for up to [`LOOKUPS_AHEAD`] hashes in their tables; `reach` as in [`Dict::prefetch_entry`].
-    /// Gives the likely elements.
+impl<E: DictElement> Dict<E> {
+    /// Prefetches buckets and elements for up to [`PREFETCH_BATCH_SIZE`] lookups and returns the likely
+    /// elements. See [`Dict::prefetch_entry`] for `span`.
     #[inline(always)]
     pub fn prefetch_all<'a>(
         lookups: impl Iterator<Item = (&'a Self, u64)> + Clone,
-        reach: usize,
-    ) -> [Option<Ref<'a, E>>; LOOKUPS_AHEAD] {
+        span: usize,
+    ) -> [Option<DictRef<'a, E>>; PREFETCH_BATCH_SIZE] {
         lookups.clone().for_each(|(table, hash)| table.prefetch_bucket(hash));
-        // Addresses first, then the fetches in a row: only those that stand close together look for their
-        // pages at the same time. A twentieth of a GET.
-        let (mut lines, mut count) = ([[ptr::null(); 2]; LOOKUPS_AHEAD], 0);
-        let mut elements = [None; LOOKUPS_AHEAD];
+        // Compute all addresses first and then issue the prefetches back to back, because their page walks
+        // overlap only if they are close together. This saves about 5% of a GET.
+        let (mut lines, mut count) = ([[ptr::null(); 2]; PREFETCH_BATCH_SIZE], 0);
+        let mut elements = [None; PREFETCH_BATCH_SIZE];
         for (((table, hash), lines), element) in lookups.zip(&mut lines).zip(&mut elements) {
-            (*lines, *element) = table.element_lines(hash, reach);
+            (*lines, *element) = table.element_lines(hash, span);
             count += 1;
         }
-        lines[..count].iter().copied().for_each(fetch);
+        lines[..count].iter().copied().for_each(prefetch_lines);
         elements
     }
 
-    /// First stage.
+    /// Stage 1: prefetches the directory word.
     #[inline]
     pub fn prefetch_directory(&self, hash: u64) {
-        prefetch(self.directory.as_ptr().wrapping_add(self.index(self.own(hash))));
+        prefetch(self.directory.as_ptr().wrapping_add(self.index(self.seeded(hash))));
     }
 
-    /// Second stage, when the directory word has arrived: fetches the home bucket, and the next one, where
-    /// most of those lie that found it full.
+    /// Stage 2, once the directory word is cached: prefetches the home bucket and the next one, which holds
+    /// most of the overflow.
     #[inline(always)]
     pub fn prefetch_bucket(&self, hash: u64) {
-        if let Some((segment, _, home)) = self.spot(hash) {
+        if let Some((segment, _, home)) = self.locate(hash) {
             prefetch(segment.bucket_ptr(home).as_ptr());
-            prefetch(segment.bucket_ptr(segment.after(home)).as_ptr());
+            prefetch(segment.bucket_ptr(segment.next_bucket(home)).as_ptr());
         }
     }
 
-    /// For an element that is not there yet: its buckets, and the counts of the segment.
+    /// Prefetches the buckets and the segment header for an element that is about to be inserted.
     #[inline]
     pub fn prefetch_insertion(&self, hash: u64) {
         self.prefetch_bucket(hash);
         prefetch(self.header_line(hash));
     }
 
-    /// Third stage, when the buckets have arrived: fetches the likely element, with the second line where
-    /// its first `reach` bytes (at most 64) cross into it. Where there is none, an insertion will count.
+    /// Stage 3, once the buckets are cached: prefetches the likely element, and a second cache line if its
+    /// first `span` bytes (at most 64) cross into one. If there is no candidate, prefetches the segment
+    /// header that an insertion would update.
     #[inline]
-    pub fn prefetch_entry(&self, hash: u64, reach: usize) {
-        fetch(self.element_lines(hash, reach).0);
+    pub fn prefetch_entry(&self, hash: u64, span: usize) {
+        prefetch_lines(self.element_lines(hash, span).0);
     }
 
     #[inline(always)]
     fn header_line(&self, hash: u64) -> *const u8 {
-        self.spot(hash).map_or(ptr::null(), |(segment, ..)| ptr::from_ref(segment.header()).cast())
+        self.locate(hash).map_or(ptr::null(), |(segment, ..)| ptr::from_ref(segment.header()).cast())
     }
 
     #[inline(always)]
-    fn element_lines(&self, hash: u64, reach: usize) -> (Lines, Option<Ref<'_, E>>) {
+    fn element_lines(&self, hash: u64, span: usize) -> (CacheLines, Option<DictRef<'_, E>>) {
         let Some(found) = self.find(hash, |_| true) else { return ([self.header_line(hash); 2], None) };
         let address = slot_address(found.word()).as_ptr().cast_const();
-        // SAFETY: a found lane is occupied, and the loan borrows the table.
-        ([address, address.wrapping_add(reach)], Some(unsafe { Ref::new(found.word()) }))
+        // SAFETY: the lane is occupied, and the guard borrows the table.
+        ([address, address.wrapping_add(span)], Some(unsafe { DictRef::new(found.word()) }))
     }
 }
 
 #[inline(always)]
-fn fetch(lines: Lines) {
+fn prefetch_lines(lines: CacheLines) {
     lines.into_iter().for_each(prefetch);
 }

@@ -1,4 +1,4 @@
-//! A measurement of the table with real entries, run by hand:
+//! Manual microbenchmark of the hash table with real entries:
 //! `cargo test --release --lib -- --ignored --nocapture bench_dict`
 
 use super::Dict;
@@ -9,7 +9,7 @@ use crate::sys::clock::Moment;
 use std::hint::black_box;
 use std::time::Duration;
 
-/// Lookups that are prefetched together, as the server does with the requests of one read.
+/// Number of lookups prefetched together, as the server does for pipelined requests.
 const BATCH: usize = 64;
 
 type Measure = fn(&Dict<Entry<()>>, &[[u8; 16]]) -> f64;
@@ -32,30 +32,31 @@ fn nanos(time: Duration, count: u64) -> f64 {
     time.as_nanos() as f64 / count as f64
 }
 
-/// The slowest of many operations.
+/// Worst-case latency of a series of operations.
 #[derive(Debug, Default)]
-struct Worst {
+struct WorstLatency {
     time: Duration,
     over_100_micros: usize,
 }
 
-impl Worst {
-    fn note(&mut self, time: Duration) {
+impl WorstLatency {
+    fn record(&mut self, time: Duration) {
         self.time = self.time.max(time);
         self.over_100_micros += usize::from(time > Duration::from_micros(100));
     }
 }
 
-/// Fills a table to `count` and gives the mean and the worst time of an insertion and the mean size.
-fn fill(dict: &mut Dict<Entry<()>>, count: u64) -> (f64, Worst, f64) {
-    let (mut worst, mut per_key, mut samples) = (Worst::default(), 0.0, 0.0);
+/// Inserts `count` keys. Returns the mean insertion time in ns, the worst-case latency and the mean table
+/// bytes per key.
+fn fill(dict: &mut Dict<Entry<()>>, count: u64) -> (f64, WorstLatency, f64) {
+    let (mut worst, mut per_key, mut samples) = (WorstLatency::default(), 0.0, 0.0);
     let start = Moment::now();
     let mut last = start;
     for number in 0..count {
         let key = key(number);
         dict.insert_new(hash_key(&key), entry(&key));
         let now = Moment::now();
-        worst.note(now - last);
+        worst.record(now - last);
         last = now;
         if number > count / 4 && number.is_multiple_of(count / 256) {
             per_key += dict.memory_bytes() as f64 / (number + 1) as f64;
@@ -103,21 +104,21 @@ fn batched_lookups(dict: &Dict<Entry<()>>, keys: &[[u8; 16]]) -> f64 {
     nanos(start.elapsed(), keys.len() as u64)
 }
 
-fn removals(dict: &mut Dict<Entry<()>>, keys: &[[u8; 16]]) -> (f64, Worst) {
-    let mut worst = Worst::default();
+fn removals(dict: &mut Dict<Entry<()>>, keys: &[[u8; 16]]) -> (f64, WorstLatency) {
+    let mut worst = WorstLatency::default();
     let start = Moment::now();
     let mut last = start;
     for key in keys {
         drop(dict.remove(hash_key(key), key));
         let now = Moment::now();
-        worst.note(now - last);
+        worst.record(now - last);
         last = now;
     }
     (nanos(start.elapsed(), keys.len() as u64), worst)
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual benchmark"]
 fn bench_dict() {
     let mut random = Random::new(1);
     let start = Moment::now();
@@ -125,7 +126,7 @@ fn bench_dict() {
         black_box(Moment::now());
     }
     println!(
-        "each insertion and removal includes a look at the clock: {:.0} ns",
+        "each insertion and removal includes one clock read: {:.0} ns",
         nanos(start.elapsed(), 1_000_000)
     );
     for count in [1_000_000, 10_000_000] {
@@ -134,10 +135,10 @@ fn bench_dict() {
         let stats = dict.stats();
         println!("{count} entries: insert {insert:.0} ns, {worst:?}; {stats:?}");
         let bytes = stats.bytes as f64 / count as f64;
-        println!("  table bytes a key: {bytes:.2} at the end, {mean_bytes:.2} on average");
+        println!("  table bytes per key: {bytes:.2} at the end, {mean_bytes:.2} on average");
         let mut draw = |from| -> Vec<_> { (0..2_000_000).map(|_| key(from + random.below(count))).collect() };
         let (hits, misses) = (draw(0), draw(count));
-        // The best of three: other work on the machine only ever adds time.
+        // Take the best of three runs, because other load on the machine can only add time.
         let best = |measure: Measure, keys: &[[u8; 16]]| {
             (0..3).map(|_| measure(&dict, keys)).fold(f64::MAX, f64::min)
         };
@@ -152,7 +153,7 @@ fn bench_dict() {
                 break;
             }
         }
-        println!("  scan: {:.0} ns an entry", nanos(start.elapsed(), seen as u64));
+        println!("  scan: {:.0} ns per entry", nanos(start.elapsed(), seen as u64));
         let all: Vec<_> = (0..count).map(key).collect();
         let (remove, worst) = removals(&mut dict, &all);
         println!("  remove {remove:.0} ns, {worst:?}; {} bytes left", dict.memory_bytes());

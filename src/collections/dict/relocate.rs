@@ -1,72 +1,73 @@
-//! Active defragmentation of a table: directory, segments and elements are moved, some at a time. It changes
-//! addresses only, never which element is where.
+//! Incremental active defragmentation of a table's directory, segments and elements. Only addresses change;
+//! every element keeps its position in the table.
 
-use super::handle::{Mut, Slot};
-use super::segment::{LINE, Segment, home, slot_address, window};
-use super::walk::{CURSOR_BITS, cursor_behind, next_cursor};
-use super::{Dict, Found};
+use super::handle::{DictElement, DictMut};
+use super::segment::{CACHE_LINE, Segment, home, slot_address, window};
+use super::walk::{CURSOR_BITS, next_bucket_cursor, next_segment_cursor};
+use super::{Dict, LanePosition};
 use crate::collections::prefetch;
-use crate::collections::relocate::relocate_vec;
-use crate::sys::defrag::Mover;
+use crate::collections::relocate::defrag_vec;
+use crate::sys::defrag::Defragger;
 
-/// How many buckets ahead elements are prefetched.
-const AHEAD: u32 = 2;
+/// Prefetch distance for elements, in buckets.
+const PREFETCH_DISTANCE: u32 = 2;
 
-impl<E: Slot> Dict<E> {
-    /// Moves blocks of one bucket: at the first of a segment that of the segment, at the first of all that of
-    /// the directory, and whatever `each` moves of the bucket's elements (up to 8, for as long as nothing
-    /// collides). Gives the cursor to go on from; 0 is the start and the end, as in `Dict::scan`. Between the
-    /// calls anything may happen to the table: a bucket may then come twice or be left out.
+impl<E: DictElement> Dict<E> {
+    /// Defragments one bucket by calling `each` on its elements (up to 8). The first bucket of a segment also
+    /// moves the segment, and cursor 0 also moves the directory. Returns the next cursor; 0 is both the start
+    /// and the end, as in [`Dict::scan`]. The table may change between calls, in which case a bucket may be
+    /// visited twice or skipped.
     ///
-    /// Safe because only the table knows the addresses: directory words name segments, slot words elements,
-    /// and both are replaced here. Loans of elements borrow the table and have ended.
-    pub fn relocate_some(
+    /// This is safe because only the table holds the addresses: directory words point to segments and slot
+    /// words to elements, and both are updated here. No element guard can exist while the table is mutably
+    /// borrowed.
+    pub fn defrag_step(
         &mut self,
         cursor: u64,
-        mover: &mut Mover,
-        each: &mut dyn FnMut(&mut E, &mut Mover),
+        defragger: &mut Defragger,
+        each: &mut dyn FnMut(&mut E, &mut Defragger),
     ) -> u64 {
         let at = cursor & ((1 << CURSOR_BITS) - 1);
         if at == 0 {
-            relocate_vec(&mut self.directory, mover);
+            defrag_vec(&mut self.directory, defragger);
         }
         let hash = at << (64 - CURSOR_BITS);
         let Some(mut segment) = self.segment(hash) else { return 0 };
         let index = home(window(hash, segment.depth), segment.depth, segment.length);
-        if index == 0 && segment.relocate(mover) {
-            self.point(hash, segment);
+        if index == 0 && segment.defrag(defragger) {
+            self.update_directory(hash, segment);
         }
-        self.prefetch_elements(segment, index + AHEAD);
+        self.prefetch_elements(segment, index + PREFETCH_DISTANCE);
         for lane in segment.bucket(index).occupied() {
-            let place = Found { segment, bucket: index, lane }.place();
-            // SAFETY: the lane is occupied, and the table is borrowed exclusively.
-            let mut element = unsafe { Mut::<E>::new(place) };
-            each(&mut element, mover);
+            let word_ptr = LanePosition { segment, bucket: index, lane }.word_ptr();
+            // SAFETY: the lane is occupied, and the table is mutably borrowed.
+            let mut element = unsafe { DictMut::<E>::new(word_ptr) };
+            each(&mut element, defragger);
         }
-        match next_cursor(segment, at) {
+        match next_bucket_cursor(segment, at) {
             end if end == 1 << CURSOR_BITS => 0,
             next => next,
         }
     }
 
-    /// Moves the block of one segment and looks at no element. Cursors are those of `relocate_some`.
-    pub fn relocate_segment(&mut self, cursor: u64, mover: &mut Mover) -> u64 {
+    /// Moves one segment without touching its elements. Cursors work as in [`Dict::defrag_step`].
+    pub fn defrag_segment(&mut self, cursor: u64, defragger: &mut Defragger) -> u64 {
         let hash = cursor << (64 - CURSOR_BITS);
         let Some(mut segment) = self.segment(hash) else { return 0 };
-        if segment.relocate(mover) {
-            self.point(hash, segment);
+        if segment.defrag(defragger) {
+            self.update_directory(hash, segment);
         }
-        cursor_behind(segment, cursor) & ((1 << CURSOR_BITS) - 1)
+        next_segment_cursor(segment, cursor) & ((1 << CURSOR_BITS) - 1)
     }
 
-    /// Fetches the elements that a walk comes to next, which lie anywhere in memory.
+    /// Prefetches the elements that an iteration reaches next, which can be anywhere in memory.
     #[inline]
     pub(super) fn prefetch_ahead(&self, index: usize, bucket: u32) {
         if let Some(segment) = self.segment_at(index) {
             if bucket == 0 {
-                (0..AHEAD).for_each(|first| self.prefetch_elements(segment, first));
+                (0..PREFETCH_DISTANCE).for_each(|first| self.prefetch_elements(segment, first));
             }
-            self.prefetch_elements(segment, bucket + AHEAD);
+            self.prefetch_elements(segment, bucket + PREFETCH_DISTANCE);
         }
     }
 
@@ -76,8 +77,8 @@ impl<E: Slot> Dict<E> {
             for lane in bucket.occupied() {
                 let address = slot_address(bucket.words[lane as usize]).as_ptr();
                 prefetch(address);
-                // Most elements reach into the next line.
-                prefetch(address.wrapping_add(LINE));
+                // Most elements extend into the next cache line.
+                prefetch(address.wrapping_add(CACHE_LINE));
             }
         }
     }

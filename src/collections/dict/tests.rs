@@ -1,26 +1,27 @@
-//! Random runs of the table against a plain map, with good hashes and with crafted ones.
+//! Randomized tests of `Dict` against a `HashMap`, with both good and crafted hashes.
 
-use super::segment::DEEPEST;
+use super::segment::MAX_DEPTH;
 use super::*;
 use crate::collections::hash::hash_key;
 use crate::collections::testing::Random;
-use crate::sys::defrag::{Mover, Select};
+use crate::sys::defrag::{DefragSelection, Defragger};
 use std::collections::{HashMap, HashSet};
 
-/// A boxed key and value. `CRAFTED` takes the first eight key bytes as the hash.
+/// A boxed value and key. With `CRAFTED`, the first eight key bytes are used as the hash.
 #[repr(transparent)]
 struct Item<const CRAFTED: bool>(Box<(u64, Vec<u8>)>);
 
-type Plain = Item<false>;
+type HashedItem = Item<false>;
 
-// SAFETY: transparent around a box of an 8-aligned type; the key changes only where a test moves the item.
-unsafe impl<const CRAFTED: bool> Slot for Item<CRAFTED> {
+// SAFETY: the type is a transparent wrapper around a box of an 8-aligned type. Tests replace an item in a
+// table only with one that has the same key.
+unsafe impl<const CRAFTED: bool> DictElement for Item<CRAFTED> {
     fn into_ptr(self) -> NonNull<u8> {
         NonNull::from(Box::leak(self.0)).cast()
     }
 
     unsafe fn from_ptr(address: NonNull<u8>) -> Self {
-        // SAFETY: by contract the address came from `into_ptr`.
+        // SAFETY: the caller guarantees that the address came from `into_ptr`.
         Item(unsafe { Box::from_raw(address.cast().as_ptr()) })
     }
 
@@ -35,16 +36,16 @@ unsafe impl<const CRAFTED: bool> Slot for Item<CRAFTED> {
 
 fn hash_of<const CRAFTED: bool>(key: &[u8]) -> u64 {
     if CRAFTED {
-        u64::from_be_bytes(key[..8].try_into().expect("crafted keys are long"))
+        u64::from_be_bytes(key[..8].try_into().expect("crafted keys have at least 8 bytes"))
     } else {
         hash_key(key)
     }
 }
 
-/// A new table. One of crafted hashes takes them as they are: it has a secret that changes nothing.
+/// Creates a table. With `CRAFTED`, the seed is 1 so that crafted hashes are used unchanged.
 fn table<const CRAFTED: bool>() -> Dict<Item<CRAFTED>> {
     let mut dict = Dict::new();
-    dict.secret = u64::from(CRAFTED);
+    dict.seed = u64::from(CRAFTED);
     dict
 }
 
@@ -56,12 +57,12 @@ fn key_of(number: u64) -> Vec<u8> {
     format!("key:{number}").into_bytes()
 }
 
-/// The invariants every table keeps between operations.
+/// Checks the invariants that hold between operations.
 fn check<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>) {
     let mut bytes = crate::collections::size_class(dict.directory.capacity() * 8);
     let (mut index, mut elements, mut segments, mut deepest) = (0, 0, 0, 0);
     while index < dict.directory.len() {
-        // SAFETY: a directory word names a live segment.
+        // SAFETY: every directory word refers to a live segment.
         let segment = unsafe { Segment::unpack(dict.directory[index]) };
         let words = 1 << (dict.depth() - segment.depth);
         assert_eq!(index % words, 0);
@@ -74,22 +75,22 @@ fn check<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>) {
                 let word = bucket.words[lane as usize];
                 let address = slot_address(word);
                 // SAFETY: the lane is occupied.
-                let hash = unsafe { lend::<Item<CRAFTED>>(&address) }.hash();
-                let own = dict.own(hash);
-                assert_eq!(dict.index(own) & !(words - 1), index);
-                assert_eq!(slot_window(word), segment.window(own));
+                let hash = unsafe { borrow_element::<Item<CRAFTED>>(&address) }.hash();
+                let seeded = dict.seeded(hash);
+                assert_eq!(dict.index(seeded) & !(words - 1), index);
+                assert_eq!(slot_window(word), segment.window(seeded));
                 let mut passed = segment.home_of(word);
                 while passed != bucket_index {
-                    assert!(segment.bucket(passed).is_full(), "a lookup gets as far as the element");
-                    passed = segment.after(passed);
+                    assert!(segment.bucket(passed).is_full(), "a lookup must reach the element");
+                    passed = segment.next_bucket(passed);
                     steps += 1;
                 }
                 count += 1;
             }
         }
-        let patience = segment.header().slack - (2 * i64::from(count) - steps);
-        assert!(count == segment.header().count && patience >= 0 && segment.header().slack >= 0);
-        assert!(segment.is_scattered() || patience == 0 && segment.length <= LONGEST);
+        let extra_slack = segment.header().slack - (2 * i64::from(count) - steps);
+        assert!(count == segment.header().count && extra_slack >= 0 && segment.header().slack >= 0);
+        assert!(segment.is_salted() || extra_slack == 0 && segment.length <= MAX_REGULAR_LENGTH);
         assert!(segment.length == 1 || count <= segment.header().limit);
         bytes += segment.bytes();
         elements += count as usize;
@@ -97,17 +98,20 @@ fn check<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>) {
         deepest += usize::from(segment.depth == dict.depth());
         index += words;
     }
-    assert_eq!((elements, segments, deepest), (dict.len, dict.segments, dict.deepest));
+    assert_eq!((elements, segments, deepest), (dict.len, dict.segments, dict.full_depth_segments));
     assert_eq!(bytes, dict.memory_bytes());
 }
 
-/// Moves everything; the keys that were seen.
-fn relocate_all<const CRAFTED: bool>(dict: &mut Dict<Item<CRAFTED>>, mover: &mut Mover) -> Vec<Vec<u8>> {
+/// Runs a complete defrag pass and returns the visited keys.
+fn defrag_all<const CRAFTED: bool>(
+    dict: &mut Dict<Item<CRAFTED>>,
+    defragger: &mut Defragger,
+) -> Vec<Vec<u8>> {
     let (mut cursor, mut seen) = (0, Vec::new());
     loop {
-        cursor = dict.relocate_some(cursor, mover, &mut |item, mover| {
+        cursor = dict.defrag_step(cursor, defragger, &mut |item, defragger| {
             seen.push(item.0.1.clone());
-            crate::collections::relocate::relocate_box(&mut item.0, mover);
+            crate::collections::relocate::defrag_box(&mut item.0, defragger);
         });
         if cursor == 0 {
             return seen;
@@ -115,18 +119,18 @@ fn relocate_all<const CRAFTED: bool>(dict: &mut Dict<Item<CRAFTED>>, mover: &mut
     }
 }
 
-/// Random operations over `keys`, in phases that grow, stay and shrink, against a `HashMap`.
-fn against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], operations: usize) {
+/// Compares random operations on `keys` with a `HashMap`, in growing, steady and shrinking phases.
+fn check_against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], operations: usize) {
     let mut dict = table::<CRAFTED>();
     let mut model = HashMap::<Vec<u8>, u64>::new();
-    let (mut mover, mut cursor) = (Mover::new(Select::Everything), 0);
+    let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), 0);
     let phase = operations / 5 + 1;
     for operation in 0..operations {
-        // A walk of moves goes on between the operations, as active defragmentation does.
-        cursor = dict.relocate_some(cursor, &mut mover, &mut |item, mover| {
-            crate::collections::relocate::relocate_box(&mut item.0, mover);
+        // Interleave defrag steps with the operations, as the server does.
+        cursor = dict.defrag_step(cursor, &mut defragger, &mut |item, defragger| {
+            crate::collections::relocate::defrag_box(&mut item.0, defragger);
         });
-        dict.relocate_segment(random.next() >> 16, &mut mover);
+        dict.defrag_segment(random.next() >> 16, &mut defragger);
         let key = &keys[random.below(keys.len() as u64) as usize];
         let hash = hash_of::<CRAFTED>(key);
         let insert_percent = [90, 50, 10, 70, 0][operation / phase];
@@ -135,7 +139,7 @@ fn against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], ope
             let old = model.insert(key.clone(), value);
             if let Some(mut item) = dict.get_mut(hash, key) {
                 assert_eq!(Some(item.0.0), old);
-                // Moves to another block, as entries do.
+                // Reallocate the element, as happens with real entries.
                 *item = Item(Box::new((value, key.clone())));
             } else {
                 assert_eq!(old, None);
@@ -159,7 +163,7 @@ fn against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], ope
         }
     }
     check(&dict);
-    let seen = relocate_all(&mut dict, &mut mover);
+    let seen = defrag_all(&mut dict, &mut defragger);
     assert_eq!(seen.len(), dict.len(), "every element is seen once");
     check(&dict);
     let all: HashMap<_, _> = dict.iter().map(|item| (item.key().to_vec(), item.0.0)).collect();
@@ -172,17 +176,17 @@ fn against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], ope
 }
 
 #[test]
-fn agrees_with_a_map() {
+fn random_operations_match_hash_map() {
     let mut random = Random::from_env();
     for distinct in [3, 40, 1000, scaled(30_000)] {
         let keys: Vec<_> = (0..distinct as u64).map(key_of).collect();
-        against_model::<false>(&mut random, &keys, scaled(distinct * 20).clamp(100, 300_000));
+        check_against_model::<false>(&mut random, &keys, scaled(distinct * 20).clamp(100, 300_000));
     }
 }
 
 #[test]
-fn grows_and_shrinks_by_hundreds_of_thousands() {
-    let mut dict = Dict::<Plain>::new();
+fn memory_stays_bounded_during_growth_and_shrinking() {
+    let mut dict = Dict::<HashedItem>::new();
     let count = scaled(300_000) as u64;
     for number in 0..count {
         dict.insert_new(hash_key(&key_of(number)), Item(Box::new((number, key_of(number)))));
@@ -205,36 +209,38 @@ fn grows_and_shrinks_by_hundreds_of_thousands() {
     assert!(dict.memory_bytes() < 1024);
 }
 
-/// Keys whose hashes agree in their first `same` bits and, if asked, in all but a few.
-fn crafted_keys(random: &mut Random, count: usize, same: u32, free: u64) -> Vec<Vec<u8>> {
-    let prefix = random.next() & !(u64::MAX >> same);
+/// Generates keys whose hashes share the top `prefix_bits` bits and differ only within `random_mask`.
+fn crafted_keys(random: &mut Random, count: usize, prefix_bits: u32, random_mask: u64) -> Vec<Vec<u8>> {
+    let prefix = random.next() & !(u64::MAX >> prefix_bits);
     let mut keys = HashSet::new();
     while keys.len() < count {
-        let hash = prefix | random.next() & free & (u64::MAX >> same);
+        let hash = prefix | random.next() & random_mask & (u64::MAX >> prefix_bits);
         keys.insert([&hash.to_be_bytes()[..], &random.next().to_be_bytes()[..]].concat());
     }
     keys.into_iter().collect()
 }
 
 #[test]
-fn survives_colliding_hashes() {
+fn colliding_hashes_match_hash_map() {
     let mut random = Random::from_env();
-    for (same, free) in [(12, u64::MAX), (29, u64::MAX), (40, u64::MAX), (8, 0xff), (50, 0), (1, 0x00f0_0000)]
+    for (prefix_bits, random_mask) in
+        [(12, u64::MAX), (29, u64::MAX), (40, u64::MAX), (8, 0xff), (50, 0), (1, 0x00f0_0000)]
     {
-        let keys = crafted_keys(&mut random, scaled(3000), same, free);
-        against_model::<true>(&mut random, &keys, scaled(12_000));
+        let keys = crafted_keys(&mut random, scaled(3000), prefix_bits, random_mask);
+        check_against_model::<true>(&mut random, &keys, scaled(12_000));
     }
 }
 
 #[test]
-fn tables_are_made_for_what_is_expected() {
-    for (expected, come) in [(0, 10), (410, 460), (411, 411), (1_000, 3_000), (50_000, 50_000), (100_000, 7)]
+fn reserve_presizes_only_unused_tables() {
+    for (expected, inserted) in
+        [(0, 10), (410, 460), (411, 411), (1_000, 3_000), (50_000, 50_000), (100_000, 7)]
     {
-        let (mut dict, mut grown) = (Dict::<Plain>::new(), Dict::<Plain>::new());
-        dict.expect(expected);
+        let (mut dict, mut grown) = (Dict::<HashedItem>::new(), Dict::<HashedItem>::new());
+        dict.reserve(expected);
         check(&dict);
         let before = dict.memory_bytes();
-        for number in 0..come {
+        for number in 0..inserted {
             let key = key_of(number);
             let hash = hash_of::<false>(&key);
             dict.insert_new(hash, Item(Box::new((number, key.clone()))));
@@ -242,11 +248,11 @@ fn tables_are_made_for_what_is_expected() {
         }
         check(&dict);
         assert!(before <= expected * 16, "{expected}: {before} bytes");
-        let more = dict.memory_bytes() as f64 / grown.memory_bytes() as f64;
-        assert!(more < 1.2 || come < expected as u64, "{expected}: {more}");
-        dict.expect(1_000_000);
-        assert!(dict.memory_bytes() < 2_000_000, "a table in use stays as it is");
-        assert!((0..come).all(|number| {
+        let size_ratio = dict.memory_bytes() as f64 / grown.memory_bytes() as f64;
+        assert!(size_ratio < 1.2 || inserted < expected as u64, "{expected}: {size_ratio}");
+        dict.reserve(1_000_000);
+        assert!(dict.memory_bytes() < 2_000_000, "reserve must not resize a table in use");
+        assert!((0..inserted).all(|number| {
             let key = key_of(number);
             dict.remove(hash_of::<false>(&key), &key).is_some()
         }));
@@ -255,7 +261,7 @@ fn tables_are_made_for_what_is_expected() {
 }
 
 #[test]
-fn crafted_hashes_do_not_blow_up_the_directory() {
+fn crafted_hashes_keep_directory_small() {
     let mut random = Random::new(5);
     let count = scaled(15_000);
     let mut dict = table::<true>();
@@ -266,7 +272,7 @@ fn crafted_hashes_do_not_blow_up_the_directory() {
     check(&dict);
     let stats = dict.stats();
     println!("{stats:?}");
-    assert!(stats.depth <= DEEPEST && stats.bytes < 24 * count + 4096, "{stats:?}");
+    assert!(stats.depth <= MAX_DEPTH && stats.bytes < 24 * count + 4096, "{stats:?}");
     for key in &keys[count / 2..] {
         assert!(dict.remove(hash_of::<true>(key), key).is_some());
     }
@@ -274,7 +280,7 @@ fn crafted_hashes_do_not_blow_up_the_directory() {
     assert!(dict.stats().bytes < 30 * dict.len() + 4096, "{:?}", dict.stats());
 }
 
-/// Scans while other elements come and go in waves; the stable ones must come exactly once.
+/// Scans while other elements are added and removed in waves. Stable elements must be visited exactly once.
 fn scan_under_change<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], stable: usize) {
     let (stable, others) = keys.split_at(stable);
     let mut dict = table::<CRAFTED>();
@@ -310,22 +316,24 @@ fn scan_under_change<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>],
 }
 
 #[test]
-fn scan_is_exact() {
+fn scan_visits_stable_elements_exactly_once() {
     let mut random = Random::from_env();
     let keys: Vec<_> = (0..scaled(12_000) as u64).map(key_of).collect();
     for stable in [0, 1, 100, keys.len() / 3] {
         scan_under_change::<false>(&mut random, &keys, stable);
     }
-    for (same, free) in [(10, u64::MAX), (33, u64::MAX), (46, u64::MAX), (60, u64::MAX), (6, 0xff)] {
-        let keys = crafted_keys(&mut random, scaled(4000).max(10), same, free);
-        // With 4 free bits there are 16 hashes only, but every key has its own.
+    for (prefix_bits, random_mask) in
+        [(10, u64::MAX), (33, u64::MAX), (46, u64::MAX), (60, u64::MAX), (6, 0xff)]
+    {
+        let keys = crafted_keys(&mut random, scaled(4000).max(10), prefix_bits, random_mask);
+        // Four random bits allow only 16 hashes, but the keys are still distinct.
         scan_under_change::<true>(&mut random, &keys, keys.len() / 3);
     }
 }
 
 #[test]
-fn scan_takes_any_cursor_and_asks_no_more_than_told() {
-    let mut dict = Dict::<Plain>::new();
+fn scan_accepts_any_cursor_and_respects_count() {
+    let mut dict = Dict::<HashedItem>::new();
     assert_eq!(dict.scan(0, 10, &mut |_| panic!("empty")), 0);
     for number in 0..scaled(10_000) as u64 {
         dict.insert_new(hash_key(&key_of(number)), Item(Box::new((number, key_of(number)))));
@@ -336,7 +344,7 @@ fn scan_takes_any_cursor_and_asks_no_more_than_told() {
         let mut visited = 0;
         let next = dict.scan(cursor, 10, &mut |item| {
             visited += 1;
-            assert!(dict.own(item.hash()) >> 16 >= cursor & ((1 << 48) - 1));
+            assert!(dict.seeded(item.hash()) >> 16 >= cursor & ((1 << 48) - 1));
         });
         assert!(visited < 10 + 30 && (next == 0 || next > cursor & ((1 << 48) - 1)));
     }
@@ -346,7 +354,7 @@ fn scan_takes_any_cursor_and_asks_no_more_than_told() {
 fn random_elements_are_uniform() {
     let mut random = Random::from_env();
     for count in [1u64, 5, 100, 2000] {
-        let mut dict = Dict::<Plain>::new();
+        let mut dict = Dict::<HashedItem>::new();
         for number in 0..count {
             dict.insert_new(hash_key(&key_of(number)), Item(Box::new((number, key_of(number)))));
         }
@@ -363,12 +371,12 @@ fn random_elements_are_uniform() {
         dict.sample(&mut || random.next(), 16, &mut |item| assert!(sampled.insert(item.0.0)));
         assert_eq!(sampled.len(), count.min(16) as usize);
     }
-    assert!(Dict::<Plain>::new().random(&mut || random.next()).is_none());
+    assert!(Dict::<HashedItem>::new().random(&mut || random.next()).is_none());
 }
 
 #[test]
-fn drains_in_steps_and_clears() {
-    let mut dict = Dict::<Plain>::new();
+fn drain_some_and_clear_empty_the_table() {
+    let mut dict = Dict::<HashedItem>::new();
     let count = scaled(5000) as u64;
     for _ in 0..2 {
         for number in 0..count {
@@ -378,7 +386,7 @@ fn drains_in_steps_and_clears() {
         while !dict.drain_some(7) {
             assert_eq!(dict.len(), left - 7);
             left = dict.len();
-            // Lookups stay safe meanwhile.
+            // Lookups must remain memory safe during a drain.
             dict.get(hash_key(b"key:1"), b"key:1");
         }
         assert!(dict.is_empty() && dict.memory_bytes() == 0);
@@ -389,13 +397,13 @@ fn drains_in_steps_and_clears() {
 }
 
 #[test]
-fn tables_can_move_to_another_thread() {
-    let mut dict = Dict::<Plain>::new();
+fn dict_is_send() {
+    let mut dict = Dict::<HashedItem>::new();
     dict.insert_new(hash_key(b"a"), Item(Box::new((1, b"a".to_vec()))));
     std::thread::spawn(move || assert_eq!(dict.len(), 1)).join().unwrap();
 }
 
-/// What a lookup of each of these keys costs on average: buckets and elements that it looks at.
+/// Returns the mean number of buckets and elements that a lookup of these keys touches.
 fn lookup_cost<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>, keys: &[Vec<u8>]) -> f64 {
     let mut elements = 0;
     for key in keys {
@@ -405,7 +413,7 @@ fn lookup_cost<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>, keys: &[Vec<u8>]
         });
         assert!(found.is_some());
     }
-    (elements + keys.len() + dict.stats().steps) as f64 / keys.len() as f64
+    (elements + keys.len() + dict.stats().total_probe_distance) as f64 / keys.len() as f64
 }
 
 fn filled<const CRAFTED: bool>(keys: &[Vec<u8>]) -> Dict<Item<CRAFTED>> {
@@ -417,38 +425,38 @@ fn filled<const CRAFTED: bool>(keys: &[Vec<u8>]) -> Dict<Item<CRAFTED>> {
 }
 
 #[test]
-fn chosen_elements_are_found_nearly_as_quickly_as_others() {
+fn crafted_hashes_keep_lookup_cost_bounded() {
     let mut random = Random::from_env();
     let count = scaled(6025);
     for others in [0, count] {
         let others = crafted_keys(&mut random, others, 0, u64::MAX);
-        for same in [0, 4, 8, 12, 16, 20, 24, 30] {
-            let keys = [&others[..], &crafted_keys(&mut random, count, same, u64::MAX)].concat();
+        for prefix_bits in [0, 4, 8, 12, 16, 20, 24, 30] {
+            let keys = [&others[..], &crafted_keys(&mut random, count, prefix_bits, u64::MAX)].concat();
             let mut dict = filled::<true>(&keys);
             let cost = lookup_cost(&dict, &keys);
-            println!("{same} bits shared: {cost:.2}");
-            assert!(cost < 3.0 * 2.2, "{same} bits shared: {cost}");
-            // Who is taken out must not leave the others where they are hard to find.
-            let (gone, left) = keys.split_at(keys.len() / 3);
-            for key in gone {
+            println!("{prefix_bits} bits shared: {cost:.2}");
+            assert!(cost < 3.0 * 2.2, "{prefix_bits} bits shared: {cost}");
+            // Removals must not leave the remaining elements with long probes.
+            let (removed, left) = keys.split_at(keys.len() / 3);
+            for key in removed {
                 dict.remove(hash_of::<true>(key), key);
             }
             let cost = lookup_cost(&dict, left);
-            assert!(cost < 3.0 * 2.2, "{same} bits shared, some taken out: {cost}");
+            assert!(cost < 3.0 * 2.2, "{prefix_bits} bits shared, after removals: {cost}");
         }
     }
 }
 
 #[test]
-fn what_one_table_tells_is_worth_nothing_in_another() {
-    // Of many members those are chosen that lie together in one table, as scans of it tell.
+fn scan_order_of_one_table_does_not_cluster_another() {
+    // Pick members that a scan reveals to be adjacent in one table.
     let all: Vec<_> = (0..scaled(400_000) as u64).map(key_of).collect();
-    let (told, mut chosen) = (filled::<false>(&all), Vec::new());
+    let (scanned, mut chosen) = (filled::<false>(&all), Vec::new());
     let mut cursor = 0;
     while cursor < 1 << (48 - 9) {
-        cursor = told.scan(cursor, 100, &mut |item| chosen.push(item.key().to_vec()));
+        cursor = scanned.scan(cursor, 100, &mut |item| chosen.push(item.key().to_vec()));
     }
-    let usual = lookup_cost(&filled::<false>(&all[..chosen.len()]), &all[..chosen.len()]);
+    let baseline = lookup_cost(&filled::<false>(&all[..chosen.len()]), &all[..chosen.len()]);
     let cost = lookup_cost(&filled::<false>(&chosen), &chosen);
-    assert!(cfg!(miri) || cost < 1.15 * usual, "{} members: {cost}, others {usual}", chosen.len());
+    assert!(cfg!(miri) || cost < 1.15 * baseline, "{} members: {cost}, others {baseline}", chosen.len());
 }

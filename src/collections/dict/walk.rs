@@ -1,45 +1,43 @@
-//! Ways through a table that are not lookups: SCAN, iteration, random elements, statistics. It relies on the
-//! order of elements in a segment and changes nothing.
+//! Read-only traversal of a table: SCAN, iteration, random sampling and statistics. SCAN relies on the
+//! elements of a segment being in hash order.
 
 use super::Dict;
-use super::handle::{Ref, Slot};
+use super::handle::{DictElement, DictRef};
 use super::segment::{
-    LANES, LONGEST, Segment, fraction, fraction_bits, home, slot_window, window, window_start,
+    LANES, MAX_REGULAR_LENGTH, Segment, fraction, fraction_bits, home, slot_window, window, window_start,
 };
 
-/// Bits of a scan cursor: a position among the top 48 bits of hashes.
+/// Width of a scan cursor, which is a position among the top 48 bits of the hash space.
 pub(super) const CURSOR_BITS: u32 = 48;
-/// A scan call gives up after this many buckets for every element asked for, as tables may be sparse.
-const SCAN_BUCKETS: usize = 10;
-/// Random picks give up rejecting after this many tries and take what comes next.
-const RANDOM_TRIES: u32 = 200;
+/// A scan call stops after this many buckets per requested element, because a table can be sparse.
+const MAX_SCAN_BUCKETS_PER_ELEMENT: usize = 10;
+/// After this many rejected draws, `random` takes the next element after a random position.
+const MAX_RANDOM_TRIES: u32 = 200;
 
-/// What a table looks like inside, for DEBUG HTSTATS and tests.
+/// Structural statistics of a table, for DEBUG HTSTATS and tests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DictStats {
-    /// Elements.
     pub entries: usize,
-    /// Slots in all segments.
+    /// Total lanes in all segments.
     pub slots: usize,
-    /// Segments.
     pub segments: usize,
     /// The directory has 2^depth words.
     pub depth: u32,
-    /// Buckets of the longest segment; over 63 only when hashes collide in their top bits.
+    /// Buckets in the longest segment. Exceeds 63 only if hashes collide in their top bits.
     pub longest_segment: u32,
     /// Elements that are not in their home bucket.
     pub displaced: usize,
-    /// Buckets between all elements and their homes.
-    pub steps: usize,
-    /// The longest way of an element from its home bucket, in buckets (0 = at home).
+    /// Sum of all probe distances, in buckets.
+    pub total_probe_distance: usize,
+    /// Longest probe distance, in buckets. 0 if every element is in its home bucket.
     pub max_chain: u32,
-    /// Bytes of the table without the elements.
+    /// Bytes allocated for the table, excluding the elements.
     pub bytes: usize,
 }
 
 impl DictStats {
-    /// Of two tables together.
-    pub fn and(self, other: DictStats) -> DictStats {
+    /// Combines the statistics of two tables.
+    pub fn merge(self, other: DictStats) -> DictStats {
         DictStats {
             entries: self.entries + other.entries,
             slots: self.slots + other.slots,
@@ -47,39 +45,39 @@ impl DictStats {
             depth: self.depth.max(other.depth),
             longest_segment: self.longest_segment.max(other.longest_segment),
             displaced: self.displaced + other.displaced,
-            steps: self.steps + other.steps,
+            total_probe_distance: self.total_probe_distance + other.total_probe_distance,
             max_chain: self.max_chain.max(other.max_chain),
             bytes: self.bytes + other.bytes,
         }
     }
 }
 
-/// A place in the walk through all buckets, in directory order.
+/// A position in a traversal of all buckets in directory order.
 #[derive(Clone, Copy, Default)]
-struct Position {
+struct BucketPosition {
     index: usize,
     bucket: u32,
 }
 
-/// An iterator over all elements in the order of their hashes (nearly: inside a segment by bucket).
-pub struct Iter<'a, E: Slot> {
+/// An iterator over all elements of a [`Dict`], bucket by bucket and therefore roughly in hash order.
+pub struct DictIter<'a, E: DictElement> {
     dict: &'a Dict<E>,
-    at: Position,
+    at: BucketPosition,
     lane: u32,
 }
 
-impl<'a, E: Slot> Iterator for Iter<'a, E> {
-    type Item = Ref<'a, E>;
+impl<'a, E: DictElement> Iterator for DictIter<'a, E> {
+    type Item = DictRef<'a, E>;
 
-    fn next(&mut self) -> Option<Ref<'a, E>> {
+    fn next(&mut self) -> Option<DictRef<'a, E>> {
         loop {
             let segment = self.dict.segment_at(self.at.index)?;
             let bucket = segment.bucket(self.at.bucket);
             let lane = self.lane;
             if bucket.occupied().contains(&lane) {
                 self.lane += 1;
-                // SAFETY: the lane is occupied, and the loan borrows the table.
-                return Some(unsafe { Ref::new(bucket.words[lane as usize]) });
+                // SAFETY: the lane is occupied, and the guard borrows the table.
+                return Some(unsafe { DictRef::new(bucket.words[lane as usize]) });
             }
             self.lane = 0;
             self.at = self.dict.next_position(self.at, segment);
@@ -88,31 +86,37 @@ impl<'a, E: Slot> Iterator for Iter<'a, E> {
     }
 }
 
-impl<'a, E: Slot> IntoIterator for &'a Dict<E> {
-    type Item = Ref<'a, E>;
-    type IntoIter = Iter<'a, E>;
+impl<'a, E: DictElement> IntoIterator for &'a Dict<E> {
+    type Item = DictRef<'a, E>;
+    type IntoIter = DictIter<'a, E>;
 
-    fn into_iter(self) -> Iter<'a, E> {
+    fn into_iter(self) -> DictIter<'a, E> {
         self.iter()
     }
 }
 
-impl<E: Slot> Dict<E> {
-    /// Visits the elements from `cursor` on, whole buckets at a time, until `count` of them were visited or
-    /// ten buckets for each were seen, and gives the cursor to go on from; 0 is the start and the end.
-    /// An element that is in the table from the call with 0 to the call that gives 0 is visited exactly once,
-    /// whatever else happens to the table between the calls. A scattered segment is visited as a whole.
-    pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Ref<'_, E>)) -> u64 {
+impl<E: DictElement> Dict<E> {
+    /// Visits elements from `cursor` onward and returns the next cursor; 0 is both the start and the end.
+    /// Visits entire buckets until it has seen `count` elements or `10 * count` buckets. A salted segment is
+    /// visited in one call.
+    ///
+    /// An element that is present for the entire scan is visited exactly once, however the table changes
+    /// between calls.
+    pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(DictRef<'_, E>)) -> u64 {
         let count = count.max(1);
         let mut at = cursor & ((1 << CURSOR_BITS) - 1);
         let mut visited = 0;
-        for _ in 0..count.saturating_mul(SCAN_BUCKETS) {
+        for _ in 0..count.saturating_mul(MAX_SCAN_BUCKETS_PER_ELEMENT) {
             let Some(segment) = self.segment(at << (64 - CURSOR_BITS)) else { return 0 };
-            visited += match segment.is_scattered() {
-                true => self.scan_scattered(segment, at, visit),
+            visited += match segment.is_salted() {
+                true => self.scan_salted(segment, at, visit),
                 false => self.scan_bucket(segment, at, visit),
             };
-            at = if segment.is_scattered() { cursor_behind(segment, at) } else { next_cursor(segment, at) };
+            at = if segment.is_salted() {
+                next_segment_cursor(segment, at)
+            } else {
+                next_bucket_cursor(segment, at)
+            };
             if at == 1 << CURSOR_BITS {
                 return 0;
             }
@@ -123,26 +127,28 @@ impl<E: Slot> Dict<E> {
         at
     }
 
-    /// Visits all elements of a segment without order whose hash is not below the cursor `at`.
-    fn scan_scattered(&self, segment: Segment, at: u64, visit: &mut dyn FnMut(Ref<'_, E>)) -> usize {
+    /// Visits all elements of a salted segment whose hash is at or above the cursor `at`. Returns their
+    /// number.
+    fn scan_salted(&self, segment: Segment, at: u64, visit: &mut dyn FnMut(DictRef<'_, E>)) -> usize {
         let mut visited = 0;
         segment.for_each(|word| {
-            if self.own_of(word) >> (64 - CURSOR_BITS) >= at {
+            if self.seeded_hash_of(word) >> (64 - CURSOR_BITS) >= at {
                 visited += 1;
-                // SAFETY: the lane is occupied, and the loan borrows the table.
-                visit(unsafe { Ref::new(word) });
+                // SAFETY: the lane is occupied, and the guard borrows the table.
+                visit(unsafe { DictRef::new(word) });
             }
         });
         visited
     }
 
-    /// Visits the elements whose home is the bucket of the cursor `at` and whose hash is not below it.
-    fn scan_bucket(&self, segment: Segment, at: u64, visit: &mut dyn FnMut(Ref<'_, E>)) -> usize {
+    /// Visits the elements whose home is the bucket of cursor `at` and whose hash is at or above the cursor.
+    /// Returns their number.
+    fn scan_bucket(&self, segment: Segment, at: u64, visit: &mut dyn FnMut(DictRef<'_, E>)) -> usize {
         let depth = segment.depth;
         let at_window = window(at << (64 - CURSOR_BITS), depth);
         let at_fraction = fraction(at_window, depth);
         let home_index = home(at_window, depth, segment.length);
-        // A cursor from a time when the segment was deeper may be finer than the window.
+        // A cursor issued when the segment was deeper can be more precise than the window.
         let finer = at & ((1 << (CURSOR_BITS - 16 - window_start(depth))) - 1) != 0;
         let mut visited = 0;
         let mut index = home_index;
@@ -155,9 +161,9 @@ impl<E: Slot> Dict<E> {
                 if segment.home_of(word) != home_index || fraction < at_fraction {
                     continue;
                 }
-                // SAFETY: the lane is occupied, and the loan borrows the table.
-                let element = unsafe { Ref::<E>::new(word) };
-                if finer && fraction == at_fraction && self.own_of(word) >> (64 - CURSOR_BITS) < at {
+                // SAFETY: the lane is occupied, and the guard borrows the table.
+                let element = unsafe { DictRef::<E>::new(word) };
+                if finer && fraction == at_fraction && self.seeded_hash_of(word) >> (64 - CURSOR_BITS) < at {
                     continue;
                 }
                 visited += 1;
@@ -166,28 +172,27 @@ impl<E: Slot> Dict<E> {
             if !bucket.is_full() {
                 return visited;
             }
-            index = segment.after(index);
+            index = segment.next_bucket(index);
             if index == home_index {
                 return visited;
             }
         }
     }
 
-    /// All elements.
-    pub fn iter(&self) -> Iter<'_, E> {
-        Iter { dict: self, at: Position::default(), lane: 0 }
+    pub fn iter(&self) -> DictIter<'_, E> {
+        DictIter { dict: self, at: BucketPosition::default(), lane: 0 }
     }
 
-    /// A random element; `random` gives 64 random bits a call. Every element is equally likely, except
-    /// in tables whose hashes collide.
-    pub fn random(&self, random: &mut dyn FnMut() -> u64) -> Option<Ref<'_, E>> {
+    /// Returns a uniformly random element; heavy hash collisions can bias the choice. `random` must return 64
+    /// random bits per call.
+    pub fn random(&self, random: &mut dyn FnMut() -> u64) -> Option<DictRef<'_, E>> {
         if self.is_empty() {
             return None;
         }
-        // Slots are drawn, and free ones rejected. To make all slots equally likely, a segment counts only at
-        // the first of its directory words, and a bucket is drawn from a range that is the same for all.
-        let range = if self.directory.len() == 1 { self.segment_at(0)?.length } else { LONGEST };
-        for _ in 0..RANDOM_TRIES {
+        // Rejection sampling over lanes. To make all lanes equally likely, a segment counts only at its first
+        // directory word, and the bucket is drawn from the same range for every segment.
+        let range = if self.directory.len() == 1 { self.segment_at(0)?.length } else { MAX_REGULAR_LENGTH };
+        for _ in 0..MAX_RANDOM_TRIES {
             let bits = random();
             let index = (bits >> 32) as usize & (self.directory.len() - 1);
             let segment = self.segment_at(index)?;
@@ -198,39 +203,39 @@ impl<E: Slot> Dict<E> {
             let lane = bits as u32 % LANES;
             let bucket = segment.bucket(bucket);
             if bucket.occupied().contains(&lane) {
-                // SAFETY: the lane is occupied, and the loan borrows the table.
-                return Some(unsafe { Ref::new(bucket.words[lane as usize]) });
+                // SAFETY: the lane is occupied, and the guard borrows the table.
+                return Some(unsafe { DictRef::new(bucket.words[lane as usize]) });
             }
         }
         let mut found = None;
-        self.walk(self.random_position(random)?, &mut |element| {
+        self.visit_from(self.random_position(random)?, &mut |element| {
             found = Some(element);
             false
         });
         found
     }
 
-    /// Visits up to `count` elements that lie together at a random place: fewer cache misses than as many
-    /// calls of `random`.
+    /// Visits up to `count` adjacent elements from a random position. Causes fewer cache misses than `count`
+    /// calls to [`Dict::random`].
     pub fn sample<'a>(
         &'a self,
         random: &mut dyn FnMut() -> u64,
         count: usize,
-        visit: &mut dyn FnMut(Ref<'a, E>),
+        visit: &mut dyn FnMut(DictRef<'a, E>),
     ) {
-        let mut left = count.min(self.len);
+        let mut remaining = count.min(self.len);
         let Some(start) = self.random_position(random) else { return };
-        if left == 0 {
+        if remaining == 0 {
             return;
         }
-        self.walk(start, &mut |element| {
+        self.visit_from(start, &mut |element| {
             visit(element);
-            left -= 1;
-            left > 0
+            remaining -= 1;
+            remaining > 0
         });
     }
 
-    /// The look inside. Walks the whole table.
+    /// Computes statistics by traversing the entire table.
     pub fn stats(&self) -> DictStats {
         let mut stats = DictStats {
             entries: self.len,
@@ -239,7 +244,7 @@ impl<E: Slot> Dict<E> {
             bytes: self.memory_bytes(),
             ..DictStats::default()
         };
-        let mut at = Position::default();
+        let mut at = BucketPosition::default();
         while let Some(segment) = self.segment_at(at.index) {
             if at.bucket == 0 {
                 stats.slots += (segment.length * LANES) as usize;
@@ -247,9 +252,9 @@ impl<E: Slot> Dict<E> {
             }
             let bucket = segment.bucket(at.bucket);
             for lane in bucket.occupied() {
-                let chain = segment.steps(bucket.words[lane as usize], at.bucket);
+                let chain = segment.probe_distance(bucket.words[lane as usize], at.bucket);
                 stats.displaced += usize::from(chain > 0);
-                stats.steps += chain as usize;
+                stats.total_probe_distance += chain as usize;
                 stats.max_chain = stats.max_chain.max(chain);
             }
             at = self.next_position(at, segment);
@@ -259,46 +264,46 @@ impl<E: Slot> Dict<E> {
 
     pub(super) fn segment_at(&self, index: usize) -> Option<Segment> {
         let word = *self.directory.get(index)?;
-        // SAFETY: a directory word names a live segment, and nothing here uses the `_mut` methods.
+        // SAFETY: every directory word refers to a live segment, and callers do not use the `_mut` methods.
         Some(unsafe { Segment::unpack(word) })
     }
 
-    /// How many directory words name the segment.
+    /// Returns the number of directory words that point to the segment.
     fn words_of(&self, segment: Segment) -> usize {
         1 << (self.depth() - segment.depth)
     }
 
-    fn next_position(&self, at: Position, segment: Segment) -> Position {
+    fn next_position(&self, at: BucketPosition, segment: Segment) -> BucketPosition {
         if at.bucket + 1 < segment.length {
-            return Position { index: at.index, bucket: at.bucket + 1 };
+            return BucketPosition { index: at.index, bucket: at.bucket + 1 };
         }
         let words = self.words_of(segment);
-        Position { index: (at.index & !(words - 1)) + words, bucket: 0 }
+        BucketPosition { index: (at.index & !(words - 1)) + words, bucket: 0 }
     }
 
-    fn random_position(&self, random: &mut dyn FnMut() -> u64) -> Option<Position> {
+    fn random_position(&self, random: &mut dyn FnMut() -> u64) -> Option<BucketPosition> {
         let bits = random();
         let index = (bits >> 32) as usize & self.directory.len().checked_sub(1)?;
         let segment = self.segment_at(index)?;
         let bucket = (((bits & 0xffff_ffff) * u64::from(segment.length)) >> 32) as u32;
-        Some(Position { index, bucket })
+        Some(BucketPosition { index, bucket })
     }
 
-    /// Hands out elements from a position on, around the end, until `each` says false or, at the latest,
-    /// when the walk is back at the start.
-    fn walk<'a>(&'a self, start: Position, each: &mut dyn FnMut(Ref<'a, E>) -> bool) {
+    /// Visits elements from `start` onward, wrapping around, until `each` returns false or all have been
+    /// visited.
+    fn visit_from<'a>(&'a self, start: BucketPosition, each: &mut dyn FnMut(DictRef<'a, E>) -> bool) {
         let mut at = start;
-        let mut left = self.len;
-        while left > 0 {
+        let mut remaining = self.len;
+        while remaining > 0 {
             let Some(segment) = self.segment_at(at.index) else {
-                at = Position::default();
+                at = BucketPosition::default();
                 continue;
             };
             let bucket = segment.bucket(at.bucket);
             for lane in bucket.occupied() {
-                left = left.saturating_sub(1);
-                // SAFETY: the lane is occupied, and the loan borrows the table.
-                if !each(unsafe { Ref::new(bucket.words[lane as usize]) }) {
+                remaining = remaining.saturating_sub(1);
+                // SAFETY: the lane is occupied, and the guard borrows the table.
+                if !each(unsafe { DictRef::new(bucket.words[lane as usize]) }) {
                     return;
                 }
             }
@@ -307,14 +312,14 @@ impl<E: Slot> Dict<E> {
     }
 }
 
-/// The first cursor of the next segment: 2^48 at the end of the table.
-pub(super) fn cursor_behind(segment: Segment, at: u64) -> u64 {
-    let all = 1 << (CURSOR_BITS - segment.depth);
-    (at & !(all - 1)) + all
+/// Returns the first cursor of the next segment, or 2^48 at the end of the table.
+pub(super) fn next_segment_cursor(segment: Segment, at: u64) -> u64 {
+    let span = 1 << (CURSOR_BITS - segment.depth);
+    (at & !(span - 1)) + span
 }
 
-/// The first cursor whose home is a later bucket than that of `at`: 2^48 at the end of the table.
-pub(super) fn next_cursor(segment: Segment, at: u64) -> u64 {
+/// Returns the first cursor whose home bucket comes after that of `at`, or 2^48 at the end of the table.
+pub(super) fn next_bucket_cursor(segment: Segment, at: u64) -> u64 {
     let depth = segment.depth;
     let bits = fraction_bits(depth);
     let at_window = window(at << (64 - CURSOR_BITS), depth);

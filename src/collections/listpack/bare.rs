@@ -1,38 +1,38 @@
-//! Elements without a listpack around them and without the length that stands behind each of them there: for
-//! who knows by other means where they begin and how many there are, and never walks back.
+//! Listpack elements without a header, terminator or backlen. For callers that track offsets and counts
+//! themselves and never traverse backward.
 
-use super::entry::{STRING_6, Value, decode, head_length, head_size, write_head};
+use super::entry::{ListpackValue, STRING_6, body_len, decode, read_body_len, write_body};
 
-/// Bytes that an element takes.
+/// Returns the encoded size of an element in bytes.
 #[inline]
-pub fn size(value: Value<'_>) -> usize {
-    head_size(&value)
+pub fn size(value: ListpackValue<'_>) -> usize {
+    body_len(&value)
 }
 
-/// The element at an offset.
+/// Decodes the element at offset `at`.
 #[inline]
-pub fn get(bytes: &[u8], at: usize) -> Value<'_> {
+pub fn get(bytes: &[u8], at: usize) -> ListpackValue<'_> {
     decode(bytes, at).0
 }
 
-/// The offset behind an element.
+/// Returns the offset just past the element at `at`.
 #[inline]
 pub fn after(bytes: &[u8], at: usize) -> usize {
-    at + head_length(&bytes[at..]).expect("an element begins here")
+    at + read_body_len(&bytes[at..]).expect("offset must point to an element")
 }
 
-/// Writes an element where there is room for it.
+/// Writes an element at offset `at`. The caller must have made space for it.
 #[inline]
-pub fn put(bytes: &mut [u8], at: usize, value: Value<'_>) {
-    write_head(&mut bytes[at..], &value);
+pub fn put(bytes: &mut [u8], at: usize, value: ListpackValue<'_>) {
+    write_body(&mut bytes[at..], &value);
 }
 
-/// Writes an element behind others.
+/// Appends an element.
 #[inline]
-pub fn push(bytes: &mut Vec<u8>, value: Value<'_>) {
+pub fn push(bytes: &mut Vec<u8>, value: ListpackValue<'_>) {
     match value {
-        // Nearly all are short strings.
-        Value::Str(text) if text.len() < 64 => {
+        // Fast path: nearly all elements are short strings.
+        ListpackValue::Str(text) if text.len() < 64 => {
             bytes.push(STRING_6 | text.len() as u8);
             bytes.extend_from_slice(text);
         }
@@ -44,27 +44,27 @@ pub fn push(bytes: &mut Vec<u8>, value: Value<'_>) {
     }
 }
 
-/// Elements one behind the other.
-pub fn pack<'a>(values: impl Iterator<Item = Value<'a>>) -> Vec<u8> {
+/// Encodes `values` back to back.
+pub fn pack<'a>(values: impl Iterator<Item = ListpackValue<'a>>) -> Vec<u8> {
     let mut bytes = Vec::new();
     values.for_each(|value| push(&mut bytes, value));
     bytes
 }
 
-/// All of them.
+/// An iterator over headerless listpack elements.
 #[derive(Clone)]
-pub struct Iter<'a>(&'a [u8]);
+pub struct HeaderlessIter<'a>(&'a [u8]);
 
-/// The elements of some bytes, which hold nothing else.
-pub fn iter(bytes: &[u8]) -> Iter<'_> {
-    Iter(bytes)
+/// Iterates over `bytes`, which must contain only headerless elements.
+pub fn iter(bytes: &[u8]) -> HeaderlessIter<'_> {
+    HeaderlessIter(bytes)
 }
 
-impl<'a> Iterator for Iter<'a> {
-    type Item = Value<'a>;
+impl<'a> Iterator for HeaderlessIter<'a> {
+    type Item = ListpackValue<'a>;
 
     #[inline]
-    fn next(&mut self) -> Option<Value<'a>> {
+    fn next(&mut self) -> Option<ListpackValue<'a>> {
         if self.0.is_empty() {
             return None;
         }

@@ -1,12 +1,18 @@
-//! One element of a listpack: encoding byte and data, then the length of both, to be read from behind.
+//! Encoding of one listpack element: an encoding byte and data (the *body*), followed by the length of the
+//! body (*backlen*), which is read backward.
 //!
-//! Encodings, by the first byte: `0xxxxxxx` an integer of 7 bits; `10xxxxxx` a string of up to 63 bytes;
-//! `110xxxxx` and one more byte an integer of 13 bits with sign; `1110xxxx` and one more byte a string of up
-//! to 4095 bytes; f0 a string with a 4-byte length; f1, f2, f3, f4 integers of 2, 3, 4, 8 bytes.
+//! The first byte selects the encoding:
+//!
+//! - `0xxxxxxx`: 7-bit unsigned integer.
+//! - `10xxxxxx`: string of up to 63 bytes.
+//! - `110xxxxx` and one more byte: 13-bit signed integer.
+//! - `1110xxxx` and one more byte: string of up to 4095 bytes.
+//! - `0xf0`: string with a 4-byte length.
+//! - `0xf1` to `0xf4`: integer of 2, 3, 4 or 8 bytes.
 
 use crate::util::num::parse_i64;
 
-/// A string of up to 63 bytes, whose length is the other six bits.
+/// A string of up to 63 bytes. The low six bits hold the length.
 pub(super) const STRING_6: u8 = 0x80;
 const INT_13: u8 = 0xc0;
 const STRING_12: u8 = 0xe0;
@@ -15,103 +21,100 @@ const INT_16: u8 = 0xf1;
 const INT_24: u8 = 0xf2;
 const INT_32: u8 = 0xf3;
 const INT_64: u8 = 0xf4;
-/// Longest decimal form of an i64.
-const INT_DIGITS_MAX: usize = 20;
+/// Maximum length of an `i64` in decimal.
+const MAX_INT_DIGITS: usize = 20;
 
-/// An element. A string that is the canonical form of an integer is kept as one, so equal elements are equal
-/// values: `PartialEq` compares them as Redis compares the strings.
+/// A collection element: an integer or a byte string. A string that is the canonical form of an integer is
+/// always stored as an integer, so `PartialEq` agrees with how Redis compares the strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Value<'a> {
-    /// An integer.
+pub enum ListpackValue<'a> {
     Int(i64),
-    /// Any other string. (In foreign listpacks it may be an integer: see `adopt`.)
+    /// Any other string. Can also hold an integer until `validate_and_normalize` has processed the listpack.
     Str(&'a [u8]),
 }
 
-/// Room for the digits of an integer, so that every value can be seen as bytes.
+/// Scratch space for formatting an integer, so that any [`ListpackValue`] can be viewed as bytes.
 #[derive(Default)]
-pub struct Digits(itoa::Buffer);
+pub struct DigitBuffer(itoa::Buffer);
 
-impl<'a> Value<'a> {
-    /// The value these bytes are kept as.
+impl<'a> ListpackValue<'a> {
+    /// Returns the canonical representation of `bytes`.
     #[inline]
-    pub fn new(bytes: &'a [u8]) -> Value<'a> {
-        // Most strings are no numbers: the first byte tells nearly always.
+    pub fn new(bytes: &'a [u8]) -> ListpackValue<'a> {
+        // The first byte rules out most non-numeric strings.
         match bytes.first() {
-            Some(b'0'..=b'9' | b'-') if bytes.len() <= INT_DIGITS_MAX => {
-                parse_i64(bytes).map_or(Value::Str(bytes), Value::Int)
+            Some(b'0'..=b'9' | b'-') if bytes.len() <= MAX_INT_DIGITS => {
+                parse_i64(bytes).map_or(ListpackValue::Str(bytes), ListpackValue::Int)
             }
-            _ => Value::Str(bytes),
+            _ => ListpackValue::Str(bytes),
         }
     }
 
-    /// The bytes.
+    /// Returns the value as bytes, formatting an integer into `digits`.
     #[inline]
-    pub fn bytes(self, digits: &'a mut Digits) -> &'a [u8] {
+    pub fn bytes(self, digits: &'a mut DigitBuffer) -> &'a [u8] {
         match self {
-            Value::Int(n) => digits.0.format(n).as_bytes(),
-            Value::Str(bytes) => bytes,
+            ListpackValue::Int(n) => digits.0.format(n).as_bytes(),
+            ListpackValue::Str(bytes) => bytes,
         }
     }
 
-    /// A copy of the bytes.
     pub fn to_vec(self) -> Vec<u8> {
-        self.bytes(&mut Digits::default()).to_vec()
+        self.bytes(&mut DigitBuffer::default()).to_vec()
     }
 
-    /// Number of bytes.
+    /// Returns the length of the string form in bytes.
     pub fn len(self) -> usize {
         match self {
-            Value::Int(_) => self.bytes(&mut Digits::default()).len(),
-            Value::Str(bytes) => bytes.len(),
+            ListpackValue::Int(_) => self.bytes(&mut DigitBuffer::default()).len(),
+            ListpackValue::Str(bytes) => bytes.len(),
         }
     }
 
-    /// Whether this is the empty string.
     pub fn is_empty(self) -> bool {
-        matches!(self, Value::Str(b""))
+        matches!(self, ListpackValue::Str(b""))
     }
 
-    /// The integer, if the value is the canonical form of one.
+    /// Returns the integer if the value is the canonical form of one.
     #[inline]
     pub fn as_int(self) -> Option<i64> {
         match self {
-            Value::Int(n) => Some(n),
-            Value::Str(bytes) => match Value::new(bytes) {
-                Value::Int(n) => Some(n),
-                Value::Str(_) => None,
+            ListpackValue::Int(n) => Some(n),
+            ListpackValue::Str(bytes) => match ListpackValue::new(bytes) {
+                ListpackValue::Int(n) => Some(n),
+                ListpackValue::Str(_) => None,
             },
         }
     }
 
-    /// The order of the bytes, by `memcmp` and then by length.
-    pub fn compare_bytes(self, other: Value<'_>) -> std::cmp::Ordering {
-        self.bytes(&mut Digits::default()).cmp(other.bytes(&mut Digits::default()))
+    /// Compares the string forms by `memcmp` and then by length.
+    pub fn compare_bytes(self, other: ListpackValue<'_>) -> std::cmp::Ordering {
+        self.bytes(&mut DigitBuffer::default()).cmp(other.bytes(&mut DigitBuffer::default()))
     }
 }
 
-/// The element at `at` and how many bytes it takes in all. Short strings and small integers, which most
-/// elements are, are told here; their length behind them is one byte.
+/// Returns the element at `at` and its total encoded size. Decodes the common cases inline: short strings and
+/// small integers, whose backlen is one byte.
 #[inline(always)]
-pub(super) fn decode(lp: &[u8], at: usize) -> (Value<'_>, usize) {
+pub(super) fn decode(lp: &[u8], at: usize) -> (ListpackValue<'_>, usize) {
     let byte = lp[at];
     if byte & 0xc0 == STRING_6 {
         let len = usize::from(byte & 0x3f);
-        return (Value::Str(&lp[at + 1..at + 1 + len]), len + 2);
+        return (ListpackValue::Str(&lp[at + 1..at + 1 + len]), len + 2);
     }
     if byte < STRING_6 {
-        return (Value::Int(i64::from(byte)), 2);
+        return (ListpackValue::Int(i64::from(byte)), 2);
     }
     if byte & 0xe0 == INT_13 {
-        // The sign is the highest of 13 bits: moved to the top of a byte it spreads.
+        // Shift the sign, the highest of the 13 bits, to the top of a byte to sign-extend it.
         let high = i64::from((byte << 3) as i8) << 5;
-        return (Value::Int(high | i64::from(lp[at + 1])), 3);
+        return (ListpackValue::Int(high | i64::from(lp[at + 1])), 3);
     }
-    decode_longer(&lp[at..])
+    decode_slow(&lp[at..])
 }
 
-fn decode_longer(entry: &[u8]) -> (Value<'_>, usize) {
-    let string = |start: usize, len: usize| Value::Str(&entry[start..start + len]);
+fn decode_slow(entry: &[u8]) -> (ListpackValue<'_>, usize) {
+    let string = |start: usize, len: usize| ListpackValue::Str(&entry[start..start + len]);
     let (value, length) = match entry[0] {
         byte @ STRING_12..STRING_32 => {
             let len = usize::from(byte & 0x0f) << 8 | usize::from(entry[1]);
@@ -125,16 +128,16 @@ fn decode_longer(entry: &[u8]) -> (Value<'_>, usize) {
             let width = int_width(byte);
             let shift = 64 - 8 * width as u32;
             let n = (little_endian(&entry[1..1 + width]) << shift) as i64 >> shift;
-            (Value::Int(n), 1 + width)
+            (ListpackValue::Int(n), 1 + width)
         }
-        byte => panic!("a listpack element cannot begin with {byte:#x}"),
+        byte => panic!("invalid listpack encoding byte {byte:#x}"),
     };
-    (value, length + back_length_bytes(length))
+    (value, length + backlen_size(length))
 }
 
-/// How many bytes the element at `at` takes in all.
+/// Returns the total encoded size of the element at `at`.
 #[inline(always)]
-pub(super) fn skip(lp: &[u8], at: usize) -> usize {
+pub(super) fn element_size(lp: &[u8], at: usize) -> usize {
     let byte = lp[at];
     if byte & 0xc0 == STRING_6 {
         return usize::from(byte & 0x3f) + 2;
@@ -142,17 +145,18 @@ pub(super) fn skip(lp: &[u8], at: usize) -> usize {
     if byte < STRING_6 {
         return 2;
     }
-    skip_longer(&lp[at..])
+    element_size_slow(&lp[at..])
 }
 
-fn skip_longer(entry: &[u8]) -> usize {
-    let length = head_length(entry).expect("the bytes are a listpack");
-    length + back_length_bytes(length)
+fn element_size_slow(entry: &[u8]) -> usize {
+    let length = read_body_len(entry).expect("corrupt listpack element");
+    length + backlen_size(length)
 }
 
-/// Bytes of encoding and data of the element that begins here; none when it cannot begin like this.
+/// Returns the body length of the element at the start of `entry`, or `None` if its encoding is invalid or
+/// truncated.
 #[inline]
-pub(super) fn head_length(entry: &[u8]) -> Option<usize> {
+pub(super) fn read_body_len(entry: &[u8]) -> Option<usize> {
     let byte = *entry.first()?;
     Some(match byte {
         0..0x80 => 1,
@@ -178,9 +182,9 @@ fn little_endian(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
 }
 
-/// How many bytes the length of an element takes behind it. (That 16,383 takes three is Redis' doing.)
+/// Returns the size of the backlen for a body of `length` bytes. As in Redis, 16,383 takes three bytes.
 #[inline]
-pub(super) fn back_length_bytes(length: usize) -> usize {
+pub(super) fn backlen_size(length: usize) -> usize {
     match length {
         0..=127 => 1,
         128..16_383 => 2,
@@ -190,17 +194,17 @@ pub(super) fn back_length_bytes(length: usize) -> usize {
     }
 }
 
-/// Of the `bytes` bytes that say the length behind an element, the one that is `i`th from the end.
+/// Returns byte `i`, counted from the end, of a backlen that is `bytes` bytes long.
 #[inline]
-pub(super) fn back_byte(length: usize, bytes: usize, i: usize) -> u8 {
+pub(super) fn backlen_byte(length: usize, bytes: usize, i: usize) -> u8 {
     let more = if i + 1 < bytes { 0x80 } else { 0 };
     (length >> (7 * i) & 0x7f) as u8 | more
 }
 
-/// The length of the element that ends at `end`, and how many bytes that length takes: groups of seven bits,
-/// the lowest last; all but the first have the top bit.
+/// Decodes the backlen that ends at `end`. Returns the body length and the size of the backlen. The length is
+/// stored in 7-bit groups, lowest last, and all bytes but the first have the top bit set.
 #[inline]
-pub(super) fn back_length(lp: &[u8], end: usize) -> (usize, usize) {
+pub(super) fn decode_backlen(lp: &[u8], end: usize) -> (usize, usize) {
     let last = lp[end - 1];
     if last & 0x80 == 0 {
         return (usize::from(last), 1);
@@ -216,18 +220,18 @@ pub(super) fn back_length(lp: &[u8], end: usize) -> (usize, usize) {
     }
 }
 
-/// Bytes an element takes in all.
+/// Returns the total encoded size of a value.
 #[inline]
-pub(super) fn encoded_length(value: &Value<'_>) -> usize {
-    let length = head_size(value);
-    length + back_length_bytes(length)
+pub(super) fn encoded_length(value: &ListpackValue<'_>) -> usize {
+    let length = body_len(value);
+    length + backlen_size(length)
 }
 
-/// The same without the length behind it.
+/// Returns the encoded size of a value without its backlen.
 #[inline]
-pub(super) fn head_size(value: &Value<'_>) -> usize {
+pub(super) fn body_len(value: &ListpackValue<'_>) -> usize {
     match value {
-        Value::Int(n) => match *n {
+        ListpackValue::Int(n) => match *n {
             0..=127 => 1,
             -4_096..=4_095 => 2,
             -32_768..=32_767 => 3,
@@ -235,7 +239,7 @@ pub(super) fn head_size(value: &Value<'_>) -> usize {
             -2_147_483_648..=2_147_483_647 => 5,
             _ => 9,
         },
-        Value::Str(bytes) => match bytes.len() {
+        ListpackValue::Str(bytes) => match bytes.len() {
             len @ 0..64 => 1 + len,
             len @ 64..4_096 => 2 + len,
             len => 5 + len,
@@ -243,23 +247,23 @@ pub(super) fn head_size(value: &Value<'_>) -> usize {
     }
 }
 
-/// Writes an element to the front of `to` and says how many bytes it took.
+/// Writes an element at the start of `to` and returns the number of bytes written.
 #[inline]
-pub(super) fn write(to: &mut [u8], value: &Value<'_>) -> usize {
-    let length = write_head(to, value);
-    let bytes = back_length_bytes(length);
+pub(super) fn write(to: &mut [u8], value: &ListpackValue<'_>) -> usize {
+    let length = write_body(to, value);
+    let bytes = backlen_size(length);
     for i in 0..bytes {
-        to[length + bytes - 1 - i] = back_byte(length, bytes, i);
+        to[length + bytes - 1 - i] = backlen_byte(length, bytes, i);
     }
     length + bytes
 }
 
-/// The same without the length behind it.
+/// Writes an element without its backlen and returns the number of bytes written.
 #[inline]
-pub(super) fn write_head(to: &mut [u8], value: &Value<'_>) -> usize {
+pub(super) fn write_body(to: &mut [u8], value: &ListpackValue<'_>) -> usize {
     match value {
-        Value::Int(n) => write_int(to, *n),
-        Value::Str(bytes) => write_string(to, bytes),
+        ListpackValue::Int(n) => write_int(to, *n),
+        ListpackValue::Str(bytes) => write_string(to, bytes),
     }
 }
 
@@ -297,7 +301,7 @@ fn write_string(to: &mut [u8], bytes: &[u8]) -> usize {
             2
         }
         _ => {
-            let len = u32::try_from(len).expect("a listpack element is smaller than 4 GiB");
+            let len = u32::try_from(len).expect("listpack element size exceeds u32");
             to[0] = STRING_32;
             to[1..5].copy_from_slice(&len.to_le_bytes());
             5

@@ -1,38 +1,39 @@
-//! The long list: listpacks of limited size in a row. Nodes are grouped in chunks that know their number of
-//! elements, so that an index is found by looking at few numbers; both ends are always at hand. Nodes away
-//! from the ends can be kept compressed. It knows no list commands.
+//! The quicklist: a long list stored as a sequence of size-limited listpacks. Nodes are grouped into chunks
+//! that track their element counts, so finding an index reads few counters, and both ends are accessible in
+//! constant time. Interior nodes can be compressed with LZF.
 //!
-//! - `node`: one listpack or big element, the limits.
-//! - An element is named by its index; every operation that changes the list takes the limits in force.
+//! Elements are identified by index. Every operation that modifies the list takes the current
+//! [`QuicklistLimits`].
 
 mod node;
 #[cfg(test)]
 mod tests;
 
-pub use node::{Limits, Node};
+pub use node::{QuicklistLimits, QuicklistNode};
 
 use super::buffer::Buffer;
-use super::listpack::{self, Value};
-use super::relocate::relocate_deque;
+use super::listpack::{self, ListpackValue};
+use super::relocate::defrag_deque;
 use super::size_class;
 use super::sorted::Direction;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 use crate::sys::pace;
 use std::collections::VecDeque;
 
-/// Nodes of a chunk. With fewer, finding a node in its chunk is faster and finding the chunk is slower.
-const CHUNK_MAX: usize = 128;
+/// Maximum nodes per chunk. A smaller value speeds up the search within a chunk and slows the search for the
+/// chunk.
+const MAX_CHUNK_NODES: usize = 128;
 
-/// An end of a list.
+/// One end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// The head: index 0.
+pub enum ListEnd {
+    /// The head, at index 0.
     Front,
     /// The tail.
     Back,
 }
 
-/// A list of strings.
+/// A list of strings stored in listpack nodes, like the quicklist in Redis.
 #[derive(Clone, Debug, Default)]
 pub struct Quicklist {
     chunks: VecDeque<Chunk>,
@@ -40,230 +41,239 @@ pub struct Quicklist {
     nodes: usize,
 }
 
-/// Some nodes in a row.
+/// A group of consecutive nodes.
 #[derive(Clone, Debug, Default)]
 struct Chunk {
-    nodes: VecDeque<Node>,
-    /// Elements of all of them.
+    nodes: VecDeque<QuicklistNode>,
+    /// Total number of elements in the nodes.
     len: usize,
 }
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        /// To free a node's pages takes as long as so many small blocks.
-        const STEPS_EACH: usize = 8;
-        pace::worked(STEPS_EACH * self.nodes.len());
+        /// Freeing the pages of one node costs about as much as freeing this many small allocations.
+        const WORK_PER_NODE: usize = 8;
+        pace::record_work(WORK_PER_NODE * self.nodes.len());
     }
 }
 
-/// Where a node is.
+/// The position of a node: a chunk index and an index within the chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Spot {
+struct NodePosition {
     chunk: usize,
     node: usize,
 }
 
 impl Quicklist {
-    /// An empty list.
     pub fn new() -> Self {
         Quicklist::default()
     }
 
-    /// Number of elements.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Number of nodes.
     pub fn node_count(&self) -> usize {
         self.nodes
     }
 
-    /// The nodes in order.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+    pub fn nodes(&self) -> impl Iterator<Item = &QuicklistNode> {
         self.chunks.iter().flat_map(|chunk| &chunk.nodes)
     }
 
-    /// Bytes the allocator spends on the list; of a very long one an estimate.
+    /// Returns the allocated bytes. For very long lists, extrapolates from the first 50 chunks.
     pub fn memory_bytes(&self) -> usize {
-        const MEASURED_MAX: usize = 50;
+        const MAX_SAMPLED_CHUNKS: usize = 50;
         let chunk = |chunk: &Chunk| {
-            let data: usize = chunk.nodes.iter().map(Node::allocated_bytes).sum();
-            data + size_class(chunk.nodes.capacity() * size_of::<Node>())
+            let data: usize = chunk.nodes.iter().map(QuicklistNode::allocated_bytes).sum();
+            data + size_class(chunk.nodes.capacity() * size_of::<QuicklistNode>())
         };
-        let measured = || self.chunks.iter().take(MEASURED_MAX);
+        let measured = || self.chunks.iter().take(MAX_SAMPLED_CHUNKS);
         let bytes: usize = measured().map(chunk).sum();
         let nodes: usize = measured().map(|chunk| chunk.nodes.len()).sum();
         let all = (bytes as f64 * self.nodes as f64 / nodes.max(1) as f64) as usize;
         size_class(self.chunks.capacity() * size_of::<Chunk>()) + all
     }
 
-    /// The element of this index. `scratch` is used when its node is compressed.
-    pub fn get<'a>(&'a self, index: usize, scratch: &'a mut Vec<u8>) -> Option<Value<'a>> {
-        let (spot, index) = self.locate(index)?;
-        let node = self.node(spot);
+    /// Returns the element at `index`. A compressed node is decompressed into `scratch`.
+    pub fn get<'a>(&'a self, index: usize, scratch: &'a mut Vec<u8>) -> Option<ListpackValue<'a>> {
+        let (pos, index) = self.locate(index)?;
+        let node = self.node(pos);
         let bytes = node.contents(scratch);
         if node.is_plain() {
-            return Some(Value::new(bytes));
+            return Some(ListpackValue::new(bytes));
         }
         listpack::seek(bytes, index).map(|at| listpack::get(bytes, at))
     }
 
-    /// Shows elements from the one at `index` on, in a direction, until `each` says false.
-    pub fn walk(&self, index: usize, direction: Direction, each: &mut impl FnMut(Value<'_>) -> bool) {
-        let Some((mut spot, mut index)) = self.locate(index) else { return };
+    /// Visits elements from `index` in `direction` until `each` returns false.
+    pub fn visit_from(
+        &self,
+        index: usize,
+        direction: Direction,
+        each: &mut impl FnMut(ListpackValue<'_>) -> bool,
+    ) {
+        let Some((mut pos, mut index)) = self.locate(index) else { return };
         let mut scratch = Vec::new();
         loop {
-            let node = self.node(spot);
-            if !walk_node(node, node.contents(&mut scratch), index, direction, each) {
+            let node = self.node(pos);
+            if !visit_node(node, node.contents(&mut scratch), index, direction, each) {
                 return;
             }
             let next = match direction {
-                Direction::Forward => self.after(spot),
-                Direction::Backward => self.before(spot),
+                Direction::Forward => self.next_position(pos),
+                Direction::Backward => self.prev_position(pos),
             };
             let Some(next) = next else { return };
-            spot = next;
+            pos = next;
             index = match direction {
                 Direction::Forward => 0,
-                Direction::Backward => self.node(spot).len() - 1,
+                Direction::Backward => self.node(pos).len() - 1,
             };
         }
     }
 
-    /// Adds an element at an end.
-    pub fn push(&mut self, end: End, element: &[u8], limits: &Limits) {
+    /// Adds an element at the head or tail.
+    pub fn push(&mut self, end: ListEnd, element: &[u8], limits: &QuicklistLimits) {
         let edge = match end {
-            End::Front => self.chunks.front_mut().map(|chunk| (&mut chunk.len, chunk.nodes.front_mut())),
-            End::Back => self.chunks.back_mut().map(|chunk| (&mut chunk.len, chunk.nodes.back_mut())),
+            ListEnd::Front => self.chunks.front_mut().map(|chunk| (&mut chunk.len, chunk.nodes.front_mut())),
+            ListEnd::Back => self.chunks.back_mut().map(|chunk| (&mut chunk.len, chunk.nodes.back_mut())),
         };
         if let Some((chunk_len, Some(node))) = edge
-            && node.has_room(element.len(), limits)
+            && node.can_fit(element.len(), limits)
         {
-            let value = Value::new(element);
+            let value = ListpackValue::new(element);
             match end {
-                End::Front => listpack::prepend(node.listpack(), &[value]),
-                End::Back => listpack::append(node.listpack(), value),
+                ListEnd::Front => listpack::prepend(node.listpack_mut(), &[value]),
+                ListEnd::Back => listpack::append(node.listpack_mut(), value),
             }
             node.count += 1;
             *chunk_len += 1;
             self.len += 1;
             return;
         }
-        self.push_node(end, Node::of(element, limits));
-        self.settle(None, limits);
+        self.push_node(end, QuicklistNode::from_element(element, limits));
+        self.recompress(None, limits);
     }
 
-    /// Adds a listpack of some elements at the tail, as a node as it is.
+    /// Appends `listpack` unchanged as a new node, unless it is empty.
     pub fn push_listpack(&mut self, listpack: Vec<u8>) {
         if !listpack::is_empty(&listpack) {
-            self.push_node(End::Back, Node::packed(listpack.into_boxed_slice()));
+            self.push_node(ListEnd::Back, QuicklistNode::from_listpack(listpack.into_boxed_slice()));
         }
     }
 
-    /// Adds an element at the tail in a node of its own.
+    /// Appends an element as a plain node.
     pub fn push_plain(&mut self, element: &[u8]) {
-        self.push_node(End::Back, Node::plain(element));
+        self.push_node(ListEnd::Back, QuicklistNode::plain(element));
     }
 
-    /// Inserts before the element at `index`; at the tail when the index is the length.
-    pub fn insert(&mut self, index: usize, element: &[u8], limits: &Limits) {
+    /// Inserts before the element at `index`, or at the tail if `index` equals the length.
+    pub fn insert(&mut self, index: usize, element: &[u8], limits: &QuicklistLimits) {
         if index == 0 {
-            return self.push(End::Front, element, limits);
+            return self.push(ListEnd::Front, element, limits);
         }
-        // The place behind an element is as good as the one before the next, and always has a node.
-        let Some((spot, before)) = self.locate(index - 1) else {
-            return self.push(End::Back, element, limits);
+        // Insert after the previous element, because that position always has a node.
+        let Some((pos, before)) = self.locate(index - 1) else {
+            return self.push(ListEnd::Back, element, limits);
         };
-        let (at, next) = (before + 1, self.after(spot));
-        let (node, len) = (self.node(spot), element.len());
-        let touched = if node.has_room(len, limits) {
-            self.insert_into(spot, at, element);
-            spot
+        let (at, next) = (before + 1, self.next_position(pos));
+        let (node, len) = (self.node(pos), element.len());
+        let touched = if node.can_fit(len, limits) {
+            self.insert_into(pos, at, element);
+            pos
         } else if at < node.len() {
-            self.split(spot, at);
+            self.split(pos, at);
             // The chunk may have been split as well.
-            let (spot, _) = self.locate(index - 1).expect("the index is in the list");
-            self.add_node(Spot { node: spot.node + 1, ..spot }, Node::of(element, limits));
-            return self.settle_around(index, limits);
-        } else if let Some(next) = next.filter(|next| self.node(*next).has_room(len, limits)) {
+            let (pos, _) = self.locate(index - 1).expect("index must be in the list");
+            self.add_node(
+                NodePosition { node: pos.node + 1, ..pos },
+                QuicklistNode::from_element(element, limits),
+            );
+            return self.merge_and_recompress(index, limits);
+        } else if let Some(next) = next.filter(|next| self.node(*next).can_fit(len, limits)) {
             self.insert_into(next, 0, element);
             next
         } else {
-            self.add_node(Spot { node: spot.node + 1, ..spot }, Node::of(element, limits));
-            return self.settle_around(index, limits);
+            self.add_node(
+                NodePosition { node: pos.node + 1, ..pos },
+                QuicklistNode::from_element(element, limits),
+            );
+            return self.merge_and_recompress(index, limits);
         };
-        self.settle(Some(touched), limits);
+        self.recompress(Some(touched), limits);
     }
 
-    /// Replaces the element at `index`, which must be there.
-    pub fn replace(&mut self, index: usize, element: &[u8], limits: &Limits) {
-        let (spot, at) = self.locate(index).expect("the index is in the list");
-        let (plain, large) = (self.node(spot).is_plain(), limits.is_large(element.len()));
+    /// Replaces the element at `index`.
+    ///
+    /// # Panics
+    /// Panics if `index` is out of range.
+    pub fn replace(&mut self, index: usize, element: &[u8], limits: &QuicklistLimits) {
+        let (pos, at) = self.locate(index).expect("index must be in the list");
+        let (plain, large) = (self.node(pos).is_plain(), limits.is_large(element.len()));
         if plain != large {
             self.remove_range(index, 1, limits);
             return self.insert(index, element, limits);
         }
-        let node = self.node_mut(spot);
+        let node = self.node_mut(pos);
         if plain {
-            *node = Node::plain(element);
+            *node = QuicklistNode::plain(element);
         } else {
-            let listpack = node.listpack();
-            let at = listpack::seek(listpack.bytes(), at).expect("the index is in the node");
-            listpack::replace(listpack, at, Value::new(element));
+            let listpack = node.listpack_mut();
+            let at = listpack::seek(listpack.bytes(), at).expect("index must be in the node");
+            listpack::replace(listpack, at, ListpackValue::new(element));
         }
-        self.settle(Some(spot), limits);
+        self.recompress(Some(pos), limits);
     }
 
-    /// Removes `count` elements from the one at `index` on, fewer at the end; says how many.
-    pub fn remove_range(&mut self, index: usize, count: usize, limits: &Limits) -> usize {
-        let Some((mut spot, mut at)) = self.locate(index) else { return 0 };
+    /// Removes up to `count` elements starting at `index` and returns how many were removed.
+    pub fn remove_range(&mut self, index: usize, count: usize, limits: &QuicklistLimits) -> usize {
+        let Some((mut pos, mut at)) = self.locate(index) else { return 0 };
         let count = count.min(self.len - index);
-        let mut left = count;
-        while left > 0 {
-            let here = self.node(spot).len();
-            let n = left.min(here - at);
-            if n == here {
-                self.drop_node(spot);
+        let mut remaining = count;
+        while remaining > 0 {
+            let node_len = self.node(pos).len();
+            let n = remaining.min(node_len - at);
+            if n == node_len {
+                self.drop_node(pos);
             } else {
-                let listpack = self.node_mut(spot).listpack();
-                let offset = listpack::seek(listpack.bytes(), at).expect("the index is in the node");
+                let listpack = self.node_mut(pos).listpack_mut();
+                let offset = listpack::seek(listpack.bytes(), at).expect("index must be in the node");
                 listpack::delete(listpack, offset, n);
-                self.count_down(spot, n);
-                spot.node += 1;
+                self.decrease_count(pos, n);
+                pos.node += 1;
             }
-            left -= n;
+            remaining -= n;
             at = 0;
-            if self.chunks.get(spot.chunk).is_some_and(|chunk| spot.node == chunk.nodes.len()) {
-                spot = Spot { chunk: spot.chunk + 1, node: 0 };
+            if self.chunks.get(pos.chunk).is_some_and(|chunk| pos.node == chunk.nodes.len()) {
+                pos = NodePosition { chunk: pos.chunk + 1, node: 0 };
             }
         }
-        self.settle_around(index, limits);
+        self.merge_and_recompress(index, limits);
         count
     }
 
-    /// Removes up to `max` elements that equal `element`, beginning at the side the direction comes from;
-    /// says how many.
+    /// Removes up to `max` elements equal to `element`, searching in `direction` (LREM). Returns how many
+    /// were removed.
     pub fn remove_equal(
         &mut self,
         element: &[u8],
         max: usize,
         direction: Direction,
-        limits: &Limits,
+        limits: &QuicklistLimits,
     ) -> usize {
         let mut removed = 0;
-        let mut spot = match direction {
-            Direction::Forward => (self.nodes > 0).then_some(Spot { chunk: 0, node: 0 }),
-            Direction::Backward => self.last_spot(),
+        let mut pos = match direction {
+            Direction::Forward => (self.nodes > 0).then_some(NodePosition { chunk: 0, node: 0 }),
+            Direction::Backward => self.last_position(),
         };
         let mut scratch = Vec::new();
-        while let Some(here) = spot.filter(|_| removed < max) {
-            let node = self.node(here);
+        while let Some(current) = pos.filter(|_| removed < max) {
+            let node = self.node(current);
             let mut found = matches_in(node, node.contents(&mut scratch), element);
             let keep = max - removed;
             match direction {
@@ -271,110 +281,112 @@ impl Quicklist {
                 Direction::Backward => drop(found.drain(..found.len().saturating_sub(keep))),
             }
             removed += found.len();
-            spot = self.remove_in_node(here, &found, direction, limits);
+            pos = self.remove_in_node(current, &found, direction, limits);
         }
-        self.settle(None, limits);
+        self.recompress(None, limits);
         removed
     }
 
-    /// Brings compression of all nodes in line with the limits, for a list that was built from nodes.
-    pub fn settle_all(&mut self, limits: &Limits) {
+    /// Compresses or decompresses every node as `limits` requires. Call this after building a list from
+    /// nodes.
+    pub fn recompress_all(&mut self, limits: &QuicklistLimits) {
         let (depth, nodes) = (limits.compress_depth as usize, self.nodes);
         let all = self.chunks.iter_mut().flat_map(|chunk| &mut chunk.nodes);
         for (i, node) in all.enumerate() {
             if depth == 0 || i < depth || nodes - 1 - i < depth {
-                node.unpack();
+                node.decompress();
             } else {
-                node.pack();
+                node.compress();
             }
         }
     }
 
-    /// Moves the blocks of one chunk of nodes (up to 128) for active defragmentation. Gives the cursor to go
-    /// on from; 0 is the start, none the end. Nobody but the list has their addresses.
-    pub fn relocate_some(&mut self, cursor: usize, mover: &mut Mover) -> Option<usize> {
+    /// Defragments one chunk of up to 128 nodes. Start with cursor 0. Returns the next cursor, or `None` when
+    /// done. Only the list holds the addresses of these allocations.
+    pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
         if cursor == 0 {
-            relocate_deque(&mut self.chunks, mover);
+            defrag_deque(&mut self.chunks, defragger);
         }
         let chunk = self.chunks.get_mut(cursor)?;
-        relocate_deque(&mut chunk.nodes, mover);
-        chunk.nodes.iter_mut().for_each(|node| node.relocate_data(mover));
+        defrag_deque(&mut chunk.nodes, defragger);
+        chunk.nodes.iter_mut().for_each(|node| node.defrag(defragger));
         (cursor + 1 < self.chunks.len()).then_some(cursor + 1)
     }
 
-    /// The only node's listpack, if there is only one node and it is one.
+    /// Returns the listpack if the list consists of exactly one uncompressed listpack node.
     pub fn single_listpack(&self) -> Option<&[u8]> {
         let node = self.chunks.front()?.nodes.front()?;
         (self.nodes == 1 && !node.is_plain() && node.lzf().is_none()).then(|| Buffer::bytes(node))
     }
 
-    // ---- finding ----
+    // ---- navigation ----
 
-    fn node(&self, spot: Spot) -> &Node {
-        &self.chunks[spot.chunk].nodes[spot.node]
+    fn node(&self, pos: NodePosition) -> &QuicklistNode {
+        &self.chunks[pos.chunk].nodes[pos.node]
     }
 
-    fn node_mut(&mut self, spot: Spot) -> &mut Node {
-        &mut self.chunks[spot.chunk].nodes[spot.node]
+    fn node_mut(&mut self, pos: NodePosition) -> &mut QuicklistNode {
+        &mut self.chunks[pos.chunk].nodes[pos.node]
     }
 
-    /// The node of an element, and its index there; counted from the nearer end.
-    fn locate(&self, index: usize) -> Option<(Spot, usize)> {
+    /// Returns the node that holds the element at `index` and the index within that node. Searches from the
+    /// nearer end.
+    fn locate(&self, index: usize) -> Option<(NodePosition, usize)> {
         if index >= self.len {
             return None;
         }
         if index < self.len / 2 {
-            let (chunk, rest) = find(self.chunks.iter().map(|chunk| chunk.len), index);
-            let (node, rest) = find(self.chunks[chunk].nodes.iter().map(Node::len), rest);
-            return Some((Spot { chunk, node }, rest));
+            let (chunk, rest) = find_group(self.chunks.iter().map(|chunk| chunk.len), index);
+            let (node, rest) = find_group(self.chunks[chunk].nodes.iter().map(QuicklistNode::len), rest);
+            return Some((NodePosition { chunk, node }, rest));
         }
-        let (back, rest) = find(self.chunks.iter().rev().map(|chunk| chunk.len), self.len - 1 - index);
+        let (back, rest) = find_group(self.chunks.iter().rev().map(|chunk| chunk.len), self.len - 1 - index);
         let chunk = self.chunks.len() - 1 - back;
         let nodes = &self.chunks[chunk].nodes;
-        let (back, rest) = find(nodes.iter().rev().map(Node::len), rest);
+        let (back, rest) = find_group(nodes.iter().rev().map(QuicklistNode::len), rest);
         let node = nodes.len() - 1 - back;
-        Some((Spot { chunk, node }, nodes[node].len() - 1 - rest))
+        Some((NodePosition { chunk, node }, nodes[node].len() - 1 - rest))
     }
 
-    fn after(&self, spot: Spot) -> Option<Spot> {
-        if spot.node + 1 < self.chunks[spot.chunk].nodes.len() {
-            return Some(Spot { node: spot.node + 1, ..spot });
+    fn next_position(&self, pos: NodePosition) -> Option<NodePosition> {
+        if pos.node + 1 < self.chunks[pos.chunk].nodes.len() {
+            return Some(NodePosition { node: pos.node + 1, ..pos });
         }
-        (spot.chunk + 1 < self.chunks.len()).then_some(Spot { chunk: spot.chunk + 1, node: 0 })
+        (pos.chunk + 1 < self.chunks.len()).then_some(NodePosition { chunk: pos.chunk + 1, node: 0 })
     }
 
-    fn before(&self, spot: Spot) -> Option<Spot> {
-        if spot.node > 0 {
-            return Some(Spot { node: spot.node - 1, ..spot });
+    fn prev_position(&self, pos: NodePosition) -> Option<NodePosition> {
+        if pos.node > 0 {
+            return Some(NodePosition { node: pos.node - 1, ..pos });
         }
-        let chunk = spot.chunk.checked_sub(1)?;
-        Some(Spot { chunk, node: self.chunks[chunk].nodes.len() - 1 })
+        let chunk = pos.chunk.checked_sub(1)?;
+        Some(NodePosition { chunk, node: self.chunks[chunk].nodes.len() - 1 })
     }
 
-    fn last_spot(&self) -> Option<Spot> {
+    fn last_position(&self) -> Option<NodePosition> {
         let chunk = self.chunks.len().checked_sub(1)?;
-        Some(Spot { chunk, node: self.chunks[chunk].nodes.len() - 1 })
+        Some(NodePosition { chunk, node: self.chunks[chunk].nodes.len() - 1 })
     }
 
     // ---- nodes ----
 
-    fn push_node(&mut self, end: End, node: Node) {
-        let full = |chunk: Option<&Chunk>| chunk.is_none_or(|chunk| chunk.nodes.len() == CHUNK_MAX);
+    fn push_node(&mut self, end: ListEnd, node: QuicklistNode) {
+        let full = |chunk: Option<&Chunk>| chunk.is_none_or(|chunk| chunk.nodes.len() == MAX_CHUNK_NODES);
         let (len, nodes) = (node.len(), 1);
         let chunk = match end {
-            End::Front => {
+            ListEnd::Front => {
                 if full(self.chunks.front()) {
                     self.chunks.push_front(Chunk::default());
                 }
-                let chunk = self.chunks.front_mut().expect("there is a chunk");
+                let chunk = self.chunks.front_mut().expect("list must have a chunk");
                 chunk.nodes.push_front(node);
                 chunk
             }
-            End::Back => {
+            ListEnd::Back => {
                 if full(self.chunks.back()) {
                     self.chunks.push_back(Chunk::default());
                 }
-                let chunk = self.chunks.back_mut().expect("there is a chunk");
+                let chunk = self.chunks.back_mut().expect("list must have a chunk");
                 chunk.nodes.push_back(node);
                 chunk
             }
@@ -384,178 +396,181 @@ impl Quicklist {
         self.nodes += nodes;
     }
 
-    /// Inserts a node before the one at `spot`, or behind the last of the chunk.
-    fn add_node(&mut self, mut spot: Spot, node: Node) {
-        if self.chunks[spot.chunk].nodes.len() == CHUNK_MAX {
-            let half = self.chunks[spot.chunk].split();
-            self.chunks.insert(spot.chunk + 1, half);
-            if spot.node > CHUNK_MAX / 2 {
-                spot = Spot { chunk: spot.chunk + 1, node: spot.node - CHUNK_MAX / 2 };
+    /// Inserts a node before the one at `pos`, or after the last node of the chunk. Splits a full chunk
+    /// first.
+    fn add_node(&mut self, mut pos: NodePosition, node: QuicklistNode) {
+        if self.chunks[pos.chunk].nodes.len() == MAX_CHUNK_NODES {
+            let half = self.chunks[pos.chunk].split();
+            self.chunks.insert(pos.chunk + 1, half);
+            if pos.node > MAX_CHUNK_NODES / 2 {
+                pos = NodePosition { chunk: pos.chunk + 1, node: pos.node - MAX_CHUNK_NODES / 2 };
             }
         }
-        let chunk = &mut self.chunks[spot.chunk];
+        let chunk = &mut self.chunks[pos.chunk];
         chunk.len += node.len();
         self.len += node.len();
         self.nodes += 1;
-        chunk.nodes.insert(spot.node, node);
+        chunk.nodes.insert(pos.node, node);
     }
 
-    fn drop_node(&mut self, spot: Spot) {
-        let chunk = &mut self.chunks[spot.chunk];
-        let node = chunk.nodes.remove(spot.node).expect("the node is there");
+    fn drop_node(&mut self, pos: NodePosition) {
+        let chunk = &mut self.chunks[pos.chunk];
+        let node = chunk.nodes.remove(pos.node).expect("node must exist");
         chunk.len -= node.len();
         self.len -= node.len();
         self.nodes -= 1;
         if chunk.nodes.is_empty() {
-            self.chunks.remove(spot.chunk);
+            self.chunks.remove(pos.chunk);
         }
     }
 
-    fn count_down(&mut self, spot: Spot, n: usize) {
-        self.node_mut(spot).count -= n as u32;
-        self.chunks[spot.chunk].len -= n;
+    fn decrease_count(&mut self, pos: NodePosition, n: usize) {
+        self.node_mut(pos).count -= n as u32;
+        self.chunks[pos.chunk].len -= n;
         self.len -= n;
     }
 
-    fn insert_into(&mut self, spot: Spot, at: usize, element: &[u8]) {
-        let node = self.node_mut(spot);
-        let listpack = node.listpack();
+    fn insert_into(&mut self, pos: NodePosition, at: usize, element: &[u8]) {
+        let node = self.node_mut(pos);
+        let listpack = node.listpack_mut();
         let bytes = listpack.bytes();
         let offset = listpack::seek(bytes, at).unwrap_or(listpack::end(bytes));
-        listpack::insert(listpack, offset, Value::new(element));
+        listpack::insert(listpack, offset, ListpackValue::new(element));
         node.count += 1;
-        self.chunks[spot.chunk].len += 1;
+        self.chunks[pos.chunk].len += 1;
         self.len += 1;
     }
 
-    /// Moves the elements of a listpack node from `at` on to a new node behind it.
-    fn split(&mut self, spot: Spot, at: usize) {
-        let node = self.node_mut(spot);
+    /// Moves the elements of a listpack node from index `at` onward to a new node after it.
+    fn split(&mut self, pos: NodePosition, at: usize) {
+        let node = self.node_mut(pos);
         let moved = node.len() - at;
-        let listpack = node.listpack();
+        let listpack = node.listpack_mut();
         let bytes = listpack.bytes();
-        let offset = listpack::seek(bytes, at).expect("the index is in the node");
+        let offset = listpack::seek(bytes, at).expect("index must be in the node");
         let tail = listpack::from_values(listpack::iter_between(bytes, offset, listpack::end(bytes)));
-        let tail = Node::packed(tail.into_boxed_slice());
+        let tail = QuicklistNode::from_listpack(tail.into_boxed_slice());
         listpack::delete(listpack, offset, moved);
-        self.count_down(spot, moved);
-        self.add_node(Spot { node: spot.node + 1, ..spot }, tail);
+        self.decrease_count(pos, moved);
+        self.add_node(NodePosition { node: pos.node + 1, ..pos }, tail);
     }
 
-    /// Removes the elements at these offsets of a node, and gives the node to look at next.
+    /// Removes the elements at `offsets` from a node. Returns the next node in `direction`.
     fn remove_in_node(
         &mut self,
-        spot: Spot,
+        pos: NodePosition,
         offsets: &[usize],
         direction: Direction,
-        limits: &Limits,
-    ) -> Option<Spot> {
-        let before = self.before(spot);
-        if offsets.len() == self.node(spot).len() {
+        limits: &QuicklistLimits,
+    ) -> Option<NodePosition> {
+        let before = self.prev_position(pos);
+        if offsets.len() == self.node(pos).len() {
             let chunks = self.chunks.len();
-            let last = self.after(spot).is_none();
-            let last_of_chunk = spot.node + 1 == self.chunks[spot.chunk].nodes.len();
-            self.drop_node(spot);
+            let last = self.next_position(pos).is_none();
+            let last_of_chunk = pos.node + 1 == self.chunks[pos.chunk].nodes.len();
+            self.drop_node(pos);
             return match direction {
                 Direction::Backward => before,
                 Direction::Forward if last => None,
-                // The next node took this one's place, or the next chunk took the chunk's.
-                Direction::Forward if !last_of_chunk => Some(spot),
-                Direction::Forward if self.chunks.len() < chunks => Some(Spot { chunk: spot.chunk, node: 0 }),
-                Direction::Forward => Some(Spot { chunk: spot.chunk + 1, node: 0 }),
+                // The next node has moved to this position, or the next chunk to this chunk's position.
+                Direction::Forward if !last_of_chunk => Some(pos),
+                Direction::Forward if self.chunks.len() < chunks => {
+                    Some(NodePosition { chunk: pos.chunk, node: 0 })
+                }
+                Direction::Forward => Some(NodePosition { chunk: pos.chunk + 1, node: 0 }),
             };
         }
         if !offsets.is_empty() {
-            let listpack = self.node_mut(spot).listpack();
+            let listpack = self.node_mut(pos).listpack_mut();
             listpack::delete_each(listpack, offsets);
-            self.count_down(spot, offsets.len());
-            if limits.compress_depth > 0 && !self.is_edge(spot, limits) {
-                self.node_mut(spot).pack();
+            self.decrease_count(pos, offsets.len());
+            if limits.compress_depth > 0 && !self.is_edge(pos, limits) {
+                self.node_mut(pos).compress();
             }
         }
         match direction {
-            Direction::Forward => self.after(spot),
+            Direction::Forward => self.next_position(pos),
             Direction::Backward => before,
         }
     }
 
     // ---- merging and compression ----
 
-    /// After a change around an index: merges nodes that have become small, then `settle`.
-    fn settle_around(&mut self, index: usize, limits: &Limits) {
-        let Some((spot, _)) = self.locate(index.min(self.len.saturating_sub(1))) else { return };
-        // Both neighbours of the place may be halves of a node that was split.
-        let spot =
-            self.before(spot).map_or(spot, |before| self.merge_with_next(before, limits).unwrap_or(spot));
-        let spot = self.merge_with_next(spot, limits).unwrap_or(spot);
-        let next = self.after(spot);
-        self.settle(Some(spot), limits);
-        for other in [self.before(spot), next].into_iter().flatten() {
-            self.settle(Some(other), limits);
+    /// Merges small nodes around `index` after a modification, then recompresses them.
+    fn merge_and_recompress(&mut self, index: usize, limits: &QuicklistLimits) {
+        let Some((pos, _)) = self.locate(index.min(self.len.saturating_sub(1))) else { return };
+        // The nodes on both sides may be the halves of a node that was just split.
+        let pos =
+            self.prev_position(pos).map_or(pos, |before| self.merge_with_next(before, limits).unwrap_or(pos));
+        let pos = self.merge_with_next(pos, limits).unwrap_or(pos);
+        let next = self.next_position(pos);
+        self.recompress(Some(pos), limits);
+        for other in [self.prev_position(pos), next].into_iter().flatten() {
+            self.recompress(Some(other), limits);
         }
     }
 
-    /// Merges a node with the next one if both fit into one; gives the place of the result.
-    fn merge_with_next(&mut self, spot: Spot, limits: &Limits) -> Option<Spot> {
-        let next = self.after(spot)?;
-        if !self.node(spot).can_merge(self.node(next), limits) {
+    /// Merges a node with the next one if they fit in a single node. Returns the position of the merged node.
+    fn merge_with_next(&mut self, pos: NodePosition, limits: &QuicklistLimits) -> Option<NodePosition> {
+        let next = self.next_position(pos)?;
+        if !self.node(pos).can_merge(self.node(next), limits) {
             return None;
         }
         let (mut scratch, count) = (Vec::new(), self.node(next).len());
         let raw = listpack::raw(self.node(next).contents(&mut scratch)).to_vec();
         self.drop_node(next);
-        let node = self.node_mut(spot);
-        let listpack = node.listpack();
+        let node = self.node_mut(pos);
+        let listpack = node.listpack_mut();
         let end = listpack::end(listpack.bytes());
         listpack::splice_raw(listpack, end, end, 0, &raw, count);
         node.count += count as u32;
-        self.chunks[spot.chunk].len += count;
+        self.chunks[pos.chunk].len += count;
         self.len += count;
-        Some(spot)
+        Some(pos)
     }
 
-    /// Keeps nodes at the ends unpacked, and packs those that have just moved away from them and the one
-    /// that was touched.
-    fn settle(&mut self, touched: Option<Spot>, limits: &Limits) {
+    /// Decompresses the nodes within the compress depth of either end. Compresses the `touched` node and the
+    /// nodes that have just left that range.
+    fn recompress(&mut self, touched: Option<NodePosition>, limits: &QuicklistLimits) {
         let depth = limits.compress_depth as usize;
         if depth == 0 || self.nodes == 0 {
             return;
         }
-        if let Some(spot) = touched.filter(|spot| !self.is_edge(*spot, limits)) {
-            self.node_mut(spot).pack();
+        if let Some(pos) = touched.filter(|pos| !self.is_edge(*pos, limits)) {
+            self.node_mut(pos).compress();
         }
-        let mut front = Some(Spot { chunk: 0, node: 0 });
-        let mut back = self.last_spot();
+        let mut front = Some(NodePosition { chunk: 0, node: 0 });
+        let mut back = self.last_position();
         for i in 0..=depth.min(self.nodes) {
             let inner = i == depth && self.nodes > 2 * depth;
-            for spot in [front, back].into_iter().flatten() {
+            for pos in [front, back].into_iter().flatten() {
                 if inner {
-                    self.node_mut(spot).pack();
+                    self.node_mut(pos).compress();
                 } else if i < depth {
-                    self.node_mut(spot).unpack();
+                    self.node_mut(pos).decompress();
                 }
             }
-            front = front.and_then(|spot| self.after(spot));
-            back = back.and_then(|spot| self.before(spot));
+            front = front.and_then(|pos| self.next_position(pos));
+            back = back.and_then(|pos| self.prev_position(pos));
         }
     }
 
-    /// Whether the node is one of those at the ends that are not compressed.
-    fn is_edge(&self, spot: Spot, limits: &Limits) -> bool {
-        let nodes_before: usize = self.chunks.iter().take(spot.chunk).map(|chunk| chunk.nodes.len()).sum();
-        let index = nodes_before + spot.node;
+    /// Returns true if the node is within the compress depth of either end.
+    fn is_edge(&self, pos: NodePosition, limits: &QuicklistLimits) -> bool {
+        let nodes_before: usize = self.chunks.iter().take(pos.chunk).map(|chunk| chunk.nodes.len()).sum();
+        let index = nodes_before + pos.node;
         let depth = limits.compress_depth as usize;
         index < depth || self.nodes - 1 - index < depth
     }
 
-    /// Checks counts and nodes (tests).
+    /// Checks the counts and node invariants.
     #[cfg(test)]
-    fn check(&self, limits: &Limits) {
-        assert_eq!(self.nodes().map(Node::len).sum::<usize>(), self.len);
+    fn check(&self, limits: &QuicklistLimits) {
+        assert_eq!(self.nodes().map(QuicklistNode::len).sum::<usize>(), self.len);
         assert_eq!(self.nodes().count(), self.nodes);
         for chunk in &self.chunks {
-            assert!(!chunk.nodes.is_empty() && chunk.nodes.len() <= CHUNK_MAX);
-            assert_eq!(chunk.nodes.iter().map(Node::len).sum::<usize>(), chunk.len);
+            assert!(!chunk.nodes.is_empty() && chunk.nodes.len() <= MAX_CHUNK_NODES);
+            assert_eq!(chunk.nodes.iter().map(QuicklistNode::len).sum::<usize>(), chunk.len);
         }
         let depth = limits.compress_depth as usize;
         for (i, node) in self.nodes().enumerate() {
@@ -563,46 +578,47 @@ impl Quicklist {
             let bytes = node.contents(&mut scratch);
             assert!(node.is_plain() || (listpack::is_valid(bytes) && listpack::len(bytes) == node.len()));
             let edge = i < depth || self.nodes - 1 - i < depth;
-            assert!(node.lzf().is_none() || !edge, "nodes at the ends are unpacked");
+            assert!(node.lzf().is_none() || !edge, "nodes near the ends must be uncompressed");
         }
     }
 }
 
 impl Chunk {
-    /// Cuts the second half off.
+    /// Splits off the second half of a full chunk.
     fn split(&mut self) -> Chunk {
-        let nodes = self.nodes.split_off(CHUNK_MAX / 2);
-        let len = nodes.iter().map(Node::len).sum();
+        let nodes = self.nodes.split_off(MAX_CHUNK_NODES / 2);
+        let len = nodes.iter().map(QuicklistNode::len).sum();
         self.len -= len;
         Chunk { nodes, len }
     }
 }
 
-/// In which of some counts the item of this index is, and its index there.
+/// Treats `counts` as the sizes of consecutive groups. Returns the group that contains `index` and the index
+/// within that group.
 #[inline]
-fn find(counts: impl Iterator<Item = usize>, mut index: usize) -> (usize, usize) {
+fn find_group(counts: impl Iterator<Item = usize>, mut index: usize) -> (usize, usize) {
     for (i, count) in counts.enumerate() {
         if index < count {
             return (i, index);
         }
         index -= count;
     }
-    unreachable!("the index is below the sum of the counts")
+    unreachable!("index must be below the sum of the counts")
 }
 
-/// Shows the elements of a node from an index on; false when `each` has said false.
+/// Visits the elements of a node from `index` in `direction`. Returns false if `each` returned false.
 #[inline]
-fn walk_node(
-    node: &Node,
+fn visit_node(
+    node: &QuicklistNode,
     bytes: &[u8],
     index: usize,
     direction: Direction,
-    each: &mut impl FnMut(Value<'_>) -> bool,
+    each: &mut impl FnMut(ListpackValue<'_>) -> bool,
 ) -> bool {
     if node.is_plain() {
-        return each(Value::new(bytes));
+        return each(ListpackValue::new(bytes));
     }
-    let at = listpack::seek(bytes, index).expect("the index is in the node");
+    let at = listpack::seek(bytes, index).expect("index must be in the node");
     match direction {
         Direction::Forward => listpack::iter_between(bytes, at, listpack::end(bytes)).all(each),
         Direction::Backward => {
@@ -612,11 +628,11 @@ fn walk_node(
     }
 }
 
-/// Offsets of the elements of a node that equal `element`.
-fn matches_in(node: &Node, bytes: &[u8], element: &[u8]) -> Vec<usize> {
+/// Returns the offsets of the elements in a node that equal `element`.
+fn matches_in(node: &QuicklistNode, bytes: &[u8], element: &[u8]) -> Vec<usize> {
     if node.is_plain() {
         return if bytes == element { vec![0] } else { vec![] };
     }
-    let wanted = Value::new(element);
-    listpack::offsets(bytes).filter(|at| listpack::get(bytes, *at) == wanted).collect()
+    let needle = ListpackValue::new(element);
+    listpack::offsets(bytes).filter(|at| listpack::get(bytes, *at) == needle).collect()
 }

@@ -1,47 +1,48 @@
-//! A node of a long list: a listpack, or one element too big to share one (plain), perhaps compressed; and
-//! the limits that say how big nodes become. Knows nothing of the nodes beside it.
+//! A quicklist node and the limits on its size. A node holds either a listpack or one large element (a
+//! *plain* node), and may be compressed.
 //!
-//! The block of a listpack may be bigger than the listpack and have room on either side of it, so that pushes
-//! and pops at both ends move a few bytes only. A block is never bigger than the allocator's size class.
+//! The allocation of a listpack can have spare space on either side, so that a push or pop at either end
+//! moves only a few bytes. Growth rounds the allocation up only to the allocator's size class.
 
 use super::super::buffer::Buffer;
-use super::super::listpack::{self, Value};
-use super::super::relocate::relocate_slice;
+use super::super::listpack::{self, ListpackValue};
+use super::super::relocate::defrag_slice;
 use super::super::size_class;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 use crate::util::lzf;
 
-/// Size limits of listpacks for the negative values of `fill`, in bytes.
+/// Listpack size limits in bytes for `fill` values -1 to -5.
 const SIZE_CLASSES: [usize; 5] = [4096, 8192, 16384, 32768, 65536];
-/// Where the number of elements is limited, listpacks are at most this big, in bytes.
-const SIZE_MAX: usize = 8192;
-/// What an element may cost beyond its bytes, as estimated before it is added.
+/// Listpack size limit in bytes when `fill` limits the element count (`SIZE_SAFETY_LIMIT` in Redis).
+const SIZE_SAFETY_LIMIT: usize = 8192;
+/// Estimated encoding overhead of an element in bytes, used to check whether it fits.
 const ELEMENT_OVERHEAD: usize = 8;
-/// Smaller nodes are not compressed, and compressing has to save a little.
-const COMPRESS_MIN: usize = 48;
-const COMPRESS_GAIN_MIN: usize = 8;
-/// Compressed data begins with the length of what was compressed.
-const RAW_LEN: usize = size_of::<u32>();
+/// Smaller nodes are not compressed. Compression must also save `MIN_COMPRESS_GAIN` bytes.
+const MIN_COMPRESS_BYTES: usize = 48;
+const MIN_COMPRESS_GAIN: usize = 8;
+/// Size of the uncompressed length that precedes compressed data.
+const RAW_LEN_BYTES: usize = size_of::<u32>();
 
-/// How big the nodes of a list become and which of them are compressed.
+/// Settings that control the size and compression of quicklist nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Over 0: elements of a node. Under 0: its size, -1 to -5 for 4 KiB to 64 KiB.
+pub struct QuicklistLimits {
+    /// `list-max-listpack-size`. Positive: maximum elements per node. -1 to -5: maximum size, 4 KiB to 64
+    /// KiB.
     pub fill: i32,
-    /// Nodes at each end that are not compressed; 0: none is compressed.
+    /// `list-compress-depth`: uncompressed nodes at each end. 0 disables compression.
     pub compress_depth: u32,
-    /// Elements from this length on are kept plain; 0: those that exceed a node alone.
-    pub plain_from: usize,
+    /// Elements of at least this length get a plain node. With 0, only elements above the node size limit do.
+    pub plain_threshold: usize,
 }
 
-impl Default for Limits {
+impl Default for QuicklistLimits {
     fn default() -> Self {
-        Limits { fill: -2, compress_depth: 0, plain_from: 0 }
+        QuicklistLimits { fill: -2, compress_depth: 0, plain_threshold: 0 }
     }
 }
 
-impl Limits {
-    /// The limits as sizes: bytes and elements of one node.
+impl QuicklistLimits {
+    /// Returns the maximum bytes and elements per node. The unlimited one is `usize::MAX`.
     pub fn sizes(&self) -> (usize, usize) {
         match usize::try_from(self.fill) {
             Ok(count) => (usize::MAX, count.max(1)),
@@ -52,124 +53,124 @@ impl Limits {
         }
     }
 
-    /// Whether a listpack of this size is too big for one node.
-    pub fn exceeded(&self, bytes: usize, count: usize) -> bool {
+    /// Returns true if a listpack with this size and element count is too large for one node.
+    pub fn is_exceeded_by(&self, bytes: usize, count: usize) -> bool {
         match self.sizes() {
-            (usize::MAX, most) => bytes > SIZE_MAX || count > most,
-            (most, _) => bytes > most,
+            (usize::MAX, max) => bytes > SIZE_SAFETY_LIMIT || count > max,
+            (max, _) => bytes > max,
         }
     }
 
-    /// Whether an element gets a node of its own.
+    /// Returns true if an element of this length needs a plain node.
     pub fn is_large(&self, len: usize) -> bool {
-        match (self.plain_from, self.sizes()) {
-            (0, (usize::MAX, _)) => len > SIZE_MAX,
-            (0, (most, _)) => len > most,
-            (from, _) => len >= from,
+        match (self.plain_threshold, self.sizes()) {
+            (0, (usize::MAX, _)) => len > SIZE_SAFETY_LIMIT,
+            (0, (max, _)) => len > max,
+            (threshold, _) => len >= threshold,
         }
     }
 }
 
-/// What the data of a node are.
+/// The contents of a node: a listpack or a single element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum Container {
     Listpack,
     Plain,
 }
 
-/// One node.
+/// A quicklist node: a listpack or a single large element, optionally compressed with LZF.
 #[derive(Clone, Debug)]
-pub struct Node {
-    /// The element, the compressed data, or the block in which the listpack lies.
+pub struct QuicklistNode {
+    /// The plain element, the compressed data, or the allocation that contains the listpack.
     data: Box<[u8]>,
     pub(super) count: u32,
-    /// Where in the block the listpack begins. It ends where its own head says.
+    /// Offset of the listpack in `data`. The listpack header determines where it ends.
     start: u16,
-    form: Form,
+    container: Container,
     compressed: bool,
 }
 
-impl Node {
-    /// A node of a listpack that is not empty.
-    pub(super) fn packed(listpack: Box<[u8]>) -> Node {
+impl QuicklistNode {
+    /// Creates a node from a non-empty listpack.
+    pub(super) fn from_listpack(listpack: Box<[u8]>) -> QuicklistNode {
         let count = listpack::len(&listpack) as u32;
-        Node { count, ..Node::with(listpack, Form::Listpack) }
+        QuicklistNode { count, ..QuicklistNode::from_data(listpack, Container::Listpack) }
     }
 
-    fn with(data: Box<[u8]>, form: Form) -> Node {
-        Node { data, count: 1, start: 0, form, compressed: false }
+    fn from_data(data: Box<[u8]>, container: Container) -> QuicklistNode {
+        QuicklistNode { data, count: 1, start: 0, container, compressed: false }
     }
 
-    /// A node for one element.
-    pub(super) fn of(element: &[u8], limits: &Limits) -> Node {
+    /// Creates a listpack or plain node for one element, depending on its size.
+    pub(super) fn from_element(element: &[u8], limits: &QuicklistLimits) -> QuicklistNode {
         if limits.is_large(element.len()) {
-            Node::plain(element)
+            QuicklistNode::plain(element)
         } else {
-            Node::packed(listpack::from_values([Value::new(element)]).into_boxed_slice())
+            QuicklistNode::from_listpack(
+                listpack::from_values([ListpackValue::new(element)]).into_boxed_slice(),
+            )
         }
     }
 
-    /// A node of one big element.
-    pub(super) fn plain(element: &[u8]) -> Node {
-        Node::with(element.into(), Form::Plain)
+    /// Creates a plain node.
+    pub(super) fn plain(element: &[u8]) -> QuicklistNode {
+        QuicklistNode::from_data(element.into(), Container::Plain)
     }
 
-    /// Number of elements.
     pub fn len(&self) -> usize {
         self.count as usize
     }
 
-    /// Whether there are none; never in a list.
+    /// Returns true if the node has no elements, which never happens within a list.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether the data are one element, not a listpack.
+    /// Returns true if the node holds a single element instead of a listpack.
     pub fn is_plain(&self) -> bool {
-        self.form == Form::Plain
+        self.container == Container::Plain
     }
 
-    /// The LZF data and the length of what they stand for, if the node is compressed.
+    /// Returns the LZF data and the uncompressed length, or `None` if the node is not compressed.
     pub fn lzf(&self) -> Option<(&[u8], usize)> {
-        let (len, data) = self.data.split_first_chunk::<RAW_LEN>().filter(|_| self.compressed)?;
+        let (len, data) = self.data.split_first_chunk::<RAW_LEN_BYTES>().filter(|_| self.compressed)?;
         Some((data, u32::from_le_bytes(*len) as usize))
     }
 
-    /// The listpack or element; a compressed one is unpacked into `scratch`.
+    /// Returns the listpack or plain element, decompressing it into `scratch` if necessary.
     #[inline]
     pub fn contents<'a>(&'a self, scratch: &'a mut Vec<u8>) -> &'a [u8] {
         match self.lzf() {
-            None => self.unpacked(),
+            None => self.uncompressed(),
             Some((data, len)) => {
-                lzf::decompress_into(data, len, scratch).expect("what was compressed can be unpacked");
+                lzf::decompress_into(data, len, scratch).expect("compressed node must hold valid LZF data");
                 scratch
             }
         }
     }
 
-    /// The node as a listpack, to be changed; it stays unpacked.
+    /// Decompresses a listpack node and returns it for modification as a [`Buffer`].
     #[inline]
-    pub(super) fn listpack(&mut self) -> &mut Node {
-        assert!(self.form == Form::Listpack, "the node is a listpack");
-        self.unpack();
+    pub(super) fn listpack_mut(&mut self) -> &mut QuicklistNode {
+        assert!(self.container == Container::Listpack, "node must be a listpack");
+        self.decompress();
         self
     }
 
-    /// The listpack or element of a node that is not compressed.
+    /// Returns the listpack or plain element of an uncompressed node.
     #[inline]
-    fn unpacked(&self) -> &[u8] {
+    fn uncompressed(&self) -> &[u8] {
         debug_assert!(!self.compressed);
-        match self.form {
-            Form::Plain => &self.data,
-            Form::Listpack => {
+        match self.container {
+            Container::Plain => &self.data,
+            Container::Listpack => {
                 let listpack = &self.data[usize::from(self.start)..];
                 &listpack[..listpack::total_bytes(listpack)]
             }
         }
     }
 
-    /// Undoes compression.
-    pub(super) fn unpack(&mut self) {
+    pub(super) fn decompress(&mut self) {
         if self.compressed {
             let mut raw = Vec::new();
             self.contents(&mut raw);
@@ -179,57 +180,61 @@ impl Node {
         }
     }
 
-    /// Compresses the node if that is worth it.
-    pub(super) fn pack(&mut self) {
+    /// Compresses the node if that saves enough space.
+    pub(super) fn compress(&mut self) {
         if self.compressed {
             return;
         }
-        let raw = self.unpacked();
-        let Some(len) = u32::try_from(raw.len()).ok().filter(|_| raw.len() >= COMPRESS_MIN) else { return };
-        if let Some(small) = lzf::compress(raw, raw.len() - COMPRESS_GAIN_MIN - RAW_LEN) {
+        let raw = self.uncompressed();
+        let Some(len) = u32::try_from(raw.len()).ok().filter(|_| raw.len() >= MIN_COMPRESS_BYTES) else {
+            return;
+        };
+        if let Some(small) = lzf::compress(raw, raw.len() - MIN_COMPRESS_GAIN - RAW_LEN_BYTES) {
             self.data = [&len.to_le_bytes()[..], &small].concat().into_boxed_slice();
             self.compressed = true;
         }
     }
 
-    /// Whether the element fits into this node's listpack.
-    pub(super) fn has_room(&self, element: usize, limits: &Limits) -> bool {
-        self.form == Form::Listpack
+    /// Returns true if an element of `element` bytes fits in this node's listpack.
+    pub(super) fn can_fit(&self, element: usize, limits: &QuicklistLimits) -> bool {
+        self.container == Container::Listpack
             && !limits.is_large(element)
-            && !limits.exceeded(self.raw_len() + element + ELEMENT_OVERHEAD, self.len() + 1)
+            && !limits.is_exceeded_by(self.raw_len() + element + ELEMENT_OVERHEAD, self.len() + 1)
     }
 
-    /// Whether another node's listpack fits in behind this one's.
-    pub(super) fn can_merge(&self, other: &Node, limits: &Limits) -> bool {
-        self.form == Form::Listpack
-            && other.form == Form::Listpack
-            && !limits
-                .exceeded(self.raw_len() + other.raw_len() - listpack::EMPTY.len(), self.len() + other.len())
+    /// Returns true if both nodes are listpacks that fit in one node together.
+    pub(super) fn can_merge(&self, other: &QuicklistNode, limits: &QuicklistLimits) -> bool {
+        self.container == Container::Listpack
+            && other.container == Container::Listpack
+            && !limits.is_exceeded_by(
+                self.raw_len() + other.raw_len() - listpack::EMPTY.len(),
+                self.len() + other.len(),
+            )
     }
 
-    /// Bytes before compression.
+    /// Returns the uncompressed size in bytes.
     pub(super) fn raw_len(&self) -> usize {
-        self.lzf().map_or_else(|| self.unpacked().len(), |(_, len)| len)
+        self.lzf().map_or_else(|| self.uncompressed().len(), |(_, len)| len)
     }
 
-    /// Moves the block for active defragmentation.
-    pub(super) fn relocate_data(&mut self, mover: &mut Mover) {
-        relocate_slice(&mut self.data, mover);
+    /// Moves the allocation for active defragmentation.
+    pub(super) fn defrag(&mut self, defragger: &mut Defragger) {
+        defrag_slice(&mut self.data, defragger);
     }
 
-    /// Bytes the allocator spends on the data.
+    /// Returns the size of the allocation in bytes.
     pub(super) fn allocated_bytes(&self) -> usize {
         size_class(self.data.len())
     }
 }
 
-const _: () = assert!(size_of::<Node>() == 24);
+const _: () = assert!(size_of::<QuicklistNode>() == 24);
 
-/// A node that is a listpack and not compressed.
-impl Buffer for Node {
+/// Valid only for an uncompressed listpack node.
+impl Buffer for QuicklistNode {
     #[inline]
     fn bytes(&self) -> &[u8] {
-        self.unpacked()
+        self.uncompressed()
     }
 
     #[inline]
@@ -241,12 +246,12 @@ impl Buffer for Node {
 
     #[inline]
     fn splice(&mut self, at: usize, removed: usize, inserted: usize) -> &mut [u8] {
-        let (start, old, tail) = (usize::from(self.start), self.unpacked().len(), at + removed);
+        let (start, old, tail) = (usize::from(self.start), self.uncompressed().len(), at + removed);
         let new = old + inserted - removed;
-        let too_big = self.data.len() > SPARE_MIN && new < self.data.len() / 4 * 3;
-        // The shorter side moves.
+        let too_big = self.data.len() > MIN_SHRINK_BYTES && new < self.data.len() / 4 * 3;
+        // Move the shorter side.
         let moved = (start + removed).checked_sub(inserted).and_then(|start| u16::try_from(start).ok());
-        let from = match moved.filter(|_| at < old - tail && !too_big) {
+        let offset = match moved.filter(|_| at < old - tail && !too_big) {
             Some(moved) => {
                 self.data.copy_within(start..start + at, usize::from(moved));
                 self.start = moved;
@@ -256,29 +261,29 @@ impl Buffer for Node {
                 self.data.copy_within(start + tail..start + old, start + at + inserted);
                 start
             }
-            None => self.relocate(at, removed, inserted, old),
+            None => self.reallocate(at, removed, inserted, old),
         };
-        &mut self.data[from..from + new]
+        &mut self.data[offset..offset + new]
     }
 }
 
-/// Blocks up to this size, in bytes, are kept however little is in them: a list that is filled and emptied in
-/// turn is not to ask the allocator each time.
-const SPARE_MIN: usize = 512;
+/// Allocations up to this many bytes are never shrunk, so that a list that is repeatedly filled and emptied
+/// does not call the allocator each time.
+const MIN_SHRINK_BYTES: usize = 512;
 
-impl Node {
-    /// Lays the listpack out anew with a gap in it and gives its place in the block: what room the size class
-    /// leaves is on the side at which the change is.
-    fn relocate(&mut self, at: usize, removed: usize, inserted: usize, old: usize) -> usize {
+impl QuicklistNode {
+    /// Copies the listpack to a new allocation, leaving a gap of `inserted` bytes, and returns its start
+    /// offset. The spare space of the size class is put on the side nearer to the change.
+    fn reallocate(&mut self, at: usize, removed: usize, inserted: usize, old: usize) -> usize {
         let new = old + inserted - removed;
         let mut block = vec![0; size_class(new)].into_boxed_slice();
         let front = at < old - (at + removed);
         let start = if front { (block.len() - new).min(usize::from(u16::MAX)) } else { 0 };
-        let bytes = self.unpacked();
+        let bytes = self.uncompressed();
         block[start..start + at].copy_from_slice(&bytes[..at]);
         block[start + at + inserted..start + new].copy_from_slice(&bytes[at + removed..]);
         self.data = block;
-        self.start = u16::try_from(start).expect("limited above");
+        self.start = u16::try_from(start).expect("start was clamped to u16");
         start
     }
 }

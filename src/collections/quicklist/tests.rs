@@ -1,19 +1,19 @@
-//! Long lists against deques of strings, with small nodes and every kind of limit.
+//! Tests of quicklists against a `VecDeque` model, with small nodes and every kind of limit.
 
 use super::*;
 use crate::collections::testing::Random;
-use crate::sys::defrag::{Mover, Select};
+use crate::sys::defrag::{DefragSelection, Defragger};
 
 fn all(list: &Quicklist) -> Vec<Vec<u8>> {
     let mut found = vec![];
-    list.walk(0, Direction::Forward, &mut |value| {
+    list.visit_from(0, Direction::Forward, &mut |value| {
         found.push(value.to_vec());
         true
     });
     found
 }
 
-fn some_element(random: &mut Random) -> Vec<u8> {
+fn random_element(random: &mut Random) -> Vec<u8> {
     match random.below(40) {
         0 => vec![b'p'; 9_000],
         1 => vec![b'q'; 4_097],
@@ -23,17 +23,17 @@ fn some_element(random: &mut Random) -> Vec<u8> {
     }
 }
 
-fn step(random: &mut Random, list: &mut Quicklist, model: &mut VecDeque<Vec<u8>>, limits: &Limits) {
+fn step(random: &mut Random, list: &mut Quicklist, model: &mut VecDeque<Vec<u8>>, limits: &QuicklistLimits) {
     let index = random.below(model.len() as u64 + 1) as usize;
-    let element = some_element(random);
+    let element = random_element(random);
     let growing = model.len() < 1_500;
     match random.below(12) {
         0..3 if growing => {
-            list.push(End::Front, &element, limits);
+            list.push(ListEnd::Front, &element, limits);
             model.push_front(element);
         }
         3..6 if growing => {
-            list.push(End::Back, &element, limits);
+            list.push(ListEnd::Back, &element, limits);
             model.push_back(element);
         }
         6..8 => {
@@ -55,28 +55,28 @@ fn step(random: &mut Random, list: &mut Quicklist, model: &mut VecDeque<Vec<u8>>
             let backward = random.below(2) == 0;
             let direction = if backward { Direction::Backward } else { Direction::Forward };
             let removed = list.remove_equal(&element, max, direction, limits);
-            let mut places: Vec<_> = (0..model.len()).filter(|i| model[*i] == element).collect();
+            let mut indexes: Vec<_> = (0..model.len()).filter(|i| model[*i] == element).collect();
             if backward {
-                places.reverse();
+                indexes.reverse();
             }
-            places.truncate(max);
-            assert_eq!(removed, places.len());
-            places.sort_unstable();
-            places.iter().rev().for_each(|i| drop(model.remove(*i)));
+            indexes.truncate(max);
+            assert_eq!(removed, indexes.len());
+            indexes.sort_unstable();
+            indexes.iter().rev().for_each(|i| drop(model.remove(*i)));
         }
         _ => {
             let mut scratch = vec![];
-            assert_eq!(list.get(index, &mut scratch).map(Value::to_vec), model.get(index).cloned());
+            assert_eq!(list.get(index, &mut scratch).map(ListpackValue::to_vec), model.get(index).cloned());
         }
     }
 }
 
-fn run(random: &mut Random, limits: Limits, steps: usize) {
+fn run(random: &mut Random, limits: QuicklistLimits, steps: usize) {
     let (mut list, mut model) = (Quicklist::new(), VecDeque::new());
-    let (mut mover, mut cursor) = (Mover::new(Select::Everything), 0);
+    let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), 0);
     for round in 0..steps {
-        // A walk of moves goes on between the operations, as active defragmentation does.
-        cursor = list.relocate_some(cursor, &mut mover).unwrap_or(0);
+        // Interleave defrag steps with the operations, as the server does.
+        cursor = list.defrag_step(cursor, &mut defragger).unwrap_or(0);
         step(random, &mut list, &mut model, &limits);
         assert_eq!(list.len(), model.len());
         if round % 101 == 0 {
@@ -85,40 +85,40 @@ fn run(random: &mut Random, limits: Limits, steps: usize) {
             let from = random.below(model.len() as u64 + 1) as usize;
             let mut left = 40;
             let mut seen = vec![];
-            list.walk(from, Direction::Backward, &mut |value| {
+            list.visit_from(from, Direction::Backward, &mut |value| {
                 seen.push(value.to_vec());
                 left -= 1;
                 left > 0
             });
-            let wanted = model.iter().take(if from < model.len() { from + 1 } else { 0 }).rev().take(40);
-            assert!(seen.iter().eq(wanted));
+            let expected = model.iter().take(if from < model.len() { from + 1 } else { 0 }).rev().take(40);
+            assert!(seen.iter().eq(expected));
         }
     }
     let mut copy = list.clone();
-    copy.settle_all(&Limits { compress_depth: 3, ..limits });
-    copy.check(&Limits { compress_depth: 3, ..limits });
+    copy.recompress_all(&QuicklistLimits { compress_depth: 3, ..limits });
+    copy.check(&QuicklistLimits { compress_depth: 3, ..limits });
     assert_eq!(model, all(&copy));
     list.remove_range(0, usize::MAX, &limits);
     assert!(list.is_empty() && list.node_count() == 0);
 }
 
 #[test]
-fn agrees_with_a_deque() {
+fn random_operations_match_vec_deque() {
     let mut random = Random::from_env();
     let steps = if cfg!(miri) { 60 } else { 6_000 };
     for fill in [-2, -1, 3, 1, 40, 0, -5] {
         for (compress_depth, plain_from) in [(0, 0), (1, 0), (2, 20), (1, 1)] {
-            run(&mut random, Limits { fill, compress_depth, plain_from }, steps);
+            run(&mut random, QuicklistLimits { fill, compress_depth, plain_threshold: plain_from }, steps);
         }
     }
 }
 
 #[test]
 fn inner_nodes_are_compressed() {
-    let limits = Limits { fill: -1, compress_depth: 1, plain_from: 0 };
+    let limits = QuicklistLimits { fill: -1, compress_depth: 1, plain_threshold: 0 };
     let mut list = Quicklist::new();
     for i in 0..5_000 {
-        list.push(End::Back, format!("some text that is much the same {i}").as_bytes(), &limits);
+        list.push(ListEnd::Back, format!("some text that is much the same {i}").as_bytes(), &limits);
     }
     list.check(&limits);
     assert_eq!(list.nodes().filter(|node| node.lzf().is_some()).count(), list.node_count() - 2);
@@ -126,22 +126,26 @@ fn inner_nodes_are_compressed() {
 }
 
 #[test]
-fn integers_are_integers_in_plain_nodes_too() {
-    let limits = Limits { plain_from: 1, ..Limits::default() };
+fn plain_nodes_decode_integers() {
+    let limits = QuicklistLimits { plain_threshold: 1, ..QuicklistLimits::default() };
     let mut list = Quicklist::new();
-    list.push(End::Back, b"9", &limits);
-    assert!(list.nodes().all(Node::is_plain));
-    assert_eq!(list.get(0, &mut Vec::new()), Some(Value::Int(9)));
-    list.walk(0, Direction::Forward, &mut |value| value == Value::Int(9) || panic!("{value:?}"));
+    list.push(ListEnd::Back, b"9", &limits);
+    assert!(list.nodes().all(QuicklistNode::is_plain));
+    assert_eq!(list.get(0, &mut Vec::new()), Some(ListpackValue::Int(9)));
+    list.visit_from(0, Direction::Forward, &mut |value| {
+        value == ListpackValue::Int(9) || panic!("{value:?}")
+    });
 }
 
 #[test]
-fn limits_are_those_of_the_options() {
-    let sizes = |fill| Limits { fill, ..Limits::default() }.sizes();
+fn limits_follow_list_max_listpack_size() {
+    let sizes = |fill| QuicklistLimits { fill, ..QuicklistLimits::default() }.sizes();
     assert_eq!(sizes(-2), (8192, usize::MAX));
     assert_eq!(sizes(-9), (65536, usize::MAX));
     assert_eq!(sizes(0), (usize::MAX, 1));
-    let limits = Limits { fill: 5, ..Limits::default() };
-    assert!(limits.exceeded(8193, 2) && limits.exceeded(100, 6) && !limits.exceeded(8192, 5));
+    let limits = QuicklistLimits { fill: 5, ..QuicklistLimits::default() };
+    assert!(
+        limits.is_exceeded_by(8193, 2) && limits.is_exceeded_by(100, 6) && !limits.is_exceeded_by(8192, 5)
+    );
     assert!(limits.is_large(8193) && !limits.is_large(8192));
 }

@@ -1,4 +1,5 @@
-//! A measurement, run by hand: `cargo test --release --lib -- --ignored --nocapture bench_sorted`
+//! Manual microbenchmark of the sorted set:
+//! `cargo test --release --lib -- --ignored --nocapture bench_sorted`
 
 use super::*;
 use crate::collections::testing::Random;
@@ -12,20 +13,20 @@ fn member(number: u64) -> [u8; 16] {
     bytes
 }
 
-fn time(what: &str, count: u64, work: impl FnOnce()) {
+fn time(label: &str, count: u64, work: impl FnOnce()) {
     let start = Moment::now();
     work();
-    println!("  {what}: {:.0} ns", start.elapsed().as_nanos() as f64 / count as f64);
+    println!("  {label}: {:.0} ns", start.elapsed().as_nanos() as f64 / count as f64);
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual benchmark"]
 fn bench_sorted() {
     const COUNT: u64 = 1_000_000;
     type Score = fn(&mut Random, u64) -> f64;
     let kinds: [(&str, Score); 3] = [
         ("random scores", |random, _| random.below(1 << 40) as f64),
-        ("times in ms", |random, _| 1.7e12 + random.below(86_400_000) as f64),
+        ("millisecond timestamps", |random, _| 1.7e12 + random.below(86_400_000) as f64),
         ("ascending scores", |_, i| i as f64),
     ];
     for (name, score) in kinds {
@@ -41,25 +42,25 @@ fn bench_sorted() {
         let members: usize = set.members().iter().map(|member| member.allocated_bytes()).sum();
         let per = |bytes: usize| bytes as f64 / COUNT as f64;
         println!(
-            "  bytes a member: {:.1} (block {:.1}, table {:.1}, tree {:.1})",
+            "  bytes per member: {:.1} (allocation {:.1}, table {:.1}, tree {:.1})",
             per(members + set.memory_bytes()),
             per(members),
             per(set.members.memory_bytes()),
             per(set.tree.memory_bytes())
         );
-        let draw: Vec<_> = (0..COUNT).map(|_| member(random.below(COUNT))).collect();
+        let sampled: Vec<_> = (0..COUNT).map(|_| member(random.below(COUNT))).collect();
         time("rank", COUNT, || {
-            draw.iter().for_each(|bytes| {
+            sampled.iter().for_each(|bytes| {
                 black_box(set.rank(hash_bytes(bytes), bytes));
             });
         });
         time("rescore", COUNT, || {
-            for (i, bytes) in draw.iter().enumerate() {
+            for (i, bytes) in sampled.iter().enumerate() {
                 let score = score(&mut random, i as u64);
                 set.insert(hash_bytes(bytes), bytes, score);
             }
         });
-        time("range of 100, each", COUNT, || {
+        time("range of 100, per member", COUNT, || {
             for _ in 0..COUNT / 100 {
                 let start = random.below(COUNT - 100) as usize;
                 black_box(

@@ -1,34 +1,35 @@
-//! A member of a big sorted set: score and bytes in one block, owned by the table of members (`Member`) and
-//! named by the tree (`Link`). Knows nothing of order.
+//! A member of a large sorted set: score and bytes in one allocation. The hash table owns it through
+//! [`ScoredMember`], and the tree refers to it through [`MemberPtr`].
 
-use super::super::dict::Slot;
-use super::super::element::{counted_size, read_counted, write_counted};
+use super::super::dict::DictElement;
+use super::super::element::{prefixed_size, read_prefixed, write_prefixed};
 use super::super::size_class;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::mem::ManuallyDrop;
 use std::ptr::NonNull;
 
-const SCORE: usize = size_of::<f64>();
+const SCORE_BYTES: usize = size_of::<f64>();
 
-/// A score and the bytes it belongs to; the owning handle.
+/// An owning handle to a sorted set member and its score.
 #[repr(transparent)]
-pub struct Member {
-    link: Link,
+pub struct ScoredMember {
+    link: MemberPtr,
 }
 
-/// The address of a member that the table owns.
+/// A non-owning pointer to a member that the hash table owns.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Link(NonNull<u8>);
+pub(super) struct MemberPtr(NonNull<u8>);
 
 // SAFETY: a member owns its block, like a box of bytes.
-unsafe impl Send for Member {}
+unsafe impl Send for ScoredMember {}
 // SAFETY: a shared member is only read.
-unsafe impl Sync for Member {}
+unsafe impl Sync for ScoredMember {}
 
-// SAFETY: transparent around the pointer; blocks are aligned to 8; the bytes never change.
-unsafe impl Slot for Member {
+// SAFETY: the type is a transparent wrapper around the pointer, blocks are aligned to 8, and the bytes never
+// change.
+unsafe impl DictElement for ScoredMember {
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
         ManuallyDrop::new(self).link.0
@@ -36,7 +37,7 @@ unsafe impl Slot for Member {
 
     #[inline(always)]
     unsafe fn from_ptr(address: NonNull<u8>) -> Self {
-        Member { link: Link(address) }
+        ScoredMember { link: MemberPtr(address) }
     }
 
     #[inline(always)]
@@ -45,82 +46,81 @@ unsafe impl Slot for Member {
     }
 }
 
-impl Member {
+impl ScoredMember {
     pub(super) fn new(bytes: &[u8], score: f64) -> Self {
         let layout = layout_of(bytes.len());
-        // SAFETY: the layout has room for a score at least.
+        // SAFETY: the layout includes the score, so its size is nonzero.
         let block = unsafe { alloc(layout) };
         let Some(block) = NonNull::new(block) else { handle_alloc_error(layout) };
-        // SAFETY: the block was made for a score and a counted string.
+        // SAFETY: the block was sized and aligned for a score followed by this length-prefixed string.
         unsafe {
             block.cast().write(score);
-            write_counted(block.add(SCORE), bytes);
+            write_prefixed(block.add(SCORE_BYTES), bytes);
         }
-        Member { link: Link(block) }
+        ScoredMember { link: MemberPtr(block) }
     }
 
-    /// The bytes.
     #[inline(always)]
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self`.
         unsafe { self.link.bytes() }
     }
 
-    /// The score.
     #[inline(always)]
     pub fn score(&self) -> f64 {
         // SAFETY: the block lives as long as `self`; scores change only through `&mut self`.
         unsafe { self.link.score() }
     }
 
-    /// Bytes the allocator spends on it.
+    /// Returns the size of the allocation in bytes.
     pub fn allocated_bytes(&self) -> usize {
         size_class(layout_of(self.bytes().len()).size())
     }
 
     pub(super) fn set_score(&mut self, score: f64) {
-        // SAFETY: the block begins with the score and is ours alone.
+        // SAFETY: the block starts with the score, and the member is mutably borrowed.
         unsafe { self.link.0.cast().write(score) }
     }
 
-    /// Moves the block for active defragmentation. The tree's links to it have to be replaced.
-    pub(super) fn relocate(&mut self, mover: &mut Mover) {
+    /// Moves the allocation for active defragmentation. The caller must update the tree's links to it.
+    pub(super) fn defrag(&mut self, defragger: &mut Defragger) {
         let layout = layout_of(self.bytes().len());
-        // SAFETY: the block has this layout; besides this handle only the tree has its address, and the
-        // caller replaces it there.
-        if let Some(block) = unsafe { mover.moved(self.link.0, layout) } {
-            self.link = Link(block);
+        // SAFETY: the block has this layout. Apart from this handle, only the tree holds its address, and the
+        // caller updates the tree.
+        if let Some(block) = unsafe { defragger.maybe_move(self.link.0, layout) } {
+            self.link = MemberPtr(block);
         }
     }
 
-    pub(super) fn link(&self) -> Link {
+    pub(super) fn link(&self) -> MemberPtr {
         self.link
     }
 }
 
-impl Drop for Member {
+impl Drop for ScoredMember {
     fn drop(&mut self) {
         let layout = layout_of(self.bytes().len());
-        // SAFETY: the block was allocated with this layout, and this is the end of its only owner.
+        // SAFETY: the block was allocated with this layout, and its only owner is being dropped.
         unsafe { dealloc(self.link.0.as_ptr(), layout) }
     }
 }
 
-impl Link {
+impl MemberPtr {
     /// # Safety
-    /// The member is alive.
+    /// The member must be alive.
     #[inline(always)]
     pub(super) unsafe fn score(self) -> f64 {
-        // SAFETY: a block begins with the score.
+        // SAFETY: the caller guarantees a live block, which starts with the score.
         unsafe { self.0.cast().read() }
     }
 
     /// # Safety
-    /// The member is alive for `'a`.
+    /// The member must stay alive for `'a`.
     #[inline(always)]
     pub(super) unsafe fn bytes<'a>(self) -> &'a [u8] {
-        // SAFETY: a counted string follows the score; it never changes.
-        unsafe { read_counted(self.0.add(SCORE)) }
+        // SAFETY: the caller guarantees a live block. A length-prefixed string follows the score and never
+        // changes.
+        unsafe { read_prefixed(self.0.add(SCORE_BYTES)) }
     }
 
     pub(super) fn address(self) -> *const u8 {
@@ -129,5 +129,5 @@ impl Link {
 }
 
 fn layout_of(len: usize) -> Layout {
-    Layout::from_size_align(SCORE + counted_size(len), 8).expect("a member fits the address space")
+    Layout::from_size_align(SCORE_BYTES + prefixed_size(len), 8).expect("member size overflow")
 }

@@ -1,10 +1,11 @@
-//! The big sorted set: members with scores, found by their bytes in O(1) and by score, bytes or rank in
-//! O(log n). A table owns the members, one block each; a tree of links keeps them in order of score, then of
-//! bytes. Here the two are kept together, which is what makes the links safe. It knows no commands.
+//! The encoding of large sorted sets, which replaces the skiplist of Redis. Lookup by member takes O(1);
+//! lookup by score, lexicographic bound or rank takes O(log n).
 //!
-//! - `member`: the block. `node`, `tree`: the order. Ranges of any kind are ranges of ranks: a [`Cut`]
-//!   between two members is turned into the number of members before it. `relocate`: active
-//!   defragmentation.
+//! A hash table owns the members, one allocation each, and a B+ tree of non-owning links orders them by score
+//! and then by bytes. [`SortedSet`] always updates both together, which keeps the links valid.
+//!
+//! Every range query becomes a range of ranks: a [`SortedBound`] is converted to the number of members before
+//! it.
 
 mod member;
 mod node;
@@ -16,42 +17,42 @@ mod bench;
 #[cfg(test)]
 mod tests;
 
-pub use member::Member;
+pub use member::ScoredMember;
 
-use super::dict::{Dict, Ref};
+use super::dict::{Dict, DictRef};
 use super::hash::hash_bytes;
 use super::prefetch;
-use member::Link;
+use member::MemberPtr;
 use node::Leaf;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::ptr::NonNull;
-use tree::Tree;
+use tree::BTree;
 
-/// How many members ahead of an iteration are prefetched.
-const AHEAD: usize = 8;
+/// Prefetch distance of an iteration, in members.
+const PREFETCH_DISTANCE: usize = 8;
 
-/// Which side of the members that equal it a cut is on.
+/// Whether a [`SortedBound`] falls before or after the members that equal it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
-    /// They come after the cut.
+pub enum BoundSide {
+    /// Equal members come after the bound.
     Before,
-    /// They come before the cut.
+    /// Equal members come before the bound.
     After,
 }
 
-/// A place between two members.
+/// A position between two members of a sorted set, used as the start or end of a range.
 #[derive(Clone, Copy, Debug)]
-pub enum Cut<'a> {
-    /// Where a score begins or ends.
-    Score(f64, Side),
-    /// Before or after these bytes; of use where all scores are the same.
-    Lex(&'a [u8], Side),
-    /// Before the member of this score and these bytes, or where it would be.
+pub enum SortedBound<'a> {
+    /// Before or after all members with this score.
+    Score(f64, BoundSide),
+    /// Before or after the member with these bytes. Meaningful only if all scores are equal.
+    Lex(&'a [u8], BoundSide),
+    /// Just before the member with this score and these bytes, whether or not it exists.
     Member(f64, &'a [u8]),
 }
 
-/// The way of an iteration.
+/// The direction of an iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// Ascending.
@@ -60,58 +61,55 @@ pub enum Direction {
     Backward,
 }
 
-/// A sorted set. Scores are never NaN. Hashes are those of `hash_bytes`.
+/// A sorted set made of a hash table and a B+ tree. Scores are never NaN. Every `hash` argument must be
+/// `hash_bytes` of the member.
 #[derive(Default)]
 pub struct SortedSet {
-    /// Fields drop in this order; neither drop looks at the other.
-    tree: Tree,
-    members: Dict<Member>,
+    /// Dropped before `members`, although neither drop accesses the other field.
+    tree: BTree,
+    members: Dict<ScoredMember>,
 }
 
 impl SortedSet {
-    /// An empty set.
     pub fn new() -> Self {
         SortedSet::default()
     }
 
-    /// Number of members.
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether there is no member.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// The table of members, in which they can be looked for by their hash.
+    /// Returns the hash table of members, for lookups by hash.
     #[inline]
-    pub fn table(&self) -> &Dict<Member> {
+    pub fn table(&self) -> &Dict<ScoredMember> {
         &self.members
     }
 
-    /// The score of a member.
     #[inline]
     pub fn score(&self, hash: u64, bytes: &[u8]) -> Option<f64> {
         Some(self.members.get(hash, bytes)?.score())
     }
 
-    /// Makes room for so many members, if there have been none.
-    pub fn expect(&mut self, count: usize) {
-        self.members.expect(count);
+    /// Pre-sizes the hash table for `count` members if it has never been used.
+    pub fn reserve(&mut self, count: usize) {
+        self.members.reserve(count);
     }
 
-    /// Adds a member, or gives it another score; the old score if it was there.
+    /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
     pub fn insert(&mut self, hash: u64, bytes: &[u8], score: f64) -> Option<f64> {
         debug_assert!(!score.is_nan());
         let Some(mut member) = self.members.get_mut(hash, bytes) else {
-            let member = self.members.insert_new(hash, Member::new(bytes, score));
+            let member = self.members.insert_new(hash, ScoredMember::new(bytes, score));
             self.tree.insert(member.link(), score, bytes);
             return None;
         };
         let (old, link) = (member.score(), member.link());
         if old == score {
-            // The sign of a zero is kept as it was: both are the same score.
+            // 0.0 and -0.0 are the same score, so a zero keeps its original sign.
         } else if self.tree.rescore_in_place(link, bytes, old, score) {
             member.set_score(score);
         } else {
@@ -122,20 +120,21 @@ impl SortedSet {
         Some(old)
     }
 
-    /// Adds members of a file, which has them from the last to the first: none has to be searched for its
-    /// place. False if one was there already; those behind it are not added.
+    /// Adds members from an RDB file. Files list them in descending order, which allows prepending without a
+    /// tree search; any other order also works. Returns false at the first duplicate, without adding the
+    /// rest.
     pub fn load<'a>(&mut self, members: impl Iterator<Item = (&'a [u8], f64)>) -> bool {
         let (mut run, mut first) =
             (Vec::with_capacity(members.size_hint().1.unwrap_or(0)), self.tree.first());
-        let mut are_new = true;
+        let mut all_new = true;
         for (bytes, score) in members {
             let hash = hash_bytes(bytes);
-            are_new = self.members.get(hash, bytes).is_none();
-            if !are_new {
+            all_new = self.members.get(hash, bytes).is_none();
+            if !all_new {
                 break;
             }
-            let link = self.members.insert_new(hash, Member::new(bytes, score)).link();
-            // SAFETY: both are members of the table.
+            let link = self.members.insert_new(hash, ScoredMember::new(bytes, score)).link();
+            // SAFETY: both links point to members that the table owns.
             if first.is_none_or(|first| unsafe { tree::is_before(link, first) }) {
                 (first, _) = (Some(link), run.push((link, score)));
                 continue;
@@ -145,10 +144,10 @@ impl SortedSet {
             self.tree.insert(link, score, bytes);
         }
         self.tree.prepend(&run);
-        are_new
+        all_new
     }
 
-    /// Removes a member; its score if it was there.
+    /// Removes a member and returns its score.
     pub fn remove(&mut self, hash: u64, bytes: &[u8]) -> Option<f64> {
         let (score, link) = {
             let member = self.members.get(hash, bytes)?;
@@ -159,39 +158,41 @@ impl SortedSet {
         Some(score)
     }
 
-    /// The number of members before this one, and its score.
+    /// Returns the zero-based rank and the score of a member.
     pub fn rank(&self, hash: u64, bytes: &[u8]) -> Option<(usize, f64)> {
         let score = self.score(hash, bytes)?;
-        Some((self.tree.count_before(&Cut::Member(score, bytes)), score))
+        Some((self.tree.count_before(&SortedBound::Member(score, bytes)), score))
     }
 
-    /// Number of members before the cut.
-    pub fn count_before(&self, cut: Cut<'_>) -> usize {
-        self.tree.count_before(&cut)
+    /// Returns the number of members before `bound`.
+    pub fn count_before(&self, bound: SortedBound<'_>) -> usize {
+        self.tree.count_before(&bound)
     }
 
-    /// The members of these ranks (cut off at the end), in ascending or descending order.
-    pub fn range(&self, ranks: Range<usize>, direction: Direction) -> Iter<'_> {
+    /// Iterates over the members with these ranks in `direction`. The range is clamped to the length of the
+    /// set.
+    pub fn range(&self, ranks: Range<usize>, direction: Direction) -> SortedSetIter<'_> {
         let end = ranks.end.min(self.len());
-        let left = end.saturating_sub(ranks.start);
+        let remaining = end.saturating_sub(ranks.start);
         let first = match direction {
             Direction::Forward => ranks.start,
             Direction::Backward => end.wrapping_sub(1),
         };
-        let place = if left > 0 { self.tree.locate_rank(first) } else { None };
-        let (leaf, slot) = place.map_or((None, 0), |place| (Some(place.leaf), place.slot));
-        Iter { leaf, slot, left, direction, set: PhantomData }
+        let pos = if remaining > 0 { self.tree.locate_rank(first) } else { None };
+        let (leaf, slot) = pos.map_or((None, 0), |pos| (Some(pos.leaf), pos.slot));
+        SortedSetIter { leaf, slot, remaining, direction, set: PhantomData }
     }
 
-    /// Removes the members of these ranks, showing each before it goes, and says how many they were.
+    /// Removes the members with these ranks, calling `each` before each is freed. Returns how many were
+    /// removed.
     pub fn remove_range(&mut self, ranks: Range<usize>, each: &mut dyn FnMut(&[u8], f64)) -> usize {
-        let wanted = ranks.end.min(self.len()).saturating_sub(ranks.start);
+        let to_remove = ranks.end.min(self.len()).saturating_sub(ranks.start);
         let mut removed = 0;
-        while removed < wanted {
-            let place = self.tree.locate_rank(ranks.start).expect("the range was cut to the set");
-            let mut gone = Vec::with_capacity(node::LEAF_MAX);
-            removed += self.tree.remove_run(place, wanted - removed, &mut |link| gone.push(link));
-            for link in gone {
+        while removed < to_remove {
+            let pos = self.tree.locate_rank(ranks.start).expect("range was clamped to the set");
+            let mut unlinked = Vec::with_capacity(node::LEAF_CAPACITY);
+            removed += self.tree.remove_run(pos, to_remove - removed, &mut |link| unlinked.push(link));
+            for link in unlinked {
                 // SAFETY: the table still owns the member.
                 let (bytes, score) = unsafe { (link.bytes(), link.score()) };
                 each(bytes, score);
@@ -202,27 +203,26 @@ impl SortedSet {
         removed
     }
 
-    /// Members in the order of the table, some at a time: see `Dict::scan`.
+    /// Visits members incrementally in hash table order; see [`Dict::scan`].
     pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&[u8], f64)) -> u64 {
         self.members.scan(cursor, count, &mut |member| visit(member.bytes(), member.score()))
     }
 
-    /// A random member; `random` gives 64 random bits a call.
-    pub fn random(&self, random: &mut dyn FnMut() -> u64) -> Option<Ref<'_, Member>> {
+    /// Returns a random member. `random` must return 64 random bits per call.
+    pub fn random(&self, random: &mut dyn FnMut() -> u64) -> Option<DictRef<'_, ScoredMember>> {
         self.members.random(random)
     }
 
-    /// The members by their bytes.
-    pub fn members(&self) -> &Dict<Member> {
+    /// Returns the hash table of members.
+    pub fn members(&self) -> &Dict<ScoredMember> {
         &self.members
     }
 
-    /// Bytes the allocator spends on table and tree, without the members.
+    /// Returns the bytes allocated for the table and the tree, excluding the members.
     pub fn memory_bytes(&self) -> usize {
         self.members.memory_bytes() + self.tree.memory_bytes()
     }
 
-    /// A copy.
     pub fn duplicate(&self) -> SortedSet {
         let mut copy = SortedSet::new();
         for (bytes, score) in self.range(0..self.len(), Direction::Forward) {
@@ -231,7 +231,7 @@ impl SortedSet {
         copy
     }
 
-    /// Checks that tree and table agree (tests).
+    /// Checks that the tree is valid and agrees with the table.
     #[cfg(test)]
     fn check(&self) {
         self.tree.check();
@@ -239,11 +239,11 @@ impl SortedSet {
     }
 }
 
-impl<'a> Ref<'a, Member> {
-    /// Bytes and score, for as long as the table is borrowed.
+impl<'a> DictRef<'a, ScoredMember> {
+    /// Returns the bytes and score with the lifetime of the table borrow.
     #[inline]
     pub fn into_pair(self) -> (&'a [u8], f64) {
-        // SAFETY: the block lives and stays as it is for `'a`.
+        // SAFETY: the table is borrowed for `'a`, so the block stays alive and unchanged.
         unsafe { (self.link().bytes(), self.score()) }
     }
 }
@@ -254,37 +254,37 @@ impl std::fmt::Debug for SortedSet {
     }
 }
 
-/// Members in order, with their scores.
-pub struct Iter<'a> {
+/// An iterator over members and their scores in rank order, ascending or descending.
+pub struct SortedSetIter<'a> {
     leaf: Option<NonNull<Leaf>>,
     slot: usize,
-    left: usize,
+    remaining: usize,
     direction: Direction,
     set: PhantomData<&'a SortedSet>,
 }
 
-impl<'a> Iterator for Iter<'a> {
+impl<'a> Iterator for SortedSetIter<'a> {
     type Item = (&'a [u8], f64);
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return None;
         }
-        self.left -= 1;
-        // SAFETY: leaves live and stay as they are as long as the set is borrowed.
+        self.remaining -= 1;
+        // SAFETY: leaves stay alive and unchanged as long as the set is borrowed.
         let leaf = unsafe { self.leaf?.as_ref() };
         let link = leaf.link(self.slot);
         match self.direction {
             Direction::Forward => {
-                prefetch_link(leaf, self.slot + AHEAD);
+                prefetch_link(leaf, self.slot + PREFETCH_DISTANCE);
                 self.slot += 1;
                 if self.slot == leaf.len() {
                     (self.leaf, self.slot) = (leaf.next, 0);
                 }
             }
             Direction::Backward => {
-                prefetch_link(leaf, self.slot.wrapping_sub(AHEAD));
+                prefetch_link(leaf, self.slot.wrapping_sub(PREFETCH_DISTANCE));
                 if self.slot == 0 {
                     self.leaf = leaf.prev;
                     // SAFETY: as above.
@@ -294,20 +294,20 @@ impl<'a> Iterator for Iter<'a> {
                 }
             }
         }
-        // SAFETY: links of a tree name members of its table, which is borrowed for `'a`.
+        // SAFETY: links in the tree point to members of the table, which is borrowed for `'a`.
         Some(unsafe { (link.bytes(), link.score()) })
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left, Some(self.left))
+        (self.remaining, Some(self.remaining))
     }
 }
 
-impl ExactSizeIterator for Iter<'_> {}
+impl ExactSizeIterator for SortedSetIter<'_> {}
 
 #[inline(always)]
 fn prefetch_link(leaf: &Leaf, slot: usize) {
     if let Some(Some(link)) = leaf.links.get(slot) {
-        prefetch(Link::address(*link));
+        prefetch(MemberPtr::address(*link));
     }
 }

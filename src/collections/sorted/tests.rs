@@ -1,11 +1,11 @@
-//! Sorted sets against a plain ordered set and a map.
+//! Tests of the sorted set against a model made of a `BTreeSet` and a `HashMap`.
 
 use super::*;
 use crate::collections::testing::Random;
-use crate::sys::defrag::{Mover, Select};
+use crate::sys::defrag::{DefragSelection, Defragger};
 use std::collections::{BTreeSet, HashMap};
 
-/// A score as a number that orders like it.
+/// Maps a score to an integer with the same ordering.
 fn ordered(score: f64) -> i64 {
     let bits = (score + 0.0).to_bits() as i64;
     bits ^ ((bits >> 63) as u64 >> 1) as i64
@@ -36,7 +36,7 @@ impl Model {
     }
 }
 
-fn some_score(random: &mut Random, style: u64) -> f64 {
+fn random_score(random: &mut Random, style: u64) -> f64 {
     match style {
         0 => random.below(10) as f64,
         1 => random.next() as i64 as f64,
@@ -60,28 +60,28 @@ fn compare(set: &SortedSet, model: &Model, random: &mut Random) {
     assert_eq!(forward, all);
     let start = random.below(all.len() as u64 + 2) as usize;
     let end = start + random.below(50) as usize;
-    let wanted = &all[start.min(all.len())..end.min(all.len())];
+    let expected = &all[start.min(all.len())..end.min(all.len())];
     let backward = set.range(start..end, Direction::Backward).map(|(b, s)| (b.to_vec(), s));
-    assert!(backward.eq(wanted.iter().rev().cloned()));
+    assert!(backward.eq(expected.iter().rev().cloned()));
     for _ in 0..20.min(all.len()) {
         let rank = random.below(all.len() as u64) as usize;
         let (bytes, score) = &all[rank];
         assert_eq!(set.rank(hash_bytes(bytes), bytes), Some((rank, *score)));
         let before = all.iter().filter(|(_, s)| s < score).count();
-        assert_eq!(set.count_before(Cut::Score(*score, Side::Before)), before);
+        assert_eq!(set.count_before(SortedBound::Score(*score, BoundSide::Before)), before);
         let up_to = all.iter().filter(|(_, s)| s <= score).count();
-        assert_eq!(set.count_before(Cut::Score(*score, Side::After)), up_to);
+        assert_eq!(set.count_before(SortedBound::Score(*score, BoundSide::After)), up_to);
     }
 }
 
 fn run(random: &mut Random, style: u64, steps: u64) {
     let (mut set, mut model) = (SortedSet::new(), Model::default());
     let keys = 1 + random.below(6_000);
-    let (mut mover, mut cursor) = (Mover::new(Select::Everything), 0);
+    let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), 0);
     for step in 0..steps {
-        // A walk of moves goes on between the operations, as active defragmentation does.
+        // Interleave defrag steps with the operations, as the server does.
         if random.below(3) == 0 {
-            cursor = set.relocate_some(cursor, &mut mover).unwrap_or(0);
+            cursor = set.defrag_step(cursor, &mut defragger).unwrap_or(0);
         }
         let bytes = format!("m{}", random.below(keys)).into_bytes();
         let hash = hash_bytes(&bytes);
@@ -91,14 +91,14 @@ fn run(random: &mut Random, style: u64, steps: u64) {
                 let start = random.below(set.len() as u64 + 1) as usize;
                 let end = start + random.below(if growing { 20 } else { 500 }) as usize;
                 let all = model.all();
-                let wanted = &all[start.min(all.len())..end.min(all.len())];
+                let expected = &all[start.min(all.len())..end.min(all.len())];
                 let mut removed = vec![];
                 set.remove_range(start..end, &mut |bytes, score| removed.push((bytes.to_vec(), score)));
-                assert_eq!(removed, wanted);
+                assert_eq!(removed, expected);
                 removed.iter().for_each(|(bytes, _)| assert!(model.remove(bytes).is_some()));
             }
             1..70 if growing => {
-                let score = some_score(random, style);
+                let score = random_score(random, style);
                 assert_eq!(set.insert(hash, &bytes, score), model.insert(&bytes, score));
             }
             1..20 => {
@@ -117,7 +117,7 @@ fn run(random: &mut Random, style: u64, steps: u64) {
 }
 
 #[test]
-fn agrees_with_an_ordered_set() {
+fn random_operations_match_model() {
     let mut random = Random::from_env();
     for style in 0..5 {
         run(&mut random, style, if cfg!(miri) { 300 } else { 24_000 });
@@ -144,15 +144,15 @@ fn ordered_insertion_fills_leaves() {
     }
 }
 
-/// Mostly from the last to the first, in pieces, as a file is read.
+/// Loads mostly descending members in chunks, as the RDB loader does.
 #[test]
-fn members_of_a_file_are_loaded_in_any_order() {
+fn load_accepts_members_in_any_order() {
     let mut random = Random::from_env();
     for round in 0..if cfg!(miri) { 5 } else { 200 } {
         let (mut set, mut model) = (SortedSet::new(), Model::default());
         for _ in 0..random.below(600) {
             let bytes = format!("{}", random.below(100_000)).into_bytes();
-            model.insert(&bytes, some_score(&mut random, round % 5));
+            model.insert(&bytes, random_score(&mut random, round % 5));
         }
         let mut all = model.all();
         all.reverse();
@@ -162,8 +162,8 @@ fn members_of_a_file_are_loaded_in_any_order() {
         }
         let mut rest = &all[..];
         while !rest.is_empty() {
-            let (piece, later) = rest.split_at(rest.len().min(1 + random.below(100) as usize));
-            assert!(set.load(piece.iter().map(|(bytes, score)| (&bytes[..], *score))));
+            let (chunk, later) = rest.split_at(rest.len().min(1 + random.below(100) as usize));
+            assert!(set.load(chunk.iter().map(|(bytes, score)| (&bytes[..], *score))));
             rest = later;
         }
         compare(&set, &model, &mut random);
@@ -176,14 +176,14 @@ fn members_of_a_file_are_loaded_in_any_order() {
 }
 
 #[test]
-fn lexical_cuts() {
+fn count_before_handles_lex_bounds() {
     let mut set = SortedSet::new();
     for i in 0..1000u32 {
         let bytes = format!("{i:04}");
         set.insert(hash_bytes(bytes.as_bytes()), bytes.as_bytes(), 0.0);
     }
-    assert_eq!(set.count_before(Cut::Lex(b"0500", Side::Before)), 500);
-    assert_eq!(set.count_before(Cut::Lex(b"0500", Side::After)), 501);
-    assert_eq!(set.count_before(Cut::Lex(b"", Side::Before)), 0);
-    assert_eq!(set.count_before(Cut::Lex(b"1", Side::After)), 1000);
+    assert_eq!(set.count_before(SortedBound::Lex(b"0500", BoundSide::Before)), 500);
+    assert_eq!(set.count_before(SortedBound::Lex(b"0500", BoundSide::After)), 501);
+    assert_eq!(set.count_before(SortedBound::Lex(b"", BoundSide::Before)), 0);
+    assert_eq!(set.count_before(SortedBound::Lex(b"1", BoundSide::After)), 1000);
 }

@@ -1,128 +1,135 @@
-//! The order of a big sorted set: a B+ tree over (score, bytes) with the number of members below every child,
-//! so that rank, member by rank and removal by rank cost a descent. It names members that the table owns.
+//! The B+ tree that orders a large sorted set by (score, bytes). Inner nodes store the size of each subtree,
+//! so computing a rank, finding a rank and removing by rank each take one descent. The tree points to members
+//! that the hash table owns.
 //!
-//! Invariants (checked by `check`): leaves are linked in order; an inner node knows first member, its score
-//! and number of members of each child exactly; an inner node has two children at least; no leaf is empty.
+//! Invariants, verified by `check`:
 //!
-//! Room is made on the way down (a full child gives members to a sibling, or is split), so that insertion
-//! never comes back up; removal comes back up to merge.
+//! - Leaves are linked in order, and no leaf is empty.
+//! - An inner node has at least two children, and stores the exact first member, first score and member count
+//!   of each.
+//!
+//! Insertion makes space on the way down by moving members of a full child to a sibling or splitting it, so
+//! it needs only one pass. Removal climbs back up to merge nodes.
 
-use super::member::Link;
-use super::node::{Child, INNER_MAX, Inner, LEAF_MAX, Leaf, Node};
-use super::{Cut, Side};
+use super::member::MemberPtr;
+use super::node::{ChildEntry, INNER_CAPACITY, Inner, LEAF_CAPACITY, Leaf, NodePtr};
+use super::{BoundSide, SortedBound};
 use crate::sys::pace;
 use std::cmp::Ordering;
 use std::ptr::NonNull;
 
-/// A sibling with more members than this takes none from a full leaf: it would soon be full itself.
-const LEAF_TAKES: usize = LEAF_MAX * 7 / 8;
-/// Nodes with fewer are merged with a sibling or get some of its.
-const LEAF_MIN: usize = LEAF_MAX / 3;
-const INNER_MIN: usize = INNER_MAX / 3;
-/// More than any tree of less than 2^32 members needs.
-const HEIGHT_MAX: usize = 12;
+/// A full leaf does not move members to a sibling that has more than this, because the sibling would soon be
+/// full too. Also the maximum size of a merged leaf.
+const LEAF_FILL_LIMIT: usize = LEAF_CAPACITY * 7 / 8;
+/// A node with fewer entries is merged with a sibling or takes some of the sibling's entries.
+const LEAF_MIN: usize = LEAF_CAPACITY / 3;
+const INNER_MIN: usize = INNER_CAPACITY / 3;
+/// More than any tree with fewer than 2^32 members needs.
+const MAX_HEIGHT: usize = 12;
 
-/// The tree. It does not own the members.
+/// A B+ tree with subtree counts. Owns its nodes but not the members.
 #[derive(Default)]
-pub(super) struct Tree {
-    pub(super) root: Option<Node>,
-    /// Levels above the leaves.
+pub(super) struct BTree {
+    pub(super) root: Option<NodePtr>,
+    /// Number of levels above the leaves.
     pub(super) height: usize,
     pub(super) len: usize,
     leaves: usize,
     inners: usize,
 }
 
-// SAFETY: the nodes are owned by the tree alone; the members belong to the table beside it.
-unsafe impl Send for Tree {}
+// SAFETY: the tree is the only owner of its nodes, and the members belong to the table in the same
+// `SortedSet`.
+unsafe impl Send for BTree {}
 // SAFETY: a shared tree is only read.
-unsafe impl Sync for Tree {}
+unsafe impl Sync for BTree {}
 
-/// A place in a leaf with the way to it from the root.
-pub(super) struct Place {
-    pub(super) way: [Option<(NonNull<Inner>, usize)>; HEIGHT_MAX],
+/// A position in a leaf, with the path of (inner node, child index) pairs from the root.
+pub(super) struct TreePosition {
+    pub(super) path: [Option<(NonNull<Inner>, usize)>; MAX_HEIGHT],
     pub(super) leaf: NonNull<Leaf>,
     pub(super) slot: usize,
 }
 
-/// Whether a member comes before another one.
+/// Returns true if `one` sorts before `other`.
 ///
 /// # Safety
-/// Both are alive.
-pub(super) unsafe fn is_before(one: Link, other: Link) -> bool {
-    // SAFETY: by contract.
-    let (cut, score) = unsafe { (Cut::Member(other.score(), other.bytes()), one.score()) };
-    cut.is_after(score, one)
+/// Both members must be alive.
+pub(super) unsafe fn is_before(one: MemberPtr, other: MemberPtr) -> bool {
+    // SAFETY: the caller guarantees that both members are alive.
+    let (bound, score) = unsafe { (SortedBound::Member(other.score(), other.bytes()), one.score()) };
+    bound.is_after(score, one)
 }
 
 /// # Safety
-/// `node` is a live leaf of a tree the caller has borrowed, exclusively if it writes.
-unsafe fn leaf<'a>(node: Node) -> &'a mut Leaf {
-    // SAFETY: by contract.
+/// `node` must be a live leaf of a tree that the caller has borrowed, mutably if it writes to the leaf.
+unsafe fn leaf<'a>(node: NodePtr) -> &'a mut Leaf {
+    // SAFETY: the caller guarantees a live leaf and a suitable borrow of the tree.
     unsafe { node.cast().as_mut() }
 }
 
 /// # Safety
-/// As `leaf`, of an inner node.
-unsafe fn inner<'a>(node: Node) -> &'a mut Inner {
-    // SAFETY: by contract.
+/// As for `leaf`, but `node` must be an inner node.
+unsafe fn inner<'a>(node: NodePtr) -> &'a mut Inner {
+    // SAFETY: the caller guarantees a live inner node and a suitable borrow of the tree.
     unsafe { node.cast().as_mut() }
 }
 
-impl Cut<'_> {
-    /// Whether a member is before the cut.
+impl SortedBound<'_> {
+    /// Returns true if this bound comes after the member.
     #[inline(always)]
-    fn is_after(&self, score: f64, link: Link) -> bool {
-        // SAFETY: links of a tree name live members.
+    fn is_after(&self, score: f64, link: MemberPtr) -> bool {
+        // SAFETY: links in the tree point to live members.
         let bytes = || unsafe { link.bytes() };
         match self {
-            Cut::Score(cut, Side::Before) => score < *cut,
-            Cut::Score(cut, Side::After) => score <= *cut,
-            Cut::Lex(cut, Side::Before) => bytes() < *cut,
-            Cut::Lex(cut, Side::After) => bytes() <= *cut,
-            Cut::Member(cut, member) => match score.partial_cmp(cut) {
+            SortedBound::Score(bound, BoundSide::Before) => score < *bound,
+            SortedBound::Score(bound, BoundSide::After) => score <= *bound,
+            SortedBound::Lex(bound, BoundSide::Before) => bytes() < *bound,
+            SortedBound::Lex(bound, BoundSide::After) => bytes() <= *bound,
+            SortedBound::Member(bound, member) => match score.partial_cmp(bound) {
                 Some(Ordering::Equal) => bytes() < *member,
                 order => order == Some(Ordering::Less),
             },
         }
     }
 
-    /// Whether the cut falls into, or behind, the child that begins with this member.
+    /// Returns true if this bound falls within or after the child at `at`.
     #[inline(always)]
     fn reaches(&self, inner: &Inner, at: usize) -> bool {
         let score = inner.entries.scores[at];
         match self {
-            // The member itself is in the child it begins. Scores alone decide mostly: one cache line less.
-            Cut::Member(cut, member) => match score.partial_cmp(cut) {
-                // SAFETY: links of a tree name live members.
+            // A member belongs to the child that starts with it. The scores usually decide, which saves a
+            // cache miss.
+            SortedBound::Member(bound, member) => match score.partial_cmp(bound) {
+                // SAFETY: links in the tree point to live members.
                 Some(Ordering::Equal) => unsafe { inner.first(at).bytes() <= *member },
                 order => order == Some(Ordering::Less),
             },
-            Cut::Score(cut, Side::Before) => score < *cut,
-            Cut::Score(cut, Side::After) => score <= *cut,
-            Cut::Lex(..) => self.is_after(score, inner.first(at)),
+            SortedBound::Score(bound, BoundSide::Before) => score < *bound,
+            SortedBound::Score(bound, BoundSide::After) => score <= *bound,
+            SortedBound::Lex(..) => self.is_after(score, inner.first(at)),
         }
     }
 
-    /// The score, rounded as in leaves.
+    /// Returns the score rounded as in leaves, or `None` for a lexicographic bound.
     #[inline(always)]
-    fn coarse(&self) -> Option<f32> {
+    fn rounded_score(&self) -> Option<f32> {
         match self {
-            Cut::Score(score, _) | Cut::Member(score, _) => Some(*score as f32),
-            Cut::Lex(..) => None,
+            SortedBound::Score(score, _) | SortedBound::Member(score, _) => Some(*score as f32),
+            SortedBound::Lex(..) => None,
         }
     }
 
-    /// How many members of a leaf are before the cut.
+    /// Returns the number of members in `leaf` that come before this bound.
     #[inline]
     fn slot_in(&self, leaf: &Leaf) -> usize {
-        // SAFETY: links of a tree name live members.
-        let exact = |link: Link| self.is_after(unsafe { link.score() }, link);
-        let coarse = self.coarse();
+        // SAFETY: links in the tree point to live members.
+        let exact = |link: MemberPtr| self.is_after(unsafe { link.score() }, link);
+        let rounded_score = self.rounded_score();
         let (mut low, mut high) = (0, leaf.len());
         while low < high {
             let middle = (low + high) / 2;
-            let is_after = match coarse {
+            let is_after = match rounded_score {
                 Some(key) if leaf.keys[middle] < key => true,
                 Some(key) if leaf.keys[middle] > key => false,
                 _ => exact(leaf.link(middle)),
@@ -136,7 +143,7 @@ impl Cut<'_> {
         low
     }
 
-    /// The child the cut falls into.
+    /// Returns the index of the child that contains this bound.
     #[inline]
     fn child_in(&self, inner: &Inner) -> usize {
         let (mut low, mut high) = (0, inner.len() - 1);
@@ -152,42 +159,42 @@ impl Cut<'_> {
     }
 }
 
-impl Tree {
-    /// Bytes the allocator spends on the nodes.
+impl BTree {
+    /// Returns the bytes allocated for the nodes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.leaves * size_of::<Leaf>() + self.inners * super::super::size_class(size_of::<Inner>())
     }
 
-    /// Number of members before the cut.
-    pub(super) fn count_before(&self, cut: &Cut<'_>) -> usize {
+    /// Returns the number of members before `bound`.
+    pub(super) fn count_before(&self, bound: &SortedBound<'_>) -> usize {
         let Some(mut node) = self.root else { return 0 };
         let mut before = 0;
         for _ in 0..self.height {
-            // SAFETY: the height says that this is an inner node; the tree is borrowed.
+            // SAFETY: nodes above height 0 are inner nodes, and the tree is borrowed.
             let inner = unsafe { inner(node) };
-            let at = cut.child_in(inner);
+            let at = bound.child_in(inner);
             before += inner.entries.counts[..at].iter().map(|count| *count as usize).sum::<usize>();
             node = inner.node(at);
         }
-        // SAFETY: below the inner nodes are leaves; the tree is borrowed.
-        before + cut.slot_in(unsafe { leaf(node) })
+        // SAFETY: nodes at height 0 are leaves, and the tree is borrowed.
+        before + bound.slot_in(unsafe { leaf(node) })
     }
 
-    /// The place of the first member that is not before the cut, in the leaf the cut falls into.
-    fn locate(&self, cut: &Cut<'_>) -> Option<Place> {
-        let mut place = self.walk_down(|inner| cut.child_in(inner))?;
-        // SAFETY: the tree is borrowed.
-        place.slot = cut.slot_in(unsafe { place.leaf.as_ref() });
-        Some(place)
+    /// Returns the position of the first member not before `bound`, within the leaf that contains the bound.
+    fn locate(&self, bound: &SortedBound<'_>) -> Option<TreePosition> {
+        let mut pos = self.descend(|inner| bound.child_in(inner))?;
+        // SAFETY: the leaf belongs to this tree, which is borrowed.
+        pos.slot = bound.slot_in(unsafe { pos.leaf.as_ref() });
+        Some(pos)
     }
 
-    /// The place of the member of this rank.
-    pub(super) fn locate_rank(&self, rank: usize) -> Option<Place> {
+    /// Returns the position of the member with this rank.
+    pub(super) fn locate_rank(&self, rank: usize) -> Option<TreePosition> {
         if rank >= self.len {
             return None;
         }
         let mut rest = rank;
-        let mut place = self.walk_down(|inner| {
+        let mut pos = self.descend(|inner| {
             let counts = &inner.entries.counts[..inner.len()];
             let mut at = 0;
             while rest >= counts[at] as usize {
@@ -196,75 +203,75 @@ impl Tree {
             }
             at
         })?;
-        place.slot = rest;
-        Some(place)
+        pos.slot = rest;
+        Some(pos)
     }
 
-    fn walk_down(&self, mut choose: impl FnMut(&Inner) -> usize) -> Option<Place> {
+    fn descend(&self, mut choose: impl FnMut(&Inner) -> usize) -> Option<TreePosition> {
         let mut node = self.root?;
-        let mut way = [None; HEIGHT_MAX];
-        for step in way.iter_mut().take(self.height) {
-            // SAFETY: the height says that this is an inner node; the tree is borrowed.
+        let mut path = [None; MAX_HEIGHT];
+        for step in path.iter_mut().take(self.height) {
+            // SAFETY: nodes above height 0 are inner nodes, and the tree is borrowed.
             let inner = unsafe { inner(node) };
             let at = choose(inner);
             *step = Some((node.cast(), at));
             node = inner.node(at);
         }
-        Some(Place { way, leaf: node.cast(), slot: 0 })
+        Some(TreePosition { path, leaf: node.cast(), slot: 0 })
     }
 
     // ---- insertion ----
 
     /// Adds a member that is not in the tree.
-    pub(super) fn insert(&mut self, link: Link, score: f64, bytes: &[u8]) {
-        assert!(self.len < u32::MAX as usize, "a sorted set has less than 2^32 members");
+    pub(super) fn insert(&mut self, link: MemberPtr, score: f64, bytes: &[u8]) {
+        assert!(self.len < u32::MAX as usize, "sorted set length exceeds u32");
         self.len += 1;
-        let cut = Cut::Member(score, bytes);
-        let mut node = self.root_with_room();
+        let bound = SortedBound::Member(score, bytes);
+        let mut node = self.ensure_root_capacity();
         for height in (0..self.height).rev() {
-            // SAFETY: the height says that this is an inner node; the tree is borrowed exclusively.
+            // SAFETY: nodes above height 0 are inner nodes, and the tree is mutably borrowed.
             let inner = unsafe { inner(node) };
-            let mut at = cut.child_in(inner);
+            let mut at = bound.child_in(inner);
             if self.is_full(inner.node(at), height) {
-                self.make_room(inner, at, height, &cut, link);
-                at = cut.child_in(inner);
+                self.make_space(inner, at, height, &bound, link);
+                at = bound.child_in(inner);
             }
             inner.entries.counts[at] += 1;
-            if at == 0 && !cut.reaches(inner, 0) {
+            if at == 0 && !bound.reaches(inner, 0) {
                 inner.entries.scores[0] = score;
                 inner.entries.firsts[0] = Some(link);
             }
             node = inner.node(at);
         }
-        // SAFETY: below the inner nodes are leaves; the tree is borrowed exclusively.
+        // SAFETY: nodes at height 0 are leaves, and the tree is mutably borrowed.
         let leaf = unsafe { leaf(node) };
-        leaf.insert(cut.slot_in(leaf), link, score);
+        leaf.insert(bound.slot_in(leaf), link, score);
     }
 
-    /// The first member.
-    pub(super) fn first(&self) -> Option<Link> {
-        // SAFETY: the tree is borrowed.
+    pub(super) fn first(&self) -> Option<MemberPtr> {
+        // SAFETY: the leaf belongs to this tree, which is borrowed.
         Some(unsafe { self.locate_rank(0)?.leaf.as_ref() }.link(0))
     }
 
-    /// Adds members that come before all others, given with their scores from the last to the first.
-    pub(super) fn prepend(&mut self, mut run: &[(Link, f64)]) {
+    /// Adds members that sort before all existing ones. `run` holds them with their scores in descending
+    /// order.
+    pub(super) fn prepend(&mut self, mut run: &[(MemberPtr, f64)]) {
         while let Some(&(last, score)) = run.first() {
-            let place = self.locate_rank(0);
-            // SAFETY: a live leaf of this tree, which is borrowed exclusively.
-            let leaf = place.as_ref().map(|place| unsafe { leaf(place.leaf.cast()) });
-            let Some((place, leaf)) = place.zip(leaf).filter(|(_, leaf)| leaf.len() < LEAF_MAX) else {
-                // SAFETY: the member is alive.
+            let pos = self.locate_rank(0);
+            // SAFETY: this is a live leaf of the tree, which is mutably borrowed.
+            let leaf = pos.as_ref().map(|pos| unsafe { leaf(pos.leaf.cast()) });
+            let Some((pos, leaf)) = pos.zip(leaf).filter(|(_, leaf)| leaf.len() < LEAF_CAPACITY) else {
+                // SAFETY: callers pass links to live members.
                 self.insert(last, score, unsafe { last.bytes() });
                 run = &run[1..];
                 continue;
             };
-            let (now, later) = run.split_at(run.len().min(LEAF_MAX - leaf.len()));
+            let (now, later) = run.split_at(run.len().min(LEAF_CAPACITY - leaf.len()));
             leaf.prepend(now);
             self.len += now.len();
             let (first, score) = now[now.len() - 1];
-            for (node, _) in place.way[..self.height].iter().flatten() {
-                // SAFETY: the way leads through live inner nodes; the tree is borrowed exclusively.
+            for (node, _) in pos.path[..self.height].iter().flatten() {
+                // SAFETY: the path consists of live inner nodes, and the tree is mutably borrowed.
                 let entries = &mut unsafe { inner(node.cast()) }.entries;
                 entries.counts[0] += now.len() as u32;
                 (entries.scores[0], entries.firsts[0]) = (score, Some(first));
@@ -273,7 +280,7 @@ impl Tree {
         }
     }
 
-    fn root_with_room(&mut self) -> Node {
+    fn ensure_root_capacity(&mut self) -> NodePtr {
         let Some(root) = self.root else {
             let first = self.new_leaf();
             self.root = Some(first.cast());
@@ -282,73 +289,83 @@ impl Tree {
         if !self.is_full(root, self.height) {
             return root;
         }
-        assert!(self.height < HEIGHT_MAX, "a tree is not that high");
-        let child = self.describe(root, self.height);
+        assert!(self.height < MAX_HEIGHT, "tree exceeds the maximum height");
+        let child = self.child_entry(root, self.height);
         let above = self.new_inner();
-        // SAFETY: the node is new and nobody else's.
+        // SAFETY: the inner node was just allocated and has no other references.
         unsafe { inner(above) }.insert(0, child);
         self.height += 1;
         self.root = Some(above);
         above
     }
 
-    fn is_full(&self, node: Node, height: usize) -> bool {
-        // SAFETY: callers name a live node of this tree with its height.
-        unsafe { if height == 0 { leaf(node).len() == LEAF_MAX } else { inner(node).len() == INNER_MAX } }
+    fn is_full(&self, node: NodePtr, height: usize) -> bool {
+        // SAFETY: callers pass a live node of this tree with its correct height.
+        unsafe {
+            if height == 0 { leaf(node).len() == LEAF_CAPACITY } else { inner(node).len() == INNER_CAPACITY }
+        }
     }
 
-    /// What a parent has to know of a node that is not empty.
-    fn describe(&self, node: Node, height: usize) -> Child {
-        // SAFETY: callers name a live node of this tree with its height; its links name live members.
+    /// Builds the parent's entry for a non-empty node.
+    fn child_entry(&self, node: NodePtr, height: usize) -> ChildEntry {
+        // SAFETY: callers pass a live node of this tree with its correct height, and its links point to live
+        // members.
         unsafe {
             if height == 0 {
                 let leaf = leaf(node);
                 let first = leaf.link(0);
-                Child { score: first.score(), first, count: leaf.len, node }
+                ChildEntry { score: first.score(), first, count: leaf.len, node }
             } else {
                 let inner = inner(node);
-                Child { count: inner.total() as u32, node, ..inner.child(0) }
+                ChildEntry { count: inner.total() as u32, node, ..inner.child(0) }
             }
         }
     }
 
-    /// Makes room in the full child at `at` of `parent`, which has room itself.
-    fn make_room(&mut self, parent: &mut Inner, at: usize, height: usize, cut: &Cut<'_>, new: Link) {
+    /// Makes space for `new` in the full child at `at`. `parent` must not be full.
+    fn make_space(
+        &mut self,
+        parent: &mut Inner,
+        at: usize,
+        height: usize,
+        bound: &SortedBound<'_>,
+        new: MemberPtr,
+    ) {
         let last = at + 1 == parent.len();
         if height > 0 {
-            // SAFETY: a child of this height is an inner node; the tree is borrowed exclusively.
+            // SAFETY: a child above height 0 is an inner node, and the tree is mutably borrowed.
             let child = unsafe { inner(parent.node(at)) };
-            let at_end = last && cut.reaches(child, child.len() - 1);
-            self.split_inner(parent, at, if at_end { INNER_MAX - 2 } else { INNER_MAX / 2 });
+            let at_end = last && bound.reaches(child, child.len() - 1);
+            self.split_inner(parent, at, if at_end { INNER_CAPACITY - 2 } else { INNER_CAPACITY / 2 });
             return;
         }
-        // SAFETY: a child of height 0 is a leaf; the tree is borrowed exclusively.
+        // SAFETY: a child at height 0 is a leaf, and the tree is mutably borrowed.
         let child = unsafe { leaf(parent.node(at)) };
-        let slot = cut.slot_in(child);
-        // Members that come in order leave full leaves behind.
-        if (last && slot == LEAF_MAX) || (at == 0 && slot == 0) {
+        let slot = bound.slot_in(child);
+        // Start a new leaf instead of splitting, so that ordered insertion produces full leaves.
+        if (last && slot == LEAF_CAPACITY) || (at == 0 && slot == 0) {
             self.add_leaf(parent, at + usize::from(slot > 0), new);
             return;
         }
         for (left, right) in [(at.checked_sub(1), Some(at)), (Some(at), Some(at + 1).filter(|_| !last))] {
             if let (Some(left), Some(right)) = (left, right) {
                 let other = if left == at { right } else { left };
-                if parent.entries.counts[other] as usize <= LEAF_TAKES {
-                    self.even_out(parent, left, right, 0);
+                if parent.entries.counts[other] as usize <= LEAF_FILL_LIMIT {
+                    self.redistribute(parent, left, right, 0);
                     return;
                 }
             }
         }
         let right = self.new_leaf();
         self.link_after(parent.node(at).cast(), right);
-        // SAFETY: two different leaves; the tree is borrowed exclusively.
-        unsafe { leaf(right.cast()).take_back_of(leaf(parent.node(at)), LEAF_MAX / 2) };
-        parent.insert(at + 1, self.describe(right.cast(), 0));
-        parent.entries.counts[at] = (LEAF_MAX - LEAF_MAX / 2) as u32;
+        // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
+        unsafe { leaf(right.cast()).take_back_of(leaf(parent.node(at)), LEAF_CAPACITY / 2) };
+        parent.insert(at + 1, self.child_entry(right.cast(), 0));
+        parent.entries.counts[at] = (LEAF_CAPACITY - LEAF_CAPACITY / 2) as u32;
     }
 
-    /// Adds an empty leaf at an edge of `parent`, for the member that is about to be inserted.
-    fn add_leaf(&mut self, parent: &mut Inner, at: usize, first: Link) {
+    /// Adds an empty leaf at either end of `parent` for the member that is about to be inserted.
+    fn add_leaf(&mut self, parent: &mut Inner, at: usize, first: MemberPtr) {
         let new = self.new_leaf();
         if at > 0 {
             self.link_after(parent.node(at - 1).cast(), new);
@@ -357,51 +374,59 @@ impl Tree {
         }
         // SAFETY: the member that is about to be inserted is alive.
         let score = unsafe { first.score() };
-        parent.insert(at, Child { score, first, count: 0, node: new.cast() });
+        parent.insert(at, ChildEntry { score, first, count: 0, node: new.cast() });
     }
 
     fn split_inner(&mut self, parent: &mut Inner, at: usize, keep: usize) {
-        // SAFETY: callers name an inner child; the tree is borrowed exclusively.
+        // SAFETY: callers pass the index of a child that is an inner node, and the tree is mutably borrowed.
         let child = unsafe { inner(parent.node(at)) };
         let right = self.new_inner();
-        // SAFETY: the node is new and nobody else's.
-        unsafe { inner(right) }.take_back_of(child, INNER_MAX - keep);
-        let described = self.describe(right, 1);
-        parent.entries.counts[at] -= described.count;
-        parent.insert(at + 1, described);
+        // SAFETY: the inner node was just allocated and has no other references.
+        unsafe { inner(right) }.take_back_of(child, INNER_CAPACITY - keep);
+        let entry = self.child_entry(right, 1);
+        parent.entries.counts[at] -= entry.count;
+        parent.insert(at + 1, entry);
     }
 
     // ---- removal ----
 
-    /// Removes the member; it must be in the tree.
-    pub(super) fn remove(&mut self, score: f64, bytes: &[u8], link: Link) {
-        let place = self.locate(&Cut::Member(score, bytes)).expect("the member is in the tree");
-        self.remove_run(place, 1, &mut |removed| assert!(removed == link, "the member is in its place"));
+    /// Removes a member, which must be in the tree.
+    pub(super) fn remove(&mut self, score: f64, bytes: &[u8], link: MemberPtr) {
+        let pos = self.locate(&SortedBound::Member(score, bytes)).expect("member must be in the tree");
+        self.remove_run(pos, 1, &mut |removed| {
+            assert!(removed == link, "tree position holds a different member")
+        });
     }
 
-    /// Removes up to `max` members from a place on, within its leaf, and says how many.
-    pub(super) fn remove_run(&mut self, place: Place, max: usize, each: &mut dyn FnMut(Link)) -> usize {
-        // SAFETY: the place was just found in this tree, which is borrowed exclusively.
-        let node = unsafe { leaf(place.leaf.cast()) };
-        let n = max.min(node.len() - place.slot);
-        node.links[place.slot..place.slot + n].iter().flatten().for_each(|link| each(*link));
-        node.remove(place.slot, n);
+    /// Removes up to `max` members from `pos` onward within one leaf. Returns how many were removed.
+    pub(super) fn remove_run(
+        &mut self,
+        pos: TreePosition,
+        max: usize,
+        each: &mut dyn FnMut(MemberPtr),
+    ) -> usize {
+        // SAFETY: the position was just located in this tree, which is mutably borrowed.
+        let node = unsafe { leaf(pos.leaf.cast()) };
+        let n = max.min(node.len() - pos.slot);
+        node.links[pos.slot..pos.slot + n].iter().flatten().for_each(|link| each(*link));
+        node.remove(pos.slot, n);
         self.len -= n;
         for height in 0..self.height {
-            let step = place.way[self.height - 1 - height];
-            let (parent, at) = step.expect("there is a step for every level");
-            // SAFETY: the way leads through live inner nodes; the tree is borrowed exclusively.
+            let step = pos.path[self.height - 1 - height];
+            let (parent, at) = step.expect("path must cover every level");
+            // SAFETY: the path consists of live inner nodes, and the tree is mutably borrowed.
             let parent = unsafe { inner(parent.cast()) };
             parent.entries.counts[at] -= n as u32;
-            self.mend(parent, at, height);
+            self.rebalance(parent, at, height);
         }
-        self.mend_root();
+        self.collapse_root();
         n
     }
 
-    /// Brings the parent up to date after removals below its child at `at`, which may be short or empty.
-    fn mend(&mut self, parent: &mut Inner, at: usize, height: usize) {
-        // SAFETY: a child with its height; the tree is borrowed exclusively.
+    /// Updates `parent` after removals under its child at `at`. Merges or refills the child if it is
+    /// underfull or empty.
+    fn rebalance(&mut self, parent: &mut Inner, at: usize, height: usize) {
+        // SAFETY: `height` is the height of this live child, and the tree is mutably borrowed.
         let len = unsafe {
             let node = parent.node(at);
             if height == 0 { leaf(node).len() } else { inner(node).len() }
@@ -418,38 +443,39 @@ impl Tree {
         if self.merge(parent, left, right, height) {
             return;
         }
-        self.even_out(parent, left, right, height);
+        self.redistribute(parent, left, right, height);
     }
 
-    /// Lets the parent know the first member of its child at `at` if it is another one.
+    /// Updates the parent's entry if the first member of the child at `at` has changed.
     fn refresh_first(&mut self, parent: &mut Inner, at: usize, height: usize) {
-        // SAFETY: a child with its height; the tree is borrowed exclusively.
+        // SAFETY: `height` is the height of this live child, and the tree is mutably borrowed.
         let first = unsafe {
             let node = parent.node(at);
             if height == 0 { leaf(node).link(0) } else { inner(node).first(0) }
         };
         if first != parent.first(at) {
-            // SAFETY: links of a tree name live members.
+            // SAFETY: links in the tree point to live members.
             parent.entries.scores[at] = unsafe { first.score() };
             parent.entries.firsts[at] = Some(first);
         }
     }
 
-    /// Puts two neighbours into one if they leave some room in it. One of them may be empty.
+    /// Merges two siblings if the result has spare capacity. One of them may be empty. Returns true if they
+    /// were merged.
     fn merge(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) -> bool {
         let (left_node, right_node) = (parent.node(left), parent.node(right));
         if height == 0 {
-            // SAFETY: two different leaves; the tree is borrowed exclusively.
+            // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
             let (a, b) = unsafe { (leaf(left_node), leaf(right_node)) };
-            if a.len() + b.len() > LEAF_TAKES {
+            if a.len() + b.len() > LEAF_FILL_LIMIT {
                 return false;
             }
             a.take_front_of(b, b.len());
             self.drop_leaf(right_node.cast());
         } else {
-            // SAFETY: two different inner nodes; the tree is borrowed exclusively.
+            // SAFETY: these are two distinct live inner nodes, and the tree is mutably borrowed.
             let (a, b) = unsafe { (inner(left_node), inner(right_node)) };
-            if a.len() + b.len() > INNER_MAX * 7 / 8 {
+            if a.len() + b.len() > INNER_CAPACITY * 7 / 8 {
                 return false;
             }
             a.take_front_of(b, b.len());
@@ -457,18 +483,18 @@ impl Tree {
         }
         parent.entries.counts[left] += parent.entries.counts[right];
         parent.remove(right);
-        // Nothing is left of two empty nodes only when the whole tree is empty: `mend_root`.
+        // The merged node is empty only if the entire tree is, and `collapse_root` handles that.
         if parent.entries.counts[left] > 0 {
             self.refresh_first(parent, left, height);
         }
         true
     }
 
-    /// Gives two neighbours equally many; together they have enough that neither is empty then.
-    fn even_out(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) {
+    /// Splits the entries of two siblings evenly. Together they must have enough that neither ends up empty.
+    fn redistribute(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) {
         let (left_node, right_node) = (parent.node(left), parent.node(right));
         if height == 0 {
-            // SAFETY: two different leaves; the tree is borrowed exclusively.
+            // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
             let (a, b) = unsafe { (leaf(left_node), leaf(right_node)) };
             let half = (a.len() + b.len()) / 2;
             if a.len() > half {
@@ -477,7 +503,7 @@ impl Tree {
                 a.take_front_of(b, half - a.len());
             }
         } else {
-            // SAFETY: two different inner nodes; the tree is borrowed exclusively.
+            // SAFETY: these are two distinct live inner nodes, and the tree is mutably borrowed.
             let (a, b) = unsafe { (inner(left_node), inner(right_node)) };
             let half = (a.len() + b.len()) / 2;
             if a.len() > half {
@@ -486,15 +512,15 @@ impl Tree {
                 a.take_front_of(b, half - a.len());
             }
         }
-        parent.set(left, self.describe(left_node, height));
-        parent.set(right, self.describe(right_node, height));
+        parent.set(left, self.child_entry(left_node, height));
+        parent.set(right, self.child_entry(right_node, height));
     }
 
-    /// Takes useless levels away from the top.
-    fn mend_root(&mut self) {
+    /// Removes roots that have a single child, and the last leaf of an empty tree.
+    fn collapse_root(&mut self) {
         while let Some(root) = self.root {
             if self.height > 0 {
-                // SAFETY: the height says that this is an inner node; the tree is borrowed exclusively.
+                // SAFETY: a root above height 0 is an inner node, and the tree is mutably borrowed.
                 let top = unsafe { inner(root) };
                 if top.len() > 1 {
                     return;
@@ -512,23 +538,23 @@ impl Tree {
         }
     }
 
-    /// Gives a member another score where that leaves it between its neighbours; false: it does not, and
-    /// nothing was done. The caller writes the score into the member.
-    pub(super) fn rescore_in_place(&mut self, link: Link, bytes: &[u8], old: f64, new: f64) -> bool {
-        let place = self.locate(&Cut::Member(old, bytes)).expect("the member is in the tree");
-        // SAFETY: the place was just found in this tree, which is borrowed exclusively.
-        let leaf = unsafe { leaf(place.leaf.cast()) };
-        assert!(leaf.link(place.slot) == link, "the member is in its place");
-        // At the edges of a leaf the neighbours, and what parents know, are elsewhere.
-        if place.slot == 0 || place.slot + 1 == leaf.len() {
+    /// Updates a member's score in its leaf if the member stays between its neighbors. Otherwise returns
+    /// false and changes nothing. The caller must also store the score in the member.
+    pub(super) fn rescore_in_place(&mut self, link: MemberPtr, bytes: &[u8], old: f64, new: f64) -> bool {
+        let pos = self.locate(&SortedBound::Member(old, bytes)).expect("member must be in the tree");
+        // SAFETY: the position was just located in this tree, which is mutably borrowed.
+        let leaf = unsafe { leaf(pos.leaf.cast()) };
+        assert!(leaf.link(pos.slot) == link, "tree position holds a different member");
+        // At either end of a leaf, a neighbor is in another leaf and ancestors may store the score.
+        if pos.slot == 0 || pos.slot + 1 == leaf.len() {
             return false;
         }
-        let cut = Cut::Member(new, bytes);
-        let (before, after) = (leaf.link(place.slot - 1), leaf.link(place.slot + 1));
-        // SAFETY: links of a tree name live members.
-        let fits = unsafe { cut.is_after(before.score(), before) && !cut.is_after(after.score(), after) };
+        let bound = SortedBound::Member(new, bytes);
+        let (before, after) = (leaf.link(pos.slot - 1), leaf.link(pos.slot + 1));
+        // SAFETY: links in the tree point to live members.
+        let fits = unsafe { bound.is_after(before.score(), before) && !bound.is_after(after.score(), after) };
         if fits {
-            leaf.keys[place.slot] = new as f32;
+            leaf.keys[pos.slot] = new as f32;
         }
         fits
     }
@@ -540,35 +566,35 @@ impl Tree {
         NonNull::from(Box::leak(Leaf::new()))
     }
 
-    fn new_inner(&mut self) -> Node {
+    fn new_inner(&mut self) -> NodePtr {
         self.inners += 1;
         NonNull::from(Box::leak(Inner::new())).cast()
     }
 
-    /// Frees a leaf that nothing above names any more and takes it out of the row.
+    /// Unlinks and frees a leaf that is being removed from its parent.
     fn drop_leaf(&mut self, node: NonNull<Leaf>) {
         self.leaves -= 1;
-        // SAFETY: every leaf came from a box, and this was its only owner.
-        let gone = unsafe { Box::from_raw(node.as_ptr()) };
-        // SAFETY: neighbours in the row are live leaves of this tree, which is borrowed exclusively.
+        // SAFETY: every leaf is a leaked box, and the tree is its only owner.
+        let removed = unsafe { Box::from_raw(node.as_ptr()) };
+        // SAFETY: the neighbors are live leaves of this tree, which is mutably borrowed.
         unsafe {
-            if let Some(mut prev) = gone.prev {
-                prev.as_mut().next = gone.next;
+            if let Some(mut prev) = removed.prev {
+                prev.as_mut().next = removed.next;
             }
-            if let Some(mut next) = gone.next {
-                next.as_mut().prev = gone.prev;
+            if let Some(mut next) = removed.next {
+                next.as_mut().prev = removed.prev;
             }
         }
     }
 
-    fn drop_inner(&mut self, node: Node) {
+    fn drop_inner(&mut self, node: NodePtr) {
         self.inners -= 1;
-        // SAFETY: every inner node came from a box, and this was its only owner.
+        // SAFETY: every inner node is a leaked box, and the tree is its only owner.
         drop(unsafe { Box::<Inner>::from_raw(node.cast().as_ptr()) });
     }
 
     fn link_after(&mut self, left: NonNull<Leaf>, new: NonNull<Leaf>) {
-        // SAFETY: live leaves of this tree, which is borrowed exclusively.
+        // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
         unsafe {
             let next = (*left.as_ptr()).next;
             ((*new.as_ptr()).prev, (*new.as_ptr()).next) = (Some(left), next);
@@ -580,7 +606,7 @@ impl Tree {
     }
 
     fn link_before(&mut self, right: NonNull<Leaf>, new: NonNull<Leaf>) {
-        // SAFETY: as above.
+        // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
         unsafe {
             let prev = (*right.as_ptr()).prev;
             ((*new.as_ptr()).prev, (*new.as_ptr()).next) = (prev, Some(right));
@@ -591,28 +617,28 @@ impl Tree {
         }
     }
 
-    fn free_below(&mut self, node: Node, height: usize) {
+    fn free_subtree(&mut self, node: NodePtr, height: usize) {
         if height == 0 {
-            // SAFETY: the tree is given up; every leaf came from a box and is freed once.
+            // SAFETY: the tree is being dropped. Every leaf is a leaked box and is freed once.
             drop(unsafe { Box::<Leaf>::from_raw(node.cast().as_ptr()) });
             return;
         }
-        // SAFETY: as above, an inner node.
+        // SAFETY: the tree is being dropped. Every inner node is a leaked box and is freed once.
         let inner = unsafe { Box::<Inner>::from_raw(node.cast().as_ptr()) };
         for at in 0..inner.len() {
-            self.free_below(inner.node(at), height - 1);
+            self.free_subtree(inner.node(at), height - 1);
         }
-        pace::worked(inner.len());
+        pace::record_work(inner.len());
     }
 
-    /// Checks every invariant (tests).
+    /// Checks all invariants.
     #[cfg(test)]
     pub(super) fn check(&self) {
         let Some(root) = self.root else {
             return assert_eq!((self.len, self.leaves, self.inners), (0, 0, 0));
         };
         let mut leaves = vec![];
-        let (count, inners) = self.check_below(root, self.height, &mut leaves);
+        let (count, inners) = self.check_subtree(root, self.height, &mut leaves);
         assert_eq!((count, leaves.len(), inners), (self.len, self.leaves, self.inners));
         let mut before: Option<(f64, &[u8])> = None;
         for (i, &node) in leaves.iter().enumerate() {
@@ -621,7 +647,7 @@ impl Tree {
             assert_eq!(leaf.prev, i.checked_sub(1).map(|i| leaves[i].cast()));
             assert_eq!(leaf.next, leaves.get(i + 1).map(|leaf| leaf.cast()));
             for slot in 0..leaf.len() {
-                // SAFETY: links of a tree name live members.
+                // SAFETY: links in the tree point to live members.
                 let (score, bytes) = unsafe { (leaf.link(slot).score(), leaf.link(slot).bytes()) };
                 assert_eq!(leaf.keys[slot], score as f32);
                 assert!(before.is_none_or(|(s, b)| s < score || (s == score && b < bytes)));
@@ -631,7 +657,7 @@ impl Tree {
     }
 
     #[cfg(test)]
-    fn check_below(&self, node: Node, height: usize, leaves: &mut Vec<Node>) -> (usize, usize) {
+    fn check_subtree(&self, node: NodePtr, height: usize, leaves: &mut Vec<NodePtr>) -> (usize, usize) {
         if height == 0 {
             leaves.push(node);
             // SAFETY: a live leaf of this tree.
@@ -639,15 +665,15 @@ impl Tree {
         }
         // SAFETY: a live inner node of this tree.
         let inner = unsafe { inner(node) };
-        assert!(inner.len() > 1, "an inner node has two children");
+        assert!(inner.len() > 1, "inner node must have at least two children");
         let (mut total, mut inners) = (0, 1);
         for at in 0..inner.len() {
-            let known = inner.child(at);
-            let (count, below) = self.check_below(known.node, height - 1, leaves);
-            let real = self.describe(known.node, height - 1);
-            assert_eq!((known.count as usize, known.first), (count, real.first));
-            // SAFETY: links of a tree name live members.
-            assert_eq!(known.score, unsafe { real.first.score() });
+            let stored = inner.child(at);
+            let (count, below) = self.check_subtree(stored.node, height - 1, leaves);
+            let actual = self.child_entry(stored.node, height - 1);
+            assert_eq!((stored.count as usize, stored.first), (count, actual.first));
+            // SAFETY: links in the tree point to live members.
+            assert_eq!(stored.score, unsafe { actual.first.score() });
             total += count;
             inners += below;
         }
@@ -655,10 +681,10 @@ impl Tree {
     }
 }
 
-impl Drop for Tree {
+impl Drop for BTree {
     fn drop(&mut self) {
         if let Some(root) = self.root.take() {
-            self.free_below(root, self.height);
+            self.free_subtree(root, self.height);
         }
     }
 }

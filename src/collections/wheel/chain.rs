@@ -1,30 +1,29 @@
-//! A bag of 64-bit items in linked chunks of 256 bytes: adding never moves what is there, and an empty bag
-//! costs 8 bytes. It knows nothing of time.
+//! A stack of 64-bit items in linked 256-byte chunks. Pushing never moves existing items, and an empty stack
+//! takes 8 bytes.
 
-use crate::collections::relocate::relocate_box;
-use crate::sys::defrag::Mover;
+use crate::collections::relocate::defrag_box;
+use crate::sys::defrag::Defragger;
 
-/// Items of a chunk, such that a chunk is 256 bytes.
-const ITEMS: usize = 30;
+/// Items per chunk, chosen so that a chunk takes 256 bytes.
+const CHUNK_ITEMS: usize = 30;
 
-/// Bytes of one chunk.
 pub(super) const CHUNK_BYTES: usize = size_of::<Chunk>();
 
 struct Chunk {
     next: Option<Box<Chunk>>,
     len: usize,
-    items: [u64; ITEMS],
+    items: [u64; CHUNK_ITEMS],
 }
 
-/// Whether an operation has changed the number of chunks.
+/// How an operation changed the number of allocated chunks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Chunks {
-    Same,
-    OneMore,
-    OneLess,
+pub(super) enum ChunkDelta {
+    Unchanged,
+    Allocated,
+    Freed,
 }
 
-/// A bag of items; the last one put in comes out first.
+/// The items of one wheel slot, in last-in, first-out order.
 #[derive(Default)]
 pub(super) struct Chain(Option<Box<Chunk>>);
 
@@ -35,14 +34,13 @@ impl Chain {
         self.0.is_none()
     }
 
-    /// All items.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         let chunks = std::iter::successors(self.0.as_deref(), |chunk| chunk.next.as_deref());
         chunks.flat_map(|chunk| chunk.items[..chunk.len].iter().copied())
     }
 
-    /// The items of one chunk, found by going down the chain as far as `skip` says (or to its end).
-    pub(super) fn some(&self, skip: usize) -> &[u64] {
+    /// Returns the items of the chunk after the first `skip`, or of the last chunk if the chain is shorter.
+    pub(super) fn chunk_items(&self, skip: usize) -> &[u64] {
         let Some(mut chunk) = self.0.as_deref() else { return &[] };
         for _ in 0..skip {
             match chunk.next.as_deref() {
@@ -53,49 +51,48 @@ impl Chain {
         &chunk.items[..chunk.len]
     }
 
-    /// Moves the blocks of up to `max` chunks behind the first `skip`, for active defragmentation. True if
-    /// there are more.
-    pub(super) fn relocate_some(&mut self, skip: usize, max: usize, mover: &mut Mover) -> bool {
+    /// Defragments up to `max` chunks after the first `skip`. Returns true if more chunks follow.
+    pub(super) fn defrag_step(&mut self, skip: usize, max: usize, defragger: &mut Defragger) -> bool {
         let mut link = &mut self.0;
-        for number in 0..skip + max {
+        for index in 0..skip + max {
             let Some(chunk) = link else { return false };
-            if number >= skip {
-                relocate_box(chunk, mover);
+            if index >= skip {
+                defrag_box(chunk, defragger);
             }
             link = &mut chunk.next;
         }
         link.is_some()
     }
 
-    pub(super) fn push(&mut self, item: u64) -> Chunks {
+    pub(super) fn push(&mut self, item: u64) -> ChunkDelta {
         if let Some(chunk) = &mut self.0
-            && chunk.len < ITEMS
+            && chunk.len < CHUNK_ITEMS
         {
             chunk.items[chunk.len] = item;
             chunk.len += 1;
-            return Chunks::Same;
+            return ChunkDelta::Unchanged;
         }
-        let mut chunk = Box::new(Chunk { next: self.0.take(), len: 1, items: [0; ITEMS] });
+        let mut chunk = Box::new(Chunk { next: self.0.take(), len: 1, items: [0; CHUNK_ITEMS] });
         chunk.items[0] = item;
         self.0 = Some(chunk);
-        Chunks::OneMore
+        ChunkDelta::Allocated
     }
 
-    pub(super) fn pop(&mut self) -> Option<(u64, Chunks)> {
+    pub(super) fn pop(&mut self) -> Option<(u64, ChunkDelta)> {
         let chunk = self.0.as_mut()?;
         // A chunk in a chain is never empty.
         chunk.len -= 1;
         let item = chunk.items[chunk.len];
         if chunk.len > 0 {
-            return Some((item, Chunks::Same));
+            return Some((item, ChunkDelta::Unchanged));
         }
         self.0 = chunk.next.take();
-        Some((item, Chunks::OneLess))
+        Some((item, ChunkDelta::Freed))
     }
 }
 
 impl Drop for Chain {
-    /// In a loop: the drop of a list that owns its tail would otherwise recurse as deep as it is long.
+    /// Drops iteratively. The default drop would recurse once per chunk and could overflow the stack.
     fn drop(&mut self) {
         let mut rest = self.0.take();
         while let Some(mut chunk) = rest {
@@ -114,9 +111,9 @@ mod tests {
         let mut chain = Chain::EMPTY;
         let mut chunks = 0;
         let mut count = |change| match change {
-            Chunks::OneMore => chunks += 1,
-            Chunks::OneLess => chunks -= 1,
-            Chunks::Same => {}
+            ChunkDelta::Allocated => chunks += 1,
+            ChunkDelta::Freed => chunks -= 1,
+            ChunkDelta::Unchanged => {}
         };
         (0..1000).for_each(|item| count(chain.push(item)));
         for item in (0..1000).rev() {
@@ -129,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn long_chains_are_dropped() {
+    fn dropping_long_chain_does_not_overflow_stack() {
         let mut chain = Chain::EMPTY;
         (0..if cfg!(miri) { 1000 } else { 3_000_000 }).for_each(|item| {
             chain.push(item);

@@ -1,48 +1,58 @@
-//! Active defragmentation of a wheel, some blocks at a time. What waits to be filed again stays where it is:
-//! it is gone soon. Wheels know hashes, no addresses, and nobody knows theirs.
+//! Incremental active defragmentation of a timing wheel. Chains in the reschedule queue are skipped because
+//! they are freed soon. A wheel stores hashes and not addresses, and nothing else points into it.
 
-use super::{LEVELS, SLOTS, Wheel};
-use crate::collections::relocate::relocate_box;
-use crate::sys::defrag::Mover;
+use super::{LEVELS, SLOTS, TimingWheel};
+use crate::collections::relocate::defrag_box;
+use crate::sys::defrag::Defragger;
 
-/// Chunks (of 256 bytes) that one call looks at.
-const CHUNKS: usize = 256;
-/// How far down a chain moves reach, in chunks: going there takes time at each call. What lies deeper (beyond
-/// 245,000 items of one slot) is not moved.
-const DEEPEST: usize = 1 << 13;
+/// Number of 256-byte chunks examined per call.
+const CHUNKS_PER_STEP: usize = 256;
+/// Chunks deeper than this in a chain (beyond 245,000 items in one slot) are not moved, because every call
+/// must traverse the chain to reach its position.
+const MAX_CHAIN_DEPTH: usize = 1 << 13;
 
-/// Where a walk of moves goes on.
+/// The position of a defrag pass over a [`TimingWheel`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cursor {
-    /// Slots of all levels, one after the other; then the list of what is far away.
+pub struct WheelDefragCursor {
+    /// Index into the slots of all levels in sequence, followed by the overflow list.
     slot: usize,
-    /// Chunks of the slot that are done.
+    /// Number of chunks of the slot that are done.
     chunk: usize,
 }
 
-impl Wheel {
-    /// Moves some blocks. Gives the cursor to go on from; none at the end.
-    pub fn relocate_some(&mut self, cursor: Cursor, mover: &mut Mover) -> Option<Cursor> {
-        let Cursor { mut slot, chunk } = cursor;
+impl TimingWheel {
+    /// Defragments a few allocations. Returns the next cursor, or `None` when done.
+    pub fn defrag_step(
+        &mut self,
+        cursor: WheelDefragCursor,
+        defragger: &mut Defragger,
+    ) -> Option<WheelDefragCursor> {
+        let WheelDefragCursor { mut slot, chunk } = cursor;
         if slot == LEVELS * SLOTS {
-            let more = self.far.relocate_some(chunk, CHUNKS, mover) && chunk < DEEPEST;
-            return more.then_some(Cursor { slot, chunk: chunk + CHUNKS });
+            let more =
+                self.overflow.defrag_step(chunk, CHUNKS_PER_STEP, defragger) && chunk < MAX_CHAIN_DEPTH;
+            return more.then_some(WheelDefragCursor { slot, chunk: chunk + CHUNKS_PER_STEP });
         }
         let Some(level) = &mut self.levels[slot / SLOTS] else {
-            return Some(Cursor { slot: (slot / SLOTS + 1) * SLOTS, chunk: 0 });
+            return Some(WheelDefragCursor { slot: (slot / SLOTS + 1) * SLOTS, chunk: 0 });
         };
         if slot.is_multiple_of(SLOTS) && chunk == 0 {
-            relocate_box(level, mover);
+            defrag_box(level, defragger);
         }
         if chunk == 0 {
-            // Empty slots are passed over at once.
+            // Skip empty slots in one step.
             let from = slot % SLOTS;
             match level.distance_from(from) {
                 Some(distance) if from + distance < SLOTS => slot += distance,
-                _ => return Some(Cursor { slot: slot - from + SLOTS, chunk: 0 }),
+                _ => return Some(WheelDefragCursor { slot: slot - from + SLOTS, chunk: 0 }),
             }
         }
-        let more = level.slots[slot % SLOTS].relocate_some(chunk, CHUNKS, mover) && chunk < DEEPEST;
-        Some(if more { Cursor { slot, chunk: chunk + CHUNKS } } else { Cursor { slot: slot + 1, chunk: 0 } })
+        let more = level.slots[slot % SLOTS].defrag_step(chunk, CHUNKS_PER_STEP, defragger)
+            && chunk < MAX_CHAIN_DEPTH;
+        Some(if more {
+            WheelDefragCursor { slot, chunk: chunk + CHUNKS_PER_STEP }
+        } else {
+            WheelDefragCursor { slot: slot + 1, chunk: 0 }
+        })
     }
 }

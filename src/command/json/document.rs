@@ -1,91 +1,89 @@
-//! What the commands on documents share: their arguments, finding a document, changing what a path finds in
-//! it, the errors of RedisJSON.
+//! Helpers shared by the JSON commands: argument parsing, document lookup, modification by path, and the
+//! error texts of RedisJSON.
 
 use crate::collections::entry::{Payload, PayloadMut};
-use crate::command::args::is;
+use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
-use crate::keyspace::change::{Event, class};
-use crate::value::custom::Custom;
-use crate::value::json::{self, DEPTH_MAX, Node, Path, Place, Refusal};
+use crate::keyspace::change::{KeyspaceEvent, class};
+use crate::value::custom::ModuleValue;
+use crate::value::json::{self, DEPTH_MAX, JsonError, JsonPath, Node, NodeLocation};
 use crate::value::{Entry, Object};
 use std::borrow::Cow;
 
-/// The key holds a value of another type.
 const OTHER_TYPE: CmdError = CmdError::new("Existing key has wrong Redis type");
-/// A command that needs a document found no key.
 pub(super) const NO_KEY: CmdError =
     CmdError::new("ERR could not perform this operation on a key that doesn't exist");
 const NO_UTF8: CmdError = CmdError::new("Couldn't parse as UTF-8 string");
 const TOO_DEEP: CmdError = CmdError::new("ERR recursion limit exceeded");
-const TOO_MUCH: CmdError = CmdError::new("ERR the change would add more than proto-max-bulk-len bytes");
+const TOO_LARGE: CmdError = CmdError::new("ERR the change would add more than proto-max-bulk-len bytes");
 
-/// An event of a change to a document.
-pub(super) const fn event(name: &'static str) -> Event {
-    Event::new(class::MODULE, name)
+/// Returns the keyspace event with this name, in the module event class.
+pub(super) const fn event(name: &'static str) -> KeyspaceEvent {
+    KeyspaceEvent::new(class::MODULE, name)
 }
 
-impl From<Refusal> for CmdError {
-    fn from(refusal: Refusal) -> CmdError {
-        CmdError::text(refusal.0.into_owned())
+impl From<JsonError> for CmdError {
+    fn from(error: JsonError) -> CmdError {
+        CmdError::text(error.0.into_owned())
     }
 }
 
-/// The same with the code in front that some commands give it.
-pub(super) fn with_code(refusal: Refusal) -> CmdError {
-    CmdError::text(format!("ERR {}", refusal.0))
+/// Converts a JSON error and prefixes it with `ERR`, as RedisJSON does for some commands.
+pub(super) fn with_code(error: JsonError) -> CmdError {
+    CmdError::text(format!("ERR {}", error.0))
 }
 
-/// An argument as text.
+/// Validates an argument as UTF-8.
 pub(super) fn text(bytes: &[u8]) -> Result<&str, CmdError> {
     std::str::from_utf8(bytes).map_err(|_| NO_UTF8)
 }
 
-/// A path as it was given. Those that do not begin with `$` are of the old dialect: they are about one value.
-pub(super) struct Address<'a> {
-    /// As it was given.
-    pub given: &'a str,
-    /// In the new dialect.
+/// A path argument. A path that does not start with `$` uses the legacy syntax, for which commands return a
+/// single value instead of an array of matches.
+pub(super) struct PathArg<'a> {
+    /// The path as the client sent it.
+    pub raw: &'a str,
+    /// The equivalent JSONPath.
     pub path: Cow<'a, str>,
-    /// Whether it is of the old one.
     pub legacy: bool,
 }
 
-impl<'a> Address<'a> {
-    /// The root in the old dialect.
-    pub const ROOT: Address<'static> = Address { given: ".", path: Cow::Borrowed("$"), legacy: true };
+impl<'a> PathArg<'a> {
+    /// The root as a legacy path, which is the default for an omitted path.
+    pub const ROOT: PathArg<'static> = PathArg { raw: ".", path: Cow::Borrowed("$"), legacy: true };
 
-    pub fn new(bytes: &'a [u8]) -> Result<Address<'a>, CmdError> {
-        let given = text(bytes)?;
-        let path = match given.as_bytes() {
+    pub fn new(bytes: &'a [u8]) -> Result<PathArg<'a>, CmdError> {
+        let raw = text(bytes)?;
+        let path = match raw.as_bytes() {
             [b'$'] | [b'$', b'.' | b'[', ..] => {
-                return Ok(Address { given, path: Cow::Borrowed(given), legacy: false });
+                return Ok(PathArg { raw, path: Cow::Borrowed(raw), legacy: false });
             }
             [b'.'] => Cow::Borrowed("$"),
-            [b'.', ..] => Cow::Owned(format!("${given}")),
-            _ => Cow::Owned(format!("$.{given}")),
+            [b'.', ..] => Cow::Owned(format!("${raw}")),
+            _ => Cow::Owned(format!("$.{raw}")),
         };
-        Ok(Address { given, path, legacy: true })
+        Ok(PathArg { raw, path, legacy: true })
     }
 
-    /// An argument that may be missing.
-    pub fn or_root(bytes: Option<&'a [u8]>) -> Result<Address<'a>, CmdError> {
-        bytes.map_or(Ok(Address::ROOT), Address::new)
+    /// Parses an optional path argument, defaulting to the root.
+    pub fn or_root(bytes: Option<&'a [u8]>) -> Result<PathArg<'a>, CmdError> {
+        bytes.map_or(Ok(PathArg::ROOT), PathArg::new)
     }
 
     pub fn is_root(&self) -> bool {
         self.path == "$"
     }
 
-    pub fn read(&self) -> Result<Path, CmdError> {
-        Ok(Path::read(&self.path)?)
+    pub fn compile(&self) -> Result<JsonPath, CmdError> {
+        Ok(JsonPath::parse(&self.path)?)
     }
 
-    /// It finds nothing, in the words of commands that name it in the new dialect.
+    /// Returns the "does not exist" error, quoting the JSONPath form of the path.
     pub fn missing(&self) -> CmdError {
         missing(&self.path)
     }
 
-    /// It finds nothing, or not what is wanted.
+    /// Returns the error for a path that matches nothing or only values of the wrong type.
     pub fn missing_or(&self, other: &str) -> CmdError {
         missing_or(&self.path, other)
     }
@@ -99,12 +97,12 @@ pub(super) fn missing_or(path: &str, other: &str) -> CmdError {
     CmdError::text(format!("ERR Path '{path}' does not exist or {other}"))
 }
 
-/// Another type than the one that is wanted was found.
-pub(super) fn expected(wanted: &str, found: &str) -> CmdError {
-    CmdError::text(format!("WRONGTYPE wrong type of path value - expected {wanted} but found {found}"))
+/// Returns the error for a value of the wrong JSON type.
+pub(super) fn expected(expected_type: &str, found: &str) -> CmdError {
+    CmdError::text(format!("WRONGTYPE wrong type of path value - expected {expected_type} but found {found}"))
 }
 
-/// The document of an entry.
+/// Returns the document in an entry, or an error if the key has another type.
 pub(super) fn of(entry: &Entry) -> Result<&Node, CmdError> {
     match entry.payload() {
         Payload::Object(Object::Json(document)) => Ok(document),
@@ -112,7 +110,7 @@ pub(super) fn of(entry: &Entry) -> Result<&Node, CmdError> {
     }
 }
 
-/// The document of an entry, to be changed.
+/// Like [`of`], but for modifying the document.
 pub(super) fn of_mut(entry: &mut Entry) -> Result<&mut Node, CmdError> {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Json(document)) => Ok(document),
@@ -120,12 +118,12 @@ pub(super) fn of_mut(entry: &mut Entry) -> Result<&mut Node, CmdError> {
     }
 }
 
-/// A value in the text of an argument; FORMAT says nothing else than that it is JSON.
+/// Parses an argument as JSON. The FORMAT option does not affect parsing.
 pub(super) fn value(bytes: &[u8]) -> Result<Node, CmdError> {
     Ok(json::parse(text(bytes)?)?)
 }
 
-/// Whether an argument is a FORMAT of values that is known; BSON is not.
+/// Validates the argument of the FORMAT option. BSON is not supported.
 pub(super) fn check_format(bytes: Option<&[u8]>, name: &str) -> Result<(), CmdError> {
     match bytes {
         None => Err(crate::command::error::wrong_arity(name)),
@@ -134,62 +132,71 @@ pub(super) fn check_format(bytes: Option<&[u8]>, name: &str) -> Result<(), CmdEr
     }
 }
 
-/// Whether values may be put into all of these places.
-pub(super) fn check_room(bytes_max: usize, places: &[&Place], values: &[Node]) -> Result<(), CmdError> {
-    let below = values.iter().map(Node::depth).max().unwrap_or(0);
-    if places.iter().any(|place| place.depth() + 1 + below > DEPTH_MAX) {
+/// Checks that inserting the values at all the locations stays within the nesting limit and, for multiple
+/// locations, the size limit.
+pub(super) fn check_insert_limits(
+    bytes_max: usize,
+    locations: &[&NodeLocation],
+    values: &[Node],
+) -> Result<(), CmdError> {
+    let value_depth = values.iter().map(Node::depth).max().unwrap_or(0);
+    if locations.iter().any(|location| location.depth() + 1 + value_depth > DEPTH_MAX) {
         return Err(TOO_DEEP);
     }
-    if places.len() > 1 {
+    if locations.len() > 1 {
         let bytes: usize = values.iter().map(|value| size_of::<Node>() + value.memory_bytes()).sum();
-        check_bytes(bytes_max, bytes.saturating_mul(places.len()))?;
+        check_bytes(bytes_max, bytes.saturating_mul(locations.len()))?;
     }
     Ok(())
 }
 
-/// Whether a command may make so many bytes.
+/// Returns an error if a command would produce more than the maximum number of bytes.
 pub(super) fn check_bytes(bytes_max: usize, bytes: usize) -> Result<(), CmdError> {
-    if bytes > bytes_max { Err(TOO_MUCH) } else { Ok(()) }
+    if bytes > bytes_max { Err(TOO_LARGE) } else { Ok(()) }
 }
 
-/// In which order the values are changed that a path finds.
+/// The order in which the matches of a path are modified.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
-    /// As they are found: what lies in a value that is changed may be gone then, and is left out.
-    Found,
-    /// The innermost first, so that all are still where they were found.
-    Inner,
+pub(super) enum VisitOrder {
+    /// In match order. A match nested in an already modified value may no longer exist and is then skipped.
+    MatchOrder,
+    /// Innermost first, so that every location is still valid when it is modified.
+    InnermostFirst,
 }
 
-/// Changes the values that a path finds and that are wanted; says what became of each, and nothing of the
-/// others. If one fails, those that are no arrays or objects are put back; of those none may fail.
-pub(super) fn change_each<T>(
+/// Applies a closure to each match of the path that passes the filter. Returns one result per match, with
+/// `None` for those that were skipped.
+///
+/// # Errors
+/// If the closure fails, scalar values that were already modified are restored. Arrays and objects are not
+/// restored, so the closure must not fail for them.
+pub(super) fn modify_each<T>(
     document: &mut Node,
-    path: &Path,
-    order: Order,
-    wanted: impl Fn(&Node) -> bool,
-    mut change: impl FnMut(&mut Node) -> Result<T, CmdError>,
+    path: &JsonPath,
+    order: VisitOrder,
+    filter: impl Fn(&Node) -> bool,
+    mut modify: impl FnMut(&mut Node) -> Result<T, CmdError>,
 ) -> Result<Vec<Option<T>>, CmdError> {
-    if let Some(found) = path.follow_mut(document) {
-        let one = |node: &mut Node| if wanted(node) { change(node).map(Some) } else { Ok(None) };
+    if let Some(found) = path.resolve_definite_mut(document) {
+        let one = |node: &mut Node| if filter(node) { modify(node).map(Some) } else { Ok(None) };
         return found.map(one).into_iter().collect();
     }
-    let places = path.places(document, wanted)?;
+    let locations = path.locate(document, filter)?;
     let mut results: Vec<Option<T>> = Vec::new();
-    results.resize_with(places.len(), || None);
+    results.resize_with(locations.len(), || None);
     let mut old = Vec::new();
-    for at in 0..places.len() {
-        let at = if order == Order::Inner { places.len() - 1 - at } else { at };
-        let (place, true) = &places[at] else { continue };
-        let Some(node) = place.find(document) else { continue };
+    for at in 0..locations.len() {
+        let at = if order == VisitOrder::InnermostFirst { locations.len() - 1 - at } else { at };
+        let (location, true) = &locations[at] else { continue };
+        let Some(node) = location.resolve_mut(document) else { continue };
         if !node.is_container() {
-            old.push((place, node.clone()));
+            old.push((location, node.clone()));
         }
-        match change(node) {
+        match modify(node) {
             Ok(result) => results[at] = Some(result),
             Err(error) => {
-                for (place, node) in old.into_iter().rev() {
-                    place.find(document).into_iter().for_each(|now| *now = node.clone());
+                for (location, node) in old.into_iter().rev() {
+                    location.resolve_mut(document).into_iter().for_each(|now| *now = node.clone());
                 }
                 return Err(error);
             }
@@ -198,37 +205,36 @@ pub(super) fn change_each<T>(
     Ok(results)
 }
 
-/// How values come in replies: as text, or taken apart for RESP3.
+/// The FORMAT option for replies: serialized JSON or native RESP3 types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
-    /// Text of the whole (GET).
+pub(super) enum ReplyFormat {
+    /// One JSON text for the entire result (JSON.GET).
     String,
-    /// Text of each (ARRPOP).
+    /// One JSON text per value (JSON.ARRPOP).
     Strings,
-    /// Arrays and objects as text.
+    /// Native types for numbers, Booleans and null; JSON text for other values.
     Expand1,
-    /// Nothing as text.
+    /// Native types at every level.
     Expand,
 }
 
-impl Format {
-    pub fn read(bytes: &[u8]) -> Result<Format, CmdError> {
+impl ReplyFormat {
+    pub fn parse(bytes: &[u8]) -> Result<ReplyFormat, CmdError> {
         match bytes {
-            b"STRING" => Ok(Format::String),
-            b"STRINGS" => Ok(Format::Strings),
-            b"EXPAND1" => Ok(Format::Expand1),
-            b"EXPAND" => Ok(Format::Expand),
+            b"STRING" => Ok(ReplyFormat::String),
+            b"STRINGS" => Ok(ReplyFormat::Strings),
+            b"EXPAND1" => Ok(ReplyFormat::Expand1),
+            b"EXPAND" => Ok(ReplyFormat::Expand),
             _ => Err(WRONG_FORMAT),
         }
     }
 
-    /// Whether an argument says that a format follows.
-    pub fn is_next(bytes: &[u8]) -> bool {
-        is(bytes, "FORMAT")
+    /// Returns true if the argument is the FORMAT keyword.
+    pub fn is_keyword(bytes: &[u8]) -> bool {
+        is_keyword(bytes, "FORMAT")
     }
 }
 
-/// A format of replies that the command does not have.
 pub(super) const WRONG_FORMAT: CmdError = CmdError::new("ERR wrong reply format");
-/// Only RESP3 can take values apart.
+/// The expanded formats require RESP3.
 pub(super) const NOT_ON_RESP2: CmdError = CmdError::new("ERR FORMAT argument is not supported on RESP2");

@@ -1,7 +1,5 @@
-//! JSON documents: the commands of RedisJSON, in both dialects of paths. Replies, errors and events are those
-//! of its version 2.8, which comes with Redis 7.4.
-//!
-//! - `document`: what the commands share; `read`, `write`, `change`: the commands.
+//! The RedisJSON commands, with both JSONPath and legacy path syntax. Replies, errors and keyspace events
+//! match RedisJSON 2.8, the version that ships with Redis 7.4.
 
 mod change;
 mod document;
@@ -16,30 +14,29 @@ const JSON: Spec = Spec {
     flags: Flags::MODULE,
     acl: Acl::JSON,
     group: "json",
-    complexity: "O(N) with N the size of what the path looks at and finds.",
+    complexity: "O(N) where N is the size of the values that the path visits and matches.",
     ..SPEC
 };
-/// Some tell what was there.
+/// Includes ACCESS, because some of these commands return data from the document.
 const CHANGES: &[KeySpec] = &[key(1, access::RW | access::ACCESS | access::UPDATE)];
 const DELETES: &[KeySpec] = &[key(1, access::RW | access::DELETE)];
 const SETS: &[KeySpec] = &[key(1, access::RW | access::UPDATE)];
-/// Commands that look at documents.
+/// Spec defaults for read-only commands.
 const READ: Spec = Spec { flags: JSON.flags.with(Flags::READONLY), keys: READS_KEY, ..JSON };
-/// Those that change them.
+/// Spec defaults for write commands.
 const WRITES: Spec = Spec { flags: JSON.flags.with(Flags::WRITE), keys: CHANGES, ..JSON };
-/// Those that may make them longer.
-const ADDS: Spec = Spec { flags: WRITES.flags.with(Flags::DENYOOM), ..WRITES };
+/// Spec defaults for write commands that may allocate memory.
+const WRITES_DENYOOM: Spec = Spec { flags: WRITES.flags.with(Flags::DENYOOM), ..WRITES };
 
-/// The rows.
 pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "json.set",
             arity: -4,
             keys: SETS,
-            summary: "Sets a value in a document, or a new document.",
+            summary: "Sets the value at a path, or creates a document.",
             usage: "key path value [NX | XX] [FORMAT format] [FPHA <BF16 | FP16 | FP32 | FP64>]",
-            ..ADDS
+            ..WRITES_DENYOOM
         },
         write::set,
     ),
@@ -47,7 +44,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.get",
             arity: -2,
-            summary: "Returns values of a document as text.",
+            summary: "Returns the values at one or more paths as serialized JSON.",
             usage: "key [INDENT indent] [NEWLINE newline] [SPACE space] [FORMAT format] [path [path ...]]",
             ..READ
         },
@@ -58,7 +55,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.mget",
             arity: -3,
             keys: &[range(1, -2, 1, access::RO | access::ACCESS)],
-            summary: "Returns the values that one path finds in several documents.",
+            summary: "Returns the values at a path from multiple documents.",
             usage: "key [key ...] path",
             ..READ
         },
@@ -70,9 +67,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -4,
             keys: &[range(1, -1, 3, access::RW | access::UPDATE)],
             since: "2.6.0",
-            summary: "Sets values in several documents.",
+            summary: "Sets values in multiple documents.",
             usage: "key path value [key path value ...]",
-            ..ADDS
+            ..WRITES_DENYOOM
         },
         write::mset,
     ),
@@ -82,9 +79,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -4,
             keys: SETS,
             since: "2.6.0",
-            summary: "Merges a value into those that a path finds.",
+            summary: "Merges a JSON value into the values at a path.",
             usage: "key path value [FORMAT format]",
-            ..ADDS
+            ..WRITES_DENYOOM
         },
         write::merge,
     ),
@@ -93,7 +90,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.del",
             arity: -2,
             keys: DELETES,
-            summary: "Deletes values of a document, or the document.",
+            summary: "Deletes the values at a path, or the entire document.",
             usage: "key [path]",
             ..WRITES
         },
@@ -104,7 +101,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.forget",
             arity: -2,
             keys: DELETES,
-            summary: "Deletes values of a document, or the document.",
+            summary: "Deletes the values at a path, or the entire document. Alias of JSON.DEL.",
             usage: "key [path]",
             ..WRITES
         },
@@ -126,7 +123,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.type",
             arity: -2,
-            summary: "Returns the types of values.",
+            summary: "Returns the types of the values at a path.",
             usage: "key [path]",
             ..READ
         },
@@ -136,7 +133,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.numincrby",
             arity: 4,
-            summary: "Adds to numbers.",
+            summary: "Increments the numbers at a path.",
             usage: "key path value",
             ..WRITES
         },
@@ -146,7 +143,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.nummultby",
             arity: 4,
-            summary: "Multiplies numbers.",
+            summary: "Multiplies the numbers at a path.",
             usage: "key path value",
             ..WRITES
         },
@@ -156,7 +153,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.numpowby",
             arity: 4,
-            summary: "Raises numbers to a power.",
+            summary: "Raises the numbers at a path to a power.",
             usage: "key path value",
             ..WRITES
         },
@@ -167,7 +164,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.toggle",
             arity: 3,
             since: "2.0.0",
-            summary: "Turns true into false and false into true.",
+            summary: "Toggles the Boolean values at a path.",
             usage: "key path",
             ..WRITES
         },
@@ -177,9 +174,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.strappend",
             arity: -3,
-            summary: "Appends to strings.",
+            summary: "Appends a string to the strings at a path.",
             usage: "key [path] value",
-            ..ADDS
+            ..WRITES_DENYOOM
         },
         change::strappend,
     ),
@@ -187,7 +184,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.strlen",
             arity: -2,
-            summary: "Returns the lengths of strings.",
+            summary: "Returns the lengths of the strings at a path.",
             usage: "key [path]",
             ..READ
         },
@@ -197,9 +194,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.arrappend",
             arity: -3,
-            summary: "Appends values to arrays.",
+            summary: "Appends values to the arrays at a path.",
             usage: "key [path] value [value ...]",
-            ..ADDS
+            ..WRITES_DENYOOM
         },
         change::arrappend,
     ),
@@ -207,7 +204,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.arrindex",
             arity: -4,
-            summary: "Returns the place of a value in arrays.",
+            summary: "Returns the index of the first occurrence of a value in the arrays at a path.",
             usage: "key path value [start [stop]]",
             ..READ
         },
@@ -217,9 +214,9 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.arrinsert",
             arity: -5,
-            summary: "Inserts values into arrays.",
+            summary: "Inserts values into the arrays at a path.",
             usage: "key path index value [value ...]",
-            ..ADDS
+            ..WRITES_DENYOOM
         },
         change::arrinsert,
     ),
@@ -227,7 +224,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.arrlen",
             arity: -2,
-            summary: "Returns the lengths of arrays.",
+            summary: "Returns the lengths of the arrays at a path.",
             usage: "key [path]",
             ..READ
         },
@@ -237,7 +234,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.arrpop",
             arity: -2,
-            summary: "Takes an element out of arrays and returns it.",
+            summary: "Removes and returns an element from each array at a path.",
             usage: "key [path [index]]",
             ..WRITES
         },
@@ -247,7 +244,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.arrtrim",
             arity: 5,
-            summary: "Keeps a range of the elements of arrays.",
+            summary: "Trims the arrays at a path to a range of elements.",
             usage: "key path start stop",
             ..WRITES
         },
@@ -257,7 +254,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.objkeys",
             arity: -2,
-            summary: "Returns the keys of objects.",
+            summary: "Returns the keys of the objects at a path.",
             usage: "key [path]",
             ..READ
         },
@@ -267,7 +264,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.objlen",
             arity: -2,
-            summary: "Returns the numbers of members of objects.",
+            summary: "Returns the number of keys in the objects at a path.",
             usage: "key [path]",
             ..READ
         },
@@ -277,7 +274,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.resp",
             arity: -2,
-            summary: "Returns values as replies of RESP.",
+            summary: "Returns the values at a path as RESP types.",
             usage: "key [path]",
             ..READ
         },
@@ -288,7 +285,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             name: "json.debug",
             arity: -2,
             keys: &[keyword("MEMORY", 1, access::RO)],
-            summary: "Tells how much memory values take.",
+            summary: "Reports the memory usage of the values at a path.",
             usage: "<MEMORY key [path] | HELP>",
             ..READ
         },

@@ -1,47 +1,47 @@
-//! Commands that look at documents.
+//! Read-only JSON commands.
 
 use super::document::{
-    self, Address, Format, NO_KEY, NOT_ON_RESP2, WRONG_FORMAT, check_bytes, expected, missing, missing_or,
-    text, with_code,
+    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, WRONG_FORMAT, check_bytes, expected, missing,
+    missing_or, text, with_code,
 };
-use crate::command::args::{Cursor, is};
+use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{CmdError, CmdResult, wrong_arity};
 use crate::command::{Ctx, Outcome};
-use crate::keyspace::Key;
+use crate::keyspace::HashedKey;
 use crate::resp::{Proto, Reply};
-use crate::value::custom::Custom;
-use crate::value::json::print::{list, member, text_of};
-use crate::value::json::{Layout, Node, Path, View, parse, print};
+use crate::value::custom::ModuleValue;
+use crate::value::json::print::{print_key, print_list, to_json_text};
+use crate::value::json::{JsonPath, JsonView, Node, PrintOptions, parse, print};
 use std::collections::HashSet;
 
-/// Shows the document of a key, or that there is none, with what an answer needs.
-fn look<T>(
+/// Calls the closure with the document at `key` (`None` if the key is missing) and the reply.
+fn with_document<T>(
     ctx: &mut Ctx<'_>,
-    key: Key<'_>,
-    look: impl FnOnce(Option<&Node>, &mut Reply) -> Result<T, CmdError>,
+    key: HashedKey<'_>,
+    f: impl FnOnce(Option<&Node>, &mut Reply) -> Result<T, CmdError>,
 ) -> Result<T, CmdError> {
     let entry = ctx.ks.read(ctx.db, key);
     let document = entry.as_deref().map(document::of).transpose()?;
-    look(document, ctx.reply)
+    f(document, ctx.reply)
 }
 
-/// The values that a path finds in a document.
-fn select<'d>(address: &Address<'_>, document: &'d Node) -> Result<Vec<&'d Node>, CmdError> {
-    Ok(address.read()?.select(document)?)
+/// Returns the values that match a path.
+fn select<'d>(path_arg: &PathArg<'_>, document: &'d Node) -> Result<Vec<&'d Node>, CmdError> {
+    Ok(path_arg.compile()?.select(document)?)
 }
 
-/// The one value that a path of the old dialect is about.
-fn first<'d>(address: &Address<'_>, document: &'d Node) -> Result<&'d Node, CmdError> {
-    select(address, document)?.first().copied().ok_or_else(|| address.missing())
+/// Returns the first match, which is the value that a legacy path refers to.
+fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node) -> Result<&'d Node, CmdError> {
+    select(path_arg, document)?.first().copied().ok_or_else(|| path_arg.missing())
 }
 
 // ---- GET, MGET ----
 
-/// Values as one text: the first alone in the old dialect, all as an array in the new one.
-fn print_found(found: &[&Node], legacy: bool, layout: &Layout<'_>, level: usize, out: &mut Vec<u8>) {
+/// Serializes matches: only the first for a legacy path, or all of them as an array for JSONPath.
+fn print_found(found: &[&Node], legacy: bool, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
     match found {
         [first, ..] if legacy => print(first, layout, level, out),
-        _ => list(found.iter(), (b'[', b']'), layout, level, out, |node, out| {
+        _ => print_list(found.iter(), (b'[', b']'), layout, level, out, |node, out| {
             print(node, layout, level + 1, out);
         }),
     }
@@ -50,57 +50,59 @@ fn print_found(found: &[&Node], legacy: bool, layout: &Layout<'_>, level: usize,
 pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     let mut paths = Vec::with_capacity(1);
     let bytes_max = ctx.config.proto_max_bulk_len;
-    let (mut layout, mut format) = (Layout { bytes_max, ..Layout::default() }, Format::String);
-    let (mut args, name) = (Cursor::new(ctx.args, 2), ctx.name);
+    let (mut layout, mut format) =
+        (PrintOptions { bytes_max, ..PrintOptions::default() }, ReplyFormat::String);
+    let (mut args, name) = (ArgCursor::new(ctx.args, 2), ctx.name);
     while let Ok(arg) = args.take() {
         let mut next = || args.take().map_err(|_| wrong_arity(name));
-        if Format::is_next(arg) {
+        if ReplyFormat::is_keyword(arg) {
             if ctx.reply.proto == Proto::Resp2 && paths.is_empty() {
                 return Err(NOT_ON_RESP2);
             }
-            format = match Format::read(next()?)? {
-                Format::Strings => return Err(WRONG_FORMAT),
+            format = match ReplyFormat::parse(next()?)? {
+                ReplyFormat::Strings => return Err(WRONG_FORMAT),
                 format => format,
             };
-        } else if is(arg, "INDENT") {
+        } else if is_keyword(arg, "INDENT") {
             layout.indent = text(next()?)?.as_bytes();
-        } else if is(arg, "NEWLINE") {
+        } else if is_keyword(arg, "NEWLINE") {
             layout.newline = text(next()?)?.as_bytes();
-        } else if is(arg, "SPACE") {
+        } else if is_keyword(arg, "SPACE") {
             layout.space = text(next()?)?.as_bytes();
-        } else if !is(arg, "NOESCAPE") {
-            paths.push(Address::new(arg)?);
+        } else if !is_keyword(arg, "NOESCAPE") {
+            paths.push(PathArg::new(arg)?);
         }
     }
     if paths.is_empty() {
-        paths.push(Address::ROOT);
+        paths.push(PathArg::ROOT);
     }
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply| {
         let Some(document) = document else {
             reply.null();
             return Ok(());
         };
-        let begun = reply.pending_bytes();
-        if reply.proto == Proto::Resp3 && format != Format::String {
+        let start_bytes = reply.pending_bytes();
+        if reply.proto == Proto::Resp3 && format != ReplyFormat::String {
             reply.array(paths.len());
-            for address in &paths {
-                let found = Path::read(&address.path).map_or(Ok(vec![]), |path| path.select(document))?;
+            for path_arg in &paths {
+                let found =
+                    JsonPath::parse(&path_arg.path).map_or(Ok(vec![]), |path| path.select(document))?;
                 reply.array(found.len());
                 for node in found {
                     expand(node, format, &layout, reply);
-                    check_bytes(bytes_max, reply.pending_bytes() - begun)?;
+                    check_bytes(bytes_max, reply.pending_bytes() - start_bytes)?;
                 }
             }
             return Ok(());
         }
         let mut out = Vec::with_capacity(64);
-        if let [address] = &paths[..] {
-            let found = select(address, document)?;
-            if address.legacy && found.is_empty() {
-                return Err(address.missing());
+        if let [path_arg] = &paths[..] {
+            let found = select(path_arg, document)?;
+            if path_arg.legacy && found.is_empty() {
+                return Err(path_arg.missing());
             }
-            print_found(&found, address.legacy, &layout, 0, &mut out);
+            print_found(&found, path_arg.legacy, &layout, 0, &mut out);
         } else {
             print_paths(&paths, document, &layout, &mut out)?;
         }
@@ -111,46 +113,46 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Several paths: an object of what each finds. Those that are no paths are left out.
+/// Serializes the result for multiple paths as an object keyed by path. Invalid paths are omitted.
 fn print_paths(
-    paths: &[Address<'_>],
+    paths: &[PathArg<'_>],
     document: &Node,
-    layout: &Layout<'_>,
+    layout: &PrintOptions<'_>,
     out: &mut Vec<u8>,
 ) -> Result<(), CmdError> {
-    let legacy = paths.iter().all(|address| address.legacy);
-    let (mut all, mut given) = (Vec::with_capacity(paths.len()), HashSet::new());
-    for address in paths {
-        let Ok(path) = Path::read(&address.path) else { continue };
+    let legacy = paths.iter().all(|path_arg| path_arg.legacy);
+    let (mut all, mut seen) = (Vec::with_capacity(paths.len()), HashSet::new());
+    for path_arg in paths {
+        let Ok(path) = JsonPath::parse(&path_arg.path) else { continue };
         let found = path.select(document)?;
         if legacy && found.is_empty() {
-            return Err(missing(address.given));
+            return Err(missing(path_arg.raw));
         }
-        if given.insert(address.given) {
-            all.push((address.given, found));
+        if seen.insert(path_arg.raw) {
+            all.push((path_arg.raw, found));
         }
     }
-    list(all.iter(), (b'{', b'}'), layout, 0, out, |(path, found), out| {
-        member(path.as_bytes(), layout, out);
+    print_list(all.iter(), (b'{', b'}'), layout, 0, out, |(path, found), out| {
+        print_key(path.as_bytes(), layout, out);
         print_found(found, legacy, layout, 1, out);
     });
     Ok(())
 }
 
-/// A value for RESP3.
-pub(super) fn expand(node: &Node, format: Format, layout: &Layout<'_>, reply: &mut Reply) {
+/// Writes a value as native RESP3 types, to the extent that `format` requests.
+pub(super) fn expand(node: &Node, format: ReplyFormat, layout: &PrintOptions<'_>, reply: &mut Reply) {
     match node.view() {
-        View::Null => reply.null(),
-        View::Bool(value) => reply.bool(value),
-        View::Int(n) => reply.int(n),
-        View::Big(n) => reply.double(n as f64),
-        View::Float(n) => reply.double(n),
-        View::Text(text) if format == Format::Expand => reply.bulk(text),
-        View::Array(elements) if format == Format::Expand => {
+        JsonView::Null => reply.null(),
+        JsonView::Bool(value) => reply.bool(value),
+        JsonView::Int(n) => reply.int(n),
+        JsonView::UInt(n) => reply.double(n as f64),
+        JsonView::Float(n) => reply.double(n),
+        JsonView::Text(text) if format == ReplyFormat::Expand => reply.bulk(text),
+        JsonView::Array(elements) if format == ReplyFormat::Expand => {
             reply.array(elements.len());
             elements.iter().for_each(|element| expand(element, format, layout, reply));
         }
-        View::Object(object) if format == Format::Expand => {
+        JsonView::JsonObjectView(object) if format == ReplyFormat::Expand => {
             reply.map(object.len());
             for (key, value) in object.members() {
                 reply.bulk(key.bytes());
@@ -167,8 +169,8 @@ pub(super) fn expand(node: &Node, format: Format, layout: &Layout<'_>, reply: &m
 
 pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     let last = ctx.args.len() - 1;
-    let address = Address::new(ctx.args.get(last))?;
-    let path = address.read();
+    let path_arg = PathArg::new(ctx.args.get(last))?;
+    let path = path_arg.compile();
     ctx.reply.array(last - 1);
     for at in 1..last {
         let entry = ctx.ks.read(ctx.db, ctx.key(at));
@@ -178,11 +180,11 @@ pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
             _ => None,
         };
         match found {
-            Some(found) if !(address.legacy && found.is_empty()) => {
+            Some(found) if !(path_arg.legacy && found.is_empty()) => {
                 let mut out = Vec::with_capacity(64);
                 let bytes_max = ctx.config.proto_max_bulk_len;
-                let layout = Layout { bytes_max, ..Layout::default() };
-                print_found(&found, address.legacy, &layout, 0, &mut out);
+                let layout = PrintOptions { bytes_max, ..PrintOptions::default() };
+                print_found(&found, path_arg.legacy, &layout, 0, &mut out);
                 check_bytes(bytes_max, out.len())?;
                 ctx.reply.bulk(&out);
             }
@@ -192,12 +194,12 @@ pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-// ---- questions about values ----
+// ---- TYPE, lengths, OBJKEYS and ARRINDEX ----
 
 pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
-    let address = Address::or_root(ctx.args.try_get(2))?;
+    let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply| {
         if reply.proto == Proto::Resp3 {
             reply.array(1);
         }
@@ -205,14 +207,14 @@ pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
             reply.null();
             return Ok(());
         };
-        if address.legacy {
-            match first(&address, document) {
+        if path_arg.legacy {
+            match first(&path_arg, document) {
                 Ok(node) => reply.bulk_str(node.type_name()),
                 Err(_) => reply.null(),
             }
             return Ok(());
         }
-        let found = select(&address, document)?;
+        let found = select(&path_arg, document)?;
         reply.array(found.len());
         found.iter().for_each(|node| reply.bulk_str(node.type_name()));
         Ok(())
@@ -220,35 +222,36 @@ pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Answers for each value that a path of the new dialect finds, with null for those that are of another type.
-fn each(found: &[&Node], reply: &mut Reply, answer: impl Fn(&Node, &mut Reply) -> bool) {
+/// Replies with an array that has one element per match. The closure returns false for a value of the wrong
+/// type, which is written as null.
+fn reply_per_match(found: &[&Node], reply: &mut Reply, write_reply: impl Fn(&Node, &mut Reply) -> bool) {
     reply.array(found.len());
     for node in found {
-        if !answer(node, reply) {
+        if !write_reply(node, reply) {
             reply.null();
         }
     }
 }
 
 pub(super) fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
-    let address = Address::or_root(ctx.args.try_get(2))?;
+    let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
-        let answer = |node: &Node, reply: &mut Reply| {
-            let View::Text(text) = node.view() else { return false };
+    with_document(ctx, key, |document, reply| {
+        let write_reply = |node: &Node, reply: &mut Reply| {
+            let JsonView::Text(text) = node.view() else { return false };
             reply.len_int(text.len());
             true
         };
         match document {
-            None if address.legacy => reply.null(),
+            None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
-            Some(document) if address.legacy => {
-                let node = first(&address, document)?;
-                if !answer(node, reply) {
+            Some(document) if path_arg.legacy => {
+                let node = first(&path_arg, document)?;
+                if !write_reply(node, reply) {
                     return Err(expected("string", node.type_name()));
                 }
             }
-            Some(document) => each(&select(&address, document)?, reply, answer),
+            Some(document) => reply_per_match(&select(&path_arg, document)?, reply, write_reply),
         }
         Ok(())
     })?;
@@ -256,26 +259,26 @@ pub(super) fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 pub(super) fn arrlen(ctx: &mut Ctx<'_>) -> CmdResult {
-    let address = Address::or_root(ctx.args.try_get(2))?;
+    let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
-        let answer = |node: &Node, reply: &mut Reply| {
-            let View::Array(elements) = node.view() else { return false };
+    with_document(ctx, key, |document, reply| {
+        let write_reply = |node: &Node, reply: &mut Reply| {
+            let JsonView::Array(elements) = node.view() else { return false };
             reply.len_int(elements.len());
             true
         };
         match document {
-            None if address.legacy => reply.null(),
+            None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
             Some(document) => {
-                let found = select(&address, document)?;
-                if !address.legacy {
-                    each(&found, reply, answer);
+                let found = select(&path_arg, document)?;
+                if !path_arg.legacy {
+                    reply_per_match(&found, reply, write_reply);
                     return Ok(());
                 }
-                let first = found.first().ok_or_else(|| missing(address.given))?;
-                if !answer(first, reply) {
-                    return Err(missing_or(address.given, "not an array"));
+                let first = found.first().ok_or_else(|| missing(path_arg.raw))?;
+                if !write_reply(first, reply) {
+                    return Err(missing_or(path_arg.raw, "not an array"));
                 }
             }
         }
@@ -285,23 +288,23 @@ pub(super) fn arrlen(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 pub(super) fn objlen(ctx: &mut Ctx<'_>) -> CmdResult {
-    let address = Address::or_root(ctx.args.try_get(2))?;
+    let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
-        let answer = |node: &Node, reply: &mut Reply| {
-            let View::Object(object) = node.view() else { return false };
+    with_document(ctx, key, |document, reply| {
+        let write_reply = |node: &Node, reply: &mut Reply| {
+            let JsonView::JsonObjectView(object) = node.view() else { return false };
             reply.len_int(object.len());
             true
         };
         match document {
-            None if address.legacy => reply.null(),
-            None => return Err(address.missing_or("not an object")),
-            Some(document) if address.legacy => match first(&address, document) {
-                Ok(node) if !answer(node, reply) => return Err(expected("object", node.type_name())),
+            None if path_arg.legacy => reply.null(),
+            None => return Err(path_arg.missing_or("not an object")),
+            Some(document) if path_arg.legacy => match first(&path_arg, document) {
+                Ok(node) if !write_reply(node, reply) => return Err(expected("object", node.type_name())),
                 Ok(_) => {}
                 Err(_) => reply.null(),
             },
-            Some(document) => each(&select(&address, document)?, reply, answer),
+            Some(document) => reply_per_match(&select(&path_arg, document)?, reply, write_reply),
         }
         Ok(())
     })?;
@@ -309,39 +312,39 @@ pub(super) fn objlen(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 pub(super) fn objkeys(ctx: &mut Ctx<'_>) -> CmdResult {
-    let address = Address::or_root(ctx.args.try_get(2))?;
+    let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
-        let answer = |node: &Node, reply: &mut Reply| {
-            let View::Object(object) = node.view() else { return false };
+    with_document(ctx, key, |document, reply| {
+        let write_reply = |node: &Node, reply: &mut Reply| {
+            let JsonView::JsonObjectView(object) = node.view() else { return false };
             reply.array(object.len());
             object.keys().iter().for_each(|key| reply.bulk(key.bytes()));
             true
         };
         match document {
-            None if address.legacy => reply.null(),
+            None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
-            Some(document) if address.legacy => match first(&address, document) {
-                Ok(node) if !answer(node, reply) => return Err(address.missing_or("not an object")),
+            Some(document) if path_arg.legacy => match first(&path_arg, document) {
+                Ok(node) if !write_reply(node, reply) => return Err(path_arg.missing_or("not an object")),
                 Ok(_) => {}
                 Err(_) => reply.null(),
             },
-            Some(document) => each(&select(&address, document)?, reply, answer),
+            Some(document) => reply_per_match(&select(&path_arg, document)?, reply, write_reply),
         }
         Ok(())
     })?;
     Ok(Outcome::Done)
 }
 
-/// An index of ARRINDEX or another command on arrays.
-pub(super) fn index(bytes: &[u8]) -> Result<i64, CmdError> {
+/// Parses an array index argument.
+pub(super) fn parse_index(bytes: &[u8]) -> Result<i64, CmdError> {
     crate::util::num::parse_i64(bytes).ok_or(CmdError::new("Couldn't parse as integer"))
 }
 
-/// The place of a value in an array, -1 if it is not in the range; none if there is no array. An end of 0 is
-/// that of the array.
-fn place_of(node: &Node, value: &Node, start: i64, end: i64) -> Option<i64> {
-    let View::Array(elements) = node.view() else { return None };
+/// Returns the index of `value` within the range, -1 if it is not found, or `None` if `node` is not an array.
+/// An `end` of 0 means the end of the array.
+fn index_of(node: &Node, value: &Node, start: i64, end: i64) -> Option<i64> {
+    let JsonView::Array(elements) = node.view() else { return None };
     let len = elements.len() as i64;
     let from = if start < 0 { (len + start).max(0) } else { start.min(len - 1) };
     let to = match end {
@@ -350,18 +353,19 @@ fn place_of(node: &Node, value: &Node, start: i64, end: i64) -> Option<i64> {
         end => end.min(len),
     };
     let mut range = from.max(0)..to;
-    Some(range.find(|at| is_same(&elements[*at as usize], value)).unwrap_or(-1))
+    Some(range.find(|at| is_strictly_equal(&elements[*at as usize], value)).unwrap_or(-1))
 }
 
-/// Whether both are the same, numbers also in kind: 1 is not 1.0 here.
-fn is_same(a: &Node, b: &Node) -> bool {
+/// Compares two values strictly, so that the integer 1 differs from the float 1.0.
+fn is_strictly_equal(a: &Node, b: &Node) -> bool {
     match (a.view(), b.view()) {
-        (View::Int(_), View::Float(_) | View::Big(_)) | (View::Float(_) | View::Big(_), View::Int(_)) => {
-            false
+        (JsonView::Int(_), JsonView::Float(_) | JsonView::UInt(_))
+        | (JsonView::Float(_) | JsonView::UInt(_), JsonView::Int(_)) => false,
+        (JsonView::Array(a), JsonView::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_strictly_equal(a, b))
         }
-        (View::Array(a), View::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_same(a, b)),
-        (View::Object(a), View::Object(b)) => {
-            let same = |key: &[u8], a: &Node| b.get(key).is_some_and(|b| is_same(a, b));
+        (JsonView::JsonObjectView(a), JsonView::JsonObjectView(b)) => {
+            let same = |key: &[u8], a: &Node| b.get(key).is_some_and(|b| is_strictly_equal(a, b));
             a.len() == b.len() && a.members().all(|(key, value)| same(key.bytes(), value))
         }
         _ => a == b,
@@ -369,28 +373,28 @@ fn is_same(a: &Node, b: &Node) -> bool {
 }
 
 pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
-    let address = Address::new(ctx.args.get(2))?;
+    let path_arg = PathArg::new(ctx.args.get(2))?;
     let value = text(ctx.args.get(3))?;
-    let start = ctx.args.try_get(4).map_or(Ok(0), index)?;
-    let end = ctx.args.try_get(5).map_or(Ok(0), index)?;
+    let start = ctx.args.try_get(4).map_or(Ok(0), parse_index)?;
+    let end = ctx.args.try_get(5).map_or(Ok(0), parse_index)?;
     if ctx.args.len() > 6 {
         return Err(wrong_arity(ctx.name));
     }
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
-        let value = parse::parse_whole(value).map_err(with_code)?;
-        let document = document.ok_or_else(|| missing(address.given))?;
-        if address.legacy {
-            let node = first(&address, document)?;
-            let place = place_of(node, &value, start, end);
-            reply.int(place.ok_or_else(|| expected("array", node.type_name()))?);
+    with_document(ctx, key, |document, reply| {
+        let value = parse::parse_exact(value).map_err(with_code)?;
+        let document = document.ok_or_else(|| missing(path_arg.raw))?;
+        if path_arg.legacy {
+            let node = first(&path_arg, document)?;
+            let position = index_of(node, &value, start, end);
+            reply.int(position.ok_or_else(|| expected("array", node.type_name()))?);
             return Ok(());
         }
-        let found = select(&address, document)?;
-        each(&found, reply, |node, reply| {
-            let place = place_of(node, &value, start, end);
-            place.into_iter().for_each(|place| reply.int(place));
-            place.is_some()
+        let found = select(&path_arg, document)?;
+        reply_per_match(&found, reply, |node, reply| {
+            let position = index_of(node, &value, start, end);
+            position.into_iter().for_each(|position| reply.int(position));
+            position.is_some()
         });
         Ok(())
     })?;
@@ -399,21 +403,21 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
 
 // ---- RESP, DEBUG ----
 
-/// A value in RESP2: arrays and objects begin with their bracket.
+/// Writes a value in the JSON.RESP format, where the first element of an array or object is `[` or `{`.
 fn as_resp(node: &Node, reply: &mut Reply) {
     match node.view() {
-        View::Null => reply.null(),
-        View::Bool(value) => reply.simple(if value { "true" } else { "false" }),
-        View::Int(n) => reply.int(n),
-        View::Big(n) => reply.double(n as f64),
-        View::Float(n) => reply.double(n),
-        View::Text(text) => reply.bulk(text),
-        View::Array(elements) => {
+        JsonView::Null => reply.null(),
+        JsonView::Bool(value) => reply.simple(if value { "true" } else { "false" }),
+        JsonView::Int(n) => reply.int(n),
+        JsonView::UInt(n) => reply.double(n as f64),
+        JsonView::Float(n) => reply.double(n),
+        JsonView::Text(text) => reply.bulk(text),
+        JsonView::Array(elements) => {
             reply.array(elements.len() + 1);
             reply.simple("[");
             elements.iter().for_each(|element| as_resp(element, reply));
         }
-        View::Object(object) => {
+        JsonView::JsonObjectView(object) => {
             reply.array(2 * object.len() + 1);
             reply.simple("{");
             for (key, value) in object.members() {
@@ -425,14 +429,14 @@ fn as_resp(node: &Node, reply: &mut Reply) {
 }
 
 pub(super) fn resp(ctx: &mut Ctx<'_>) -> CmdResult {
-    let address = Address::or_root(ctx.args.try_get(2))?;
+    let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
-    look(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply| {
         match document {
             None => reply.null(),
-            Some(document) if address.legacy => as_resp(first(&address, document)?, reply),
+            Some(document) if path_arg.legacy => as_resp(first(&path_arg, document)?, reply),
             Some(document) => {
-                let found = select(&address, document)?;
+                let found = select(&path_arg, document)?;
                 reply.array(found.len());
                 found.iter().for_each(|node| as_resp(node, reply));
             }
@@ -444,28 +448,28 @@ pub(super) fn resp(ctx: &mut Ctx<'_>) -> CmdResult {
 
 pub(super) fn debug(ctx: &mut Ctx<'_>) -> CmdResult {
     let subcommand = ctx.args.get(1);
-    if is(subcommand, "HELP") {
+    if is_keyword(subcommand, "HELP") {
         ctx.reply.array(2);
         ctx.reply.bulk_str("MEMORY <key> [path] - reports memory usage");
         ctx.reply.bulk_str("HELP                - this message");
         return Ok(Outcome::Done);
     }
-    if !is(subcommand, "MEMORY") {
+    if !is_keyword(subcommand, "MEMORY") {
         return Err(CmdError::new("ERR unknown subcommand - try `JSON.DEBUG HELP`"));
     }
     if ctx.args.len() < 3 {
         return Err(wrong_arity(ctx.name));
     }
-    let address = Address::or_root(ctx.args.try_get(3))?;
+    let path_arg = PathArg::or_root(ctx.args.try_get(3))?;
     let key = ctx.key(2);
     let bytes = |node: &Node| size_of::<Node>() + node.memory_bytes();
-    look(ctx, key, |document, reply| {
+    with_document(ctx, key, |document, reply| {
         match document {
-            None if address.legacy => reply.int(0),
+            None if path_arg.legacy => reply.int(0),
             None => reply.array(0),
-            Some(document) if address.legacy => reply.len_int(bytes(first(&address, document)?)),
+            Some(document) if path_arg.legacy => reply.len_int(bytes(first(&path_arg, document)?)),
             Some(document) => {
-                let found = select(&address, document)?;
+                let found = select(&path_arg, document)?;
                 reply.array(found.len());
                 found.iter().for_each(|node| reply.len_int(bytes(node)));
             }
@@ -475,7 +479,7 @@ pub(super) fn debug(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The text of a value in a reply.
+/// Writes a value as serialized JSON.
 pub(super) fn reply_text(node: &Node, reply: &mut Reply) {
-    reply.bulk(&text_of(node));
+    reply.bulk(&to_json_text(node));
 }

@@ -1,235 +1,251 @@
-//! A connection between two nodes: who connects and who accepts both prove that they know the cluster's key;
-//! then both send packets, each behind its length. With `tls-cluster` all of it is encrypted. It knows no
-//! group.
+//! A non-blocking connection between two nodes. It starts with a challenge-response handshake in which both
+//! sides prove that they know the cluster secret:
+//!
+//! ```text
+//! dialer:   AIKV <node ID> <nonce> <cluster port, or "-" for a one-way connection>
+//! acceptor: AIKV <node ID> <nonce> <auth tag>
+//! dialer:   <auth tag>
+//! ```
+//!
+//! Frames follow, each with a 32-bit little-endian length, a type byte and the payload. With `tls-cluster`,
+//! the connection runs over TLS.
 
 use super::super::connection::Stream;
-use super::outbox::Outbox;
-use crate::cluster::map::Name;
-use crate::cluster::packet::{Encoded, LONG, PACKET_MAX, Span};
-use crate::sys::clock::machine_us;
+use super::outbox::SendQueue;
+use crate::cluster::map::NodeId;
+use crate::cluster::packet::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
+use crate::sys::clock::boot_time_us;
 use crate::sys::process::os_random;
-use crate::tls::{Context, explain};
-use crate::util::crc::{hex, keyed_hex};
+use crate::tls::{TlsContext, describe_error};
+use crate::util::crc::{hex, hmac_sha256_hex};
 use bytes::{Buf, Bytes, BytesMut};
 use mio::net::TcpStream;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Longest line while two nodes get to know each other.
+/// Maximum length of a handshake line in bytes.
 const LINE_MAX: usize = 1024;
-/// Bytes that are read from one connection before others have their turn.
+/// Maximum bytes read from one connection per iteration.
 const READ_MAX: usize = 1 << 20;
-/// The first byte of a connection that is encrypted.
-const HANDSHAKE: u8 = 22;
+/// The TLS record type of a handshake, which is the first byte of every TLS connection.
+const TLS_HANDSHAKE: u8 = 22;
 
-/// How nodes speak with each other.
+/// TLS settings for node-to-node connections.
 #[derive(Clone, Debug, Default)]
-pub struct Secrecy {
-    /// Certificates, if there are any: who comes encrypted is understood.
-    pub context: Option<Context>,
-    /// Nothing is said in plain text (`tls-cluster`).
-    pub always: bool,
+pub struct ClusterTls {
+    /// The loaded certificates. If present, incoming TLS connections are accepted even when TLS is not
+    /// required.
+    pub context: Option<TlsContext>,
+    /// The value of `tls-cluster`: dial with TLS and reject plaintext connections.
+    pub required: bool,
 }
 
-impl Secrecy {
-    /// What connections to others are encrypted with, if they are.
-    pub fn outgoing(&self) -> Option<&Context> {
-        self.context.as_ref().filter(|_| self.always)
+impl ClusterTls {
+    /// Returns the TLS context for outgoing connections, or `None` if they use plaintext.
+    pub fn outgoing(&self) -> Option<&TlsContext> {
+        self.context.as_ref().filter(|_| self.required)
     }
 }
 
-/// How far two nodes are with each other.
+/// Progress of the node handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stage {
-    /// It was accepted; its first byte will tell whether it is encrypted.
+pub enum ConnState {
+    /// Accepted, and waiting for the first byte to detect TLS.
     Accepted,
-    /// It is being dialed.
-    Dialed,
-    /// The other one is to say who it is.
-    Greeted,
-    /// It is to prove that it knows the key: by this digest.
-    Tested(String),
-    /// Packets come, or go.
+    /// The TCP connect or TLS handshake of an outgoing connection is in progress.
+    Connecting,
+    /// Waiting for the other node's `AIKV` line.
+    AwaitingHello,
+    /// The acceptor is waiting for the dialer to send this auth tag.
+    AwaitingAuthTag(String),
+    /// Both sides are authenticated, and frames can be exchanged.
     Open,
 }
 
-/// A connection.
-pub struct Link {
-    /// Its socket.
+/// A connection to another node, with its handshake state and buffers.
+pub struct NodeConn {
     pub stream: Stream,
-    /// When it was begun, in microseconds.
-    pub begun_us: u64,
-    /// Whether it was dialed here.
+    /// When the connection was dialed or accepted, on the `machine_us` clock.
+    pub created_us: u64,
+    /// True if this node initiated the connection.
     pub dialed: bool,
-    /// Whether the other side sends nothing over it.
+    /// True for an outgoing bulk connection, on which the other node sends no frames.
     pub one_way: bool,
-    /// How far the two are.
-    pub stage: Stage,
-    /// The other node.
-    pub name: Name,
+    pub state: ConnState,
+    /// ID of the other node. Empty on an incoming connection until its first line arrives.
+    pub node_id: NodeId,
     nonce: String,
     input: BytesMut,
-    output: Outbox,
-    /// Where the node at the other end listens, if it was told.
-    pub listens_at: Option<SocketAddr>,
-    /// The node that answered instead of the one that was dialed.
-    pub met: Option<Name>,
-    /// Which entries it was given last, if that was the last packet.
-    pub last_span: Option<Span>,
+    output: SendQueue,
+    /// The other node's cluster address, if it announced its port in the handshake.
+    pub listen_address: Option<SocketAddr>,
+    /// The node that responded, if it is not the one that was dialed.
+    pub unexpected_node: Option<NodeId>,
+    /// The log entries in the last queued message, or `None` if it had none. Used to drop duplicates.
+    pub last_span: Option<EntrySpan>,
 }
 
-/// What one side proves: that it knows the key, in this conversation, in this role.
-pub fn proof(key: &str, role: &str, nonces: (&str, &str), names: (&str, &str)) -> String {
-    let text = format!("{role} {} {} {} {}", nonces.0, nonces.1, names.0, names.1);
-    keyed_hex(key.as_bytes(), text.as_bytes())
+/// Computes the HMAC that proves knowledge of the cluster secret. The tag covers the role and both nonces and
+/// node IDs (dialer first), so it cannot be replayed or reflected.
+pub fn auth_tag(cluster_secret: &str, role: &str, nonces: (&str, &str), node_ids: (&str, &str)) -> String {
+    let text = format!("{role} {} {} {} {}", nonces.0, nonces.1, node_ids.0, node_ids.1);
+    hmac_sha256_hex(cluster_secret.as_bytes(), text.as_bytes())
 }
 
-/// A number that nobody can foresee.
+/// Returns 128 random bits from the OS, in hex.
 pub fn new_nonce() -> String {
     let mut bytes = [0; 16];
     os_random(&mut bytes);
     hex(&bytes)
 }
 
-impl Link {
-    /// A connection that came in.
-    pub fn accepted(stream: TcpStream) -> Link {
-        Link::new(Stream::Tcp(stream), false, Name::new())
+impl NodeConn {
+    /// Wraps an incoming connection.
+    pub fn accepted(stream: TcpStream) -> NodeConn {
+        NodeConn::new(Stream::Tcp(stream), false, NodeId::new())
     }
 
-    /// One that is being made to a node there.
-    pub fn dialed(to: SocketAddr, name: Name, secrecy: &Secrecy) -> io::Result<Link> {
+    /// Starts a non-blocking connect to the node at `to`.
+    pub fn dial(to: SocketAddr, node_id: NodeId, tls: &ClusterTls) -> io::Result<NodeConn> {
         let stream = Stream::Tcp(TcpStream::connect(to)?);
-        let stream = match secrecy.outgoing() {
-            Some(context) => stream.encrypt(context, Some(&to.ip().to_string()))?,
+        let stream = match tls.outgoing() {
+            Some(context) => stream.into_tls(context, Some(&to.ip().to_string()))?,
             None => stream,
         };
-        Ok(Link::new(stream, true, name))
+        Ok(NodeConn::new(stream, true, node_id))
     }
 
-    fn new(stream: Stream, dialed: bool, name: Name) -> Link {
-        let (input, output) = (BytesMut::new(), Outbox::default());
-        let stage = if dialed { Stage::Dialed } else { Stage::Accepted };
-        let (nonce, begun_us, listens_at) = (new_nonce(), machine_us(), None);
-        Link {
+    fn new(stream: Stream, dialed: bool, node_id: NodeId) -> NodeConn {
+        let (input, output) = (BytesMut::new(), SendQueue::default());
+        let state = if dialed { ConnState::Connecting } else { ConnState::Accepted };
+        let (nonce, created_us, listen_address) = (new_nonce(), boot_time_us(), None);
+        NodeConn {
             stream,
-            begun_us,
+            created_us,
             dialed,
             one_way: false,
-            stage,
-            name,
+            state,
+            node_id,
             nonce,
             input,
             output,
-            listens_at,
-            met: None,
+            listen_address,
+            unexpected_node: None,
             last_span: None,
         }
     }
 
-    /// Whether both sides may send packets over it: not over those for what is long, or for a snapshot.
-    pub fn is_mutual(&self) -> bool {
-        self.stage == Stage::Open && ((self.dialed && !self.one_way) || self.listens_at.is_some())
+    /// Returns true if the connection is open and both nodes may send on it. Bulk and snapshot connections
+    /// are one-way.
+    pub fn is_bidirectional(&self) -> bool {
+        self.state == ConnState::Open && ((self.dialed && !self.one_way) || self.listen_address.is_some())
     }
 
-    /// Adds a packet to what is to be sent.
-    pub fn push(&mut self, kind: u8, packet: Encoded) {
-        let Encoded { bytes, long } = packet;
+    /// Queues a frame. Large payloads are shared, not copied.
+    pub fn push_frame(&mut self, kind: u8, message: EncodedMessage) {
+        let EncodedMessage { bytes, large_payloads: long } = message;
         let length = bytes.len() + long.iter().map(|(_, value)| value.len()).sum::<usize>();
-        self.output.copy(&(length as u32 + 1).to_le_bytes());
-        self.output.copy(&[kind]);
-        let mut done = 0;
-        for (at, value) in long {
-            self.output.copy(&bytes[done..at]);
-            self.output.share(value);
-            done = at;
+        self.output.push_copy(&(length as u32 + 1).to_le_bytes());
+        self.output.push_copy(&[kind]);
+        let mut copied = 0;
+        for (offset, value) in long {
+            self.output.push_copy(&bytes[copied..offset]);
+            self.output.push_shared(value);
+            copied = offset;
         }
-        self.output.copy(&bytes[done..]);
+        self.output.push_copy(&bytes[copied..]);
     }
 
-    /// Takes the packets of a connection that has never opened.
-    pub fn take_over(&mut self, other: &mut Link) {
+    /// Moves the queued frames of `other`, which must never have opened, to this connection.
+    pub fn take_queue_from(&mut self, other: &mut NodeConn) {
         self.output.append(&mut other.output);
         self.last_span = None;
     }
 
-    /// Bytes that wait.
-    pub fn waiting_bytes(&self) -> usize {
+    /// Returns the number of bytes in the send queue.
+    pub fn queued_bytes(&self) -> usize {
         self.output.len()
     }
 
-    /// The other side of the socket, as far as it is known.
+    /// Returns the remote address, or `None` if the socket is not connected.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         self.stream.tcp()?.peer_addr().ok()
     }
 
-    /// Where the other side of an accepted connection listens, which it has said.
-    fn other_address(&self, port: &str) -> Option<SocketAddr> {
+    /// Combines the remote IP address with the cluster port from the handshake. Returns `None` for `-`.
+    fn announced_address(&self, port: &str) -> Option<SocketAddr> {
         Some(SocketAddr::new(self.peer_addr()?.ip(), port.parse().ok()?))
     }
 
-    /// Looks at the first byte of an accepted connection: it may be encrypted, and may have to be.
-    pub fn tell_secrecy(mut self, secrecy: &Secrecy) -> io::Result<Link> {
+    /// Peeks at the first byte of an incoming connection and switches to TLS if the peer uses it. Does
+    /// nothing if no byte has arrived yet.
+    ///
+    /// # Errors
+    /// Fails if the peer uses TLS and no certificate is loaded, or uses plaintext and TLS is required.
+    pub fn detect_tls(mut self, tls: &ClusterTls) -> io::Result<NodeConn> {
         let mut first = [0];
-        let Some(tcp) = self.stream.tcp().filter(|_| self.stage == Stage::Accepted) else { return Ok(self) };
-        match (tcp.peek(&mut first), &secrecy.context) {
+        let Some(tcp) = self.stream.tcp().filter(|_| self.state == ConnState::Accepted) else {
+            return Ok(self);
+        };
+        match (tcp.peek(&mut first), &tls.context) {
             (Err(error), _) if error.kind() == ErrorKind::WouldBlock => return Ok(self),
             (Err(error), _) => return Err(error),
             (Ok(0), _) => return Err(ErrorKind::UnexpectedEof.into()),
-            (Ok(_), Some(context)) if first[0] == HANDSHAKE => {
-                self.stream = self.stream.encrypt(context, None)?;
+            (Ok(_), Some(context)) if first[0] == TLS_HANDSHAKE => {
+                self.stream = self.stream.into_tls(context, None)?;
             }
-            (Ok(_), None) if first[0] == HANDSHAKE => {
-                return Err(io::Error::other("it speaks TLS, for which this node has no tls-cert-file"));
+            (Ok(_), None) if first[0] == TLS_HANDSHAKE => {
+                return Err(io::Error::other("the peer uses TLS, but this node has no tls-cert-file"));
             }
-            (Ok(_), _) if secrecy.always => {
-                return Err(io::Error::other("it speaks in plain text, which tls-cluster forbids here"));
+            (Ok(_), _) if tls.required => {
+                return Err(io::Error::other("the peer uses plaintext, but tls-cluster requires TLS"));
             }
             (Ok(_), _) => {}
         }
-        self.stage = Stage::Greeted;
+        self.state = ConnState::AwaitingHello;
         Ok(self)
     }
 
-    /// Goes on until bytes can be exchanged; false when that takes longer.
-    pub fn is_ready(&mut self) -> io::Result<bool> {
-        match self.stage {
-            Stage::Open => Ok(true),
-            Stage::Accepted => Ok(false),
-            Stage::Dialed if self.peer_addr().is_none() => {
-                // Nobody there: no other event will come.
+    /// Advances the TCP connect and the TLS handshake. Returns true once data can be exchanged.
+    pub fn poll_connected(&mut self) -> io::Result<bool> {
+        match self.state {
+            ConnState::Open => Ok(true),
+            ConnState::Accepted => Ok(false),
+            ConnState::Connecting if self.peer_addr().is_none() => {
+                // Check for a failed connect now, because no further event will report it.
                 let failed = self.stream.tcp().and_then(|tcp| tcp.take_error().transpose());
                 failed.map_or(Ok(false), |error| Err(error.unwrap_or_else(|error| error)))
             }
-            _ => self.stream.shake_hands().map_err(in_words),
+            _ => self.stream.handshake().map_err(explain_tls_error),
         }
     }
 
-    /// Says who this side is, as soon as the connection is there. Packets wait until the other side is known.
-    pub fn introduce(&mut self, me: &str, port: u16) -> io::Result<()> {
-        if self.stage == Stage::Dialed {
+    /// Sends the dialer's `AIKV` line if it has not been sent yet. Queued frames wait until the other node
+    /// has authenticated.
+    pub fn send_hello(&mut self, my_id: &str, port: u16) -> io::Result<()> {
+        if self.state == ConnState::Connecting {
             let port = if self.one_way { "-".to_owned() } else { port.to_string() };
-            let line = format!("AIKV {me} {} {port}\n", self.nonce);
-            // Nothing was sent before: there is room.
+            let line = format!("AIKV {my_id} {} {port}\n", self.nonce);
+            // This is the first write, so the socket buffer has space for it.
             if self.stream.write(line.as_bytes())? < line.len() {
                 return Err(ErrorKind::WriteZero.into());
             }
-            self.stage = Stage::Greeted;
+            self.state = ConnState::AwaitingHello;
         }
         Ok(())
     }
 
-    /// Sends what waits, as far as it goes. True if more might go: others have their turn first.
+    /// Sends queued data. Returns true if the write budget ran out and more could be sent.
     pub fn flush(&mut self) -> io::Result<bool> {
-        self.output.send(|bytes| self.stream.write(bytes)).map_err(in_words)
+        self.output.send(|bytes| self.stream.write(bytes)).map_err(explain_tls_error)
     }
 
-    /// Reads what has come, by way of a buffer; an error at the end of the connection. True if there may be
-    /// more: others have their turn first, as a snapshot may come as fast as it is read.
+    /// Reads the available data through `buffer`. Returns true if there may be more: reading stops at a
+    /// budget, because a snapshot can arrive as fast as it is read. EOF is an error.
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
         let mut left = READ_MAX;
-        while left > 0 && self.room() > 0 {
+        while left > 0 && self.prepare_read() > 0 {
             match self.receive(buffer) {
                 Ok(n) => left = left.saturating_sub(n),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
@@ -239,112 +255,119 @@ impl Link {
         Ok(true)
     }
 
-    /// The length of the packet that comes, if that is known.
-    fn next_length(&self) -> Option<usize> {
-        let length = self.input.first_chunk().filter(|_| self.stage == Stage::Open)?;
+    /// Returns the length of the next frame once its length prefix has arrived.
+    fn next_frame_length(&self) -> Option<usize> {
+        let length = self.input.first_chunk().filter(|_| self.state == ConnState::Open)?;
         Some(u32::from_le_bytes(*length) as usize)
     }
 
-    /// How many bytes may be read. A long packet has a place of its own, which whoever gets it keeps: it is
-    /// not copied again.
-    fn room(&mut self) -> usize {
-        let Some(length) = self.next_length().filter(|length| (LONG..=PACKET_MAX).contains(length)) else {
+    /// Returns how many bytes the next read may take. A large frame gets an allocation of its exact size, and
+    /// reads stop at its end, so that the frame can be passed on without a copy.
+    fn prepare_read(&mut self) -> usize {
+        let Some(length) = self
+            .next_frame_length()
+            .filter(|length| (ZERO_COPY_MIN_BYTES..=MAX_MESSAGE_BYTES).contains(length))
+        else {
             return usize::MAX;
         };
         if self.input.capacity() < 4 + length {
-            let mut own = BytesMut::with_capacity(4 + length);
-            own.extend_from_slice(&self.input);
-            self.input = own;
+            let mut frame_buffer = BytesMut::with_capacity(4 + length);
+            frame_buffer.extend_from_slice(&self.input);
+            self.input = frame_buffer;
         }
         (4 + length).saturating_sub(self.input.len())
     }
 
-    /// From now on [`Link::receive`] waits for bytes, for so long at most.
-    pub fn wait_for_input(&self, patience: Duration) -> io::Result<()> {
+    /// Switches the socket to blocking mode, so that [`NodeConn::receive`] waits up to `timeout` for data.
+    pub fn set_blocking(&self, timeout: Duration) -> io::Result<()> {
         let Some(tcp) = self.stream.tcp() else { return Ok(()) };
         let socket = socket2::SockRef::from(tcp);
         socket.set_nonblocking(false)?;
-        socket.set_read_timeout(Some(patience))
+        socket.set_read_timeout(Some(timeout))
     }
 
-    /// Reads once, by way of a buffer; an error at the end of the connection. Gives how many bytes came.
+    /// Reads once through `buffer` and returns the number of bytes read. EOF is an error.
     pub fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = self.room().min(buffer.len());
-        match self.stream.read(&mut buffer[..most]) {
+        let max_len = self.prepare_read().min(buffer.len());
+        match self.stream.read(&mut buffer[..max_len]) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
             Ok(n) => {
                 self.input.extend_from_slice(&buffer[..n]);
                 Ok(n)
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(0),
-            Err(error) => Err(in_words(error)),
+            Err(error) => Err(explain_tls_error(error)),
         }
     }
 
     fn take_line(&mut self) -> io::Result<Option<String>> {
         let Some(end) = self.input.iter().position(|byte| *byte == b'\n') else {
-            let long = self.input.len() > LINE_MAX;
-            return if long { Err(io::Error::other("it does not speak as a node does")) } else { Ok(None) };
+            let too_long = self.input.len() > LINE_MAX;
+            return if too_long { Err(io::Error::other("the handshake line is too long")) } else { Ok(None) };
         };
         let line = self.input.split_to(end + 1);
         Ok(Some(String::from_utf8_lossy(&line[..end]).into_owned()))
     }
 
-    /// One step of getting to know each other. False when more has to come first.
-    pub fn greet(&mut self, me: &str, key: &str) -> io::Result<bool> {
+    /// Processes one line of the node handshake. Returns false if no complete line has arrived.
+    pub fn advance_handshake(&mut self, my_id: &str, cluster_secret: &str) -> io::Result<bool> {
         let Some(line) = self.take_line()? else { return Ok(false) };
-        let words: Vec<&str> = line.split(' ').collect();
-        let stranger = || io::Error::other("it does not prove that it belongs to this cluster");
-        match (&self.stage, &words[..]) {
-            (Stage::Greeted, ["AIKV", name, nonce, port]) if !self.dialed => {
-                self.listens_at = self.other_address(port);
-                let (nonces, names) = ((*nonce, &self.nonce[..]), (*name, me));
-                let mine = proof(key, "accept", nonces, names);
-                let wanted = proof(key, "dial", nonces, names);
-                self.output.copy(format!("AIKV {me} {} {mine}\n", self.nonce).as_bytes());
-                (self.name, self.stage) = ((*name).to_owned(), Stage::Tested(wanted));
+        let tokens: Vec<&str> = line.split(' ').collect();
+        let auth_error =
+            || io::Error::other("authentication failed: the peer does not belong to this cluster");
+        match (&self.state, &tokens[..]) {
+            (ConnState::AwaitingHello, ["AIKV", node_id, nonce, port]) if !self.dialed => {
+                self.listen_address = self.announced_address(port);
+                let (nonces, node_ids) = ((*nonce, &self.nonce[..]), (*node_id, my_id));
+                let my_tag = auth_tag(cluster_secret, "accept", nonces, node_ids);
+                let expected_tag = auth_tag(cluster_secret, "dial", nonces, node_ids);
+                self.output.push_copy(format!("AIKV {my_id} {} {my_tag}\n", self.nonce).as_bytes());
+                (self.node_id, self.state) =
+                    ((*node_id).to_owned(), ConnState::AwaitingAuthTag(expected_tag));
             }
-            (Stage::Greeted, ["AIKV", name, nonce, theirs]) if self.dialed => {
-                let (nonces, names) = ((&self.nonce[..], *nonce), (me, *name));
-                if *theirs != proof(key, "accept", nonces, names) {
-                    return Err(stranger());
+            (ConnState::AwaitingHello, ["AIKV", node_id, nonce, their_tag]) if self.dialed => {
+                let (nonces, node_ids) = ((&self.nonce[..], *nonce), (my_id, *node_id));
+                if *their_tag != auth_tag(cluster_secret, "accept", nonces, node_ids) {
+                    return Err(auth_error());
                 }
-                if *name != self.name {
-                    self.met = Some((*name).to_owned());
-                    return Err(io::Error::other("another node of this cluster is there"));
+                if *node_id != self.node_id {
+                    self.unexpected_node = Some((*node_id).to_owned());
+                    return Err(io::Error::other("a different node of this cluster is at this address"));
                 }
-                let mine = proof(key, "dial", nonces, names);
-                // It comes before all packets that wait.
-                self.output.put_first(format!("{mine}\n").into_bytes());
-                self.stage = Stage::Open;
+                let my_tag = auth_tag(cluster_secret, "dial", nonces, node_ids);
+                // The auth tag must precede the frames that are already queued.
+                self.output.push_front(format!("{my_tag}\n").into_bytes());
+                self.state = ConnState::Open;
             }
-            (Stage::Tested(wanted), [theirs]) if wanted == theirs => self.stage = Stage::Open,
-            _ => return Err(stranger()),
+            (ConnState::AwaitingAuthTag(expected_tag), [their_tag]) if expected_tag == their_tag => {
+                self.state = ConnState::Open
+            }
+            _ => return Err(auth_error()),
         }
         Ok(true)
     }
 
-    /// The next packet, with its kind.
-    pub fn take_packet(&mut self) -> io::Result<Option<(u8, Bytes)>> {
-        let Some(length) = self.next_length() else { return Ok(None) };
-        if length == 0 || length > PACKET_MAX {
-            return Err(io::Error::other("a packet has no sensible length"));
+    /// Returns the type and payload of the next frame, or `None` if it is incomplete.
+    pub fn take_frame(&mut self) -> io::Result<Option<(u8, Bytes)>> {
+        let Some(length) = self.next_frame_length() else { return Ok(None) };
+        if length == 0 || length > MAX_MESSAGE_BYTES {
+            return Err(io::Error::other("invalid frame length"));
         }
-        let whole = 4 + length;
-        if self.input.len() < whole {
+        let total_len = 4 + length;
+        if self.input.len() < total_len {
             return Ok(None);
         }
-        let mut packet = match length >= LONG && self.input.len() == whole {
+        let mut frame = match length >= ZERO_COPY_MIN_BYTES && self.input.len() == total_len {
             true => std::mem::take(&mut self.input).freeze(),
-            false => Bytes::copy_from_slice(&self.input.split_to(whole)),
+            false => Bytes::copy_from_slice(&self.input.split_to(total_len)),
         };
-        let kind = packet[4];
-        packet.advance(5);
-        Ok(Some((kind, packet)))
+        let kind = frame[4];
+        frame.advance(5);
+        Ok(Some((kind, frame)))
     }
 }
 
-/// Says what is wrong with the encryption in words for an operator.
-fn in_words(error: io::Error) -> io::Error {
-    if error.kind() == ErrorKind::InvalidData { io::Error::other(explain(&error)) } else { error }
+/// Replaces a TLS error with an explanation for the operator.
+fn explain_tls_error(error: io::Error) -> io::Error {
+    if error.kind() == ErrorKind::InvalidData { io::Error::other(describe_error(&error)) } else { error }
 }

@@ -1,10 +1,13 @@
-//! The thread that talks to the other nodes of a cluster, with an epoll loop of its own: it moves letters
-//! between them and the groups of this node (`cluster::peer`), and has their logs written by another thread.
-//! So a slow command does not look like a dead node. The server's loop speaks to it through a channel.
+//! The Raft thread and the node-to-node transport. The thread has its own epoll loop, so a slow command on
+//! the main thread does not look like a node failure. It drives [`MultiRaft`], exchanges its messages with
+//! other nodes and passes its WAL batches to the writer thread. The main thread communicates with it through
+//! channels.
 //!
-//! `link`: a connection to another node; `outbox`: what waits there. `places`: where the nodes are. `writer`:
-//! the thread of the disk. `talk`: what waits for answers, on threads of its own: a snapshot goes over a
-//! connection of its own.
+//! - `connection`: one connection to another node, with authentication and framing.
+//! - `send_queue`: the output queue of a connection.
+//! - `address_book`: finds nodes whose address has changed.
+//! - `wal_writer`: the threads that write and fsync the WAL.
+//! - `snapshot_transfer` and `meet`: blocking exchanges, each with its own thread and connection.
 
 mod link;
 mod outbox;
@@ -12,23 +15,25 @@ mod places;
 mod talk;
 mod writer;
 
-use crate::cluster::disk::{self, Identity};
-use crate::cluster::group::Letter;
-use crate::cluster::map::Joining;
-use crate::cluster::map::Name;
-use crate::cluster::packet::{Packet, is_map};
-use crate::cluster::peer::{Found, Gauges, Peer, Post, Says, Told};
+use crate::cluster::disk::{self, NodeIdentity};
+use crate::cluster::group::RaftMessage;
+use crate::cluster::map::JoinTarget;
+use crate::cluster::map::NodeId;
+use crate::cluster::packet::{ClusterMessage, is_meta_group};
+use crate::cluster::peer::{
+    ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, RecoveredMember, SharedRaftStatus,
+};
 use crate::resp::push_request;
-use crate::server::host::Address;
-use crate::sys::clock::machine_us;
+use crate::server::host::RemoteAddress;
+use crate::sys::clock::boot_time_us;
 use crate::sys::{alloc, background};
-use crate::tls::Context;
+use crate::tls::TlsContext;
 use bytes::Bytes;
-pub use link::Secrecy;
-use link::{Link, Stage};
+pub use link::ClusterTls;
+use link::{ConnState, NodeConn};
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
-use places::Places;
+use places::AddressBook;
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -38,197 +43,196 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use talk::Sending;
-use writer::{Job, Writer, Written};
+use talk::DialParams;
+use writer::{WalCompletion, WalJob, WalWriter};
 
 const LISTENER: Token = Token(usize::MAX - 1);
 const WAKER: Token = Token(usize::MAX - 2);
-/// Microseconds between two ticks of the groups.
-const TICK_US: u64 = 10_000;
-/// Microseconds after which a node that could not be reached is tried again.
-const REDIAL_US: u64 = 100_000;
-/// Microseconds for which two nodes may get to know each other.
-const GREET_US: u64 = 2_000_000;
-/// Microseconds for which what is long waits for its connection.
-const YOUNG_US: u64 = 300_000;
-/// Microseconds of one turn for those who still get to know this node: signatures for TLS take long.
-const GREETINGS_US: u64 = 2_000;
-/// Connections that may be open before the other side has proved who it is.
-const STRANGERS_MAX: usize = 256;
-/// For so long the other side may be silent about what it was sent.
-const SILENCE: Duration = Duration::from_millis(1500);
-/// Microseconds between two complaints about strange connections.
-const COMPLAIN_US: u64 = 5_000_000;
-/// Bytes that wait for a node before more are thrown away: the groups send again what they need.
-const OUTPUT_MAX: usize = 64 << 20;
+/// Interval between Raft ticks.
+const TICK_INTERVAL_US: u64 = 10_000;
+/// Minimum interval between connection attempts to a node.
+const REDIAL_INTERVAL_US: u64 = 100_000;
+/// Time limit for connecting and completing the node handshake.
+const HANDSHAKE_TIMEOUT_US: u64 = 2_000_000;
+/// How long messages queue on a new bulk connection before they fall back to the control connection.
+const BULK_CONNECT_GRACE_US: u64 = 300_000;
+/// Time budget per iteration for unauthenticated connections, because TLS signatures are expensive.
+const HANDSHAKE_BUDGET_US: u64 = 2_000;
+/// Maximum number of incoming connections that have not authenticated yet.
+const UNAUTHENTICATED_MAX: usize = 256;
+/// How long sent data may remain unacknowledged before the kernel closes the connection.
+const TCP_USER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Minimum interval between warnings about failed connections or snapshot transfers.
+const WARNING_LOG_INTERVAL_US: u64 = 5_000_000;
+/// Send queue size in bytes above which messages are dropped. Raft retransmits what it needs.
+const SEND_QUEUE_MAX: usize = 64 << 20;
 
-/// What packets over a connection are, by their first byte.
-const PACKET: u8 = b'P';
-const PIECE: u8 = b'F';
-const WITH_FILE: u8 = b'E';
+/// Frame types, sent in the byte after the length prefix: a cluster message, a chunk of a snapshot file, and
+/// the Raft message that ends a snapshot transfer.
+const FRAME_MESSAGE: u8 = b'P';
+const FRAME_SNAPSHOT_CHUNK: u8 = b'F';
+const FRAME_SNAPSHOT_END: u8 = b'E';
 
-/// What this thread is told.
-pub enum Word {
-    /// By the loop.
-    Told(Told),
-    /// By the loop: this node joins a cluster.
-    Joins(Joining),
-    /// By the loop: how nodes speak with each other from now on.
-    Secrecy(Secrecy),
-    /// By the thread of the disk: writes are done.
-    Written(Vec<Written>),
-    /// A snapshot was sent from one member to another, or not.
-    Sent(u64, u64, bool),
-    /// The snapshot that came over this connection is on disk, with the letter that names it.
-    Received(Box<Link>, Packet),
-    /// The address of a host, if there is one.
-    Found(String, Option<IpAddr>),
-    /// A node that the map has at the first address was found at the second one.
-    IsAt(Name, SocketAddr, SocketAddr),
-    /// The process ends.
-    End,
+/// Input to the Raft thread, from the main thread or a helper thread.
+pub enum RaftThreadMsg {
+    /// A request from the main thread.
+    Request(ClusterRequest),
+    /// From the main thread: adopt the given cluster secret and connect to the given node.
+    Join(JoinTarget),
+    /// From the main thread: new TLS settings for node-to-node connections.
+    SetTls(ClusterTls),
+    /// From the WAL writer: these batches have been written.
+    WalWritten(Vec<WalCompletion>),
+    /// An outgoing snapshot transfer has finished: sending member, receiving member, success.
+    SnapshotSent(u64, u64, bool),
+    /// A snapshot received over this connection is on disk. The message refers to the local file.
+    SnapshotReceived(Box<NodeConn>, ClusterMessage),
+    /// The result of a DNS lookup, or `None` if it failed.
+    HostResolved(String, Option<IpAddr>),
+    /// The result of an address probe: the node, its address in the topology, and the address at which it
+    /// responded.
+    AddressProbed(NodeId, SocketAddr, SocketAddr),
+    /// Flush the WAL and exit.
+    Shutdown,
 }
 
-/// The loop's end of the channel.
-pub struct Peers {
-    sender: Sender<Word>,
+/// The main thread's handle to the Raft thread. Dropping it stops and joins the thread.
+pub struct RaftThreadHandle {
+    sender: Sender<RaftThreadMsg>,
     waker: Arc<Waker>,
-    /// What the thread says.
-    pub says: Receiver<Says>,
-    says_back: Sender<Says>,
-    wake: Arc<Waker>,
+    /// Events from the Raft thread.
+    pub events: Receiver<ClusterEvent>,
+    event_tx: Sender<ClusterEvent>,
+    main_waker: Arc<Waker>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// With what the thread starts.
-pub struct Setup {
-    /// This node.
-    pub peer: Peer,
-    /// Who it is.
-    pub identity: Identity,
-    /// What its disk has.
-    pub found: Vec<Found>,
-    /// Where its files are.
+/// Everything that the Raft thread needs to start.
+pub struct RaftThreadParams {
+    pub multi_raft: MultiRaft,
+    pub identity: NodeIdentity,
+    /// The members recovered from disk.
+    pub recovered: Vec<RecoveredMember>,
+    /// Directory that holds the WAL and the Raft snapshots.
     pub dir: PathBuf,
-    /// Where it listens for other nodes.
-    pub listening: Listening,
-    /// What it shows the loop.
-    pub gauges: Arc<Gauges>,
-    /// Whether an entry has to be on disk before it is acknowledged.
-    pub always: Arc<AtomicBool>,
-    /// How nodes speak with each other.
-    pub secrecy: Secrecy,
+    pub listening: ClusterListener,
+    /// Status published to the main thread.
+    pub raft_status: Arc<SharedRaftStatus>,
+    /// True if entries must be fsynced before they are acknowledged.
+    pub fsync_always: Arc<AtomicBool>,
+    pub tls: ClusterTls,
 }
 
-/// Where a node listens for others.
-pub struct Listening {
-    /// The address.
-    pub at: SocketAddr,
-    /// Nothing: that did not work yet.
+/// The listening socket for node-to-node connections.
+pub struct ClusterListener {
+    pub address: SocketAddr,
+    /// `None` if binding failed. The Raft thread keeps retrying.
     listener: Option<TcpListener>,
 }
 
-/// Listens for other nodes. The system may have given the port to a connection that goes out: then another
-/// one is taken if that may be, for the map tells all where it is.
-pub fn listen(at: SocketAddr, may_differ: bool) -> Listening {
-    let listener = TcpListener::bind(at);
-    if may_differ
+/// Binds the cluster port. The kernel may have assigned that port to an outgoing connection. In that case, if
+/// `allow_fallback` is set, any free port is used instead; other nodes learn it from the topology.
+pub fn listen(address: SocketAddr, allow_fallback: bool) -> ClusterListener {
+    let listener = TcpListener::bind(address);
+    if allow_fallback
         && listener.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        && let Ok(other) = TcpListener::bind(SocketAddr::new(at.ip(), 0))
-        && let Ok(other_at) = other.local_addr()
+        && let Ok(other) = TcpListener::bind(SocketAddr::new(address.ip(), 0))
+        && let Ok(other_address) = other.local_addr()
     {
         log::warn!(
             target: "aikv",
-            "Port {} for other nodes is taken: listening on {} instead (cluster-port sets one)",
-            at.port(),
-            other_at.port()
+            "Cluster port {} is in use; listening on {} instead. Set cluster-port to use a fixed port",
+            address.port(),
+            other_address.port()
         );
-        return Listening { at: other_at, listener: Some(other) };
+        return ClusterListener { address: other_address, listener: Some(other) };
     }
-    Listening { at, listener: listener.ok() }
+    ClusterListener { address, listener: listener.ok() }
 }
 
-impl Peers {
-    /// Starts the thread; `wake` makes the loop look at what it says.
-    pub fn start(mut setup: Setup, wake: Arc<Waker>) -> io::Result<Peers> {
+impl RaftThreadHandle {
+    /// Starts the Raft thread and the WAL writer. `main_waker` wakes the main thread when events are
+    /// available.
+    pub fn start(mut params: RaftThreadParams, main_waker: Arc<Waker>) -> io::Result<RaftThreadHandle> {
         let poll = Poll::new()?;
-        if let Some(listener) = &mut setup.listening.listener {
+        if let Some(listener) = &mut params.listening.listener {
             poll.registry().register(listener, LISTENER, Interest::READABLE)?;
-            log::info!(target: "aikv", "Listening for other nodes on {}", setup.listening.at);
+            log::info!(target: "aikv", "Listening for cluster connections on {}", params.listening.address);
         }
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
-        let (sender, words) = channel();
-        let (says_back, says) = channel();
-        let back = Back { sender: sender.clone(), waker: Arc::clone(&waker) };
-        let writer = writer::start(&setup, back.clone())?;
-        setup.identity.write(&setup.dir)?;
-        disk::note_link_port(&setup.dir, setup.listening.at.port())?;
-        let mut thread = Thread {
+        let (sender, inbox) = channel();
+        let (event_tx, events) = channel();
+        let thread_sender = RaftThreadSender { sender: sender.clone(), waker: Arc::clone(&waker) };
+        let writer = writer::start(&params, thread_sender.clone())?;
+        params.identity.write(&params.dir)?;
+        disk::save_cluster_port(&params.dir, params.listening.address.port())?;
+        let mut thread = RaftThread {
             poll,
-            words,
-            says: says_back.clone(),
-            wake: Arc::clone(&wake),
-            back,
+            inbox,
+            event_tx: event_tx.clone(),
+            main_waker: Arc::clone(&main_waker),
+            thread_sender,
             writer: Some(writer),
-            peer: setup.peer,
-            name: setup.identity.name.clone(),
-            identity: setup.identity,
-            secrecy: setup.secrecy,
-            dir: setup.dir,
-            listen: setup.listening.at,
-            gauges: setup.gauges,
-            listener: setup.listening.listener,
-            listen_at_us: 0,
-            links: HashMap::new(),
-            unread: Vec::new(),
-            scratch: vec![0; SCRATCH].into_boxed_slice(),
-            lanes: [Lane::default(), Lane::default()],
-            places: Places::default(),
-            complained_us: 0,
-            snapshot_complained_us: 0,
-            next: 0,
-            files: 0,
+            multi_raft: params.multi_raft,
+            my_id: params.identity.node_id.clone(),
+            identity: params.identity,
+            tls: params.tls,
+            dir: params.dir,
+            listen_address: params.listening.address,
+            raft_status: params.raft_status,
+            listener: params.listening.listener,
+            listen_retry_at_us: 0,
+            connections: HashMap::new(),
+            pending_conns: Vec::new(),
+            read_buffer: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
+            pools: [ConnPool::default(), ConnPool::default()],
+            address_book: AddressBook::default(),
+            last_conn_warning_us: 0,
+            last_snapshot_warning_us: 0,
+            last_conn_id: 0,
+            snapshots_received: 0,
         };
         let thread = std::thread::Builder::new().name("aikv-peers".to_owned()).spawn(move || thread.run())?;
-        Ok(Peers { sender, waker, says, says_back, wake, thread: Some(thread) })
+        Ok(RaftThreadHandle { sender, waker, events, event_tx, main_waker, thread: Some(thread) })
     }
 
-    /// Asks another server, at its port for clients, to be in one cluster with this one. What it says comes
-    /// back with the number of the request.
-    pub fn invite(
+    /// Sends a `CLUSTER MEET` handshake request to another server's client port, on a helper thread. `login`
+    /// holds the AUTH arguments, if any. The response arrives as a [`ClusterEvent`] with the same proposal
+    /// ID.
+    pub fn send_meet(
         &self,
-        token: u64,
-        (to, tls): (&Address, Option<&Context>),
+        proposal_id: u64,
+        (to, tls): (&RemoteAddress, Option<&TlsContext>),
         login: &[Vec<u8>],
-        words: &[Vec<u8>],
+        args: &[Vec<u8>],
     ) {
         let tls = tls.cloned();
-        let (says, wake, to) = (self.says_back.clone(), Arc::clone(&self.wake), to.clone());
+        let (event_tx, main_waker, to) = (self.event_tx.clone(), Arc::clone(&self.main_waker), to.clone());
         let mut request = Vec::new();
         if !login.is_empty() {
-            let mut words: Vec<&[u8]> = vec![b"AUTH"];
-            words.extend(login.iter().map(Vec::as_slice));
-            push_request(&mut request, words.into_iter());
+            let mut auth: Vec<&[u8]> = vec![b"AUTH"];
+            auth.extend(login.iter().map(Vec::as_slice));
+            push_request(&mut request, auth.into_iter());
         }
-        push_request(&mut request, words.iter().map(Vec::as_slice));
+        push_request(&mut request, args.iter().map(Vec::as_slice));
         let replies = 1 + usize::from(!login.is_empty());
         let work = move || {
-            let answer = talk::ask(&to, tls.as_ref(), &request, replies);
-            drop(says.send(Says::Invited(token, answer)));
-            let _gone = wake.wake();
+            let response = talk::send_meet_request(&to, tls.as_ref(), &request, replies);
+            drop(event_tx.send(ClusterEvent::MeetResponse(proposal_id, response)));
+            let _gone = main_waker.wake();
         };
-        if let Err(error) = background::beside("aikv-meet", work) {
-            drop(self.says_back.send(Says::Invited(token, Err(error.to_string()))));
-            let _gone = self.wake.wake();
+        if let Err(error) = background::spawn_thread("aikv-meet", work) {
+            drop(self.event_tx.send(ClusterEvent::MeetResponse(proposal_id, Err(error.to_string()))));
+            let _gone = self.main_waker.wake();
         }
     }
 
-    /// Tells the thread something.
-    pub fn tell(&self, words: impl Iterator<Item = Word>) {
+    /// Queues messages for the Raft thread and wakes it once.
+    pub fn send(&self, messages: impl Iterator<Item = RaftThreadMsg>) {
         let mut any = false;
-        for word in words {
-            // It ends only when it was told to.
-            any |= self.sender.send(word).is_ok();
+        for message in messages {
+            // Sending fails only if the thread has already exited.
+            any |= self.sender.send(message).is_ok();
         }
         if any {
             let _gone = self.waker.wake();
@@ -236,334 +240,364 @@ impl Peers {
     }
 }
 
-impl Drop for Peers {
+impl Drop for RaftThreadHandle {
     fn drop(&mut self) {
-        self.tell([Word::End].into_iter());
+        self.send([RaftThreadMsg::Shutdown].into_iter());
         if let Some(thread) = self.thread.take() {
             let _panicked = thread.join();
         }
     }
 }
 
-/// The way back to the thread.
+/// Lets helper threads send a message to the Raft thread and wake it.
 #[derive(Clone)]
-struct Back {
-    sender: Sender<Word>,
+struct RaftThreadSender {
+    sender: Sender<RaftThreadMsg>,
     waker: Arc<Waker>,
 }
 
-impl Back {
-    fn say(&self, word: Word) {
-        if self.sender.send(word).is_ok() {
+impl RaftThreadSender {
+    fn send(&self, message: RaftThreadMsg) {
+        if self.sender.send(message).is_ok() {
             let _gone = self.waker.wake();
         }
     }
 }
 
-// ---- the thread ----
+// ---- Raft thread ----
 
-/// Bytes that are received at once.
-const SCRATCH: usize = 64 * 1024;
+/// Size of the receive buffer in bytes.
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
-/// Connections to other nodes, by their names.
+/// The connections of one class (control or bulk), by node ID.
 #[derive(Default)]
-struct Lane {
-    links: HashMap<Name, usize>,
-    /// Nodes that could not be dialed last time.
-    closed: HashSet<Name>,
-    dial_at_us: HashMap<Name, u64>,
+struct ConnPool {
+    connections: HashMap<NodeId, usize>,
+    /// Nodes for which the last connection attempt failed.
+    unreachable: HashSet<NodeId>,
+    dial_at_us: HashMap<NodeId, u64>,
 }
 
-/// The lane for what is short: heartbeats, votes, answers. Both sides use the same connection.
-const QUICK: usize = 0;
-/// The lane for what may be long, as the log: a value of many megabytes must not look like a dead node.
-const LONG: usize = 1;
+/// Connection class for short messages: heartbeats, votes and responses. Both nodes share one connection.
+const CONTROL: usize = 0;
+/// Connection class for messages that can be large, such as log entries. A separate connection keeps a value
+/// of many megabytes from delaying heartbeats.
+const BULK: usize = 1;
 
-struct Thread {
+struct RaftThread {
     poll: Poll,
-    words: Receiver<Word>,
-    says: Sender<Says>,
-    wake: Arc<Waker>,
-    back: Back,
-    writer: Option<Writer>,
-    peer: Peer,
-    name: Name,
-    identity: Identity,
-    secrecy: Secrecy,
+    inbox: Receiver<RaftThreadMsg>,
+    event_tx: Sender<ClusterEvent>,
+    main_waker: Arc<Waker>,
+    thread_sender: RaftThreadSender,
+    writer: Option<WalWriter>,
+    multi_raft: MultiRaft,
+    my_id: NodeId,
+    identity: NodeIdentity,
+    tls: ClusterTls,
     dir: PathBuf,
-    listen: SocketAddr,
-    gauges: Arc<Gauges>,
+    listen_address: SocketAddr,
+    raft_status: Arc<SharedRaftStatus>,
     listener: Option<TcpListener>,
-    listen_at_us: u64,
-    links: HashMap<usize, Link>,
-    /// Connections from which more can be read at once.
-    unread: Vec<usize>,
-    /// What comes passes through it.
-    scratch: Box<[u8]>,
-    /// Over which nodes are sent packets: [`QUICK`] and [`LONG`].
-    lanes: [Lane; 2],
-    places: Places,
-    /// When a strange connection was last told of.
-    complained_us: u64,
-    snapshot_complained_us: u64,
-    next: usize,
-    files: u64,
+    listen_retry_at_us: u64,
+    connections: HashMap<usize, NodeConn>,
+    /// Connections to serve again in the next iteration without waiting for an event.
+    pending_conns: Vec<usize>,
+    /// Receive buffer shared by all connections.
+    read_buffer: Box<[u8]>,
+    /// The connections used for sending, indexed by [`CONTROL`] and [`BULK`].
+    pools: [ConnPool; 2],
+    address_book: AddressBook,
+    /// When the last warning about a failed connection was logged.
+    last_conn_warning_us: u64,
+    last_snapshot_warning_us: u64,
+    last_conn_id: usize,
+    snapshots_received: u64,
 }
 
-impl Thread {
+impl RaftThread {
     fn run(&mut self) {
         let mut events = Events::with_capacity(256);
         let mut tick_us = 0;
         loop {
-            let now_us = machine_us();
-            let rest_us = (tick_us + TICK_US).saturating_sub(now_us).clamp(100, TICK_US);
-            let wait = Duration::from_micros(if self.unread.is_empty() { rest_us } else { 0 });
+            let now_us = boot_time_us();
+            let until_tick_us =
+                (tick_us + TICK_INTERVAL_US).saturating_sub(now_us).clamp(100, TICK_INTERVAL_US);
+            let wait = Duration::from_micros(if self.pending_conns.is_empty() { until_tick_us } else { 0 });
             if let Err(error) = self.poll.poll(&mut events, Some(wait))
                 && error.kind() != ErrorKind::Interrupted
             {
                 log::error!(target: "aikv", "poll failed: {error}");
             }
-            let mut post = Post::default();
-            // Who had to wait comes first.
-            let mut ready: Vec<Token> = self.unread.drain(..).map(Token).collect();
+            let mut output = MultiRaftReady::default();
+            // Serve the connections left over from the previous iteration first.
+            let mut ready: Vec<Token> = self.pending_conns.drain(..).map(Token).collect();
             ready.extend(events.iter().map(mio::event::Event::token));
-            let mut greetings_end_us = None;
-            let mut is_over = || machine_us() > *greetings_end_us.get_or_insert(machine_us() + GREETINGS_US);
+            let mut handshake_deadline_us = None;
+            let mut is_over_budget = || {
+                boot_time_us() > *handshake_deadline_us.get_or_insert(boot_time_us() + HANDSHAKE_BUDGET_US)
+            };
             for token in ready {
                 match token {
                     LISTENER => self.accept(),
                     WAKER => {}
-                    Token(link) if self.is_strange(link) && is_over() => self.serve_again(link),
-                    Token(link) => self.serve(link, &mut post),
+                    Token(id) if self.is_unauthenticated(id) && is_over_budget() => self.serve_again(id),
+                    Token(id) => self.serve(id, &mut output),
                 }
             }
-            while let Ok(word) = self.words.try_recv() {
-                if matches!(word, Word::End) {
-                    return self.end();
+            while let Ok(message) = self.inbox.try_recv() {
+                if matches!(message, RaftThreadMsg::Shutdown) {
+                    return self.shutdown();
                 }
-                self.hear(word, &mut post);
+                self.handle_message(message, &mut output);
             }
-            let now_us = machine_us();
-            // After a pause there is one tick, not all that were missed.
-            if now_us >= tick_us + TICK_US {
+            let now_us = boot_time_us();
+            // After a stall, tick once instead of catching up on missed ticks.
+            if now_us >= tick_us + TICK_INTERVAL_US {
                 tick_us = now_us;
-                self.listen_if_due(now_us);
-                self.end_mute_links(now_us);
-                self.review_places(now_us);
-                self.peer.tick(now_us, &mut post);
+                self.maybe_retry_listen(now_us);
+                self.time_out_handshakes(now_us);
+                self.reconcile_addresses(now_us);
+                self.multi_raft.tick(now_us, &mut output);
             }
-            self.peer.settle(&mut post);
-            self.peer.show(&self.gauges, &mut post);
-            self.deliver(post);
-            // What the loop gave it is freed here: without this, its used memory would only grow.
+            self.multi_raft.handle_ready(&mut output);
+            self.multi_raft.publish_status(&self.raft_status, &mut output);
+            self.dispatch(output);
+            // This thread frees buffers that the main thread allocated. Without publishing its counter,
+            // `used_memory` would only grow.
             alloc::publish();
         }
     }
 
-    /// Everything that was written is on disk when this returns.
-    fn end(&mut self) {
-        if self.writer.take().is_some_and(Writer::end) {
-            self.identity.end();
+    /// Flushes the WAL, stops its writer and, if that succeeded, records a clean shutdown in the node file.
+    fn shutdown(&mut self) {
+        if self.writer.take().is_some_and(WalWriter::shutdown) {
+            self.identity.mark_clean_shutdown();
             self.write_identity();
         }
     }
 
     fn write_identity(&self) {
         if let Err(error) = self.identity.write(&self.dir) {
-            log::error!(target: "aikv", "Writing {}/node: {error}", self.dir.display());
+            log::error!(target: "aikv", "Failed to write {}/node: {error}", self.dir.display());
         }
     }
 
-    fn hear(&mut self, word: Word, post: &mut Post) {
-        match word {
-            Word::Told(told) => self.peer.hear_loop(told, post),
-            Word::Joins(Joining { key, node, host, link_port }) => {
-                if self.identity.key != key {
-                    self.identity.key = key;
+    fn handle_message(&mut self, message: RaftThreadMsg, output: &mut MultiRaftReady) {
+        match message {
+            RaftThreadMsg::Request(request) => self.multi_raft.handle_request(request, output),
+            RaftThreadMsg::Join(JoinTarget {
+                cluster_secret: key,
+                node_id: node,
+                host,
+                cluster_port: link_port,
+            }) => {
+                if self.identity.cluster_secret != key {
+                    self.identity.cluster_secret = key;
                     self.write_identity();
                 }
-                // The other one may not reach this node if its port is taken: it is spoken to first.
-                let at = (host.as_str(), link_port).to_socket_addrs().ok().and_then(|mut all| all.next());
-                at.into_iter().for_each(|at| self.note_place(node.clone(), at));
-                self.link_to(&node, QUICK);
+                // Connect first: the other node may be unable to reach this one if the cluster port was in
+                // use.
+                let address =
+                    (host.as_str(), link_port).to_socket_addrs().ok().and_then(|mut results| results.next());
+                address.into_iter().for_each(|address| self.record_observed_address(node.clone(), address));
+                self.connection_to(&node, CONTROL);
             }
-            Word::Secrecy(secrecy) => self.speak(secrecy),
-            Word::Written(all) => {
-                for Written { member, number, letters, filed } in all {
-                    self.peer.filed(member, filed);
-                    self.peer.written(member, number, post);
-                    letters.into_iter().for_each(|(group, letter)| self.peer.route(group, letter, post));
+            RaftThreadMsg::SetTls(tls) => self.set_tls(tls),
+            RaftThreadMsg::WalWritten(results) => {
+                for WalCompletion { member, number, messages: letters, offloaded: filed } in results {
+                    self.multi_raft.offload(member, filed);
+                    self.multi_raft.on_persisted(member, number, output);
+                    letters
+                        .into_iter()
+                        .for_each(|(group, message)| self.multi_raft.route(group, message, output));
                 }
             }
-            Word::Sent(from, to, arrived) => self.peer.snapshot_sent(from, to, arrived, post),
-            // The end of the connection, which comes with this, is what the sender waits for.
-            Word::Received(link, packet) => self.peer.hear(&link.name, packet, post),
-            Word::Found(host, ip) => self.host_found(host, ip),
-            Word::IsAt(name, known, at) => self.node_found(name, known, at),
-            Word::End => {}
+            RaftThreadMsg::SnapshotSent(from, to, arrived) => {
+                self.multi_raft.report_snapshot(from, to, arrived, output)
+            }
+            // Dropping the connection closes it, which is the acknowledgment that the sender waits for.
+            RaftThreadMsg::SnapshotReceived(conn, message) => {
+                self.multi_raft.handle_message(&conn.node_id, message, output)
+            }
+            RaftThreadMsg::HostResolved(host, ip) => self.on_host_resolved(host, ip),
+            RaftThreadMsg::AddressProbed(node_id, known, address) => {
+                self.on_address_probed(node_id, known, address)
+            }
+            RaftThreadMsg::Shutdown => {}
         }
     }
 
-    fn deliver(&mut self, post: Post) {
-        for (name, packet) in post.packets {
-            self.send(&name, packet);
+    fn dispatch(&mut self, output: MultiRaftReady) {
+        for (node_id, message) in output.messages {
+            self.send(&node_id, message);
         }
-        for (group, member, kind, write) in post.writes {
-            self.job(Job::Write(group, member, kind, Box::new(write)));
+        for (group, member, kind, write) in output.wal_batches {
+            self.submit_wal_job(WalJob::Write(group, member, kind, Box::new(write)));
         }
-        for (group, member) in post.dropped {
-            self.job(Job::Drop(group, member));
+        for (group, member) in output.dropped_members {
+            self.submit_wal_job(WalJob::RemoveMember(group, member));
         }
-        post.useless_files.into_iter().for_each(|name| self.job(Job::Remove(name)));
-        post.notes.iter().for_each(|note| log::info!(target: "aikv", "{note}"));
-        if !post.says.is_empty() {
-            // A loop that has ended wants nothing any more.
-            post.says.into_iter().for_each(|says| drop(self.says.send(says)));
-            let _gone = self.wake.wake();
+        output.obsolete_files.into_iter().for_each(|path| self.submit_wal_job(WalJob::RemoveSnapshot(path)));
+        output.log_lines.iter().for_each(|line| log::info!(target: "aikv", "{line}"));
+        if !output.events.is_empty() {
+            // Sending fails only if the main thread has exited.
+            output.events.into_iter().for_each(|event| drop(self.event_tx.send(event)));
+            let _gone = self.main_waker.wake();
         }
-        let links: Vec<usize> = self.lanes.iter().flat_map(|lane| lane.links.values()).copied().collect();
-        links.into_iter().for_each(|link| self.flush(link));
+        let connections: Vec<usize> =
+            self.pools.iter().flat_map(|pool| pool.connections.values()).copied().collect();
+        connections.into_iter().for_each(|id| self.flush(id));
     }
 
-    fn job(&self, job: Job) {
-        self.writer.as_ref().expect("it is there until the end").give(job);
+    fn submit_wal_job(&self, submit_wal_job: WalJob) {
+        self.writer.as_ref().expect("the WAL writer runs until shutdown").submit(submit_wal_job);
     }
 
     // ---- listening and dialing ----
 
-    /// Ends connections over which two nodes do not get to know each other: the network may be cut, and TCP
-    /// would wait for minutes.
-    fn end_mute_links(&mut self, now_us: u64) {
-        let is_mute = |link: &Link| link.stage != Stage::Open && now_us > link.begun_us + GREET_US;
-        let mute: Vec<usize> =
-            self.links.iter().filter(|(_, link)| is_mute(link)).map(|(id, _)| *id).collect();
-        mute.into_iter().for_each(|id| self.close(id, None));
+    /// Closes connections whose handshake has timed out. In a network partition, TCP alone would wait for
+    /// minutes.
+    fn time_out_handshakes(&mut self, now_us: u64) {
+        let has_timed_out = |conn: &NodeConn| {
+            conn.state != ConnState::Open && now_us > conn.created_us + HANDSHAKE_TIMEOUT_US
+        };
+        let timed_out: Vec<usize> =
+            self.connections.iter().filter(|(_, conn)| has_timed_out(conn)).map(|(id, _)| *id).collect();
+        timed_out.into_iter().for_each(|id| self.close(id, None));
     }
 
-    /// Listens for other nodes. Where the port is taken, it dials out all the same, and tries again.
-    fn listen_if_due(&mut self, now_us: u64) {
-        if self.listener.is_some() || now_us < self.listen_at_us {
+    /// Retries binding the cluster port if it was in use. Outgoing connections work without it.
+    fn maybe_retry_listen(&mut self, now_us: u64) {
+        if self.listener.is_some() || now_us < self.listen_retry_at_us {
             return;
         }
-        let bound = TcpListener::bind(self.listen).and_then(|mut listener| {
+        let bound = TcpListener::bind(self.listen_address).and_then(|mut listener| {
             self.poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
             Ok(listener)
         });
         match bound {
             Ok(listener) => {
-                log::info!(target: "aikv", "Listening for other nodes on {}", self.listen);
+                log::info!(target: "aikv", "Listening for cluster connections on {}", self.listen_address);
                 self.listener = Some(listener);
             }
             Err(error) => {
-                if self.listen_at_us == 0 {
-                    let at = self.listen;
-                    log::warn!(target: "aikv", "Cannot listen for other nodes on {at}: {error}; trying on");
+                if self.listen_retry_at_us == 0 {
+                    let address = self.listen_address;
+                    log::warn!(target: "aikv", "Cannot listen on cluster port {address}: {error}; retrying");
                 }
-                self.listen_at_us = now_us + 10 * REDIAL_US;
+                self.listen_retry_at_us = now_us + 10 * REDIAL_INTERVAL_US;
             }
         }
     }
 
     fn accept(&mut self) {
         while let Some(Ok((stream, _))) = self.listener.as_ref().map(TcpListener::accept) {
-            self.make_room();
-            self.add(Link::accepted(stream));
+            self.limit_unauthenticated();
+            self.register(NodeConn::accepted(stream));
         }
     }
 
-    /// Strangers cannot take up all descriptors: when there are many, the one that came first has to go.
-    fn make_room(&mut self) {
-        let is_stranger = |link: &Link| !link.dialed && link.stage != Stage::Open;
-        let strangers = self.links.iter().filter(|(_, link)| is_stranger(link));
-        let strangers: Vec<(u64, usize)> = strangers.map(|(id, link)| (link.begun_us, *id)).collect();
-        if strangers.len() >= STRANGERS_MAX
-            && let Some((_, first)) = strangers.iter().min()
+    /// Closes the oldest unauthenticated incoming connection if there are too many, so that they cannot
+    /// exhaust the file descriptors.
+    fn limit_unauthenticated(&mut self) {
+        let is_unauthenticated = |conn: &NodeConn| !conn.dialed && conn.state != ConnState::Open;
+        let unauthenticated = self.connections.iter().filter(|(_, conn)| is_unauthenticated(conn));
+        let unauthenticated: Vec<(u64, usize)> =
+            unauthenticated.map(|(id, conn)| (conn.created_us, *id)).collect();
+        if unauthenticated.len() >= UNAUTHENTICATED_MAX
+            && let Some((_, first)) = unauthenticated.iter().min()
         {
             self.close(*first, None);
         }
     }
 
-    /// Takes new certificates, for connections to come. What is plain and must not be ends.
-    fn speak(&mut self, secrecy: Secrecy) {
-        self.secrecy = secrecy;
-        let is_plain = |link: &Link| !link.stream.is_tls();
-        let plain: Vec<usize> =
-            self.links.iter().filter(|(_, link)| is_plain(link)).map(|(id, _)| *id).collect();
-        if self.secrecy.always {
-            plain.into_iter().for_each(|id| self.close(id, None));
+    /// Uses the new TLS settings for future connections. If TLS is now required, closes all plaintext
+    /// connections.
+    fn set_tls(&mut self, tls: ClusterTls) {
+        self.tls = tls;
+        let is_plaintext = |conn: &NodeConn| !conn.stream.is_tls();
+        let plaintext: Vec<usize> =
+            self.connections.iter().filter(|(_, conn)| is_plaintext(conn)).map(|(id, _)| *id).collect();
+        if self.tls.required {
+            plaintext.into_iter().for_each(|id| self.close(id, None));
         }
     }
 
-    fn add(&mut self, mut link: Link) -> Option<usize> {
-        // Who has gone already is noticed when it is read.
-        if let Some(tcp) = link.stream.tcp() {
+    fn register(&mut self, mut conn: NodeConn) -> Option<usize> {
+        // Errors are ignored here. The first read detects a closed connection.
+        if let Some(tcp) = conn.stream.tcp() {
             let _gone = tcp.set_nodelay(true);
-            // When the network was cut, TCP would try again later and later.
-            let _gone = socket2::SockRef::from(tcp).set_tcp_user_timeout(Some(SILENCE));
+            // Without this, TCP's exponential backoff would delay recovery after a partition.
+            let _gone = socket2::SockRef::from(tcp).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
         }
-        self.next += 1;
+        self.last_conn_id += 1;
         let both = Interest::READABLE | Interest::WRITABLE;
-        self.poll.registry().register(link.stream.source(), Token(self.next), both).ok()?;
-        self.links.insert(self.next, link);
-        Some(self.next)
+        self.poll.registry().register(conn.stream.source(), Token(self.last_conn_id), both).ok()?;
+        self.connections.insert(self.last_conn_id, conn);
+        Some(self.last_conn_id)
     }
 
-    /// The connection to a node, which is made if there is none.
-    fn link_to(&mut self, name: &Name, lane: usize) -> Option<usize> {
-        if let Some(link) = self.lanes[lane].links.get(name) {
-            return Some(*link);
+    /// Returns the ID of the connection of the given class to a node, dialing one if needed. Returns `None`
+    /// if the node cannot be dialed now.
+    fn connection_to(&mut self, node_id: &NodeId, class: usize) -> Option<usize> {
+        if let Some(existing) = self.pools[class].connections.get(node_id) {
+            return Some(*existing);
         }
-        let now_us = machine_us();
-        let dial_at_us = &mut self.lanes[lane].dial_at_us;
-        if dial_at_us.get(name).is_some_and(|at| now_us < *at) {
+        let now_us = boot_time_us();
+        let dial_at_us = &mut self.pools[class].dial_at_us;
+        if dial_at_us.get(node_id).is_some_and(|address| now_us < *address) {
             return None;
         }
-        dial_at_us.insert(name.clone(), now_us + REDIAL_US);
-        let mut link = Link::dialed(self.address_of(name)?, name.clone(), &self.secrecy).ok()?;
-        link.one_way = lane == LONG;
-        let id = self.add(link)?;
-        self.lanes[lane].links.insert(name.clone(), id);
+        dial_at_us.insert(node_id.clone(), now_us + REDIAL_INTERVAL_US);
+        let mut conn = NodeConn::dial(self.address_of(node_id)?, node_id.clone(), &self.tls).ok()?;
+        conn.one_way = class == BULK;
+        let id = self.register(conn)?;
+        self.pools[class].connections.insert(node_id.clone(), id);
         Some(id)
     }
 
-    /// The connection for a packet. What is long shares the other one until it has one of its own: perhaps
-    /// this node cannot dial, only be dialed.
-    fn link_for(&mut self, name: &Name, packet: &Packet) -> Option<usize> {
-        let long = if packet.may_be_long() { self.link_to(name, LONG) } else { None };
-        let young_us = machine_us().saturating_sub(YOUNG_US);
-        let is_closed = self.lanes[LONG].closed.contains(name);
-        let may_wait = |link: &Link| link.stage == Stage::Open || (link.begun_us > young_us && !is_closed);
-        let long = long.filter(|id| self.links.get(id).is_some_and(may_wait));
-        long.or_else(|| self.link_to(name, QUICK))
+    /// Chooses the connection for a message. Large messages use the control connection until a bulk
+    /// connection is established, because this node may be able to accept connections but not to dial.
+    fn connection_for(&mut self, node_id: &NodeId, message: &ClusterMessage) -> Option<usize> {
+        let bulk = if message.is_bulk() { self.connection_to(node_id, BULK) } else { None };
+        let grace_cutoff_us = boot_time_us().saturating_sub(BULK_CONNECT_GRACE_US);
+        let is_unreachable = self.pools[BULK].unreachable.contains(node_id);
+        let is_usable = |conn: &NodeConn| {
+            conn.state == ConnState::Open || (conn.created_us > grace_cutoff_us && !is_unreachable)
+        };
+        let bulk = bulk.filter(|id| self.connections.get(id).is_some_and(is_usable));
+        bulk.or_else(|| self.connection_to(node_id, CONTROL))
     }
 
-    fn send(&mut self, name: &Name, packet: Packet) {
-        if let Packet::Letter(group, letter) = &packet
-            && let Some(data) = letter.snapshot()
+    fn send(&mut self, node_id: &NodeId, message: ClusterMessage) {
+        if let ClusterMessage::Raft(group, raft_message) = &message
+            && let Some(data) = raft_message.snapshot_data()
         {
-            let (from, to) = (letter.from, letter.to);
-            if !is_map(*group) && !data.is_empty() {
-                return self.send_file(name, *group, letter.clone());
+            let (from, to) = (raft_message.from, raft_message.to);
+            if !is_meta_group(*group) && !data.is_empty() {
+                return self.send_snapshot(node_id, *group, raft_message.clone());
             }
-            self.back.say(Word::Sent(from, to, true));
+            self.thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, true));
         }
-        let Some(id) = self.link_for(name, &packet) else { return };
-        let Some(link) = self.links.get_mut(&id) else { return };
-        let span = packet.span();
-        if link.waiting_bytes() > 0 && span.is_some() && span == link.last_span {
-            // Until it is answered, each heartbeat brings it up again.
+        let Some(id) = self.connection_for(node_id, &message) else { return };
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        let span = message.entry_span();
+        if conn.queued_bytes() > 0 && span.is_some() && span == conn.last_span {
+            // These entries are already queued. Raft resends them on every heartbeat until they are
+            // acknowledged.
             return;
         }
-        if link.waiting_bytes() < OUTPUT_MAX {
-            link.last_span = span;
-            link.push(PACKET, packet.encode());
+        if conn.queued_bytes() < SEND_QUEUE_MAX {
+            conn.last_span = span;
+            conn.push_frame(FRAME_MESSAGE, message.encode());
         }
     }
 
     fn flush(&mut self, id: usize) {
-        let Some(link) = self.links.get_mut(&id) else { return };
-        if link.stage == Stage::Open || !link.dialed {
-            match link.flush() {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        if conn.state == ConnState::Open || !conn.dialed {
+            match conn.flush() {
                 Ok(true) => self.serve_again(id),
                 Ok(false) => {}
                 Err(_) => self.close(id, None),
@@ -571,72 +605,77 @@ impl Thread {
         }
     }
 
-    /// Tells of strange connections, now and then.
-    fn complain(&mut self, peer: &str, error: &io::Error) {
-        let now_us = machine_us();
-        if error.kind() == ErrorKind::Other && now_us > self.complained_us + COMPLAIN_US {
-            self.complained_us = now_us;
-            log::warn!(target: "aikv", "Connection with the node at {peer} closed: {error}");
+    /// Logs a rate-limited warning for a protocol or authentication error. Ordinary I/O errors are not
+    /// logged.
+    fn warn_conn_error(&mut self, peer: &str, error: &io::Error) {
+        let now_us = boot_time_us();
+        if error.kind() == ErrorKind::Other && now_us > self.last_conn_warning_us + WARNING_LOG_INTERVAL_US {
+            self.last_conn_warning_us = now_us;
+            log::warn!(target: "aikv", "Closed cluster connection with {peer}: {error}");
         }
     }
 
-    fn close(&mut self, id: usize, why: Option<&io::Error>) {
-        let Some(mut link) = self.links.remove(&id) else { return };
-        if let Some(error) = why {
-            let peer = link.peer_addr().map_or_else(|| link.name.clone(), |address| address.to_string());
-            self.complain(&peer, error);
+    fn close(&mut self, id: usize, cause: Option<&io::Error>) {
+        let Some(mut conn) = self.connections.remove(&id) else { return };
+        if let Some(error) = cause {
+            let peer = conn.peer_addr().map_or_else(|| conn.node_id.clone(), |address| address.to_string());
+            self.warn_conn_error(&peer, error);
         }
-        let _closed_anyway = self.poll.registry().deregister(link.stream.source());
-        self.lanes.iter_mut().for_each(|lane| lane.links.retain(|_, own| *own != id));
-        if let Some((other, at)) = link.met.take().zip(link.peer_addr()) {
-            self.note_place(other, at);
+        let _closed_anyway = self.poll.registry().deregister(conn.stream.source());
+        self.pools.iter_mut().for_each(|pool| pool.connections.retain(|_, pooled| *pooled != id));
+        if let Some((other, address)) = conn.unexpected_node.take().zip(conn.peer_addr()) {
+            self.record_observed_address(other, address);
         }
-        if link.one_way && link.stage != Stage::Open {
-            // It waited in vain: what was given to it goes the other way, as does what comes next.
-            self.lanes[LONG].closed.insert(link.name.clone());
-            if let Some(quick) = self.lanes[QUICK].links.get(&link.name).and_then(|id| self.links.get_mut(id))
+        if conn.one_way && conn.state != ConnState::Open {
+            // The bulk connection never opened. Its queued messages and later ones use the control
+            // connection.
+            self.pools[BULK].unreachable.insert(conn.node_id.clone());
+            if let Some(control) =
+                self.pools[CONTROL].connections.get(&conn.node_id).and_then(|id| self.connections.get_mut(id))
             {
-                quick.take_over(&mut link);
+                control.take_queue_from(&mut conn);
             }
         }
-        // There may be another one, which was dialed by the other side.
-        if !link.one_way
-            && let Some((other, _)) =
-                self.links.iter().find(|(_, own)| own.name == link.name && own.is_mutual())
+        // Fall back to a connection that the other node dialed, if there is one.
+        if !conn.one_way
+            && let Some((other, _)) = self
+                .connections
+                .iter()
+                .find(|(_, candidate)| candidate.node_id == conn.node_id && candidate.is_bidirectional())
         {
-            self.lanes[QUICK].links.entry(link.name).or_insert(*other);
+            self.pools[CONTROL].connections.entry(conn.node_id).or_insert(*other);
         }
     }
 
-    // ---- what comes ----
+    // ---- receiving ----
 
-    /// Whether the other side has not yet proved who it is.
-    fn is_strange(&self, id: usize) -> bool {
-        self.links.get(&id).is_some_and(|link| link.stage != Stage::Open)
+    /// Returns true if the connection has not completed the node handshake.
+    fn is_unauthenticated(&self, id: usize) -> bool {
+        self.connections.get(&id).is_some_and(|conn| conn.state != ConnState::Open)
     }
 
-    /// Has a connection served in the next turn, which comes at once.
+    /// Schedules a connection for the next iteration, which then starts without sleeping.
     fn serve_again(&mut self, id: usize) {
-        if !self.unread.contains(&id) {
-            self.unread.push(id);
+        if !self.pending_conns.contains(&id) {
+            self.pending_conns.push(id);
         }
     }
 
-    fn serve(&mut self, id: usize, post: &mut Post) {
-        if self.links.get(&id).is_some_and(|link| link.stage == Stage::Accepted) {
-            self.tell_secrecy(id);
+    fn serve(&mut self, id: usize, output: &mut MultiRaftReady) {
+        if self.connections.get(&id).is_some_and(|conn| conn.state == ConnState::Accepted) {
+            self.detect_tls(id);
         }
-        let Some(link) = self.links.get_mut(&id) else { return };
-        let (me, port) = (&self.name, self.listen.port());
-        let more = match link.is_ready() {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        let (my_id, port) = (&self.my_id, self.listen_address.port());
+        let more = match conn.poll_connected() {
             Ok(false) => return,
-            Ok(true) => link.introduce(me, port).and_then(|()| link.read(&mut self.scratch)),
+            Ok(true) => conn.send_hello(my_id, port).and_then(|()| conn.read(&mut self.read_buffer)),
             Err(error) => Err(error),
         };
         if more.as_ref().is_ok_and(|more| *more) {
             self.serve_again(id);
         }
-        if let Err(error) = self.take_input(id, post) {
+        if let Err(error) = self.process_input(id, output) {
             return self.close(id, Some(&error));
         }
         if let Err(error) = more {
@@ -645,47 +684,49 @@ impl Thread {
         self.flush(id);
     }
 
-    /// The first byte of a connection tells whether it is encrypted; it may have to be.
-    fn tell_secrecy(&mut self, id: usize) {
-        let Some(link) = self.links.remove(&id) else { return };
-        let peer = link.peer_addr().map_or_else(String::new, |address| address.to_string());
-        match link.tell_secrecy(&self.secrecy) {
-            Ok(link) => drop(self.links.insert(id, link)),
-            Err(error) => self.complain(&peer, &error),
+    /// Detects from its first byte whether an incoming connection uses TLS, and drops it if that is not
+    /// allowed.
+    fn detect_tls(&mut self, id: usize) {
+        let Some(conn) = self.connections.remove(&id) else { return };
+        let peer = conn.peer_addr().map_or_else(String::new, |address| address.to_string());
+        match conn.detect_tls(&self.tls) {
+            Ok(conn) => drop(self.connections.insert(id, conn)),
+            Err(error) => self.warn_conn_error(&peer, &error),
         }
     }
 
-    fn take_input(&mut self, id: usize, post: &mut Post) -> io::Result<()> {
-        while let Some(link) = self.links.get_mut(&id) {
-            if link.stage != Stage::Open {
-                if !link.greet(&self.name, &self.identity.key)? {
+    fn process_input(&mut self, id: usize, output: &mut MultiRaftReady) -> io::Result<()> {
+        while let Some(conn) = self.connections.get_mut(&id) {
+            if conn.state != ConnState::Open {
+                if !conn.advance_handshake(&self.my_id, &self.identity.cluster_secret)? {
                     return Ok(());
                 }
-                if link.stage == Stage::Open {
-                    // Packets go either way, over whichever connection was first but for those of snapshots.
-                    if link.one_way {
-                        self.lanes[LONG].closed.remove(&link.name);
+                if conn.state == ConnState::Open {
+                    // The first bidirectional connection becomes the control connection, whichever node
+                    // dialed it.
+                    if conn.one_way {
+                        self.pools[BULK].unreachable.remove(&conn.node_id);
                     }
-                    if link.is_mutual() {
-                        self.lanes[QUICK].links.entry(link.name.clone()).or_insert(id);
+                    if conn.is_bidirectional() {
+                        self.pools[CONTROL].connections.entry(conn.node_id.clone()).or_insert(id);
                     }
-                    if let Some(at) = link.listens_at {
-                        let name = link.name.clone();
-                        self.note_place(name, at);
+                    if let Some(address) = conn.listen_address {
+                        let node_id = conn.node_id.clone();
+                        self.record_observed_address(node_id, address);
                     }
                 }
                 continue;
             }
-            let Some((kind, bytes)) = link.take_packet()? else { return Ok(()) };
-            let name = link.name.clone();
+            let Some((kind, bytes)) = conn.take_frame()? else { return Ok(()) };
+            let node_id = conn.node_id.clone();
             match kind {
-                PACKET => match Packet::decode(&bytes) {
-                    Some(Packet::At(_)) if self.is_in_place() => {}
-                    Some(packet) => self.peer.hear(&name, packet, post),
+                FRAME_MESSAGE => match ClusterMessage::decode(&bytes) {
+                    Some(ClusterMessage::ObservedAddress(_)) if self.is_at_recorded_address() => {}
+                    Some(message) => self.multi_raft.handle_message(&node_id, message, output),
                     None => {}
                 },
-                PIECE => return self.receive_file(id, bytes),
-                _ => return Err(io::Error::other("it speaks of things that are not known here")),
+                FRAME_SNAPSHOT_CHUNK => return self.receive_snapshot(id, bytes),
+                _ => return Err(io::Error::other("unknown frame type")),
             }
         }
         Ok(())
@@ -693,59 +734,69 @@ impl Thread {
 
     // ---- snapshots ----
 
-    /// A snapshot comes over this connection: from now on a thread of its own reads it, as disks can be slow.
-    fn receive_file(&mut self, id: usize, first: Bytes) -> io::Result<()> {
-        let Some(mut link) = self.links.remove(&id) else { return Ok(()) };
-        self.poll.registry().deregister(link.stream.source())?;
-        self.files += 1;
-        let path = self.dir.join(format!("received-{}-{}.rdb", machine_us(), self.files));
-        let (back, complains) = (self.back.clone(), self.may_complain_of_snapshot());
-        let work = move || match talk::receive_file(&mut link, &first, &path) {
-            Ok(packet) => back.say(Word::Received(Box::new(link), packet)),
+    /// Moves a connection on which a snapshot has started to a separate thread, because disk writes can be
+    /// slow.
+    fn receive_snapshot(&mut self, id: usize, first: Bytes) -> io::Result<()> {
+        let Some(mut conn) = self.connections.remove(&id) else { return Ok(()) };
+        self.poll.registry().deregister(conn.stream.source())?;
+        self.snapshots_received += 1;
+        let path = self.dir.join(format!("received-{}-{}.rdb", boot_time_us(), self.snapshots_received));
+        let (thread_sender, should_warn) = (self.thread_sender.clone(), self.should_warn_about_snapshot());
+        let work = move || match talk::receive_snapshot(&mut conn, &first, &path) {
+            Ok(message) => thread_sender.send(RaftThreadMsg::SnapshotReceived(Box::new(conn), message)),
             Err(error) => {
-                if complains {
-                    let (from, path) = (&link.name, path.display());
-                    log::warn!(target: "aikv", "Receiving a snapshot from node {from} into {path}: {error}");
+                if should_warn {
+                    let (from, path) = (&conn.node_id, path.display());
+                    log::warn!(target: "aikv", "Receiving snapshot from node {from} into {path}: {error}");
                 }
                 let _left_for_the_next_start = std::fs::remove_file(&path);
             }
         };
-        background::beside("aikv-snapshot", work)
+        background::spawn_thread("aikv-snapshot", work)
     }
 
-    /// What fails is tried again at once, perhaps for hours: it is told of now and then.
-    fn may_complain_of_snapshot(&mut self) -> bool {
-        let now_us = machine_us();
-        let may = now_us > self.snapshot_complained_us + COMPLAIN_US;
-        if may {
-            self.snapshot_complained_us = now_us;
+    /// Rate-limits warnings about snapshot transfers. A failed transfer is retried at once, possibly for
+    /// hours.
+    fn should_warn_about_snapshot(&mut self) -> bool {
+        let now_us = boot_time_us();
+        let is_allowed = now_us > self.last_snapshot_warning_us + WARNING_LOG_INTERVAL_US;
+        if is_allowed {
+            self.last_snapshot_warning_us = now_us;
         }
-        may
+        is_allowed
     }
 
-    /// What a thread needs that speaks to a node by itself.
-    fn sending(&self, name: &Name, to: SocketAddr) -> Sending {
-        let (me, key) = (self.name.clone(), self.identity.key.clone());
-        Sending { me, name: name.clone(), to, key, tls: self.secrecy.outgoing().cloned() }
+    /// Returns the parameters that a helper thread needs to open its own connection to a node.
+    fn dial_params(&self, node_id: &NodeId, to: SocketAddr) -> DialParams {
+        let (my_id, cluster_secret) = (self.my_id.clone(), self.identity.cluster_secret.clone());
+        DialParams {
+            my_id,
+            node_id: node_id.clone(),
+            address: to,
+            cluster_secret,
+            tls: self.tls.outgoing().cloned(),
+        }
     }
 
-    /// Sends a snapshot in a thread of its own: it may be long.
-    fn send_file(&mut self, name: &Name, group: u64, letter: Letter) {
-        let (from, to, back) = (letter.from, letter.to, self.back.clone());
-        let Some(address) = self.address_of(name) else { return back.say(Word::Sent(from, to, false)) };
-        let sending = self.sending(name, address);
-        let complains = self.may_complain_of_snapshot();
-        let work = move || {
-            let sent = talk::send_file(&sending, group, letter);
-            if let Err(error) = sent.as_ref()
-                && complains
-            {
-                log::warn!(target: "aikv", "Sending a snapshot to the node at {address}: {error}");
-            }
-            back.say(Word::Sent(from, to, sent.is_ok()));
+    /// Sends a Raft snapshot on a separate thread and connection, because the transfer can take a long time.
+    fn send_snapshot(&mut self, node_id: &NodeId, group: u64, message: RaftMessage) {
+        let (from, to, thread_sender) = (message.from, message.to, self.thread_sender.clone());
+        let Some(address) = self.address_of(node_id) else {
+            return thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, false));
         };
-        if background::beside("aikv-snapshot", work).is_err() {
-            self.back.say(Word::Sent(from, to, false));
+        let params = self.dial_params(node_id, address);
+        let should_warn = self.should_warn_about_snapshot();
+        let work = move || {
+            let sent = talk::send_snapshot(&params, group, message);
+            if let Err(error) = sent.as_ref()
+                && should_warn
+            {
+                log::warn!(target: "aikv", "Failed to send snapshot to node at {address}: {error}");
+            }
+            thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, sent.is_ok()));
+        };
+        if background::spawn_thread("aikv-snapshot", work).is_err() {
+            self.thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, false));
         }
     }
 }

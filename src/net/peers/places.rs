@@ -1,147 +1,159 @@
-//! Where the other nodes are. The map says it, but one may have come back somewhere else, alone or with all
-//! others. Whoever hears of such a place makes sure that the node is there, and not where the map has it:
-//! then it is dialed there, and told, so that it has the map changed.
+//! Finds nodes whose address has changed. The topology normally has each node's address, but one node or all
+//! of them may restart elsewhere. When a node is observed at another address, a probe checks that it responds
+//! there and not at its recorded address. The node is then dialed at the new address and sent an
+//! `ObservedAddress` message, so that it proposes the topology change.
 
-use super::{Thread, Word, talk};
-use crate::cluster::map::Name;
-use crate::cluster::packet::Packet;
+use super::{RaftThread, RaftThreadMsg, talk};
+use crate::cluster::map::NodeId;
+use crate::cluster::packet::ClusterMessage;
 use crate::sys::{background, interfaces};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
-/// Microseconds between two looks at who is not where the map has it, as it seems.
-const REVIEW_US: u64 = 1_000_000;
-/// Microseconds after which a node is looked for again that was found nowhere, or where the map does not have
-/// it, and one that was found where it should be.
-const LOOK_US: u64 = 5_000_000;
-const LOOK_AGAIN_US: u64 = 60_000_000;
+/// Interval between comparisons of the observed addresses with the topology.
+const RECONCILE_INTERVAL_US: u64 = 1_000_000;
+/// Delay before a probe is repeated. If the node responded at its recorded address, the second constant is
+/// added to the delay.
+const PROBE_RETRY_INTERVAL_US: u64 = 5_000_000;
+const PROBE_BACKOFF_US: u64 = 60_000_000;
 
-/// What is known of where nodes are, besides the map.
+/// Node addresses learned from sources other than the topology.
 #[derive(Default)]
-pub struct Places {
-    /// Where they may listen: as they said, or who met them.
-    seen: HashMap<Name, SocketAddr>,
-    /// Where they were last looked for: on the map and where they were seen. And when that is done again.
-    looked: HashMap<Name, (SocketAddr, SocketAddr, u64)>,
-    /// Those that are not where the map has them, and where they are.
-    moved: HashMap<Name, (SocketAddr, SocketAddr)>,
-    review_at_us: u64,
-    /// Addresses of hosts that are known by name, as the system last said, and whether it is being asked.
-    hosts: HashMap<String, (Option<IpAddr>, bool)>,
+pub struct AddressBook {
+    /// Unverified addresses, from node handshakes and `CLUSTER MEET`.
+    observed: HashMap<NodeId, SocketAddr>,
+    /// The last probe of each node: recorded address, observed address, and the time of the next probe.
+    last_probe: HashMap<NodeId, (SocketAddr, SocketAddr, u64)>,
+    /// Nodes that a probe confirmed as moved: recorded address and new address.
+    moved: HashMap<NodeId, (SocketAddr, SocketAddr)>,
+    reconcile_at_us: u64,
+    /// DNS cache: the last resolved address of each hostname, and whether a lookup is in progress.
+    dns_cache: HashMap<String, (Option<IpAddr>, bool)>,
 }
 
-impl Thread {
-    /// Where a node is to be dialed.
-    pub(super) fn address_of(&mut self, name: &Name) -> Option<SocketAddr> {
-        let known = self.address_on_map(name);
-        let moved = self.places.moved.get(name).filter(|(old, _)| known == Some(*old));
-        let seen = self.places.seen.get(name).copied();
-        moved.map(|(_, new)| *new).or(known).or_else(|| self.address_by_name(name)).or(seen)
+impl RaftThread {
+    /// Returns the address at which to dial a node. A confirmed move takes precedence over the topology, and
+    /// an unverified address is the last resort.
+    pub(super) fn address_of(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
+        let recorded = self.recorded_address(node_id);
+        let moved = self.address_book.moved.get(node_id).filter(|(old, _)| recorded == Some(*old));
+        let observed = self.address_book.observed.get(node_id).copied();
+        moved.map(|(_, new)| *new).or(recorded).or_else(|| self.resolved_address(node_id)).or(observed)
     }
 
-    /// Where the map has a node, if that is no host name.
-    fn address_on_map(&self, name: &Name) -> Option<SocketAddr> {
-        let address = &self.peer.map().nodes.get(name)?.address;
-        Some(SocketAddr::new(address.host.parse().ok()?, address.link_port))
+    /// Returns the node's address in the topology, unless its host is not an IP address.
+    fn recorded_address(&self, node_id: &NodeId) -> Option<SocketAddr> {
+        let address = &self.multi_raft.topology().nodes.get(node_id)?.address;
+        Some(SocketAddr::new(address.host.parse().ok()?, address.cluster_port))
     }
 
-    fn address_by_name(&mut self, name: &Name) -> Option<SocketAddr> {
-        let address = &self.peer.map().nodes.get(name)?.address;
-        let (host, port) = (address.host.clone(), address.link_port);
-        Some(SocketAddr::new(self.look_up(host)?, port))
+    fn resolved_address(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
+        let address = &self.multi_raft.topology().nodes.get(node_id)?.address;
+        let (host, port) = (address.host.clone(), address.cluster_port);
+        Some(SocketAddr::new(self.resolve_host(host)?, port))
     }
 
-    /// The address of a host that is known by name, as the system last said: it is asked again on a thread of
-    /// its own, for that may take seconds.
-    fn look_up(&mut self, host: String) -> Option<IpAddr> {
+    /// Returns the cached address of `host` and starts a refresh on a separate thread, because a DNS lookup
+    /// can take seconds.
+    fn resolve_host(&mut self, host: String) -> Option<IpAddr> {
         if host.is_empty() {
             return None;
         }
-        let (known, is_asked) = self.places.hosts.entry(host.clone()).or_default();
-        let back = self.back.clone();
+        let (cached, is_resolving) = self.address_book.dns_cache.entry(host.clone()).or_default();
+        let thread_sender = self.thread_sender.clone();
         let work = move || {
-            let found = (host.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
-            back.say(Word::Found(host, found.map(|at| at.ip())));
+            let resolved = (host.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
+            thread_sender.send(RaftThreadMsg::HostResolved(host, resolved.map(|address| address.ip())));
         };
-        if !*is_asked {
-            *is_asked = background::beside("aikv-host", work).is_ok();
+        if !*is_resolving {
+            *is_resolving = background::spawn_thread("aikv-host", work).is_ok();
         }
-        *known
+        *cached
     }
 
-    /// The system has said where a host is.
-    pub(super) fn host_found(&mut self, host: String, ip: Option<IpAddr>) {
-        let (known, _) = self.places.hosts.remove(&host).unwrap_or_default();
-        self.places.hosts.insert(host, (ip.or(known), false));
+    /// Stores the result of a DNS lookup. A failed lookup keeps the previous address.
+    pub(super) fn on_host_resolved(&mut self, host: String, ip: Option<IpAddr>) {
+        let (cached, _) = self.address_book.dns_cache.remove(&host).unwrap_or_default();
+        self.address_book.dns_cache.insert(host, (ip.or(cached), false));
     }
 
-    /// A node may listen there.
-    pub(super) fn note_place(&mut self, name: Name, at: SocketAddr) {
-        if self.places.seen.insert(name, at) != Some(at) {
-            self.places.review_at_us = 0;
+    /// Records an address at which a node may be listening.
+    pub(super) fn record_observed_address(&mut self, node_id: NodeId, address: SocketAddr) {
+        if self.address_book.observed.insert(node_id, address) != Some(address) {
+            self.address_book.reconcile_at_us = 0;
         }
     }
 
-    /// Looks for nodes that were seen elsewhere than the map has them, and tells those that were found.
-    pub(super) fn review_places(&mut self, now_us: u64) {
-        if now_us < self.places.review_at_us {
+    /// Probes the nodes that were observed at an address other than the recorded one, and notifies those
+    /// confirmed as moved.
+    pub(super) fn reconcile_addresses(&mut self, now_us: u64) {
+        if now_us < self.address_book.reconcile_at_us {
             return;
         }
-        self.places.review_at_us = now_us + REVIEW_US;
-        for (name, seen) in self.places.seen.clone() {
-            let Some(known) = self.address_on_map(&name) else { continue };
-            if known == seen {
-                self.places.moved.remove(&name);
+        self.address_book.reconcile_at_us = now_us + RECONCILE_INTERVAL_US;
+        for (node_id, observed) in self.address_book.observed.clone() {
+            let Some(recorded) = self.recorded_address(&node_id) else { continue };
+            if recorded == observed {
+                self.address_book.moved.remove(&node_id);
                 continue;
             }
-            if let Some((_, at)) = self.places.moved.get(&name).filter(|(old, _)| *old == known) {
-                let host = at.ip().to_canonical().to_string();
-                self.send(&name, Packet::At(host));
+            if let Some((_, address)) =
+                self.address_book.moved.get(&node_id).filter(|(old, _)| *old == recorded)
+            {
+                let host = address.ip().to_canonical().to_string();
+                self.send(&node_id, ClusterMessage::ObservedAddress(host));
             }
-            let looked = self.places.looked.get(&name);
-            if looked.is_none_or(|last| (last.0, last.1) != (known, seen) || now_us >= last.2) {
-                self.places.looked.insert(name.clone(), (known, seen, now_us + LOOK_US));
-                self.look_for(name, known, seen);
+            let last_probe = self.address_book.last_probe.get(&node_id);
+            if last_probe.is_none_or(|last| (last.0, last.1) != (recorded, observed) || now_us >= last.2) {
+                self.address_book
+                    .last_probe
+                    .insert(node_id.clone(), (recorded, observed, now_us + PROBE_RETRY_INTERVAL_US));
+                self.probe_node(node_id, recorded, observed);
             }
         }
     }
 
-    fn look_for(&self, name: Name, known: SocketAddr, seen: SocketAddr) {
-        let (there, here) = (self.sending(&name, known), self.sending(&name, seen));
-        let back = self.back.clone();
+    fn probe_node(&self, node_id: NodeId, recorded: SocketAddr, observed: SocketAddr) {
+        let (old_target, new_target) =
+            (self.dial_params(&node_id, recorded), self.dial_params(&node_id, observed));
+        let thread_sender = self.thread_sender.clone();
         let work = move || {
-            if talk::is_there(&there) {
-                back.say(Word::IsAt(name, known, known));
-            } else if talk::is_there(&here) && !talk::is_there(&there) {
-                // Asked twice: clients may reach it only where the map has it, and it may just have started.
-                back.say(Word::IsAt(name, known, seen));
+            if talk::probe(&old_target) {
+                thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, recorded));
+            } else if talk::probe(&new_target) && !talk::probe(&old_target) {
+                // The recorded address is probed twice. The node may have just started, and clients may be
+                // able to reach it only there.
+                thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, observed));
             }
         };
-        // Else it is looked for again.
-        let _later = background::beside("aikv-look", work);
+        // If the thread cannot start, the probe is repeated later.
+        let _later = background::spawn_thread("aikv-look", work);
     }
 
-    /// A node was looked for where the map has it, and found there or elsewhere.
-    pub(super) fn node_found(&mut self, name: Name, known: SocketAddr, at: SocketAddr) {
-        if at == known {
-            self.places.moved.remove(&name);
-            if let Some((_, _, again_us)) = self.places.looked.get_mut(&name) {
-                *again_us += LOOK_AGAIN_US;
+    /// Handles a probe result: the node responded at `address`, which may be the `recorded` one.
+    pub(super) fn on_address_probed(&mut self, node_id: NodeId, recorded: SocketAddr, address: SocketAddr) {
+        if address == recorded {
+            self.address_book.moved.remove(&node_id);
+            if let Some((_, _, retry_at_us)) = self.address_book.last_probe.get_mut(&node_id) {
+                *retry_at_us += PROBE_BACKOFF_US;
             }
-        } else if self.places.moved.insert(name.clone(), (known, at)) != Some((known, at)) {
-            log::info!(target: "aikv", "Node {name} is not at {known} any more, but at {at}");
-            self.places.review_at_us = 0;
+        } else if self.address_book.moved.insert(node_id.clone(), (recorded, address))
+            != Some((recorded, address))
+        {
+            log::info!(target: "aikv", "Node {node_id} moved from {recorded} to {address}");
+            self.address_book.reconcile_at_us = 0;
         }
     }
 
-    /// Whether this node listens where the map has it: who cannot reach it there has trouble
-    /// with the network.
-    pub(super) fn is_in_place(&self) -> bool {
-        let own = self.peer.map().nodes.get(&self.name).and_then(|node| node.address.host.parse().ok());
-        let listens_at = self.listen.ip();
-        own.is_some_and(|own: IpAddr| match listens_at.is_unspecified() {
-            true => interfaces::have(own),
-            false => own == listens_at,
+    /// Returns true if this node listens on the IP address that the topology has for it. A node that cannot
+    /// reach it there then has a network problem, and its `ObservedAddress` message is ignored.
+    pub(super) fn is_at_recorded_address(&self) -> bool {
+        let my_ip =
+            self.multi_raft.topology().nodes.get(&self.my_id).and_then(|node| node.address.host.parse().ok());
+        let listen_ip = self.listen_address.ip();
+        my_ip.is_some_and(|my_ip: IpAddr| match listen_ip.is_unspecified() {
+            true => interfaces::is_local_ip(my_ip),
+            false => my_ip == listen_ip,
         })
     }
 }

@@ -1,150 +1,157 @@
-//! Conversations with another node that wait for it, each on a thread of its own: a server is asked to join,
-//! a snapshot is sent or received, a node is looked for. It knows no event loop.
+//! Blocking exchanges with another node: the `CLUSTER MEET` request, snapshot transfers and address probes.
+//! Each runs on its own thread.
 
 use super::super::outgoing::dial;
-use super::link::{self, new_nonce, proof};
-use super::{PIECE, WITH_FILE};
-use crate::cluster::group::Letter;
-use crate::cluster::packet::Packet;
-use crate::server::host::Address;
-use crate::server::outgoing::Link;
-use crate::tls::Context;
+use super::link::{self, auth_tag, new_nonce};
+use super::{FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_END};
+use crate::cluster::group::RaftMessage;
+use crate::cluster::packet::ClusterMessage;
+use crate::server::host::RemoteAddress;
+use crate::server::outgoing::MigrateTransport;
+use crate::tls::TlsContext;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a server that is asked to join may take to answer.
-const MEET_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a node may take to answer who looks for it.
-const LOOK_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a piece of a snapshot may take.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// How long another node may take to bring a snapshot to its disk.
-const SYNC_PATIENCE: Duration = Duration::from_secs(600);
-/// Bytes of a file in one packet.
-const PIECE_BYTES: usize = 256 * 1024;
+/// Timeout for each step of a `CLUSTER MEET` request.
+const MEET_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for each step of an address probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for transferring one chunk of a snapshot.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the sender waits for the receiver to fsync a snapshot.
+const FSYNC_TIMEOUT: Duration = Duration::from_secs(600);
+/// Size of a snapshot chunk.
+const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A connection whose other side has so long for each answer.
-struct Talk(Box<dyn Link>, Duration);
+/// A blocking connection and the timeout for each read or write.
+struct BlockingConn(Box<dyn MigrateTransport>, Duration);
 
-impl Talk {
-    fn say(&mut self, bytes: &[u8]) -> io::Result<()> {
+impl BlockingConn {
+    fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.send(bytes, self.1)
     }
 
-    fn frame(&mut self, kind: u8, bytes: &[u8]) -> io::Result<()> {
+    fn send_frame(&mut self, kind: u8, bytes: &[u8]) -> io::Result<()> {
         let length = (bytes.len() as u32 + 1).to_le_bytes();
-        self.say(&[&length[..], &[kind]].concat())?;
-        self.say(bytes)
+        self.send(&[&length[..], &[kind]].concat())?;
+        self.send(bytes)
     }
 }
 
-impl Read for Talk {
+impl Read for BlockingConn {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.receive(buffer, self.1)
     }
 }
 
-/// Sends requests to a server and gives its last reply, a line.
-pub fn ask(to: &Address, tls: Option<&Context>, request: &[u8], replies: usize) -> Result<String, String> {
-    let plain = |error: io::Error| crate::util::text::plain_error(&error);
-    let mut talk = Talk(dial(&to.host, to.port, MEET_PATIENCE, tls).map_err(plain)?, MEET_PATIENCE);
-    talk.say(request).map_err(plain)?;
-    let mut lines = BufReader::new(talk).lines();
+/// Sends a pipeline that produces `replies` single-line replies to a server's client port, and returns the
+/// last reply.
+///
+/// # Errors
+/// Returns the first error reply, or a description of the I/O error.
+pub fn send_meet_request(
+    to: &RemoteAddress,
+    tls: Option<&TlsContext>,
+    request: &[u8],
+    replies: usize,
+) -> Result<String, String> {
+    let describe = |error: io::Error| crate::util::text::io_error_text(&error);
+    let mut conn = BlockingConn(dial(&to.host, to.port, MEET_TIMEOUT, tls).map_err(describe)?, MEET_TIMEOUT);
+    conn.send(request).map_err(describe)?;
+    let mut lines = BufReader::new(conn).lines();
     for left in (0..replies).rev() {
-        let line = lines.next().ok_or("it has closed the connection")?.map_err(plain)?;
+        let line = lines.next().ok_or("the peer closed the connection")?.map_err(describe)?;
         match (line.strip_prefix('-'), left) {
             (Some(error), _) => return Err(error.to_owned()),
             (None, 0) => return Ok(line.trim_start_matches('+').to_owned()),
             (None, _) => {}
         }
     }
-    Err("it says nothing".to_owned())
+    Err("no reply received".to_owned())
 }
 
-/// Who speaks to whom, and the key of their cluster.
-pub struct Sending {
-    /// The node that speaks.
-    pub me: String,
-    /// The other one.
-    pub name: String,
-    /// Where that listens.
-    pub to: SocketAddr,
-    /// What nodes of the cluster know.
-    pub key: String,
-    /// With what it is encrypted, if it is.
-    pub tls: Option<Context>,
+/// Everything needed to open an authenticated connection to a node.
+pub struct DialParams {
+    pub my_id: String,
+    /// ID of the node that is expected at `address`.
+    pub node_id: String,
+    pub address: SocketAddr,
+    pub cluster_secret: String,
+    /// `None` for a plaintext connection.
+    pub tls: Option<TlsContext>,
 }
 
-/// A connection with a node: both sides have proved who they are.
-fn greet(sending: &Sending, patience: Duration) -> io::Result<Talk> {
-    let Sending { me, name, to, key, tls } = sending;
+/// Opens a one-way connection to a node and performs the node handshake.
+fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Result<BlockingConn> {
+    let DialParams { my_id: me, node_id: name, address: to, cluster_secret: key, tls } = params;
     let nonce = new_nonce();
-    let link = dial(&to.ip().to_string(), to.port(), patience, tls.as_ref())?;
-    let mut talk = BufReader::new(Talk(link, patience));
-    talk.get_mut().say(format!("AIKV {me} {nonce} -\n").as_bytes())?;
+    let socket = dial(&to.ip().to_string(), to.port(), timeout, tls.as_ref())?;
+    let mut conn = BufReader::new(BlockingConn(socket, timeout));
+    conn.get_mut().send(format!("AIKV {me} {nonce} -\n").as_bytes())?;
     let mut line = String::new();
-    talk.read_line(&mut line)?;
-    let words: Vec<&str> = line.trim_end().split(' ').collect();
-    let ["AIKV", theirs, other_nonce, digest] = words[..] else {
-        return Err(io::Error::other("it is no node"));
+    conn.read_line(&mut line)?;
+    let tokens: Vec<&str> = line.trim_end().split(' ').collect();
+    let ["AIKV", their_id, other_nonce, their_tag] = tokens[..] else {
+        return Err(io::Error::other("the peer is not an AiKv cluster node"));
     };
-    let (nonces, names) = ((&nonce[..], other_nonce), (&me[..], &name[..]));
-    if theirs != name || digest != proof(key, "accept", nonces, names) {
-        return Err(io::Error::other("it does not prove that it belongs to this cluster"));
+    let (nonces, node_ids) = ((&nonce[..], other_nonce), (&me[..], &name[..]));
+    if their_id != name || their_tag != auth_tag(key, "accept", nonces, node_ids) {
+        return Err(io::Error::other("authentication failed: the peer does not belong to this cluster"));
     }
-    let mut talk = talk.into_inner();
-    talk.say(format!("{}\n", proof(key, "dial", nonces, names)).as_bytes())?;
-    Ok(talk)
+    let mut conn = conn.into_inner();
+    conn.send(format!("{}\n", auth_tag(key, "dial", nonces, node_ids)).as_bytes())?;
+    Ok(conn)
 }
 
-/// Whether a node is where it is looked for.
-pub fn is_there(sending: &Sending) -> bool {
-    greet(sending, LOOK_PATIENCE).is_ok()
+/// Returns true if the expected node completes the handshake at the given address.
+pub fn probe(params: &DialParams) -> bool {
+    connect_authenticated(params, PROBE_TIMEOUT).is_ok()
 }
 
-/// Sends the snapshot that a letter names, and the letter behind it.
-pub fn send_file(sending: &Sending, group: u64, letter: Letter) -> io::Result<()> {
-    let path = String::from_utf8_lossy(letter.snapshot().expect("it is one")).into_owned();
+/// Sends the snapshot file that `message` refers to, followed by the message itself.
+pub fn send_snapshot(params: &DialParams, group: u64, message: RaftMessage) -> io::Result<()> {
+    let path = String::from_utf8_lossy(message.snapshot_data().expect("the message carries a snapshot"))
+        .into_owned();
     let mut file = File::open(path)?;
-    let mut talk = greet(sending, PATIENCE)?;
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut conn = connect_authenticated(params, CHUNK_TIMEOUT)?;
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        match file.read(&mut piece)? {
+        match file.read(&mut chunk)? {
             0 => break,
-            n => talk.frame(PIECE, &piece[..n])?,
+            n => conn.send_frame(FRAME_SNAPSHOT_CHUNK, &chunk[..n])?,
         }
     }
-    talk.frame(WITH_FILE, &Packet::Letter(group, letter).encode().whole())?;
-    // The other node ends the connection once it has all of it on disk. Until then nothing more is sent: it
-    // could not use it.
-    talk.1 = SYNC_PATIENCE;
-    while talk.read(&mut piece).is_ok_and(|n| n > 0) {}
+    conn.send_frame(FRAME_SNAPSHOT_END, &ClusterMessage::Raft(group, message).encode().to_vec())?;
+    // The receiver closes the connection once the snapshot is on disk. Wait for that before reporting
+    // completion, because the receiver could not use further entries until then.
+    conn.1 = FSYNC_TIMEOUT;
+    while conn.read(&mut chunk).is_ok_and(|n| n > 0) {}
     Ok(())
 }
 
-/// Receives a snapshot of which the first piece has come: the file is on disk when this returns. Gives the
-/// packet with the letter that came behind it, which names the file now.
-pub fn receive_file(link: &mut link::Link, first: &[u8], path: &Path) -> io::Result<Packet> {
-    link.wait_for_input(PATIENCE)?;
+/// Receives the rest of a snapshot after its `first` chunk, writes it to `path` and fsyncs it. Returns the
+/// Raft message that followed the file, changed to refer to `path`.
+pub fn receive_snapshot(conn: &mut link::NodeConn, first: &[u8], path: &Path) -> io::Result<ClusterMessage> {
+    conn.set_blocking(CHUNK_TIMEOUT)?;
     let mut file = File::create(path)?;
     file.write_all(first)?;
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        match link.take_packet()? {
-            None => drop(link.receive(&mut buffer)?),
-            Some((PIECE, piece)) => file.write_all(&piece)?,
-            Some((WITH_FILE, bytes)) => {
-                let Some(Packet::Letter(group, mut letter)) = Packet::decode(&bytes) else {
-                    return Err(io::Error::other("it sends a snapshot without a letter"));
+        match conn.take_frame()? {
+            None => drop(conn.receive(&mut buffer)?),
+            Some((FRAME_SNAPSHOT_CHUNK, chunk)) => file.write_all(&chunk)?,
+            Some((FRAME_SNAPSHOT_END, bytes)) => {
+                let Some(ClusterMessage::Raft(group, mut message)) = ClusterMessage::decode(&bytes) else {
+                    return Err(io::Error::other("the snapshot was not followed by a Raft message"));
                 };
                 file.sync_all()?;
-                letter.set_snapshot(path.to_string_lossy().into_owned().into_bytes().into());
-                return Ok(Packet::Letter(group, letter));
+                message.set_snapshot_data(path.to_string_lossy().into_owned().into_bytes().into());
+                return Ok(ClusterMessage::Raft(group, message));
             }
-            Some(_) => return Err(io::Error::other("it speaks of other things than the snapshot")),
+            Some(_) => return Err(io::Error::other("unexpected frame during a snapshot transfer")),
         }
     }
 }

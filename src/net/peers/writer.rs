@@ -1,11 +1,11 @@
-//! The thread that writes the logs of a node's groups, and one that syncs them once a second. Nobody who
-//! talks to other nodes waits for a disk.
+//! The WAL writer thread, and a second thread that fsyncs the WAL once per second. The Raft thread therefore
+//! never waits for WAL I/O.
 
-use super::{Back, Setup, Word};
-use crate::cluster::disk::{self, Files};
-use crate::cluster::group::{Kind, Letter, Log, Place, Write as LogWrite};
-use crate::cluster::peer::Found;
-use crate::sys::clock::machine_us;
+use super::{RaftThreadMsg, RaftThreadParams, RaftThreadSender};
+use crate::cluster::disk::{self, Wal};
+use crate::cluster::group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch as LogWrite};
+use crate::cluster::peer::RecoveredMember;
+use crate::sys::clock::boot_time_us;
 use crate::sys::{alloc, background};
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -19,230 +19,247 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, s
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Between two syncs of the logs, and between two tries when a disk fails.
-const SYNC_EVERY: Duration = Duration::from_secs(1);
+/// Interval between background fsyncs, and between retries after a disk error.
+const FSYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Microseconds for which writes share a sync and a word to the other thread: it takes a disk that says
-/// nothing for one that hangs.
-const TOGETHER_US: u64 = 10_000;
+/// Time limit for collecting jobs that share one fsync and one completion message. The limit matters because
+/// the Raft thread treats a long time without completions as a disk stall.
+const BATCH_WINDOW_US: u64 = 10_000;
 
-/// A write that was done.
-pub struct Written {
-    /// The member.
+/// The completion of one WAL batch.
+pub struct WalCompletion {
     pub member: u64,
-    /// The number of the write.
+    /// Sequence number of the batch.
     pub number: u64,
-    /// To be sent now, with their groups.
-    pub letters: Vec<(u64, Letter)>,
-    /// The data of entries as the file has them.
-    pub filed: Vec<(Place, Bytes)>,
+    /// Messages that had to wait for this batch, each with its group ID.
+    pub messages: Vec<(u64, RaftMessage)>,
+    /// Entry payloads backed by the mapped WAL file, which can replace the copies on the heap.
+    pub offloaded: Vec<(LogId, Bytes)>,
 }
 
-/// What is to be done, for a member of a group.
-pub enum Job {
-    /// To write this.
-    Write(u64, u64, Kind, Box<LogWrite>),
-    /// To remove all that there is of it.
-    Drop(u64, u64),
-    /// To remove a file with data.
-    Remove(Bytes),
+/// Work for the WAL writer thread.
+pub enum WalJob {
+    /// Write a batch for the given group ID and member ID.
+    Write(u64, u64, MemberKind, Box<LogWrite>),
+    /// Delete all files of the given group ID and member ID.
+    RemoveMember(u64, u64),
+    /// Delete an obsolete snapshot file.
+    RemoveSnapshot(Bytes),
 }
 
-/// The thread that writes the logs.
-pub struct Writer {
-    jobs: Sender<Job>,
+/// The Raft thread's handle to the WAL writer thread.
+pub struct WalWriter {
+    jobs: Sender<WalJob>,
     thread: JoinHandle<bool>,
-    ends: Arc<AtomicBool>,
+    shutting_down: Arc<AtomicBool>,
 }
 
-impl Writer {
-    /// Has something done, after all that was said before.
-    pub fn give(&self, job: Job) {
-        self.jobs.send(job).expect("the thread ends when it is told to");
+impl WalWriter {
+    /// Queues a job. Jobs run in submission order.
+    pub fn submit(&self, job: WalJob) {
+        self.jobs.send(job).expect("the WAL writer runs until shutdown");
     }
 
-    /// Ends the thread. True if the disk has everything; one that takes nothing is not waited for.
-    pub fn end(self) -> bool {
-        self.ends.store(true, Ordering::Relaxed);
+    /// Stops the thread and returns true if everything was written and fsynced. A failing disk is not retried
+    /// further.
+    pub fn shutdown(self) -> bool {
+        self.shutting_down.store(true, Ordering::Relaxed);
         drop(self.jobs);
         self.thread.join().unwrap_or(false)
     }
 }
 
-/// Starts the thread that writes the logs. What was found is on disk when this returns.
-pub fn start(setup: &Setup, back: Back) -> io::Result<Writer> {
+/// Opens the WAL of every recovered member and starts the writer thread. The recovered state is on disk when
+/// this returns.
+pub fn start(params: &RaftThreadParams, thread_sender: RaftThreadSender) -> io::Result<WalWriter> {
     let mut files = HashMap::new();
-    for Found { group, member, kind, log } in &setup.found {
-        files.insert(*member, Files::open(&setup.dir, *group, *member, *kind, log)?);
+    for RecoveredMember { group_id: group, member_id: member, kind, log } in &params.recovered {
+        files.insert(*member, Wal::open(&params.dir, *group, *member, *kind, log)?);
     }
     let (sender, jobs) = channel();
-    let (dir, always, syncing) = (setup.dir.clone(), Arc::clone(&setup.always), Syncing::start(&setup.dir)?);
-    let ends = Arc::new(AtomicBool::new(false));
-    let disk = Disk { dir, ends: Arc::clone(&ends) };
-    let work = move || write_logs(&disk, files, &jobs, (&always, syncing), &back).is_some();
+    let (dir, fsync_always, fsyncer) =
+        (params.dir.clone(), Arc::clone(&params.fsync_always), Fsyncer::start(&params.dir)?);
+    let shutting_down = Arc::new(AtomicBool::new(false));
+    let disk = WalDisk { dir, shutting_down: Arc::clone(&shutting_down) };
+    let work = move || run_writer(&disk, files, &jobs, (&fsync_always, fsyncer), &thread_sender).is_some();
     let thread = std::thread::Builder::new().name("aikv-log".to_owned()).spawn(work)?;
-    Ok(Writer { jobs: sender, thread, ends })
+    Ok(WalWriter { jobs: sender, thread, shutting_down })
 }
 
-/// Where the logs are, and whether the process ends.
-struct Disk {
+/// The WAL directory, and the flag that stops retries at shutdown.
+struct WalDisk {
     dir: PathBuf,
-    ends: Arc<AtomicBool>,
+    shutting_down: Arc<AtomicBool>,
 }
 
-impl Disk {
-    /// Tries until it works; nothing if the process ends before that.
-    fn insist<T>(&self, what: &str, mut work: impl FnMut() -> io::Result<T>) -> Option<T> {
+impl WalDisk {
+    /// Retries `work` until it succeeds. Returns `None` if shutdown is requested first.
+    fn retry_forever<T>(&self, context: &str, mut work: impl FnMut() -> io::Result<T>) -> Option<T> {
         loop {
             match work() {
                 Ok(done) => return Some(done),
                 Err(error) => {
-                    log::error!(target: "aikv", "{what}: {error}. Nothing is acknowledged until it works");
+                    log::error!(target: "aikv", "{context}: {error}. Retrying; writes are not acknowledged");
                 }
             }
-            if self.ends.load(Ordering::Relaxed) {
+            if self.shutting_down.load(Ordering::Relaxed) {
                 return None;
             }
-            std::thread::sleep(SYNC_EVERY);
+            std::thread::sleep(FSYNC_INTERVAL);
         }
     }
 }
 
-/// The thread that syncs once a second, so that writing goes on meanwhile.
-struct Syncing {
-    /// It takes files only when it is done with those before.
+/// Handle to the thread that fsyncs once per second, so that writes continue during an fsync.
+struct Fsyncer {
+    /// A rendezvous channel: sending succeeds only when the previous fsyncs have finished.
     files: SyncSender<Vec<Arc<File>>>,
-    /// When it was last given some.
-    since_us: u64,
+    /// When files were last submitted.
+    submitted_us: u64,
 }
 
-impl Syncing {
-    fn start(dir: &Path) -> io::Result<Syncing> {
+impl Fsyncer {
+    fn start(dir: &Path) -> io::Result<Fsyncer> {
         let dir = dir.to_owned();
-        let (files, due) = sync_channel::<Vec<Arc<File>>>(0);
-        let work = move || due.iter().flatten().for_each(|file| disk::sync_or_end(&file, &dir));
-        background::beside("aikv-log-sync", work)?;
-        Ok(Syncing { files, since_us: machine_us() })
+        let (files, unsynced) = sync_channel::<Vec<Arc<File>>>(0);
+        let work = move || unsynced.iter().flatten().for_each(|file| disk::sync_or_exit(&file, &dir));
+        background::spawn_thread("aikv-log-sync", work)?;
+        Ok(Fsyncer { files, submitted_us: boot_time_us() })
     }
 
-    /// Hands over what was written, if it is time and the thread is free.
-    fn go_on(&mut self, files: &mut HashMap<u64, Files>) {
-        let now_us = machine_us();
-        if now_us < self.since_us + SYNC_EVERY.as_micros() as u64 {
+    /// Submits the files with unsynced writes if the interval has passed and the fsync thread is idle.
+    fn maybe_submit(&mut self, files: &mut HashMap<u64, Wal>) {
+        let now_us = boot_time_us();
+        if now_us < self.submitted_us + FSYNC_INTERVAL.as_micros() as u64 {
             return;
         }
-        let due: Vec<_> = files.values().filter_map(Files::due).collect();
-        if due.is_empty() || self.files.try_send(due).is_ok() {
-            self.since_us = now_us;
-            files.values_mut().for_each(Files::hand_over);
+        let unsynced: Vec<_> = files.values().filter_map(Wal::file_to_sync).collect();
+        if unsynced.is_empty() || self.files.try_send(unsynced).is_ok() {
+            self.submitted_us = now_us;
+            files.values_mut().for_each(Wal::mark_sync_submitted);
         }
     }
 }
 
-/// Writes until nobody can want more. Nothing if it was told to end while the disk took nothing.
-fn write_logs(
-    disk: &Disk,
-    mut files: HashMap<u64, Files>,
-    jobs: &Receiver<Job>,
-    (always, mut syncing): (&AtomicBool, Syncing),
-    back: &Back,
+/// Runs jobs until the channel closes. Returns `None` if shutdown was requested while the disk was failing.
+fn run_writer(
+    disk: &WalDisk,
+    mut files: HashMap<u64, Wal>,
+    jobs: &Receiver<WalJob>,
+    (fsync_always, mut fsyncer): (&AtomicBool, Fsyncer),
+    thread_sender: &RaftThreadSender,
 ) -> Option<()> {
     loop {
-        match jobs.recv_timeout(SYNC_EVERY) {
+        match jobs.recv_timeout(FSYNC_INTERVAL) {
             Ok(first) => {
-                let (mut written, until_us) = (Vec::new(), machine_us() + TOGETHER_US);
-                let next = || if machine_us() < until_us { jobs.try_recv().ok() } else { None };
+                let (mut written, until_us) = (Vec::new(), boot_time_us() + BATCH_WINDOW_US);
+                let next = || if boot_time_us() < until_us { jobs.try_recv().ok() } else { None };
                 for job in std::iter::once(first).chain(std::iter::from_fn(next)) {
                     match job {
-                        Job::Write(group, member, kind, write) => {
-                            let own = match files.entry(member) {
-                                Entry::Occupied(own) => own.into_mut(),
-                                Entry::Vacant(place) => {
+                        WalJob::Write(group, member, kind, batch) => {
+                            let wal = match files.entry(member) {
+                                Entry::Occupied(wal) => wal.into_mut(),
+                                Entry::Vacant(vacant) => {
                                     let make =
-                                        || Files::open(&disk.dir, group, member, kind, &Log::default());
-                                    place.insert(disk.insist("Making files for a shard", make)?)
+                                        || Wal::open(&disk.dir, group, member, kind, &MemberLog::default());
+                                    vacant.insert(disk.retry_forever("Failed to create WAL files", make)?)
                                 }
                             };
-                            disk.insist("Writing the log of a shard", || own.write(&write))?;
-                            let letters = write.letters.into_iter().map(|letter| (group, letter)).collect();
-                            written.push(Written {
+                            disk.retry_forever("Failed to write the WAL", || wal.write(&batch))?;
+                            let messages =
+                                batch.messages.into_iter().map(|message| (group, message)).collect();
+                            written.push(WalCompletion {
                                 member,
-                                number: write.number,
-                                letters,
-                                filed: own.filed(),
+                                number: batch.ready_number,
+                                messages,
+                                offloaded: wal.take_offloaded(),
                             });
                         }
-                        Job::Drop(group, member) => {
+                        WalJob::RemoveMember(group, member) => {
                             files.remove(&member);
-                            if let Err(error) = disk::remove(&disk.dir, group, member) {
-                                log::warn!(target: "aikv", "Removing the log of a shard: {error}");
+                            if let Err(error) = disk::remove_member_files(&disk.dir, group, member) {
+                                log::warn!(target: "aikv", "Failed to remove WAL files: {error}");
                             }
                         }
-                        Job::Remove(name) => disk::remove_data(&disk::path_of(&name)),
+                        WalJob::RemoveSnapshot(path) => {
+                            disk::remove_rdb_file(&disk::snapshot_data_path(&path))
+                        }
                     }
                 }
-                if always.load(Ordering::Relaxed) {
-                    files.values_mut().for_each(Files::sync);
+                if fsync_always.load(Ordering::Relaxed) {
+                    files.values_mut().for_each(Wal::sync);
                 }
-                back.say(Word::Written(written));
+                thread_sender.send(RaftThreadMsg::WalWritten(written));
                 alloc::publish();
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                files.values_mut().for_each(Files::sync);
+                files.values_mut().for_each(Wal::sync);
                 return Some(());
             }
         }
-        syncing.go_on(&mut files);
+        fsyncer.maybe_submit(&mut files);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::group::Write;
+    use crate::cluster::group::WalBatch;
     use mio::{Poll, Token, Waker};
     use raft::eraftpb;
 
-    /// Writes what there is to be written until there can be no more. Gives what it said.
-    fn write_all(waiting: &Receiver<Job>, files: SyncSender<Vec<Arc<File>>>) -> Vec<Word> {
-        let dir = tempfile::tempdir().expect("a folder");
+    /// Runs the writer until the job channel closes and returns the messages that it sent.
+    fn write_all(job_rx: &Receiver<WalJob>, files: SyncSender<Vec<Arc<File>>>) -> Vec<RaftThreadMsg> {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let poll = Poll::new().expect("epoll");
         let waker = Arc::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
-        let (sender, words) = channel();
-        let disk = Disk { dir: dir.path().to_owned(), ends: Arc::default() };
-        let (always, syncing) = (AtomicBool::new(false), Syncing { files, since_us: machine_us() });
-        let ended = write_logs(&disk, HashMap::new(), waiting, (&always, syncing), &Back { sender, waker });
-        assert!(ended.is_some());
-        words.try_iter().collect()
+        let (sender, messages) = channel();
+        let disk = WalDisk { dir: dir.path().to_owned(), shutting_down: Arc::default() };
+        let (fsync_always, fsyncer) =
+            (AtomicBool::new(false), Fsyncer { files, submitted_us: boot_time_us() });
+        let result = run_writer(
+            &disk,
+            HashMap::new(),
+            job_rx,
+            (&fsync_always, fsyncer),
+            &RaftThreadSender { sender, waker },
+        );
+        assert!(result.is_some());
+        messages.try_iter().collect()
     }
 
-    fn entry(index: u64) -> Job {
+    fn entry(index: u64) -> WalJob {
         let entries = vec![eraftpb::Entry { index, term: 1, ..eraftpb::Entry::default() }];
-        Job::Write(1, 1, Kind::Witness, Box::new(Write { number: index, entries, ..Write::default() }))
+        WalJob::Write(
+            1,
+            1,
+            MemberKind::Witness,
+            Box::new(WalBatch { ready_number: index, entries, ..WalBatch::default() }),
+        )
     }
 
-    /// Heartbeats make a job every 50 ms: there is no quiet second in which to sync.
+    /// Heartbeats produce a job every 50 ms, so the fsync cannot wait for an idle second.
     #[test]
-    fn what_is_written_without_a_pause_is_synced_all_the_same() {
-        let (files, due) = sync_channel(0);
-        let (jobs, waiting) = channel();
+    fn continuous_writes_are_still_fsynced() {
+        let (files, unsynced) = sync_channel(0);
+        let (jobs, job_rx) = channel();
         let written = std::thread::spawn(move || {
-            let is_due = || due.recv_timeout(Duration::from_millis(20)).is_ok();
+            let is_submitted = || unsynced.recv_timeout(Duration::from_millis(20)).is_ok();
             (1..1000).find(|index| {
-                jobs.send(entry(*index)).expect("it goes on");
-                is_due()
+                jobs.send(entry(*index)).expect("the writer is running");
+                is_submitted()
             })
         });
-        write_all(&waiting, files);
+        write_all(&job_rx, files);
         assert!(written.join().expect("no panic").is_some(), "nothing was synced in 20 s");
     }
 
     #[test]
-    fn a_disk_that_always_has_more_to_do_says_what_it_has_done() {
-        let (jobs, waiting) = channel();
-        (1..30_000).for_each(|index| jobs.send(entry(index)).expect("it waits"));
+    fn busy_writer_reports_completions_in_batches() {
+        let (jobs, job_rx) = channel();
+        (1..30_000).for_each(|index| jobs.send(entry(index)).expect("the receiver is alive"));
         drop(jobs);
-        assert!(write_all(&waiting, sync_channel(0).0).len() > 1);
+        assert!(write_all(&job_rx, sync_channel(0).0).len() > 1);
     }
 }

@@ -1,6 +1,6 @@
-//! The request parser: cuts a client's input into requests (multibulk and inline), remembers where it
-//! stopped inside an unfinished one, and enforces the protocol's limits. Knows no command.
-//! Texts and limits are those of Redis' protocol (`Protocol error: ...`).
+//! The query buffer and its incremental parser. The parser splits input into multibulk and inline requests,
+//! resumes in the middle of an incomplete request and enforces the protocol limits. The limits and the
+//! `Protocol error: ...` texts match Redis.
 
 #[cfg(test)]
 mod tests;
@@ -11,152 +11,157 @@ use crate::util::{num, quote};
 use std::borrow::Cow;
 use std::mem::MaybeUninit;
 
-/// Arguments from this size on are read into a buffer of their own and moved, not copied.
+/// Arguments of at least this size are read into their own buffer, which can then be stored without a copy.
 pub const BIG_ARG_BYTES: usize = 32 * 1024;
-/// Bytes of a big argument that one read takes at most: half a millisecond for others to wait at worst, and
-/// few turns of the loop for who sends megabytes.
+/// Maximum bytes of a big argument per read. This delays other clients by at most half a millisecond, and a
+/// value of several megabytes still needs only a few iterations.
 const BIG_READ_BYTES: usize = 1 << 20;
-/// What ends an argument. It is read into a big argument's buffer and cut off: to come back for two bytes
-/// would cost a turn of the loop.
-const END_BYTES: usize = 2;
-/// Memory promised to a big argument before its bytes have come.
-const BIG_ARG_ADVANCE_BYTES: usize = 16 << 20;
-/// Afterwards it may have room for this many times what has come: 16 MiB are moved on the way to 512 MiB, for
-/// which others wait some milliseconds. Memory that nobody has touched costs nothing but its addresses.
-const BIG_ARG_ROOM: usize = 32;
-/// Bytes of one request that are kept in the buffer: offsets are 32 bits wide.
+/// Length of the CRLF after an argument. For a big argument it is read into the same buffer and then removed,
+/// because a separate read would cost an iteration.
+const CRLF_BYTES: usize = 2;
+/// Maximum memory allocated for a big argument before its data arrives.
+const BIG_ARG_PREALLOC_BYTES: usize = 16 << 20;
+/// Growth factor of a big argument's buffer after that. A 512 MiB argument then needs one copy of 16 MiB,
+/// which delays other clients by a few milliseconds. Untouched capacity costs only address space.
+const BIG_ARG_GROWTH_FACTOR: usize = 32;
+/// Maximum buffered size of one request, because argument offsets are 32 bits wide.
 const INPUT_BYTES_MAX: usize = u32::MAX as usize - 2 * BIG_ARG_BYTES;
-/// Bytes of requests that were run are cut off at the latest when there are so many.
-const FRONT_BYTES_MAX: usize = 1 << 30;
-/// Unread input up to this size is copied into a lent buffer; a client with more reads into its own.
-const LEND_BYTES_MAX: usize = 16 * 1024;
-/// Room that a read finds at least.
+/// The consumed prefix of the buffer is always discarded once it exceeds this size.
+const CONSUMED_BYTES_MAX: usize = 1 << 30;
+/// Leftover input of up to this size is copied into the shared query buffer. A client with more reads into
+/// its own buffer.
+const SHARED_COPY_BYTES_MAX: usize = 16 * 1024;
+/// Minimum free space made available for a read.
 const READ_BYTES_MIN: usize = 16 * 1024;
-/// Longest inline request and longest header line without an end of line.
+/// Maximum length of an inline request or an unterminated header line (`PROTO_INLINE_MAX_SIZE` in Redis).
 const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// Requests parsed ahead in one go: enough to hide memory latency, few enough to stay fair.
+/// Maximum number of requests parsed per batch: enough to hide memory latency, and few enough to be fair to
+/// other clients.
 pub const BATCH_REQUESTS_MAX: usize = 64;
-/// How a client begins that wants to speak TLS.
+/// The first bytes of a TLS ClientHello.
 const TLS_HELLO: &[u8] = &[0x16, 0x03];
-/// What it is told. Its owner will rather read the log.
-pub const TLS_UNEXPECTED: &str = "Protocol error: this port speaks no TLS; tls-port does";
-/// A client that has not authenticated may send this many arguments of this size.
+/// Error for a TLS client on a plaintext port. The client cannot decode the reply, so operators see it in the
+/// server log.
+pub const TLS_UNEXPECTED: &str =
+    "Protocol error: TLS handshake on a plaintext port; connect to tls-port instead";
+/// Limits on the argument count and argument length before authentication, as in Redis.
 const UNAUTHENTICATED_ARGS_MAX: i64 = 10;
 const UNAUTHENTICATED_BULK_MAX: i64 = 16384;
 
-/// What is allowed in a request right now.
+/// The request size limits that currently apply to a client.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct RequestLimits {
     /// `proto-max-bulk-len`, in bytes.
     pub bulk_bytes_max: u64,
-    /// Whether the client still has to authenticate (much smaller requests are taken then).
+    /// True if the client has yet to authenticate, in which case much smaller limits apply.
     pub unauthenticated: bool,
 }
 
-/// A violation of the protocol. It is answered, then the connection is closed.
+/// A protocol violation. The server sends the text as an error reply and closes the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProtocolError(pub String);
 
-/// Bytes read at first after a big argument: the beginning of a request up to where the next one begins.
-const HEAD_BYTES: usize = 256;
+/// Size of the first read after a big argument: enough for the start of the next request, up to its own big
+/// argument.
+const READ_AFTER_BIG_BYTES: usize = 256;
 
-/// One parsed request: a run of the batch's arguments.
+/// A handle to one parsed request in a [`QueryBuffer`]. [`QueryBuffer::args`] returns its arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     first: u32,
     argc: u32,
-    /// Offset in the input just behind the request.
+    /// Buffer offset just past the end of the request.
     end: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ParseState {
     /// At the first byte of a request.
     Start,
-    /// Inside a multibulk request: this many arguments are missing.
+    /// Inside a multibulk request, with this many arguments remaining.
     Bulks(i64),
-    /// Reading an argument of this length; its bytes begin at `scan`.
+    /// Reading an argument of `len` bytes that starts at `parse_pos`.
     Body { left: i64, len: usize },
-    /// The same, but the bytes go to the last buffer of `big`.
+    /// Reading a big argument of `len` bytes into the last buffer in `big`.
     BigBody { left: i64, len: usize },
 }
 
-/// Where input comes from: a function that reads into a buffer, or who can do better.
-pub trait Feed {
-    /// Why nothing comes.
+/// A source of bytes for a [`QueryBuffer`]. Closures implement it; sockets implement it directly to avoid
+/// zeroing memory.
+pub trait ByteSource {
     type Error;
 
-    /// Puts bytes at the beginning of the buffer: how many.
+    /// Reads into `buf` and returns the number of bytes read.
     fn read(&mut self, buf: &mut [u8]) -> Result<usize, Self::Error>;
 
-    /// Puts bytes at the beginning of memory that nobody has written yet, and gives that part.
-    fn read_new<'a>(&mut self, room: &'a mut [MaybeUninit<u8>]) -> Result<&'a mut [u8], Self::Error>;
+    /// Reads into uninitialized memory and returns the initialized prefix.
+    fn read_uninit<'a>(&mut self, spare: &'a mut [MaybeUninit<u8>]) -> Result<&'a mut [u8], Self::Error>;
 }
 
-impl<E, F: FnMut(&mut [u8]) -> Result<usize, E>> Feed for F {
+impl<E, F: FnMut(&mut [u8]) -> Result<usize, E>> ByteSource for F {
     type Error = E;
 
     fn read(&mut self, buf: &mut [u8]) -> Result<usize, E> {
         self(buf)
     }
 
-    fn read_new<'a>(&mut self, room: &'a mut [MaybeUninit<u8>]) -> Result<&'a mut [u8], E> {
-        let buf = zeroed(room);
+    fn read_uninit<'a>(&mut self, spare: &'a mut [MaybeUninit<u8>]) -> Result<&'a mut [u8], E> {
+        let buf = zeroed(spare);
         let n = self(buf)?;
         Ok(&mut buf[..n])
     }
 }
 
-/// A client's input: unread bytes, requests parsed from them, and the parser's place.
+/// A client's query buffer: unparsed bytes, the current batch of parsed requests, and the parser state.
 ///
-/// `buf` is kept initialised over its whole length, so that reads need no zeroing; the input itself is
-/// `buf[front..filled]`. What has been run is cut off only when that is cheap or room is needed, so that a
-/// long pipeline is not moved once per batch.
-pub struct Input {
+/// `buf` is initialized over its whole length, so reads need no zeroing. The live input is
+/// `buf[front..filled]`. Consumed bytes are discarded only when that is cheap or space is needed, so a long
+/// pipeline is not moved once per batch.
+pub struct QueryBuffer {
     buf: Vec<u8>,
-    /// Bytes at the start of `buf` that belong to requests that were run.
+    /// Length of the consumed prefix of `buf`, whose requests have been executed.
     front: usize,
     filled: usize,
-    /// Where the parser goes on.
-    scan: usize,
-    state: State,
+    /// Offset at which parsing resumes.
+    parse_pos: usize,
+    state: ParseState,
     args: Vec<Arg>,
-    /// First argument (index into `args`) of the unfinished request.
+    /// Index in `args` of the first argument of the incomplete request.
     partial: usize,
     requests: Vec<Request>,
-    /// Next request to run.
+    /// Index in `requests` of the next request to run.
     next: usize,
     big: Vec<Blob>,
-    /// Bytes in `big`.
+    /// Total length of the buffers in `big`.
     big_bytes: usize,
     error: Option<ProtocolError>,
-    /// Whether the last read was the end of a big argument: another may come, and its bytes are not to go
-    /// through `buf`.
+    /// True if the last read completed a big argument. Another may follow, so the next read is kept short to
+    /// avoid copying its data through `buf`.
     follows_big: bool,
-    /// Whether the last batch ended before the input did: there may be more requests in it.
-    held: bool,
-    /// Bytes of the requests that were parsed and run, for statistics.
+    /// True if the last batch ended before the input did, so more requests may be buffered.
+    has_unparsed_requests: bool,
+    /// Peak input size in bytes since the last call to `take_peak`.
     peak: usize,
-    /// Bytes that were moved from one place to another.
+    /// Total bytes copied within or between buffers.
     #[cfg(test)]
     moved: usize,
 }
 
-impl Default for Input {
+impl Default for QueryBuffer {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Input {
-    /// An empty input; buffers are allocated when bytes come.
+impl QueryBuffer {
+    /// Creates an empty query buffer without allocating.
     pub const fn new() -> Self {
-        Input {
+        QueryBuffer {
             buf: Vec::new(),
             front: 0,
             filled: 0,
-            scan: 0,
-            state: State::Start,
+            parse_pos: 0,
+            state: ParseState::Start,
             args: Vec::new(),
             partial: 0,
             requests: Vec::new(),
@@ -165,165 +170,180 @@ impl Input {
             big_bytes: 0,
             error: None,
             follows_big: false,
-            held: false,
+            has_unparsed_requests: false,
             peak: 0,
             #[cfg(test)]
             moved: 0,
         }
     }
 
-    /// Adds bytes that arrived (tests, in-process links). Sockets use [`Input::read_target`].
+    /// Appends bytes that are already in memory. Sockets use [`QueryBuffer::read_from`] instead.
     pub fn feed(&mut self, mut bytes: &[u8]) {
-        while let Some(missing) = self.big_missing() {
+        while let Some(missing) = self.big_arg_remaining() {
             let n = missing.min(bytes.len());
-            self.fill_big(&bytes[..n]);
+            self.append_to_big_arg(&bytes[..n]);
             bytes = &bytes[n..];
             if n < missing || bytes.is_empty() {
                 break;
             }
         }
-        self.make_room(bytes.len());
+        self.ensure_space(bytes.len());
         self.buf[self.filled..self.filled + bytes.len()].copy_from_slice(bytes);
         self.filled += bytes.len();
     }
 
-    /// Makes the buffer long enough for `extra` more bytes; doubles for long requests, so that copying stays
+    /// Ensures space for `extra` more bytes. The buffer at least doubles, so the total cost of copying is
     /// linear.
-    fn make_room(&mut self, extra: usize) {
+    fn ensure_space(&mut self, extra: usize) {
         if self.buf.len() - self.filled < extra {
-            self.cut_front();
+            self.discard_consumed();
         }
         if self.buf.len() - self.filled < extra {
             let target = self.filled + extra.max(self.filled);
-            self.note_moved(self.filled);
+            self.count_moved(self.filled);
             self.buf.reserve_exact(target - self.buf.len());
             self.buf.resize(target, 0);
         }
     }
 
-    /// Removes `range` of the input by moving what is behind it.
-    fn cut(&mut self, range: std::ops::Range<usize>) {
-        self.note_moved(self.filled - range.end);
+    /// Removes `range` by moving the following bytes forward.
+    fn remove_range(&mut self, range: std::ops::Range<usize>) {
+        self.count_moved(self.filled - range.end);
         self.buf.copy_within(range.end..self.filled, range.start);
         self.filled -= range.len();
     }
 
-    /// Tests count what is moved: it must stay in proportion to what comes, whatever the client's pace.
-    fn note_moved(&mut self, _bytes: usize) {
+    /// Counts copied bytes. Tests check that copying stays proportional to the input, however slowly it
+    /// arrives.
+    fn count_moved(&mut self, _bytes: usize) {
         #[cfg(test)]
         {
             self.moved += _bytes;
         }
     }
 
-    /// Lends a scratch buffer to an input that holds little: most requests are read, run and forgotten, and
-    /// an idle client then holds no more than the start of a request.
-    pub fn lend(&mut self, scratch: &mut Vec<u8>) {
-        if self.filled <= LEND_BYTES_MAX && self.buf.len() < scratch.len() {
-            scratch[..self.filled].copy_from_slice(&self.buf[..self.filled]);
-            self.buf = std::mem::take(scratch);
+    /// Takes the shared query buffer for the next read, unless this client has much input left or a buffer at
+    /// least as large. Most requests are read and executed at once, so an idle client holds no more than a
+    /// partial request.
+    pub fn borrow_shared(&mut self, shared: &mut Vec<u8>) {
+        if self.filled <= SHARED_COPY_BYTES_MAX && self.buf.len() < shared.len() {
+            shared[..self.filled].copy_from_slice(&self.buf[..self.filled]);
+            self.buf = std::mem::take(shared);
         }
     }
 
-    /// Takes the scratch buffer back; unfinished input moves to a buffer of its own.
-    pub fn give_back(&mut self, scratch: &mut Vec<u8>) {
+    /// Moves any remaining input to a buffer of its exact size and returns the current buffer to `shared`.
+    /// Only compacts if `shared` is not empty.
+    pub fn return_shared(&mut self, shared: &mut Vec<u8>) {
         self.compact();
-        if !scratch.is_empty() || self.buf.is_empty() {
+        if !shared.is_empty() || self.buf.is_empty() {
             return;
         }
-        self.cut_front();
+        self.discard_consumed();
         let rest = self.buf[..self.filled].to_vec();
-        *scratch = std::mem::replace(&mut self.buf, rest);
+        *shared = std::mem::replace(&mut self.buf, rest);
     }
 
-    /// Bytes still missing of the big argument that is being read and of its end, if there is one.
-    pub fn big_missing(&self) -> Option<usize> {
+    /// Returns the number of bytes still missing from the current big argument, including its CRLF. Returns
+    /// `None` if no big argument is incomplete.
+    pub fn big_arg_remaining(&self) -> Option<usize> {
         match self.state {
-            State::BigBody { len, .. } => {
-                let have = self.big.last().map_or(0, Blob::len);
-                (have < len + END_BYTES).then(|| len + END_BYTES - have)
+            ParseState::BigBody { len, .. } => {
+                let received = self.big.last().map_or(0, Blob::len);
+                (received < len + CRLF_BYTES).then(|| len + CRLF_BYTES - received)
             }
             _ => None,
         }
     }
 
-    fn fill_big(&mut self, bytes: &[u8]) {
-        self.growing_big(bytes.len()).extend_from_slice(bytes);
+    fn append_to_big_arg(&mut self, bytes: &[u8]) {
+        self.reserve_big_arg(bytes.len()).extend_from_slice(bytes);
         self.big_bytes += bytes.len();
     }
 
-    /// The big argument that is being read, with room for `extra` more bytes. It grows by a factor (but never
-    /// beyond its announced length), so that copying stays linear.
-    fn growing_big(&mut self, extra: usize) -> &mut Blob {
-        let State::BigBody { len, .. } = self.state else { unreachable!("a big argument is being read") };
+    /// Returns the buffer of the current big argument with space for `extra` more bytes. The buffer grows
+    /// geometrically, up to the announced length, so the total cost of copying is linear.
+    fn reserve_big_arg(&mut self, extra: usize) -> &mut Blob {
+        let ParseState::BigBody { len, .. } = self.state else {
+            unreachable!("a big argument is being read")
+        };
         let blob = self.big.last().expect("a big argument is being read");
-        let have = blob.len();
-        if blob.capacity() < have + extra {
-            self.resize_big((len + END_BYTES).min((BIG_ARG_ROOM * have).max(have + extra)));
+        let received = blob.len();
+        if blob.capacity() < received + extra {
+            self.resize_big_arg(
+                (len + CRLF_BYTES).min((BIG_ARG_GROWTH_FACTOR * received).max(received + extra)),
+            );
         }
         self.big.last_mut().expect("a big argument is being read")
     }
 
-    /// Gives the last big argument another capacity.
-    fn resize_big(&mut self, capacity: usize) {
+    /// Reallocates the last big argument with the given capacity.
+    fn resize_big_arg(&mut self, capacity: usize) {
         let blob = self.big.last_mut().expect("a big argument is being read");
         let mut other = Blob::with_capacity(capacity);
         other.extend_from_slice(blob.as_slice());
-        let have = blob.len();
+        let received = blob.len();
         *blob = other;
-        self.note_moved(have);
+        self.count_moved(received);
     }
 
-    /// Reads once from `source`, to where its next bytes belong: how many came, and how many were asked for.
-    /// At most `budget` bytes are, but for those of a big argument.
-    pub fn read_from<S: Feed>(&mut self, budget: usize, mut source: S) -> Result<(usize, usize), S::Error> {
-        if let Some(missing) = self.big_missing() {
-            let want = missing.min(budget.max(BIG_READ_BYTES));
-            let n = self.growing_big(want).append_with(want, |room| source.read_new(room))?;
+    /// Reads once from `source` into the query buffer or the current big argument. Returns `(bytes read,
+    /// bytes requested)`. At most `budget` bytes are requested, except for a big argument.
+    pub fn read_from<S: ByteSource>(
+        &mut self,
+        budget: usize,
+        mut source: S,
+    ) -> Result<(usize, usize), S::Error> {
+        if let Some(missing) = self.big_arg_remaining() {
+            let requested = missing.min(budget.max(BIG_READ_BYTES));
+            let n =
+                self.reserve_big_arg(requested).append_with(requested, |spare| source.read_uninit(spare))?;
             self.big_bytes += n;
             self.follows_big = n == missing;
-            return Ok((n, want));
+            return Ok((n, requested));
         }
         self.compact();
-        self.make_room(budget.min(READ_BYTES_MIN));
-        let mut want = budget.min(self.buf.len() - self.filled);
+        self.ensure_space(budget.min(READ_BYTES_MIN));
+        let mut requested = budget.min(self.buf.len() - self.filled);
         if self.follows_big {
-            want = want.min(HEAD_BYTES);
+            requested = requested.min(READ_AFTER_BIG_BYTES);
         }
-        let n = source.read(&mut self.buf[self.filled..self.filled + want])?;
-        // Not before: a read that finds nothing comes between nearly any two big arguments.
+        let n = source.read(&mut self.buf[self.filled..self.filled + requested])?;
+        // Clear the flag only after a successful read: there is almost always a `WouldBlock` between two big
+        // arguments.
         self.follows_big = false;
         self.filled += n;
         self.peak = self.peak.max(self.filled - self.front);
-        Ok((n, want))
+        Ok((n, requested))
     }
 
-    /// Bytes waiting, parsed or not.
+    /// Returns the number of buffered bytes, parsed or not.
     pub fn pending_bytes(&self) -> usize {
         self.filled - self.front + self.big_bytes
     }
 
-    /// Capacity of the big arguments: only the one that is being read has room to spare.
+    /// Returns the total capacity of the big arguments. Only the last one can have spare capacity.
     fn big_capacity(&self) -> usize {
         let spare = self.big.last().map_or(0, |blob| blob.capacity() - blob.len());
         self.big_bytes + spare
     }
 
-    /// The second word of the request that is to be parsed next, as far as a glance tells: mostly a key.
-    pub fn likely_key(&self) -> Option<&[u8]> {
+    /// Peeks at argument 1 of the next unparsed request, which is usually a key. The request is not
+    /// validated, so the result is only a prefetch hint.
+    pub fn peek_key(&self) -> Option<&[u8]> {
         let bytes = &self.buf[..self.filled];
-        let (_, at) = short_header(bytes, self.scan, b'*')?;
-        let (name_len, at) = short_header(bytes, at, b'$')?;
-        let (len, at) = short_header(bytes, at + name_len + END_BYTES, b'$')?;
-        bytes.get(at..at + len)
+        let (_, offset) = short_header(bytes, self.parse_pos, b'*')?;
+        let (name_len, offset) = short_header(bytes, offset, b'$')?;
+        let (len, offset) = short_header(bytes, offset + name_len + CRLF_BYTES, b'$')?;
+        bytes.get(offset..offset + len)
     }
 
-    /// Whether a request is half read.
+    /// Returns true if the buffer holds unparsed bytes or a partly parsed request.
     pub fn is_mid_request(&self) -> bool {
-        self.state != State::Start || self.scan < self.filled
+        self.state != ParseState::Start || self.parse_pos < self.filled
     }
 
-    /// Heap bytes held.
+    /// Returns the heap usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.buf.capacity()
             + self.args.capacity() * size_of::<Arg>()
@@ -331,32 +351,32 @@ impl Input {
             + self.big_capacity()
     }
 
-    /// Capacity of the buffers (CLIENT LIST's qbuf + qbuf-free).
+    /// Returns the capacity of the buffers in bytes (`qbuf` + `qbuf-free` in CLIENT LIST).
     pub fn buffer_capacity(&self) -> usize {
         self.buf.capacity() + self.big_capacity()
     }
 
-    /// Longest the input has been since the last call. A big argument that is being read counts in full.
+    /// Returns and resets the peak input size in bytes. An incomplete big argument counts with its announced
+    /// length.
     pub fn take_peak(&mut self) -> usize {
-        let coming = if let State::BigBody { len, .. } = self.state { len } else { 0 };
-        std::mem::replace(&mut self.peak, self.filled - self.front).max(coming)
+        let announced = if let ParseState::BigBody { len, .. } = self.state { len } else { 0 };
+        std::mem::replace(&mut self.peak, self.filled - self.front).max(announced)
     }
 
-    /// Gives back memory that an idle client does not need: what is mostly unused. What is used at least in
-    /// part stays as it is, for more may come: cut to size again and again, a long request would be copied
-    /// whole each time.
+    /// Releases the buffers that are mostly unused. Better-filled buffers are left alone, because more data
+    /// may follow, and shrinking them repeatedly would copy a long request each time.
     pub fn shrink(&mut self) {
         self.compact();
         if self.filled - self.front < self.buf.capacity() / 2 {
-            self.cut_front();
+            self.discard_consumed();
         }
         if self.filled < self.buf.capacity() / 2 {
-            self.note_moved(self.filled);
+            self.count_moved(self.filled);
             self.buf.truncate(self.filled);
             self.buf.shrink_to_fit();
         }
-        if self.big.last().is_some_and(|blob| blob.len() < blob.capacity() / BIG_ARG_ROOM) {
-            self.resize_big(self.big.last().map_or(0, Blob::len));
+        if self.big.last().is_some_and(|blob| blob.len() < blob.capacity() / BIG_ARG_GROWTH_FACTOR) {
+            self.resize_big_arg(self.big.last().map_or(0, Blob::len));
         }
         if self.requests.is_empty() {
             self.requests = Vec::new();
@@ -366,44 +386,47 @@ impl Input {
         }
     }
 
-    /// Bytes that are no requests: what a primary says before it sends any. Nothing may be parsed yet.
+    /// Returns the unparsed bytes, for data that is not a request, such as the primary's handshake replies.
+    /// No request may be parsed or partly parsed.
     pub fn unparsed(&self) -> &[u8] {
-        debug_assert!(self.state == State::Start && self.requests.is_empty());
-        &self.buf[self.scan..self.filled]
+        debug_assert!(self.state == ParseState::Start && self.requests.is_empty());
+        &self.buf[self.parse_pos..self.filled]
     }
 
-    /// Passes over so many of them.
-    pub fn pass(&mut self, bytes: usize) {
-        self.scan += bytes;
-        assert!(self.scan <= self.filled, "only what came is passed over");
+    /// Consumes the first `bytes` bytes of [`QueryBuffer::unparsed`].
+    pub fn consume(&mut self, bytes: usize) {
+        self.parse_pos += bytes;
+        assert!(self.parse_pos <= self.filled, "cannot consume more bytes than are buffered");
         self.compact();
     }
 
-    /// Keeps more from being read until [`Input::parse`]: what is here cannot be used yet.
-    pub fn hold(&mut self, held: bool) {
-        self.held = held;
+    /// Sets the flag that stops further reads while buffered input cannot be used yet. [`QueryBuffer::parse`]
+    /// clears it.
+    pub fn set_read_paused(&mut self, has_unparsed_requests: bool) {
+        self.has_unparsed_requests = has_unparsed_requests;
     }
 
-    /// Makes room for big reads: from somebody who sends a lot at once.
-    pub fn widen(&mut self, bytes: usize) {
-        self.make_room(bytes);
+    /// Reserves space for `bytes` more bytes, for a peer that sends in bulk.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.ensure_space(bytes);
     }
 
-    /// The bytes of the requests that were taken of this batch, as they came, for whoever hands them on.
-    pub fn taken(&self) -> Cow<'_, [u8]> {
+    /// Returns the encoded bytes of the requests taken from the current batch, for forwarding to replicas and
+    /// the AOF.
+    pub fn taken_bytes(&self) -> Cow<'_, [u8]> {
         let Some(last) = self.next.checked_sub(1) else { return Cow::Borrowed(&[]) };
         let request = self.requests[last];
         if self.big.is_empty() || last + 1 < self.requests.len() {
             return Cow::Borrowed(&self.buf[self.front..request.end as usize]);
         }
-        // Big arguments were taken out of the buffer; they are those of the last request.
+        // Big arguments are not in `buf`, so re-encode their request. It is always the last one in the batch.
         let before = last.checked_sub(1).map_or(self.front, |before| self.requests[before].end as usize);
         let mut bytes = self.buf[self.front..before].to_vec();
         crate::resp::push_request(&mut bytes, self.args(request).iter());
         Cow::Owned(bytes)
     }
 
-    /// The next parsed request, if one is ready. It stays valid until the input is changed.
+    /// Takes the next parsed request. The handle is valid until the buffer is modified.
     #[inline]
     pub fn next_request(&mut self) -> Option<Request> {
         let request = *self.requests.get(self.next)?;
@@ -411,35 +434,37 @@ impl Input {
         Some(request)
     }
 
-    /// Puts the last request back (the client may not go on: paused).
+    /// Puts the last request back, for example because the client is paused.
     pub fn unget(&mut self) {
-        assert!(self.next > 0, "a request was taken");
+        assert!(self.next > 0, "no request was taken");
         self.next -= 1;
     }
 
-    /// All requests that are parsed and not yet run.
-    pub fn ready(&self) -> &[Request] {
+    /// Returns the parsed requests that have not been taken yet.
+    pub fn parsed_requests(&self) -> &[Request] {
         &self.requests[self.next..]
     }
 
-    /// Whether requests wait, parsed or in bytes that the last batch had no room for: another turn is due.
+    /// Returns true if requests remain without a further read: either parsed, or in bytes that did not fit in
+    /// the last batch.
     pub fn has_more(&self) -> bool {
-        self.held || self.next < self.requests.len()
+        self.has_unparsed_requests || self.next < self.requests.len()
     }
 
-    /// The arguments of a request.
+    /// Returns the arguments of a request in the current batch.
     #[inline]
     pub fn args(&self, request: Request) -> Args<'_> {
         let first = request.first as usize;
         Args::new(&self.buf, &self.args[first..first + request.argc as usize], &self.big)
     }
 
-    /// The protocol error at which parsing ended, once everything before it was run.
+    /// Takes the protocol error at which parsing stopped, but only after all earlier requests have been
+    /// taken.
     pub fn take_error(&mut self) -> Option<ProtocolError> {
         if self.next < self.requests.len() { None } else { self.error.take() }
     }
 
-    /// Drops what has been run from the buffers. Must not be called while a request is borrowed.
+    /// Discards the executed requests once the whole batch has been taken. Invalidates their handles.
     pub fn compact(&mut self) {
         if self.next < self.requests.len() {
             return;
@@ -447,42 +472,42 @@ impl Input {
         self.next = 0;
         if let Some(request) = self.requests.last() {
             self.front = request.end as usize;
-        } else if self.state == State::Start {
-            // Empty lines and frames without a request are consumed as they are passed over.
-            self.front = self.scan;
+        } else if self.state == ParseState::Start {
+            // Empty lines and empty multibulk frames are consumed as soon as they are parsed.
+            self.front = self.parse_pos;
         }
         self.requests.clear();
         if self.partial > 0 {
             self.args.drain(..self.partial);
             self.partial = 0;
-            self.drop_run_bigs();
+            self.drop_executed_big_args();
         }
-        if self.front >= self.filled - self.front || self.front > FRONT_BYTES_MAX {
-            self.cut_front();
+        if self.front >= self.filled - self.front || self.front > CONSUMED_BYTES_MAX {
+            self.discard_consumed();
         }
     }
 
-    /// Moves the input to the start of the buffer. Does nothing while parsed requests wait.
-    fn cut_front(&mut self) {
+    /// Moves the live input to the start of the buffer. Does nothing while the batch holds parsed requests.
+    fn discard_consumed(&mut self) {
         let front = self.front;
         if front == 0 || !self.requests.is_empty() {
             return;
         }
-        self.cut(0..front);
+        self.remove_range(0..front);
         self.front = 0;
-        self.scan -= front;
+        self.parse_pos -= front;
         for arg in self.args.iter_mut().filter(|a| a.start != Arg::BIG) {
             arg.start -= front as u32;
         }
     }
 
-    /// Drops big arguments of requests that were run and renumbers those of the unfinished one.
-    fn drop_run_bigs(&mut self) {
+    /// Drops the big arguments of executed requests and renumbers those of the incomplete request.
+    fn drop_executed_big_args(&mut self) {
         if self.big.is_empty() {
             return;
         }
         let mut kept = Vec::new();
-        let reading = matches!(self.state, State::BigBody { .. });
+        let reading = matches!(self.state, ParseState::BigBody { .. });
         let last = self.big.len() - 1;
         let mut old: Vec<Option<Blob>> = self.big.drain(..).map(Some).collect();
         for arg in self.args.iter_mut().filter(|a| a.start == Arg::BIG) {
@@ -497,21 +522,25 @@ impl Input {
         self.big = kept;
     }
 
-    /// Parses until the batch is full, the input ends or the protocol is violated. [`Input::has_more`] tells
-    /// afterwards whether to come back although nothing new has arrived.
-    pub fn parse(&mut self, limits: Limits) {
+    /// Parses until the batch is full, the input ends or a protocol error occurs. Afterward,
+    /// [`QueryBuffer::has_more`] reports whether to call again without new input.
+    pub fn parse(&mut self, limits: RequestLimits) {
         self.compact();
-        self.held = false;
-        // Until a client has authenticated, each request may change what is allowed in the next one.
+        self.has_unparsed_requests = false;
+        // Before authentication, parse one request at a time, because AUTH changes the limits for the next
+        // one.
         let batch_max = if limits.unauthenticated { 1 } else { BATCH_REQUESTS_MAX };
         while self.error.is_none() {
-            // A request with big arguments ends the batch: what follows waits for its turn.
-            let has_big = !self.big.is_empty() && self.state == State::Start;
+            // A request with big arguments ends the batch.
+            let has_big = !self.big.is_empty() && self.state == ParseState::Start;
             if self.requests.len() >= batch_max || (has_big && !self.requests.is_empty()) {
-                self.held = self.scan < self.filled;
+                self.has_unparsed_requests = self.parse_pos < self.filled;
                 return;
             }
-            if self.state == State::Start && !limits.unauthenticated && self.whole_request(limits) {
+            if self.state == ParseState::Start
+                && !limits.unauthenticated
+                && self.parse_complete_request(limits)
+            {
                 continue;
             }
             match self.step(limits) {
@@ -522,54 +551,54 @@ impl Input {
         }
     }
 
-    /// Takes a request of small arguments that has come as a whole: the common case, which needs no stop
-    /// between its parts. Whatever is otherwise (unfinished, long or faulty) is left as it is for
-    /// [`Input::step`], and is false.
+    /// Fast path for the common case: a complete multibulk request with only small arguments. Returns false
+    /// without consuming anything if the request is incomplete, large or malformed; [`QueryBuffer::step`]
+    /// handles those.
     #[inline]
-    fn whole_request(&mut self, limits: Limits) -> bool {
-        if self.scan > INPUT_BYTES_MAX || limits.bulk_bytes_max < SHORT_MAX as u64 {
+    fn parse_complete_request(&mut self, limits: RequestLimits) -> bool {
+        if self.parse_pos > INPUT_BYTES_MAX || limits.bulk_bytes_max < SHORT_MAX as u64 {
             return false;
         }
         let bytes = &self.buf[..self.filled];
-        let Some((argc @ 1.., mut at)) = short_header(bytes, self.scan, b'*') else { return false };
+        let Some((argc @ 1.., mut offset)) = short_header(bytes, self.parse_pos, b'*') else { return false };
         for _ in 0..argc {
-            let header = short_header(bytes, at, b'$');
-            let Some((len, begin)) = header.filter(|(len, begin)| begin + len + 2 <= bytes.len()) else {
+            let header = short_header(bytes, offset, b'$');
+            let Some((len, start)) = header.filter(|(len, start)| start + len + 2 <= bytes.len()) else {
                 self.args.truncate(self.partial);
                 return false;
             };
-            self.args.push(Arg { start: begin as u32, len: len as u32 });
-            at = begin + len + 2;
+            self.args.push(Arg { start: start as u32, len: len as u32 });
+            offset = start + len + 2;
         }
-        self.scan = at;
-        self.end_of_request();
+        self.parse_pos = offset;
+        self.finish_request();
         true
     }
 
-    /// One step of the state machine; false when more input is needed.
+    /// Runs one step of the state machine. Returns false if more input is needed.
     #[inline]
-    fn step(&mut self, limits: Limits) -> Result<bool, String> {
-        if self.scan > INPUT_BYTES_MAX {
+    fn step(&mut self, limits: RequestLimits) -> Result<bool, String> {
+        if self.parse_pos > INPUT_BYTES_MAX {
             return Err("Protocol error: too long request".into());
         }
         match self.state {
-            State::Start => self.start(limits),
-            State::Bulks(left) => self.bulk_header(left, limits),
-            State::Body { left, len } => Ok(self.body(left, len)),
-            State::BigBody { left, len } => Ok(self.big_body(left, len)),
+            ParseState::Start => self.parse_start(limits),
+            ParseState::Bulks(left) => self.parse_bulk_header(left, limits),
+            ParseState::Body { left, len } => Ok(self.parse_body(left, len)),
+            ParseState::BigBody { left, len } => Ok(self.parse_big_body(left, len)),
         }
     }
 
-    fn start(&mut self, limits: Limits) -> Result<bool, String> {
-        match self.buf[..self.filled].get(self.scan) {
+    fn parse_start(&mut self, limits: RequestLimits) -> Result<bool, String> {
+        match self.buf[..self.filled].get(self.parse_pos) {
             None => Ok(false),
-            Some(b'*') => self.multibulk_header(limits),
-            Some(_) => self.inline(),
+            Some(b'*') => self.parse_multibulk_header(limits),
+            Some(_) => self.parse_inline(),
         }
     }
 
-    fn multibulk_header(&mut self, limits: Limits) -> Result<bool, String> {
-        let Some((line, next)) = self.line("Protocol error: too big mbulk count string")? else {
+    fn parse_multibulk_header(&mut self, limits: RequestLimits) -> Result<bool, String> {
+        let Some((line, next)) = self.header_line("Protocol error: too big mbulk count string")? else {
             return Ok(false);
         };
         let count = parse_header_number(&self.buf[line])
@@ -578,22 +607,22 @@ impl Input {
         if limits.unauthenticated && count > UNAUTHENTICATED_ARGS_MAX {
             return Err("Protocol error: unauthenticated multibulk length".into());
         }
-        self.scan = next;
+        self.parse_pos = next;
         if count > 0 {
-            self.state = State::Bulks(count);
+            self.state = ParseState::Bulks(count);
         } else if let Some(last) = self.requests.last_mut() {
-            // Nothing to answer: the frame goes with the request before it.
+            // An empty multibulk gets no reply. Its bytes are consumed with the preceding request.
             last.end = next as u32;
         }
         Ok(true)
     }
 
     #[inline]
-    fn bulk_header(&mut self, left: i64, limits: Limits) -> Result<bool, String> {
-        let Some((line, next)) = self.line("Protocol error: too big bulk count string")? else {
+    fn parse_bulk_header(&mut self, left: i64, limits: RequestLimits) -> Result<bool, String> {
+        let Some((line, next)) = self.header_line("Protocol error: too big bulk count string")? else {
             return Ok(false);
         };
-        let first = self.buf[self.scan];
+        let first = self.buf[self.parse_pos];
         if first != b'$' {
             return Err(format!("Protocol error: expected '$', got '{}'", printable(first)));
         }
@@ -603,75 +632,79 @@ impl Input {
         if limits.unauthenticated && len > UNAUTHENTICATED_BULK_MAX {
             return Err("Protocol error: unauthenticated bulk length".into());
         }
-        self.scan = next;
+        self.parse_pos = next;
         let len = len as usize;
         let end = next + len + 2;
-        // What has come as a whole is read where it is, like everything short: to take it out would move all
-        // that is behind it, which can be a long pipeline that has waited.
+        // A big argument that is already complete stays in the buffer. Extracting it would move all following
+        // bytes, which could be a long pipeline.
         if len >= BIG_ARG_BYTES && (end > self.filled || end > INPUT_BYTES_MAX) {
-            self.begin_big(left, len);
+            self.start_big_arg(left, len);
         } else {
-            self.state = State::Body { left, len };
+            self.state = ParseState::Body { left, len };
         }
         Ok(true)
     }
 
-    /// Moves what has come of a big argument into a buffer of its exact size.
-    fn begin_big(&mut self, left: i64, len: usize) {
-        let have = (self.filled - self.scan).min(len + END_BYTES);
-        let mut blob = Blob::with_capacity((len + END_BYTES).min(have + BIG_ARG_ADVANCE_BYTES));
-        blob.extend_from_slice(&self.buf[self.scan..self.scan + have]);
-        self.cut(self.scan..self.scan + have);
+    /// Moves the received prefix of a big argument into its own buffer.
+    fn start_big_arg(&mut self, left: i64, len: usize) {
+        let received = (self.filled - self.parse_pos).min(len + CRLF_BYTES);
+        let mut blob = Blob::with_capacity((len + CRLF_BYTES).min(received + BIG_ARG_PREALLOC_BYTES));
+        blob.extend_from_slice(&self.buf[self.parse_pos..self.parse_pos + received]);
+        self.remove_range(self.parse_pos..self.parse_pos + received);
         self.big.push(blob);
-        self.big_bytes += have;
+        self.big_bytes += received;
         if self.requests.is_empty() && self.args.is_empty() {
-            // Nothing refers to the bytes before: only the argument itself is held.
-            self.front = self.scan;
+            // No argument refers to the earlier bytes, so they can be discarded.
+            self.front = self.parse_pos;
         }
-        self.state = State::BigBody { left, len };
+        self.state = ParseState::BigBody { left, len };
     }
 
     #[inline]
-    fn body(&mut self, left: i64, len: usize) -> bool {
-        // The two bytes behind the body are skipped unread, as Redis does.
-        if self.filled - self.scan < len + 2 {
+    fn parse_body(&mut self, left: i64, len: usize) -> bool {
+        // As in Redis, the two bytes after the argument are skipped without checking that they are CRLF.
+        if self.filled - self.parse_pos < len + 2 {
             return false;
         }
-        self.args.push(Arg { start: self.scan as u32, len: len as u32 });
-        self.end_of_arg(left, self.scan + len + 2);
+        self.args.push(Arg { start: self.parse_pos as u32, len: len as u32 });
+        self.finish_arg(left, self.parse_pos + len + 2);
         true
     }
 
-    fn big_body(&mut self, left: i64, len: usize) -> bool {
-        let Some(blob) = self.big.last_mut().filter(|blob| blob.len() == len + END_BYTES) else {
+    fn parse_big_body(&mut self, left: i64, len: usize) -> bool {
+        let Some(blob) = self.big.last_mut().filter(|blob| blob.len() == len + CRLF_BYTES) else {
             return false;
         };
         blob.truncate(len);
-        self.big_bytes -= END_BYTES;
+        self.big_bytes -= CRLF_BYTES;
         self.args.push(Arg { start: Arg::BIG, len: self.big.len() as u32 - 1 });
-        self.end_of_arg(left, self.scan);
+        self.finish_arg(left, self.parse_pos);
         true
     }
 
     #[inline]
-    fn end_of_arg(&mut self, left: i64, next: usize) {
-        self.scan = next;
+    fn finish_arg(&mut self, left: i64, next: usize) {
+        self.parse_pos = next;
         if left > 1 {
-            self.state = State::Bulks(left - 1);
+            self.state = ParseState::Bulks(left - 1);
         } else {
-            self.end_of_request();
+            self.finish_request();
         }
     }
 
-    fn end_of_request(&mut self) {
-        self.state = State::Start;
+    fn finish_request(&mut self) {
+        self.state = ParseState::Start;
         let argc = self.args.len() - self.partial;
-        self.requests.push(Request { first: self.partial as u32, argc: argc as u32, end: self.scan as u32 });
+        self.requests.push(Request {
+            first: self.partial as u32,
+            argc: argc as u32,
+            end: self.parse_pos as u32,
+        });
         self.partial = self.args.len();
     }
 
-    fn inline(&mut self) -> Result<bool, String> {
-        let rest = &self.buf[self.scan..self.filled];
+    fn parse_inline(&mut self) -> Result<bool, String> {
+        let rest = &self.buf[self.parse_pos..self.filled];
         if rest.starts_with(TLS_HELLO) {
             return Err(TLS_UNEXPECTED.into());
         }
@@ -682,41 +715,42 @@ impl Input {
             return Ok(false);
         };
         let line = rest[..end].strip_suffix(b"\r").unwrap_or(&rest[..end]).to_vec();
-        let words = quote::split_args(&line).ok_or("Protocol error: unbalanced quotes in request")?;
-        let next = self.scan + end + 1;
-        if words.is_empty() {
-            self.scan = next;
+        let args = quote::split_args(&line).ok_or("Protocol error: unbalanced quotes in request")?;
+        let next = self.parse_pos + end + 1;
+        if args.is_empty() {
+            self.parse_pos = next;
             if let Some(last) = self.requests.last_mut() {
                 last.end = next as u32;
             }
             return Ok(true);
         }
-        // The words, unquoted, are never longer than the line: they are written over it.
-        let mut at = self.scan;
-        for word in &words {
-            self.buf[at..at + word.len()].copy_from_slice(word);
-            self.args.push(Arg { start: at as u32, len: word.len() as u32 });
-            at += word.len();
+        // Unquoted arguments are never longer than the line, so they overwrite it in place.
+        let mut offset = self.parse_pos;
+        for arg in &args {
+            self.buf[offset..offset + arg.len()].copy_from_slice(arg);
+            self.args.push(Arg { start: offset as u32, len: arg.len() as u32 });
+            offset += arg.len();
         }
-        assert!(at <= next, "unquoting never makes a line longer");
-        self.scan = next;
-        self.end_of_request();
+        assert!(offset <= next, "unquoting never makes a line longer");
+        self.parse_pos = next;
+        self.finish_request();
         Ok(true)
     }
 
-    /// The header line at `scan` without its first byte, and where the next line begins.
+    /// Returns the range of the header line at `parse_pos` without its type byte, and the offset of the next
+    /// line. Returns `None` if the line is incomplete.
     #[inline]
-    fn line(&self, too_long: &str) -> Result<Option<(std::ops::Range<usize>, usize)>, String> {
-        let rest = &self.buf[self.scan..self.filled];
-        // Nearly all header lines are short: look close by before a search is set up.
+    fn header_line(&self, too_long: &str) -> Result<Option<(std::ops::Range<usize>, usize)>, String> {
+        let rest = &self.buf[self.parse_pos..self.filled];
+        // Nearly all header lines are short, so check the first 8 bytes before starting a general search.
         let near = rest.len().min(8);
-        let at = match rest[..near].iter().position(|b| *b == b'\r') {
-            Some(at) => Some(at),
-            None => rest[near..].iter().position(|b| *b == b'\r').map(|at| near + at),
+        let offset = match rest[..near].iter().position(|b| *b == b'\r') {
+            Some(offset) => Some(offset),
+            None => rest[near..].iter().position(|b| *b == b'\r').map(|offset| near + offset),
         };
-        match at {
-            Some(at) if at + 1 < rest.len() => {
-                Ok(Some((self.scan + 1..self.scan + at.max(1), self.scan + at + 2)))
+        match offset {
+            Some(offset) if offset + 1 < rest.len() => {
+                Ok(Some((self.parse_pos + 1..self.parse_pos + offset.max(1), self.parse_pos + offset + 2)))
             }
             Some(_) => Ok(None),
             None if rest.len() > INLINE_BYTES_MAX => Err(too_long.into()),
@@ -725,21 +759,22 @@ impl Input {
     }
 }
 
-/// Largest number that [`short_header`] reads: what is not big is short.
+/// The largest number that [`short_header`] accepts, which is the largest length of an argument that is not
+/// big.
 const SHORT_MAX: usize = BIG_ARG_BYTES - 1;
 
-/// The number of the header line at `at` if it is of this kind and not above [`SHORT_MAX`], and where the
-/// next line begins.
+/// Parses the header line at `offset` if it has the type byte `kind` and a number of at most [`SHORT_MAX`].
+/// Returns the number and the offset of the next line.
 #[inline(always)]
-fn short_header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
-    let line: &[u8; 4] = bytes.get(at..)?.first_chunk()?;
+fn short_header(bytes: &[u8], offset: usize, kind: u8) -> Option<(usize, usize)> {
+    let line: &[u8; 4] = bytes.get(offset..)?.first_chunk()?;
     let digit = |byte: u8| Some(usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit <= 9);
     let first = digit(line[1]).filter(|_| line[0] == kind)?;
     if line[2] == b'\r' {
-        return Some((first, at + 4));
+        return Some((first, offset + 4));
     }
     let mut number = first * 10 + digit(line[2]).filter(|_| first > 0)?;
-    let mut end = at + 3;
+    let mut end = offset + 3;
     while bytes.get(end) != Some(&b'\r') {
         number = number * 10 + digit(*bytes.get(end)?)?;
         if number > SHORT_MAX {
@@ -750,7 +785,7 @@ fn short_header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     Some((number, end + 2))
 }
 
-/// The number of a header line: one or two digits nearly always.
+/// Parses the number in a header line, with a fast path for one or two digits.
 #[inline]
 fn parse_header_number(digits: &[u8]) -> Option<i64> {
     match *digits {
@@ -760,7 +795,7 @@ fn parse_header_number(digits: &[u8]) -> Option<i64> {
     }
 }
 
-/// The offending byte as it may stand in an error line.
+/// Returns `byte` as a character that is safe to include in an error reply.
 fn printable(byte: u8) -> char {
     if byte.is_ascii_control() || !byte.is_ascii() { ' ' } else { byte as char }
 }

@@ -1,53 +1,53 @@
-//! What the user of the debugger sends and is shown: commands are requests of the protocol with short
-//! arguments, answers are arrays of status lines. Replies of commands are shown in a form of their own. Knows
-//! no connection and no script.
+//! The debugger's wire format. Commands are RESP arrays of short bulk strings, and replies are arrays of
+//! status lines. Replies to Redis commands are rendered as human-readable text.
 
 use crate::util::num::{is_space, parse_i64};
 use crate::util::quote::push_quoted;
 
-/// Arguments of a command, and bytes of an argument, at most.
+/// Maximum number of arguments in a command, and maximum size of an argument in bytes.
 const LENGTH_MAX: i64 = 1024;
-/// Bytes of a line with a length, at most.
+/// Maximum size of a `*<count>` or `$<length>` line.
 const LINE_BYTES_MAX: usize = 32;
-/// Input that is kept at most while a command is not complete.
+/// Maximum amount of buffered input.
 const INPUT_BYTES_MAX: usize = 1024 * 1024;
 
-/// What is wrong with the input.
+/// An error in the input from the debugger's client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InputError {
-    /// It is not a request, or too long a one.
+    /// The input is not a valid request or exceeds a length limit.
     Protocol,
-    /// There is too much of it.
-    TooMuch,
+    /// The buffered input exceeds `INPUT_BYTES_MAX`.
+    TooLarge,
 }
 
-/// Input that waits.
+/// Buffers input from the debugger's client and splits it into commands.
 #[derive(Debug, Default)]
 pub struct CommandInput {
     bytes: Vec<u8>,
 }
 
 impl CommandInput {
-    /// Adds what has come.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), InputError> {
         self.bytes.extend_from_slice(bytes);
         if self.bytes.len() > INPUT_BYTES_MAX {
             self.bytes = Vec::new();
-            return Err(InputError::TooMuch);
+            return Err(InputError::TooLarge);
         }
         Ok(())
     }
 
-    /// Takes the first command out if it is complete. It has at least one argument.
+    /// Removes and returns the first command, or `None` if it is incomplete. A command has at least one
+    /// argument.
     pub fn next_command(&mut self) -> Result<Option<Vec<Vec<u8>>>, InputError> {
         let mut rest = self.bytes.as_slice();
         let Some(count) = take_length(&mut rest, b'*')? else { return Ok(None) };
         let mut args = Vec::new();
         for _ in 0..count {
             let Some(length) = take_length(&mut rest, b'$')? else { return Ok(None) };
-            let Some((arg, behind)) = rest.split_at_checked(length) else { return Ok(None) };
-            match behind {
-                [b'\r', b'\n', behind @ ..] => rest = behind,
+            let Some((arg, tail)) = rest.split_at_checked(length) else { return Ok(None) };
+            match tail {
+                [b'\r', b'\n', tail @ ..] => rest = tail,
                 [] | [b'\r'] => return Ok(None),
                 _ => return Err(InputError::Protocol),
             }
@@ -59,7 +59,7 @@ impl CommandInput {
     }
 }
 
-/// Takes a line like `*3` off the front of `rest`; none if it is not complete.
+/// Consumes a line such as `*3` from the front of `rest`. Returns `None` if the line is incomplete.
 fn take_length(rest: &mut &[u8], kind: u8) -> Result<Option<usize>, InputError> {
     match rest.first() {
         None => return Ok(None),
@@ -76,7 +76,7 @@ fn take_length(rest: &mut &[u8], kind: u8) -> Result<Option<usize>, InputError> 
     Ok(Some(length.ok_or(InputError::Protocol)?))
 }
 
-/// Lines as they are sent: line ends inside of them become blanks.
+/// Encodes `lines` as an array of status replies, replacing CR and LF with spaces.
 pub fn encode(lines: Vec<Vec<u8>>) -> Vec<u8> {
     let mut out = format!("*{}\r\n", lines.len()).into_bytes();
     for line in lines {
@@ -87,7 +87,7 @@ pub fn encode(lines: Vec<Vec<u8>>) -> Vec<u8> {
     out
 }
 
-/// The number at the beginning of a text; 0 if there is none.
+/// Parses the integer at the start of `text`, like `atoi`. Returns 0 if there is none.
 pub fn leading_number(text: &[u8]) -> i64 {
     let text = &text[text.iter().take_while(|byte| is_space(**byte)).count()..];
     let (sign, digits) = match text {
@@ -100,19 +100,19 @@ pub fn leading_number(text: &[u8]) -> i64 {
         .fold(0i64, |number, digit| number.saturating_mul(10).saturating_add(i64::from(digit - b'0')))
 }
 
-/// Appends the value of a reply in its shown form; where the next begins. It stops when `out` has more than
-/// `max` bytes. `reply` is what our own reply writer wrote.
-pub fn show_reply<'a>(out: &mut Vec<u8>, reply: &'a [u8], max: usize) -> &'a [u8] {
+/// Appends a human-readable form of the first value in `reply` to `out` and returns the remaining input.
+/// Stops once `out` exceeds `max` bytes. `reply` must be valid RESP from the server's reply writer.
+pub fn format_reply<'a>(out: &mut Vec<u8>, reply: &'a [u8], max: usize) -> &'a [u8] {
     let Some(end) = reply.iter().position(|byte| *byte == b'\r').filter(|_| out.len() <= max) else {
         return &[];
     };
     let (line, rest) = (&reply[1..end], &reply[end + 2..]);
     let length = || parse_i64(line).and_then(|length| usize::try_from(length).ok());
-    let one = |out: &mut Vec<u8>, rest: &'a [u8]| show_reply(out, rest, max);
+    let one = |out: &mut Vec<u8>, rest: &'a [u8]| format_reply(out, rest, max);
     let pair = |out: &mut Vec<u8>, rest: &'a [u8]| {
-        let rest = show_reply(out, rest, max);
+        let rest = format_reply(out, rest, max);
         out.extend_from_slice(b" => ");
-        show_reply(out, rest, max)
+        format_reply(out, rest, max)
     };
     match reply[0] {
         b':' | b'(' => out.extend_from_slice(line),
@@ -128,18 +128,18 @@ pub fn show_reply<'a>(out: &mut Vec<u8>, reply: &'a [u8], max: usize) -> &'a [u8
             None => out.extend_from_slice(b"NULL"),
         },
         b'*' | b'>' => match length() {
-            Some(length) => return show_items(out, rest, max, length, [b"[", b"]"], one),
+            Some(length) => return format_items(out, rest, max, length, [b"[", b"]"], one),
             None => out.extend_from_slice(b"NULL"),
         },
-        b'~' => return show_items(out, rest, max, length().unwrap_or(0), [b"~(", b")"], one),
-        b'%' => return show_items(out, rest, max, length().unwrap_or(0), [b"{", b"}"], pair),
+        b'~' => return format_items(out, rest, max, length().unwrap_or(0), [b"~(", b")"], one),
+        b'%' => return format_items(out, rest, max, length().unwrap_or(0), [b"{", b"}"], pair),
         _ => {}
     }
     rest
 }
 
-/// Shows the items of a reply, each by `show`, between brackets.
-fn show_items<'a>(
+/// Appends `length` elements between brackets, formatting each with `show`.
+fn format_items<'a>(
     out: &mut Vec<u8>,
     mut rest: &'a [u8],
     max: usize,
@@ -167,17 +167,17 @@ mod tests {
     use crate::util::rng::Rng;
 
     fn commands(input: &[u8]) -> Result<Vec<Vec<Vec<u8>>>, InputError> {
-        let mut waiting = CommandInput::default();
-        waiting.push(input)?;
+        let mut buffer = CommandInput::default();
+        buffer.push(input)?;
         let mut found = Vec::new();
-        while let Some(command) = waiting.next_command()? {
+        while let Some(command) = buffer.next_command()? {
             found.push(command);
         }
         Ok(found)
     }
 
     #[test]
-    fn commands_are_taken_one_by_one() {
+    fn pipelined_and_partial_commands_parse() {
         let two = commands(b"*1\r\n$1\r\ns\r\n*2\r\n$1\r\np\r\n$3\r\na\0b\r\n").unwrap();
         assert_eq!(two, [vec![b"s".to_vec()], vec![b"p".to_vec(), b"a\0b".to_vec()]]);
         for part in [&b""[..], b"*", b"*1", b"*1\r\n", b"*1\r\n$", b"*1\r\n$2\r\na", b"*1\r\n$1\r\na\r"] {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_command_is_refused() {
+    fn malformed_input_is_rejected() {
         let hostile: [&[u8]; 10] = [
             b"hello\r\n",
             b"*0\r\n",
@@ -206,11 +206,11 @@ mod tests {
             commands(&[b"*1".as_slice(), &[b'0'; LINE_BYTES_MAX]].concat()),
             Err(InputError::Protocol)
         );
-        assert_eq!(commands(&vec![b'*'; INPUT_BYTES_MAX + 1]), Err(InputError::TooMuch));
+        assert_eq!(commands(&vec![b'*'; INPUT_BYTES_MAX + 1]), Err(InputError::TooLarge));
     }
 
     #[test]
-    fn any_input_is_taken_in_pieces_or_refused() {
+    fn random_chunked_input_does_not_panic() {
         let seed = 0x1db;
         let mut rng = Rng::from_seed(seed);
         for round in 0..2_000 {
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_read_as_far_as_they_go() {
+    fn leading_number_parses_numeric_prefix() {
         let numbers: [(&[u8], i64); 7] = [
             (b"12", 12),
             (b" -5x", -5),
@@ -241,10 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn replies_are_shown() {
+    fn replies_are_formatted_and_truncated() {
         let shown = |reply: &[u8], max: usize| {
             let mut out = Vec::new();
-            let rest = show_reply(&mut out, reply, max);
+            let rest = format_reply(&mut out, reply, max);
             assert!(rest.is_empty());
             String::from_utf8(out).unwrap()
         };

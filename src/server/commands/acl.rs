@@ -1,99 +1,98 @@
-//! ACL: users, their rules, the log of refusals. What rules mean is in `acl/`; what a change does to clients
-//! is in `server/access.rs`.
+//! The ACL command. Rules are implemented in the `acl` module, and their effect on clients in
+//! `server::exec::auth`.
 
-use crate::acl::{AclLog, Catalog, DEFAULT_USER, RulesError, Selector, has_spaces};
+use crate::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
 use crate::command::Outcome;
-use crate::command::args::{int, is};
+use crate::command::args::{int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult, wrong_arity};
 use crate::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Spec};
 use crate::resp::Reply;
-use crate::server::access::{Detail, describe};
-use crate::server::{Run, ServerCtx};
+use crate::server::access::{DenialDetail, denial_message};
+use crate::server::{ServerCtx, ServerHandler};
 
-const OPEN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE);
-const ADMIN: Flags = OPEN.with(Flags::ADMIN);
+const NON_ADMIN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE);
+const ADMIN: Flags = NON_ADMIN.with(Flags::ADMIN);
 const SECRET: Flags = ADMIN.with(Flags::SENSITIVE);
-const ROW: Spec = Spec { flags: ADMIN, group: "server", since: "6.0.0", ..SPEC };
+const BASE_SPEC: Spec = Spec { flags: ADMIN, group: "server", since: "6.0.0", ..SPEC };
 const PER_USER: &str = "O(N). Where N is the number of configured users.";
 const PER_RULE: &str = "O(N). Where N is the number of rules provided.";
 const PER_DEFINITION: &str =
     "O(N). Where N is the number of password, command and pattern rules that the user has.";
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "Commands about users and what they may do.",
+            summary: "A container for access control commands.",
             complexity: "Depends on subcommand.",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
             name: "acl|cat",
             arity: -2,
-            flags: OPEN,
-            summary: "Tells the categories of commands, or the commands of a category.",
+            flags: NON_ADMIN,
+            summary: "Lists the ACL categories, or the commands in a category.",
             complexity: "O(1) since the categories and commands are a fixed set.",
             usage: "[category]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(cat),
+        ServerHandler::Server(cat),
     ),
     (
         Spec {
             name: "acl|deluser",
             arity: -3,
             flags: SECRET,
-            summary: "Removes users and closes their connections.",
+            summary: "Deletes users and closes their connections.",
             complexity: "O(1) amortized time considering the typical user.",
             usage: "username [username ...]",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(deluser),
+        ServerHandler::Server(deluser),
     ),
     (
         Spec {
             name: "acl|dryrun",
             arity: -4,
             since: "7.0.0",
-            summary: "Tells whether a user might run a command, without running it.",
+            summary: "Checks whether a user may run a command, without running it.",
             usage: "username command [arg [arg ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(dryrun),
+        ServerHandler::Server(dryrun),
     ),
     (
         Spec {
             name: "acl|genpass",
             arity: -2,
-            flags: OPEN,
-            summary: "Makes a random password.",
+            flags: NON_ADMIN,
+            summary: "Generates a random password.",
             usage: "[bits]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(genpass),
+        ServerHandler::Server(genpass),
     ),
     (
         Spec {
             name: "acl|getuser",
             arity: 3,
             flags: SECRET,
-            summary: "Tells the rules of a user, part by part.",
+            summary: "Returns the ACL rules of a user.",
             complexity: PER_DEFINITION,
             usage: "username",
             history: &[
                 ("6.2.0", "Added Pub/Sub channel patterns."),
                 ("7.0.0", "Added selectors and changed the format of key and channel patterns."),
             ],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(getuser),
+        ServerHandler::Server(getuser),
     ),
     (
         Spec {
@@ -101,60 +100,60 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
             acl: Acl(0),
-            summary: "Explains the subcommands.",
-            ..ROW
+            summary: "Returns help for the subcommands.",
+            ..BASE_SPEC
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
     (
         Spec {
             name: "acl|list",
             arity: 2,
-            summary: "Tells the rules of all users as lines of an ACL file.",
+            summary: "Returns the rules of all users in ACL file format.",
             complexity: PER_USER,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(list),
+        ServerHandler::Server(list),
     ),
     (
         Spec {
             name: "acl|load",
             arity: 2,
-            summary: "Takes the users from the ACL file.",
+            summary: "Reloads the users from the ACL file.",
             complexity: PER_USER,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(load),
+        ServerHandler::Server(load),
     ),
     (
         Spec {
             name: "acl|log",
             arity: -2,
-            summary: "Tells what was refused lately, or forgets it.",
+            summary: "Returns or clears the log of recent ACL denials.",
             complexity: "O(N) with N being the number of entries shown.",
             usage: "[count | RESET]",
             history: &[("7.2.0", "Added entry ID, timestamp created, and timestamp last updated.")],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(log),
+        ServerHandler::Server(log),
     ),
     (
         Spec {
             name: "acl|save",
             arity: 2,
-            summary: "Writes the users to the ACL file.",
+            summary: "Saves the users to the ACL file.",
             complexity: PER_USER,
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(save),
+        ServerHandler::Server(save),
     ),
     (
         Spec {
             name: "acl|setuser",
             arity: -3,
             flags: SECRET,
-            summary: "Makes a user or changes its rules.",
+            summary: "Creates a user or modifies its rules.",
             complexity: PER_RULE,
             usage: "username [rule [rule ...]]",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
@@ -162,53 +161,53 @@ pub const COMMANDS: &[(Spec, Run)] = &[
                 ("6.2.0", "Added Pub/Sub channel patterns."),
                 ("7.0.0", "Added selectors and key based permissions."),
             ],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(setuser),
+        ServerHandler::Server(setuser),
     ),
     (
         Spec {
             name: "acl|users",
             arity: 2,
-            summary: "Tells the names of all users.",
+            summary: "Lists the names of all users.",
             complexity: PER_USER,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(users),
+        ServerHandler::Server(users),
     ),
     (
         Spec {
             name: "acl|whoami",
             arity: 2,
-            flags: OPEN,
-            summary: "Tells the user of the connection.",
-            ..ROW
+            flags: NON_ADMIN,
+            summary: "Returns the user name of the connection.",
+            ..BASE_SPEC
         },
-        Run::Server(whoami),
+        ServerHandler::Server(whoami),
     ),
 ];
 
-// ---- users ----
+// ---- Users ----
 
 fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = ctx.args.get(2);
     if has_spaces(name) {
         return Err(CmdError::new("ERR Usernames can't contain spaces or null characters"));
     }
-    let words: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
+    let rules: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
     let all_channels = ctx.server.new_users_have_all_channels();
-    let user = ctx.server.acl.changed_user(name, &words, all_channels).map_err(rules_error)?;
+    let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
     ctx.server.change_user(user, Some(ctx.client));
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-fn rules_error(error: RulesError) -> CmdError {
+fn rules_error(error: RuleListError) -> CmdError {
     CmdError::text(match error {
-        RulesError::Unmatched(word) => {
-            [b"ERR Unmatched parenthesis in acl selector starting at '", word.as_slice(), b"'."].concat()
+        RuleListError::Unmatched(arg) => {
+            [b"ERR Unmatched parenthesis in acl selector starting at '", arg.as_slice(), b"'."].concat()
         }
-        RulesError::Rule(rule, error) => {
+        RuleListError::Rule(rule, error) => {
             let reason = format!("': {error}");
             [b"ERR Error in ACL SETUSER modifier '", rule.as_slice(), reason.as_bytes()].concat()
         }
@@ -249,7 +248,7 @@ fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Three fields and their values.
+/// Writes the `commands`, `keys` and `channels` fields of a selector.
 fn push_selector(reply: &mut Reply, selector: &Selector) {
     reply.bulk_str("commands");
     reply.bulk_str(&selector.commands_text());
@@ -281,21 +280,21 @@ fn whoami(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-// ---- files ----
+// ---- ACL file ----
 
-/// ACL LOAD and SAVE without the option aclfile.
-const NO_FILE: CmdError = CmdError::new(
+/// The reply to ACL LOAD and ACL SAVE if `aclfile` is not set.
+const NO_ACL_FILE: CmdError = CmdError::new(
     "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL \
      SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in \
      order to store users in the Redis configuration.",
 );
-const NOT_SAVED: CmdError = CmdError::new(
+const SAVE_FAILED: CmdError = CmdError::new(
     "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
 );
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.config.aclfile.is_empty() {
-        return Err(NO_FILE);
+        return Err(NO_ACL_FILE);
     }
     let users = ctx.server.read_acl_file().map_err(|error| CmdError::text(format!("ERR {error}")))?;
     ctx.server.change_all_users(users, ctx.client);
@@ -306,19 +305,19 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let file = &ctx.server.config.aclfile;
     if file.is_empty() {
-        return Err(NO_FILE);
+        return Err(NO_ACL_FILE);
     }
     let mut text = ctx.server.acl.lines().join(&b'\n');
     text.push(b'\n');
     if let Err(error) = crate::sys::file::write_atomically(std::path::Path::new(file), &text) {
-        log::warn!(target: "aikv", "Writing the ACL file {file}: {error}");
-        return Err(NOT_SAVED);
+        log::warn!(target: "aikv", "Failed to write the ACL file {file}: {error}");
+        return Err(SAVE_FAILED);
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-// ---- the rest ----
+// ---- Other subcommands ----
 
 fn cat(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let reply = &mut ctx.client.reply;
@@ -329,7 +328,7 @@ fn cat(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
         3 => {
             let name = ctx.args.get(2);
-            let category = Catalog::category(name).ok_or_else(|| {
+            let category = CommandCatalog::category(name).ok_or_else(|| {
                 let name = &name[..name.len().min(128)];
                 CmdError::text([b"ERR Unknown category '", name, b"'"].concat())
             })?;
@@ -344,30 +343,31 @@ fn cat(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (name, args) = (ctx.args.get(2), ctx.args.skip(3));
-    let missing = |what: &[u8], name: &[u8]| CmdError::text([what, b" '", name, b"' not found"].concat());
+    let missing = |prefix: &[u8], name: &[u8]| CmdError::text([prefix, b" '", name, b"' not found"].concat());
     let user = ctx.server.acl.user(name).ok_or_else(|| missing(b"ERR User", name))?;
     let command = ctx.server.table.resolve(&args).filter(|c| args.len() == 1 || !c.is_container());
     let command = command.ok_or_else(|| missing(b"ERR Command", args.get(0)))?;
-    if !command.spec.arity_ok(args.len()) {
+    if !command.spec.accepts_argc(args.len()) {
         return Err(wrong_arity(command.spec.name));
     }
     match user.check(command.id, command.spec, &args) {
         Ok(()) => ctx.client.reply.ok(),
-        Err(denied) => ctx.client.reply.bulk(&describe(user, command, &args, denied, Detail::Full)),
+        Err(denied) => {
+            ctx.client.reply.bulk(&denial_message(user, command, &args, denied, DenialDetail::Full))
+        }
     }
     Ok(Outcome::Done)
 }
 
-/// Bits of a password made without a number.
-const PASSWORD_BITS: i64 = 256;
-/// Most bits of a password.
+/// Default password size of ACL GENPASS.
+const DEFAULT_PASSWORD_BITS: i64 = 256;
 const PASSWORD_BITS_MAX: i64 = 4096;
 
 fn genpass(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.args.len() > 3 {
         return Err(error::wrong_subcommand(&ctx.args));
     }
-    let bits = ctx.args.try_get(2).map_or(Ok(PASSWORD_BITS), int)?;
+    let bits = ctx.args.try_get(2).map_or(Ok(DEFAULT_PASSWORD_BITS), int)?;
     if !(1..=PASSWORD_BITS_MAX).contains(&bits) {
         return Err(CmdError::text(format!(
             "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number \
@@ -381,14 +381,14 @@ fn genpass(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Entries of the log that are shown without a number.
-const LOG_SHOWN: usize = 10;
+/// Default number of entries returned by ACL LOG.
+const DEFAULT_LOG_COUNT: usize = 10;
 
 fn log(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let count = match ctx.args.try_get(2) {
         _ if ctx.args.len() > 3 => return Err(error::wrong_subcommand(&ctx.args)),
-        None => LOG_SHOWN,
-        Some(word) if is(word, "reset") => {
+        None => DEFAULT_LOG_COUNT,
+        Some(arg) if is_keyword(arg, "reset") => {
             ctx.server.acl.log.reset();
             ctx.client.reply.ok();
             return Ok(Outcome::Done);
@@ -403,22 +403,22 @@ fn log(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn push_log(reply: &mut Reply, log: &AclLog, count: usize, now_ms: i64) {
     reply.array(count.min(log.len()));
     for entry in log.iter().take(count) {
-        let refusal = &entry.refusal;
+        let event = &entry.event;
         reply.map(10);
         reply.bulk_str("count");
         reply.int(entry.count as i64);
         reply.bulk_str("reason");
-        reply.bulk_str(refusal.reason.name());
+        reply.bulk_str(event.reason.name());
         reply.bulk_str("context");
-        reply.bulk_str(refusal.context.name());
+        reply.bulk_str(event.context.name());
         reply.bulk_str("object");
-        reply.bulk(&refusal.object);
+        reply.bulk(&event.object);
         reply.bulk_str("username");
-        reply.bulk(&refusal.user);
+        reply.bulk(&event.user);
         reply.bulk_str("age-seconds");
         reply.double((now_ms - entry.updated_ms) as f64 / 1000.0);
         reply.bulk_str("client-info");
-        reply.bulk(&refusal.client);
+        reply.bulk(&event.client);
         reply.bulk_str("entry-id");
         reply.int(entry.id as i64);
         reply.bulk_str("timestamp-created");
@@ -434,25 +434,25 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "ACL",
         &[
             "CAT [<category>]",
-            "    Return the categories of commands, or the commands of one.",
+            "    List the command categories, or the commands in <category>.",
             "DELUSER <username> [<username> ...]",
-            "    Remove users and close their connections.",
+            "    Delete users and close their connections.",
             "DRYRUN <username> <command> [<arg> ...]",
-            "    Return whether the user might run the command; it is not run.",
+            "    Check whether the user may run the command, without running it.",
             "GETUSER <username>",
             "    Return the rules of a user.",
             "GENPASS [<bits>]",
-            "    Return a random password of 256 bits, or of as many as asked for.",
+            "    Generate a random password of <bits> bits (default: 256).",
             "LIST",
-            "    Return the rules of all users as lines of an ACL file.",
+            "    Return the rules of all users in ACL file format.",
             "LOAD",
-            "    Take the users from the ACL file.",
+            "    Reload the users from the ACL file.",
             "LOG [<count> | RESET]",
-            "    Return what was refused lately, or forget it.",
+            "    Return recent ACL denials, or clear the log.",
             "SAVE",
-            "    Write the users to the ACL file.",
+            "    Save the users to the ACL file.",
             "SETUSER <username> <rule> [<rule> ...]",
-            "    Make a user or change its rules.",
+            "    Create a user or modify its rules.",
             "USERS",
             "    Return the names of all users.",
             "WHOAMI",

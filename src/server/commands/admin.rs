@@ -1,13 +1,12 @@
 //! TIME and LOLWUT.
 
 use crate::command::Outcome;
-use crate::command::args::{self, Cursor};
+use crate::command::args::{self, ArgCursor};
 use crate::command::error::CmdResult;
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::server::{Run, ServerCtx};
+use crate::server::{ServerCtx, ServerHandler};
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "time",
@@ -19,7 +18,7 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             tips: &["nondeterministic_output"],
             ..SPEC
         },
-        Run::Server(time),
+        ServerHandler::Server(time),
     ),
     (
         Spec {
@@ -29,17 +28,17 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl(0),
             group: "server",
             since: "5.0.0",
-            summary: "Draws a picture and tells the version.",
+            summary: "Displays computer art and the server version.",
             complexity: "",
             usage: "[VERSION version]",
             ..SPEC
         },
-        Run::Server(lolwut),
+        ServerHandler::Server(lolwut),
     ),
 ];
 
 fn time(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let us = ctx.server.answered_wall_us();
+    let us = ctx.server.command_time_us();
     let reply = &mut ctx.client.reply;
     reply.array(2);
     reply.bulk_int(us / 1_000_000);
@@ -47,28 +46,28 @@ fn time(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Columns of the picture: a ring of cells in one word.
+/// Width of the picture. One line is a ring of cells stored in a `u64`.
 const COLUMNS: u32 = u64::BITS;
-/// Lines of the picture.
+/// Height of the picture.
 const LINES: usize = 16;
-/// The rule that is drawn without VERSION: Wolfram's rule 90 draws triangles.
+/// The automaton rule used without VERSION. Wolfram's rule 90 draws Sierpinski triangles.
 const RULE: u8 = 90;
 
 fn lolwut(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let mut cursor = Cursor::new(ctx.args, 1);
+    let mut cursor = ArgCursor::new(ctx.args, 1);
     let mut rule = RULE;
-    if cursor.left() >= 2 && cursor.word("version") {
+    if cursor.remaining() >= 2 && cursor.take_keyword("version") {
         rule = args::int(cursor.take()?)? as u8;
     }
     let mut text = draw(rule, ctx.server.keyspace.rng.next_u64());
     text.push_str("\nRedis ver. ");
-    text.push_str(ctx.server.config.told_version());
+    text.push_str(ctx.server.config.announced_version());
     text.push('\n');
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
 
-/// Draws the generations of an elementary cellular automaton from a few random cells on.
+/// Draws successive generations of an elementary cellular automaton, starting from a few random cells.
 fn draw(rule: u8, seed: u64) -> String {
     let mut cells = (0..3).fold(0u64, |cells, i| cells | 1 << (seed >> (i * 6) & 63));
     let mut text = String::new();
@@ -77,8 +76,8 @@ fn draw(rule: u8, seed: u64) -> String {
         text.truncate(text.trim_end().len());
         text.push('\n');
         cells = (0..COLUMNS).fold(0, |next, column| {
-            let neighbours = cells.rotate_right(column).rotate_left(1) & 7;
-            next | u64::from(rule >> neighbours & 1) << column
+            let neighbors = cells.rotate_right(column).rotate_left(1) & 7;
+            next | u64::from(rule >> neighbors & 1) << column
         });
     }
     text
@@ -89,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pictures_have_their_lines() {
+    fn picture_has_expected_line_count() {
         for seed in [0, 1, 0x1234_5678_9abc_def0] {
             let picture = draw(RULE, seed);
             assert_eq!(picture.lines().count(), LINES);

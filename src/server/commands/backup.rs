@@ -1,89 +1,96 @@
-//! BACKUP: the log as it is at one moment, in a folder of its own.
+//! The `BACKUP` subcommands. `persistence::backup` describes the mechanism.
 
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
-use crate::persist::Persist;
-use crate::server::{Run, ServerCtx};
+use crate::persist::Persistence;
+use crate::server::{ServerCtx, ServerHandler};
 
 const BACKUP: Spec =
     Spec { flags: Flags::ADMIN.with(Flags::NOSCRIPT), group: "server", since: "8.10.0", arity: 2, ..SPEC };
 
-const TELLS: Spec = Spec { flags: Flags::ADMIN.with(Flags::STALE), ..BACKUP };
+const BACKUP_QUERY: Spec = Spec { flags: Flags::ADMIN.with(Flags::STALE), ..BACKUP };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "backup",
             flags: Flags::CONTAINER,
-            summary: "Commands that make a backup while the server runs.",
+            summary: "A container for online backup commands.",
             complexity: "Depends on subcommand.",
             ..BACKUP
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
             name: "backup|start",
-            summary: "Writes all data to the backup's folder, in the background, and gathers what changes.",
+            summary: "Starts a backup: writes a base file in the background and records later writes.",
             ..BACKUP
         },
-        Run::Server(|ctx| {
-            let result = ctx.server.disk(Persist::start_backup);
-            done(ctx, result)
+        ServerHandler::Server(|ctx| {
+            let result = ctx.server.with_persistence(Persistence::start_backup);
+            reply_with(ctx, result)
         }),
     ),
     (
-        Spec { name: "backup|seal", summary: "Ends the backup: it holds the data as it is now.", ..BACKUP },
-        Run::Server(|ctx| {
-            let result = ctx.server.disk(Persist::seal_backup);
-            done(ctx, result)
-        }),
-    ),
-    (Spec { name: "backup|status", summary: "Tells how far the backup is.", ..TELLS }, Run::Server(status)),
-    (
-        Spec { name: "backup|list", summary: "Lists the files that the backup has so far.", ..TELLS },
-        Run::Server(list),
-    ),
-    (
-        Spec { name: "backup|abort", summary: "Gives up a backup that is not sealed.", ..BACKUP },
-        Run::Server(|ctx| {
-            let result = ctx.server.disk(|persist, world| persist.abort_backup(world));
-            done(ctx, result)
+        Spec { name: "backup|seal", summary: "Completes the backup at the current point in time.", ..BACKUP },
+        ServerHandler::Server(|ctx| {
+            let result = ctx.server.with_persistence(Persistence::seal_backup);
+            reply_with(ctx, result)
         }),
     ),
     (
-        Spec { name: "backup|cleanup", summary: "Deletes a backup that is sealed or has failed.", ..BACKUP },
-        Run::Server(|ctx| {
-            let result = ctx.server.persist.clean_backup();
-            done(ctx, result)
+        Spec { name: "backup|status", summary: "Returns the state of the backup.", ..BACKUP_QUERY },
+        ServerHandler::Server(status),
+    ),
+    (
+        Spec {
+            name: "backup|list",
+            summary: "Lists the files of the backup created so far.",
+            ..BACKUP_QUERY
+        },
+        ServerHandler::Server(list),
+    ),
+    (
+        Spec { name: "backup|abort", summary: "Aborts a backup that is not sealed yet.", ..BACKUP },
+        ServerHandler::Server(|ctx| {
+            let result =
+                ctx.server.with_persistence(|persist, persist_ctx| persist.abort_backup(persist_ctx));
+            reply_with(ctx, result)
+        }),
+    ),
+    (
+        Spec { name: "backup|cleanup", summary: "Deletes the files of a sealed or failed backup.", ..BACKUP },
+        ServerHandler::Server(|ctx| {
+            let result = ctx.server.persistence.clean_backup();
+            reply_with(ctx, result)
         }),
     ),
     (
         Spec {
             name: "backup|help",
             flags: Flags::LOADING.with(Flags::STALE),
-            summary: "Explains the subcommands.",
+            summary: "Returns help text for the subcommands.",
             ..BACKUP
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
 ];
 
-fn done(ctx: &mut ServerCtx<'_>, result: Result<(), String>) -> CmdResult {
+fn reply_with(ctx: &mut ServerCtx<'_>, result: Result<(), String>) -> CmdResult {
     result.map_err(|error| CmdError::text(format!("ERR {error}")))?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn status(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let persist = &ctx.server.persist;
+    let persist = &ctx.server.persistence;
     let (backup, reply) = (&persist.backup, &mut ctx.client.reply);
     let (started_s, ended_s) = backup.times();
     reply.map(4);
     for (name, value) in [
-        ("state", backup.state(persist.log.rewrite.is_running())),
+        ("state", backup.state(persist.aof.rewrite.is_running())),
         ("error", backup.error()),
         ("start_time", &started_s.to_string()),
         ("end_time", &ended_s.to_string()),
@@ -95,7 +102,7 @@ fn status(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let files = ctx.server.persist.backup.files();
+    let files = ctx.server.persistence.backup.files();
     ctx.client.reply.array(files.len());
     for path in files {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
@@ -110,17 +117,17 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "BACKUP",
         &[
             "START",
-            "    Begin: all data is written to the backup's folder, and what changes is gathered.",
+            "    Start a backup: write a base file to the backup directory and record later writes.",
             "SEAL",
-            "    End: the folder holds the data as it is now. The state has to be `incrementing`.",
+            "    Complete the backup at the current point in time. Requires the state `incrementing`.",
             "STATUS",
-            "    Return state, error, start and end time.",
+            "    Return the state, error, start time and end time of the backup.",
             "LIST",
-            "    Return the files that there are so far.",
+            "    Return the files of the backup created so far.",
             "ABORT",
-            "    Give up a backup that is not sealed.",
+            "    Abort a backup that is not sealed yet.",
             "CLEANUP",
-            "    Delete a backup that is sealed or has failed.",
+            "    Delete the files of a sealed or failed backup.",
         ],
     );
     Ok(Outcome::Done)

@@ -1,27 +1,26 @@
-//! CLIENT: what connections are there, what each calls itself, and closing, pausing and waking them.
+//! The CLIENT command: listing, naming, killing, pausing and unblocking connections.
 
-use super::client_filter::Filter;
+use super::client_filter::ClientFilter;
 use super::connection::check_name;
 use crate::command::Outcome;
-use crate::command::args::{int, is};
+use crate::command::args::{int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::server::life::{Pause, Why};
+use crate::server::life::{Pause, PauseReason};
 use crate::server::wait::UNBLOCKED;
-use crate::server::{Run, ServerCtx};
-use crate::session::client::{Client, Close, ReplyMode};
-use crate::session::describe::Running;
+use crate::server::{ServerCtx, ServerHandler};
+use crate::session::client::{Client, CloseMode, ReplyMode};
+use crate::session::describe::RunningCommand;
 use crate::session::gates;
 use crate::util::num;
 
-const OWN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::KEEPS_CACHING);
-const ADMIN: Flags = OWN.with(Flags::ADMIN);
+const BASE_FLAGS: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::KEEPS_CACHING);
+const ADMIN: Flags = BASE_FLAGS.with(Flags::ADMIN);
 const EVERY_NODE: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 const UNORDERED: &[&str] = &["nondeterministic_output"];
-const ROW: Spec = Spec { flags: OWN, acl: Acl::CONNECTION, group: "connection", ..SPEC };
+const BASE_SPEC: Spec = Spec { flags: BASE_FLAGS, acl: Acl::CONNECTION, group: "connection", ..SPEC };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client",
@@ -29,21 +28,21 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::CONTAINER,
             acl: Acl(0),
             since: "2.4.0",
-            summary: "Commands about connections.",
+            summary: "A container for client connection commands.",
             complexity: "Depends on subcommand.",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
             name: "client|getname",
             arity: 2,
             since: "2.6.9",
-            summary: "Tells the connection's name.",
-            ..ROW
+            summary: "Returns the name of the connection.",
+            ..BASE_SPEC
         },
-        Run::Server(getname),
+        ServerHandler::Server(getname),
     ),
     (
         Spec {
@@ -51,31 +50,31 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE).with(Flags::KEEPS_CACHING),
             since: "5.0.0",
-            summary: "Explains the subcommands.",
-            ..ROW
+            summary: "Returns help for the subcommands.",
+            ..BASE_SPEC
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
     (
         Spec {
             name: "client|id",
             arity: 2,
             since: "5.0.0",
-            summary: "Tells the connection's id, which is never used again.",
-            ..ROW
+            summary: "Returns the unique ID of the connection.",
+            ..BASE_SPEC
         },
-        Run::Server(id),
+        ServerHandler::Server(id),
     ),
     (
         Spec {
             name: "client|info",
             arity: 2,
             since: "6.2.0",
-            summary: "Tells about the connection what CLIENT LIST tells about all.",
+            summary: "Returns the CLIENT LIST line of the connection.",
             tips: UNORDERED,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(info),
+        ServerHandler::Server(info),
     ),
     (
         Spec {
@@ -89,16 +88,16 @@ pub const COMMANDS: &[(Spec, Run)] = &[
                     [USER username] | [ADDR ip:port] | [LADDR ip:port] | [SKIPME <YES | NO>] | \
                     [MAXAGE maxage]> ...>",
             history: &[
-                ("2.8.12", "Filters in the form of options, and the option ID."),
-                ("3.2.0", "TYPE takes master."),
-                ("5.0.0", "TYPE takes replica; slave is still understood."),
+                ("2.8.12", "Added the filter syntax and the ID option."),
+                ("3.2.0", "Added the TYPE master."),
+                ("5.0.0", "Added the TYPE replica; slave is still accepted."),
                 ("6.2.0", "Added the option LADDR."),
                 ("7.4.0", "Added the option MAXAGE."),
-                ("valkey 9.0.0", "Added the options of LIST, and several IDs."),
+                ("valkey 9.0.0", "Added the filters of CLIENT LIST, and multiple IDs."),
             ],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(kill),
+        ServerHandler::Server(kill),
     ),
     (
         Spec {
@@ -106,7 +105,7 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: -2,
             flags: ADMIN,
             since: "2.4.0",
-            summary: "Tells about each connection, one line for each.",
+            summary: "Lists the open connections.",
             complexity: "O(N) where N is the number of client connections",
             usage: "[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id [client-id ...]] \
                     [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>] [MAXAGE maxage] \
@@ -123,13 +122,12 @@ pub const COMMANDS: &[(Spec, Run)] = &[
                 ("8.0.0", "Added the fields tot-net-in, tot-net-out and tot-cmds."),
                 (
                     "valkey 9.0.0",
-                    "Added options for what clients are, any number of them; with `NOT-` before most of them \
-                     it is for what they are not.",
+                    "Added more filters, which can be combined. Most can be negated with the `NOT-` prefix.",
                 ),
             ],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(list),
+        ServerHandler::Server(list),
     ),
     (
         Spec {
@@ -137,44 +135,44 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: 3,
             flags: ADMIN,
             since: "7.0.0",
-            summary: "Keeps the connection from being closed for the memory clients take.",
+            summary: "Exempts the connection from client eviction.",
             usage: "<ON | OFF>",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(no_evict),
+        ServerHandler::Server(no_evict),
     ),
     (
         Spec {
             name: "client|no-touch",
             arity: 3,
             since: "7.2.0",
-            summary: "Says whether the connection's commands leave age and frequency of keys alone.",
+            summary: "Controls whether the connection's commands update the LRU/LFU data of keys.",
             usage: "<ON | OFF>",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(no_touch),
+        ServerHandler::Server(no_touch),
     ),
     (
         Spec {
             name: "client|capa",
             arity: -3,
             since: "valkey 8.0.0",
-            summary: "Says what the client understands: `redirect` sends it from a replica to the primary.",
+            summary: "Declares client capabilities. With `redirect`, a replica redirects to its primary.",
             usage: "capability [capability ...]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(capa),
+        ServerHandler::Server(capa),
     ),
     (
         Spec {
             name: "client|import-source",
             arity: 3,
             since: "valkey 8.1.0",
-            summary: "Says whether the connection copies data into the server, which is in import mode.",
+            summary: "Marks the connection as an import source while the server is in import mode.",
             usage: "<ON | OFF>",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(import_source),
+        ServerHandler::Server(import_source),
     ),
     (
         Spec {
@@ -185,32 +183,32 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Suspends the processing of commands.",
             usage: "timeout [WRITE | ALL]",
             history: &[("6.2.0", "Added the modes WRITE and ALL.")],
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(pause),
+        ServerHandler::Server(pause),
     ),
     (
         Spec {
             name: "client|reply",
             arity: 3,
             since: "3.2.0",
-            summary: "Says whether the connection is sent replies.",
+            summary: "Controls whether the server replies to the connection's commands.",
             usage: "<ON | OFF | SKIP>",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(reply),
+        ServerHandler::Server(reply),
     ),
     (
         Spec {
             name: "client|setinfo",
             arity: 4,
             since: "7.2.0",
-            summary: "Sets what is known of the client library behind the connection.",
+            summary: "Sets the name or version of the connection's client library.",
             usage: "<LIB-NAME libname | LIB-VER libver>",
             tips: EVERY_NODE,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(setinfo),
+        ServerHandler::Server(setinfo),
     ),
     (
         Spec {
@@ -220,9 +218,9 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Sets the name of the connection.",
             usage: "connection-name",
             tips: EVERY_NODE,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(setname),
+        ServerHandler::Server(setname),
     ),
     (
         Spec {
@@ -230,12 +228,12 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: -3,
             flags: ADMIN,
             since: "5.0.0",
-            summary: "Ends the wait of a client that a blocking command made wait.",
+            summary: "Unblocks a client that is blocked by a blocking command.",
             complexity: "O(log N) where N is the number of client connections",
             usage: "client-id [TIMEOUT | ERROR]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(unblock),
+        ServerHandler::Server(unblock),
     ),
     (
         Spec {
@@ -243,11 +241,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: 2,
             flags: ADMIN.with(Flags::PAUSE_OK),
             since: "6.2.0",
-            summary: "Goes on processing the commands of paused clients.",
+            summary: "Resumes processing the commands of paused clients.",
             complexity: "O(N) where N is the number of paused clients",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(unpause),
+        ServerHandler::Server(unpause),
     ),
 ];
 
@@ -277,9 +275,9 @@ fn setname(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn setinfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (attribute, value) = (ctx.args.get(2), ctx.args.get(3));
     let field = match attribute {
-        word if is(word, "lib-name") => &mut ctx.client.lib_name,
-        word if is(word, "lib-ver") => &mut ctx.client.lib_version,
-        word => return Err(CmdError::text([b"ERR Unrecognized option '", word, b"'"].concat())),
+        arg if is_keyword(arg, "lib-name") => &mut ctx.client.lib_name,
+        arg if is_keyword(arg, "lib-ver") => &mut ctx.client.lib_version,
+        arg => return Err(CmdError::text([b"ERR Unrecognized option '", arg, b"'"].concat())),
     };
     if check_name(value).is_err() {
         let reason = b" cannot contain spaces, newlines or special characters.";
@@ -293,16 +291,16 @@ fn setinfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn reply(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let client = &mut *ctx.client;
     if client.reply_mode == ReplyMode::Replica {
-        // It gets the stream, whatever it says.
+        // A replica's reply mode cannot be changed.
         return Ok(Outcome::Done);
     }
     match ctx.args.get(2) {
-        word if is(word, "on") => {
+        arg if is_keyword(arg, "on") => {
             client.reply_mode = ReplyMode::On;
             client.reply.ok();
         }
-        word if is(word, "off") => client.reply_mode = ReplyMode::Off,
-        word if is(word, "skip") => {
+        arg if is_keyword(arg, "off") => client.reply_mode = ReplyMode::Off,
+        arg if is_keyword(arg, "skip") => {
             if client.reply_mode != ReplyMode::Off {
                 client.reply_mode = ReplyMode::SkipNext;
             }
@@ -312,32 +310,32 @@ fn reply(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// ON or OFF.
-fn switch(word: &[u8]) -> Result<bool, CmdError> {
-    match word {
-        word if is(word, "on") => Ok(true),
-        word if is(word, "off") => Ok(false),
+/// Parses ON or OFF.
+fn parse_on_off(arg: &[u8]) -> Result<bool, CmdError> {
+    match arg {
+        arg if is_keyword(arg, "on") => Ok(true),
+        arg if is_keyword(arg, "off") => Ok(false),
         _ => Err(error::SYNTAX),
     }
 }
 
 fn no_evict(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.client.no_evict = switch(ctx.args.get(2))?;
+    ctx.client.no_evict = parse_on_off(ctx.args.get(2))?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn no_touch(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.client.no_touch = switch(ctx.args.get(2))?;
-    ctx.server.keyspace.touching = !ctx.client.no_touch;
+    ctx.client.no_touch = parse_on_off(ctx.args.get(2))?;
+    ctx.server.keyspace.touch_on_access = !ctx.client.no_touch;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn capa(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    // What is not known here may be known elsewhere.
-    if ctx.args.skip(2).iter().any(|word| is(word, "redirect")) {
-        ctx.client.set_gate(gates::REDIRECT, true);
+    // Unknown capabilities are ignored, for compatibility with other servers.
+    if ctx.args.skip(2).iter().any(|arg| is_keyword(arg, "redirect")) {
+        ctx.client.set_check(gates::REDIRECT, true);
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -349,7 +347,7 @@ fn import_source(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.server.config.import_mode {
         return Err(NO_IMPORT);
     }
-    ctx.client.imports = switch(ctx.args.get(2))?;
+    ctx.client.is_import_source = parse_on_off(ctx.args.get(2))?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -358,34 +356,34 @@ fn import_source(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut line = Vec::new();
-    let running = Running { argv_bytes: ctx.args.bytes() };
+    let running = RunningCommand { argv_bytes: ctx.args.bytes() };
     ctx.server.push_client_line(&mut line, ctx.client, Some(running));
     ctx.client.reply.verbatim("txt", &line);
     Ok(Outcome::Done)
 }
 
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let filter = Filter::parse(ctx, false)?;
-    let own = Running { argv_bytes: ctx.args.bytes() };
-    let own_id = ctx.client.id;
+    let filter = ClientFilter::parse(ctx, false)?;
+    let running = RunningCommand { argv_bytes: ctx.args.bytes() };
+    let caller_id = ctx.client.id;
     let mut clients = open_clients(ctx);
     clients.sort_unstable_by_key(|client| client.id);
     if let Some(ids) = filter.ids() {
-        // In the order and as often as they were named.
+        // Keep the order and the duplicates of the ID list.
         let at = |id: &i64| clients.binary_search_by_key(id, |client| client.id as i64).ok();
         clients = ids.iter().filter_map(at).map(|at| clients[at]).collect();
     }
     let mut text = Vec::new();
-    for client in clients.into_iter().filter(|client| filter.takes(ctx.server, client, own_id)) {
-        ctx.server.push_client_line(&mut text, client, (client.id == own_id).then_some(own));
+    for client in clients.into_iter().filter(|client| filter.matches(ctx.server, client, caller_id)) {
+        ctx.server.push_client_line(&mut text, client, (client.id == caller_id).then_some(running));
     }
     ctx.client.reply.verbatim("txt", &text);
     Ok(Outcome::Done)
 }
 
-/// All clients, the running one included, without those that are closed at the end of this turn.
+/// Returns all clients, including the caller, except those already marked for immediate closing.
 fn open_clients<'a>(ctx: &'a ServerCtx<'_>) -> Vec<&'a Client> {
-    let others = ctx.server.clients.iter().filter(|client| client.close != Some(Close::Now));
+    let others = ctx.server.clients.iter().filter(|client| client.close != Some(CloseMode::Now));
     others.chain(std::iter::once(&*ctx.client)).collect()
 }
 
@@ -393,15 +391,15 @@ fn open_clients<'a>(ctx: &'a ServerCtx<'_>) -> Vec<&'a Client> {
 
 fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let filter = match ctx.args.len() {
-        // The old form names an address and may be the caller's own end.
-        3 => Filter::at(ctx.args.get(2)),
-        _ => Filter::parse(ctx, true)?,
+        // The old form takes only an address, and may kill the caller itself.
+        3 => ClientFilter::by_addr(ctx.args.get(2)),
+        _ => ClientFilter::parse(ctx, true)?,
     };
     let caller = ctx.client.id;
     let open = open_clients(ctx);
-    let taken = open.into_iter().filter(|client| filter.takes(ctx.server, client, caller));
-    let taken: Vec<(u64, usize)> = taken.map(|client| (client.id, client.slot)).collect();
-    let killed = taken.len();
+    let matched = open.into_iter().filter(|client| filter.matches(ctx.server, client, caller));
+    let matched: Vec<(u64, usize)> = matched.map(|client| (client.id, client.index)).collect();
+    let killed = matched.len();
     if ctx.args.len() == 3 {
         if killed == 0 {
             return Err(CmdError::new("ERR No such client"));
@@ -410,15 +408,15 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
     } else {
         ctx.client.reply.len_int(killed);
     }
-    for (id, slot) in taken {
+    for (id, index) in matched {
         if id == caller {
-            ctx.client.close = Some(Close::AfterReply);
+            ctx.client.close = Some(CloseMode::AfterReply);
         } else {
-            // A transaction may go on for long; who is cut off here knows it at once.
-            if let Some(client) = ctx.server.clients.get(slot) {
-                (ctx.server.host.cut)(client.peer.fd);
+            // Shut the socket down now, because an enclosing transaction may run for a long time.
+            if let Some(client) = ctx.server.clients.get(index) {
+                (ctx.server.env.shutdown_socket)(client.conn.fd);
             }
-            ctx.server.close_client(slot, Close::Now);
+            ctx.server.close_client(index, CloseMode::Now);
         }
     }
     Ok(Outcome::Done)
@@ -429,27 +427,27 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn pause(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let all = match ctx.args.try_get(3) {
         None => true,
-        Some(word) if is(word, "all") => true,
-        Some(word) if is(word, "write") => false,
+        Some(arg) if is_keyword(arg, "all") => true,
+        Some(arg) if is_keyword(arg, "write") => false,
         Some(_) => return Err(CmdError::new("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
     if ctx.args.len() > 4 {
         return Err(error::wrong_subcommand(&ctx.args));
     }
-    let no_number = CmdError::new("ERR timeout is not an integer or out of range");
-    let ms = num::parse_i64(ctx.args.get(2)).ok_or(no_number)?;
+    let not_an_integer = CmdError::new("ERR timeout is not an integer or out of range");
+    let ms = num::parse_i64(ctx.args.get(2)).ok_or(not_an_integer)?;
     if ms < 0 {
         return Err(error::TIMEOUT_NEGATIVE);
     }
     ctx.server.time.now.wall_ms.checked_add(ms).ok_or(error::TIMEOUT_OUT_OF_RANGE)?;
     let until_ms = ctx.server.time.now.mono_ms().saturating_add(ms.unsigned_abs());
-    ctx.server.begin_pause(Why::Client, Pause { all, until_ms });
+    ctx.server.begin_pause(PauseReason::Client, Pause { all, until_ms });
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn unpause(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.server.end_pause(Why::Client);
+    ctx.server.end_pause(PauseReason::Client);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -457,8 +455,8 @@ fn unpause(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn unblock(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let error = match ctx.args.try_get(3) {
         None => None,
-        Some(word) if is(word, "timeout") => None,
-        Some(word) if is(word, "error") => Some(&UNBLOCKED),
+        Some(arg) if is_keyword(arg, "timeout") => None,
+        Some(arg) if is_keyword(arg, "error") => Some(&UNBLOCKED),
         Some(_) => return Err(CmdError::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
     };
     if ctx.args.len() > 4 {
@@ -476,47 +474,47 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "CLIENT",
         &[
             "CACHING (YES|NO)",
-            "    Track the keys of the next command, or do not (tracking modes OPTIN and OPTOUT).",
+            "    Enable or disable tracking for the next command (OPTIN and OPTOUT modes).",
             "GETNAME",
             "    Return the name of this connection.",
             "GETREDIR",
-            "    Return the id of the client that gets the invalidations for this connection.",
+            "    Return the ID of the client that receives this connection's invalidations.",
             "ID",
-            "    Return the id of this connection.",
+            "    Return the ID of this connection.",
             "INFO",
-            "    Return the line of CLIENT LIST for this connection.",
+            "    Return the CLIENT LIST line of this connection.",
             "KILL <ip:port>",
             "    Close the connection from this address.",
             "KILL <option> <value> [<option> <value> ...]",
-            "    Close all connections for which each option holds:",
-            "    ADDR <ip:port>, LADDR <ip:port>: the peer's address, the server's address;",
-            "    ID <id>, USER <name>, TYPE (NORMAL|MASTER|REPLICA|PUBSUB): what they are;",
-            "    MAXAGE <seconds>: connected for at least so long;",
-            "    FLAGS <letters>, NAME <name>, LIB-NAME <name>, LIB-VER <version>, DB <db>, IP <ip>, CAPA r:",
-            "    as CLIENT LIST shows them;",
-            "    IDLE <seconds>: without a command for at least so long;",
-            "    SKIPME (YES|NO): whether this connection is spared (default YES).",
-            "    NOT- before an option, but for the times, takes those for which it does not hold.",
+            "    Close all connections that match every filter:",
+            "    ADDR <ip:port>, LADDR <ip:port>: remote or local address;",
+            "    ID <id>, USER <name>, TYPE (NORMAL|MASTER|REPLICA|PUBSUB): client ID, user or type;",
+            "    MAXAGE <seconds>: connected for at least this long;",
+            "    FLAGS <flags>, NAME <name>, LIB-NAME <name>, LIB-VER <version>, DB <db>, IP <ip>, CAPA r:",
+            "    as shown by CLIENT LIST;",
+            "    IDLE <seconds>: idle for at least this long;",
+            "    SKIPME (YES|NO): whether to skip this connection (default: YES).",
+            "    The prefix NOT- negates a filter, except MAXAGE and IDLE.",
             "LIST [<option> <value> [<option> <value> ...]]",
-            "    Return one line for each connection for which the options of KILL hold.",
+            "    Return one line for each connection that matches the filters (see KILL).",
             "NO-EVICT (ON|OFF)",
-            "    Spare this connection when connections are closed to free memory.",
+            "    Exempt this connection from client eviction.",
             "NO-TOUCH (ON|OFF)",
-            "    Commands of this connection leave the age and frequency of keys alone.",
+            "    Do not update the LRU/LFU data of keys accessed by this connection.",
             "PAUSE <milliseconds> [WRITE|ALL]",
-            "    Let all commands, or those that write, wait for this time.",
+            "    Suspend all commands, or only writes, for this time.",
             "REPLY (ON|OFF|SKIP)",
-            "    Send replies, send none, or leave out the next one.",
+            "    Enable or disable replies, or skip the next one.",
             "SETINFO (LIB-NAME|LIB-VER) <value>",
             "    Set the name or version of the client library.",
             "SETNAME <name>",
-            "    Name this connection; an empty name takes it away.",
+            "    Set the name of this connection. An empty name removes it.",
             "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]] [OPTIN] [OPTOUT] [NOLOOP]",
-            "    Tell this connection, or the one with this id, when keys change that it may have cached.",
+            "    Send this connection, or client <id>, invalidations for keys that it may have cached.",
             "TRACKINGINFO",
-            "    Return how keys are tracked for this connection.",
+            "    Return the tracking status of this connection.",
             "UNBLOCK <id> [TIMEOUT|ERROR]",
-            "    End the wait of a client in a blocking command.",
+            "    Unblock a client that is blocked by a blocking command.",
             "UNPAUSE",
             "    End CLIENT PAUSE.",
         ],

@@ -1,20 +1,23 @@
-//! COMMAND: the rows as clients and tools see them. redis-cli takes its help and hints from COMMAND DOCS.
+//! The COMMAND command, which exposes the command table to clients. redis-cli builds its help and hints from
+//! COMMAND DOCS.
 
 use crate::command::Outcome;
-use crate::command::args::{Cursor, is};
+use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::keys::{find_keys, legacy_range};
-use crate::command::spec::{ACL_NAMES, Acl, Begin, FLAG_NAMES, Find, Flags, KeySpec, SPEC, Spec, access};
-use crate::command::table::{Command, Table, subcommand};
-use crate::command::usage::{self, Arg, Kind};
+use crate::command::spec::{
+    ACL_NAMES, Acl, BeginSearch, FLAG_NAMES, FindKeys, Flags, KeySpec, SPEC, Spec, access,
+};
+use crate::command::table::{Command, CommandTable, subcommand};
+use crate::command::usage::{self, ArgKind, UsageArg};
 use crate::resp::Reply;
-use crate::server::{Run, ServerCtx};
+use crate::server::{ServerCtx, ServerHandler};
 use crate::util::glob;
-use crate::value::CUSTOM_TYPES;
+use crate::value::MODULE_TYPES;
 
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 const LOOKUP: &str = "O(N) where N is the number of commands to look up";
-const ROW: Spec = Spec {
+const BASE_SPEC: Spec = Spec {
     flags: Flags::LOADING.with(Flags::STALE),
     acl: Acl::CONNECTION,
     group: "server",
@@ -22,72 +25,80 @@ const ROW: Spec = Spec {
     ..SPEC
 };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "command",
             arity: -1,
-            summary: "Tells arity, flags, keys and categories of all commands.",
+            summary: "Returns the arity, flags, key specs and ACL categories of all commands.",
             complexity: "O(N) where N is the total number of commands",
             tips: UNORDERED,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(command),
+        ServerHandler::Server(command),
     ),
-    (Spec { name: "command|count", arity: 2, summary: "Counts the commands.", ..ROW }, Run::Server(count)),
+    (
+        Spec { name: "command|count", arity: 2, summary: "Counts the commands.", ..BASE_SPEC },
+        ServerHandler::Server(count),
+    ),
     (
         Spec {
             name: "command|docs",
             arity: -2,
             since: "7.0.0",
-            summary: "Tells what commands are for and which arguments they take.",
+            summary: "Returns the documentation of commands.",
             complexity: LOOKUP,
             usage: "[command-name [command-name ...]]",
             tips: UNORDERED,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(docs),
+        ServerHandler::Server(docs),
     ),
     (
         Spec {
             name: "command|getkeys",
             arity: -3,
-            summary: "Finds the keys among the arguments of a command.",
+            summary: "Extracts the key names from a command.",
             complexity: "O(N) where N is the number of arguments to the command",
             usage: "command [arg [arg ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(getkeys),
+        ServerHandler::Server(getkeys),
     ),
     (
         Spec {
             name: "command|getkeysandflags",
             arity: -3,
             since: "7.0.0",
-            summary: "Finds the keys among the arguments of a command, and what it does with each.",
+            summary: "Extracts the key names and their access flags from a command.",
             complexity: "O(N) where N is the number of arguments to the command",
             usage: "command [arg [arg ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(getkeysandflags),
+        ServerHandler::Server(getkeysandflags),
     ),
     (
-        Spec { name: "command|help", arity: 2, since: "5.0.0", summary: "Explains the subcommands.", ..ROW },
-        Run::Server(help),
+        Spec {
+            name: "command|help",
+            arity: 2,
+            since: "5.0.0",
+            summary: "Returns help for the subcommands.",
+            ..BASE_SPEC
+        },
+        ServerHandler::Server(help),
     ),
     (
         Spec {
             name: "command|info",
             arity: -2,
-            summary: "Tells arity, flags, keys and categories of the named commands.",
+            summary: "Returns the arity, flags, key specs and ACL categories of the named commands.",
             complexity: LOOKUP,
             usage: "[command-name [command-name ...]]",
             tips: UNORDERED,
-            history: &[("7.0.0", "Without names it answers for all commands.")],
-            ..ROW
+            history: &[("7.0.0", "Returns all commands if no name is passed.")],
+            ..BASE_SPEC
         },
-        Run::Server(info),
+        ServerHandler::Server(info),
     ),
     (
         Spec {
@@ -98,26 +109,26 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             complexity: "O(N) where N is the total number of commands",
             usage: "[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]",
             tips: UNORDERED,
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(list),
+        ServerHandler::Server(list),
     ),
 ];
 
-/// The command of a name, subcommands as `container|sub`.
-fn by_name(table: &Table, name: &[u8]) -> Option<&'static Command> {
+/// Looks up a command by name. Subcommands are written `container|sub`.
+fn by_name(table: &CommandTable, name: &[u8]) -> Option<&'static Command> {
     match name.iter().position(|b| *b == b'|') {
         None => table.get(name),
         Some(at) => subcommand(table.get(&name[..at])?, &name[at + 1..]),
     }
 }
 
-/// All commands that can be called, without subcommands, by name.
+/// Returns all callable top-level commands, sorted by name.
 fn all(ctx: &ServerCtx<'_>) -> Vec<&'static Command> {
     ctx.server.table.named().into_iter().map(|(_, command)| command).collect()
 }
 
-/// Without a subcommand: COMMAND INFO of all.
+/// COMMAND without a subcommand is COMMAND INFO for all commands.
 fn command(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let commands = all(ctx);
     ctx.client.reply.array(commands.len());
@@ -174,7 +185,7 @@ fn write_info(reply: &mut Reply, command: &Command) {
     command.subcommands.iter().for_each(|(_, sub)| write_info(reply, sub));
 }
 
-/// A set of names, as simple strings.
+/// Writes a set of simple strings.
 fn write_names<S: AsRef<str>>(reply: &mut Reply, names: impl Iterator<Item = S>) {
     let names: Vec<S> = names.collect();
     reply.set(names.len());
@@ -195,24 +206,24 @@ fn write_key_spec(reply: &mut Reply, spec: &KeySpec) {
     write_access(reply, spec.access);
     reply.bulk_str("begin_search");
     match spec.begin {
-        Begin::Index(index) => write_search(reply, "index", &[("index", index)]),
-        Begin::Keyword(word, from) => {
+        BeginSearch::Index(index) => write_search(reply, "index", &[("index", index)]),
+        BeginSearch::Keyword(keyword, from) => {
             write_search_head(reply, "keyword", 2);
             reply.bulk_str("keyword");
-            reply.bulk_str(word);
+            reply.bulk_str(keyword);
             write_number(reply, ("startfrom", from));
         }
-        Begin::Unknown => write_search(reply, "unknown", &[]),
+        BeginSearch::Unknown => write_search(reply, "unknown", &[]),
     }
     reply.bulk_str("find_keys");
     match spec.find {
-        Find::Range { last, step, limit } => {
+        FindKeys::Range { last, step, limit } => {
             write_search(reply, "range", &[("lastkey", last), ("keystep", step), ("limit", limit)]);
         }
-        Find::KeyNum { at, first, step } => {
+        FindKeys::KeyNum { at, first, step } => {
             write_search(reply, "keynum", &[("keynumidx", at), ("firstkey", first), ("keystep", step)]);
         }
-        Find::Unknown => write_search(reply, "unknown", &[]),
+        FindKeys::Unknown => write_search(reply, "unknown", &[]),
     }
 }
 
@@ -252,7 +263,7 @@ fn docs(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn write_docs(reply: &mut Reply, command: &Command) {
     let spec = command.spec;
-    // Pairs of texts that are left out when they are empty.
+    // Empty text fields are omitted.
     let deprecated = spec.deprecated.as_ref();
     let head = [("summary", spec.summary), ("since", spec.origin().1), ("group", spec.group)];
     let head = head.into_iter().chain([("complexity", spec.complexity)]).filter(|(_, text)| !text.is_empty());
@@ -296,20 +307,20 @@ fn write_docs(reply: &mut Reply, command: &Command) {
     }
 }
 
-fn write_args(reply: &mut Reply, args: &[Arg]) {
+fn write_args(reply: &mut Reply, args: &[UsageArg]) {
     reply.array(args.len());
     for arg in args {
         write_arg(reply, arg);
     }
 }
 
-fn write_arg(reply: &mut Reply, arg: &Arg) {
+fn write_arg(reply: &mut Reply, arg: &UsageArg) {
     let flags =
         [("optional", arg.optional), ("multiple", arg.multiple), ("multiple_token", arg.multiple_token)];
     let flags: Vec<&str> = flags.iter().filter(|(_, on)| *on).map(|(name, _)| *name).collect();
-    let is_group = matches!(arg.kind, Kind::OneOf(_) | Kind::Block(_));
+    let is_group = matches!(arg.kind, ArgKind::OneOf(_) | ArgKind::Block(_));
     let present = [arg.key_spec.is_some(), arg.token.is_some(), !flags.is_empty()];
-    // Besides name and type a group has its parts, anything else a text to show.
+    // The third field is `arguments` for a group, and `display_text` for any other argument.
     reply.map(3 + present.into_iter().filter(|on| *on).count());
     reply.bulk_str("name");
     reply.bulk_str(&arg.name);
@@ -339,52 +350,54 @@ fn write_arg(reply: &mut Reply, arg: &Arg) {
 
 // ---- LIST ----
 
-/// What COMMAND LIST is restricted to.
-enum Listed<'a> {
+/// The FILTERBY option of COMMAND LIST.
+enum ListFilter<'a> {
     All,
-    OfModule(&'a [u8]),
-    InCategory(Option<Acl>),
-    Like(&'a [u8]),
+    Module(&'a [u8]),
+    Category(Option<Acl>),
+    Pattern(&'a [u8]),
 }
 
-fn parse_list<'a>(ctx: &ServerCtx<'a>) -> Result<Listed<'a>, CmdError> {
-    let mut cursor = Cursor::new(ctx.args, 2);
-    match cursor.left() {
-        0 => return Ok(Listed::All),
-        3 if cursor.word("filterby") => {}
+fn parse_list<'a>(ctx: &ServerCtx<'a>) -> Result<ListFilter<'a>, CmdError> {
+    let mut cursor = ArgCursor::new(ctx.args, 2);
+    match cursor.remaining() {
+        0 => return Ok(ListFilter::All),
+        3 if cursor.take_keyword("filterby") => {}
         _ => return Err(error::SYNTAX),
     }
     let (kind, value) = (cursor.take()?, cursor.take()?);
     match kind {
-        kind if is(kind, "module") => Ok(Listed::OfModule(value)),
-        kind if is(kind, "aclcat") => {
-            let found = ACL_NAMES.iter().find(|(_, name)| is(value, name)).map(|(category, _)| *category);
-            Ok(Listed::InCategory(found))
+        kind if is_keyword(kind, "module") => Ok(ListFilter::Module(value)),
+        kind if is_keyword(kind, "aclcat") => {
+            let found =
+                ACL_NAMES.iter().find(|(_, name)| is_keyword(value, name)).map(|(category, _)| *category);
+            Ok(ListFilter::Category(found))
         }
-        kind if is(kind, "pattern") => Ok(Listed::Like(value)),
+        kind if is_keyword(kind, "pattern") => Ok(ListFilter::Pattern(value)),
         _ => Err(error::SYNTAX),
     }
 }
 
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let listed = parse_list(ctx)?;
-    let shown = |command: &Command| match &listed {
-        Listed::All => true,
-        // There is one at most: its commands are those with the flag.
-        Listed::OfModule(name) => {
-            let known = CUSTOM_TYPES.iter().any(|of_type| is(name, of_type.module.0));
+    let filter = parse_list(ctx)?;
+    let is_match = |command: &Command| match &filter {
+        ListFilter::All => true,
+        // At most one module is built in, so all commands with the MODULE flag belong to it.
+        ListFilter::Module(name) => {
+            let known = MODULE_TYPES.iter().any(|of_type| is_keyword(name, of_type.module.0));
             known && command.spec.flags.has(Flags::MODULE)
         }
-        Listed::InCategory(category) => category.is_some_and(|category| command.acl.has(category)),
-        Listed::Like(pattern) => {
+        ListFilter::Category(category) => category.is_some_and(|category| command.acl.has(category)),
+        ListFilter::Pattern(pattern) => {
             glob::matches(pattern, command.spec.name.as_bytes(), glob::Case::Insensitive)
         }
     };
     let mut names = Vec::new();
     for command in all(ctx) {
-        let mut take = |command: &'static Command| names.extend(shown(command).then_some(command.spec.name));
-        take(command);
-        command.subcommands.iter().for_each(|(_, sub)| take(sub));
+        let mut add =
+            |command: &'static Command| names.extend(is_match(command).then_some(command.spec.name));
+        add(command);
+        command.subcommands.iter().for_each(|(_, sub)| add(sub));
     }
     ctx.client.reply.array(names.len());
     names.into_iter().for_each(|name| ctx.client.reply.bulk_str(name));
@@ -394,7 +407,7 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
 // ---- GETKEYS ----
 
 fn getkeys(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let keys = keys_of_inner(ctx)?;
+    let keys = inner_command_keys(ctx)?;
     let inner = ctx.args.skip(2);
     ctx.client.reply.array(keys.len());
     keys.into_iter().for_each(|(at, _)| ctx.client.reply.bulk(inner.get(at)));
@@ -402,7 +415,7 @@ fn getkeys(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn getkeysandflags(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let keys = keys_of_inner(ctx)?;
+    let keys = inner_command_keys(ctx)?;
     let inner = ctx.args.skip(2);
     let reply = &mut ctx.client.reply;
     reply.array(keys.len());
@@ -414,8 +427,8 @@ fn getkeysandflags(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The keys of the command that the arguments hold.
-fn keys_of_inner(ctx: &ServerCtx<'_>) -> Result<Vec<(usize, u32)>, CmdError> {
+/// Returns the argument index and access flags of each key of the command passed to GETKEYS.
+fn inner_command_keys(ctx: &ServerCtx<'_>) -> Result<Vec<(usize, u32)>, CmdError> {
     let inner = ctx.args.skip(2);
     let command = ctx.server.table.resolve(&inner);
     let command = command.ok_or(CmdError::new("ERR Invalid command specified"))?;
@@ -426,13 +439,13 @@ fn keys_of_inner(ctx: &ServerCtx<'_>) -> Result<Vec<(usize, u32)>, CmdError> {
     if spec.keys.iter().all(|key_spec| key_spec.access & access::NOT_KEY != 0) && spec.get_keys.is_none() {
         return Err(CmdError::new("ERR The command has no key arguments"));
     }
-    if !spec.arity_ok(inner.len()) {
+    if !spec.accepts_argc(inner.len()) {
         return Err(CmdError::new("ERR Invalid number of arguments specified for command"));
     }
     let mut keys = Vec::new();
-    let fits = find_keys(spec, &inner, &mut keys);
+    let is_valid = find_keys(spec, &inner, &mut keys);
     keys.retain(|(_, flags)| flags & access::NOT_KEY == 0);
-    match (fits && !keys.is_empty(), spec.flags.has(Flags::NO_MANDATORY_KEYS)) {
+    match (is_valid && !keys.is_empty(), spec.flags.has(Flags::NO_MANDATORY_KEYS)) {
         (true, _) => Ok(keys),
         (false, true) => Ok(Vec::new()),
         (false, false) => Err(CmdError::new("ERR Invalid arguments specified for command")),
@@ -445,19 +458,19 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "COMMAND",
         &[
             "(no subcommand)",
-            "    Return what COMMAND INFO returns, for all commands.",
+            "    Return COMMAND INFO for all commands.",
             "COUNT",
             "    Return the number of commands.",
             "DOCS [<command-name> ...]",
-            "    Return the documentation of these commands, or of all.",
+            "    Return the documentation of the named commands (default: all).",
             "GETKEYS <full-command>",
-            "    Return the keys among the arguments of a command.",
+            "    Return the keys of a command.",
             "GETKEYSANDFLAGS <full-command>",
-            "    Return the keys and what the command does with each.",
+            "    Return the keys of a command and their access flags.",
             "INFO [<command-name> ...]",
-            "    Return arity, flags, categories and keys of these commands, or of all.",
+            "    Return arity, flags, categories and keys of the named commands (default: all).",
             "LIST [FILTERBY (MODULE <module-name>|ACLCAT <category>|PATTERN <pattern>)]",
-            "    Return the names of all commands, or of those that the filter takes.",
+            "    Return the names of all commands, or of those that match the filter.",
         ],
     );
     Ok(Outcome::Done)

@@ -1,22 +1,21 @@
-//! CONFIG GET, SET, REWRITE, RESETSTAT, and what a changed option takes effect on.
+//! CONFIG GET, SET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::config::{Apply, Caller, Engine, Pending, Scope, SetError, Syntax};
-use crate::keyspace::LazyFree;
-use crate::keyspace::access::Policy;
-use crate::persist::Persist;
+use crate::config::{ApplyHook, ConfigCaller, ConfigSyntax, Engine, PendingApply, RewriteScope, SetError};
+use crate::keyspace::LazyFreeOptions;
+use crate::keyspace::access::AccessPolicy;
+use crate::persist::Persistence;
 use crate::server::host::NetOp;
-use crate::server::{Run, Server, ServerCtx};
+use crate::server::{Server, ServerCtx, ServerHandler};
 use crate::sys::process;
-use crate::tls::{self, Context};
+use crate::tls::{self, TlsContext};
 use std::path::Path;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "config",
@@ -24,11 +23,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::CONTAINER,
             group: "server",
             since: "2.0.0",
-            summary: "Commands about options.",
+            summary: "A container for server configuration commands.",
             complexity: "Depends on subcommand.",
             ..SPEC
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
@@ -37,13 +36,13 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: ADMIN,
             group: "server",
             since: "2.0.0",
-            summary: "Tells the values of the options that match the patterns.",
+            summary: "Returns the values of the configuration parameters that match the patterns.",
             complexity: "O(N) when N is the number of configuration parameters provided",
             usage: "parameter [parameter ...]",
             history: &[("7.0.0", "Added the ability to pass multiple pattern parameters in one call")],
             ..SPEC
         },
-        Run::Server(config_get),
+        ServerHandler::Server(config_get),
     ),
     (
         Spec {
@@ -52,14 +51,14 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: ADMIN.with(Flags::SENSITIVE_OPTIONS),
             group: "server",
             since: "2.0.0",
-            summary: "Changes options of the running server, all or none.",
+            summary: "Sets configuration parameters atomically at runtime.",
             complexity: "O(N) when N is the number of configuration parameters provided",
             usage: "parameter value [parameter value ...]",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
             history: &[("7.0.0", "Added the ability to set multiple parameters in one call.")],
             ..SPEC
         },
-        Run::Server(config_set),
+        ServerHandler::Server(config_set),
     ),
     (
         Spec {
@@ -68,11 +67,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: ADMIN,
             group: "server",
             since: "2.0.0",
-            summary: "Sets the server's counters back to zero.",
+            summary: "Resets the server's statistics.",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
             ..SPEC
         },
-        Run::Server(config_resetstat),
+        ServerHandler::Server(config_resetstat),
     ),
     (
         Spec {
@@ -81,11 +80,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: ADMIN,
             group: "server",
             since: "2.8.0",
-            summary: "Writes the changed options to the configuration file.",
+            summary: "Saves the current configuration to the configuration file.",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
             ..SPEC
         },
-        Run::Server(config_rewrite),
+        ServerHandler::Server(config_rewrite),
     ),
     (
         Spec {
@@ -95,10 +94,10 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl(0),
             group: "server",
             since: "5.0.0",
-            summary: "Explains the subcommands.",
+            summary: "Returns helpful text about the different subcommands.",
             ..SPEC
         },
-        Run::Server(config_help),
+        ServerHandler::Server(config_help),
     ),
 ];
 
@@ -118,37 +117,38 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.args.len() % 2 == 1 {
         return Err(crate::command::error::wrong_arity("config|set"));
     }
-    let words: Vec<&[u8]> = ctx.args.iter().skip(2).collect();
-    let pairs: Vec<(&[u8], &[u8])> = words.chunks(2).map(|pair| (pair[0], pair[1])).collect();
-    let caller = Caller {
-        local: ctx.client.peer.is_local,
-        loading: ctx.server.is_loading() || ctx.server.life.loads_aside(),
+    let args: Vec<&[u8]> = ctx.args.iter().skip(2).collect();
+    let pairs: Vec<(&[u8], &[u8])> = args.chunks(2).map(|pair| (pair[0], pair[1])).collect();
+    let caller = ConfigCaller {
+        local: ctx.client.conn.is_local,
+        loading: ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading(),
     };
-    let (saved, saved_tls) = (ctx.server.config.clone(), ctx.server.host.tls.clone());
+    let (saved, saved_tls) = (ctx.server.config.clone(), ctx.server.env.tls.clone());
     let mut pending = ctx.server.config.set_for(&pairs, caller).map_err(|e| set_error(&e))?;
-    // What can fail is tried before anything that cannot be undone: clients closed, logs shortened. The
-    // append-only log is last: once switched off it cannot be had back at once.
-    pending.sort_by_key(|step| step.apply == Apply::Appendonly);
-    for (i, step) in pending.iter().enumerate() {
-        if let Err(reason) = ctx.server.apply(step.apply) {
+    // Run the hooks that can fail before those that cannot be undone, such as disconnecting clients or
+    // trimming the slow log. `appendonly` is the last fallible hook, because a disabled AOF cannot be
+    // re-enabled immediately.
+    pending.sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
+    for (i, hook) in pending.iter().enumerate() {
+        if let Err(reason) = ctx.server.apply_fallible(hook.apply) {
             ctx.server.config.restore(saved);
-            // What took effect already takes the old values again.
+            // Rerun the completed hooks with the old values.
             for done in &pending[..i] {
-                if let Err(error) = ctx.server.apply(done.apply) {
-                    log::error!(target: "aikv", "Putting {} back: {error}", done.option);
+                if let Err(error) = ctx.server.apply_fallible(done.apply) {
+                    log::error!(target: "aikv", "CONFIG SET failed to roll back {}: {error}", done.option);
                 }
             }
-            // Steps make copies of all options.
+            // A hook may have cached the new values of other options as well.
             ctx.server.apply_all();
-            ctx.server.host.tls = saved_tls;
-            return Err(set_error(&SetError::not_applied(*step, &reason)));
+            ctx.server.env.tls = saved_tls;
+            return Err(set_error(&SetError::not_applied(*hook, &reason)));
         }
     }
-    pending.iter().for_each(|step| ctx.server.follow(step.apply));
-    if pending.iter().any(|step| step.apply == Apply::RequirePass) {
+    pending.iter().for_each(|hook| ctx.server.apply_infallible(hook.apply));
+    if pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
         ctx.server.apply_password(Some(ctx.client));
     }
-    // Also what follows from options without a step of their own (lazy frees, use counters).
+    // Covers options that have no hook, such as the lazy free and LFU settings.
     ctx.server.apply_all();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -163,9 +163,9 @@ fn set_error(error: &SetError) -> CmdError {
 
 fn config_resetstat(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.stats.reset();
-    ctx.server.replication.counts = Default::default();
-    ctx.server.clients.counts = Default::default();
-    ctx.server.upkeep.reset(ctx.server.time.now.mono_ns);
+    ctx.server.replication.stats = Default::default();
+    ctx.server.clients.limit_stats = Default::default();
+    ctx.server.memory.reset_stats(ctx.server.time.now.mono_ns);
     ctx.server.keyspace.stats = Default::default();
     ctx.server.keyspace.background().reset_freed_objects();
     ctx.client.reply.ok();
@@ -173,24 +173,24 @@ fn config_resetstat(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn config_rewrite(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    rewrite(ctx, Scope::Changed)
+    rewrite(ctx, RewriteScope::Changed)
 }
 
-/// CONFIG REWRITE with all options, also those that have their default (DEBUG CONFIG-REWRITE-FORCE-ALL).
+/// Implements DEBUG CONFIG-REWRITE-FORCE-ALL, which also writes options that have their default value.
 pub(super) fn rewrite_all(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    rewrite(ctx, Scope::Everything)
+    rewrite(ctx, RewriteScope::All)
 }
 
-fn rewrite(ctx: &mut ServerCtx<'_>, scope: Scope) -> CmdResult {
-    let path = ctx.server.host.process.config_file.clone();
+fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
+    let path = ctx.server.env.process.config_file.clone();
     if path.is_empty() {
         return Err(CmdError::new("ERR The server is running without a config file"));
     }
     let failed = |reason: String| CmdError::text(format!("ERR Rewriting config file: {reason}"));
     let path = std::path::Path::new(&path);
     let old = std::fs::read(path).map_err(|e| failed(e.to_string()))?;
-    let syntax = Syntax::of(path, &old);
-    // Remarks may be in any encoding.
+    let syntax = ConfigSyntax::detect(path, &old);
+    // Comments may use any encoding.
     let old = String::from_utf8_lossy(&old);
     ctx.server.config.users = ctx.server.user_lines();
     let new = ctx.server.config.rewrite(&old, syntax, scope).map_err(|e| failed(e.to_string()))?;
@@ -208,9 +208,9 @@ fn config_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "GET <pattern> [<pattern> ...]",
             "    Return parameters that match the glob patterns, with their values.",
             "SET <parameter> <value> [<parameter> <value> ...]",
-            "    Set parameters: all of them or, if one is refused, none.",
+            "    Set parameters atomically: if one is rejected, none is changed.",
             "RESETSTAT",
-            "    Set the counters of INFO back to zero.",
+            "    Reset the statistics reported by INFO.",
             "REWRITE",
             "    Write the changed parameters to the configuration file.",
         ],
@@ -219,118 +219,123 @@ fn config_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 impl Server {
-    /// Puts all options into effect (at start).
+    /// Refreshes the settings that subsystems cache from the configuration. Runs at startup and after CONFIG
+    /// SET.
     pub(in crate::server) fn apply_all(&mut self) {
-        self.keyspace.access.policy = Policy::from_config(&self.config);
-        self.keyspace.lazy_free = LazyFree::from_config(&self.config);
-        self.rearm();
-        self.keep_client_memory();
-        self.disk(Persist::update_durability);
+        self.keyspace.access.policy = AccessPolicy::from_config(&self.config);
+        self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
+        self.refresh_derived_state();
+        self.evict_clients();
+        self.with_persistence(Persistence::update_durability);
     }
 
-    /// Puts a changed option into effect if that can fail; the others are for [`Server::follow`]. The error
-    /// says why it is not possible.
-    fn apply(&mut self, apply: Apply) -> Result<(), String> {
-        match apply {
-            Apply::Bind => self.apply_listeners("Failed to bind to specified addresses."),
-            Apply::Port => self.apply_listeners("Unable to listen on this port. Check server logs."),
-            Apply::Tls => self.load_tls().map_err(tls_error),
-            Apply::TlsPort => {
+    /// Runs `apply` if it is a hook that can fail, and returns the reason on failure.
+    /// [`Server::apply_infallible`] handles the other hooks.
+    fn apply_fallible(&mut self, apply_fallible: ApplyHook) -> Result<(), String> {
+        match apply_fallible {
+            ApplyHook::Bind => self.apply_listeners("Failed to bind to specified addresses."),
+            ApplyHook::Port => self.apply_listeners("Unable to listen on this port. Check server logs."),
+            ApplyHook::Tls => self.load_tls().map_err(tls_error),
+            ApplyHook::TlsPort => {
                 self.load_tls().map_err(tls_error)?;
                 self.apply_listeners("Unable to listen on this port. Check server logs.")
             }
-            Apply::Maxclients => self.apply_maxclients(),
-            Apply::SocketGroup if self.config.unixsocket.is_empty() => Ok(()),
-            Apply::SocketGroup => {
+            ApplyHook::Maxclients => self.apply_maxclients(),
+            ApplyHook::SocketGroup if self.config.unixsocket.is_empty() => Ok(()),
+            ApplyHook::SocketGroup => {
                 let (path, group) = (Path::new(&self.config.unixsocket), &self.config.unixsocketgroup);
-                process::give_to_group(path, group).map_err(|e| crate::util::text::plain_error(&e))
+                process::set_file_group(path, group).map_err(|e| crate::util::text::io_error_text(&e))
             }
-            Apply::Locale => match crate::sys::locale::Collation::named(&self.config.locale_collate) {
+            ApplyHook::Locale => match crate::sys::locale::Collation::named(&self.config.locale_collate) {
                 Some(_) => Ok(()),
                 None => Err("Invalid locale name".into()),
             },
-            Apply::Log => crate::sys::log::reconfigure(self.config.log_options()).map_err(|e| e.to_string()),
-            Apply::Appendonly => self.disk(Persist::apply_appendonly),
-            Apply::Dir => self.apply_dir(),
-            Apply::OomScoreAdj => self.apply_oom_score(),
-            Apply::JemallocThread => self.apply_jemalloc_thread(),
+            ApplyHook::Log => {
+                crate::sys::log::reconfigure(self.config.log_options()).map_err(|e| e.to_string())
+            }
+            ApplyHook::Appendonly => self.with_persistence(Persistence::apply_appendonly),
+            ApplyHook::Dir => self.apply_dir(),
+            ApplyHook::OomScoreAdj => self.apply_oom_score(),
+            ApplyHook::JemallocThread => self.apply_jemalloc_thread(),
             _ => Ok(()),
         }
     }
 
-    /// Puts a changed option into effect whose values are all possible; [`Server::apply_all`] is next.
-    fn follow(&mut self, apply: Apply) {
+    /// Runs `apply` if it is a hook that cannot fail. The caller must call [`Server::apply_all`] afterward.
+    fn apply_infallible(&mut self, apply: ApplyHook) {
         match apply {
-            Apply::ProcTitle => self.set_process_title(),
-            Apply::Slowlog => self.stats.trim_logs(&self.config),
-            Apply::Maxmemory => {
+            ApplyHook::ProcTitle => self.set_process_title(),
+            ApplyHook::Slowlog => self.stats.trim_logs(&self.config),
+            ApplyHook::Maxmemory => {
                 self.keyspace.clear_eviction_pool();
-                self.upkeep.room.look_again();
+                self.memory.eviction.schedule_eviction();
             }
-            Apply::Scripts => self.runner.scripts.set_limit(self.config.lua_memory_limit as usize),
-            Apply::AofGc => self.disk(Persist::delete_history),
-            Apply::ReplBacklog if self.effects.backlog() > 0 => {
-                self.effects.keep_backlog(self.config.repl_backlog_size);
+            ApplyHook::Scripts => self.scripting.scripts.set_limit(self.config.lua_memory_limit as usize),
+            ApplyHook::AofGc => self.with_persistence(Persistence::delete_history),
+            ApplyHook::ReplBacklog if self.repl_stream.backlog_size() > 0 => {
+                self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
             }
-            Apply::CrashLog => self.apply_crash_log(),
-            Apply::Watchdog => self.apply_watchdog(),
-            Apply::Cluster => self.apply_cluster_options(),
+            ApplyHook::CrashLog => self.apply_crash_log(),
+            ApplyHook::Watchdog => self.apply_watchdog(),
+            ApplyHook::Cluster => self.apply_cluster_options(),
             _ => {}
         }
     }
 
-    /// Reads the certificates and keys that the options name now. Connections keep what they have.
+    /// Loads the configured certificates and keys. Established connections keep their old TLS context.
     pub fn load_tls(&mut self) -> Result<(), String> {
-        // What is written while they are read is new the next time.
-        let stamps = tls::stamps(&self.config);
-        self.host.tls = Context::load(&self.config)?;
-        self.host.tls_watch.used = stamps;
-        // Those of MIGRATE that are kept were begun with the old ones, or without any.
-        self.host.links = Default::default();
-        self.host.ask(NetOp::Secrecy);
+        // Record the file versions first, so that a change during loading triggers another reload.
+        let versions = tls::file_versions(&self.config);
+        self.env.tls = TlsContext::load(&self.config)?;
+        self.env.tls_watch.loaded = versions;
+        // Cached MIGRATE connections use the old certificates or no TLS.
+        self.env.migrate_conns = Default::default();
+        self.env.request(NetOp::ReloadClusterTls);
         Ok(())
     }
 
-    /// Reads certificates and keys anew. If that fails, those that were read before stay.
-    pub fn renew_certificates(&mut self) {
+    /// Reloads certificates and keys, and keeps the old ones on failure.
+    pub fn reload_certificates(&mut self) {
         match self.load_tls() {
-            Ok(()) if self.host.tls.is_none() => {}
-            Ok(()) => log::info!(target: "aikv", "Certificates and keys were read anew"),
+            Ok(()) if self.env.tls.is_none() => {}
+            Ok(()) => log::info!(target: "aikv", "Reloaded TLS certificates and keys"),
             Err(error) => {
-                log::error!(target: "aikv", "Certificates are not renewed, the old ones stay: {error}");
+                log::error!(target: "aikv", "Failed to reload TLS certificates, keeping the old ones: {error}");
             }
         }
     }
 
-    /// Renews them when their files have changed.
-    pub fn watch_certificates(&mut self) {
+    /// Reloads certificates and keys if their files have changed (`tls-auto-reload-interval`).
+    pub fn maybe_reload_certificates(&mut self) {
         let (period_ms, now_ms) = (self.config.tls_auto_reload_interval * 1000, self.time.now.mono_ms());
-        if self.host.tls.is_some() && self.host.tls_watch.finds_new(&self.config, period_ms, now_ms) {
-            self.renew_certificates();
+        if self.env.tls.is_some() && self.env.tls_watch.poll_changed(&self.config, period_ms, now_ms) {
+            self.reload_certificates();
         }
     }
 
-    /// Enters another data directory. That of engine `aidb` is locked and holds its log.
+    /// Changes the working directory to `dir`. This is rejected for the `aidb` engine, whose directory is
+    /// locked and contains the open AOF.
     fn apply_dir(&mut self) -> Result<(), String> {
-        let entered = std::env::current_dir().unwrap_or_default();
-        let same = std::fs::canonicalize(&self.config.dir).is_ok_and(|dir| dir == entered);
+        let current_dir = std::env::current_dir().unwrap_or_default();
+        let same = std::fs::canonicalize(&self.config.dir).is_ok_and(|dir| dir == current_dir);
         if self.config.storage_engine == Engine::Aidb && !same {
-            return Err("the data directory of engine aidb cannot be changed while it runs".to_owned());
+            return Err("the data directory of engine aidb cannot be changed at runtime".to_owned());
         }
-        process::chdir(&self.config.dir).map_err(|e| crate::util::text::plain_error(&e))
+        process::chdir(&self.config.dir).map_err(|e| crate::util::text::io_error_text(&e))
     }
 
-    /// Lets `net` listen on other addresses, if that can be.
+    /// Checks that the configured addresses can be bound and requests a rebind from the network layer.
+    /// Returns `failure` otherwise.
     fn apply_listeners(&mut self, failure: &str) -> Result<(), String> {
-        if let Err(error) = (self.host.listen_check)(&self.config, &self.host.process.addresses) {
+        if let Err(error) = (self.env.listen_check)(&self.config, &self.env.process.addresses) {
             log::warn!(target: "aikv", "Could not listen: {error}");
             return Err(failure.to_owned());
         }
-        self.host.ask(NetOp::Rebind);
+        self.env.request(NetOp::Rebind);
         Ok(())
     }
 
-    /// As many descriptors as clients may come, and some for the server itself.
+    /// Raises the open file limit to cover `maxclients` plus [`RESERVED_FILES`].
     fn apply_maxclients(&mut self) -> Result<(), String> {
         let wanted = u64::from(self.config.maxclients) + RESERVED_FILES;
         if process::raise_open_files(wanted) >= wanted {
@@ -342,13 +347,13 @@ impl Server {
     }
 }
 
-/// Redis' words, and what it tells in its log only.
+/// Formats the Redis error text, followed by the reason, which Redis only logs.
 fn tls_error(reason: String) -> String {
     format!("Unable to update TLS configuration: {reason}")
 }
 
-/// Descriptors kept free for files, listeners and the like.
+/// File descriptors reserved for data files, listeners and other internal use.
 pub const RESERVED_FILES: u64 = 32;
 
-/// Keeps the type in sight where only its parts are used.
-const _: fn(&Pending) -> Apply = |pending| pending.apply;
+/// Keeps the `PendingApply` import in use; the code above only accesses its fields.
+const _: fn(&PendingApply) -> ApplyHook = |pending| pending.apply;

@@ -1,32 +1,31 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
-use crate::command::args::{Cursor, int_in};
+use crate::command::args::{ArgCursor, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 use crate::command::{Outcome, error::wrong_arity};
 use crate::resp::Proto;
-use crate::server::{Run, ServerCtx};
-use crate::session::client::{Close, ReplyMode, Role};
+use crate::server::{ServerCtx, ServerHandler};
+use crate::session::client::{ClientRole, CloseMode, ReplyMode};
 use crate::session::gates;
 
 const CONNECTION: Flags =
     Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST).with(Flags::PAUSE_OK);
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "ping",
             arity: -1,
-            flags: Flags::FAST.with(Flags::PUBSUB_OK).with(Flags::ASKS_HEALTH),
+            flags: Flags::FAST.with(Flags::PUBSUB_OK).with(Flags::HEALTH_CHECK),
             acl: Acl::CONNECTION,
             group: "connection",
-            summary: "Answers PONG, or the message.",
+            summary: "Returns PONG, or the message if one is passed.",
             usage: "[message]",
             tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
             ..SPEC
         },
-        Run::Server(ping),
+        ServerHandler::Server(ping),
     ),
     (
         Spec {
@@ -35,11 +34,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST),
             acl: Acl::CONNECTION,
             group: "connection",
-            summary: "Answers the message.",
+            summary: "Returns the message.",
             usage: "message",
             ..SPEC
         },
-        Run::Server(echo),
+        ServerHandler::Server(echo),
     ),
     (
         Spec {
@@ -49,11 +48,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl::CONNECTION,
             group: "connection",
             since: "6.0.0",
-            summary: "Greets the server: protocol version, authentication and name in one request.",
+            summary: "Sets the protocol version, and optionally authenticates and names the connection.",
             usage: "[protover [AUTH username password] [SETNAME clientname]]",
             ..SPEC
         },
-        Run::Server(hello),
+        ServerHandler::Server(hello),
     ),
     (
         Spec {
@@ -62,12 +61,12 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: CONNECTION.with(Flags::NO_AUTH).with(Flags::ALLOW_BUSY).with(Flags::SENSITIVE),
             acl: Acl::CONNECTION,
             group: "connection",
-            summary: "Proves who the client is.",
+            summary: "Authenticates the connection.",
             complexity: "O(N) where N is the number of passwords defined for the user",
             usage: "[username] password",
             ..SPEC
         },
-        Run::Server(auth),
+        ServerHandler::Server(auth),
     ),
     (
         Spec {
@@ -76,11 +75,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST),
             acl: Acl::CONNECTION,
             group: "connection",
-            summary: "Chooses the database of the connection.",
+            summary: "Selects the database of the connection.",
             usage: "index",
             ..SPEC
         },
-        Run::Server(select),
+        ServerHandler::Server(select),
     ),
     (
         Spec {
@@ -94,10 +93,10 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl::CONNECTION,
             group: "connection",
             since: "6.2.0",
-            summary: "Makes the connection as if it were new.",
+            summary: "Resets the connection to its initial state.",
             ..SPEC
         },
-        Run::Server(reset),
+        ServerHandler::Server(reset),
     ),
     (
         Spec {
@@ -110,17 +109,17 @@ pub const COMMANDS: &[(Spec, Run)] = &[
                 .with(Flags::PUBSUB_OK),
             acl: Acl::CONNECTION,
             group: "connection",
-            summary: "Ends the connection after its replies are sent.",
+            summary: "Closes the connection after sending its pending replies.",
             deprecated: Some(Deprecated { since: "7.2.0", replaced_by: "just closing the connection" }),
             ..SPEC
         },
-        Run::Server(quit),
+        ServerHandler::Server(quit),
     ),
 ];
 
 fn ping(ctx: &mut ServerCtx<'_>) -> CmdResult {
     match ctx.args.len() {
-        // Among messages the reply must look like one.
+        // A subscribed RESP2 client expects every reply in the format of a message.
         argc @ 1..=2 if ctx.client.subscriptions.is_some() && ctx.client.reply.proto == Proto::Resp2 => {
             ctx.client.reply.push(2);
             ctx.client.reply.bulk(b"pong");
@@ -138,16 +137,16 @@ fn echo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// What HELLO asks for.
-struct Hello<'a> {
+/// The parsed arguments of HELLO.
+struct HelloArgs<'a> {
     proto: Option<Proto>,
     auth: Option<(&'a [u8], &'a [u8])>,
     name: Option<&'a [u8]>,
 }
 
-fn parse_hello<'a>(ctx: &ServerCtx<'a>) -> Result<Hello<'a>, CmdError> {
-    let mut hello = Hello { proto: None, auth: None, name: None };
-    let mut cursor = Cursor::new(ctx.args, 1);
+fn parse_hello<'a>(ctx: &ServerCtx<'a>) -> Result<HelloArgs<'a>, CmdError> {
+    let mut hello = HelloArgs { proto: None, auth: None, name: None };
+    let mut cursor = ArgCursor::new(ctx.args, 1);
     if let Some(version) = cursor.peek() {
         let version = crate::util::num::parse_i64(version)
             .ok_or(CmdError::new("ERR Protocol version is not an integer or out of range"))?;
@@ -158,16 +157,16 @@ fn parse_hello<'a>(ctx: &ServerCtx<'a>) -> Result<Hello<'a>, CmdError> {
         });
         cursor.take()?;
     }
-    while let Some(word) = cursor.peek() {
-        if cursor.left() >= 3 && cursor.word("auth") {
+    while let Some(option) = cursor.peek() {
+        if cursor.remaining() >= 3 && cursor.take_keyword("auth") {
             hello.auth = Some((cursor.take()?, cursor.take()?));
-        } else if cursor.left() >= 2 && cursor.word("setname") {
+        } else if cursor.remaining() >= 2 && cursor.take_keyword("setname") {
             let name = cursor.take()?;
             check_name(name)?;
             hello.name = Some(name);
         } else {
             let mut text = b"ERR Syntax error in HELLO option '".to_vec();
-            text.extend_from_slice(word);
+            text.extend_from_slice(option);
             text.push(b'\'');
             return Err(CmdError::text(text));
         }
@@ -175,7 +174,7 @@ fn parse_hello<'a>(ctx: &ServerCtx<'a>) -> Result<Hello<'a>, CmdError> {
     Ok(hello)
 }
 
-/// Refuses names that would break the lines of CLIENT LIST.
+/// Rejects names that would break the format of CLIENT LIST.
 pub(super) fn check_name(name: &[u8]) -> Result<(), CmdError> {
     if name.iter().all(|b| (b'!'..=b'~').contains(b)) {
         return Ok(());
@@ -204,7 +203,7 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("server");
     reply.bulk_str("redis");
     reply.bulk_str("version");
-    reply.bulk_str(ctx.server.config.told_version());
+    reply.bulk_str(ctx.server.config.announced_version());
     reply.bulk_str("proto");
     reply.int(reply.proto.number() as i64);
     reply.bulk_str("id");
@@ -212,7 +211,7 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("mode");
     reply.bulk_str(ctx.server.mode());
     reply.bulk_str("role");
-    reply.bulk_str(if ctx.server.life.follows() { "replica" } else { "master" });
+    reply.bulk_str(if ctx.server.lifecycle.is_replica() { "replica" } else { "master" });
     reply.bulk_str("modules");
     super::module::reply_modules(reply);
     if !zone.is_empty() {
@@ -222,14 +221,13 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// HELLO before authentication.
 const HELLO_NO_AUTH: CmdError = CmdError::new(
     "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH \
      <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the \
      same time",
 );
 
-/// AUTH with a password only where none is set.
+/// The reply to AUTH with only a password if the default user has none.
 const AUTH_WITHOUT_PASSWORD: CmdError = CmdError::new(
     "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
      configuration is correct?",
@@ -249,7 +247,7 @@ fn auth(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn select(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let databases = ctx.server.keyspace.databases() as i64;
-    if ctx.server.seat.is_some() && ctx.args.get(1) != b"0" {
+    if ctx.server.cluster.is_some() && ctx.args.get(1) != b"0" {
         return Err(CmdError::new("ERR SELECT is not allowed in cluster mode"));
     }
     let db = int_in(ctx.args.get(1), 0, databases - 1, error::DB_OUT_OF_RANGE)?;
@@ -260,26 +258,26 @@ fn select(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, client) = (&mut *ctx.server, &mut *ctx.client);
-    if matches!(client.role, Role::Replica | Role::Primary) {
+    if matches!(client.role, ClientRole::Replica | ClientRole::Primary) {
         return Err(CmdError::new("ERR can only reset normal client connections"));
     }
     client.end_multi();
     client.fieldsets = None;
-    client.imports = false;
-    client.set_gate(gates::REDIRECT, false);
-    server.waits.unwatch(client.id);
+    client.is_import_source = false;
+    client.set_check(gates::REDIRECT, false);
+    server.blocked.unwatch(client.id);
     server.end_monitoring(client);
     server.end_subscriptions(client);
     server.end_tracking(client);
-    server.listen();
+    server.refresh_change_observers();
     client.db = 0;
     client.name.clear();
     client.no_evict = false;
     client.no_touch = false;
-    server.keyspace.touching = true;
-    client.reads_replicas = false;
+    server.keyspace.touch_on_access = true;
+    client.readonly = false;
     client.reply_mode = ReplyMode::On;
-    server.be_default_user(client);
+    server.set_default_user(client);
     client.reply.proto = Proto::Resp2;
     client.reply.simple("RESET");
     Ok(Outcome::Done)
@@ -287,6 +285,6 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn quit(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.client.reply.ok();
-    ctx.client.close = Some(Close::AfterReply);
+    ctx.client.close = Some(CloseMode::AfterReply);
     Ok(Outcome::Done)
 }

@@ -1,37 +1,37 @@
-//! DEBUG's subcommands on files: RELOAD, and faults of the disk.
+//! The persistence subcommands of `DEBUG`: `RELOAD` and `DISK-FAULT`.
 
-use super::debug::DATA_OF_SHARD;
-use crate::command::args::{self, Cursor, is};
+use super::debug::NO_RELOAD_IN_CLUSTER;
+use crate::command::args::{self, ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::{Outcome, Propagate};
 use crate::keyspace::Db;
-use crate::persist::Persist;
-use crate::persist::load::Duplicates;
+use crate::persist::Persistence;
+use crate::persist::load::DuplicateKeyPolicy;
 use crate::server::ServerCtx;
 use crate::server::gate::LOADING;
-use crate::sys::file::{Fault, Operation};
+use crate::sys::file::{DiskFault, FileOperation};
 
-const NOT_SAVED: CmdError = CmdError::new("ERR Error trying to save the RDB dump, check server logs");
-const NOT_LOADED: CmdError = CmdError::new("ERR Error trying to load the RDB dump, check server logs");
+const SAVE_FAILED: CmdError = CmdError::new("ERR Error trying to save the RDB dump, check server logs");
+const LOAD_FAILED: CmdError = CmdError::new("ERR Error trying to load the RDB dump, check server logs");
 
-/// RELOAD [MERGE] [NOFLUSH] [NOSAVE]: saves, empties, loads.
+/// `DEBUG RELOAD [MERGE] [NOFLUSH] [NOSAVE]`: saves the RDB file, empties the dataset and loads the file.
 pub(super) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let (mut duplicates, mut flush, mut save) = (Duplicates::Refuse, true, true);
-    let mut cursor = Cursor::new(ctx.args, 2);
+    let (mut duplicates, mut flush, mut save) = (DuplicateKeyPolicy::Reject, true, true);
+    let mut cursor = ArgCursor::new(ctx.args, 2);
     while !cursor.is_done() {
-        if cursor.word("merge") {
-            duplicates = Duplicates::Replace;
-        } else if cursor.word("noflush") {
+        if cursor.take_keyword("merge") {
+            duplicates = DuplicateKeyPolicy::Replace;
+        } else if cursor.take_keyword("noflush") {
             flush = false;
-        } else if cursor.word("nosave") {
+        } else if cursor.take_keyword("nosave") {
             save = false;
         } else {
             let text = "ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.";
             return Err(CmdError::new(text));
         }
     }
-    if !save && ctx.server.seat.is_some() {
-        return Err(DATA_OF_SHARD);
+    if !save && ctx.server.cluster.is_some() {
+        return Err(NO_RELOAD_IN_CLUSTER);
     }
     if ctx.server.is_loading() {
         return Err(LOADING);
@@ -39,53 +39,55 @@ pub(super) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.propagate = Propagate::Never;
     let server = &mut *ctx.server;
     if save {
-        server.disk(Persist::save_now).map_err(|_| NOT_SAVED)?;
+        server.with_persistence(Persistence::save_blocking).map_err(|_| SAVE_FAILED)?;
     }
     if flush {
-        server.persist.snapshots.note_reload();
+        server.persistence.rdb.mark_reloading();
         let flushed = server.keyspace.flush(None);
         let weight = flushed.iter().map(Db::len).sum();
         server.keyspace.drop_later(Box::new(flushed), weight);
-        drop(server.runner.scripts.functions.flush());
+        drop(server.scripting.scripts.functions.flush());
     }
-    if let Err(error) = server.disk(|persist, world| persist.load_now(world, duplicates)) {
+    if let Err(error) =
+        server.with_persistence(|persist, persist_ctx| persist.load_rdb_blocking(persist_ctx, duplicates))
+    {
         log::error!(target: "aikv", "DEBUG RELOAD: {error}");
-        return Err(NOT_LOADED);
+        return Err(LOAD_FAILED);
     }
     log::warn!(target: "aikv", "DB reloaded by DEBUG RELOAD");
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-/// Errors by the names that people know.
+/// The error names that `DISK-FAULT` accepts, with their `errno` values.
 const ERRORS: &[(&str, i32)] =
     &[("short", 0), ("enospc", libc::ENOSPC), ("eio", libc::EIO), ("eacces", libc::EACCES)];
-const OPERATIONS: &[(&str, Operation)] = &[
-    ("write", Operation::Write),
-    ("sync", Operation::Sync),
-    ("rename", Operation::Rename),
-    ("create", Operation::Create),
-    ("truncate", Operation::Truncate),
+const OPERATIONS: &[(&str, FileOperation)] = &[
+    ("write", FileOperation::Write),
+    ("sync", FileOperation::Sync),
+    ("rename", FileOperation::Rename),
+    ("create", FileOperation::Create),
+    ("truncate", FileOperation::Truncate),
 ];
 
-/// DISK-FAULT none | operation error [bytes]: lets the disk fail.
+/// `DEBUG DISK-FAULT <none | operation error [bytes]>`: injects an I/O error into file operations, for tests.
 pub(super) fn disk_fault(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let mut cursor = Cursor::new(ctx.args, 2);
-    let fault = match cursor.word("none") {
+    let mut cursor = ArgCursor::new(ctx.args, 2);
+    let fault = match cursor.take_keyword("none") {
         true => None,
         false => {
             let (operation, errno) = (cursor.take()?, cursor.take()?);
-            let operation = OPERATIONS.iter().find(|(name, _)| is(operation, name));
-            let errno = ERRORS.iter().find(|(name, _)| is(errno, name));
+            let operation = OPERATIONS.iter().find(|(name, _)| is_keyword(operation, name));
+            let errno = ERRORS.iter().find(|(name, _)| is_keyword(errno, name));
             let after = if cursor.is_done() { 0 } else { args::int(cursor.take()?)?.max(0) as u64 };
             let ((_, operation), (_, errno)) = operation.zip(errno).ok_or(error::SYNTAX)?;
-            Some(Fault { operation: *operation, errno: *errno, after })
+            Some(DiskFault { operation: *operation, errno: *errno, after_bytes: after })
         }
     };
     if !cursor.is_done() {
         return Err(error::SYNTAX);
     }
-    Fault::inject(fault);
+    DiskFault::inject(fault);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

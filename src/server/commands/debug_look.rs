@@ -1,35 +1,36 @@
-//! The subcommands of DEBUG that look at data and figures, and POPULATE. Looking leaves no trace, and sees
-//! keys whose time is over as long as they are there.
+//! The DEBUG subcommands that inspect data, and DEBUG POPULATE. Inspection does not update access times or
+//! statistics, and it sees expired keys that have not been deleted yet.
 
-use crate::collections::dict::{DictStats, Ref};
+use crate::collections::dict::{DictRef, DictStats};
 use crate::collections::entry::Payload;
-use crate::collections::quicklist::Node;
+use crate::collections::quicklist::QuicklistNode;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::{Outcome, args};
 use crate::config::Config;
-use crate::keyspace::{Key, Keyspace, Ttl};
+use crate::keyspace::{HashedKey, Keyspace, TtlUpdate};
 use crate::resp::{Proto, Reply};
 use crate::server::ServerCtx;
 use crate::sys::alloc;
 use crate::util::crc::hex;
 use crate::util::glob::{self, Case};
-use crate::value::digest::{self, Digest, Mix};
+use crate::value::digest::{self, Digest, DigestBuilder};
 use crate::value::{
-    Digits, Entry, Kind, Object, Value, custom, encoding, hash, kind, list, set, stream, string, zset,
+    DigitBuffer, Entry, ListpackValue, Object, ValueType, custom, encoding, entry_type, hash, list, set,
+    stream, string, zset,
 };
 use std::ffi::CString;
 
-/// Argument `i`'s entry, even if its time is over.
-fn find<'a>(ctx: &'a ServerCtx<'_>, i: usize) -> Option<Ref<'a, Entry>> {
-    let key = Key::new(ctx.args.get(i));
+/// Looks up the key in argument `i`, even if it has expired.
+fn find<'a>(ctx: &'a ServerCtx<'_>, i: usize) -> Option<DictRef<'a, Entry>> {
+    let key = HashedKey::new(ctx.args.get(i));
     ctx.server.keyspace.db(ctx.client.db).get(key)
 }
 
 pub(super) fn object(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let entry = find(ctx, 2).ok_or(error::NO_SUCH_KEY)?;
     let access = &ctx.server.keyspace.access;
-    // A use counter is no time: then the entry counts as just used.
-    let idle = if access.policy == crate::keyspace::access::Policy::Lru {
+    // An LFU counter holds no access time, so report an idle time of 0.
+    let idle = if access.policy == crate::keyspace::access::AccessPolicy::Lru {
         access.idle_seconds(entry.clock())
     } else {
         0
@@ -40,62 +41,63 @@ pub(super) fn object(ctx: &mut ServerCtx<'_>) -> CmdResult {
         encoding(&entry),
         serialized_len(&entry),
         entry.clock(),
-        list_figures(&entry, &ctx.server.config),
+        quicklist_fields(&entry, &ctx.server.config),
     );
     ctx.client.reply.simple(&text);
     Ok(Outcome::Done)
 }
 
-/// Bytes that the value takes in a snapshot, uncompressed and without its type.
+/// Returns the value's uncompressed size in an RDB file, excluding the type byte.
 fn serialized_len(entry: &Entry) -> usize {
-    let value_len = |value: Value<'_>| string_len(value.bytes(&mut Digits::default()));
-    match kind(entry) {
-        Kind::String => string_len(string::bytes(entry, &mut string::Digits::default())),
-        Kind::List => match list::view(entry) {
-            list::View::Listpack(bytes) => 2 + string_len(bytes),
-            list::View::Quicklist(list) => {
+    let value_len = |value: ListpackValue<'_>| string_len(value.bytes(&mut DigitBuffer::default()));
+    match entry_type(entry) {
+        ValueType::String => string_len(string::bytes(entry, &mut string::Digits::default())),
+        ValueType::List => match list::view(entry) {
+            list::ListView::Listpack(bytes) => 2 + string_len(bytes),
+            list::ListView::Quicklist(list) => {
                 let nodes = list.nodes().map(|node| 1 + length_len(raw_len(node)) + raw_len(node));
                 length_len(list.node_count()) + nodes.sum::<usize>()
             }
         },
-        Kind::Set => match set::view(entry) {
-            set::View::Intset(bytes) | set::View::Listpack(bytes) => string_len(bytes),
-            set::View::Table(table) => {
+        ValueType::Set => match set::view(entry) {
+            set::SetView::Intset(bytes) | set::SetView::Listpack(bytes) => string_len(bytes),
+            set::SetView::Table(table) => {
                 length_len(table.len()) + table.iter().map(|m| string_len(m.bytes())).sum::<usize>()
             }
         },
-        Kind::Zset => match zset::view(entry) {
-            zset::View::Listpack(bytes) => string_len(bytes),
-            zset::View::Skiplist(set) => {
+        ValueType::Zset => match zset::view(entry) {
+            zset::ZsetView::Listpack(bytes) => string_len(bytes),
+            zset::ZsetView::Skiplist(set) => {
                 let members = set.members().iter().map(|m| string_len(m.bytes()) + size_of::<f64>());
                 length_len(set.len()) + members.sum::<usize>()
             }
         },
-        Kind::Hash => {
+        ValueType::Hash => {
             let hash = hash::view(entry, i64::MIN);
             match hash.repr() {
-                hash::Repr::Listpack(bytes) => string_len(bytes),
-                hash::Repr::Shaped(shaped) => string_len(&shaped.to_listpack()),
-                hash::Repr::ListpackEx(bytes) => size_of::<i64>() + string_len(bytes),
-                hash::Repr::Table(_) => {
+                hash::HashRepr::Listpack(bytes) => string_len(bytes),
+                hash::HashRepr::Shaped(shaped) => string_len(&shaped.to_listpack()),
+                hash::HashRepr::ListpackEx(bytes) => size_of::<i64>() + string_len(bytes),
+                hash::HashRepr::Table(_) => {
                     let fields = hash.iter().map(|item| value_len(item.field) + value_len(item.value));
                     length_len(hash.len()) + fields.sum::<usize>()
                 }
             }
         }
-        // The ID of a node takes 17 bytes, its length two.
-        Kind::Stream => stream::view(entry).nodes().map(|(_, node)| node.len() + 19).sum(),
-        _ => custom::of(entry).map_or(0, |value| value.command(b"").iter().map(Vec::len).sum()),
+        // Each node adds 17 bytes for its ID and 2 for its length.
+        ValueType::Stream => stream::view(entry).nodes().map(|(_, node)| node.len() + 19).sum(),
+        _ => custom::module_value(entry)
+            .map_or(0, |value| value.rewrite_command(b"").iter().map(Vec::len).sum()),
     }
 }
 
-/// Bytes of a node of a long list before compression.
-fn raw_len(node: &Node) -> usize {
+/// Returns the uncompressed size of a quicklist node.
+fn raw_len(node: &QuicklistNode) -> usize {
     node.lzf().map_or_else(|| node.contents(&mut Vec::new()).len(), |(_, len)| len)
 }
 
-/// What OBJECT adds about a long list.
-fn list_figures(entry: &Entry, config: &Config) -> String {
+/// Returns the `ql_*` fields of DEBUG OBJECT, or an empty string if the value is not a quicklist.
+fn quicklist_fields(entry: &Entry, config: &Config) -> String {
     let Payload::Object(Object::List(list)) = entry.payload() else { return String::new() };
     format!(
         " ql_nodes:{} ql_avg_node:{:.2} ql_listpack_max:{} ql_compressed:{} ql_uncompressed_size:{}",
@@ -107,9 +109,9 @@ fn list_figures(entry: &Entry, config: &Config) -> String {
     )
 }
 
-/// Bytes of a string in a snapshot.
+/// Returns the RDB-encoded size of a string.
 fn string_len(bytes: &[u8]) -> usize {
-    match string::int_of(bytes) {
+    match string::parse_canonical_int(bytes) {
         Some(-0x80..=0x7f) => 2,
         Some(-0x8000..=0x7fff) => 3,
         Some(-0x8000_0000..=0x7fff_ffff) => 5,
@@ -117,7 +119,7 @@ fn string_len(bytes: &[u8]) -> usize {
     }
 }
 
-/// Bytes of a length in a snapshot.
+/// Returns the RDB-encoded size of a length.
 fn length_len(len: usize) -> usize {
     match len {
         0..=0x3f => 1,
@@ -127,12 +129,11 @@ fn length_len(len: usize) -> usize {
     }
 }
 
-/// SDSLEN of a value that is no string.
 const NOT_A_STRING: CmdError = CmdError::new("ERR Not an sds encoded string.");
 
 pub(super) fn sdslen(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let entry = find(ctx, 2).ok_or(error::NO_SUCH_KEY)?;
-    if kind(&entry) != Kind::String || encoding(&entry) == "int" {
+    if entry_type(&entry) != ValueType::String || encoding(&entry) == "int" {
         return Err(NOT_A_STRING);
     }
     let (key, value, bytes) = (entry.key().len(), string::len(&entry), entry.allocated_bytes());
@@ -145,7 +146,7 @@ pub(super) fn sdslen(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub(super) fn digest(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let ks = &ctx.server.keyspace;
-    let mut all = Mix::default();
+    let mut all = DigestBuilder::default();
     for db in (0..ks.databases()).filter(|db| !ks.db(*db).is_empty()) {
         digest::add_database(&mut all, db, ks.db(db).iter());
     }
@@ -155,27 +156,25 @@ pub(super) fn digest(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub(super) fn digest_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let digests: Vec<Digest> = (2..ctx.args.len())
-        .map(|i| find(ctx, i).map_or(Digest::default(), |entry| digest::of_value(&entry)))
+        .map(|i| find(ctx, i).map_or(Digest::default(), |entry| digest::value_digest(&entry)))
         .collect();
     ctx.client.reply.array(digests.len());
     digests.iter().for_each(|digest| ctx.client.reply.simple(&hex(digest)));
     Ok(Outcome::Done)
 }
 
-/// A type that PROTOCOL does not know.
 const WRONG_TYPE_NAME: CmdError = CmdError::new(
     "ERR Wrong protocol type name. Please use one of the following: \
      string|integer|double|bignum|null|array|set|map|attrib|push|verbatim|true|false",
 );
-/// PROTOCOL push needs RESP3.
 const NO_PUSH: CmdError = CmdError::new("ERR RESP2 is not supported by this command");
 
-/// The double that clients' tests expect: not meant as a circle's constant.
+/// The value that client test suites expect. Written as a division so that it is not mistaken for pi.
 const SAMPLE_DOUBLE: f64 = 3141.0 / 1000.0;
-/// The name of a type of reply, and what writes a sample.
+/// The name of a reply type and a function that writes a sample of it.
 type Sample = (&'static str, fn(&mut Reply));
 
-/// A sample of each type of reply, as clients' tests expect it.
+/// The replies of DEBUG PROTOCOL, exactly as client test suites expect them.
 const SAMPLES: &[Sample] = &[
     ("string", |reply| reply.bulk_str("Hello World")),
     ("integer", |reply| reply.int(12345)),
@@ -219,9 +218,10 @@ const SAMPLES: &[Sample] = &[
 ];
 
 pub(super) fn protocol(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let wanted = ctx.args.get(2);
+    let type_name = ctx.args.get(2);
     let reply = &mut ctx.client.reply;
-    let (name, write) = SAMPLES.iter().find(|(name, _)| args::is(wanted, name)).ok_or(WRONG_TYPE_NAME)?;
+    let (name, write) =
+        SAMPLES.iter().find(|(name, _)| args::is_keyword(type_name, name)).ok_or(WRONG_TYPE_NAME)?;
     if *name == "push" && reply.proto == Proto::Resp2 {
         return Err(NO_PUSH);
     }
@@ -229,11 +229,10 @@ pub(super) fn protocol(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// HTSTATS of a database that does not exist.
 const NO_SUCH_DB: CmdError = CmdError::new("ERR Out of range database");
 
-/// The figures of a table, in words that scripts know from Redis.
-fn table_figures(title: &str, stats: &DictStats) -> String {
+/// Formats hash table statistics, using Redis' labels where scripts rely on them.
+fn format_table_stats(title: &str, stats: &DictStats) -> String {
     format!(
         "[Dictionary HT]\nHash table 0 stats ({title}):\n table size: {}\n number of elements: {}\n \
          segments: {}\n directory depth: {}\n longest segment: {}\n displaced elements: {}\n \
@@ -255,7 +254,7 @@ pub(super) fn htstats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let db = ks.db(db);
     let text = format!(
         "{} bytes: {}\n[Expires HT]\n number of elements: {}\n",
-        table_figures("main hash table", &db.stats()),
+        format_table_stats("main hash table", &db.stats()),
         db.overhead_bytes(),
         db.volatile(),
     );
@@ -263,7 +262,6 @@ pub(super) fn htstats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// HTSTATS-KEY of a value without a table.
 const NO_TABLE: CmdError =
     CmdError::new("ERR The value stored at the specified key is not represented using an hash table");
 
@@ -272,60 +270,58 @@ pub(super) fn htstats_key(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let stats = match entry.payload() {
         Payload::Object(Object::Set(table)) => table.stats(),
         Payload::Object(Object::Zset(set)) => set.members().stats(),
-        Payload::Object(Object::Hash(hash::Large::Table(table))) => table.fields().stats(),
+        Payload::Object(Object::Hash(hash::HashObject::Table(table))) => table.fields().stats(),
         _ => return Err(NO_TABLE),
     };
-    let text = table_figures("main hash table", &stats);
+    let text = format_table_stats("main hash table", &stats);
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
 
-/// LISTPACK of a value that is none.
 const NO_LISTPACK: CmdError = CmdError::new("ERR Not a listpack encoded object.");
 
-/// Writes the elements of a packed value to the log.
+/// Writes the elements of a listpack to the server log.
 pub(super) fn listpack(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let entry = find(ctx, 2).ok_or(error::NO_SUCH_KEY)?;
     let listpack;
-    let bytes = match kind(&entry) {
-        Kind::List => match list::view(&entry) {
-            list::View::Listpack(bytes) => bytes,
-            list::View::Quicklist(_) => return Err(NO_LISTPACK),
+    let bytes = match entry_type(&entry) {
+        ValueType::List => match list::view(&entry) {
+            list::ListView::Listpack(bytes) => bytes,
+            list::ListView::Quicklist(_) => return Err(NO_LISTPACK),
         },
-        Kind::Set => match set::view(&entry) {
-            set::View::Listpack(bytes) => bytes,
-            set::View::Intset(_) | set::View::Table(_) => return Err(NO_LISTPACK),
+        ValueType::Set => match set::view(&entry) {
+            set::SetView::Listpack(bytes) => bytes,
+            set::SetView::Intset(_) | set::SetView::Table(_) => return Err(NO_LISTPACK),
         },
-        Kind::Zset => match zset::view(&entry) {
-            zset::View::Listpack(bytes) => bytes,
-            zset::View::Skiplist(_) => return Err(NO_LISTPACK),
+        ValueType::Zset => match zset::view(&entry) {
+            zset::ZsetView::Listpack(bytes) => bytes,
+            zset::ZsetView::Skiplist(_) => return Err(NO_LISTPACK),
         },
-        Kind::Hash => match hash::view(&entry, i64::MIN).repr() {
-            hash::Repr::Listpack(bytes) | hash::Repr::ListpackEx(bytes) => bytes,
-            hash::Repr::Shaped(shaped) => {
+        ValueType::Hash => match hash::view(&entry, i64::MIN).repr() {
+            hash::HashRepr::Listpack(bytes) | hash::HashRepr::ListpackEx(bytes) => bytes,
+            hash::HashRepr::Shaped(shaped) => {
                 listpack = shaped.to_listpack();
                 &listpack
             }
-            hash::Repr::Table(_) => return Err(NO_LISTPACK),
+            hash::HashRepr::Table(_) => return Err(NO_LISTPACK),
         },
         _ => return Err(NO_LISTPACK),
     };
     log::info!(target: "aikv", "DEBUG LISTPACK: {} bytes", bytes.len());
     for value in crate::collections::listpack::iter(bytes) {
-        log::info!(target: "aikv", "DEBUG LISTPACK: {}", value.bytes(&mut Digits::default()).escape_ascii());
+        log::info!(target: "aikv", "DEBUG LISTPACK: {}", value.bytes(&mut DigitBuffer::default()).escape_ascii());
     }
     ctx.client.reply.simple("Listpack structure printed to the log");
     Ok(Outcome::Done)
 }
 
-/// QUICKLIST of a value that is none.
 const NO_QUICKLIST: CmdError = CmdError::new("ERR Not a quicklist encoded object.");
 
-/// Writes the nodes of a long list to the log, and their elements if that is asked for.
+/// Writes the nodes of a quicklist, and optionally their elements, to the server log.
 pub(super) fn quicklist(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let entry = find(ctx, 2).ok_or(error::NO_SUCH_KEY)?;
     let Payload::Object(Object::List(quicklist)) = entry.payload() else { return Err(NO_QUICKLIST) };
-    let with_elements = ctx.args.try_get(3).is_some_and(|word| word != b"0");
+    let with_elements = ctx.args.try_get(3).is_some_and(|arg| arg != b"0");
     let mut scratch = Vec::new();
     for (i, node) in quicklist.nodes().enumerate() {
         let form = if node.is_plain() { "plain" } else { "packed" };
@@ -334,7 +330,7 @@ pub(super) fn quicklist(ctx: &mut ServerCtx<'_>) -> CmdResult {
         log::info!(target: "aikv", "DEBUG QUICKLIST: node {i} {form}: {len} elements, {bytes} bytes{packed}");
         if with_elements && !node.is_plain() {
             for value in crate::collections::listpack::iter(node.contents(&mut scratch)) {
-                let shown = value.bytes(&mut Digits::default()).escape_ascii().to_string();
+                let shown = value.bytes(&mut DigitBuffer::default()).escape_ascii().to_string();
                 log::info!(target: "aikv", "DEBUG QUICKLIST: {shown}");
             }
         }
@@ -352,7 +348,7 @@ pub(super) fn client_eviction(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The allocator knows no such name, or not with this kind of value.
+/// The jemalloc control does not exist or has another type.
 const NO_CONTROL: CmdError = CmdError::new("ERR No such file or directory");
 
 fn control_name(bytes: &[u8]) -> Result<CString, CmdError> {
@@ -384,9 +380,8 @@ pub(super) fn string_match(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(super) fn string_match_test(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    /// Patterns to try.
     const TRIES: usize = 100_000;
-    /// Their lengths are below this power of two.
+    /// Mask for the random length of patterns and texts.
     const LEN_MASK: u64 = 31;
     let rng = &mut ctx.server.keyspace.rng;
     let mut random = || {
@@ -412,8 +407,8 @@ pub(super) fn struct_size(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Creates the strings `prefix:0` and so on that are not there yet, of `size` bytes (zero bytes follow the
-/// text) or as long as their text is.
+/// Creates the missing keys among `prefix:0` to `prefix:<count - 1>`. If `size` is set, each value is
+/// truncated or zero-padded to that length.
 pub(super) fn populate(ks: &mut Keyspace, db: usize, prefix: &[u8], count: usize, size: Option<usize>) {
     let mut name = prefix.to_vec();
     name.push(b':');
@@ -421,13 +416,13 @@ pub(super) fn populate(ks: &mut Keyspace, db: usize, prefix: &[u8], count: usize
     for n in 0..count {
         name.truncate(prefix_len);
         crate::util::num::push_u64(&mut name, n as u64);
-        let key = Key::new(&name);
+        let key = HashedKey::new(&name);
         if ks.exists(db, key) {
             continue;
         }
         let mut value = format!("value:{n}").into_bytes();
         value.resize(size.unwrap_or(value.len()), 0);
-        ks.set(db, key, Kind::String, string::payload(&value, None), Ttl::Clear);
-        ks.modified(db, key.bytes);
+        ks.set(db, key, ValueType::String, string::payload(&value, None), TtlUpdate::Clear);
+        ks.record_silent_write(db, key.bytes);
     }
 }

@@ -1,42 +1,41 @@
-//! HIMPORT: a client names the fields of its hashes once and then sends values only. What it has named lies
-//! with the client; nobody else sees it. The hashes are like any others.
+//! HIMPORT: a client declares a list of hash fields once and then sends only values. Field sets are private
+//! to the connection. The resulting hashes are ordinary hashes.
 
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::hash::set_fields;
 use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
-use crate::command::{Ctx, Hashed, Outcome, Propagate};
-use crate::keyspace::{Free, Key};
+use crate::command::{Ctx, KeyHashHint, Outcome, Propagate};
+use crate::keyspace::{DeleteReason, HashedKey};
 use crate::resp::OwnedArgs;
-use crate::server::{Run, ServerCtx};
-use crate::session::fieldsets::Duplicate;
-use crate::value::{Kind, kind};
+use crate::server::{ServerCtx, ServerHandler};
+use crate::session::fieldsets::DuplicateField;
+use crate::value::{ValueType, entry_type};
 
 const HIMPORT: Spec = Spec { group: "hash", acl: Acl::HASH, since: "8.10.0", ..SPEC };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "himport",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "Makes hashes whose fields are named beforehand.",
+            summary: "A container for commands that create hashes from prepared field sets.",
             complexity: "Depends on subcommand.",
             ..HIMPORT
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
             name: "himport|prepare",
             arity: -4,
             flags: Flags::DENYOOM,
-            summary: "Names the fields of hashes that this connection will make.",
+            summary: "Prepares a named field set for this connection.",
             complexity: "O(N log N) for N fields.",
             usage: "fieldset-name field [field ...]",
             ..HIMPORT
         },
-        Run::Server(prepare),
+        ServerHandler::Server(prepare),
     ),
     (
         Spec {
@@ -44,22 +43,22 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: -5,
             flags: Flags::WRITE.with(Flags::DENYOOM),
             keys: &[key(2, access::OW | access::UPDATE)],
-            summary: "Makes a hash of values for the fields that were named, in place of an older one.",
+            summary: "Creates or replaces a hash from a prepared field set and its values.",
             complexity: "O(N) for N fields.",
             usage: "key fieldset-name value [value ...]",
             ..HIMPORT
         },
-        Run::Server(set),
+        ServerHandler::Server(set),
     ),
     (
         Spec {
             name: "himport|discard",
             arity: 3,
-            summary: "Forgets the fields that were named under a name.",
+            summary: "Discards a prepared field set.",
             usage: "fieldset-name",
             ..HIMPORT
         },
-        Run::Server(|ctx| {
+        ServerHandler::Server(|ctx| {
             let found = ctx.client.fieldsets.as_mut().is_some_and(|sets| sets.remove(ctx.args.get(2)));
             ctx.client.reply.int(i64::from(found));
             Ok(Outcome::Done)
@@ -69,11 +68,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
         Spec {
             name: "himport|discardall",
             arity: 2,
-            summary: "Forgets all fields that were named.",
-            complexity: "O(N) for N names.",
+            summary: "Discards all prepared field sets.",
+            complexity: "O(N) for N field sets.",
             ..HIMPORT
         },
-        Run::Server(|ctx| {
+        ServerHandler::Server(|ctx| {
             let sets = ctx.client.fieldsets.take();
             ctx.client.reply.len_int(sets.map_or(0, |sets| sets.len()));
             Ok(Outcome::Done)
@@ -88,15 +87,15 @@ const MISMATCH: CmdError = CmdError::new("ERR value count does not match fieldse
 fn prepare(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (name, fields) = (ctx.args.get(2), ctx.args.skip(3).iter().collect::<Vec<_>>());
     let sets = ctx.client.fieldsets.get_or_insert_default();
-    sets.add(name, &fields).map_err(|Duplicate| DUPLICATE)?;
+    sets.add(name, &fields).map_err(|DuplicateField| DUPLICATE)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, client, args) = (&mut *ctx.server, &mut *ctx.client, ctx.args);
-    let (db, key) = (client.db, Key::new(args.get(2)));
-    if server.keyspace.write(db, key).is_some_and(|entry| kind(&entry) != Kind::Hash) {
+    let (db, key) = (client.db, HashedKey::new(args.get(2)));
+    if server.keyspace.write(db, key).is_some_and(|entry| entry_type(&entry) != ValueType::Hash) {
         return Err(error::WRONG_TYPE);
     }
     let sets = client.fieldsets.as_ref();
@@ -109,10 +108,10 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         hset.push(field);
         hset.push_from(&args, 4 + i);
     }
-    let replaced = server.keyspace.remove(db, key, Free::Server);
+    let replaced = server.keyspace.remove(db, key, DeleteReason::Server);
     let (keyspace, reply) = (&mut server.keyspace, &mut client.reply);
-    let hashed = Hashed::default();
-    set_fields(&mut Ctx::new(keyspace, db, hset.as_args(), reply, &server.config, "hset", hashed))?;
+    let hash_hint = KeyHashHint::default();
+    set_fields(&mut Ctx::new(keyspace, db, hset.as_args(), reply, &server.config, "hset", hash_hint))?;
     let removal = replaced.then(|| OwnedArgs::from_slices(&[b"DEL", key.bytes]));
     ctx.propagate = Propagate::As(removal.into_iter().chain([hset]).collect());
     client.reply.ok();

@@ -1,33 +1,33 @@
-//! FCALL, FCALL_RO and FUNCTION. Libraries are kept in `script/functions.rs`.
+//! FCALL, FCALL_RO and the FUNCTION subcommands. Libraries are stored in [`Functions`].
 
-use super::script::{Mode, READING, WRITING, announce, flush_is_async, key_count};
-use crate::command::args::is;
+use super::script::{EVAL_RO_SPEC, EVAL_SPEC, ScriptMode, feed_monitors_early, flush_is_async, key_count};
+use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::command::table::ScriptSource;
 use crate::command::{Outcome, Propagate};
 use crate::rdb::{Compression, dump};
 use crate::resp::Reply;
-use crate::script::What;
-use crate::script::functions::{FunctionInfo, Functions, Library, Policy};
-use crate::server::{Run, Server, ServerCtx};
-use crate::session::client::{Client, Role};
+use crate::script::ScriptTarget;
+use crate::script::functions::{FunctionInfo, Functions, Library, RestorePolicy};
+use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::session::client::{Client, ClientRole};
 use crate::util::glob::{self, Case};
 
 const USAGE: &str = "function numkeys [key [key ...]] [arg [arg ...]]";
 const COMPLEXITY: &str = "Depends on the function that is executed.";
-const TO_ALL: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
-/// Milliseconds in which a library has to have registered its functions.
-const LOAD_MS_MAX: u64 = 500;
+const TO_ALL_SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
+/// Time limit for a library's code to register its functions.
+const LOAD_TIMEOUT_MS: u64 = 500;
 
 const SUBCOMMAND: Spec =
     Spec { flags: Flags::NOSCRIPT, acl: Acl::SCRIPTING, group: "scripting", since: "7.0.0", ..SPEC };
 
-/// A subcommand that changes libraries.
-const CHANGING: Spec = Spec { flags: Flags::NOSCRIPT.with(Flags::WRITE), tips: TO_ALL, ..SUBCOMMAND };
+/// Base spec for subcommands that modify libraries.
+const WRITE_SUBCOMMAND: Spec =
+    Spec { flags: Flags::NOSCRIPT.with(Flags::WRITE), tips: TO_ALL_SHARDS, ..SUBCOMMAND };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "fcall",
@@ -35,19 +35,19 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             usage: USAGE,
             since: "7.0.0",
             complexity: COMPLEXITY,
-            ..WRITING
+            ..EVAL_SPEC
         },
-        Run::Script(fcall, ScriptSource::Function),
+        ServerHandler::Script(fcall, ScriptSource::Function),
     ),
     (
         Spec {
             name: "fcall_ro",
-            summary: "Runs a function that only reads.",
+            summary: "Runs a read-only function.",
             usage: USAGE,
             complexity: COMPLEXITY,
-            ..READING
+            ..EVAL_RO_SPEC
         },
-        Run::Script(fcall_ro, ScriptSource::Function),
+        ServerHandler::Script(fcall_ro, ScriptSource::Function),
     ),
     (
         Spec {
@@ -59,7 +59,7 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             complexity: "Depends on subcommand.",
             ..SUBCOMMAND
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
@@ -67,19 +67,19 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: 3,
             summary: "Removes a library and its functions.",
             usage: "library-name",
-            ..CHANGING
+            ..WRITE_SUBCOMMAND
         },
-        Run::Server(delete),
+        ServerHandler::Server(delete),
     ),
     (
         Spec {
             name: "function|dump",
             arity: 2,
-            summary: "Returns all libraries as bytes for FUNCTION RESTORE.",
+            summary: "Returns all libraries serialized for FUNCTION RESTORE.",
             complexity: "O(N) where N is the number of functions",
             ..SUBCOMMAND
         },
-        Run::Server(dump_all),
+        ServerHandler::Server(dump_all),
     ),
     (
         Spec {
@@ -88,9 +88,9 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Removes all libraries.",
             complexity: "O(N) where N is the number of functions deleted",
             usage: "[ASYNC | SYNC]",
-            ..CHANGING
+            ..WRITE_SUBCOMMAND
         },
-        Run::Server(flush),
+        ServerHandler::Server(flush),
     ),
     (
         Spec {
@@ -100,18 +100,18 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Returns helpful text about the different subcommands.",
             ..SUBCOMMAND
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
     (
         Spec {
             name: "function|kill",
             arity: 2,
             flags: Flags::NOSCRIPT.with(Flags::ALLOW_BUSY),
-            summary: "Stops a function that runs too long.",
+            summary: "Terminates the running function.",
             tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
             ..SUBCOMMAND
         },
-        Run::Server(kill),
+        ServerHandler::Server(kill),
     ),
     (
         Spec {
@@ -123,7 +123,7 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             tips: &["nondeterministic_output_order"],
             ..SUBCOMMAND
         },
-        Run::Server(list),
+        ServerHandler::Server(list),
     ),
     (
         Spec {
@@ -133,32 +133,32 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Loads a library.",
             complexity: "O(1) (considering compilation time is redundant)",
             usage: "[REPLACE] function-code",
-            ..CHANGING
+            ..WRITE_SUBCOMMAND
         },
-        Run::Server(load),
+        ServerHandler::Server(load),
     ),
     (
         Spec {
             name: "function|restore",
             arity: -3,
             flags: Flags::NOSCRIPT.with(Flags::WRITE).with(Flags::DENYOOM),
-            summary: "Adds the libraries that FUNCTION DUMP gave.",
+            summary: "Restores libraries from a FUNCTION DUMP payload.",
             complexity: "O(N) where N is the number of functions on the payload",
             usage: "serialized-value [FLUSH | APPEND | REPLACE]",
-            ..CHANGING
+            ..WRITE_SUBCOMMAND
         },
-        Run::Server(restore),
+        ServerHandler::Server(restore),
     ),
     (
         Spec {
             name: "function|stats",
             arity: 2,
             flags: Flags::NOSCRIPT.with(Flags::ALLOW_BUSY),
-            summary: "Tells which function runs, and how many there are.",
+            summary: "Returns information about the running function and the loaded libraries.",
             tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
             ..SUBCOMMAND
         },
-        Run::Server(stats),
+        ServerHandler::Server(stats),
     ),
 ];
 
@@ -166,77 +166,78 @@ const NOT_FOUND: CmdError = CmdError::new("ERR Function not found");
 const BAD_KEY_COUNT: CmdError = CmdError::new("ERR Bad number of keys provided");
 
 fn fcall(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    call(ctx, Mode::Any)
+    call(ctx, ScriptMode::ReadWrite)
 }
 
 fn fcall_ro(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    call(ctx, Mode::ReadOnly)
+    call(ctx, ScriptMode::ReadOnly)
 }
 
-fn call(ctx: &mut ServerCtx<'_>, mode: Mode) -> CmdResult {
-    announce(ctx);
+fn call(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
+    feed_monitors_early(ctx);
     let args = ctx.args;
-    let function = ctx.server.runner.scripts.functions.find(args.get(1)).ok_or(NOT_FOUND)?;
+    let function = ctx.server.scripting.scripts.functions.find(args.get(1)).ok_or(NOT_FOUND)?;
     let (name, flags) = (function.name.clone(), function.flags);
     let key_count = key_count(ctx, BAD_KEY_COUNT)?;
-    let read_only = mode == Mode::ReadOnly;
+    let read_only = mode == ScriptMode::ReadOnly;
     let server = &mut *ctx.server;
     server.check_script(flags, read_only)?;
-    let watched = server.watches_scripts();
+    let interruptible = server.should_interrupt_scripts();
     let (first, last) = (3, 3 + key_count);
     let (keys, rest) = ((first..last).map(|i| args.get(i)), (last..args.len()).map(|i| args.get(i)));
-    let begun = server.runner.scripts.functions.begin(&name, keys, rest, watched);
-    assert!(begun, "the function was found");
-    server.run_script(ctx.client, (ctx.command, args), What::Function(name), flags, read_only)
+    let prepared = server.scripting.scripts.functions.prepare_call(&name, keys, rest, interruptible);
+    assert!(prepared, "the function was looked up above");
+    server.run_script(ctx.client, (ctx.command, args), ScriptTarget::Function(name), flags, read_only)
 }
 
-/// Tells when the code of a library has run too long.
-type Watch = Box<dyn FnMut() -> bool>;
+/// Returns true once a library's code has exceeded its load timeout.
+type LoadTimer = Box<dyn FnMut() -> bool>;
 
 impl Server {
-    /// Notes that the libraries have changed: a write, though of no key.
+    /// Counts a change to the libraries as a write, although no key changed.
     fn libraries_changed(&mut self) {
         self.keyspace.changes.dirty += 1;
     }
 
-    /// Loads libraries. What gives `load` begins to watch the time of one. What was loaded before, as the log
-    /// or the primary says, may take all the time and memory it needs.
+    /// Calls `load` with the libraries and a function that starts the load timer for one library. Libraries
+    /// from the AOF or the primary were accepted before, so they load without a time or memory limit.
     fn load_libraries<T>(
         &mut self,
         client: &Client,
-        load: impl FnOnce(&mut Functions, &dyn Fn() -> Watch) -> T,
+        load: impl FnOnce(&mut Functions, &dyn Fn() -> LoadTimer) -> T,
     ) -> T {
         let clock = self.time.clock.clone();
-        let functions = &mut self.runner.scripts.functions;
-        if client.slot == usize::MAX || client.role == Role::Primary {
+        let functions = &mut self.scripting.scripts.functions;
+        if client.index == usize::MAX || client.role == ClientRole::Primary {
             return functions.without_limit(|functions| load(functions, &|| Box::new(|| false)));
         }
         load(functions, &|| {
             let (clock, start_ns) = (clock.clone(), clock.mono_ns());
-            Box::new(move || clock.mono_ns() - start_ns > LOAD_MS_MAX * 1_000_000)
+            Box::new(move || clock.mono_ns() - start_ns > LOAD_TIMEOUT_MS * 1_000_000)
         })
     }
 }
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let last = ctx.args.len() - 1;
-    let mut policy = Policy::Append;
-    for word in (2..last).map(|i| ctx.args.get(i)) {
-        if !is(word, "replace") {
-            return Err(CmdError::text([&b"ERR Unknown option given: "[..], word].concat()));
+    let mut policy = RestorePolicy::Append;
+    for arg in (2..last).map(|i| ctx.args.get(i)) {
+        if !is_keyword(arg, "replace") {
+            return Err(CmdError::text([&b"ERR Unknown option given: "[..], arg].concat()));
         }
-        policy = Policy::Replace;
+        policy = RestorePolicy::Replace;
     }
     let code = ctx.args.get(last);
-    let name =
-        ctx.server.load_libraries(ctx.client, |functions, watch| functions.load(code, policy, watch()))?;
+    let name = ctx
+        .server
+        .load_libraries(ctx.client, |functions, start_timer| functions.load(code, policy, start_timer()))?;
     ctx.server.libraries_changed();
     ctx.client.reply.bulk(&name);
     Ok(Outcome::Done)
 }
 
 fn delete(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if !ctx.server.runner.scripts.functions.delete(ctx.args.get(2)) {
+    if !ctx.server.scripting.scripts.functions.delete(ctx.args.get(2)) {
         return Err(CmdError::new("ERR Library not found"));
     }
     ctx.server.libraries_changed();
@@ -251,9 +252,9 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let Some(is_async) = flush_is_async(ctx) else {
         return Err(CmdError::new("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     };
-    let (old, parts) = ctx.server.runner.scripts.functions.flush();
+    let (old, object_count) = ctx.server.scripting.scripts.functions.flush();
     match is_async {
-        true => ctx.server.keyspace.background().drop_later(old, parts),
+        true => ctx.server.keyspace.background().drop_later(old, object_count),
         false => drop(old),
     }
     ctx.server.libraries_changed();
@@ -267,32 +268,41 @@ fn dump_all(ctx: &mut ServerCtx<'_>) -> CmdResult {
         true => Compression::Lzf,
         false => Compression::Off,
     };
-    let payload = ctx.server.runner.scripts.functions.dump(compression);
+    let payload = ctx.server.scripting.scripts.functions.dump(compression);
     ctx.client.reply.bulk(&payload);
     Ok(Outcome::Done)
 }
 
 fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    const POLICIES: [(&str, Policy); 3] =
-        [("flush", Policy::Flush), ("append", Policy::Append), ("replace", Policy::Replace)];
+    const POLICIES: [(&str, RestorePolicy); 3] = [
+        ("flush", RestorePolicy::Flush),
+        ("append", RestorePolicy::Append),
+        ("replace", RestorePolicy::Replace),
+    ];
     if ctx.args.len() > 4 {
         return Err(error::wrong_subcommand(&ctx.args));
     }
     let policy = match ctx.args.try_get(3) {
-        None => Policy::Append,
-        Some(word) => POLICIES.iter().find(|(name, _)| is(word, name)).map(|(_, policy)| *policy).ok_or(
-            CmdError::new("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."),
-        )?,
+        None => RestorePolicy::Append,
+        Some(arg) => {
+            POLICIES.iter().find(|(name, _)| is_keyword(arg, name)).map(|(_, policy)| *policy).ok_or(
+                CmdError::new(
+                    "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+                ),
+            )?
+        }
     };
     let payload = ctx.args.get(2);
     let checksum = match ctx.server.config.debug.skip_checksums {
-        true => dump::Checksum::Skip,
-        false => dump::Checksum::Verify,
+        true => dump::PayloadChecksum::Skip,
+        false => dump::PayloadChecksum::Verify,
     };
     if !dump::verify(payload, checksum) {
         return Err(CmdError::new("ERR DUMP payload version or checksum are wrong"));
     }
-    ctx.server.load_libraries(ctx.client, |functions, watch| functions.restore(payload, policy, watch))?;
+    ctx.server.load_libraries(ctx.client, |functions, start_timer| {
+        functions.restore(payload, policy, start_timer)
+    })?;
     ctx.server.libraries_changed();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -306,25 +316,27 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (mut with_code, mut pattern) = (false, None);
-    let mut at = 2;
-    while let Some(word) = ctx.args.try_get(at) {
-        at += 1;
-        if !with_code && is(word, "withcode") {
+    let mut index = 2;
+    while let Some(arg) = ctx.args.try_get(index) {
+        index += 1;
+        if !with_code && is_keyword(arg, "withcode") {
             with_code = true;
-        } else if pattern.is_none() && is(word, "libraryname") {
-            pattern =
-                Some(ctx.args.try_get(at).ok_or(CmdError::new("ERR library name argument was not given"))?);
-            at += 1;
+        } else if pattern.is_none() && is_keyword(arg, "libraryname") {
+            pattern = Some(
+                ctx.args.try_get(index).ok_or(CmdError::new("ERR library name argument was not given"))?,
+            );
+            index += 1;
         } else {
-            return Err(CmdError::text([&b"ERR Unknown argument "[..], word].concat()));
+            return Err(CmdError::text([&b"ERR Unknown argument "[..], arg].concat()));
         }
     }
-    let fits = |name: &[u8]| pattern.is_none_or(|pattern| glob::matches(pattern, name, Case::Insensitive));
-    let libraries = &ctx.server.runner.scripts.functions;
-    let shown: Vec<_> = libraries.libraries().filter(|(name, _)| fits(name)).collect();
+    let is_match =
+        |name: &[u8]| pattern.is_none_or(|pattern| glob::matches(pattern, name, Case::Insensitive));
+    let libraries = &ctx.server.scripting.scripts.functions;
+    let matching: Vec<_> = libraries.libraries().filter(|(name, _)| is_match(name)).collect();
     let reply = &mut ctx.client.reply;
-    reply.array(shown.len());
-    for (name, library) in shown {
+    reply.array(matching.len());
+    for (name, library) in matching {
         write_library(reply, name, library, with_code);
     }
     Ok(Outcome::Done)
@@ -361,9 +373,9 @@ fn write_function(reply: &mut Reply, function: &FunctionInfo) {
 }
 
 fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let runner = &ctx.server.runner;
+    let runner = &ctx.server.scripting;
     let run = runner.scripts.run.as_ref();
-    if run.is_some_and(|run| matches!(run.what, What::Script(_))) {
+    if run.is_some_and(|run| matches!(run.target, ScriptTarget::Script(_))) {
         return Err(runner.busy_error());
     }
     let reply = &mut ctx.client.reply;
@@ -376,11 +388,11 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
             reply.bulk_str("name");
             reply.bulk(&runner.scripts.running_name());
             reply.bulk_str("command");
-            let args: Vec<&[u8]> = runner.parked_args().map_or(Vec::new(), |args| args.iter().collect());
+            let args: Vec<&[u8]> = runner.suspended_args().map_or(Vec::new(), |args| args.iter().collect());
             reply.array(args.len());
             args.into_iter().for_each(|arg| reply.bulk(arg));
             reply.bulk_str("duration_ms");
-            reply.int(((ctx.server.time.now.mono_ns - run.since_ns) / 1_000_000) as i64);
+            reply.int(((ctx.server.time.now.mono_ns - run.start_ns) / 1_000_000) as i64);
         }
     }
     reply.bulk_str("engines");
@@ -399,21 +411,21 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "DELETE <library-name>",
         "    Remove a library and its functions.",
         "DUMP",
-        "    Return all libraries as bytes for RESTORE.",
+        "    Return all libraries serialized for RESTORE.",
         "FLUSH [ASYNC|SYNC]",
-        "    Remove all libraries, in the background or at once. Without a mode",
-        "    lazyfree-lazy-user-flush decides.",
+        "    Remove all libraries, asynchronously or synchronously. The default mode is set by",
+        "    lazyfree-lazy-user-flush.",
         "KILL",
-        "    Stop the function that runs, if it has not written yet.",
+        "    Terminate the running function, unless it has already written.",
         "LIST [LIBRARYNAME <pattern>] [WITHCODE]",
-        "    Return the libraries whose names match, their engine and functions, and their code.",
+        "    Return the matching libraries with their engine, their functions and optionally their code.",
         "LOAD [REPLACE] <code>",
-        "    Load a library from its source. One of the same name is replaced only with REPLACE.",
+        "    Load a library from source code. REPLACE overwrites a library with the same name.",
         "RESTORE <payload> [FLUSH|APPEND|REPLACE]",
-        "    Add the libraries of a DUMP: after removing all others (FLUSH), beside them (APPEND, the",
-        "    default), or in the place of those with the same names (REPLACE).",
+        "    Restore libraries from a DUMP payload. FLUSH removes existing libraries first, APPEND (the",
+        "    default) fails on a name collision, and REPLACE overwrites libraries with the same name.",
         "STATS",
-        "    Return which function runs, with its command and for how long, and counts for each engine.",
+        "    Return the running function with its command and duration, and statistics for each engine.",
     ];
     super::help(ctx, "FUNCTION", LINES);
     Ok(Outcome::Done)

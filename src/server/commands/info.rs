@@ -1,84 +1,83 @@
-//! INFO: one function per section, each a list of fields with their values. A field that cannot be true
-//! yet is absent rather than invented. Names are Redis'.
+//! The INFO command, with one function per section. Field names follow Redis. A field for which AiKv has no
+//! meaningful value is omitted or reported as a constant.
 
 use crate::command::Outcome;
 use crate::command::error::CmdResult;
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::config::Primary;
-use crate::persist::child::Job;
-use crate::pubsub::Kind;
+use crate::config::PrimaryAddress;
+use crate::persist::child::ChildKind;
+use crate::pubsub::SubscriptionKind;
 use crate::replication::Failover;
-use crate::replication::link::Phase;
-use crate::replication::replicas::State;
+use crate::replication::link::LinkState;
+use crate::replication::replicas::ReplicaState;
 use crate::server::followers::ShardReplica;
-use crate::server::load::Progress;
-use crate::server::{Run, Server, ServerCtx};
-use crate::session::client::{Blocked, Client};
+use crate::server::load::LoadingInfo;
+use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::session::client::{BlockReason, Client};
 use crate::sys::{alloc, process};
 use crate::util::memsize::human_bytes;
 use crate::util::version::AIKV_VERSION;
-use crate::value::CUSTOM_TYPES;
-use crate::value::custom::CustomType;
+use crate::value::MODULE_TYPES;
+use crate::value::custom::ModuleType;
 use std::fmt::{Display, Write};
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[(
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "info",
         arity: -1,
         flags: Flags::LOADING.with(Flags::STALE),
         acl: Acl::DANGEROUS,
         group: "server",
-        summary: "Tells about the server: what it is, has and did.",
+        summary: "Returns information and statistics about the server.",
         usage: "[section [section ...]]",
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         history: &[("7.0.0", "Added support for taking multiple section arguments.")],
         ..SPEC
     },
-    Run::Server(info),
+    ServerHandler::Server(info),
 )];
 
-/// When a section is shown without being named.
+/// When INFO includes a section that was not requested by name.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shown {
+enum Inclusion {
     /// With `INFO` and `INFO default`.
     ByDefault,
     /// Only with `all` and `everything`.
     WithAll,
-    /// Only by its name.
+    /// Never.
     WhenNamed,
 }
 
-type Section = (&'static str, Shown, fn(&Server, &mut Fields));
+type Section = (&'static str, Inclusion, fn(&Server, &mut Fields));
 
 const SECTIONS: &[Section] = &[
-    ("Server", Shown::ByDefault, server),
-    ("Clients", Shown::ByDefault, clients),
-    ("Memory", Shown::ByDefault, memory),
-    ("Persistence", Shown::ByDefault, persistence),
-    ("Stats", Shown::ByDefault, stats),
-    ("Replication", Shown::ByDefault, replication),
-    ("CPU", Shown::ByDefault, cpu),
-    ("Modules", Shown::ByDefault, modules),
-    ("Commandstats", Shown::WithAll, commandstats),
-    ("Errorstats", Shown::ByDefault, errorstats),
-    ("Latencystats", Shown::WithAll, latencystats),
-    ("Cluster", Shown::ByDefault, cluster),
-    ("Debug", Shown::WhenNamed, debug),
-    ("Hotkeys", Shown::WhenNamed, hot_keys),
-    ("Bigkeys", Shown::WhenNamed, big_keys),
-    ("Keyspace", Shown::ByDefault, keyspace),
+    ("Server", Inclusion::ByDefault, server),
+    ("Clients", Inclusion::ByDefault, clients),
+    ("Memory", Inclusion::ByDefault, memory),
+    ("Persistence", Inclusion::ByDefault, persistence),
+    ("Stats", Inclusion::ByDefault, stats),
+    ("Replication", Inclusion::ByDefault, replication),
+    ("CPU", Inclusion::ByDefault, cpu),
+    ("Modules", Inclusion::ByDefault, modules),
+    ("Commandstats", Inclusion::WithAll, commandstats),
+    ("Errorstats", Inclusion::ByDefault, errorstats),
+    ("Latencystats", Inclusion::WithAll, latencystats),
+    ("Cluster", Inclusion::ByDefault, cluster),
+    ("Debug", Inclusion::WhenNamed, debug),
+    ("Hotkeys", Inclusion::WhenNamed, hot_keys),
+    ("Bigkeys", Inclusion::WhenNamed, big_keys),
+    ("Keyspace", Inclusion::ByDefault, keyspace),
 ];
 
-/// The text of a reply, field by field.
+/// Builds the `name:value` lines of an INFO reply.
 struct Fields(String);
 
 impl Fields {
     fn add(&mut self, name: impl Display, value: impl Display) {
-        write!(self.0, "{name}:{value}\r\n").expect("strings take all");
+        write!(self.0, "{name}:{value}\r\n").expect("writing to a String cannot fail");
     }
 
-    /// A size in bytes and again for people.
+    /// Adds a size in bytes and its `_human` form.
     fn size(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
         self.add(format_args!("{name}_human"), human_bytes(bytes));
@@ -86,33 +85,34 @@ impl Fields {
 }
 
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let asked: Vec<String> = ctx.args.iter().skip(1).map(crate::util::text::lowercase).collect();
+    let requested: Vec<String> = ctx.args.iter().skip(1).map(crate::util::text::lowercase).collect();
     ctx.server.stats.memory.sample();
-    let text = text(ctx.server, &asked);
+    let text = render(ctx.server, &requested);
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
 
-/// All sections, those with names of keys if they are wanted; memory as of the last cron.
-pub fn everything(server: &Server, with_keys: bool) -> String {
+/// Returns all INFO sections, for metrics. The sections that contain key names are included only if
+/// `with_keys` is set. Memory statistics are those of the last cron sample.
+pub fn all_sections(server: &Server, with_keys: bool) -> String {
     let sections = ["everything", "debug", "hotkeys", "bigkeys"].map(str::to_owned);
-    text(server, if with_keys { &sections } else { &sections[..2] })
+    render(server, if with_keys { &sections } else { &sections[..2] })
 }
 
-fn text(server: &Server, asked: &[String]) -> String {
-    let asks = |word: &str| asked.iter().any(|a| a == word);
-    let all = asks("all") || asks("everything");
-    let default = asked.is_empty() || asks("default");
+fn render(server: &Server, requested: &[String]) -> String {
+    let is_requested = |section: &str| requested.iter().any(|a| a == section);
+    let all = is_requested("all") || is_requested("everything");
+    let default = requested.is_empty() || is_requested("default");
     let mut fields = Fields(String::with_capacity(8192));
-    for (name, shown, write) in SECTIONS {
-        if (all && *shown != Shown::WhenNamed)
-            || (default && *shown == Shown::ByDefault)
-            || asks(&name.to_ascii_lowercase())
+    for (name, inclusion, write) in SECTIONS {
+        if (all && *inclusion != Inclusion::WhenNamed)
+            || (default && *inclusion == Inclusion::ByDefault)
+            || is_requested(&name.to_ascii_lowercase())
         {
             if !fields.0.is_empty() {
                 fields.0.push_str("\r\n");
             }
-            write!(fields.0, "# {name}\r\n").expect("strings take all");
+            write!(fields.0, "# {name}\r\n").expect("writing to a String cannot fail");
             write(server, &mut fields);
         }
     }
@@ -120,8 +120,8 @@ fn text(server: &Server, asked: &[String]) -> String {
 }
 
 fn server(s: &Server, f: &mut Fields) {
-    let up_s = (s.time.now.mono_ms().saturating_sub(s.host.process.started_mono_ms)) / 1000;
-    f.add("redis_version", s.config.told_version());
+    let up_s = (s.time.now.mono_ms().saturating_sub(s.env.process.started_mono_ms)) / 1000;
+    f.add("redis_version", s.config.announced_version());
     f.add("aikv_version", AIKV_VERSION);
     f.add("redis_git_sha1", env!("AIKV_GIT_SHA1"));
     f.add("redis_git_dirty", 0);
@@ -132,35 +132,35 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("monotonic_clock", s.time.clock.name());
     f.add("multiplexing_api", "epoll");
     f.add("atomicvar_api", "atomic-builtin");
-    // What Redis says where another compiler made it.
+    // Redis reports this value when it was not built with GCC.
     f.add("gcc_version", "0.0.0");
     f.add("process_id", process::pid());
     f.add("process_supervised", if std::env::var_os("NOTIFY_SOCKET").is_some() { "systemd" } else { "no" });
-    f.add("run_id", &s.host.process.run_id);
-    f.add("tcp_port", s.host.process.any_port());
+    f.add("run_id", &s.env.process.run_id);
+    f.add("tcp_port", s.env.process.any_port());
     f.add("server_time_usec", s.time.clock.wall_us());
     f.add("uptime_in_seconds", up_s);
     f.add("uptime_in_days", up_s / 86_400);
     f.add("hz", s.config.hz);
     f.add("configured_hz", s.config.hz);
     f.add("lru_clock", s.keyspace.access.lru());
-    f.add("executable", &s.host.process.executable);
-    f.add("config_file", &s.host.process.config_file);
+    f.add("executable", &s.env.process.executable);
+    f.add("config_file", &s.env.process.config_file);
     f.add("io_threads_active", 0);
     if !s.config.availability_zone.is_empty() {
         f.add("availability_zone", &s.config.availability_zone);
     }
-    if let Some(leaving) = s.life.leaving {
-        f.add("shutdown_in_milliseconds", leaving.until_ms.saturating_sub(s.time.now.mono_ms()));
+    if let Some(shutdown) = s.lifecycle.pending_shutdown {
+        f.add("shutdown_in_milliseconds", shutdown.until_ms.saturating_sub(s.time.now.mono_ms()));
     }
-    for (i, listener) in s.host.process.listeners.iter().enumerate() {
+    for (i, listener) in s.env.process.listeners.iter().enumerate() {
         f.add(format_args!("listener{i}"), listener);
     }
 }
 
 fn clients(s: &Server, f: &mut Fields) {
-    let waits = s.waits.figures();
-    let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(Blocked::Postponed));
+    let blocked = s.blocked.stats();
+    let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Postponed));
     f.add("connected_clients", s.clients.len() - s.replication.replicas.len());
     f.add("cluster_connections", 0);
     f.add("maxclients", s.config.maxclients);
@@ -169,19 +169,20 @@ fn clients(s: &Server, f: &mut Fields) {
     f.add("client_recent_max_output_buffer", output);
     f.add(
         "blocked_clients",
-        waits.clients + s.life.paused().map_or(0, |_| s.clients.iter().filter(postponed).count()),
+        blocked.clients
+            + s.lifecycle.current_pause().map_or(0, |_| s.clients.iter().filter(postponed).count()),
     );
-    f.add("tracking_clients", s.tracking.clients());
-    f.add("pubsub_clients", s.pubsub.clients());
-    f.add("watching_clients", s.waits.watching_clients());
-    f.add("clients_in_timeout_table", s.waits.deadlines());
-    f.add("total_watched_keys", waits.watched_keys);
-    f.add("total_blocking_keys", waits.keys);
-    f.add("total_blocking_keys_on_nokey", waits.any_write_keys);
+    f.add("tracking_clients", s.tracking.client_count());
+    f.add("pubsub_clients", s.pubsub.client_count());
+    f.add("watching_clients", s.blocked.watching_clients());
+    f.add("clients_in_timeout_table", s.blocked.deadline_count());
+    f.add("total_watched_keys", blocked.watched_keys);
+    f.add("total_blocking_keys", blocked.keys);
+    f.add("total_blocking_keys_on_nokey", blocked.any_write_keys);
 }
 
 fn memory(s: &Server, f: &mut Fields) {
-    // Without the text that is being written: it would count against maxmemory for whoever compares.
+    // Exclude the reply under construction, which could push `used_memory` above `maxmemory`.
     let (m, used) = (&s.stats.memory, alloc::used_memory().saturating_sub(f.0.capacity()) as u64);
     let peak = (m.peak as u64).max(used);
     let overhead = s.overhead_bytes() as u64;
@@ -200,7 +201,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("allocator_resident", m.allocator.resident);
     f.add("allocator_muzzy", m.allocator.muzzy);
     f.size("total_system_memory", process::total_system_memory());
-    let scripts = &s.runner.scripts;
+    let scripts = &s.scripting.scripts;
     let (eval, functions) = (scripts.cache.vm.used_bytes() as u64, scripts.functions.vm.used_bytes() as u64);
     let (scripts_bytes, functions_bytes) =
         (scripts.cache.memory_bytes() as u64, scripts.functions.memory_bytes() as u64);
@@ -223,68 +224,71 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("mem_fragmentation_ratio", format_args!("{:.2}", m.rss as f64 / used.max(1) as f64));
     f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
     f.add("mem_not_counted_for_evict", s.uncounted_bytes());
-    let kept = s.effects.end() - s.effects.start();
+    let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
     f.add("mem_replication_backlog", backlog_bytes(s));
-    f.add("mem_total_replication_buffers", if s.effects.backlog() > 0 { kept } else { 0 });
+    f.add("mem_total_replication_buffers", if s.repl_stream.backlog_size() > 0 { buffered } else { 0 });
     f.add("mem_clients_slaves", replica_bytes(s));
     f.add("mem_clients_normal", s.clients.memory.bytes);
     f.add("mem_cluster_links", 0);
-    f.add("mem_aof_buffer", s.persist.log.buffered());
+    f.add("mem_aof_buffer", s.persistence.aof.buffered_bytes());
     f.add("mem_allocator", alloc::name());
     f.add("mem_overhead_db_hashtable_rehashing", 0);
-    f.add("active_defrag_running", s.upkeep.defrag.running);
+    f.add("active_defrag_running", s.memory.defrag.cpu_percent);
     f.add("lazyfree_pending_objects", s.keyspace.background().pending_objects());
     f.add("lazyfreed_objects", s.keyspace.background().freed_objects());
 }
 
-/// Bytes of the stream that are kept for replicas which come back.
+/// Returns the size of the replication backlog.
 pub(super) fn backlog_bytes(s: &Server) -> u64 {
-    (s.effects.end() - s.effects.start()).min(s.effects.backlog())
+    (s.repl_stream.end_offset() - s.repl_stream.start_offset()).min(s.repl_stream.backlog_size())
 }
 
-/// Bytes that the connections of replicas take, with what they have not taken of the stream.
+/// Returns the memory of the replica connections, plus the replication buffer that they pin beyond the
+/// backlog.
 pub(super) fn replica_bytes(s: &Server) -> usize {
-    let clients = s.replication.replicas.iter().filter_map(|(_, replica)| s.clients.get(replica.slot));
-    let beyond = (s.effects.end() - s.effects.start()).saturating_sub(s.effects.backlog());
+    let clients =
+        s.replication.replicas.iter().filter_map(|(_, replica)| s.clients.get(replica.client_index));
+    let beyond = (s.repl_stream.end_offset() - s.repl_stream.start_offset())
+        .saturating_sub(s.repl_stream.backlog_size());
     clients.map(Client::memory_bytes).sum::<usize>()
         + if s.replication.replicas.is_empty() { 0 } else { beyond as usize }
 }
 
-/// A pair `..._ratio`, `..._bytes`.
-fn ratios(whole: u64, part: u64, name: &str, f: &mut Fields) {
-    f.add(format_args!("{name}_ratio"), format_args!("{:.2}", whole as f64 / part.max(1) as f64));
-    f.add(format_args!("{name}_bytes"), whole as i64 - part as i64);
+/// Adds the fields `<name>_ratio` and `<name>_bytes`.
+fn ratios(total: u64, part: u64, name: &str, f: &mut Fields) {
+    f.add(format_args!("{name}_ratio"), format_args!("{:.2}", total as f64 / part.max(1) as f64));
+    f.add(format_args!("{name}_bytes"), total as i64 - part as i64);
 }
 
-fn percent(part: u64, whole: u64) -> f64 {
-    part as f64 * 100.0 / whole.max(1) as f64
+fn percent(part: u64, total: u64) -> f64 {
+    part as f64 * 100.0 / total.max(1) as f64
 }
 
 fn persistence(s: &Server, f: &mut Fields) {
     f.add("loading", u8::from(s.is_loading()));
-    f.add("async_loading", u8::from(s.life.loads_aside()));
+    f.add("async_loading", u8::from(s.lifecycle.is_async_loading()));
     child(s, f);
-    let (saved, job) = (&s.persist.snapshots, s.persist.child.as_ref().map(|child| child.job));
+    let (saved, job) = (&s.persistence.rdb, s.persistence.child.as_ref().map(|child| child.kind));
     let seconds = |seconds: Option<u64>| seconds.map_or(-1, |seconds| seconds as i64);
-    let current = s.persist.child.as_ref().filter(|child| child.job == Job::Snapshot);
+    let current = s.persistence.child.as_ref().filter(|child| child.kind == ChildKind::Rdb);
     let current = current.map(|child| s.time.now.mono_ms().saturating_sub(child.started_ms) / 1000);
-    f.add("rdb_changes_since_last_save", s.persist.unsaved_changes(&s.keyspace));
-    f.add("rdb_bgsave_in_progress", u8::from(matches!(job, Some(Job::Snapshot | Job::Transfer))));
+    f.add("rdb_changes_since_last_save", s.persistence.unsaved_changes(&s.keyspace));
+    f.add("rdb_bgsave_in_progress", u8::from(matches!(job, Some(ChildKind::Rdb | ChildKind::RdbToReplicas))));
     f.add("rdb_last_save_time", saved.last_save_s);
     f.add("rdb_last_bgsave_status", if saved.last_failed { "err" } else { "ok" });
     f.add("rdb_last_bgsave_time_sec", seconds(saved.last_duration_s));
     f.add("rdb_current_bgsave_time_sec", seconds(current));
     f.add("rdb_saves", saved.saves);
-    f.add("rdb_last_cow_size", saved.last_cow);
+    f.add("rdb_last_cow_size", saved.last_cow_bytes);
     f.add("rdb_last_load_keys_expired", saved.loaded.expired);
     f.add("rdb_last_load_keys_loaded", saved.loaded.keys);
     aof(s, f);
     loading(s, f);
 }
 
-/// How far the child is that saves.
+/// Adds the progress of the fork child.
 fn child(s: &Server, f: &mut Fields) {
-    let Some(child) = &s.persist.child else {
+    let Some(child) = &s.persistence.child else {
         for name in ["current_cow_peak", "current_cow_size", "current_cow_size_age"] {
             f.add(name, 0);
         }
@@ -293,22 +297,22 @@ fn child(s: &Server, f: &mut Fields) {
         f.add("current_save_keys_total", 0);
         return;
     };
-    let report = child.report;
+    let report = child.info;
     f.add("current_cow_peak", child.cow_peak);
-    f.add("current_cow_size", report.cow);
+    f.add("current_cow_size", report.cow_bytes);
     let age_s = s.time.now.mono_ms().saturating_sub(child.reported_ms) / 1000;
-    f.add("current_cow_size_age", if report.cow == 0 { 0 } else { age_s });
+    f.add("current_cow_size_age", if report.cow_bytes == 0 { 0 } else { age_s });
     f.add("current_fork_perc", format_args!("{:.2}", percent(report.keys, child.keys_total)));
     f.add("current_save_keys_processed", report.keys);
     f.add("current_save_keys_total", child.keys_total);
 }
 
-/// How far the loading is that is under way.
+/// Adds the progress of the current load, if any.
 fn loading(s: &Server, f: &mut Fields) {
     let Some(load) = &s.load else { return };
-    let Progress { total_bytes: total, loaded_bytes: loaded, started_s, used_memory } = load.progress();
+    let LoadingInfo { total_bytes: total, loaded_bytes: loaded, started_s, used_memory } = load.progress();
     let elapsed_s = (s.time.now.wall_ms / 1000 - started_s).max(0) as u64;
-    // Unknown as long as nothing was read.
+    // No estimate is possible before the first byte is read.
     let eta_s = (elapsed_s * total.saturating_sub(loaded)).checked_div(loaded).unwrap_or(1);
     f.add("loading_start_time", started_s);
     f.add("loading_total_bytes", total);
@@ -318,17 +322,16 @@ fn loading(s: &Server, f: &mut Fields) {
     f.add("loading_eta_seconds", eta_s);
 }
 
-/// The append-only log.
 fn aof(s: &Server, f: &mut Fields) {
-    let (aof, rewrite) = (&s.persist.log, &s.persist.log.rewrite);
-    let on = aof.state != crate::persist::State::Off;
+    let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
+    let on = aof.state != crate::persist::AofState::Off;
     let ok = |ok: bool| if ok { "ok" } else { "err" };
     f.add("aof_enabled", u8::from(on));
     f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
     f.add("aof_rewrite_scheduled", u8::from(rewrite.scheduled));
-    f.add("backup_in_progress", u8::from(s.persist.backup.is_under_way()));
+    f.add("backup_in_progress", u8::from(s.persistence.backup.is_in_progress()));
     f.add("aof_last_rewrite_time_sec", rewrite.last_seconds.unwrap_or(-1));
-    f.add("aof_current_rewrite_time_sec", rewrite.seconds(s.time.now.wall_ms).unwrap_or(-1));
+    f.add("aof_current_rewrite_time_sec", rewrite.elapsed_seconds(s.time.now.wall_ms).unwrap_or(-1));
     f.add("aof_last_bgrewrite_status", ok(rewrite.last_ok));
     f.add("aof_rewrites", rewrite.count);
     f.add("aof_rewrites_consecutive_failures", rewrite.failures());
@@ -340,9 +343,9 @@ fn aof(s: &Server, f: &mut Fields) {
         f.add("aof_current_size", aof.current_size());
         f.add("aof_base_size", aof.rewrite_base_size);
         f.add("aof_pending_rewrite", 0);
-        f.add("aof_buffer_length", aof.buffered());
-        f.add("aof_pending_bio_fsync", aof.pending_syncs());
-        f.add("aof_delayed_fsync", aof.delayed_syncs);
+        f.add("aof_buffer_length", aof.buffered_bytes());
+        f.add("aof_pending_bio_fsync", aof.pending_fsyncs());
+        f.add("aof_delayed_fsync", aof.delayed_fsyncs);
     }
 }
 
@@ -353,47 +356,47 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("instantaneous_ops_per_sec", r.commands.per_second());
     f.add("total_net_input_bytes", c.net_input_bytes);
     f.add("total_net_output_bytes", c.net_output_bytes);
-    f.add("total_net_repl_input_bytes", s.replication.counts.input_bytes);
-    f.add("total_net_repl_output_bytes", s.replication.counts.output_bytes);
+    f.add("total_net_repl_input_bytes", s.replication.stats.input_bytes);
+    f.add("total_net_repl_output_bytes", s.replication.stats.output_bytes);
     f.add("instantaneous_input_kbps", kilobytes(r.input_bytes.per_second()));
     f.add("instantaneous_output_kbps", kilobytes(r.output_bytes.per_second()));
     f.add("instantaneous_input_repl_kbps", "0.00");
     f.add("instantaneous_output_repl_kbps", "0.00");
     f.add("rejected_connections", c.rejected_connections);
-    f.add("sync_full", s.replication.counts.full);
-    f.add("sync_partial_ok", s.replication.counts.partial);
-    f.add("sync_partial_err", s.replication.counts.refused);
+    f.add("sync_full", s.replication.stats.sync_full);
+    f.add("sync_partial_ok", s.replication.stats.sync_partial_ok);
+    f.add("sync_partial_err", s.replication.stats.sync_partial_err);
     f.add("expired_keys", k.expired);
-    f.add("expired_subkeys", k.expired_parts);
+    f.add("expired_subkeys", k.expired_fields);
     f.add("expired_stale_perc", "0.00");
     f.add("expired_time_cap_reached_count", k.expire_cap_reached);
     f.add("expire_cycle_cpu_milliseconds", k.expire_us / 1000);
     f.add("evicted_keys", k.evicted);
-    f.add("evicted_clients", s.clients.counts.evicted);
+    f.add("evicted_clients", s.clients.limit_stats.evicted);
     f.add("evicted_scripts", c.evicted_scripts);
     let now_ns = s.time.now.mono_ns;
-    let (exceeded_us, current_us) = s.upkeep.room.exceeded_us(now_ns);
+    let (exceeded_us, current_us) = s.memory.eviction.exceeded_us(now_ns);
     f.add("total_eviction_exceeded_time", exceeded_us / 1000);
     f.add("current_eviction_exceeded_time", current_us / 1000);
     f.add("keyspace_hits", k.hits);
     f.add("keyspace_misses", k.misses);
-    f.add("pubsub_channels", s.pubsub.len(Kind::Channel));
-    f.add("pubsub_patterns", s.pubsub.len(Kind::Pattern));
-    f.add("pubsubshard_channels", s.pubsub.len(Kind::Shard));
+    f.add("pubsub_channels", s.pubsub.len(SubscriptionKind::Channel));
+    f.add("pubsub_patterns", s.pubsub.len(SubscriptionKind::Pattern));
+    f.add("pubsubshard_channels", s.pubsub.len(SubscriptionKind::Shard));
     f.add("latest_fork_usec", c.latest_fork_us);
     f.add("total_forks", c.forks);
-    let (defrag, (defrag_us, current_us)) = (&s.upkeep.defrag.totals, s.upkeep.defrag.times_us(now_ns));
+    let (defrag, (defrag_us, current_us)) = (&s.memory.defrag.stats, s.memory.defrag.times_us(now_ns));
     f.add("active_defrag_hits", defrag.hits);
     f.add("active_defrag_misses", defrag.misses);
     f.add("active_defrag_key_hits", defrag.key_hits);
     f.add("active_defrag_key_misses", defrag.key_misses);
     f.add("total_active_defrag_time", defrag_us / 1000);
     f.add("current_active_defrag_time", current_us / 1000);
-    f.add("migrate_cached_sockets", s.host.links.len());
-    f.add("slave_expires_tracked_keys", s.replication.local.len());
-    f.add("tracking_total_keys", s.tracking.keys());
-    f.add("tracking_total_items", s.tracking.items());
-    f.add("tracking_total_prefixes", s.tracking.prefixes());
+    f.add("migrate_cached_sockets", s.env.migrate_conns.len());
+    f.add("slave_expires_tracked_keys", s.replication.local_expires.len());
+    f.add("tracking_total_keys", s.tracking.key_count());
+    f.add("tracking_total_items", s.tracking.item_count());
+    f.add("tracking_total_prefixes", s.tracking.prefix_count());
     f.add("unexpected_error_replies", c.unexpected_error_replies);
     f.add("total_error_replies", c.error_replies);
     f.add("dump_payload_sanitizations", c.sanitized_payloads);
@@ -401,20 +404,19 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("total_writes_processed", c.writes);
     f.add("io_threaded_reads_processed", 0);
     f.add("io_threaded_writes_processed", 0);
-    f.add("client_query_buffer_limit_disconnections", s.clients.counts.input_limit);
-    f.add("client_output_buffer_limit_disconnections", s.clients.counts.output_limit);
-    f.add("reply_buffer_shrinks", s.clients.counts.buffer_shrinks);
-    f.add("reply_buffer_expands", s.clients.counts.buffer_expands);
-    f.add("eventloop_cycles", c.loop_turns);
+    f.add("client_query_buffer_limit_disconnections", s.clients.limit_stats.query_limit_disconnects);
+    f.add("client_output_buffer_limit_disconnections", s.clients.limit_stats.output_limit_disconnects);
+    f.add("reply_buffer_shrinks", s.clients.limit_stats.buffer_shrinks);
+    f.add("reply_buffer_expands", s.clients.limit_stats.buffer_expands);
+    f.add("eventloop_cycles", c.loop_iterations);
     f.add("eventloop_duration_sum", c.loop_us);
     f.add("eventloop_duration_cmd_sum", c.loop_command_us);
-    f.add("instantaneous_eventloop_cycles_per_sec", r.turns.per_second());
-    let per_turn = r.turn_us.per_second() / r.turns.per_second().max(1);
-    f.add("instantaneous_eventloop_duration_usec", per_turn);
+    f.add("instantaneous_eventloop_cycles_per_sec", r.iterations.per_second());
+    let per_iteration = r.iteration_us.per_second() / r.iterations.per_second().max(1);
+    f.add("instantaneous_eventloop_duration_usec", per_iteration);
     denials(s, f);
 }
 
-/// What users were refused.
 fn denials(s: &Server, f: &mut Fields) {
     let c = &s.stats.counters;
     f.add("acl_access_denied_auth", c.denied_auth);
@@ -427,28 +429,28 @@ fn kilobytes(bytes: u64) -> String {
     format!("{:.2}", bytes as f64 / 1024.0)
 }
 
-/// The busiest keys, while somebody looks at the page, or as the last session of HOTKEYS found them.
+/// Lists the hot keys sampled for the dashboard, and those of the last HOTKEYS session.
 fn hot_keys(s: &Server, f: &mut Fields) {
-    let session = s.stats.hot.session.as_ref();
-    f.add("hotkeys_tracking", u8::from(s.stats.hot.tracking));
-    for (i, (heavy, percent)) in s.stats.hot.busiest().iter().enumerate() {
-        let key = shown(&heavy.key);
-        f.add(format_args!("hotkey{i}"), format_args!("db={},percent={percent:.2},key={key}", heavy.db));
+    let session = s.stats.hot_keys.session.as_ref();
+    f.add("hotkeys_tracking", u8::from(s.stats.hot_keys.tracking));
+    for (i, (hot, percent)) in s.stats.hot_keys.hottest().iter().enumerate() {
+        let key = quote_key(&hot.key);
+        f.add(format_args!("hotkey{i}"), format_args!("db={},percent={percent:.2},key={key}", hot.db));
     }
-    for (i, heavy) in session.map(|session| session.by_ns()).unwrap_or_default().iter().enumerate() {
-        let (us, key) = (heavy.weight / 1000, shown(&heavy.key));
-        f.add(format_args!("hotkey_by_cpu{i}"), format_args!("db={},usec={us},key={key}", heavy.db));
+    for (i, hot) in session.map(|session| session.by_ns()).unwrap_or_default().iter().enumerate() {
+        let (us, key) = (hot.weight / 1000, quote_key(&hot.key));
+        f.add(format_args!("hotkey_by_cpu{i}"), format_args!("db={},usec={us},key={key}", hot.db));
     }
-    for (i, heavy) in session.map(|session| session.by_bytes()).unwrap_or_default().iter().enumerate() {
-        let (bytes, key) = (heavy.weight, shown(&heavy.key));
-        f.add(format_args!("hotkey_by_net{i}"), format_args!("db={},bytes={bytes},key={key}", heavy.db));
+    for (i, hot) in session.map(|session| session.by_bytes()).unwrap_or_default().iter().enumerate() {
+        let (bytes, key) = (hot.weight, quote_key(&hot.key));
+        f.add(format_args!("hotkey_by_net{i}"), format_args!("db={},bytes={bytes},key={key}", hot.db));
     }
 }
 
-/// The biggest keys that the walk has found, with what they are now.
+/// Lists the keys found by the big-key scan, with their current sizes.
 fn big_keys(s: &Server, f: &mut Fields) {
-    for (i, big) in s.upkeep.big_keys.now(&s.keyspace).iter().enumerate() {
-        let (kind, key) = (big.kind.name(), shown(&big.key));
+    for (i, big) in s.memory.big_keys.top(&s.keyspace).iter().enumerate() {
+        let (kind, key) = (big.kind.name(), quote_key(&big.key));
         f.add(
             format_args!("bigkey{i}"),
             format_args!("db={},bytes={},len={},type={kind},key={key}", big.db, big.bytes, big.len),
@@ -456,55 +458,55 @@ fn big_keys(s: &Server, f: &mut Fields) {
     }
 }
 
-/// A key on one line.
-fn shown(key: &[u8]) -> String {
+/// Quotes and escapes a key so that it fits on one line.
+fn quote_key(key: &[u8]) -> String {
     let mut out = Vec::new();
     crate::util::quote::push_quoted(&mut out, key);
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// What is of use to those who work on the server.
+/// Adds event-loop statistics for developers.
 fn debug(s: &Server, f: &mut Fields) {
     let c = &s.stats.counters;
-    f.add("eventloop_duration_aof_sum", s.persist.log.flush_us);
+    f.add("eventloop_duration_aof_sum", s.persistence.aof.flush_us);
     f.add("eventloop_duration_cron_sum", c.cron_us);
     f.add("eventloop_duration_max", c.loop_us_max);
     f.add("eventloop_cmd_per_cycle_max", c.loop_commands_max);
 }
 
 fn replication(s: &Server, f: &mut Fields) {
-    let (effects, end) = (&s.effects, s.effects.end());
-    f.add("role", if s.life.follows() { "slave" } else { "master" });
-    link(s, f);
+    let (stream, end) = (&s.repl_stream, s.repl_stream.end_offset());
+    f.add("role", if s.lifecycle.is_replica() { "slave" } else { "master" });
+    primary_link(s, f);
     f.add("connected_slaves", s.replication.replicas.len() + s.shard_replicas().len());
-    if s.config.wants_replicas() {
+    if s.config.requires_replicas() {
         f.add("min_slaves_good_slaves", s.good_replicas());
     }
     replicas(s, f);
-    f.add("master_failover_state", Failover::name(s.replication.failover.as_ref()));
-    let before = effects.history().before.as_ref();
-    f.add("master_replid", &effects.history().id);
-    f.add("master_replid2", before.map_or_else(|| "0".repeat(40), |(id, _)| id.clone()));
+    f.add("master_failover_state", Failover::state_name(s.replication.failover.as_ref()));
+    let previous = stream.repl_ids().previous.as_ref();
+    f.add("master_replid", &stream.repl_ids().replid);
+    f.add("master_replid2", previous.map_or_else(|| "0".repeat(40), |(id, _)| id.clone()));
     f.add("master_repl_offset", end.0);
-    f.add("second_repl_offset", before.map_or(-1, |(_, upto)| upto.0 as i64 + 1));
-    let active = effects.backlog() > 0;
-    let start = effects.start();
+    f.add("second_repl_offset", previous.map_or(-1, |(_, upto)| upto.0 as i64 + 1));
+    let active = stream.backlog_size() > 0;
+    let start = stream.start_offset();
     f.add("repl_backlog_active", u8::from(active));
     f.add("repl_backlog_size", s.config.repl_backlog_size);
     f.add("repl_backlog_first_byte_offset", if active { start.0 + 1 } else { 0 });
     f.add("repl_backlog_histlen", if active { end - start } else { 0 });
 }
 
-/// The way to the primary, where there is one.
-fn link(s: &Server, f: &mut Fields) {
-    if let Some(Primary { host, port }) = s.shard_primary() {
+/// Adds the state of the link to the primary, if this server is a replica.
+fn primary_link(s: &Server, f: &mut Fields) {
+    if let Some(PrimaryAddress { host, port }) = s.shard_primary() {
         f.add("master_host", host);
         f.add("master_port", port);
-        let link = s.link_to_primary();
+        let link = s.shard_link_state();
         f.add("master_link_status", if link == "connected" { "up" } else { "down" });
         f.add("master_last_io_seconds_ago", 0);
         f.add("master_sync_in_progress", u8::from(link == "sync"));
-        f.add("slave_repl_offset", s.effects.end().0);
+        f.add("slave_repl_offset", s.repl_stream.end_offset().0);
         f.add("slave_priority", s.config.replica_priority);
         f.add("slave_read_only", 1);
         return;
@@ -514,22 +516,25 @@ fn link(s: &Server, f: &mut Fields) {
     f.add("master_host", &primary.host);
     f.add("master_port", primary.port);
     f.add("master_link_status", if link.is_up() { "up" } else { "down" });
-    let silent_s = now.mono_ms().saturating_sub(link.heard_ms) / 1000;
-    f.add("master_last_io_seconds_ago", if link.is_up() { silent_s as i64 } else { -1 });
+    let idle_s = now.mono_ms().saturating_sub(link.last_io_ms) / 1000;
+    f.add("master_last_io_seconds_ago", if link.is_up() { idle_s as i64 } else { -1 });
     f.add("master_sync_in_progress", u8::from(link.is_syncing()));
-    let client = link.client.and_then(|id| s.clients.get(s.clients.slot_of(id)?));
-    let read = link.open_unit.len() + client.map_or(0, |client| client.input.pending_bytes());
-    f.add("slave_read_repl_offset", s.effects.end().0 + if link.is_up() { read as u64 } else { 0 });
-    // Sentinel prefers who has most: without the primary's data that is nobody.
-    let has_data = link.is_up() || (link.have.is_some() && !link.is_syncing());
-    f.add("slave_repl_offset", if has_data { s.effects.end().0 } else { 1 });
-    if let Phase::Receiving(incoming) = &link.phase {
+    let client = link.client.and_then(|id| s.clients.get(s.clients.index_of(id)?));
+    let read = link.partial_unit.len() + client.map_or(0, |client| client.query_buf.pending_bytes());
+    f.add(
+        "slave_read_repl_offset",
+        s.repl_stream.end_offset().0 + if link.is_up() { read as u64 } else { 0 },
+    );
+    // Sentinel promotes the replica with the highest offset, so report 1 without the primary's data.
+    let has_data = link.is_up() || (link.resume_from.is_some() && !link.is_syncing());
+    f.add("slave_repl_offset", if has_data { s.repl_stream.end_offset().0 } else { 1 });
+    if let LinkState::Receiving(incoming) = &link.state {
         let (total, received) = (incoming.total, incoming.received);
         f.add("master_sync_total_bytes", total);
         f.add("master_sync_read_bytes", received);
         f.add("master_sync_left_bytes", total.saturating_sub(received));
         f.add("master_sync_perc", format_args!("{:.2}", percent(received, total)));
-        f.add("master_sync_last_io_seconds_ago", silent_s);
+        f.add("master_sync_last_io_seconds_ago", idle_s);
     }
     if let Some(since_s) = link.down_since_s {
         f.add("master_link_down_since_seconds", now.wall_ms / 1000 - since_s);
@@ -539,23 +544,23 @@ fn link(s: &Server, f: &mut Fields) {
     f.add("replica_announced", u8::from(s.config.replica_announced));
 }
 
-/// One line for each replica; bytes and milliseconds of the lag are beyond what Redis tells.
+/// Adds one line per replica. `lag_bytes` and `lag_ms` are AiKv extensions.
 fn replicas(s: &Server, f: &mut Fields) {
     let now_ms = s.time.now.mono_ms();
     for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {
-        let acked = replica.acked(&s.effects);
-        let streams = matches!(replica.state, State::Online { .. } | State::Rereading(_));
-        let silent_s = if streams { now_ms.saturating_sub(replica.acked_ms) / 1000 } else { 0 };
-        // Who waits for its snapshot has nothing yet that could lag.
-        let has = acked.max(replica.begun_at);
-        let (lag_bytes, lag_ms) = match has.0 == 0 {
+        let acked = replica.acked_offset(&s.repl_stream);
+        let is_streaming = matches!(replica.state, ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_));
+        let lag_secs = if is_streaming { now_ms.saturating_sub(replica.last_ack_ms) / 1000 } else { 0 };
+        // A replica that is waiting for its RDB has no offset, and so no lag.
+        let reached = acked.max(replica.start_offset);
+        let (lag_bytes, lag_ms) = match reached.0 == 0 {
             true => (0, 0),
-            false => (s.effects.end() - has, s.replication.replicas.lag_ms(has, now_ms)),
+            false => (s.repl_stream.end_offset() - reached, s.replication.replicas.lag_ms(reached, now_ms)),
         };
         f.add(
             format_args!("slave{i}"),
             format_args!(
-                "ip={},port={},state={},offset={},lag={silent_s},lag_bytes={lag_bytes},lag_ms={lag_ms}",
+                "ip={},port={},state={},offset={},lag={lag_secs},lag_bytes={lag_bytes},lag_ms={lag_ms}",
                 replica.host(),
                 replica.port,
                 replica.state_name(),
@@ -563,14 +568,14 @@ fn replicas(s: &Server, f: &mut Fields) {
             ),
         );
     }
-    let plain = s.replication.replicas.len();
+    let first_index = s.replication.replicas.len();
     for (i, replica) in s.shard_replicas().into_iter().enumerate() {
-        let ShardReplica { host, port, has, silent_ms, is_online } = replica;
+        let ShardReplica { host, port, offset: has, idle_ms: silent_ms, is_online } = replica;
         let (state, lag_s) = (if is_online { "online" } else { "send_bulk" }, silent_ms / 1000);
-        let (offset, lag_bytes) = (has.0, s.effects.end().0.saturating_sub(has.0));
+        let (offset, lag_bytes) = (has.0, s.repl_stream.end_offset().0.saturating_sub(has.0));
         let lag = format_args!("lag={lag_s},lag_bytes={lag_bytes},lag_ms={silent_ms}");
         f.add(
-            format_args!("slave{}", plain + i),
+            format_args!("slave{}", first_index + i),
             format_args!("ip={host},port={port},state={state},offset={offset},{lag}"),
         );
     }
@@ -587,16 +592,16 @@ fn cpu(_: &Server, f: &mut Fields) {
     f.add("used_cpu_user_main_thread", seconds(usage.thread_user_us));
 }
 
-/// Modules whose types are built in.
+/// Lists the modules whose data types are built in.
 fn modules(_: &Server, out: &mut Fields) {
-    for CustomType { module: (name, version), .. } in CUSTOM_TYPES {
+    for ModuleType { module: (name, version), .. } in MODULE_TYPES {
         let more = "api=1,filters=0,usedby=[],using=[],options=[]";
         out.add("module", format_args!("name={name},ver={version},{more}"));
     }
 }
 
 fn commandstats(s: &Server, f: &mut Fields) {
-    for command in s.table.rows() {
+    for command in s.table.commands() {
         let c = s.stats.commands.get(command.id);
         if c.calls == 0 && c.rejected == 0 && c.failed == 0 {
             continue;
@@ -615,7 +620,7 @@ fn commandstats(s: &Server, f: &mut Fields) {
 
 fn errorstats(s: &Server, f: &mut Fields) {
     for (code, count) in s.stats.errors.iter() {
-        // Codes may hold any byte of a client's: what would break the lines is replaced.
+        // Scripts choose error codes, so replace the characters that would break the INFO format.
         let code: String = String::from_utf8_lossy(code)
             .chars()
             .map(|c| if c == ':' || c.is_control() { '_' } else { c })
@@ -629,7 +634,7 @@ fn latencystats(s: &Server, f: &mut Fields) {
         return;
     }
     let percentiles: Vec<f64> = s.config.latency_tracking_info_percentiles.clone();
-    for command in s.table.rows() {
+    for command in s.table.commands() {
         let Some(durations) = &s.stats.commands.get(command.id).durations else { continue };
         let show = |p: &f64| format!("p{p}={:.3}", durations.percentile(*p) as f64 / 1000.0);
         let line: Vec<String> = percentiles.iter().map(show).collect();
@@ -638,7 +643,7 @@ fn latencystats(s: &Server, f: &mut Fields) {
 }
 
 fn cluster(s: &Server, f: &mut Fields) {
-    f.add("cluster_enabled", u8::from(s.seat.is_some()));
+    f.add("cluster_enabled", u8::from(s.cluster.is_some()));
 }
 
 fn keyspace(s: &Server, f: &mut Fields) {
@@ -652,9 +657,9 @@ fn keyspace(s: &Server, f: &mut Fields) {
             format_args!("db{db}"),
             format_args!(
                 "keys={},expires={},avg_ttl={ttl},subexpiry={}",
-                s.keyspace.shown(db),
+                s.keyspace.visible_len(db),
                 d.volatile(),
-                d.with_volatile_parts()
+                d.with_volatile_fields()
             ),
         );
     }

@@ -4,69 +4,77 @@ use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
 use crate::command::table::Command;
-use crate::server::{Run, Server, ServerCtx};
-use crate::stats::latency::Series;
+use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::stats::latency::LatencySeries;
 use crate::util::text::lowercase;
 use std::fmt::Write;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
 const TIPS: &[&str] = &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"];
 
-/// A row of this family.
-const fn row(name: &'static str, arity: i32, usage: &'static str, summary: &'static str) -> Spec {
+/// Builds the spec of a LATENCY subcommand.
+const fn spec(name: &'static str, arity: i32, usage: &'static str, summary: &'static str) -> Spec {
     Spec { name, arity, flags: ADMIN, group: "server", since: "2.8.13", summary, usage, tips: TIPS, ..SPEC }
 }
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             flags: Flags::CONTAINER,
             tips: &[],
             complexity: "Depends on subcommand.",
-            ..row("latency", -2, "", "A container for latency diagnostics commands.")
+            ..spec("latency", -2, "", "A container for latency diagnostics commands.")
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
-    (row("latency|latest", 2, "", "Returns the latest latency samples for all events."), Run::Server(latest)),
     (
-        row("latency|history", 3, "event", "Returns timestamp-latency samples for an event."),
-        Run::Server(history),
+        spec("latency|latest", 2, "", "Returns the latest latency samples for all events."),
+        ServerHandler::Server(latest),
+    ),
+    (
+        spec("latency|history", 3, "event", "Returns timestamp-latency samples for an event."),
+        ServerHandler::Server(history),
     ),
     (
         Spec {
             tips: &["request_policy:all_nodes", "response_policy:agg_sum"],
-            ..row(
+            ..spec(
                 "latency|reset",
                 -2,
                 "[event [event ...]]",
                 "Resets the latency data for one or more events.",
             )
         },
-        Run::Server(reset),
+        ServerHandler::Server(reset),
     ),
-    (row("latency|graph", 3, "event", "Returns a latency graph for an event."), Run::Server(graph)),
-    (row("latency|doctor", 2, "", "Returns a human-readable latency analysis report."), Run::Server(doctor)),
+    (
+        spec("latency|graph", 3, "event", "Returns a latency graph for an event."),
+        ServerHandler::Server(graph),
+    ),
+    (
+        spec("latency|doctor", 2, "", "Returns a human-readable latency analysis report."),
+        ServerHandler::Server(doctor),
+    ),
     (
         Spec {
             since: "7.0.0",
             complexity: "O(N) where N is the number of commands with latency information being retrieved.",
-            ..row(
+            ..spec(
                 "latency|histogram",
                 -2,
                 "[command [command ...]]",
                 "Returns the cumulative distribution of latencies of a subset or all commands.",
             )
         },
-        Run::Server(histogram),
+        ServerHandler::Server(histogram),
     ),
     (
         Spec {
             flags: Flags::LOADING.with(Flags::STALE),
             tips: &[],
-            ..row("latency|help", 2, "", "Returns helpful text about the different subcommands.")
+            ..spec("latency|help", 2, "", "Returns helpful text about the different subcommands.")
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
 ];
 
@@ -107,9 +115,9 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Columns of the graph: one per sample, the newest at the right.
+/// Width of the graph: one column per sample, the newest on the right.
 const GRAPH_COLUMNS: usize = 80;
-/// Lines of the graph.
+/// Height of the graph.
 const GRAPH_LINES: usize = 4;
 
 fn graph(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -124,8 +132,8 @@ fn graph(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// A bar for each sample, and below it, read downwards, how long ago it was.
-fn draw(event: &str, series: &Series, now_s: i64) -> String {
+/// Draws one bar per sample, with the sample's age written vertically below it.
+fn draw(event: &str, series: &LatencySeries, now_s: i64) -> String {
     let skip = series.samples.len().saturating_sub(GRAPH_COLUMNS);
     let samples: Vec<_> = series.samples.iter().skip(skip).collect();
     let high = samples.iter().map(|s| s.ms).max().unwrap_or(0);
@@ -144,19 +152,19 @@ fn draw(event: &str, series: &Series, now_s: i64) -> String {
             _ => ' ',
         };
         let bars: String = samples.iter().map(|s| mark(s.ms)).collect();
-        writeln!(out, "{}", bars.trim_end()).expect("strings take all");
+        writeln!(out, "{}", bars.trim_end()).expect("writing to a String cannot fail");
     }
     let ages: Vec<String> = samples.iter().map(|s| age(now_s - s.unix_seconds)).collect();
     let rows = ages.iter().map(String::len).max().unwrap_or(0);
     out.push('\n');
     for row in 0..rows {
         let line: String = ages.iter().map(|a| a.as_bytes().get(row).map_or(' ', |b| *b as char)).collect();
-        writeln!(out, "{}", line.trim_end()).expect("strings take all");
+        writeln!(out, "{}", line.trim_end()).expect("writing to a String cannot fail");
     }
     out
 }
 
-/// How long ago, in the largest fitting unit.
+/// Formats an age in the largest unit that fits.
 fn age(seconds: i64) -> String {
     match seconds {
         ..60 => format!("{seconds}s"),
@@ -172,22 +180,22 @@ fn doctor(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// What an event means and what helps.
+/// The explanation that LATENCY DOCTOR prints for each event.
 const ADVICE: &[(&str, &str)] = &[
-    ("command", "A command took long. Look at SLOWLOG GET; use SCAN for KEYS, HSCAN for big hashes."),
-    ("fast-command", "Commands that should be fast were slow: the machine was busy, or swapped."),
-    ("eviction-cycle", "Keys had to be evicted to stay within maxmemory. Raise it, or store less."),
-    ("expire-cycle", "Many keys expired at once. Spread their deadlines."),
-    ("aof-write", "Writing the append-only log took long: the disk is busy, maybe with other programs."),
-    ("aof-fsync-always", "Syncs took long. Use a faster disk, or 'appendfsync everysec'."),
-    ("fork", "Forking took long. Give the machine more free memory and disable transparent huge pages."),
+    ("command", "A command was slow. Check SLOWLOG GET; prefer SCAN to KEYS, and HSCAN for big hashes."),
+    ("fast-command", "O(1) or O(log N) commands were slow. The host may be overloaded or swapping."),
+    ("eviction-cycle", "Keys were evicted to stay within maxmemory. Raise the limit or store less."),
+    ("expire-cycle", "Many keys expired at once. Add jitter to their TTLs."),
+    ("aof-write", "Writing the AOF was slow. The disk is busy, possibly with other processes."),
+    ("aof-fsync-always", "fsync was slow. Use a faster disk or 'appendfsync everysec'."),
+    ("fork", "fork was slow. Add free memory to the host and disable transparent huge pages."),
 ];
 
 fn diagnose(server: &Server) -> String {
     let threshold_ms = server.config.latency_monitor_threshold;
     if threshold_ms == 0 {
-        return "The latency monitor is off in this AiKv instance. Turn it on with \
-                'CONFIG SET latency-monitor-threshold <milliseconds>' and look again after a while.\n"
+        return "The latency monitor is off in this AiKv instance. Enable it with \
+                'CONFIG SET latency-monitor-threshold <milliseconds>' and check again later.\n"
             .to_string();
     }
     let mut out = String::new();
@@ -195,29 +203,29 @@ fn diagnose(server: &Server) -> String {
         let n = series.samples.len() as u64;
         let mean = series.samples.iter().map(|s| s.ms).sum::<u64>() / n.max(1);
         writeln!(out, "{event}: {n} latency spikes (mean {mean} ms, worst {} ms).", series.max_ms)
-            .expect("strings take all");
+            .expect("writing to a String cannot fail");
         if let Some((_, advice)) = ADVICE.iter().find(|(name, _)| *name == event) {
-            writeln!(out, "  {advice}").expect("strings take all");
+            writeln!(out, "  {advice}").expect("writing to a String cannot fail");
         }
     }
     if out.is_empty() {
-        return format!("No latency spike above {threshold_ms} ms was observed so far. All is well.\n");
+        return format!("No latency spike above {threshold_ms} ms was observed so far.\n");
     }
     out
 }
 
 fn histogram(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let commands: Vec<&'static Command> = match ctx.args.len() {
-        2 => ctx.server.table.rows().to_vec(),
-        _ => ctx.args.iter().skip(2).flat_map(|name| named(ctx.server, name)).collect(),
+        2 => ctx.server.table.commands().to_vec(),
+        _ => ctx.args.iter().skip(2).flat_map(|name| commands_named(ctx.server, name)).collect(),
     };
-    let shown: Vec<_> = commands
+    let histograms: Vec<_> = commands
         .into_iter()
         .filter_map(|c| Some((c.spec.name, ctx.server.stats.commands.get(c.id).durations.as_ref()?)))
         .collect();
     let reply = &mut ctx.client.reply;
-    reply.map(shown.len());
-    for (name, durations) in shown {
+    reply.map(histograms.len());
+    for (name, durations) in histograms {
         reply.bulk_str(name);
         reply.map(2);
         reply.bulk_str("calls");
@@ -233,8 +241,8 @@ fn histogram(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The command of this name with its subcommands.
-fn named(server: &Server, name: &[u8]) -> Vec<&'static Command> {
+/// Returns the named command and its subcommands.
+fn commands_named(server: &Server, name: &[u8]) -> Vec<&'static Command> {
     let Some((container, sub)) =
         name.iter().position(|b| *b == b'|').map(|at| (&name[..at], &name[at + 1..]))
     else {
@@ -251,15 +259,15 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "LATENCY",
         &[
             "DOCTOR",
-            "    Return a report for people on the spikes seen.",
+            "    Return a human-readable latency report.",
             "GRAPH <event>",
-            "    Return a drawing of an event's spikes.",
+            "    Return an ASCII graph of an event's latency spikes.",
             "HISTORY <event>",
-            "    Return time and milliseconds of an event's spikes.",
+            "    Return the timestamp and duration in milliseconds of an event's spikes.",
             "LATEST",
             "    Return the last spike of each event.",
             "RESET [<event> ...]",
-            "    Forget the spikes of some events, or all.",
+            "    Reset the data of the named events (default: all).",
             "HISTOGRAM [<command> ...]",
             "    Return the cumulative distribution of latencies of commands.",
         ],

@@ -1,5 +1,5 @@
-//! The server commands: those that need more than the keyspace. Same shape as the data families: const
-//! rows beside their functions.
+//! Server commands: those that need more than the keyspace. As in the `command` module, each file holds a
+//! constant table of command specs followed by their handlers.
 
 pub mod acl;
 pub mod admin;
@@ -33,13 +33,13 @@ pub mod slowlog;
 pub mod tracking;
 pub mod transaction;
 
-use super::Run;
+use super::ServerHandler;
 use crate::command::CmdError;
 use crate::command::spec::Spec;
-use crate::config::{Caller, YesNoLocal};
+use crate::config::{ConfigCaller, YesNoLocal};
 
-/// The rows of all server commands, family by family.
-pub const FAMILIES: &[&[(Spec, Run)]] = &[
+/// The specs of all server commands, by command group.
+pub const GROUPS: &[&[(Spec, ServerHandler)]] = &[
     connection::COMMANDS,
     transaction::COMMANDS,
     script::COMMANDS,
@@ -70,19 +70,20 @@ pub const FAMILIES: &[&[(Spec, Run)]] = &[
     command::COMMANDS,
 ];
 
-/// Writes the lines of a HELP subcommand.
+/// Writes the reply of a HELP subcommand.
 pub(super) fn help(ctx: &mut super::ServerCtx<'_>, container: &str, lines: &[&str]) {
     crate::command::help(&mut ctx.client.reply, container, lines);
 }
 
-/// Refuses callers whom an option enable-...-command does not let in; `name` is the command's, in lower case.
+/// Rejects the caller unless the `enable-<name>-command` option allows it. `name` is the command's name in
+/// lower case.
 pub(super) fn check_protected(
     ctx: &super::ServerCtx<'_>,
     allowed: YesNoLocal,
     name: &str,
 ) -> Result<(), CmdError> {
-    let peer = &ctx.client.peer;
-    if allowed.allows(Caller { local: peer.is_local || peer.is_unix, loading: false }) {
+    let conn = &ctx.client.conn;
+    if allowed.allows(ConfigCaller { local: conn.is_local || conn.is_unix, loading: false }) {
         return Ok(());
     }
     Err(CmdError::text(format!(

@@ -1,55 +1,53 @@
-//! MODULE. AiKv loads no modules, and who may ask for loading is told so. The list names those whose types
-//! are built in: clients look there whether they may use them.
+//! The MODULE command. AiKv cannot load modules, so the loading subcommands always fail. MODULE LIST reports
+//! the modules whose data types are built in, because clients use it to detect them.
 
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
 use crate::resp::Reply;
-use crate::server::{Run, ServerCtx};
-use crate::value::CUSTOM_TYPES;
-use crate::value::custom::CustomType;
+use crate::server::{ServerCtx, ServerHandler};
+use crate::value::MODULE_TYPES;
+use crate::value::custom::ModuleType;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 const LOADING: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::PROTECTED);
 
-/// What the rows share.
 const MODULE: Spec = Spec { group: "server", since: "4.0.0", ..SPEC };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "module",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "Commands about modules.",
+            summary: "A container for module commands.",
             complexity: "Depends on subcommand.",
             ..MODULE
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
             name: "module|list",
             arity: 2,
             flags: ADMIN,
-            summary: "Lists the modules of Redis whose types are built in.",
+            summary: "Lists the Redis modules whose data types are built in.",
             complexity: "O(N) where N is the number of loaded modules.",
             tips: &["nondeterministic_output_order"],
             ..MODULE
         },
-        Run::Server(list),
+        ServerHandler::Server(list),
     ),
     (
         Spec {
             name: "module|load",
             arity: -3,
             flags: LOADING,
-            summary: "Would load a module; AiKv loads none and says so.",
+            summary: "Always fails: AiKv does not load modules.",
             usage: "path [arg [arg ...]]",
             ..MODULE
         },
-        Run::Server(load),
+        ServerHandler::Server(load),
     ),
     (
         Spec {
@@ -57,22 +55,22 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: -3,
             flags: LOADING,
             since: "7.0.0",
-            summary: "Would load a module with options; AiKv loads none and says so.",
+            summary: "Always fails: AiKv does not load modules.",
             usage: "path [CONFIG name value [CONFIG name value ...]] [ARGS arg [arg ...]]",
             ..MODULE
         },
-        Run::Server(load),
+        ServerHandler::Server(load),
     ),
     (
         Spec {
             name: "module|unload",
             arity: 3,
             flags: LOADING,
-            summary: "Would unload a module; what is built in stays.",
+            summary: "Always fails: built-in modules cannot be unloaded.",
             usage: "name",
             ..MODULE
         },
-        Run::Server(unload),
+        ServerHandler::Server(unload),
     ),
     (
         Spec {
@@ -80,16 +78,14 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
             since: "5.0.0",
-            summary: "Explains the subcommands.",
+            summary: "Returns help for the subcommands.",
             ..MODULE
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
 ];
 
-/// A module was to be loaded.
 const NO_MODULES: CmdError = CmdError::new("ERR Error loading the extension. Please check the server logs.");
-/// A module was to be unloaded.
 const NO_SUCH_MODULE: CmdError = CmdError::new("ERR Error unloading module: no such module with that name");
 
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -97,10 +93,10 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// What is here that elsewhere comes with modules.
+/// Writes the list of built-in modules, for MODULE LIST and HELLO.
 pub(super) fn reply_modules(reply: &mut Reply) {
-    reply.array(CUSTOM_TYPES.len());
-    for CustomType { module: (name, version), .. } in CUSTOM_TYPES {
+    reply.array(MODULE_TYPES.len());
+    for ModuleType { module: (name, version), .. } in MODULE_TYPES {
         reply.map(4);
         reply.bulk_str("name");
         reply.bulk_str(name);
@@ -133,13 +129,13 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "MODULE",
         &[
             "LIST",
-            "    List the modules of Redis whose types are built in.",
+            "    List the Redis modules whose data types are built in.",
             "LOAD <path> [<arg> ...]",
-            "    Refused: modules are not supported.",
+            "    Always fails: modules are not supported.",
             "LOADEX <path> [CONFIG <name> <value> ...] [ARGS <arg> ...]",
-            "    Refused: modules are not supported.",
+            "    Always fails: modules are not supported.",
             "UNLOAD <name>",
-            "    Refused: what is built in stays.",
+            "    Always fails: built-in modules cannot be unloaded.",
         ],
     );
     Ok(Outcome::Done)
@@ -149,40 +145,43 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 mod tests {
     use crate::config::{Config, YesNoLocal};
     use crate::server::Server;
-    use crate::session::client::Peer;
+    use crate::session::client::ConnInfo;
     use crate::sys::background::Background;
     use crate::sys::clock::Clock;
 
-    /// The reply to a request, where the option lets some callers in.
+    /// Returns the reply to a request under the given `enable-module-command` setting.
     fn reply(allowed: YesNoLocal, is_local: bool, request: &str) -> String {
         crate::collections::hash::seed_hashes(7);
         let config = Config { enable_module_command: allowed, protected_mode: false, ..Config::default() };
         let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();
-        let slot = server.accept(Peer { is_local, ..Peer::default() }).unwrap();
-        let client = server.clients.get_mut(slot).unwrap();
-        client.input.feed(format!("{request}\r\n").as_bytes());
-        server.run(slot);
-        let reply = server.clients.get_mut(slot).unwrap().reply.take();
+        let index = server.accept(ConnInfo { is_local, ..ConnInfo::default() }).unwrap();
+        let client = server.clients.get_mut(index).unwrap();
+        client.query_buf.feed(format!("{request}\r\n").as_bytes());
+        server.process_input(index);
+        let reply = server.clients.get_mut(index).unwrap().reply.take();
         String::from_utf8(reply).unwrap()
     }
 
     #[test]
-    fn who_may_ask_for_modules_is_told_that_there_are_none() {
-        let refused = "-ERR MODULE command not allowed. If the enable-module-command option is set to";
+    fn module_loading_fails_for_allowed_and_denied_callers() {
+        let not_allowed = "-ERR MODULE command not allowed. If the enable-module-command option is set to";
         for request in ["MODULE LOAD x.so", "MODULE LOADEX x.so ARGS a", "MODULE UNLOAD x"] {
             for (allowed, is_local) in
                 [(YesNoLocal::No, true), (YesNoLocal::No, false), (YesNoLocal::Local, false)]
             {
-                assert!(reply(allowed, is_local, request).starts_with(refused), "{request}");
+                assert!(reply(allowed, is_local, request).starts_with(not_allowed), "{request}");
             }
             for (allowed, is_local) in [(YesNoLocal::Yes, false), (YesNoLocal::Local, true)] {
-                let told = match request.contains("UNLOAD") {
+                let expected = match request.contains("UNLOAD") {
                     true => "-ERR Error unloading module: no such module with that name\r\n",
                     false => "-ERR Error loading the extension. Please check the server logs.\r\n",
                 };
-                assert_eq!(reply(allowed, is_local, request), told, "{request}");
+                assert_eq!(reply(allowed, is_local, request), expected, "{request}");
             }
         }
-        assert!(reply(YesNoLocal::No, false, "MODULE LIST").contains("ReJSON"), "what is built in is listed");
+        assert!(
+            reply(YesNoLocal::No, false, "MODULE LIST").contains("ReJSON"),
+            "built-in modules are listed"
+        );
     }
 }

@@ -1,37 +1,35 @@
-//! MONITOR: a connection that is shown every command as it runs. What a line looks like is in
-//! `server/tell.rs`.
+//! The MONITOR command. The lines are formatted and delivered in `server::notify::monitor`.
 
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
-use crate::server::{Run, ServerCtx};
-use crate::session::client::Role;
+use crate::server::{ServerCtx, ServerHandler};
+use crate::session::client::ClientRole;
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[(
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "monitor",
         arity: 1,
         flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE),
         group: "server",
-        summary: "Shows the connection every command that the server runs.",
+        summary: "Streams every command that the server runs to the connection.",
         complexity: "",
         ..SPEC
     },
-    Run::Server(monitor),
+    ServerHandler::Server(monitor),
 )];
 
-/// Inside a transaction each command has one reply.
-const NOT_HERE: CmdError = CmdError::new("ERR MONITOR isn't allowed for DENY BLOCKING client");
+/// MONITOR is rejected in a transaction, where each command must have exactly one reply.
+const DENY_BLOCKING: CmdError = CmdError::new("ERR MONITOR isn't allowed for DENY BLOCKING client");
 
 fn monitor(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if ctx.server.unit.no_waiting {
-        return Err(NOT_HERE);
+    if ctx.server.unit.deny_blocking {
+        return Err(DENY_BLOCKING);
     }
-    // A client that monitors already gets no second reply, as in Redis.
-    if !matches!(ctx.client.role, Role::Monitor | Role::Replica) {
-        ctx.server.clients.monitor(ctx.client, true);
-        ctx.server.rearm();
+    // As in Redis, a repeated MONITOR gets no reply.
+    if !matches!(ctx.client.role, ClientRole::Monitor | ClientRole::Replica) {
+        ctx.server.clients.set_monitor(ctx.client, true);
+        ctx.server.refresh_derived_state();
         ctx.client.reply.ok();
     }
     Ok(Outcome::Done)

@@ -1,172 +1,171 @@
-//! Publish/subscribe: SUBSCRIBE and its kin, PUBLISH, PUBSUB. Who listens to what is kept in `pubsub/`; how
-//! messages reach their receivers is in `server/push.rs`.
+//! The pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB. Subscriptions are stored
+//! in the `pubsub` module, and messages are delivered in `server::notify`.
 
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Channels, Flags, KeySpec, SPEC, Spec, access, key, range};
+use crate::command::spec::{Acl, ChannelArgs, Flags, KeySpec, SPEC, Spec, access, key, range};
 use crate::command::{Outcome, Propagate};
-use crate::pubsub::Kind;
-use crate::server::{Run, ServerCtx};
+use crate::pubsub::SubscriptionKind;
+use crate::server::{ServerCtx, ServerHandler};
 use crate::session::gates;
 
-const LISTEN: Flags = Flags::PUBSUB
+const SUBSCRIBE_FLAGS: Flags = Flags::PUBSUB
     .with(Flags::NOSCRIPT)
     .with(Flags::LOADING)
     .with(Flags::STALE)
     .with(Flags::PUBSUB_OK)
     .with(Flags::PUSH_REPLY);
-const SEND: Flags =
+const PUBLISH_FLAGS: Flags =
     Flags::PUBSUB.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST).with(Flags::MAY_REPLICATE);
-const ASK: Flags = Flags::PUBSUB.with(Flags::LOADING).with(Flags::STALE);
-const ROW: Spec = Spec { flags: ASK, group: "pubsub", since: "2.8.0", ..SPEC };
-/// Shard channels are routed in a cluster as keys are, but are none.
+const QUERY_FLAGS: Flags = Flags::PUBSUB.with(Flags::LOADING).with(Flags::STALE);
+const BASE_SPEC: Spec = Spec { flags: QUERY_FLAGS, group: "pubsub", since: "2.8.0", ..SPEC };
+/// Shard channels are not keys, but cluster routing treats them like keys.
 const SHARD_CHANNELS: &[KeySpec] = &[range(1, -1, 1, access::NOT_KEY)];
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "subscribe",
             arity: -2,
-            flags: LISTEN,
-            channels: Channels::All,
+            flags: SUBSCRIBE_FLAGS,
+            channels: ChannelArgs::All,
             since: "2.0.0",
-            summary: "Lets the connection receive what is published to these channels.",
+            summary: "Subscribes to channels.",
             complexity: "O(N) where N is the number of channels to subscribe to.",
             usage: "channel [channel ...]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| subscribe(ctx, Kind::Channel)),
+        ServerHandler::Server(|ctx| subscribe(ctx, SubscriptionKind::Channel)),
     ),
     (
         Spec {
             name: "psubscribe",
             arity: -2,
-            flags: LISTEN,
-            channels: Channels::Patterns,
+            flags: SUBSCRIBE_FLAGS,
+            channels: ChannelArgs::Patterns,
             since: "2.0.0",
-            summary: "Lets the connection receive what is published to channels that match these patterns.",
+            summary: "Subscribes to channels that match patterns.",
             complexity: "O(N) where N is the number of patterns to subscribe to.",
             usage: "pattern [pattern ...]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| subscribe(ctx, Kind::Pattern)),
+        ServerHandler::Server(|ctx| subscribe(ctx, SubscriptionKind::Pattern)),
     ),
     (
         Spec {
             name: "ssubscribe",
             arity: -2,
-            flags: LISTEN,
+            flags: SUBSCRIBE_FLAGS,
             keys: SHARD_CHANNELS,
-            channels: Channels::All,
+            channels: ChannelArgs::All,
             since: "7.0.0",
-            summary: "Lets the connection receive what is published to these shard channels.",
+            summary: "Subscribes to shard channels.",
             complexity: "O(N) where N is the number of shard channels to subscribe to.",
             usage: "shardchannel [shardchannel ...]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| subscribe(ctx, Kind::Shard)),
+        ServerHandler::Server(|ctx| subscribe(ctx, SubscriptionKind::Shard)),
     ),
     (
         Spec {
             name: "unsubscribe",
             arity: -1,
-            flags: LISTEN,
+            flags: SUBSCRIBE_FLAGS,
             since: "2.0.0",
-            summary: "Ends subscriptions to these channels, or to all.",
+            summary: "Unsubscribes from the named channels, or from all.",
             complexity: "O(N) where N is the number of channels to unsubscribe.",
             usage: "[channel [channel ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| unsubscribe(ctx, Kind::Channel)),
+        ServerHandler::Server(|ctx| unsubscribe(ctx, SubscriptionKind::Channel)),
     ),
     (
         Spec {
             name: "punsubscribe",
             arity: -1,
-            flags: LISTEN,
+            flags: SUBSCRIBE_FLAGS,
             since: "2.0.0",
-            summary: "Ends subscriptions to these patterns, or to all.",
+            summary: "Unsubscribes from the named patterns, or from all.",
             complexity: "O(N) where N is the number of patterns to unsubscribe.",
             usage: "[pattern [pattern ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| unsubscribe(ctx, Kind::Pattern)),
+        ServerHandler::Server(|ctx| unsubscribe(ctx, SubscriptionKind::Pattern)),
     ),
     (
         Spec {
             name: "sunsubscribe",
             arity: -1,
-            flags: LISTEN,
+            flags: SUBSCRIBE_FLAGS,
             keys: SHARD_CHANNELS,
             since: "7.0.0",
-            summary: "Ends subscriptions to these shard channels, or to all.",
+            summary: "Unsubscribes from the named shard channels, or from all.",
             complexity: "O(N) where N is the number of shard channels to unsubscribe.",
             usage: "[shardchannel [shardchannel ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| unsubscribe(ctx, Kind::Shard)),
+        ServerHandler::Server(|ctx| unsubscribe(ctx, SubscriptionKind::Shard)),
     ),
     (
         Spec {
             name: "publish",
             arity: 3,
-            flags: SEND,
-            channels: Channels::First,
+            flags: PUBLISH_FLAGS,
+            channels: ChannelArgs::First,
             since: "2.0.0",
             summary: "Sends a message to the subscribers of a channel.",
             complexity: "O(N+M) where N is the number of clients subscribed to the receiving channel and M \
                          is the total number of subscribed patterns (by any client).",
             usage: "channel message",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| publish(ctx, Kind::Channel)),
+        ServerHandler::Server(|ctx| publish(ctx, SubscriptionKind::Channel)),
     ),
     (
         Spec {
             name: "spublish",
             arity: 3,
-            flags: SEND,
+            flags: PUBLISH_FLAGS,
             keys: &[key(1, access::NOT_KEY)],
-            channels: Channels::First,
+            channels: ChannelArgs::First,
             since: "7.0.0",
             summary: "Sends a message to the subscribers of a shard channel.",
             complexity: "O(N) where N is the number of clients subscribed to the receiving shard channel.",
             usage: "shardchannel message",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| publish(ctx, Kind::Shard)),
+        ServerHandler::Server(|ctx| publish(ctx, SubscriptionKind::Shard)),
     ),
     (
         Spec {
             name: "pubsub",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "Commands about publish/subscribe.",
+            summary: "A container for pub/sub commands.",
             complexity: "Depends on subcommand.",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
             name: "pubsub|channels",
             arity: -2,
-            summary: "Tells the channels that have subscribers.",
+            summary: "Lists the channels that have subscribers.",
             complexity: "O(N) where N is the number of active channels, and assuming constant time pattern \
                          matching (relatively short channels and patterns)",
             usage: "[pattern]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| channels(ctx, Kind::Channel)),
+        ServerHandler::Server(|ctx| channels(ctx, SubscriptionKind::Channel)),
     ),
     (
         Spec {
             name: "pubsub|numpat",
             arity: 2,
             summary: "Counts the patterns that have subscribers.",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(numpat),
+        ServerHandler::Server(numpat),
     ),
     (
         Spec {
@@ -175,22 +174,22 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Counts the subscribers of channels.",
             complexity: "O(N) for the NUMSUB subcommand, where N is the number of requested channels",
             usage: "[channel [channel ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| numsub(ctx, Kind::Channel)),
+        ServerHandler::Server(|ctx| numsub(ctx, SubscriptionKind::Channel)),
     ),
     (
         Spec {
             name: "pubsub|shardchannels",
             arity: -2,
             since: "7.0.0",
-            summary: "Tells the shard channels that have subscribers.",
+            summary: "Lists the shard channels that have subscribers.",
             complexity: "O(N) where N is the number of active shard channels, and assuming constant time \
                          pattern matching (relatively short shard channels).",
             usage: "[pattern]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| channels(ctx, Kind::Shard)),
+        ServerHandler::Server(|ctx| channels(ctx, SubscriptionKind::Shard)),
     ),
     (
         Spec {
@@ -201,9 +200,9 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             complexity: "O(N) for the SHARDNUMSUB subcommand, where N is the number of requested shard \
                          channels",
             usage: "[shardchannel [shardchannel ...]]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(|ctx| numsub(ctx, Kind::Shard)),
+        ServerHandler::Server(|ctx| numsub(ctx, SubscriptionKind::Shard)),
     ),
     (
         Spec {
@@ -212,50 +211,50 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::LOADING.with(Flags::STALE),
             acl: Acl(0),
             since: "6.2.0",
-            summary: "Explains the subcommands.",
-            ..ROW
+            summary: "Returns help for the subcommands.",
+            ..BASE_SPEC
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
 ];
 
-/// The words of the replies to subscribing and unsubscribing.
-fn words(kind: Kind) -> (&'static str, &'static str) {
+/// Returns the labels of the subscribe and unsubscribe confirmations.
+fn reply_labels(kind: SubscriptionKind) -> (&'static str, &'static str) {
     match kind {
-        Kind::Channel => ("subscribe", "unsubscribe"),
-        Kind::Pattern => ("psubscribe", "punsubscribe"),
-        Kind::Shard => ("ssubscribe", "sunsubscribe"),
+        SubscriptionKind::Channel => ("subscribe", "unsubscribe"),
+        SubscriptionKind::Pattern => ("psubscribe", "punsubscribe"),
+        SubscriptionKind::Shard => ("ssubscribe", "sunsubscribe"),
     }
 }
 
-/// SSUBSCRIBE where each command has one reply.
-const NOT_HERE: CmdError = CmdError::new("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
+/// SSUBSCRIBE is rejected in a transaction, where each command must have exactly one reply.
+const DENY_BLOCKING: CmdError = CmdError::new("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
 
-fn subscribe(ctx: &mut ServerCtx<'_>, kind: Kind) -> CmdResult {
-    // The older commands are allowed in transactions, as they have always been.
-    if kind == Kind::Shard && ctx.server.unit.no_waiting {
-        return Err(NOT_HERE);
+fn subscribe(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
+    // SUBSCRIBE and PSUBSCRIBE remain allowed in transactions for backward compatibility.
+    if kind == SubscriptionKind::Shard && ctx.server.unit.deny_blocking {
+        return Err(DENY_BLOCKING);
     }
     let (client, registry) = (&mut *ctx.client, &mut ctx.server.pubsub);
-    let own = client.subscriptions.get_or_insert_default();
+    let subscriptions = client.subscriptions.get_or_insert_default();
     for name in ctx.args.iter().skip(1) {
-        registry.subscribe(own, client.slot, kind, name);
+        registry.subscribe(subscriptions, client.index, kind, name);
         client.reply.push(3);
-        client.reply.bulk_str(words(kind).0);
+        client.reply.bulk_str(reply_labels(kind).0);
         client.reply.bulk(name);
-        client.reply.len_int(own.count_shown(kind));
+        client.reply.len_int(subscriptions.reply_count(kind));
     }
-    client.set_gate(gates::SUBSCRIBED, true);
-    ctx.server.listen();
+    client.set_check(gates::SUBSCRIBED, true);
+    ctx.server.refresh_change_observers();
     Ok(Outcome::Done)
 }
 
-fn unsubscribe(ctx: &mut ServerCtx<'_>, kind: Kind) -> CmdResult {
+fn unsubscribe(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     let (client, registry) = (&mut *ctx.client, &mut ctx.server.pubsub);
-    let own = client.subscriptions.get_or_insert_default();
+    let subscriptions = client.subscriptions.get_or_insert_default();
     let mut confirm = |name: Option<&[u8]>, count: usize| {
         client.reply.push(3);
-        client.reply.bulk_str(words(kind).1);
+        client.reply.bulk_str(reply_labels(kind).1);
         match name {
             Some(name) => client.reply.bulk(name),
             None => client.reply.null(),
@@ -264,45 +263,45 @@ fn unsubscribe(ctx: &mut ServerCtx<'_>, kind: Kind) -> CmdResult {
     };
     if ctx.args.len() > 1 {
         for name in ctx.args.iter().skip(1) {
-            registry.unsubscribe(own, client.slot, kind, name);
-            confirm(Some(name), own.count_shown(kind));
+            registry.unsubscribe(subscriptions, client.index, kind, name);
+            confirm(Some(name), subscriptions.reply_count(kind));
         }
-    } else if own.len(kind) == 0 {
-        confirm(None, own.count_shown(kind));
+    } else if subscriptions.len(kind) == 0 {
+        confirm(None, subscriptions.reply_count(kind));
     } else {
-        let names: Vec<_> = own.iter(kind).cloned().collect();
+        let names: Vec<_> = subscriptions.iter(kind).cloned().collect();
         for name in names {
-            registry.unsubscribe(own, client.slot, kind, &name);
-            confirm(Some(&name), own.count_shown(kind));
+            registry.unsubscribe(subscriptions, client.index, kind, &name);
+            confirm(Some(&name), subscriptions.reply_count(kind));
         }
     }
-    if own.is_empty() {
+    if subscriptions.is_empty() {
         client.subscriptions = None;
-        client.set_gate(gates::SUBSCRIBED, false);
+        client.set_check(gates::SUBSCRIBED, false);
     }
-    ctx.server.listen();
+    ctx.server.refresh_change_observers();
     Ok(Outcome::Done)
 }
 
-fn publish(ctx: &mut ServerCtx<'_>, kind: Kind) -> CmdResult {
+fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     if !ctx.server.keyspace.changes.is_empty() {
-        // Who listens sees the events of a transaction or script and its messages in their order.
-        ctx.server.tell_changes();
+        // Send pending keyspace events first, so that subscribers see events and messages in order.
+        ctx.server.notify_pending_changes();
     }
-    let receivers = ctx.server.publish_of(ctx.client, kind, ctx.args.get(1), ctx.args.get(2));
+    let receivers = ctx.server.publish_from_client(ctx.client, kind, ctx.args.get(1), ctx.args.get(2));
     ctx.client.reply.len_int(receivers);
-    if ctx.server.seat.is_some() {
-        // In the log of its shard each member would publish it again.
+    if ctx.server.cluster.is_some() {
+        // Forward the message directly. From the Raft log, each shard member would publish it again.
         ctx.server.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
-    } else if ctx.server.feeds_replicas() && ctx.server.persist.log.failure.is_none() {
-        // Subscribers of replicas are to hear of it, too. It also stands in the log then: on a full disk it
-        // would stay in memory.
+    } else if ctx.server.has_recent_replicas() && ctx.server.persistence.aof.failure.is_none() {
+        // Propagate it for the subscribers on replicas. It then also reaches the AOF, so skip this after an
+        // AOF failure, when it would accumulate in memory.
         ctx.propagate = Propagate::Always;
     }
     Ok(Outcome::Done)
 }
 
-fn channels(ctx: &mut ServerCtx<'_>, kind: Kind) -> CmdResult {
+fn channels(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     if ctx.args.len() > 3 {
         return Err(error::wrong_subcommand(&ctx.args));
     }
@@ -313,15 +312,15 @@ fn channels(ctx: &mut ServerCtx<'_>, kind: Kind) -> CmdResult {
 }
 
 fn numpat(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.client.reply.len_int(ctx.server.pubsub.len(Kind::Pattern));
+    ctx.client.reply.len_int(ctx.server.pubsub.len(SubscriptionKind::Pattern));
     Ok(Outcome::Done)
 }
 
-fn numsub(ctx: &mut ServerCtx<'_>, kind: Kind) -> CmdResult {
+fn numsub(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     ctx.client.reply.array(2 * (ctx.args.len() - 2));
     for name in ctx.args.iter().skip(2) {
         ctx.client.reply.bulk(name);
-        ctx.client.reply.len_int(ctx.server.pubsub.subscribers(kind, name));
+        ctx.client.reply.len_int(ctx.server.pubsub.subscriber_count(kind, name));
     }
     Ok(Outcome::Done)
 }

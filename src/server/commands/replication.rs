@@ -1,52 +1,50 @@
-//! What replicas and those who look after them say: REPLICAOF, PSYNC, REPLCONF, FAILOVER, ROLE, WAIT. What
-//! comes of it is in `server/replicas.rs` (this server as a primary), `follow.rs` and `copy.rs` (as a
-//! replica).
+//! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
+//! handlers validate arguments and delegate to `server::replication`.
 
-use crate::command::args::{self, Cursor, is};
+use crate::command::args::{self, ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 use crate::command::{Outcome, Propagate};
-use crate::config::Primary;
-use crate::effects::Position;
-use crate::replication::link::Link;
-use crate::replication::replicas::Wants;
+use crate::config::PrimaryAddress;
+use crate::effects::ReplOffset;
+use crate::replication::link::PrimaryLink;
+use crate::replication::replicas::SyncFilter;
 use crate::server::followers::ShardReplica;
 use crate::server::replicas::PENDING_OUTPUT;
 use crate::server::wait::deadline_ms;
-use crate::server::{Run, ServerCtx, failover};
-use crate::session::client::{LogAnswer, LogWait, Role};
+use crate::server::{ServerCtx, ServerHandler, failover};
+use crate::session::client::{AckWait, AckWaitKind, ClientRole};
 use crate::util::{num, quote};
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
-const COPY: Flags = ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
-const SYNC: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::NO_MULTI);
-const ROW: Spec = Spec { acl: Acl::DANGEROUS, group: "server", ..SPEC };
+const REPLICAOF_FLAGS: Flags = ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
+const SYNC_FLAGS: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::NO_MULTI);
+const BASE_SPEC: Spec = Spec { acl: Acl::DANGEROUS, group: "server", ..SPEC };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "failover",
             arity: -1,
             flags: ADMIN.with(Flags::STALE),
             since: "6.2.0",
-            summary: "Hands the role of the primary to one of its replicas.",
+            summary: "Starts a coordinated failover from the primary to one of its replicas.",
             usage: "[TO host port [FORCE]] [ABORT] [TIMEOUT milliseconds]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(fail_over),
+        ServerHandler::Server(failover_command),
     ),
     (
         Spec {
             name: "psync",
             arity: -3,
-            flags: SYNC,
+            flags: SYNC_FLAGS,
             since: "2.8.0",
-            summary: "Asks for the stream of writes, from an offset on: what replicas send.",
+            summary: "Requests the replication stream from an offset. Used internally by replicas.",
             usage: "replicationid offset",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(psync),
+        ServerHandler::Server(psync),
     ),
     (
         Spec {
@@ -54,22 +52,22 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             arity: -1,
             flags: ADMIN.with(Flags::LOADING).with(Flags::STALE).with(Flags::ALLOW_BUSY),
             since: "3.0.0",
-            summary: "Says something about a replica: what replicas and primaries send each other.",
-            ..ROW
+            summary: "Configures a replication link or acknowledges an offset. Used internally.",
+            ..BASE_SPEC
         },
-        Run::Server(replconf),
+        ServerHandler::Server(replconf),
     ),
     (
         Spec {
             name: "replicaof",
             arity: 3,
-            flags: COPY,
+            flags: REPLICAOF_FLAGS,
             since: "5.0.0",
-            summary: "Makes the server a replica of another one, or a primary.",
+            summary: "Makes the server a replica of another server, or promotes it to primary.",
             usage: "<host port | NO ONE>",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(replicaof),
+        ServerHandler::Server(replicaof),
     ),
     (
         Spec {
@@ -78,32 +76,32 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST),
             acl: Acl::ADMIN.with(Acl::DANGEROUS),
             since: "2.8.12",
-            summary: "Tells whether the server is a primary, and which replicas it has.",
-            ..ROW
+            summary: "Returns the replication role, the offset, and the primary or replicas.",
+            ..BASE_SPEC
         },
-        Run::Server(role),
+        ServerHandler::Server(role),
     ),
     (
         Spec {
             name: "slaveof",
             arity: 3,
-            flags: COPY,
-            summary: "Makes the server a replica of another one, or a primary.",
+            flags: REPLICAOF_FLAGS,
+            summary: "Makes the server a replica of another server, or promotes it to primary.",
             usage: "<host port | NO ONE>",
             deprecated: Some(Deprecated { since: "5.0.0", replaced_by: "`REPLICAOF`" }),
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(replicaof),
+        ServerHandler::Server(replicaof),
     ),
     (
         Spec {
             name: "sync",
             arity: 1,
-            flags: SYNC,
-            summary: "Asks for all data and the stream of writes behind it: what old replicas send.",
-            ..ROW
+            flags: SYNC_FLAGS,
+            summary: "Requests a full resync and the replication stream. Used by old replicas and tools.",
+            ..BASE_SPEC
         },
-        Run::Server(sync),
+        ServerHandler::Server(sync),
     ),
     (
         Spec {
@@ -112,12 +110,12 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::BLOCKING,
             acl: Acl::CONNECTION,
             since: "3.0.0",
-            summary: "Waits until the client's writes have reached so many replicas.",
+            summary: "Blocks until the given number of replicas have acknowledged the client's writes.",
             usage: "numreplicas timeout",
             tips: &["request_policy:all_shards", "response_policy:agg_min"],
             ..SPEC
         },
-        Run::Server(wait),
+        ServerHandler::Server(wait),
     ),
 ];
 
@@ -125,31 +123,31 @@ pub const COMMANDS: &[(Spec, Run)] = &[
 
 fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     const FAILING_OVER: CmdError = CmdError::new("ERR REPLICAOF not allowed while failing over.");
-    const OF_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
+    const CLIENT_IS_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));
-    if ctx.server.seat.is_some() {
+    if ctx.server.cluster.is_some() {
         return Err(CmdError::new("ERR REPLICAOF not allowed in cluster mode."));
     }
     if ctx.server.replication.failover.is_some() {
         return Err(FAILING_OVER);
     }
-    let from = ctx.client.peer.addr.clone();
-    if is(host, "no") && is(port, "one") {
-        if ctx.server.life.follows() {
-            ctx.server.lead();
+    let from = ctx.client.conn.addr.clone();
+    if is_keyword(host, "no") && is_keyword(port, "one") {
+        if ctx.server.lifecycle.is_replica() {
+            ctx.server.promote_to_primary();
             log::info!(target: "aikv", "MASTER MODE enabled (user request from '{from}')");
         }
         ctx.client.reply.ok();
         return Ok(Outcome::Done);
     }
-    if ctx.client.role == Role::Replica {
-        return Err(OF_REPLICA);
+    if ctx.client.role == ClientRole::Replica {
+        return Err(CLIENT_IS_REPLICA);
     }
     let port = num::parse_i64(port).ok_or(error::NOT_INTEGER)?;
     let port = u16::try_from(port).map_err(|_| CmdError::new("ERR Invalid master port"))?;
-    let primary = Primary { host: String::from_utf8_lossy(host).into_owned(), port };
-    let same = |old: &Primary| old.host.eq_ignore_ascii_case(&primary.host) && old.port == port;
-    if ctx.server.config.replicaof.as_ref().is_some_and(same) {
+    let primary = PrimaryAddress { host: String::from_utf8_lossy(host).into_owned(), port };
+    let is_same = |old: &PrimaryAddress| old.host.eq_ignore_ascii_case(&primary.host) && old.port == port;
+    if ctx.server.config.replicaof.as_ref().is_some_and(is_same) {
         log::info!(
             target: "aikv",
             "REPLICAOF would result into synchronization with the master we are already connected with. No \
@@ -163,72 +161,76 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
         "REPLICAOF {}:{port} enabled (user request from '{from}')",
         primary.host
     );
-    ctx.server.follow_primary(primary);
+    ctx.server.set_primary(primary);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-fn fail_over(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if ctx.server.seat.is_some() {
+fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if ctx.server.cluster.is_some() {
         return Err(CmdError::new("ERR FAILOVER not allowed in cluster mode."));
     }
-    if ctx.args.len() == 2 && is(ctx.args.get(1), "abort") {
+    if ctx.args.len() == 2 && is_keyword(ctx.args.get(1), "abort") {
         ctx.server.abort_failover()?;
         ctx.client.reply.ok();
         return Ok(Outcome::Done);
     }
     let (mut timeout_ms, mut target, mut force) = (0, None, false);
-    let mut cursor = Cursor::new(ctx.args, 1);
+    let mut cursor = ArgCursor::new(ctx.args, 1);
     while !cursor.is_done() {
         match cursor.take()? {
-            word if is(word, "timeout") && timeout_ms == 0 && cursor.left() > 0 => {
-                timeout_ms = failover::timeout_of(cursor.take()?)?;
+            arg if is_keyword(arg, "timeout") && timeout_ms == 0 && cursor.remaining() > 0 => {
+                timeout_ms = failover::parse_timeout(cursor.take()?)?;
             }
-            word if is(word, "to") && target.is_none() && cursor.left() > 1 => {
+            arg if is_keyword(arg, "to") && target.is_none() && cursor.remaining() > 1 => {
                 let host = String::from_utf8_lossy(cursor.take()?).into_owned();
                 let port = num::parse_i64(cursor.take()?).ok_or(error::NOT_INTEGER)?;
-                // No replica listens at a port that is none.
+                // Map an invalid port to 0, on which no replica listens.
                 target = Some((host, u16::try_from(port).unwrap_or(0)));
             }
-            word if is(word, "force") && !force => force = true,
+            arg if is_keyword(arg, "force") && !force => force = true,
             _ => return Err(error::SYNTAX),
         }
     }
-    ctx.server.begin_failover(target, timeout_ms, force)?;
+    ctx.server.start_failover(target, timeout_ms, force)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, reply) = (&*ctx.server, &mut ctx.client.reply);
-    if let Some(Primary { host, port }) = server.shard_primary() {
+    if let Some(PrimaryAddress { host, port }) = server.shard_primary() {
         reply.array(5);
         reply.bulk_str("slave");
         reply.bulk_str(&host);
         reply.int(i64::from(port));
-        reply.bulk_str(server.link_to_primary());
-        reply.int(server.effects.end().0 as i64);
+        reply.bulk_str(server.shard_link_state());
+        reply.int(server.repl_stream.end_offset().0 as i64);
         return Ok(Outcome::Done);
     }
-    if let Some(Primary { host, port }) = &server.config.replicaof {
+    if let Some(PrimaryAddress { host, port }) = &server.config.replicaof {
         let link = server.replication.link.as_ref();
         reply.array(5);
         reply.bulk_str("slave");
         reply.bulk_str(host);
         reply.int(i64::from(*port));
-        reply.bulk_str(link.map_or("connect", Link::state_name));
-        reply.int(if link.is_some_and(Link::is_up) { server.effects.end().0 as i64 } else { -1 });
+        reply.bulk_str(link.map_or("connect", PrimaryLink::state_name));
+        reply.int(if link.is_some_and(PrimaryLink::is_up) {
+            server.repl_stream.end_offset().0 as i64
+        } else {
+            -1
+        });
         return Ok(Outcome::Done);
     }
     reply.array(3);
     reply.bulk_str("master");
-    reply.int(server.effects.end().0 as i64);
+    reply.int(server.repl_stream.end_offset().0 as i64);
     let online = server.replication.replicas.iter().filter(|(_, replica)| replica.is_online());
     let online: Vec<_> = online.collect();
     let followers = server.shard_replicas().into_iter().filter(|replica| replica.is_online);
     let followers: Vec<_> = followers.collect();
     reply.array(online.len() + followers.len());
-    for ShardReplica { host, port, has, .. } in followers {
+    for ShardReplica { host, port, offset: has, .. } in followers {
         reply.array(3);
         reply.bulk_str(&host);
         reply.bulk_int(i64::from(port));
@@ -238,52 +240,52 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.array(3);
         reply.bulk_str(replica.host());
         reply.bulk_int(i64::from(replica.port));
-        reply.bulk_int(replica.acked(&server.effects).0 as i64);
+        reply.bulk_int(replica.acked_offset(&server.repl_stream).0 as i64);
     }
     Ok(Outcome::Done)
 }
 
-// ---- the talk of replicas ----
+// ---- commands sent by replicas ----
 
-/// What keeps a client from becoming a replica now.
-fn may_sync(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
+/// Returns an error if the client cannot become a replica now.
+fn check_can_sync(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
     const FAILING_OVER: CmdError = CmdError::new("NOMASTERLINK Can't SYNC while failing over");
     const NO_LINK: CmdError = CmdError::new("NOMASTERLINK Can't SYNC while not connected with my master");
     const FILTERED: CmdError = CmdError::new("ERR Filtered replica requires EOF capability");
     if ctx.server.replication.failover.is_some() {
         return Err(FAILING_OVER);
     }
-    if !ctx.server.replication.is_current() {
+    if !ctx.server.replication.is_primary_or_connected() {
         return Err(NO_LINK);
     }
     if !ctx.client.reply.is_empty() {
         return Err(PENDING_OUTPUT);
     }
-    let replica = ctx.server.replication.replicas.introduce(ctx.client.id);
-    if !replica.wants.everything() && !replica.abilities.streamed {
+    let replica = ctx.server.replication.replicas.get_or_insert(ctx.client.id);
+    if !replica.filter.is_unfiltered() && !replica.capa.eof {
         return Err(FILTERED);
     }
     Ok(())
 }
 
 fn sync(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if ctx.client.role == Role::Replica {
+    if ctx.client.role == ClientRole::Replica {
         return Ok(Outcome::Done);
     }
-    may_sync(ctx)?;
+    check_can_sync(ctx)?;
     ctx.server.attach_replica(ctx.client, None);
     Ok(Outcome::Done)
 }
 
 fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if ctx.client.role == Role::Replica {
+    if ctx.client.role == ClientRole::Replica {
         return Ok(Outcome::Done);
     }
     let id = ctx.args.get(1);
-    if ctx.args.try_get(3).is_some_and(|word| is(word, "failover")) {
-        ctx.server.take_over(id)?;
+    if ctx.args.try_get(3).is_some_and(|arg| is_keyword(arg, "failover")) {
+        ctx.server.accept_failover_request(id)?;
     }
-    may_sync(ctx)?;
+    check_can_sync(ctx)?;
     let Some(offset) = num::parse_i64(ctx.args.get(2)) else {
         let name = ctx.server.replica_name(ctx.client);
         log::warn!(target: "aikv", "Replica {name} asks for synchronization but with a wrong offset");
@@ -300,76 +302,76 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
     for i in (1..ctx.args.len()).step_by(2) {
         let (option, value) = (ctx.args.get(i), ctx.args.get(i + 1));
         match option {
-            _ if is(option, "ack") => {
-                acknowledge(ctx, i);
+            _ if is_keyword(option, "ack") => {
+                replconf_ack(ctx, i);
                 return Ok(Outcome::Done);
             }
-            _ if is(option, "getack") => {
-                if ctx.client.role == Role::Primary
+            _ if is_keyword(option, "getack") => {
+                if ctx.client.role == ClientRole::Primary
                     && let Some(link) = &mut ctx.server.replication.link
                 {
-                    link.asked = true;
+                    link.ack_requested = true;
                 }
                 return Ok(Outcome::Done);
             }
-            _ => introduce(ctx, option, value)?,
+            _ => replconf_option(ctx, option, value)?,
         }
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-/// `ACK offset [FACK offset]`: there is no answer.
-fn acknowledge(ctx: &mut ServerCtx<'_>, at: usize) {
+/// Handles `REPLCONF ACK <offset> [FACK <offset>]`, which has no reply.
+fn replconf_ack(ctx: &mut ServerCtx<'_>, arg_index: usize) {
     let offset = |i: usize| {
         let offset = ctx.args.try_get(i).and_then(num::parse_i64)?;
-        u64::try_from(offset).ok().map(Position)
+        u64::try_from(offset).ok().map(ReplOffset)
     };
-    let synced = ctx.args.try_get(at + 2).is_some_and(|word| is(word, "fack"));
-    if ctx.client.role == Role::Replica
-        && let Some(written) = offset(at + 1)
+    let has_fack = ctx.args.try_get(arg_index + 2).is_some_and(|arg| is_keyword(arg, "fack"));
+    if ctx.client.role == ClientRole::Replica
+        && let Some(written) = offset(arg_index + 1)
     {
-        let synced = if synced { offset(at + 3) } else { None };
-        ctx.server.acknowledge(ctx.client, written, synced);
+        let fsynced = if has_fack { offset(arg_index + 3) } else { None };
+        ctx.server.handle_replica_ack(ctx.client, written, fsynced);
     }
 }
 
-/// What a replica says of itself before it asks for data.
-fn introduce(ctx: &mut ServerCtx<'_>, option: &[u8], value: &[u8]) -> Result<(), CmdError> {
-    /// Longest address, in bytes.
-    const ADDRESS_MAX: usize = 255;
-    let replica = ctx.server.replication.replicas.introduce(ctx.client.id);
+/// Handles one `REPLCONF` option that a replica sends during the handshake.
+fn replconf_option(ctx: &mut ServerCtx<'_>, option: &[u8], value: &[u8]) -> Result<(), CmdError> {
+    /// Length limit for `ip-address`.
+    const MAX_ADDRESS_BYTES: usize = 255;
+    let replica = ctx.server.replication.replicas.get_or_insert(ctx.client.id);
     match option {
-        _ if is(option, "listening-port") => {
+        _ if is_keyword(option, "listening-port") => {
             replica.port = args::int(value)?.clamp(0, 65535) as u16;
         }
-        _ if is(option, "ip-address") && value.len() > ADDRESS_MAX => {
+        _ if is_keyword(option, "ip-address") && value.len() > MAX_ADDRESS_BYTES => {
             let text = "ERR REPLCONF ip-address provided by replica instance is too long";
             return Err(CmdError::text(format!("{text}: {} bytes", value.len())));
         }
-        _ if is(option, "ip-address") => {
+        _ if is_keyword(option, "ip-address") => {
             replica.address = Some(String::from_utf8_lossy(value).into_owned()).filter(|a| !a.is_empty());
         }
-        // What is not known is of a later version.
-        _ if is(option, "capa") => {
-            replica.abilities.streamed |= is(value, "eof");
-            replica.abilities.renamed |= is(value, "psync2");
+        // Ignore unknown capabilities, which newer versions may send.
+        _ if is_keyword(option, "capa") => {
+            replica.capa.eof |= is_keyword(value, "eof");
+            replica.capa.psync2 |= is_keyword(value, "psync2");
         }
-        _ if is(option, "version") => {}
-        _ if is(option, "rdb-only") => match args::int(value)? {
-            only @ 0..=1 => replica.wants.stream = only == 0,
+        _ if is_keyword(option, "version") => {}
+        _ if is_keyword(option, "rdb-only") => match args::int(value)? {
+            only @ 0..=1 => replica.filter.stream = only == 0,
             _ => return Err(error::OUT_OF_RANGE),
         },
-        _ if is(option, "rdb-filter-only") => {
-            let words = quote::split_args(value);
-            let words = words.ok_or(CmdError::new("ERR Missing rdb-filter-only values"))?;
-            replica.wants = Wants { keys: false, functions: false, stream: replica.wants.stream };
-            for word in words {
-                if !is(&word, "functions") {
-                    let text = [&b"ERR Unsupported rdb-filter-only option: "[..], &word].concat();
+        _ if is_keyword(option, "rdb-filter-only") => {
+            let filters = quote::split_args(value);
+            let filters = filters.ok_or(CmdError::new("ERR Missing rdb-filter-only values"))?;
+            replica.filter = SyncFilter { keys: false, functions: false, stream: replica.filter.stream };
+            for arg in filters {
+                if !is_keyword(&arg, "functions") {
+                    let text = [&b"ERR Unsupported rdb-filter-only option: "[..], &arg].concat();
                     return Err(CmdError::text(text));
                 }
-                replica.wants.functions = true;
+                replica.filter.functions = true;
             }
         }
         _ => return Err(CmdError::text([&b"ERR Unrecognized REPLCONF option: "[..], option].concat())),
@@ -379,12 +381,13 @@ fn introduce(ctx: &mut ServerCtx<'_>, option: &[u8], value: &[u8]) -> Result<(),
 
 // ---- WAIT ----
 
-/// The last argument of WAIT and WAITAOF is in milliseconds.
-const NOT_A_TIMEOUT: CmdError = CmdError::new("ERR timeout is not an integer or out of range");
+/// The error for a non-integer timeout of `WAIT` or `WAITAOF`.
+const INVALID_TIMEOUT: CmdError = CmdError::new("ERR timeout is not an integer or out of range");
 
-/// When the timeout of WAIT and WAITAOF is over, in monotonic milliseconds; None: never.
-pub(super) fn deadline_of(timeout: &[u8], ctx: &ServerCtx<'_>) -> Result<Option<u64>, CmdError> {
-    let ms = num::parse_i64(timeout).ok_or(NOT_A_TIMEOUT)?;
+/// Converts the timeout of `WAIT` or `WAITAOF` to a deadline in monotonic milliseconds. A timeout of 0 yields
+/// `None`, which waits indefinitely.
+pub(super) fn parse_wait_deadline(timeout: &[u8], ctx: &ServerCtx<'_>) -> Result<Option<u64>, CmdError> {
+    let ms = num::parse_i64(timeout).ok_or(INVALID_TIMEOUT)?;
     if ms < 0 {
         return Err(error::TIMEOUT_NEGATIVE);
     }
@@ -393,21 +396,27 @@ pub(super) fn deadline_of(timeout: &[u8], ctx: &ServerCtx<'_>) -> Result<Option<
 }
 
 fn wait(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    const OF_REPLICA: CmdError = CmdError::new(
+    const IS_REPLICA: CmdError = CmdError::new(
         "ERR WAIT cannot be used with replica instances. Please also note that since Redis 4.0 if a \
          replica is configured to be writable (which is not the default) writes to replicas are just local \
          and are not propagated.",
     );
     ctx.propagate = Propagate::Never;
-    if ctx.server.life.follows() {
-        return Err(OF_REPLICA);
+    if ctx.server.lifecycle.is_replica() {
+        return Err(IS_REPLICA);
     }
-    let mut cursor = Cursor::new(ctx.args, 1);
-    // Fewer than none is none, as in Redis.
+    let mut cursor = ArgCursor::new(ctx.args, 1);
+    // A negative count is treated as 0, as in Redis.
     let replicas = args::int(cursor.take()?)?.max(0) as u64;
-    let deadline_ms = deadline_of(cursor.take()?, ctx)?;
-    let written = ctx.client.log_position;
-    let wait = LogWait { position: None, written, replicas, deadline_ms, answer: LogAnswer::Replicas };
-    ctx.server.wait_for_log(ctx.client, wait);
+    let deadline_ms = parse_wait_deadline(cursor.take()?, ctx)?;
+    let written = ctx.client.write_offset;
+    let wait = AckWait {
+        local_offset: None,
+        replica_offset: written,
+        replicas,
+        deadline_ms,
+        kind: AckWaitKind::Wait,
+    };
+    ctx.server.wait_for_acks(ctx.client, wait);
     Ok(Outcome::Done)
 }

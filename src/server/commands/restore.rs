@@ -1,15 +1,15 @@
-//! DUMP and RESTORE: a value as bytes that another server understands, and back.
+//! DUMP and RESTORE, which serialize and deserialize a value in the RDB format.
 
-use crate::command::args::{self, Cursor};
+use crate::command::args::{self, ArgCursor};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use crate::command::{Outcome, Propagate};
-use crate::keyspace::change::{Event, class, event};
-use crate::keyspace::{Free, Key};
+use crate::keyspace::change::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey};
 use crate::rdb::{Compression, dump};
 use crate::resp::OwnedArgs;
-use crate::server::{Run, Server, ServerCtx};
-use crate::value::{Entry, Limits};
+use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::value::{EncodingLimits, Entry};
 
 const RESTORE: Spec = Spec {
     arity: -4,
@@ -26,8 +26,7 @@ const RESTORE: Spec = Spec {
     ..SPEC
 };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "dump",
@@ -36,22 +35,22 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RO | access::ACCESS)],
             since: "2.6.0",
-            summary: "Returns the value of a key as bytes for RESTORE.",
+            summary: "Returns the serialized value of a key, for RESTORE.",
             complexity: "O(N*M) for N elements of average size M.",
             usage: "key",
             tips: &["nondeterministic_output"],
             ..SPEC
         },
-        Run::Server(dump_value),
+        ServerHandler::Server(dump_value),
     ),
     (
         Spec {
             name: "restore",
             since: "2.6.0",
-            summary: "Creates a key from the bytes that DUMP gave.",
+            summary: "Creates a key from a value serialized by DUMP.",
             ..RESTORE
         },
-        Run::Server(restore),
+        ServerHandler::Server(restore),
     ),
     (
         Spec {
@@ -59,28 +58,27 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::WRITE.with(Flags::DENYOOM).with(Flags::ASKING),
             group: "server",
             since: "3.0.0",
-            summary: "RESTORE for a key that moves between the nodes of a cluster.",
+            summary: "RESTORE for a key that is being migrated between cluster nodes.",
             ..RESTORE
         },
-        Run::Server(restore),
+        ServerHandler::Server(restore),
     ),
 ];
 
-/// RESTORE without REPLACE found the key.
 const BUSY_KEY: CmdError = CmdError::new("BUSYKEY Target key name already exists.");
-/// The payload is not whole, or of a later version.
+/// The payload is corrupt, or its RDB version is too new.
 const BAD_PAYLOAD: CmdError = CmdError::new("ERR DUMP payload version or checksum are wrong");
-/// The payload is whole but holds no value.
+/// The checksum is valid, but the value cannot be decoded.
 const BAD_FORMAT: CmdError = CmdError::new("ERR Bad data format");
 const BAD_TTL: CmdError = CmdError::new("ERR Invalid TTL value, must be >= 0");
 const BAD_IDLE: CmdError = CmdError::new("ERR Invalid IDLETIME value, must be >= 0");
 const BAD_FREQUENCY: CmdError = CmdError::new("ERR Invalid FREQ value, must be >= 0 and <= 255");
 
-const RESTORED: Event = Event::new(class::GENERIC, "restore");
+const RESTORED: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "restore");
 
 fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let compression = Compression::wanted(ctx.server.config.rdbcompression);
-    let (db, key) = (ctx.client.db, Key::new(ctx.args.get(1)));
+    let compression = Compression::from_enabled(ctx.server.config.rdbcompression);
+    let (db, key) = (ctx.client.db, HashedKey::new(ctx.args.get(1)));
     match ctx.server.keyspace.read(db, key) {
         Some(entry) => ctx.client.reply.bulk(&dump::dump(&entry, compression)),
         None => ctx.client.reply.null(),
@@ -88,65 +86,65 @@ fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// What RESTORE was asked for.
+/// The options of RESTORE.
 #[derive(Default)]
-struct Asked {
+struct RestoreOptions {
     replace: bool,
     absolute: bool,
     idle_seconds: Option<u32>,
     frequency: Option<u8>,
 }
 
-fn parse(ctx: &ServerCtx<'_>) -> Result<Asked, CmdError> {
-    let mut asked = Asked::default();
-    let mut cursor = Cursor::new(ctx.args, 4);
+fn parse(ctx: &ServerCtx<'_>) -> Result<RestoreOptions, CmdError> {
+    let mut options = RestoreOptions::default();
+    let mut cursor = ArgCursor::new(ctx.args, 4);
     while !cursor.is_done() {
-        if cursor.word("replace") {
-            asked.replace = true;
-        } else if cursor.word("absttl") {
-            asked.absolute = true;
-        } else if cursor.left() >= 2 && asked.frequency.is_none() && cursor.word("idletime") {
+        if cursor.take_keyword("replace") {
+            options.replace = true;
+        } else if cursor.take_keyword("absttl") {
+            options.absolute = true;
+        } else if cursor.remaining() >= 2 && options.frequency.is_none() && cursor.take_keyword("idletime") {
             let seconds = args::int_in(cursor.take()?, 0, i64::MAX, BAD_IDLE)?;
-            asked.idle_seconds = Some(seconds.try_into().unwrap_or(u32::MAX));
-        } else if cursor.left() >= 2 && asked.idle_seconds.is_none() && cursor.word("freq") {
-            asked.frequency = Some(args::int_in(cursor.take()?, 0, 255, BAD_FREQUENCY)? as u8);
+            options.idle_seconds = Some(seconds.try_into().unwrap_or(u32::MAX));
+        } else if cursor.remaining() >= 2 && options.idle_seconds.is_none() && cursor.take_keyword("freq") {
+            options.frequency = Some(args::int_in(cursor.take()?, 0, 255, BAD_FREQUENCY)? as u8);
         } else {
             return Err(error::SYNTAX);
         }
     }
-    Ok(asked)
+    Ok(options)
 }
 
 fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let asked = parse(ctx)?;
-    let (db, key, payload) = (ctx.client.db, Key::new(ctx.args.get(1)), ctx.args.get(3));
+    let options = parse(ctx)?;
+    let (db, key, payload) = (ctx.client.db, HashedKey::new(ctx.args.get(1)), ctx.args.get(3));
     let server = &mut *ctx.server;
-    if !asked.replace && server.keyspace.exists(db, key) {
+    if !options.replace && server.keyspace.exists(db, key) {
         return Err(BUSY_KEY);
     }
     let ttl = args::int_in(ctx.args.get(2), 0, i64::MAX, BAD_TTL)?;
     let now_ms = server.keyspace.now_ms();
     let expiry = match ttl {
         0 => None,
-        ttl if asked.absolute => Some(ttl),
+        ttl if options.absolute => Some(ttl),
         ttl => Some(ttl.checked_add(now_ms).ok_or(BAD_TTL)?),
     };
     let mut entry = read_payload(server, payload, key.bytes, expiry)?;
-    entry.set_clock(clock(server, &asked));
-    let replaced = asked.replace && server.keyspace.remove(db, key, Free::Server);
-    if expiry.is_some_and(|at| server.keyspace.is_past(at)) {
-        // It is over before it begins: what is left of the command is the removal.
+    entry.set_clock(access_clock(server, &options));
+    let replaced = options.replace && server.keyspace.remove(db, key, DeleteReason::Server);
+    if expiry.is_some_and(|at| server.keyspace.should_expire_now(at)) {
+        // The key is already expired, so the only effect is to delete the value that it replaces.
         if replaced {
             let removal = if server.config.lazyfree_lazy_server_del { "UNLINK" } else { "DEL" };
             ctx.propagate = Propagate::As(vec![OwnedArgs::from_slices(&[removal.as_bytes(), key.bytes])]);
-            server.keyspace.changed(db, key.bytes, event::DEL);
+            server.keyspace.record_write(db, key.bytes, event::DEL);
         }
     } else {
-        assert!(server.keyspace.adopt(db, entry).is_ok(), "the key is absent");
-        if expiry.is_some() && !asked.absolute {
-            ctx.propagate = Propagate::As(vec![with_deadline(&ctx.args, expiry)]);
+        assert!(server.keyspace.insert_restored(db, entry).is_ok(), "the key is absent");
+        if expiry.is_some() && !options.absolute {
+            ctx.propagate = Propagate::As(vec![with_absolute_ttl(&ctx.args, expiry)]);
         }
-        server.keyspace.changed(db, key.bytes, RESTORED);
+        server.keyspace.record_write(db, key.bytes, RESTORED);
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -159,41 +157,41 @@ fn read_payload(
     expiry: Option<i64>,
 ) -> Result<Entry, CmdError> {
     let checksum = match server.config.debug.skip_checksums {
-        true => dump::Checksum::Skip,
-        false => dump::Checksum::Verify,
+        true => dump::PayloadChecksum::Skip,
+        false => dump::PayloadChecksum::Verify,
     };
     if !dump::verify(payload, checksum) {
         return Err(BAD_PAYLOAD);
     }
-    let asked = server.config.sanitize_dump_payload != crate::config::SanitizeDumpPayload::No;
-    server.stats.counters.sanitized_payloads += u64::from(asked);
-    let limits = Limits::from_config(&server.config);
+    let sanitize = server.config.sanitize_dump_payload != crate::config::SanitizeDumpPayload::No;
+    server.stats.counters.sanitized_payloads += u64::from(sanitize);
+    let limits = EncodingLimits::from_config(&server.config);
     match dump::restore(payload, key, expiry, &limits) {
         Ok(Some(entry)) => Ok(entry),
         Ok(None) => Err(BAD_FORMAT),
         Err(error) => {
-            log::warn!(target: "aikv", "RESTORE refused a payload: {error}");
+            log::warn!(target: "aikv", "RESTORE rejected a payload: {error}");
             Err(BAD_FORMAT)
         }
     }
 }
 
-/// The access clock that was asked for, or that of a new key.
-fn clock(server: &Server, asked: &Asked) -> u32 {
+/// Returns the LRU/LFU value requested by IDLETIME or FREQ, or the default for a new key.
+fn access_clock(server: &Server, options: &RestoreOptions) -> u32 {
     let access = &server.keyspace.access;
-    let lfu = matches!(access.policy, crate::keyspace::access::Policy::Lfu { .. });
-    match (asked.idle_seconds, asked.frequency) {
+    let lfu = matches!(access.policy, crate::keyspace::access::AccessPolicy::Lfu { .. });
+    match (options.idle_seconds, options.frequency) {
         (Some(seconds), _) if !lfu => access.from_idle_seconds(seconds),
         (_, Some(frequency)) if lfu => access.from_frequency(frequency),
-        _ => access.fresh(),
+        _ => access.initial(),
     }
 }
 
-/// The command with its deadline as a time instead of a span.
-fn with_deadline(args: &crate::resp::Args<'_>, expiry: Option<i64>) -> OwnedArgs {
+/// Rewrites the command with an absolute expire time, for propagation.
+fn with_absolute_ttl(args: &crate::resp::Args<'_>, expiry: Option<i64>) -> OwnedArgs {
     let at = expiry.unwrap_or(0).to_string();
-    let mut words: Vec<&[u8]> = args.iter().collect();
-    words[2] = at.as_bytes();
-    words.push(b"ABSTTL");
-    OwnedArgs::from_slices(&words)
+    let mut rewritten: Vec<&[u8]> = args.iter().collect();
+    rewritten[2] = at.as_bytes();
+    rewritten.push(b"ABSTTL");
+    OwnedArgs::from_slices(&rewritten)
 }

@@ -1,41 +1,40 @@
 //! SAVE, BGSAVE and LASTSAVE.
 
-use crate::command::args::Cursor;
+use crate::command::args::ArgCursor;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::command::{Outcome, Propagate};
-use crate::persist::Persist;
-use crate::persist::child::{Job, plain};
-use crate::server::{Run, ServerCtx};
+use crate::persist::Persistence;
+use crate::persist::child::{ChildKind, error_text};
+use crate::server::{ServerCtx, ServerHandler};
 
-const SAVING: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING);
+const SAVE_FLAGS: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING);
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "save",
             arity: 1,
-            flags: SAVING.with(Flags::NO_MULTI),
+            flags: SAVE_FLAGS.with(Flags::NO_MULTI),
             group: "server",
-            summary: "Writes a snapshot of all databases to disk while everybody waits.",
+            summary: "Synchronously saves all databases to the RDB file, blocking all clients.",
             complexity: "O(N) where N is the total number of keys in all databases.",
             ..SPEC
         },
-        Run::Server(save),
+        ServerHandler::Server(save),
     ),
     (
         Spec {
             name: "bgsave",
             arity: -1,
-            flags: SAVING,
+            flags: SAVE_FLAGS,
             group: "server",
-            summary: "Writes a snapshot of all databases to disk in the background.",
+            summary: "Saves all databases to the RDB file in the background.",
             usage: "[SCHEDULE]",
             history: &[("3.2.2", "Added the `SCHEDULE` option.")],
             ..SPEC
         },
-        Run::Server(bgsave),
+        ServerHandler::Server(bgsave),
     ),
     (
         Spec {
@@ -44,64 +43,63 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST),
             acl: Acl::ADMIN.with(Acl::DANGEROUS),
             group: "server",
-            summary: "Returns the Unix time of the last successful snapshot.",
+            summary: "Returns the Unix time of the last successful RDB save.",
             tips: &["nondeterministic_output"],
             ..SPEC
         },
-        Run::Server(lastsave),
+        ServerHandler::Server(lastsave),
     ),
 ];
 
-/// There is a snapshot under way.
 const SAVE_RUNNING: CmdError = CmdError::new("ERR Background save already in progress");
-/// A child that does something else is at work.
+/// The error for `BGSAVE` during an AOF rewrite.
 const OTHER_CHILD: CmdError = CmdError::new(
     "ERR Another child process is active (AOF?): can't BGSAVE right now. Use BGSAVE SCHEDULE in order to \
      schedule a BGSAVE whenever possible.",
 );
 
-fn child_job(ctx: &ServerCtx<'_>) -> Option<Job> {
-    ctx.server.persist.child.as_ref().map(|child| child.job)
+fn child_kind(ctx: &ServerCtx<'_>) -> Option<ChildKind> {
+    ctx.server.persistence.child.as_ref().map(|child| child.kind)
 }
 
-fn failed(error: &std::io::Error) -> CmdError {
-    CmdError::text(format!("ERR Failed to persist data: {}", plain(error)))
+fn save_error(error: &std::io::Error) -> CmdError {
+    CmdError::text(format!("ERR Failed to persist data: {}", error_text(error)))
 }
 
 fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if child_job(ctx) == Some(Job::Snapshot) {
+    if child_kind(ctx) == Some(ChildKind::Rdb) {
         return Err(SAVE_RUNNING);
     }
     ctx.propagate = Propagate::Never;
-    ctx.server.disk(Persist::save_now).map_err(|error| failed(&error))?;
+    ctx.server.with_persistence(Persistence::save_blocking).map_err(|error| save_error(&error))?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn bgsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let mut cursor = Cursor::new(ctx.args, 1);
-    let scheduled = cursor.word("schedule");
+    let mut cursor = ArgCursor::new(ctx.args, 1);
+    let scheduled = cursor.take_keyword("schedule");
     if !cursor.is_done() {
         return Err(error::SYNTAX);
     }
-    let in_transaction = ctx.server.unit.no_waiting;
-    match child_job(ctx) {
-        Some(Job::Snapshot) => return Err(SAVE_RUNNING),
-        Some(Job::LogRewrite) if !scheduled && !in_transaction => return Err(OTHER_CHILD),
-        // Inside a transaction the data is not yet what it will be.
-        job if job.is_some() || in_transaction => {
-            ctx.server.persist.snapshots.scheduled = true;
+    let in_transaction = ctx.server.unit.deny_blocking;
+    match child_kind(ctx) {
+        Some(ChildKind::Rdb) => return Err(SAVE_RUNNING),
+        Some(ChildKind::AofRewrite) if !scheduled && !in_transaction => return Err(OTHER_CHILD),
+        // Wait for the other child. Inside a transaction, a fork would capture a partial result.
+        kind if kind.is_some() || in_transaction => {
+            ctx.server.persistence.rdb.scheduled = true;
             ctx.client.reply.simple("Background saving scheduled");
             return Ok(Outcome::Done);
         }
         _ => {}
     }
-    ctx.server.disk(Persist::save_in_background).map_err(|error| failed(&error))?;
+    ctx.server.with_persistence(Persistence::save_in_background).map_err(|error| save_error(&error))?;
     ctx.client.reply.simple("Background saving started");
     Ok(Outcome::Done)
 }
 
 fn lastsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.client.reply.int(ctx.server.persist.snapshots.last_save_s);
+    ctx.client.reply.int(ctx.server.persistence.rdb.last_save_s);
     Ok(Outcome::Done)
 }

@@ -1,27 +1,28 @@
-//! EVAL and its kin, and SCRIPT. How a script runs is in `server/script.rs`, the cache in `script/cache.rs`.
+//! EVAL, EVALSHA, their read-only variants and the SCRIPT subcommands. Execution is in `server::scripting`,
+//! and compiled scripts are stored in `ScriptCache`.
 
 use crate::command::Outcome;
-use crate::command::args::{self, is};
+use crate::command::args::{self, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::spec::{Acl, Begin, Find, Flags, KeySpec, SPEC, Spec, access};
+use crate::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access};
 use crate::command::table::ScriptSource;
-use crate::script::What;
-use crate::script::cache::{Origin, ScriptId};
+use crate::script::ScriptTarget;
+use crate::script::cache::{ScriptId, ScriptOrigin};
 use crate::server::script::NOT_ALLOWED;
-use crate::server::{Run, Server, ServerCtx};
+use crate::server::{Server, ServerCtx, ServerHandler};
 use crate::session::client::DebugMode;
 
-/// Flags of all rows that run scripts.
-const RUNNER: Flags = Flags::NOSCRIPT
+/// Flags shared by all commands that run scripts.
+const EVAL_FLAGS: Flags = Flags::NOSCRIPT
     .with(Flags::SKIP_MONITOR)
     .with(Flags::NO_MANDATORY_KEYS)
     .with(Flags::STALE)
     .with(Flags::SCRIPT_RUNNER);
 
-/// The count of keys at argument 2, the keys behind it. `notes`: what COMMAND INFO says of them.
+/// Builds the key spec for `numkeys` at argument 2, followed by the keys. `notes` appears in COMMAND INFO.
 pub(super) const fn keys(access: u32, notes: &'static str) -> KeySpec {
-    let find = Find::KeyNum { at: 0, first: 1, step: 1 };
-    KeySpec { begin: Begin::Index(2), find, access, notes }
+    let find = FindKeys::KeyNum { at: 0, first: 1, step: 1 };
+    KeySpec { begin: BeginSearch::Index(2), find, access, notes }
 }
 
 const RW: u32 = access::RW | access::ACCESS | access::UPDATE;
@@ -29,10 +30,10 @@ const RO: u32 = access::RO | access::ACCESS;
 const RW_NOTES: &str = "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE";
 const RO_NOTES: &str = "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS";
 
-/// A row that runs scripts which may write.
-pub(super) const WRITING: Spec = Spec {
+/// Base spec for commands that run scripts that may write.
+pub(super) const EVAL_SPEC: Spec = Spec {
     arity: -3,
-    flags: RUNNER.with(Flags::MAY_REPLICATE),
+    flags: EVAL_FLAGS.with(Flags::MAY_REPLICATE),
     acl: Acl::SCRIPTING,
     keys: &[keys(RW, RW_NOTES)],
     group: "scripting",
@@ -41,9 +42,13 @@ pub(super) const WRITING: Spec = Spec {
     ..SPEC
 };
 
-/// A row that runs scripts which may not write.
-pub(super) const READING: Spec =
-    Spec { flags: RUNNER.with(Flags::READONLY), keys: &[keys(RO, RO_NOTES)], since: "7.0.0", ..WRITING };
+/// Base spec for commands that run read-only scripts.
+pub(super) const EVAL_RO_SPEC: Spec = Spec {
+    flags: EVAL_FLAGS.with(Flags::READONLY),
+    keys: &[keys(RO, RO_NOTES)],
+    since: "7.0.0",
+    ..EVAL_SPEC
+};
 
 const BODY_USAGE: &str = "script numkeys [key [key ...]] [arg [arg ...]]";
 const SHA_USAGE: &str = "sha1 numkeys [key [key ...]] [arg [arg ...]]";
@@ -53,11 +58,10 @@ const TO_ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all
 const SUBCOMMAND: Spec =
     Spec { flags: Flags::NOSCRIPT, acl: Acl::SCRIPTING, group: "scripting", since: "2.6.0", ..SPEC };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
-        Spec { name: "eval", summary: "Runs a script.", usage: BODY_USAGE, ..WRITING },
-        Run::Script(eval, ScriptSource::Body),
+        Spec { name: "eval", summary: "Runs a script.", usage: BODY_USAGE, ..EVAL_SPEC },
+        ServerHandler::Script(eval, ScriptSource::Body),
     ),
     (
         Spec {
@@ -65,23 +69,23 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Runs a cached script by its SHA1 digest.",
             usage: SHA_USAGE,
             keys: &[keys(RW, "")],
-            ..WRITING
+            ..EVAL_SPEC
         },
-        Run::Script(evalsha, ScriptSource::Sha),
+        ServerHandler::Script(evalsha, ScriptSource::Sha),
     ),
     (
-        Spec { name: "eval_ro", summary: "Runs a script that only reads.", usage: BODY_USAGE, ..READING },
-        Run::Script(eval_ro, ScriptSource::Body),
+        Spec { name: "eval_ro", summary: "Runs a read-only script.", usage: BODY_USAGE, ..EVAL_RO_SPEC },
+        ServerHandler::Script(eval_ro, ScriptSource::Body),
     ),
     (
         Spec {
             name: "evalsha_ro",
-            summary: "Runs a cached script that only reads by its SHA1 digest.",
+            summary: "Runs a cached read-only script by its SHA1 digest.",
             usage: SHA_USAGE,
             keys: &[keys(RO, "")],
-            ..READING
+            ..EVAL_RO_SPEC
         },
-        Run::Script(evalsha_ro, ScriptSource::Sha),
+        ServerHandler::Script(evalsha_ro, ScriptSource::Sha),
     ),
     (
         Spec {
@@ -93,31 +97,31 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             complexity: "Depends on subcommand.",
             ..SUBCOMMAND
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
     (
         Spec {
             name: "script|debug",
             arity: 3,
             since: "3.2.0",
-            summary: "Lets EVAL run in the debugger, in a forked process (YES) or in the server (SYNC).",
+            summary: "Sets the debug mode for EVAL: in a forked process (YES), in the server (SYNC) or off.",
             usage: "<YES | SYNC | NO>",
             ..SUBCOMMAND
         },
-        Run::Server(debug),
+        ServerHandler::Server(debug),
     ),
     (
         Spec {
             name: "script|exists",
             arity: -3,
-            summary: "Tells which scripts are in the cache.",
+            summary: "Returns whether scripts exist in the script cache.",
             complexity: "O(N) with N being the number of scripts to check (so checking a single script is an \
                          O(1) operation).",
             usage: "sha1 [sha1 ...]",
             tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
             ..SUBCOMMAND
         },
-        Run::Server(exists),
+        ServerHandler::Server(exists),
     ),
     (
         Spec {
@@ -130,7 +134,7 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             history: &[("6.2.0", "Added the `ASYNC` and `SYNC` flushing mode modifiers.")],
             ..SUBCOMMAND
         },
-        Run::Server(flush),
+        ServerHandler::Server(flush),
     ),
     (
         Spec {
@@ -141,120 +145,119 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Returns helpful text about the different subcommands.",
             ..SUBCOMMAND
         },
-        Run::Server(help),
+        ServerHandler::Server(help),
     ),
     (
         Spec {
             name: "script|kill",
             arity: 2,
             flags: Flags::NOSCRIPT.with(Flags::ALLOW_BUSY),
-            summary: "Stops a script that runs too long.",
+            summary: "Terminates the running script.",
             tips: TO_ALL_SHARDS,
             ..SUBCOMMAND
         },
-        Run::Server(kill),
+        ServerHandler::Server(kill),
     ),
     (
         Spec {
             name: "script|load",
             arity: 3,
             flags: Flags::NOSCRIPT.with(Flags::STALE),
-            summary: "Puts a script into the script cache.",
+            summary: "Loads a script into the script cache.",
             complexity: "O(N) with N being the length in bytes of the script body.",
             usage: "script",
             tips: TO_ALL_NODES,
             ..SUBCOMMAND
         },
-        Run::Server(load),
+        ServerHandler::Server(load),
     ),
     (
         Spec {
             name: "script|show",
             arity: 3,
             since: "valkey 8.0.0",
-            summary: "Returns the text of a cached script.",
+            summary: "Returns the source code of a cached script.",
             usage: "sha1",
             ..SUBCOMMAND
         },
-        Run::Server(show),
+        ServerHandler::Server(show),
     ),
 ];
 
-/// No such script in the cache.
 const NO_SCRIPT: CmdError = CmdError::new("NOSCRIPT No matching script. Please use EVAL.");
-/// Bounds of the count of keys.
 pub(super) const TOO_MANY_KEYS: CmdError =
     CmdError::new("ERR Number of keys can't be greater than number of args");
 pub(super) const NEGATIVE_KEYS: CmdError = CmdError::new("ERR Number of keys can't be negative");
 
-/// Whether a script may write, by the command it is run with.
+/// Distinguishes the `_RO` commands from those whose scripts may write.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
-    Any,
+pub(super) enum ScriptMode {
+    ReadWrite,
     ReadOnly,
 }
 
-/// The count of keys in argument 2; `not_a_number` is the error for something else.
+/// Parses and validates `numkeys` in argument 2. Returns `not_a_number` if it is not an integer.
 #[inline]
 pub(super) fn key_count(ctx: &ServerCtx<'_>, not_a_number: CmdError) -> Result<usize, CmdError> {
     let count = args::int(ctx.args.get(2)).map_err(|_| not_a_number)?;
-    let left = ctx.args.len() - 3;
+    let remaining = ctx.args.len() - 3;
     match usize::try_from(count) {
         Err(_) => Err(NEGATIVE_KEYS),
-        Ok(count) if count > left => Err(TOO_MANY_KEYS),
+        Ok(count) if count > remaining => Err(TOO_MANY_KEYS),
         Ok(count) => Ok(count),
     }
 }
 
-/// Shows the running command to who monitors, before the commands of its script, and whatever comes of it.
-pub(super) fn announce(ctx: &mut ServerCtx<'_>) {
+/// Feeds the current command to MONITOR clients. This happens up front, so that it precedes the script's own
+/// commands and appears even if the script fails.
+pub(super) fn feed_monitors_early(ctx: &mut ServerCtx<'_>) {
     if ctx.server.clients.has_monitors() {
         ctx.server.show_to_monitors(ctx.client, ctx.command, ctx.args);
     }
 }
 
 fn eval(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    debug_or_run_body(ctx, Mode::Any)
+    debug_or_run_body(ctx, ScriptMode::ReadWrite)
 }
 
 fn eval_ro(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    debug_or_run_body(ctx, Mode::ReadOnly)
+    debug_or_run_body(ctx, ScriptMode::ReadOnly)
 }
 
 fn evalsha(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    run_sha(ctx, Mode::Any)
+    run_sha(ctx, ScriptMode::ReadWrite)
 }
 
 fn evalsha_ro(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    run_sha(ctx, Mode::ReadOnly)
+    run_sha(ctx, ScriptMode::ReadOnly)
 }
 
-fn debug_or_run_body(ctx: &mut ServerCtx<'_>, mode: Mode) -> CmdResult {
-    announce(ctx);
+fn debug_or_run_body(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
+    feed_monitors_early(ctx);
     match ctx.client.debug {
         DebugMode::Off => run_body(ctx, mode),
         _ => Server::debug_script(ctx, |ctx| run_body(ctx, mode)),
     }
 }
 
-fn run_body(ctx: &mut ServerCtx<'_>, mode: Mode) -> CmdResult {
+fn run_body(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
     let key_count = key_count(ctx, error::NOT_INTEGER)?;
     let body = ctx.args.get(1);
     let server = &mut *ctx.server;
-    let scripts = &mut server.runner.scripts;
+    let scripts = &mut server.scripting.scripts;
     if scripts.is_running() {
         return Err(NOT_ALLOWED);
     }
     let id = match scripts.cache.find_body(body) {
         Some(id) => id,
-        None => scripts.cache.add(body, Origin::Eval, &mut server.stats.counters.evicted_scripts)?,
+        None => scripts.cache.add(body, ScriptOrigin::Eval, &mut server.stats.counters.evicted_scripts)?,
     };
     run(ctx, id, key_count, mode)
 }
 
-fn run_sha(ctx: &mut ServerCtx<'_>, mode: Mode) -> CmdResult {
-    announce(ctx);
-    let id = ctx.server.runner.scripts.cache.find_sha(ctx.args.get(1));
+fn run_sha(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
+    feed_monitors_early(ctx);
+    let id = ctx.server.scripting.scripts.cache.find_sha(ctx.args.get(1));
     if id.is_none() && ctx.args.get(1).len() != 40 {
         return Err(NO_SCRIPT);
     }
@@ -265,18 +268,18 @@ fn run_sha(ctx: &mut ServerCtx<'_>, mode: Mode) -> CmdResult {
     run(ctx, id.ok_or(NO_SCRIPT)?, key_count, mode)
 }
 
-fn run(ctx: &mut ServerCtx<'_>, id: ScriptId, key_count: usize, mode: Mode) -> CmdResult {
+fn run(ctx: &mut ServerCtx<'_>, id: ScriptId, key_count: usize, mode: ScriptMode) -> CmdResult {
     let (server, args) = (&mut *ctx.server, ctx.args);
-    let flags = server.runner.scripts.cache.get(id).flags;
-    let read_only = mode == Mode::ReadOnly;
+    let flags = server.scripting.scripts.cache.get(id).flags;
+    let read_only = mode == ScriptMode::ReadOnly;
     server.check_script(flags, read_only)?;
-    let watched = server.watches_scripts();
+    let interruptible = server.should_interrupt_scripts();
     let (first, last) = (3, 3 + key_count);
-    let cache = &mut server.runner.scripts.cache;
+    let cache = &mut server.scripting.scripts.cache;
     let (keys, rest) = ((first..last).map(|i| args.get(i)), (last..args.len()).map(|i| args.get(i)));
-    cache.begin(id, keys, rest, watched);
+    cache.prepare_call(id, keys, rest, interruptible);
     cache.touch(id);
-    server.run_script(ctx.client, (ctx.command, args), What::Script(id), flags, read_only)
+    server.run_script(ctx.client, (ctx.command, args), ScriptTarget::Script(id), flags, read_only)
 }
 
 fn debug(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -285,7 +288,7 @@ fn debug(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.client.reply.is_empty() {
         return Err(CmdError::new("ERR SCRIPT DEBUG must be called outside a pipeline"));
     }
-    let mode = MODES.iter().find(|(name, _)| is(ctx.args.get(2), name));
+    let mode = MODES.iter().find(|(name, _)| is_keyword(ctx.args.get(2), name));
     let (_, mode) = mode.ok_or(CmdError::new("ERR Use SCRIPT DEBUG YES/SYNC/NO"))?;
     ctx.client.debug = *mode;
     ctx.client.reply.ok();
@@ -295,18 +298,19 @@ fn debug(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn exists(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.client.reply.array(ctx.args.len() - 2);
     for sha in ctx.args.iter().skip(2) {
-        let found = ctx.server.runner.scripts.cache.find_sha(sha);
+        let found = ctx.server.scripting.scripts.cache.find_sha(sha);
         ctx.client.reply.int(i64::from(found.is_some()));
     }
     Ok(Outcome::Done)
 }
 
-/// What a FLUSH waits for: SYNC or ASYNC in argument 2, else as the option says. None: it is neither.
+/// Returns whether a FLUSH subcommand is asynchronous, based on argument 2 or else
+/// `lazyfree-lazy-user-flush`. Returns `None` if the arguments are invalid.
 pub(super) fn flush_is_async(ctx: &ServerCtx<'_>) -> Option<bool> {
     match (ctx.args.len(), ctx.args.try_get(2)) {
         (2, _) => Some(ctx.server.config.lazyfree_lazy_user_flush),
-        (3, Some(word)) if is(word, "sync") => Some(false),
-        (3, Some(word)) if is(word, "async") => Some(true),
+        (3, Some(arg)) if is_keyword(arg, "sync") => Some(false),
+        (3, Some(arg)) if is_keyword(arg, "async") => Some(true),
         _ => None,
     }
 }
@@ -315,9 +319,9 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let Some(is_async) = flush_is_async(ctx) else {
         return Err(CmdError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     };
-    let (old, parts) = ctx.server.runner.scripts.cache.flush();
+    let (old, object_count) = ctx.server.scripting.scripts.cache.flush();
     match is_async {
-        true => ctx.server.keyspace.background().drop_later(old, parts),
+        true => ctx.server.keyspace.background().drop_later(old, object_count),
         false => drop(old),
     }
     ctx.client.reply.ok();
@@ -332,19 +336,19 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let body = ctx.args.get(2);
-    let cache = &mut ctx.server.runner.scripts.cache;
+    let cache = &mut ctx.server.scripting.scripts.cache;
     let id = match cache.find_body(body) {
         Some(id) => id,
-        None => cache.add(body, Origin::Load, &mut ctx.server.stats.counters.evicted_scripts)?,
+        None => cache.add(body, ScriptOrigin::Load, &mut ctx.server.stats.counters.evicted_scripts)?,
     };
-    // Whoever loads a script counts on it, even if it came with EVAL before.
-    cache.keep(id);
+    // SCRIPT LOAD guarantees that the script stays cached, even if EVAL added it first.
+    cache.pin(id);
     ctx.client.reply.bulk(&cache.get(id).sha);
     Ok(Outcome::Done)
 }
 
 fn show(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let cache = &ctx.server.runner.scripts.cache;
+    let cache = &ctx.server.scripting.scripts.cache;
     let id = cache.find_sha(ctx.args.get(2)).ok_or(NO_SCRIPT)?;
     ctx.client.reply.bulk(&cache.get(id).body);
     Ok(Outcome::Done)
@@ -353,20 +357,20 @@ fn show(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
     const LINES: &[&str] = &[
         "DEBUG (YES|SYNC|NO)",
-        "    Choose how EVAL runs on this connection: in the debugger in a forked process,",
-        "    whose changes are thrown away (YES), in the debugger in the server, which",
-        "    waits meanwhile (SYNC), or as always (NO).",
+        "    Set the debug mode for EVAL on this connection: debug in a forked process and",
+        "    discard the writes (YES), debug in the server and block all other clients (SYNC),",
+        "    or disable debugging (NO).",
         "EXISTS <sha1> [<sha1> ...]",
-        "    Tell for each digest whether its script is in the cache.",
+        "    Return whether each script exists in the cache.",
         "FLUSH [ASYNC|SYNC]",
-        "    Empty the script cache, in the background or at once. Without a mode",
-        "    lazyfree-lazy-user-flush decides.",
+        "    Empty the script cache, asynchronously or synchronously. The default mode is set by",
+        "    lazyfree-lazy-user-flush.",
         "KILL",
-        "    Stop the script that runs, if it has not written yet.",
+        "    Terminate the running script, unless it has already written.",
         "LOAD <script>",
-        "    Put a script into the cache without running it.",
+        "    Load a script into the cache without running it.",
         "SHOW <sha1>",
-        "    Return the text of a script in the cache.",
+        "    Return the source code of a cached script.",
     ];
     super::help(ctx, "SCRIPT", LINES);
     Ok(Outcome::Done)

@@ -1,20 +1,19 @@
-//! SHUTDOWN, and the end of the process by a signal.
+//! SHUTDOWN, and graceful shutdown on SIGTERM or SIGINT.
 
 use crate::command::Outcome;
-use crate::command::args::{Cursor, is};
+use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
 use crate::config::ShutdownFlags;
-use crate::persist::child::Job;
-use crate::persist::{Failure, Persist, State};
+use crate::persist::child::ChildKind;
+use crate::persist::{AofFailure, AofState, Persistence};
 use crate::server::host::NetOp;
-use crate::server::life::{Leaving, Pause, Why};
-use crate::server::{Run, Server, ServerCtx};
-use crate::session::client::{Blocked, Client, ClientId};
-use crate::sys::signals::{self, Signal, Urgency};
+use crate::server::life::{Pause, PauseReason, PendingShutdown};
+use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::session::client::{BlockReason, Client, ClientId};
+use crate::sys::signals::{self, Signal, SignalMode};
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[(
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "shutdown",
         arity: -1,
@@ -26,72 +25,70 @@ pub const COMMANDS: &[(Spec, Run)] = &[(
             .with(Flags::ALLOW_BUSY)
             .with(Flags::PAUSE_OK),
         group: "server",
-        summary: "Saves the data if it is to be saved, and ends the server.",
+        summary: "Saves the dataset if required, and shuts down the server.",
         complexity: "O(N) when saving, where N is the total number of keys in all databases when saving, \
                      otherwise O(1)",
         usage: "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
         history: &[("7.0.0", "Added the `NOW`, `FORCE` and `ABORT` modifiers.")],
         ..SPEC
     },
-    Run::Server(shutdown),
+    ServerHandler::Server(shutdown),
 )];
 
-/// Nothing to abort.
 const NO_SHUTDOWN: CmdError = CmdError::new("ERR No shutdown in progress.");
 
-/// The data could not be saved.
 const SHUTDOWN_FAILED: CmdError = CmdError::new("ERR Errors trying to SHUTDOWN. Check logs.");
 
 fn shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let mut cursor = Cursor::new(ctx.args, 1);
-    let (mut asked, mut abort) = (ShutdownFlags::DEFAULT, false);
+    let mut cursor = ArgCursor::new(ctx.args, 1);
+    let (mut flags, mut abort) = (ShutdownFlags::DEFAULT, false);
     while !cursor.is_done() {
-        let word = cursor.take()?;
+        let arg = cursor.take()?;
         match () {
-            () if is(word, "save") => asked = asked.with(ShutdownFlags::SAVE),
-            () if is(word, "nosave") => asked = asked.with(ShutdownFlags::NOSAVE),
-            () if is(word, "now") => asked = asked.with(ShutdownFlags::NOW),
-            () if is(word, "force") => asked = asked.with(ShutdownFlags::FORCE),
-            () if is(word, "abort") => abort = true,
+            () if is_keyword(arg, "save") => flags = flags.with(ShutdownFlags::SAVE),
+            () if is_keyword(arg, "nosave") => flags = flags.with(ShutdownFlags::NOSAVE),
+            () if is_keyword(arg, "now") => flags = flags.with(ShutdownFlags::NOW),
+            () if is_keyword(arg, "force") => flags = flags.with(ShutdownFlags::FORCE),
+            () if is_keyword(arg, "abort") => abort = true,
             () => return Err(error::SYNTAX),
         }
     }
     let both = ShutdownFlags::SAVE.with(ShutdownFlags::NOSAVE);
-    if asked.contains(both) || (abort && asked != ShutdownFlags::DEFAULT) {
+    if flags.contains(both) || (abort && flags != ShutdownFlags::DEFAULT) {
         return Err(error::SYNTAX);
     }
     if abort {
         return abort_shutdown(ctx);
     }
-    if !asked.contains(ShutdownFlags::NOSAVE) && ctx.server.runner.scripts.is_busy() {
-        return Err(ctx.server.runner.busy_error());
+    if !flags.contains(ShutdownFlags::NOSAVE) && ctx.server.scripting.scripts.is_busy() {
+        return Err(ctx.server.scripting.busy_error());
     }
-    // Replicas could wait for ever for the end of the script.
-    let is_busy = ctx.server.runner.scripts.is_busy();
-    let asked = if is_busy { asked.with(ShutdownFlags::NOW) } else { asked };
-    match ctx.server.begin_shutdown(asked) {
-        // No reply: the client sees the end of the connection.
-        Begun::Ending => ctx.client.close_now(),
-        Begun::Waiting => ctx.server.waits.wait(ctx.client, Blocked::Shutdown),
-        Begun::Failed => return Err(SHUTDOWN_FAILED),
+    // Do not wait for replicas, because the busy script may never finish.
+    let is_busy = ctx.server.scripting.scripts.is_busy();
+    let flags = if is_busy { flags.with(ShutdownFlags::NOW) } else { flags };
+    match ctx.server.begin_shutdown(flags) {
+        // SHUTDOWN has no reply on success; the connection is closed.
+        ShutdownResult::Exiting => ctx.client.close_now(),
+        ShutdownResult::Waiting => ctx.server.blocked.block(ctx.client, BlockReason::Shutdown),
+        ShutdownResult::Failed => return Err(SHUTDOWN_FAILED),
     }
     Ok(Outcome::Done)
 }
 
-/// What became of a wish to end.
+/// The result of starting a shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Begun {
-    /// The process ends now.
-    Ending,
-    /// It ends when replicas have everything.
+enum ShutdownResult {
+    /// The process exits now.
+    Exiting,
+    /// The process exits once the replicas have caught up.
     Waiting,
-    /// It goes on.
+    /// The server keeps running.
     Failed,
 }
 
 fn abort_shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let asked = ctx.server.life.take_ending().is_some();
-    if !ctx.server.call_off_shutdown() && !asked {
+    let had_signal = ctx.server.lifecycle.take_shutdown_signal().is_some();
+    if !ctx.server.cancel_shutdown() && !had_signal {
         return Err(NO_SHUTDOWN);
     }
     log::warn!(target: "aikv", "Shutdown manually aborted.");
@@ -100,23 +97,23 @@ fn abort_shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 impl Server {
-    /// Notes that a signal asked for the end of the process; the cron sees to it.
+    /// Records a shutdown signal. The next cron run acts on it.
     pub fn shutdown_by_signal(&mut self, signal: Signal) {
         log::warn!(target: "aikv", "Received {} scheduling shutdown...", signal_name(signal));
-        self.life.end(signal);
+        self.lifecycle.request_shutdown(signal);
     }
 
-    /// Ends the process if a signal asked for it.
-    pub(in crate::server) fn shut_down_if_asked(&mut self) {
-        if self.life.leaving.is_some() {
-            return self.go_on_leaving();
+    /// Starts the shutdown that a signal requested, or continues one that is waiting for replicas.
+    pub(in crate::server) fn shutdown_cron(&mut self) {
+        if self.lifecycle.pending_shutdown.is_some() {
+            return self.continue_shutdown();
         }
-        let Some(signal) = self.life.take_ending() else { return };
+        let Some(signal) = self.lifecycle.take_shutdown_signal() else { return };
         let flags = match signal {
             Signal::Interrupt => self.config.shutdown_on_sigint,
             _ => self.config.shutdown_on_sigterm,
         };
-        if self.begin_shutdown(flags) == Begun::Failed {
+        if self.begin_shutdown(flags) == ShutdownResult::Failed {
             let name = signal_name(signal);
             log::warn!(
                 target: "aikv",
@@ -126,135 +123,153 @@ impl Server {
         }
     }
 
-    /// Ends the process, after its replicas have everything if they may be waited for.
-    fn begin_shutdown(&mut self, flags: ShutdownFlags) -> Begun {
-        if self.life.leaving.is_some() {
-            return Begun::Waiting;
+    /// Shuts down now, or pauses writes and waits for lagging replicas first, like `prepareForShutdown` in
+    /// Redis.
+    fn begin_shutdown(&mut self, flags: ShutdownFlags) -> ShutdownResult {
+        if self.lifecycle.pending_shutdown.is_some() {
+            return ShutdownResult::Waiting;
         }
         log::warn!(target: "aikv", "User requested shutdown...");
         let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
         if flags.contains(ShutdownFlags::NOW) || wait_ms == 0 || self.lagging_replicas() == 0 {
-            return if self.shut_down(flags) { Begun::Ending } else { Begun::Failed };
+            return if self.finish_shutdown(flags) {
+                ShutdownResult::Exiting
+            } else {
+                ShutdownResult::Failed
+            };
         }
-        self.ask_replicas();
+        self.request_replica_acks();
         let until_ms = self.time.now.mono_ms() + wait_ms;
-        self.life.leaving = Some(Leaving { flags, until_ms });
-        self.begin_pause(Why::Shutdown, Pause { all: false, until_ms: u64::MAX });
+        self.lifecycle.pending_shutdown = Some(PendingShutdown { flags, until_ms });
+        self.begin_pause(PauseReason::Shutdown, Pause { all: false, until_ms: u64::MAX });
         log::info!(target: "aikv", "Waiting for replicas before shutting down.");
-        Begun::Waiting
+        ShutdownResult::Waiting
     }
 
-    /// Ends the process if replicas have everything by now, or have had their time.
-    fn go_on_leaving(&mut self) {
-        let Some(leaving) = self.life.leaving else { return };
-        if self.time.now.mono_ms() < leaving.until_ms && self.lagging_replicas() > 0 {
+    /// Finishes a pending shutdown once the replicas have caught up or `shutdown-timeout` has passed.
+    fn continue_shutdown(&mut self) {
+        let Some(pending) = self.lifecycle.pending_shutdown else { return };
+        if self.time.now.mono_ms() < pending.until_ms && self.lagging_replicas() > 0 {
             return;
         }
-        if !self.shut_down(leaving.flags) {
+        if !self.finish_shutdown(pending.flags) {
             log::warn!(target: "aikv", "Errors trying to shut down the server. Check the logs for more \
             information.");
-            self.call_off_shutdown();
+            self.cancel_shutdown();
         }
     }
 
-    /// Nobody waits for the end any more. False if nobody did.
-    fn call_off_shutdown(&mut self) -> bool {
-        if self.life.leaving.take().is_none() {
+    /// Cancels a pending shutdown and fails the clients blocked in SHUTDOWN. Returns false if none was
+    /// pending.
+    fn cancel_shutdown(&mut self) -> bool {
+        if self.lifecycle.pending_shutdown.take().is_none() {
             return false;
         }
-        let waits = |client: &&Client| matches!(client.blocked.as_deref(), Some(Blocked::Shutdown));
-        let waiting: Vec<ClientId> = self.clients.iter().filter(waits).map(|client| client.id).collect();
+        let is_waiting = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Shutdown));
+        let waiting: Vec<ClientId> = self.clients.iter().filter(is_waiting).map(|client| client.id).collect();
         for id in waiting {
-            let is_such = |what: &Blocked| matches!(what, Blocked::Shutdown);
-            self.answer(id, is_such, |server, client, _| server.reply_error(client, &SHUTDOWN_FAILED));
+            let predicate = |reason: &BlockReason| matches!(reason, BlockReason::Shutdown);
+            self.unblock_with_reply(id, predicate, |server, client, _| {
+                server.reply_error(client, &SHUTDOWN_FAILED)
+            });
         }
-        self.end_pause(Why::Shutdown);
+        self.end_pause(PauseReason::Shutdown);
         true
     }
 
-    /// Saves what is to be saved and ends the process; false if that failed and the process goes on.
-    fn shut_down(&mut self, asked: ShutdownFlags) -> bool {
-        signals::set_urgency(Urgency::ShuttingDown);
-        self.tell_replicas_at_end();
-        if self.persist.child.as_ref().is_some_and(|child| child.job == Job::Snapshot) {
+    /// Persists the dataset as required and requests the process exit, like `finishShutdown` in Redis.
+    /// Returns false if persisting failed and the server keeps running.
+    fn finish_shutdown(&mut self, flags: ShutdownFlags) -> bool {
+        signals::set_mode(SignalMode::ShuttingDown);
+        self.log_replica_lag_at_shutdown();
+        if self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
             log::warn!(target: "aikv", "There is a child saving an .rdb. Killing it!");
         }
-        if !self.may_end_rewrite(asked) {
-            signals::set_urgency(Urgency::Normal);
+        if !self.can_abort_rewrite(flags) {
+            signals::set_mode(SignalMode::Normal);
             return false;
         }
-        self.persist.kill_child_now();
-        self.kill_sessions();
-        let logged = self.finish_log();
-        // Where a log is wanted and has not begun, the next start would read an old one, or nothing.
-        let lacks_log = self.config.appendonly && self.persist.log.is_awaited();
-        // The next start reads the log, if there is to be one; else the snapshot.
-        let has_log = self.config.appendonly && self.persist.log.state == State::On;
-        let wanted = !asked.contains(ShutdownFlags::NOSAVE)
-            && (self.persist.has_save_points(&self.config) || lacks_log);
-        let saves = (wanted || asked.contains(ShutdownFlags::SAVE)) && !self.is_loading();
-        // A log that goes on being written keeps its place.
-        let sets_aside = lacks_log && (!has_log || logged || asked.contains(ShutdownFlags::FORCE));
-        let saved =
-            !saves || (self.save_at_end() && (!sets_aside || self.disk(Persist::leave_snapshot_alone)));
-        let (kept, what) = match has_log {
-            true if logged && lacks_log => (saved, "save the DB"),
-            true => (logged, "write the append-only log"),
+        self.persistence.kill_child_now();
+        self.kill_debug_sessions();
+        let aof_flushed = self.final_aof_flush();
+        // If the AOF is enabled but incomplete, the next start would load old data or none.
+        let aof_incomplete = self.config.appendonly && self.persistence.aof.is_incomplete();
+        // The next start loads the AOF if it is enabled, and the RDB file otherwise.
+        let has_aof = self.config.appendonly && self.persistence.aof.state == AofState::On;
+        let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
+            && (self.persistence.has_save_points(&self.config) || aof_incomplete);
+        let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && !self.is_loading();
+        // Do not archive an AOF that will still be written because this shutdown fails.
+        let archives_aof =
+            aof_incomplete && (!has_aof || aof_flushed || flags.contains(ShutdownFlags::FORCE));
+        let saved = !should_save
+            || (self.final_rdb_save()
+                && (!archives_aof || self.with_persistence(Persistence::archive_incomplete_aof)));
+        let (persisted, action) = match has_aof {
+            true if aof_flushed && aof_incomplete => (saved, "save the DB"),
+            true => (aof_flushed, "write the AOF"),
             false => (saved, "save the DB"),
         };
-        if !kept && !asked.contains(ShutdownFlags::FORCE) {
-            log::error!(target: "aikv", "Error trying to {what}, can't exit.");
-            signals::set_urgency(Urgency::Normal);
+        if !persisted && !flags.contains(ShutdownFlags::FORCE) {
+            log::error!(target: "aikv", "Error trying to {action}, can't exit.");
+            signals::set_mode(SignalMode::Normal);
             return false;
         }
         log::warn!(target: "aikv", "AiKv is now ready to exit, bye bye...");
-        // What others still ask for in this turn would be answered, and be in no file.
-        self.begin_pause(Why::Shutdown, Pause { all: true, until_ms: u64::MAX });
-        self.life.is_over = true;
-        self.host.ask(NetOp::Exit(0));
+        // Commands later in this iteration would be acknowledged but not persisted.
+        self.begin_pause(PauseReason::Shutdown, Pause { all: true, until_ms: u64::MAX });
+        self.lifecycle.is_exiting = true;
+        self.env.request(NetOp::Exit(0));
         true
     }
 }
 
 impl Server {
-    /// Brings the log to disk. True if it holds all that was acknowledged: on a full disk what is missing was
-    /// refused or never answered, unless its write had been put off.
-    fn finish_log(&mut self) -> bool {
-        if self.persist.log.takes_effects() {
+    /// Flushes and fsyncs the AOF. Returns true if it contains every acknowledged write. That can hold
+    /// despite a write error, because the missing writes were rejected or never acknowledged, unless the
+    /// flush had been postponed.
+    fn final_aof_flush(&mut self) -> bool {
+        if self.persistence.aof.is_open() {
             log::info!(target: "aikv", "Calling fsync() on the AOF file.");
         }
-        let is_whole = self.disk(Persist::flush_log_and_wait);
-        let log = &self.persist.log;
-        is_whole || (matches!(log.failure, Some(Failure::Write(_))) && !log.lacks_answered(&self.effects))
+        let is_complete = self.with_persistence(Persistence::flush_aof_blocking);
+        let aof = &self.persistence.aof;
+        is_complete
+            || (matches!(aof.failure, Some(AofFailure::Write(_)))
+                && !aof.has_unwritten_acked_writes(&self.repl_stream))
     }
 
-    fn save_at_end(&mut self) -> bool {
+    fn final_rdb_save(&mut self) -> bool {
         log::info!(target: "aikv", "Saving the final RDB snapshot before exiting.");
-        let saved = self.disk(Persist::save_now).is_ok();
+        let saved = self.with_persistence(Persistence::save_blocking).is_ok();
         if !saved {
             log::error!(target: "aikv", "Error trying to save the DB.");
         }
         saved
     }
 
-    /// Whether a rewrite of the log may be ended, or left out: without the first base there is no other log,
-    /// and only the next one brings what a primary wrote while it was a replica. A snapshot would do, but who
-    /// says NOSAVE wants none: a script may be halfway, or the data worse than the log.
-    fn may_end_rewrite(&self, asked: ShutdownFlags) -> bool {
-        let is_first = self.persist.log.state == State::WaitRewrite;
-        let is_needed = self.config.appendonly && self.persist.log.is_awaited();
-        let is_written = self.persist.child.as_ref().is_some_and(|child| child.job == Job::LogRewrite);
-        let nothing_else = asked.contains(ShutdownFlags::NOSAVE) || (is_first && is_written);
-        if !is_needed || self.life.follows() || !nothing_else {
-            if is_written {
+    /// Returns true if the shutdown may kill or skip an AOF rewrite.
+    ///
+    /// The rewrite is needed if the AOF has no base file yet, or if it is missing writes that this server
+    /// made while it was a replica. An RDB file can stand in for it, but not under NOSAVE: a script may be
+    /// half done, or the dataset may be worse than the AOF.
+    fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
+        let is_first = self.persistence.aof.state == AofState::WaitRewrite;
+        let is_needed = self.config.appendonly && self.persistence.aof.is_incomplete();
+        let is_rewriting =
+            self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::AofRewrite);
+        let no_fallback = flags.contains(ShutdownFlags::NOSAVE) || (is_first && is_rewriting);
+        if !is_needed || self.lifecycle.is_replica() || !no_fallback {
+            if is_rewriting {
                 log::warn!(target: "aikv", "There is a child rewriting the AOF. Killing it!");
             }
             return true;
         }
-        let force = asked.contains(ShutdownFlags::FORCE);
-        let then = if force { "Exit anyway." } else { "can't exit." };
-        let what = if is_first { "Writing initial AOF" } else { "The AOF lacks data until it is rewritten" };
-        log::warn!(target: "aikv", "{what}, {then}");
+        let force = flags.contains(ShutdownFlags::FORCE);
+        let outcome = if force { "Exit anyway." } else { "can't exit." };
+        let problem =
+            if is_first { "Writing initial AOF" } else { "The AOF is incomplete until it is rewritten" };
+        log::warn!(target: "aikv", "{problem}, {outcome}");
         force
     }
 }

@@ -1,14 +1,14 @@
-//! The subcommands of CLIENT about client-side caching: TRACKING, CACHING, TRACKINGINFO, GETREDIR. Their
-//! tables are in `tracking/`, what happens on reads and changes in `server/track.rs`.
+//! The CLIENT subcommands for client-side caching: TRACKING, CACHING, TRACKINGINFO and GETREDIR. The state is
+//! in the `tracking` module, and invalidations are sent in `server::notify::tracking`.
 
 use crate::command::Outcome;
-use crate::command::args::{Cursor, is};
+use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::server::{Run, ServerCtx};
-use crate::tracking::{Mode, Options, Overlap};
+use crate::server::{ServerCtx, ServerHandler};
+use crate::tracking::{PrefixOverlap, TrackingMode, TrackingOptions};
 
-const ROW: Spec = Spec {
+const BASE_SPEC: Spec = Spec {
     flags: Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::KEEPS_CACHING),
     acl: Acl::CONNECTION,
     group: "connection",
@@ -16,52 +16,50 @@ const ROW: Spec = Spec {
     ..SPEC
 };
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "client|caching",
             arity: 3,
-            summary: "Says whether the keys of the next command are tracked, in the modes OPTIN and OPTOUT.",
+            summary: "Controls whether the keys of the next command are tracked (OPTIN and OPTOUT modes).",
             usage: "<YES | NO>",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(caching),
+        ServerHandler::Server(caching),
     ),
     (
         Spec {
             name: "client|getredir",
             arity: 2,
-            summary: "Returns the client ID to which the connection's tracking notifications go.",
-            ..ROW
+            summary: "Returns the ID of the client that receives the connection's invalidations.",
+            ..BASE_SPEC
         },
-        Run::Server(getredir),
+        ServerHandler::Server(getredir),
     ),
     (
         Spec {
             name: "client|tracking",
             arity: -3,
-            summary: "Lets the server tell the connection when keys change that it may have cached.",
+            summary: "Enables or disables invalidation messages for client-side caching.",
             complexity: "O(1). Some options may introduce additional complexity.",
             usage: "<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] \
                     [OPTOUT] [NOLOOP]",
-            ..ROW
+            ..BASE_SPEC
         },
-        Run::Server(tracking),
+        ServerHandler::Server(tracking),
     ),
     (
         Spec {
             name: "client|trackinginfo",
             arity: 2,
             since: "6.2.0",
-            summary: "Returns how keys are tracked for the connection.",
-            ..ROW
+            summary: "Returns the tracking status of the connection.",
+            ..BASE_SPEC
         },
-        Run::Server(trackinginfo),
+        ServerHandler::Server(trackinginfo),
     ),
 ];
 
-/// CLIENT CACHING without CLIENT TRACKING.
 const NOT_TRACKING: CmdError = CmdError::new(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode \
      enabled",
@@ -73,13 +71,13 @@ const NOT_OPTOUT: CmdError =
 
 fn caching(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let tracker = ctx.server.tracking.get_mut(ctx.client.id).ok_or(NOT_TRACKING)?;
-    let (mode, refusal) = match ctx.args.get(2) {
-        word if is(word, "yes") => (Mode::OptIn, NOT_OPTIN),
-        word if is(word, "no") => (Mode::OptOut, NOT_OPTOUT),
+    let (mode, wrong_mode) = match ctx.args.get(2) {
+        arg if is_keyword(arg, "yes") => (TrackingMode::OptIn, NOT_OPTIN),
+        arg if is_keyword(arg, "no") => (TrackingMode::OptOut, NOT_OPTOUT),
         _ => return Err(error::SYNTAX),
     };
     if tracker.mode != mode {
-        return Err(refusal);
+        return Err(wrong_mode);
     }
     tracker.caching = true;
     ctx.client.reply.ok();
@@ -96,16 +94,16 @@ fn trackinginfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let tracker = ctx.server.tracking.get(ctx.client.id);
     let mut flags = vec![if tracker.is_some() { "on" } else { "off" }];
     if let Some(tracker) = tracker {
-        let (of_mode, while_caching) = match tracker.mode {
-            Mode::Default => (None, None),
-            Mode::Broadcast => (Some("bcast"), None),
-            Mode::OptIn => (Some("optin"), Some("caching-yes")),
-            Mode::OptOut => (Some("optout"), Some("caching-no")),
+        let (mode_flag, caching_flag) = match tracker.mode {
+            TrackingMode::Default => (None, None),
+            TrackingMode::Broadcast => (Some("bcast"), None),
+            TrackingMode::OptIn => (Some("optin"), Some("caching-yes")),
+            TrackingMode::OptOut => (Some("optout"), Some("caching-no")),
         };
-        flags.extend(of_mode);
-        flags.extend(while_caching.filter(|_| tracker.caching));
+        flags.extend(mode_flag);
+        flags.extend(caching_flag.filter(|_| tracker.caching));
         flags.extend(tracker.noloop.then_some("noloop"));
-        flags.extend(tracker.broken.then_some("broken_redirect"));
+        flags.extend(tracker.redirect_broken.then_some("broken_redirect"));
     }
     let reply = &mut ctx.client.reply;
     reply.map(3);
@@ -120,9 +118,9 @@ fn trackinginfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The words behind ON or OFF.
+/// The arguments that follow ON or OFF.
 #[derive(Default)]
-struct Words {
+struct TrackingArgs {
     redirect: Option<u64>,
     bcast: bool,
     optin: bool,
@@ -132,7 +130,7 @@ struct Words {
 }
 
 const REDIRECT_TWICE: CmdError = CmdError::new("ERR A client can only redirect to a single other client");
-const REDIRECT_NOBODY: CmdError = CmdError::new("ERR The client ID you want redirect to does not exist");
+const REDIRECT_UNKNOWN: CmdError = CmdError::new("ERR The client ID you want redirect to does not exist");
 const PREFIX_WITHOUT_BCAST: CmdError = CmdError::new("ERR PREFIX option requires BCAST mode to be enabled");
 const SWITCHES_BCAST: CmdError = CmdError::new(
     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling \
@@ -145,85 +143,91 @@ const SWITCHES_OPT: CmdError = CmdError::new(
      it with a different mode.",
 );
 
-fn parse(ctx: &ServerCtx<'_>) -> Result<Words, CmdError> {
-    let mut words = Words::default();
-    let mut cursor = Cursor::new(ctx.args, 3);
+fn parse(ctx: &ServerCtx<'_>) -> Result<TrackingArgs, CmdError> {
+    let mut args = TrackingArgs::default();
+    let mut cursor = ArgCursor::new(ctx.args, 3);
     while !cursor.is_done() {
-        if cursor.left() > 1 && cursor.word("redirect") {
-            if words.redirect.is_some() {
+        if cursor.remaining() > 1 && cursor.take_keyword("redirect") {
+            if args.redirect.is_some() {
                 return Err(REDIRECT_TWICE);
             }
             let id = cursor.int()? as u64;
-            if ctx.server.clients.slot_of(id).is_none() {
-                return Err(REDIRECT_NOBODY);
+            if ctx.server.clients.index_of(id).is_none() {
+                return Err(REDIRECT_UNKNOWN);
             }
-            words.redirect = Some(id);
-        } else if cursor.left() > 1 && cursor.word("prefix") {
-            words.prefixes.push(cursor.take()?.into());
+            args.redirect = Some(id);
+        } else if cursor.remaining() > 1 && cursor.take_keyword("prefix") {
+            args.prefixes.push(cursor.take()?.into());
         } else {
             let flag = match cursor.take()? {
-                word if is(word, "bcast") => &mut words.bcast,
-                word if is(word, "optin") => &mut words.optin,
-                word if is(word, "optout") => &mut words.optout,
-                word if is(word, "noloop") => &mut words.noloop,
+                arg if is_keyword(arg, "bcast") => &mut args.bcast,
+                arg if is_keyword(arg, "optin") => &mut args.optin,
+                arg if is_keyword(arg, "optout") => &mut args.optout,
+                arg if is_keyword(arg, "noloop") => &mut args.noloop,
                 _ => return Err(error::SYNTAX),
             };
             *flag = true;
         }
     }
-    Ok(words)
+    Ok(args)
 }
 
 fn tracking(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let words = parse(ctx)?;
+    let args = parse(ctx)?;
     match ctx.args.get(2) {
-        word if is(word, "on") => enable(ctx, words)?,
-        word if is(word, "off") => ctx.server.end_tracking(ctx.client),
+        arg if is_keyword(arg, "on") => enable(ctx, args)?,
+        arg if is_keyword(arg, "off") => ctx.server.end_tracking(ctx.client),
         _ => return Err(error::SYNTAX),
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-/// The mode that the words ask for, if a client that tracks in the mode `old` may have it.
-fn mode_of(words: &Words, old: Option<Mode>) -> Result<Mode, CmdError> {
-    if !words.bcast && !words.prefixes.is_empty() {
+/// Returns the requested mode after validating it. `old` is the client's current mode, if it is tracking.
+fn requested_mode(args: &TrackingArgs, old: Option<TrackingMode>) -> Result<TrackingMode, CmdError> {
+    if !args.bcast && !args.prefixes.is_empty() {
         return Err(PREFIX_WITHOUT_BCAST);
     }
-    if old.is_some_and(|old| (old == Mode::Broadcast) != words.bcast) {
+    if old.is_some_and(|old| (old == TrackingMode::Broadcast) != args.bcast) {
         return Err(SWITCHES_BCAST);
     }
-    if words.bcast && (words.optin || words.optout) {
+    if args.bcast && (args.optin || args.optout) {
         return Err(OPT_WITH_BCAST);
     }
-    let mode = match (words.bcast, words.optin, words.optout) {
-        (true, ..) => Mode::Broadcast,
+    let mode = match (args.bcast, args.optin, args.optout) {
+        (true, ..) => TrackingMode::Broadcast,
         (_, true, true) => return Err(OPTIN_AND_OPTOUT),
-        (_, true, false) => Mode::OptIn,
-        (_, false, true) => Mode::OptOut,
-        (_, false, false) => Mode::Default,
+        (_, true, false) => TrackingMode::OptIn,
+        (_, false, true) => TrackingMode::OptOut,
+        (_, false, false) => TrackingMode::Default,
     };
-    if matches!((old, mode), (Some(Mode::OptIn), Mode::OptOut) | (Some(Mode::OptOut), Mode::OptIn)) {
+    if matches!(
+        (old, mode),
+        (Some(TrackingMode::OptIn), TrackingMode::OptOut) | (Some(TrackingMode::OptOut), TrackingMode::OptIn)
+    ) {
         return Err(SWITCHES_OPT);
     }
     Ok(mode)
 }
 
-fn enable(ctx: &mut ServerCtx<'_>, words: Words) -> Result<(), CmdError> {
+fn enable(ctx: &mut ServerCtx<'_>, args: TrackingArgs) -> Result<(), CmdError> {
     let (server, client) = (&mut *ctx.server, &mut *ctx.client);
-    let mode = mode_of(&words, server.tracking.get(client.id).map(|t| t.mode))?;
-    let Words { redirect, noloop, prefixes, .. } = words;
-    server.tracking.enable(client.id, Options { mode, noloop, redirect, prefixes }).map_err(overlap)?;
-    client.tracks = true;
-    server.rearm();
+    let mode = requested_mode(&args, server.tracking.get(client.id).map(|t| t.mode))?;
+    let TrackingArgs { redirect, noloop, prefixes, .. } = args;
+    server
+        .tracking
+        .enable(client.id, TrackingOptions { mode, noloop, redirect, prefixes })
+        .map_err(overlap)?;
+    client.is_tracking = true;
+    server.refresh_derived_state();
     Ok(())
 }
 
-fn overlap(overlap: Overlap) -> CmdError {
+fn overlap(overlap: PrefixOverlap) -> CmdError {
     let (prefix, which, other) = match &overlap {
-        Overlap::Existing(prefix, other) => (prefix, &b"an existing prefix"[..], other),
-        Overlap::Given(prefix, other) => (prefix, &b"another provided prefix"[..], other),
+        PrefixOverlap::Existing(prefix, other) => (prefix, &b"an existing prefix"[..], other),
+        PrefixOverlap::Provided(prefix, other) => (prefix, &b"another provided prefix"[..], other),
     };
-    let behind = b"'. Prefixes for a single client must not overlap.";
-    CmdError::text([b"ERR Prefix '", &**prefix, b"' overlaps with ", which, b" '", other, behind].concat())
+    let suffix = b"'. Prefixes for a single client must not overlap.";
+    CmdError::text([b"ERR Prefix '", &**prefix, b"' overlaps with ", which, b" '", other, suffix].concat())
 }

@@ -1,13 +1,13 @@
 //! Transactions: MULTI, EXEC, DISCARD, WATCH, UNWATCH.
 
-use crate::command::args::is;
+use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec, access, range};
-use crate::command::{Outcome, of_kind};
-use crate::keyspace::Key;
+use crate::command::{Outcome, check_type};
+use crate::keyspace::HashedKey;
 use crate::resp::Args;
-use crate::server::{Run, ServerCtx};
-use crate::value::Kind;
+use crate::server::{ServerCtx, ServerHandler};
+use crate::value::ValueType;
 use crate::value::string::{self, Digits};
 
 const TRANSACTION: Flags = Flags::NOSCRIPT
@@ -16,8 +16,7 @@ const TRANSACTION: Flags = Flags::NOSCRIPT
     .with(Flags::ALLOW_BUSY)
     .with(Flags::IMMEDIATE_IN_MULTI);
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "multi",
@@ -26,10 +25,10 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl::TRANSACTION,
             group: "transactions",
             since: "1.2.0",
-            summary: "Begins a transaction: commands are queued until EXEC.",
+            summary: "Starts a transaction. Commands are queued until EXEC.",
             ..SPEC
         },
-        Run::Server(multi),
+        ServerHandler::Server(multi),
     ),
     (
         Spec {
@@ -47,11 +46,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             summary: "Runs the queued commands of a transaction.",
             complexity: "Depends on commands in the transaction",
             usage: "[<IFEQ key value | IFNE key value | NX key | XX key> ...]",
-            history: &[("valkey 9.2.0", "Added conditions: where one does not hold, nothing runs.")],
+            history: &[("valkey 9.2.0", "Added conditions. The transaction runs only if all of them hold.")],
             get_keys: Some(condition_keys),
             ..SPEC
         },
-        Run::Server(exec),
+        ServerHandler::Server(exec),
     ),
     (
         Spec {
@@ -61,11 +60,11 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl::TRANSACTION,
             group: "transactions",
             since: "2.0.0",
-            summary: "Ends a transaction without running it.",
+            summary: "Discards a transaction without running it.",
             complexity: "O(N), when N is the number of queued commands",
             ..SPEC
         },
-        Run::Server(discard),
+        ServerHandler::Server(discard),
     ),
     (
         Spec {
@@ -76,12 +75,12 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             keys: &[range(1, -1, 1, access::RO)],
             group: "transactions",
             since: "2.2.0",
-            summary: "Lets the next transaction fail if one of these keys changes before it.",
+            summary: "Makes the next transaction fail if any of the keys is modified before it.",
             complexity: "O(1) for every key.",
             usage: "key [key ...]",
             ..SPEC
         },
-        Run::Server(watch),
+        ServerHandler::Server(watch),
     ),
     (
         Spec {
@@ -95,10 +94,10 @@ pub const COMMANDS: &[(Spec, Run)] = &[
             acl: Acl::TRANSACTION,
             group: "transactions",
             since: "2.2.0",
-            summary: "Ends all watches of the connection.",
+            summary: "Removes all watches of the connection.",
             ..SPEC
         },
-        Run::Server(unwatch),
+        ServerHandler::Server(unwatch),
     ),
 ];
 
@@ -106,7 +105,7 @@ fn multi(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.client.multi.is_some() {
         return Err(CmdError::new("ERR MULTI calls can not be nested"));
     }
-    let queue = std::mem::take(&mut ctx.server.runner.spare);
+    let queue = std::mem::take(&mut ctx.server.scripting.spare_queue);
     ctx.client.begin_multi(queue);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -116,7 +115,7 @@ fn discard(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.client.end_multi().is_none() {
         return Err(CmdError::new("ERR DISCARD without MULTI"));
     }
-    end_watches(ctx);
+    unwatch_all(ctx);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -126,38 +125,38 @@ fn watch(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR WATCH inside MULTI is not allowed"));
     }
     for key in ctx.args.iter().skip(1) {
-        ctx.server.waits.watch(ctx.client, &ctx.server.keyspace, key);
+        ctx.server.blocked.watch(ctx.client, &ctx.server.keyspace, key);
     }
-    ctx.server.listen();
+    ctx.server.refresh_change_observers();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn unwatch(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    end_watches(ctx);
+    unwatch_all(ctx);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-fn end_watches(ctx: &mut ServerCtx<'_>) {
-    ctx.server.waits.unwatch(ctx.client.id);
-    ctx.server.listen();
+fn unwatch_all(ctx: &mut ServerCtx<'_>) {
+    ctx.server.blocked.unwatch(ctx.client.id);
+    ctx.server.refresh_change_observers();
 }
 
-/// Words that begin a condition of EXEC, and the number of arguments behind each.
+/// The keywords of EXEC's conditions, each with its number of operands.
 const CONDITIONS: &[(&str, usize)] = &[("ifeq", 2), ("ifne", 2), ("nx", 1), ("xx", 1)];
 const BAD_CONDITION: CmdError =
     CmdError::new("EXECABORT Transaction discarded because of: invalid check condition syntax");
 
-/// What Redis says, which knows no conditions.
-const NO_CONDITION: CmdError =
+/// The error for other arguments. It matches Redis, whose EXEC has no conditions.
+const WRONG_ARITY: CmdError =
     CmdError::new("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command");
 
-/// The places of the conditions among the arguments; none where these are no conditions.
+/// Returns the argument index of each condition, or `None` on a syntax error.
 fn conditions(args: &Args<'_>) -> Option<Vec<usize>> {
     let (mut at, mut found) = (1, Vec::new());
     while at < args.len() {
-        let (_, operands) = CONDITIONS.iter().find(|(word, _)| is(args.get(at), word))?;
+        let (_, operands) = CONDITIONS.iter().find(|(keyword, _)| is_keyword(args.get(at), keyword))?;
         found.push(at);
         at += 1 + operands;
     }
@@ -166,24 +165,24 @@ fn conditions(args: &Args<'_>) -> Option<Vec<usize>> {
 
 fn condition_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     let found = conditions(args);
-    let fits = found.is_some();
+    let is_valid = found.is_some();
     out.extend(found.unwrap_or_default().into_iter().map(|at| (at + 1, access::RO | access::ACCESS)));
-    fits
+    is_valid
 }
 
-/// Whether everything is as EXEC wants it to be.
+/// Returns true if all of EXEC's conditions hold.
 fn conditions_hold(ctx: &mut ServerCtx<'_>) -> Result<bool, CmdError> {
     let (args, db) = (ctx.args, ctx.client.db);
     for at in conditions(&args).ok_or(BAD_CONDITION)? {
-        let word = args.get(at);
-        let entry = ctx.server.keyspace.read(db, Key::new(args.get(at + 1)));
-        let holds = if is(word, "nx") || is(word, "xx") {
-            entry.is_some() == is(word, "xx")
+        let keyword = args.get(at);
+        let entry = ctx.server.keyspace.read(db, HashedKey::new(args.get(at + 1)));
+        let holds = if is_keyword(keyword, "nx") || is_keyword(keyword, "xx") {
+            entry.is_some() == is_keyword(keyword, "xx")
         } else {
             let mut digits = Digits::default();
-            let entry = of_kind(entry, Kind::String)?;
+            let entry = check_type(entry, ValueType::String)?;
             let value = entry.as_ref().map(|entry| string::bytes(entry, &mut digits));
-            (value == args.try_get(at + 2)) == is(word, "ifeq")
+            (value == args.try_get(at + 2)) == is_keyword(keyword, "ifeq")
         };
         if !holds {
             return Ok(false);
@@ -193,17 +192,17 @@ fn conditions_hold(ctx: &mut ServerCtx<'_>) -> Result<bool, CmdError> {
 }
 
 fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let is_condition = |word: &[u8]| CONDITIONS.iter().any(|(name, _)| is(word, name));
-    if ctx.args.try_get(1).is_some_and(|word| !is_condition(word)) {
+    let is_condition = |keyword: &[u8]| CONDITIONS.iter().any(|(name, _)| is_keyword(keyword, name));
+    if ctx.args.try_get(1).is_some_and(|keyword| !is_condition(keyword)) {
         ctx.client.end_multi();
-        end_watches(ctx);
-        return Err(NO_CONDITION);
+        unwatch_all(ctx);
+        return Err(WRONG_ARITY);
     }
     let Some(multi) = ctx.client.end_multi() else {
         return Err(CmdError::new("ERR EXEC without MULTI"));
     };
-    let changed = ctx.server.waits.watched_changed(ctx.client.id, &ctx.server.keyspace);
-    end_watches(ctx);
+    let changed = ctx.server.blocked.has_watched_key_changed(ctx.client.id, &ctx.server.keyspace);
+    unwatch_all(ctx);
     if multi.aborted {
         return Err(error::EXEC_ABORT);
     }
@@ -212,5 +211,5 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     ctx.client.reply.array(multi.queue.len());
-    Ok(ctx.server.run_queue(ctx.client, multi.queue))
+    Ok(ctx.server.exec_queue(ctx.client, multi.queue))
 }

@@ -1,18 +1,18 @@
-//! A log that is read after deadlines in it have passed: whatever was done with keys and fields while they
-//! were alive happens again, so the data are those of a server that never stopped. Random programs under a
-//! clock that is moved by hand.
+//! Tests that load an AOF after the TTLs in it have passed. Every command must replay as it did while its
+//! keys and fields were alive, so that the result matches a server that never stopped. The tests use random
+//! command sequences and a fake clock.
 
-use super::log::{START_MS, World, ask, begin_at, start_at};
-use crate::persist::Persist;
-use crate::session::Peer;
+use super::log::{START_MS, TestEnv, create_at, query, start_at};
+use crate::persist::Persistence;
+use crate::session::ConnInfo;
 use crate::sys::background::Background;
 use crate::util::rng::{Rng, test_seed};
 
-/// Longest time to live that is given, in milliseconds.
-const TTL_MAX_MS: u64 = 4_000;
+/// Upper bound of the generated TTLs.
+const MAX_TTL_MS: u64 = 4_000;
 
-/// Requests; `K` is a key of any type, `S` `Z` `H` `L` one that mostly holds a set, sorted set, hash, list,
-/// `F` a field, `T` a time to live, `N` a number.
+/// Command templates. `K` is a key of any type. `S`, `Z`, `H` and `L` are keys that usually hold a set,
+/// sorted set, hash or list. `F` is a field, `T` a TTL and `N` a number.
 const REQUESTS: &[&str] = &[
     "SET K N PX T",
     "SET K N",
@@ -84,24 +84,24 @@ const REQUESTS: &[&str] = &[
 ];
 
 fn request(rng: &mut Rng) -> String {
-    let form = REQUESTS[rng.below(REQUESTS.len() as u64) as usize];
-    let words = form.split(' ').map(|word| match word {
-        "K" | "S" | "Z" | "H" | "L" => format!("{}{}", word.to_lowercase(), rng.below(3)),
+    let template = REQUESTS[rng.below(REQUESTS.len() as u64) as usize];
+    let args = template.split(' ').map(|token| match token {
+        "K" | "S" | "Z" | "H" | "L" => format!("{}{}", token.to_lowercase(), rng.below(3)),
         "H->F" => format!("h*->f{}", rng.below(4)),
         "F" => format!("f{}", rng.below(4)),
-        "T" => (1 + rng.below(TTL_MAX_MS)).to_string(),
+        "T" => (1 + rng.below(MAX_TTL_MS)).to_string(),
         "N" => rng.below(9).to_string(),
-        word => word.to_owned(),
+        token => token.to_owned(),
     });
-    words.collect::<Vec<_>>().join(" ")
+    args.collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn replay_after_deadlines_gives_what_a_server_that_went_on_has() {
+fn aof_replay_after_ttls_passed_matches_running_server() {
     let mut rng = Rng::from_seed(test_seed());
     for round in 0..30 {
-        let mut world = World::new(&[("appendfsync", "no")]);
-        let (client, mut elapsed_ms) = (world.client(), 0);
+        let mut env = TestEnv::new(&[("appendfsync", "no")]);
+        let (client, mut elapsed_ms) = (env.client(), 0);
         let mut program = Vec::new();
         for _ in 0..150 {
             let mut requests = vec![request(&mut rng)];
@@ -110,53 +110,53 @@ fn replay_after_deadlines_gives_what_a_server_that_went_on_has() {
                 requests.insert(0, "MULTI".to_owned());
                 requests.push("EXEC".to_owned());
             }
-            world.send(client, &requests.iter().map(String::as_str).collect::<Vec<_>>());
-            world.open(client);
+            env.send(client, &requests.iter().map(String::as_str).collect::<Vec<_>>());
+            env.take_output(client);
             program.append(&mut requests);
             if rng.below(3) == 0 {
                 let ms = rng.below(600);
                 elapsed_ms += ms;
-                world.wait(ms);
+                env.advance_time(ms);
             }
         }
         if round % 2 == 1 {
-            // What has no deadline left stays, what has goes, before as after.
-            elapsed_ms += TTL_MAX_MS;
-            world.wait(TTL_MAX_MS);
+            // Let every TTL pass. The same keys must survive with and without the restart.
+            elapsed_ms += MAX_TTL_MS;
+            env.advance_time(MAX_TTL_MS);
         }
-        let expected = ask(&mut world.server, "DEBUG DIGEST");
-        assert!(world.server.disk(Persist::flush_log_and_wait));
+        let expected = query(&mut env.server, "DEBUG DIGEST");
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
         let later_ms = START_MS + elapsed_ms as i64;
-        let mut again = start_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), later_ms);
-        let found = ask(&mut again, "DEBUG DIGEST");
+        let mut restarted = start_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), later_ms);
+        let found = query(&mut restarted, "DEBUG DIGEST");
         assert_eq!(found, expected, "round {round}\n{}", program.join("\n"));
     }
 }
 
 #[test]
-fn a_pause_while_the_log_is_read_changes_nothing_of_it() {
-    let mut world = World::new(&[("appendfsync", "no")]);
-    let client = world.client();
-    world.send(client, &["SET k v PX 100"]);
+fn client_pause_during_aof_load_does_not_expire_keys() {
+    let mut env = TestEnv::new(&[("appendfsync", "no")]);
+    let client = env.client();
+    env.send(client, &["SET k v PX 100"]);
     let long = "x".repeat(500);
-    (0..50).for_each(|i| world.send(client, &[&format!("SET filler:{i} {long}")]));
-    world.send(client, &["PERSIST k"]);
-    assert!(world.server.disk(Persist::flush_log_and_wait));
+    (0..50).for_each(|i| env.send(client, &[&format!("SET filler:{i} {long}")]));
+    env.send(client, &["PERSIST k"]);
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     let options = [("appendonly", "yes"), ("save", ""), ("loading-process-events-interval-bytes", "1024")];
-    let mut again = begin_at(&options, Background::inline(), START_MS + 1000);
-    let client = again.accept(Peer { is_local: true, ..Peer::default() }).unwrap();
-    let mut turns = 0;
-    while again.is_loading() {
-        turns += 1;
-        again.begin_turn();
-        if turns == 3 {
-            again.clients.get_mut(client).unwrap().input.feed(b"CLIENT PAUSE 5 WRITE\r\n");
-            again.run(client);
-            assert_eq!(again.clients.get_mut(client).unwrap().reply.take(), b"+OK\r\n");
+    let mut restarted = create_at(&options, Background::inline(), START_MS + 1000);
+    let client = restarted.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+    let mut iterations = 0;
+    while restarted.is_loading() {
+        iterations += 1;
+        restarted.begin_iteration();
+        if iterations == 3 {
+            restarted.clients.get_mut(client).unwrap().query_buf.feed(b"CLIENT PAUSE 5 WRITE\r\n");
+            restarted.process_input(client);
+            assert_eq!(restarted.clients.get_mut(client).unwrap().reply.take(), b"+OK\r\n");
         }
-        again.time.clock.advance(2_000_000);
-        again.before_sleep();
+        restarted.time.clock.advance(2_000_000);
+        restarted.before_sleep();
     }
-    assert!(turns > 10, "{turns}");
-    assert_eq!(ask(&mut again, "GET k"), "$1\r\nv\r\n");
+    assert!(iterations > 10, "{iterations}");
+    assert_eq!(query(&mut restarted, "GET k"), "$1\r\nv\r\n");
 }

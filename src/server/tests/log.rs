@@ -1,45 +1,47 @@
-//! The log of a whole server without sockets: what is on disk after which step, what waits for it, and what
-//! a disk that fails does to it. Faults are the process's, so these tests run one after the other.
+//! AOF tests on a complete server without sockets: file contents, held replies and disk errors. Injected
+//! faults and the working directory are process-wide, so these tests run serially.
 
-use crate::aof::check::{Check, Mode, Verdict};
-use crate::config::{Config, Primary};
-use crate::effects::{Kept, Promise};
-use crate::persist::{Failure, Persist, State};
+use crate::aof::check::{AofChecker, CheckMode, CheckResult};
+use crate::config::{Config, PrimaryAddress};
+use crate::effects::{Durability, DurabilityPolicy};
+use crate::persist::{AofFailure, AofState, Persistence};
 use crate::server::Server;
-use crate::session::client::{Close, Peer};
+use crate::session::client::{CloseMode, ConnInfo};
 use crate::sys::background::Background;
 use crate::sys::clock::Clock;
-use crate::sys::file::{Fault, Operation, exclusive};
+use crate::sys::file::{DiskFault, FileOperation, exclusive};
 use std::path::Path;
 use std::sync::MutexGuard;
 
 pub(super) const START_MS: i64 = 1_767_225_600_000;
 
-/// A server in a folder of its own, with clients.
-pub(super) struct World {
+/// A server with the AOF enabled, running in its own temporary directory.
+pub(super) struct TestEnv {
     pub(super) server: Server,
-    _folder: tempfile::TempDir,
-    _alone: MutexGuard<'static, ()>,
+    _dir: tempfile::TempDir,
+    _guard: MutexGuard<'static, ()>,
 }
 
-/// Enters a new folder: the log is in the working directory.
-fn enter() -> (tempfile::TempDir, MutexGuard<'static, ()>) {
-    let alone = exclusive();
-    Fault::inject(None);
-    // The first one takes a while: a child forked while another test makes it would wait for ever.
+/// Takes the lock that serializes file tests and changes to a new temporary directory, where the AOF is
+/// created.
+fn enter_temp_dir() -> (tempfile::TempDir, MutexGuard<'static, ()>) {
+    let guard = exclusive();
+    DiskFault::inject(None);
+    // The first real clock takes time to initialize. A child forked while another test initializes it would
+    // deadlock.
     let _measured = Clock::real();
-    let folder = tempfile::tempdir().unwrap();
-    std::env::set_current_dir(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    std::env::set_current_dir(dir.path()).unwrap();
     crate::collections::hash::seed_hashes(7);
-    (folder, alone)
+    (dir, guard)
 }
 
 fn start(options: &[(&str, &str)], background: Background) -> Server {
     start_at(options, background, START_MS)
 }
 
-/// Starts a server at a time; what is on disk is still to be loaded.
-pub(super) fn begin_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
+/// Creates a server at the given Unix time, without running the load of its files.
+pub(super) fn create_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
     let mut config = Config::default();
     let pairs: Vec<(&[u8], &[u8])> = options.iter().map(|(n, v)| (n.as_bytes(), v.as_bytes())).collect();
     config.set(&pairs).unwrap();
@@ -48,120 +50,122 @@ pub(super) fn begin_at(options: &[(&str, &str)], background: Background, now_ms:
     server
 }
 
-/// Starts a server at a time, with what is on disk.
+/// Creates a server at the given Unix time and loads its files.
 pub(super) fn start_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
-    let mut server = begin_at(options, background, now_ms);
+    let mut server = create_at(options, background, now_ms);
     for _ in 0..1000 {
-        server.begin_turn();
+        server.begin_iteration();
         server.before_sleep();
     }
     server
 }
 
-impl World {
-    pub(super) fn new(options: &[(&str, &str)]) -> World {
-        let (folder, alone) = enter();
+impl TestEnv {
+    pub(super) fn new(options: &[(&str, &str)]) -> TestEnv {
+        let (dir, guard) = enter_temp_dir();
         let mut all = vec![("appendonly", "yes"), ("save", "")];
         all.extend_from_slice(options);
         let server = start(&all, Background::start().unwrap());
-        World { server, _folder: folder, _alone: alone }
+        TestEnv { server, _dir: dir, _guard: guard }
     }
 
     pub(super) fn client(&mut self) -> usize {
-        self.server.accept(Peer { is_local: true, ..Peer::default() }).unwrap()
+        self.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap()
     }
 
-    /// Sends inline requests and runs a turn.
-    pub(super) fn send(&mut self, slot: usize, requests: &[&str]) {
+    /// Executes inline commands and finishes the event-loop iteration.
+    pub(super) fn send(&mut self, index: usize, requests: &[&str]) {
         for request in requests {
-            let input = &mut self.server.clients.get_mut(slot).unwrap().input;
+            let input = &mut self.server.clients.get_mut(index).unwrap().query_buf;
             input.feed(format!("{request}\r\n").as_bytes());
-            self.server.begin_turn();
-            self.server.run(slot);
+            self.server.begin_iteration();
+            self.server.process_input(index);
         }
         self.server.before_sleep();
     }
 
-    /// What may be sent to a client now.
-    pub(super) fn open(&mut self, slot: usize) -> Vec<u8> {
-        let open = self.server.effects.open();
-        let client = self.server.clients.get_mut(slot);
-        let Some(client) = client.filter(|client| client.close != Some(Close::Now)) else {
+    /// Removes and returns the client's output that is not held for durability.
+    pub(super) fn take_output(&mut self, index: usize) -> Vec<u8> {
+        let durable = self.server.repl_stream.durable_offset();
+        let client = self.server.clients.get_mut(index);
+        let Some(client) = client.filter(|client| client.close != Some(CloseMode::Now)) else {
             return Vec::new();
         };
-        let open = client.open_bytes(open).min(client.reply.pending_bytes());
+        let sendable = client.sendable_bytes(durable).min(client.reply.pending_bytes());
         let mut slices = Vec::new();
-        client.reply.slices(1000, open, &mut slices);
+        client.reply.slices(1000, sendable, &mut slices);
         let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.to_vec()).collect();
-        client.reply.advance(open);
-        client.bytes_out += open as u64;
+        client.reply.advance(sendable);
+        client.bytes_out += sendable as u64;
         bytes
     }
 
-    /// Lets the thread finish its work and the server hear of it.
-    pub(super) fn settle(&mut self) {
+    /// Waits for the background threads and lets the server handle their results.
+    pub(super) fn drain_background(&mut self) {
         for _ in 0..5 {
             self.server.keyspace.background().wait_idle();
-            self.server.background_woke();
-            self.server.begin_turn();
+            self.server.on_background_jobs_done();
+            self.server.begin_iteration();
             self.server.before_sleep();
         }
     }
 
-    pub(super) fn wait(&mut self, ms: u64) {
+    pub(super) fn advance_time(&mut self, ms: u64) {
         self.server.time.clock.advance(ms * 1_000_000);
-        self.server.begin_turn();
+        self.server.begin_iteration();
         self.server.run_cron();
-        self.settle();
+        self.drain_background();
     }
 
-    /// Waits for the child that rewrites.
-    pub(super) fn rewrite(&mut self) {
+    /// Runs the server until no rewrite is running or scheduled.
+    pub(super) fn wait_for_rewrite(&mut self) {
         for _ in 0..1000 {
-            self.wait(100);
-            if !self.server.persist.log.rewrite.is_running() && !self.server.persist.log.rewrite.scheduled {
+            self.advance_time(100);
+            if !self.server.persistence.aof.rewrite.is_running()
+                && !self.server.persistence.aof.rewrite.scheduled
+            {
                 return;
             }
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
-        panic!("the rewrite does not end");
+        panic!("the AOF rewrite did not finish");
     }
 }
 
 #[test]
-fn what_was_long_enough_when_it_was_written_is_so_when_it_is_read() {
-    let mut world = World::new(&[("proto-max-bulk-len", "2mb")]);
-    let client = world.client();
-    world.send(client, &["SETRANGE a 1500000 x", "SETBIT b 12000000 1", "BITFIELD c SET u8 12000000 9"]);
-    assert!(world.server.disk(Persist::flush_log_and_wait));
+fn aof_load_ignores_lower_proto_max_bulk_len() {
+    let mut env = TestEnv::new(&[("proto-max-bulk-len", "2mb")]);
+    let client = env.client();
+    env.send(client, &["SETRANGE a 1500000 x", "SETBIT b 12000000 1", "BITFIELD c SET u8 12000000 9"]);
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     let options = [("appendonly", "yes"), ("save", ""), ("proto-max-bulk-len", "1mb")];
-    let mut again = start(&options, Background::inline());
+    let mut restarted = start(&options, Background::inline());
     for (key, length) in [("a", 1_500_001), ("b", 1_500_001), ("c", 1_500_001)] {
-        assert_eq!(ask(&mut again, &format!("STRLEN {key}")), format!(":{length}\r\n"));
+        assert_eq!(query(&mut restarted, &format!("STRLEN {key}")), format!(":{length}\r\n"));
     }
     assert_eq!(
-        ask(&mut again, "SETRANGE a 1500000 x"),
+        query(&mut restarted, "SETRANGE a 1500000 x"),
         "-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n"
     );
 }
 
 #[test]
-fn nobody_is_answered_after_the_last_snapshot() {
-    let mut world = World::new(&[]);
-    assert_eq!(ask(&mut world.server, "SET k 1"), "+OK\r\n");
-    ask(&mut world.server, "SHUTDOWN");
-    // Others were read in the same turn of the loop.
-    assert_eq!(ask(&mut world.server, "SET k 2"), "");
+fn no_reply_is_sent_after_shutdown() {
+    let mut env = TestEnv::new(&[]);
+    assert_eq!(query(&mut env.server, "SET k 1"), "+OK\r\n");
+    query(&mut env.server, "SHUTDOWN");
+    // Other clients may have requests in the same event-loop iteration.
+    assert_eq!(query(&mut env.server, "SET k 2"), "");
 }
 
-/// Sends one inline request from a new client, and gives the reply.
-pub(super) fn ask(server: &mut Server, request: &str) -> String {
-    let slot = server.accept(Peer { is_local: true, ..Peer::default() }).unwrap();
-    let client = server.clients.get_mut(slot).unwrap();
-    client.input.feed(format!("{request}\r\n").as_bytes());
-    server.begin_turn();
-    server.run(slot);
-    let client = server.clients.get_mut(slot).unwrap();
+/// Executes one inline command on a new client and returns the reply, even if it is held.
+pub(super) fn query(server: &mut Server, request: &str) -> String {
+    let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+    let client = server.clients.get_mut(index).unwrap();
+    client.query_buf.feed(format!("{request}\r\n").as_bytes());
+    server.begin_iteration();
+    server.process_input(index);
+    let client = server.clients.get_mut(index).unwrap();
     let (pending, mut slices) = (client.reply.pending_bytes(), Vec::new());
     client.reply.slices(1000, pending, &mut slices);
     let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.to_vec()).collect();
@@ -169,14 +173,14 @@ pub(super) fn ask(server: &mut Server, request: &str) -> String {
     text(bytes)
 }
 
-/// The values of keys in a new server that loads what is on disk.
+/// Loads the files into a new server and returns the values of `keys`.
 fn reloaded(keys: &[&str]) -> Vec<Option<Vec<u8>>> {
     let mut server = start(&[("appendonly", "yes"), ("save", "")], Background::inline());
-    let ops = server.host.asked();
+    let ops = server.env.take_net_requests();
     assert!(ops.is_empty(), "{ops:?}");
     server.keyspace.begin(START_MS);
     let value = |key: &&str| {
-        let entry = server.keyspace.peek(0, crate::keyspace::Key::new(key.as_bytes()))?;
+        let entry = server.keyspace.peek(0, crate::keyspace::HashedKey::new(key.as_bytes()))?;
         Some(crate::value::string::bytes(&entry, &mut Default::default()).to_vec())
     };
     keys.iter().map(value).collect()
@@ -186,41 +190,41 @@ fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-fn fail(operation: Operation, errno: i32) {
-    Fault::inject(Some(Fault { operation, errno, after: 0 }));
+fn inject_fault(operation: FileOperation, errno: i32) {
+    DiskFault::inject(Some(DiskFault { operation, errno, after_bytes: 0 }));
 }
 
 #[test]
-fn replies_wait_for_the_disk_and_reads_only_for_their_keys() {
-    let mut world = World::new(&[("appendfsync", "always")]);
-    let (writer, reader) = (world.client(), world.client());
-    world.send(writer, &["SET k 1"]);
-    world.settle();
-    assert_eq!(text(world.open(writer)), "+OK\r\n");
-    // The thread is busy: nothing becomes durable.
-    world.server.config.debug.aof_flush_sleep_us = 200_000;
-    world.send(writer, &["PING", "SET k 2", "GET other"]);
-    assert_eq!(text(world.open(writer)), "+PONG\r\n", "what came before may leave");
-    world.send(reader, &["GET other", "GET k", "PING"]);
-    assert_eq!(text(world.open(reader)), "$-1\r\n", "the value of k is not durable, other is untouched");
-    let other = world.client();
-    world.send(other, &["DBSIZE"]);
-    assert_eq!(text(world.open(other)), "");
-    world.settle();
-    assert_eq!(text(world.open(writer)), "+OK\r\n$-1\r\n");
-    assert_eq!(text(world.open(reader)), "$1\r\n2\r\n+PONG\r\n");
-    assert_eq!(text(world.open(other)), ":1\r\n");
+fn always_holds_writes_and_only_reads_of_unsynced_keys() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let (writer, reader) = (env.client(), env.client());
+    env.send(writer, &["SET k 1"]);
+    env.drain_background();
+    assert_eq!(text(env.take_output(writer)), "+OK\r\n");
+    // Delay the fsync thread, so that nothing becomes durable.
+    env.server.config.debug.aof_flush_sleep_us = 200_000;
+    env.send(writer, &["PING", "SET k 2", "GET other"]);
+    assert_eq!(text(env.take_output(writer)), "+PONG\r\n", "replies before the write must not be held");
+    env.send(reader, &["GET other", "GET k", "PING"]);
+    assert_eq!(text(env.take_output(reader)), "$-1\r\n", "the value of k is not durable, other is untouched");
+    let other = env.client();
+    env.send(other, &["DBSIZE"]);
+    assert_eq!(text(env.take_output(other)), "");
+    env.drain_background();
+    assert_eq!(text(env.take_output(writer)), "+OK\r\n$-1\r\n");
+    assert_eq!(text(env.take_output(reader)), "$1\r\n2\r\n+PONG\r\n");
+    assert_eq!(text(env.take_output(other)), ":1\r\n");
     assert_eq!(reloaded(&["k"]), [Some(b"2".to_vec())]);
 }
 
 #[test]
-fn what_is_done_to_consumer_groups_is_not_shown_before_it_is_durable() {
-    let mut world = World::new(&[("appendfsync", "always")]);
-    let (writer, reader, watcher) = (world.client(), world.client(), world.client());
-    world.send(writer, &["XADD s 1 a b", "XADD s 2 a b", "XGROUP CREATE s first 0"]);
-    world.send(watcher, &["WATCH s"]);
-    world.settle();
-    world.server.config.debug.aof_flush_sleep_us = 20_000;
+fn consumer_group_changes_are_hidden_until_durable() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let (writer, reader, watcher) = (env.client(), env.client(), env.client());
+    env.send(writer, &["XADD s 1 a b", "XADD s 2 a b", "XGROUP CREATE s first 0"]);
+    env.send(watcher, &["WATCH s"]);
+    env.drain_background();
+    env.server.config.debug.aof_flush_sleep_us = 20_000;
     for change in [
         "XGROUP CREATE s g 0",
         "XGROUP CREATECONSUMER s g c",
@@ -231,310 +235,321 @@ fn what_is_done_to_consumer_groups_is_not_shown_before_it_is_durable() {
         "XCFGSET s IDMP-DURATION 5",
         "XIDMPRECORD s p m 1",
     ] {
-        world.send(writer, &[change]);
-        world.send(reader, &["XINFO GROUPS s"]);
-        assert_eq!(text(world.open(reader)), "", "{change}");
-        world.settle();
-        assert!(text(world.open(reader)).starts_with("*2\r\n"), "{change}");
+        env.send(writer, &[change]);
+        env.send(reader, &["XINFO GROUPS s"]);
+        assert_eq!(text(env.take_output(reader)), "", "{change}");
+        env.drain_background();
+        assert!(text(env.take_output(reader)).starts_with("*2\r\n"), "{change}");
     }
-    world.send(watcher, &["MULTI", "EXEC"]);
-    assert_eq!(text(world.open(watcher)), "+OK\r\n+OK\r\n*0\r\n", "as in Redis, the key counts as unchanged");
+    env.send(watcher, &["MULTI", "EXEC"]);
+    assert_eq!(text(env.take_output(watcher)), "+OK\r\n+OK\r\n*0\r\n", "as in Redis, WATCH must not trigger");
 }
 
 #[test]
-fn a_slow_disk_is_a_spike() {
+fn slow_disk_is_recorded_as_latency_event() {
     for (policy, event) in [("everysec", "aof-write"), ("always", "aof-fsync-always")] {
-        let mut world = World::new(&[("appendfsync", policy), ("latency-monitor-threshold", "100")]);
-        let client = world.client();
-        world.server.config.debug.aof_flush_sleep_us = 200_000;
-        world.send(client, &["SET a 1"]);
+        let mut env = TestEnv::new(&[("appendfsync", policy), ("latency-monitor-threshold", "100")]);
+        let client = env.client();
+        env.server.config.debug.aof_flush_sleep_us = 200_000;
+        env.send(client, &["SET a 1"]);
         if policy == "always" {
-            // The thread's sleep is no time of this clock.
-            world.server.time.clock.advance(200_000_000);
+            // The thread's sleep does not advance the fake clock.
+            env.server.time.clock.advance(200_000_000);
         }
-        world.settle();
-        let latest = ask(&mut world.server, "LATENCY LATEST");
+        env.drain_background();
+        let latest = query(&mut env.server, "LATENCY LATEST");
         assert!(latest.contains(event) && latest.contains(":200\r\n"), "{latest}");
     }
 }
 
 #[test]
-fn a_laxer_policy_frees_nothing_that_waits() {
+fn relaxing_appendfsync_does_not_release_held_replies() {
     for policy in ["no", "everysec"] {
-        let mut world = World::new(&[("appendfsync", "always")]);
-        let (client, other) = (world.client(), world.client());
-        world.send(client, &["SET a 1"]);
-        world.settle();
-        world.open(client);
-        world.server.config.debug.aof_flush_sleep_us = 200_000;
-        world.send(client, &["SET a 2"]);
-        // The disk is busy with the first write: the second one is not even with the system.
-        world.send(client, &["SET a 3"]);
+        let mut env = TestEnv::new(&[("appendfsync", "always")]);
+        let (client, other) = (env.client(), env.client());
+        env.send(client, &["SET a 1"]);
+        env.drain_background();
+        env.take_output(client);
+        env.server.config.debug.aof_flush_sleep_us = 200_000;
+        env.send(client, &["SET a 2"]);
+        // The fsync thread is busy with the first write, so the second has not even reached the kernel.
+        env.send(client, &["SET a 3"]);
         let set = format!("CONFIG SET appendfsync {policy}");
-        world.send(other, &[&set, "SET b 1", "GET a"]);
-        assert_eq!(text(world.open(client)), "", "{policy}");
-        assert_eq!(text(world.open(other)), "+OK\r\n", "{policy}: what was changed itself waits for nothing");
-        world.server.config.debug.aof_flush_sleep_us = 0;
-        world.settle();
-        assert_eq!(text(world.open(client)), "+OK\r\n+OK\r\n", "{policy}");
-        assert_eq!(text(world.open(other)), "+OK\r\n$1\r\n3\r\n", "{policy}");
-        assert!(!world.server.effects.is_holding());
+        env.send(other, &[&set, "SET b 1", "GET a"]);
+        assert_eq!(text(env.take_output(client)), "", "{policy}");
+        assert_eq!(
+            text(env.take_output(other)),
+            "+OK\r\n",
+            "{policy}: the reply to CONFIG SET must not be held"
+        );
+        env.server.config.debug.aof_flush_sleep_us = 0;
+        env.drain_background();
+        assert_eq!(text(env.take_output(client)), "+OK\r\n+OK\r\n", "{policy}");
+        assert_eq!(text(env.take_output(other)), "+OK\r\n$1\r\n3\r\n", "{policy}");
+        assert!(!env.server.repl_stream.is_holding_replies());
         assert_eq!(reloaded(&["a", "b"]), [Some(b"3".to_vec()), Some(b"1".to_vec())]);
     }
 }
 
 #[test]
-fn what_cannot_be_written_at_once_is_not_answered_at_once() {
-    let mut world = World::new(&[("appendfsync", "always")]);
-    let client = world.client();
-    world.send(client, &["SET a 1"]);
-    world.settle();
-    world.open(client);
-    world.server.config.debug.aof_flush_sleep_us = 300_000;
-    world.send(client, &["BGREWRITEAOF"]);
-    while !world.server.persist.log.rewrite.has_child() {
-        world.server.begin_turn();
-        world.server.background_woke();
+fn reply_is_held_while_earlier_batch_is_in_flight() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let client = env.client();
+    env.send(client, &["SET a 1"]);
+    env.drain_background();
+    env.take_output(client);
+    env.server.config.debug.aof_flush_sleep_us = 300_000;
+    env.send(client, &["BGREWRITEAOF"]);
+    while !env.server.persistence.aof.rewrite.has_child() {
+        env.server.begin_iteration();
+        env.server.on_background_jobs_done();
     }
-    world.open(client);
-    // Nobody waits for the old file, but its last line is on its way.
-    world.send(client, &["CONFIG SET appendfsync no", "SET a 2"]);
-    assert_eq!(text(world.open(client)), "+OK\r\n");
-    world.settle();
-    assert_eq!(text(world.open(client)), "+OK\r\n");
-    assert!(!world.server.effects.is_holding());
-    assert_eq!(reloaded(&["a"]), [Some(b"2".to_vec())], "a killed server leaves this");
+    env.take_output(client);
+    // No reply waits for the old incr file, but the write of its final checksum is still in flight.
+    env.send(client, &["CONFIG SET appendfsync no", "SET a 2"]);
+    assert_eq!(text(env.take_output(client)), "+OK\r\n");
+    env.drain_background();
+    assert_eq!(text(env.take_output(client)), "+OK\r\n");
+    assert!(!env.server.repl_stream.is_holding_replies());
+    assert_eq!(reloaded(&["a"]), [Some(b"2".to_vec())], "the write must survive a crash");
 }
 
 #[test]
-fn a_stricter_policy_takes_nothing_back_that_was_answered() {
-    let mut world = World::new(&[("appendfsync", "no")]);
-    let (client, other) = (world.client(), world.client());
-    world.server.config.debug.aof_flush_sleep_us = 2_000_000;
-    // In one turn of the loop: the first answer leaves at its end.
-    for (slot, line) in [(client, "SET a 1"), (other, "CONFIG SET appendfsync always"), (other, "SET a 2")] {
-        world.server.clients.get_mut(slot).unwrap().input.feed(format!("{line}\r\n").as_bytes());
-        world.server.run(slot);
+fn switch_to_always_writes_already_acknowledged_commands() {
+    let mut env = TestEnv::new(&[("appendfsync", "no")]);
+    let (client, other) = (env.client(), env.client());
+    env.server.config.debug.aof_flush_sleep_us = 2_000_000;
+    // Run all three commands in one iteration, so that the first reply is still unsent when the policy
+    // changes.
+    for (index, line) in [(client, "SET a 1"), (other, "CONFIG SET appendfsync always"), (other, "SET a 2")] {
+        env.server.clients.get_mut(index).unwrap().query_buf.feed(format!("{line}\r\n").as_bytes());
+        env.server.process_input(index);
     }
-    world.server.before_sleep();
-    assert_eq!(text(world.open(client)), "+OK\r\n");
-    assert_eq!(text(world.open(other)), "+OK\r\n");
-    assert_eq!(reloaded(&["a"]), [Some(b"1".to_vec())], "a killed server leaves this");
+    env.server.before_sleep();
+    assert_eq!(text(env.take_output(client)), "+OK\r\n");
+    assert_eq!(text(env.take_output(other)), "+OK\r\n");
+    assert_eq!(reloaded(&["a"]), [Some(b"1".to_vec())], "the write must survive a crash");
 }
 
 #[test]
-fn events_and_messages_wait_for_the_writes_they_may_tell_of() {
-    let mut world = World::new(&[("appendfsync", "always"), ("notify-keyspace-events", "KEA")]);
-    let (writer, listener) = (world.client(), world.client());
-    world.send(listener, &["SUBSCRIBE news __keyevent@0__:set"]);
-    world.send(writer, &["SET k 1"]);
-    world.settle();
-    world.open(writer);
-    assert!(text(world.open(listener)).ends_with("\r\nk\r\n"));
-    world.server.config.debug.aof_flush_sleep_us = 200_000;
-    world.send(writer, &["SET k 2"]);
-    assert_eq!(text(world.open(listener)), "");
-    world.send(writer, &["MULTI", "SET l 1", "PUBLISH news written", "EXEC"]);
-    assert_eq!(text(world.open(listener)), "");
-    world.settle();
-    let told = text(world.open(listener));
-    let told: Vec<&str> = told.lines().skip(6).step_by(7).collect();
-    assert_eq!(told, ["k", "l", "written"]);
-    // Where nothing waits for the disk, a message does not either.
-    world.send(writer, &["PUBLISH news at-once"]);
-    assert!(text(world.open(listener)).ends_with("\r\nat-once\r\n"));
+fn keyspace_events_and_messages_wait_for_preceding_writes() {
+    let mut env = TestEnv::new(&[("appendfsync", "always"), ("notify-keyspace-events", "KEA")]);
+    let (writer, subscriber) = (env.client(), env.client());
+    env.send(subscriber, &["SUBSCRIBE news __keyevent@0__:set"]);
+    env.send(writer, &["SET k 1"]);
+    env.drain_background();
+    env.take_output(writer);
+    assert!(text(env.take_output(subscriber)).ends_with("\r\nk\r\n"));
+    env.server.config.debug.aof_flush_sleep_us = 200_000;
+    env.send(writer, &["SET k 2"]);
+    assert_eq!(text(env.take_output(subscriber)), "");
+    env.send(writer, &["MULTI", "SET l 1", "PUBLISH news written", "EXEC"]);
+    assert_eq!(text(env.take_output(subscriber)), "");
+    env.drain_background();
+    let received = text(env.take_output(subscriber));
+    let received: Vec<&str> = received.lines().skip(6).step_by(7).collect();
+    assert_eq!(received, ["k", "l", "written"]);
+    // A message is not held if no write is pending.
+    env.send(writer, &["PUBLISH news at-once"]);
+    assert!(text(env.take_output(subscriber)).ends_with("\r\nat-once\r\n"));
 }
 
 #[test]
-fn what_is_loaded_is_no_news() {
-    let mut world = World::new(&[("notify-keyspace-events", "En"), ("enable-debug-command", "yes")]);
-    let (client, listener) = (world.client(), world.client());
-    world.send(listener, &["PSUBSCRIBE *"]);
-    world.open(listener);
-    world.send(client, &["SET k 1", "DEBUG RELOAD"]);
-    assert_eq!(text(world.open(client)), "+OK\r\n+OK\r\n");
-    assert_eq!(text(world.open(listener)).matches("new\r\n$1\r\nk\r\n").count(), 1);
-    // What comes whole by a command is.
-    world.send(client, &["COPY k l"]);
-    assert!(text(world.open(listener)).ends_with("new\r\n$1\r\nl\r\n"));
+fn loading_does_not_emit_new_key_events() {
+    let mut env = TestEnv::new(&[("notify-keyspace-events", "En"), ("enable-debug-command", "yes")]);
+    let (client, subscriber) = (env.client(), env.client());
+    env.send(subscriber, &["PSUBSCRIBE *"]);
+    env.take_output(subscriber);
+    env.send(client, &["SET k 1", "DEBUG RELOAD"]);
+    assert_eq!(text(env.take_output(client)), "+OK\r\n+OK\r\n");
+    assert_eq!(text(env.take_output(subscriber)).matches("new\r\n$1\r\nk\r\n").count(), 1);
+    // A complete value inserted by a command does trigger the event.
+    env.send(client, &["COPY k l"]);
+    assert!(text(env.take_output(subscriber)).ends_with("new\r\n$1\r\nl\r\n"));
 }
 
 #[test]
-fn a_message_does_not_wait_for_the_writes_of_others() {
-    let mut world = World::new(&[("appendfsync", "always")]);
-    let [writer, listener, publisher] = [(); 3].map(|()| world.client());
-    world.send(listener, &["SUBSCRIBE news"]);
-    world.settle();
-    world.open(listener);
-    // Where there are replicas, messages have places in the stream behind the write.
-    world.server.effects.keep_backlog(1 << 20);
-    world.server.config.debug.aof_flush_sleep_us = 200_000;
-    world.send(writer, &["SET k 1"]);
+fn publish_does_not_wait_for_other_clients_writes() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let [writer, subscriber, publisher] = [(); 3].map(|()| env.client());
+    env.send(subscriber, &["SUBSCRIBE news"]);
+    env.drain_background();
+    env.take_output(subscriber);
+    // With a backlog, `PUBLISH` is propagated and has an offset after the pending write.
+    env.server.repl_stream.set_backlog_size(1 << 20);
+    env.server.config.debug.aof_flush_sleep_us = 200_000;
+    env.send(writer, &["SET k 1"]);
     for _ in 0..3 {
-        world.send(publisher, &["PUBLISH news at-once"]);
-        assert!(text(world.open(listener)).ends_with("\r\nat-once\r\n"));
-        assert_eq!(text(world.open(publisher)), ":1\r\n");
+        env.send(publisher, &["PUBLISH news at-once"]);
+        assert!(text(env.take_output(subscriber)).ends_with("\r\nat-once\r\n"));
+        assert_eq!(text(env.take_output(publisher)), ":1\r\n");
     }
-    let both = world.client();
-    world.send(both, &["HELLO 3", "SUBSCRIBE own", "PUBLISH own message", "PING"]);
-    assert!(text(world.open(both)).ends_with("\r\nmessage\r\n+PONG\r\n"));
-    world.server.publish_of_node(crate::pubsub::Kind::Channel, b"news", b"from afar");
-    assert!(text(world.open(listener)).ends_with("\r\nfrom afar\r\n"));
-    world.send(publisher, &["SET mine 1", "PUBLISH news later"]);
-    assert_eq!(text(world.open(listener)), "", "it may tell of what its sender wrote");
-    world.settle();
-    assert!(text(world.open(listener)).ends_with("\r\nlater\r\n"));
+    let both = env.client();
+    env.send(both, &["HELLO 3", "SUBSCRIBE own", "PUBLISH own message", "PING"]);
+    assert!(text(env.take_output(both)).ends_with("\r\nmessage\r\n+PONG\r\n"));
+    env.server.publish_from_node(crate::pubsub::SubscriptionKind::Channel, b"news", b"from afar");
+    assert!(text(env.take_output(subscriber)).ends_with("\r\nfrom afar\r\n"));
+    env.send(publisher, &["SET mine 1", "PUBLISH news later"]);
+    assert_eq!(text(env.take_output(subscriber)), "", "a message must wait for its publisher's writes");
+    env.drain_background();
+    assert!(text(env.take_output(subscriber)).ends_with("\r\nlater\r\n"));
 }
 
 #[test]
-fn a_full_disk_refuses_writes_until_there_is_room() {
+fn full_disk_rejects_writes_until_retry_succeeds() {
     for policy in ["always", "everysec", "no"] {
-        let mut world = World::new(&[("appendfsync", policy)]);
-        let (writer, reader) = (world.client(), world.client());
-        world.send(writer, &["SET k 1"]);
-        world.settle();
-        world.open(writer);
-        fail(Operation::Write, libc::ENOSPC);
-        world.send(writer, &["SET k 2"]);
-        world.settle();
-        assert!(matches!(world.server.persist.log.failure, Some(Failure::Write(_))), "{policy}");
-        let gone = world.server.clients.get(writer).is_none_or(|c| c.close.is_some());
-        assert!(gone, "{policy}: nobody hears of a write that is not in the log");
-        world.send(reader, &["SET k 3", "GET k"]);
-        let replies = text(world.open(reader));
+        let mut env = TestEnv::new(&[("appendfsync", policy)]);
+        let (writer, reader) = (env.client(), env.client());
+        env.send(writer, &["SET k 1"]);
+        env.drain_background();
+        env.take_output(writer);
+        inject_fault(FileOperation::Write, libc::ENOSPC);
+        env.send(writer, &["SET k 2"]);
+        env.drain_background();
+        assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Write(_))), "{policy}");
+        let disconnected = env.server.clients.get(writer).is_none_or(|c| c.close.is_some());
+        assert!(disconnected, "{policy}: the writer must be disconnected");
+        env.send(reader, &["SET k 3", "GET k"]);
+        let replies = text(env.take_output(reader));
         assert!(replies.starts_with("-MISCONF Errors writing to the AOF file: No space"), "{replies}");
-        assert!(replies.ends_with("$1\r\n2\r\n"), "reads go on: {replies}");
-        world.wait(1100);
-        assert!(world.server.persist.log.failure.is_some(), "it is still full");
-        Fault::inject(None);
-        world.wait(1100);
-        assert!(world.server.persist.log.failure.is_none(), "{policy}");
-        world.send(reader, &["SET k 4"]);
-        world.settle();
-        assert_eq!(text(world.open(reader)), "+OK\r\n");
+        assert!(replies.ends_with("$1\r\n2\r\n"), "reads must continue: {replies}");
+        env.advance_time(1100);
+        assert!(env.server.persistence.aof.failure.is_some(), "the disk is still full");
+        DiskFault::inject(None);
+        env.advance_time(1100);
+        assert!(env.server.persistence.aof.failure.is_none(), "{policy}");
+        env.send(reader, &["SET k 4"]);
+        env.drain_background();
+        assert_eq!(text(env.take_output(reader)), "+OK\r\n");
         assert_eq!(reloaded(&["k"]), [Some(b"4".to_vec())]);
     }
 }
 
 #[test]
-fn a_failing_disk_shows_in_exec_and_ping_but_not_where_nothing_is_written() {
-    let mut world = World::new(&[("appendfsync", "no")]);
-    let [writer, failing, writing, reading] = [(); 4].map(|()| world.client());
-    world.send(writing, &["MULTI", "PING", "SET k 1"]);
-    world.send(reading, &["MULTI", "PING", "GET k"]);
-    fail(Operation::Write, libc::ENOSPC);
-    world.send(writer, &["SET k 2"]);
-    world.settle();
+fn aof_error_rejects_ping_and_writing_exec_but_not_read_only_exec() {
+    let mut env = TestEnv::new(&[("appendfsync", "no")]);
+    let [writer, failing, writing, reading] = [(); 4].map(|()| env.client());
+    env.send(writing, &["MULTI", "PING", "SET k 1"]);
+    env.send(reading, &["MULTI", "PING", "GET k"]);
+    inject_fault(FileOperation::Write, libc::ENOSPC);
+    env.send(writer, &["SET k 2"]);
+    env.drain_background();
     const MISCONF: &str = "MISCONF Errors writing to the AOF file: No space left on device\r\n";
-    world.send(failing, &["PING", "EVAL \"return redis.call('ping')\" 0", "MULTI", "PING", "EXEC"]);
+    env.send(failing, &["PING", "EVAL \"return redis.call('ping')\" 0", "MULTI", "PING", "EXEC"]);
     let aborted = "-EXECABORT Transaction discarded because of previous errors.\r\n";
-    assert_eq!(text(world.open(failing)), format!("-{MISCONF}+PONG\r\n+OK\r\n-{MISCONF}{aborted}"));
-    world.send(writing, &["EXEC"]);
+    assert_eq!(text(env.take_output(failing)), format!("-{MISCONF}+PONG\r\n+OK\r\n-{MISCONF}{aborted}"));
+    env.send(writing, &["EXEC"]);
     let aborted = format!("-EXECABORT Transaction discarded because of: {MISCONF}");
-    assert_eq!(text(world.open(writing)), format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n{aborted}"));
-    world.send(reading, &["EXEC"]);
-    assert_eq!(text(world.open(reading)), "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+PONG\r\n$1\r\n2\r\n");
-    Fault::inject(None);
+    assert_eq!(text(env.take_output(writing)), format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n{aborted}"));
+    env.send(reading, &["EXEC"]);
+    assert_eq!(text(env.take_output(reading)), "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+PONG\r\n$1\r\n2\r\n");
+    DiskFault::inject(None);
 }
 
 #[test]
-fn after_a_failed_sync_only_a_rewrite_lets_writes_in() {
+fn failed_fsync_rejects_writes_until_rewrite() {
     for policy in ["always", "everysec"] {
-        let mut world = World::new(&[("appendfsync", policy)]);
-        let (writer, reader) = (world.client(), world.client());
-        world.send(writer, &["SET k 1"]);
-        world.wait(1100);
-        world.open(writer);
-        fail(Operation::Sync, libc::EIO);
-        world.send(writer, &["SET k 2"]);
-        world.wait(1100);
-        assert!(matches!(world.server.persist.log.failure, Some(Failure::Broken(_))), "{policy}");
-        let synced = |world: &World| world.server.effects.reach(Promise::here(Kept::Synced));
-        let before = synced(&world);
-        world.wait(1100);
-        assert_eq!(synced(&world), before, "a later sync proves nothing");
-        world.send(reader, &["SET k 3", "GET k"]);
-        let replies = text(world.open(reader));
+        let mut env = TestEnv::new(&[("appendfsync", policy)]);
+        let (writer, reader) = (env.client(), env.client());
+        env.send(writer, &["SET k 1"]);
+        env.advance_time(1100);
+        env.take_output(writer);
+        inject_fault(FileOperation::Sync, libc::EIO);
+        env.send(writer, &["SET k 2"]);
+        env.advance_time(1100);
+        assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Broken(_))), "{policy}");
+        let synced = |env: &TestEnv| {
+            env.server.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
+        };
+        let before = synced(&env);
+        env.advance_time(1100);
+        assert_eq!(synced(&env), before, "a later fsync must not advance the durable offset");
+        env.send(reader, &["SET k 3", "GET k"]);
+        let replies = text(env.take_output(reader));
         assert!(replies.starts_with("-MISCONF") && replies.ends_with("$1\r\n2\r\n"), "{replies}");
-        Fault::inject(None);
-        // Rewrites failed meanwhile, and are held back; an operator need not wait.
-        world.send(reader, &["BGREWRITEAOF"]);
-        world.rewrite();
-        assert!(world.server.persist.log.failure.is_none(), "{policy}");
-        world.open(reader);
-        world.send(reader, &["SET j 4"]);
-        world.settle();
-        assert_eq!(text(world.open(reader)), "+OK\r\n");
-        world.wait(1100);
+        DiskFault::inject(None);
+        // Automatic rewrites have failed and are backing off. A manual rewrite starts immediately.
+        env.send(reader, &["BGREWRITEAOF"]);
+        env.wait_for_rewrite();
+        assert!(env.server.persistence.aof.failure.is_none(), "{policy}");
+        env.take_output(reader);
+        env.send(reader, &["SET j 4"]);
+        env.drain_background();
+        assert_eq!(text(env.take_output(reader)), "+OK\r\n");
+        env.advance_time(1100);
         assert_eq!(reloaded(&["k", "j"]), [Some(b"2".to_vec()), Some(b"4".to_vec())]);
     }
 }
 
 #[test]
-fn rewrites_on_a_full_disk_do_not_keep_writes_out_for_longer() {
+fn bgrewriteaof_on_full_disk_does_not_delay_recovery() {
     for policy in ["always", "everysec", "no"] {
-        let mut world = World::new(&[("appendfsync", policy), ("rdbcompression", "no")]);
-        let (writer, operator) = (world.client(), world.client());
-        world.send(writer, &["SET k 1"]);
-        world.wait(1100);
-        // There is room for a manifest, but neither for the write nor for all data.
-        Fault::inject(Some(Fault { operation: Operation::Write, errno: libc::ENOSPC, after: 500 }));
+        let mut env = TestEnv::new(&[("appendfsync", policy), ("rdbcompression", "no")]);
+        let (writer, operator) = (env.client(), env.client());
+        env.send(writer, &["SET k 1"]);
+        env.advance_time(1100);
+        // There is space for a manifest, but not for the write or a new base.
+        DiskFault::inject(Some(DiskFault {
+            operation: FileOperation::Write,
+            errno: libc::ENOSPC,
+            after_bytes: 500,
+        }));
         let long = "v".repeat(1000);
-        world.send(writer, &[&format!("SET k {long}")]);
-        world.settle();
+        env.send(writer, &[&format!("SET k {long}")]);
+        env.drain_background();
         for _ in 0..4 {
-            world.send(operator, &["BGREWRITEAOF"]);
-            while world.server.persist.log.rewrite.is_running() {
-                world.wait(10);
+            env.send(operator, &["BGREWRITEAOF"]);
+            while env.server.persistence.aof.rewrite.is_running() {
+                env.advance_time(10);
             }
         }
-        Fault::inject(None);
-        world.wait(1100);
-        world.open(operator);
-        world.send(operator, &["SET j 3"]);
-        world.settle();
-        assert_eq!(text(world.open(operator)), "+OK\r\n", "{policy}");
+        DiskFault::inject(None);
+        env.advance_time(1100);
+        env.take_output(operator);
+        env.send(operator, &["SET j 3"]);
+        env.drain_background();
+        assert_eq!(text(env.take_output(operator)), "+OK\r\n", "{policy}");
         assert_eq!(reloaded(&["k", "j"]), [Some(long.into_bytes()), Some(b"3".to_vec())], "{policy}");
     }
 }
 
 #[test]
-fn a_broken_log_is_written_anew_soon_after_the_disk_works_again() {
-    let mut world = World::new(&[("appendfsync", "always")]);
-    let client = world.client();
-    fail(Operation::Sync, libc::EIO);
-    world.send(client, &["SET k 1"]);
+fn broken_aof_is_rewritten_soon_after_disk_recovers() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let client = env.client();
+    inject_fault(FileOperation::Sync, libc::EIO);
+    env.send(client, &["SET k 1"]);
     for _ in 0..20 {
-        world.wait(500);
+        env.advance_time(500);
     }
-    assert!(world.server.persist.log.rewrite.failures() >= 3);
-    Fault::inject(None);
-    world.wait(11_000);
-    while world.server.persist.log.rewrite.is_running() {
-        world.wait(10);
+    assert!(env.server.persistence.aof.rewrite.failures() >= 3);
+    DiskFault::inject(None);
+    env.advance_time(11_000);
+    while env.server.persistence.aof.rewrite.is_running() {
+        env.advance_time(10);
     }
-    let other = world.client();
-    world.send(other, &["SET j 2"]);
-    world.settle();
-    assert_eq!(text(world.open(other)), "+OK\r\n");
+    let other = env.client();
+    env.send(other, &["SET j 2"]);
+    env.drain_background();
+    assert_eq!(text(env.take_output(other)), "+OK\r\n");
 }
 
 #[test]
-fn a_rewrite_keeps_what_was_written_meanwhile() {
+fn rewrite_keeps_concurrent_writes() {
     for preamble in ["yes", "no"] {
-        let mut world = World::new(&[("aof-use-rdb-preamble", preamble), ("rdb-key-save-delay", "20000")]);
-        let client = world.client();
-        world.send(client, &["SET a 1", "SET b 1 PX 100000", "BGREWRITEAOF"]);
-        world.settle();
-        assert!(world.server.persist.log.rewrite.is_running());
-        world.send(client, &["SET a 2", "SET c 3"]);
-        world.rewrite();
+        let mut env = TestEnv::new(&[("aof-use-rdb-preamble", preamble), ("rdb-key-save-delay", "20000")]);
+        let client = env.client();
+        env.send(client, &["SET a 1", "SET b 1 PX 100000", "BGREWRITEAOF"]);
+        env.drain_background();
+        assert!(env.server.persistence.aof.rewrite.is_running());
+        env.send(client, &["SET a 2", "SET c 3"]);
+        env.wait_for_rewrite();
         let manifest = std::fs::read_to_string("appendonlydir/appendonly.aof.manifest").unwrap();
-        let form = if preamble == "yes" { "rdb" } else { "aof" };
-        let wanted = format!(
-            "file appendonly.aof.2.base.{form} seq 2 type b\nfile appendonly.aof.2.incr.aof seq 2 type i\n"
+        let extension = if preamble == "yes" { "rdb" } else { "aof" };
+        let expected = format!(
+            "file appendonly.aof.2.base.{extension} seq 2 type b\nfile appendonly.aof.2.incr.aof seq 2 type i\n"
         );
-        assert_eq!(manifest, wanted);
+        assert_eq!(manifest, expected);
         assert!(!Path::new("appendonlydir/appendonly.aof.1.incr.aof").exists());
         assert_eq!(
             reloaded(&["a", "b", "c"]),
@@ -544,173 +559,182 @@ fn a_rewrite_keeps_what_was_written_meanwhile() {
 }
 
 #[test]
-fn failed_rewrites_leave_a_whole_log() {
-    for operation in [Operation::Create, Operation::Rename, Operation::Sync] {
-        let mut world = World::new(&[("appendfsync", "no")]);
-        let client = world.client();
-        world.send(client, &["SET a 1"]);
-        fail(operation, libc::EROFS);
-        world.send(client, &["BGREWRITEAOF"]);
-        world.rewrite();
-        assert!(!world.server.persist.log.rewrite.last_ok, "{operation:?}");
-        Fault::inject(None);
-        world.send(client, &["SET b 2"]);
-        world.settle();
+fn failed_rewrite_leaves_valid_aof() {
+    for operation in [FileOperation::Create, FileOperation::Rename, FileOperation::Sync] {
+        let mut env = TestEnv::new(&[("appendfsync", "no")]);
+        let client = env.client();
+        env.send(client, &["SET a 1"]);
+        inject_fault(operation, libc::EROFS);
+        env.send(client, &["BGREWRITEAOF"]);
+        env.wait_for_rewrite();
+        assert!(!env.server.persistence.aof.rewrite.last_ok, "{operation:?}");
+        DiskFault::inject(None);
+        env.send(client, &["SET b 2"]);
+        env.drain_background();
         assert_eq!(reloaded(&["a", "b"]), [Some(b"1".to_vec()), Some(b"2".to_vec())], "{operation:?}");
-        world.send(client, &["BGREWRITEAOF"]);
-        world.rewrite();
-        assert!(world.server.persist.log.rewrite.last_ok);
+        env.send(client, &["BGREWRITEAOF"]);
+        env.wait_for_rewrite();
+        assert!(env.server.persistence.aof.rewrite.last_ok);
         assert_eq!(reloaded(&["a", "b"]), [Some(b"1".to_vec()), Some(b"2".to_vec())]);
     }
 }
 
 #[test]
-fn switching_on_begins_with_all_data_and_off_keeps_it() {
-    let mut world = World::new(&[("appendonly", "no")]);
-    let client = world.client();
-    world.send(client, &["SET a 1", "CONFIG SET appendonly yes", "SET b 2"]);
-    assert_eq!(world.server.persist.log.state, State::WaitRewrite);
-    world.rewrite();
-    assert_eq!(world.server.persist.log.state, State::On);
-    world.send(client, &["SET c 3", "CONFIG SET appendonly no", "SET d 4"]);
-    assert_eq!(world.server.persist.log.state, State::Off);
+fn enabling_aof_saves_dataset_and_disabling_keeps_files() {
+    let mut env = TestEnv::new(&[("appendonly", "no")]);
+    let client = env.client();
+    env.send(client, &["SET a 1", "CONFIG SET appendonly yes", "SET b 2"]);
+    assert_eq!(env.server.persistence.aof.state, AofState::WaitRewrite);
+    env.wait_for_rewrite();
+    assert_eq!(env.server.persistence.aof.state, AofState::On);
+    env.send(client, &["SET c 3", "CONFIG SET appendonly no", "SET d 4"]);
+    assert_eq!(env.server.persistence.aof.state, AofState::Off);
     let some = |text: &str| Some(text.as_bytes().to_vec());
     assert_eq!(reloaded(&["a", "b", "c", "d"]), [some("1"), some("2"), some("3"), None]);
 }
 
 #[test]
-fn a_log_that_cannot_begin_anew_after_a_synchronization_refuses_writes_until_it_has() {
-    // The first file cannot be created; or the child is done, and its base cannot be taken over.
-    for operation in [Operation::Create, Operation::Rename] {
-        let mut world = World::new(&[("appendfsync", "always")]);
-        let client = world.client();
-        world.send(client, &["SET a 1"]);
-        world.settle();
-        world.open(client);
-        world.server.disk(Persist::begin_sync);
-        fail(operation, libc::ENOSPC);
-        world.server.resume_log();
+fn failed_aof_restart_after_resync_rejects_writes_until_retry() {
+    // Either the temporary incr file cannot be created, or the finished base cannot be renamed.
+    for operation in [FileOperation::Create, FileOperation::Rename] {
+        let mut env = TestEnv::new(&[("appendfsync", "always")]);
+        let client = env.client();
+        env.send(client, &["SET a 1"]);
+        env.drain_background();
+        env.take_output(client);
+        env.server.with_persistence(Persistence::stop_for_full_resync);
+        inject_fault(operation, libc::ENOSPC);
+        env.server.restart_aof_if_stopped();
         for _ in 0..50 {
-            world.wait(10_000);
+            env.advance_time(10_000);
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
-        assert_ne!(world.server.persist.log.state, State::On, "{operation:?}");
-        world.send(client, &["SET a 2", "GET a"]);
-        let replies = text(world.open(client));
+        assert_ne!(env.server.persistence.aof.state, AofState::On, "{operation:?}");
+        env.send(client, &["SET a 2", "GET a"]);
+        let replies = text(env.take_output(client));
         assert!(replies.starts_with("-MISCONF") && replies.ends_with("$1\r\n1\r\n"), "{replies}");
-        let primary = Primary { host: "primary".to_owned(), port: 1 };
-        let replica = Config { replicaof: Some(primary), ..world.server.config.clone() };
-        assert!(!world.server.persist.refuses(&replica), "its primary's writes are taken");
-        Fault::inject(None);
-        world.wait(10_000);
-        world.rewrite();
-        assert_eq!(world.server.persist.log.state, State::On, "{operation:?}");
-        world.send(client, &["SET a 2"]);
-        world.settle();
-        assert_eq!(text(world.open(client)), "+OK\r\n");
+        let primary = PrimaryAddress { host: "primary".to_owned(), port: 1 };
+        let replica = Config { replicaof: Some(primary), ..env.server.config.clone() };
+        assert!(
+            !env.server.persistence.should_reject_writes(&replica),
+            "a replica must accept its primary's writes"
+        );
+        DiskFault::inject(None);
+        env.advance_time(10_000);
+        env.wait_for_rewrite();
+        assert_eq!(env.server.persistence.aof.state, AofState::On, "{operation:?}");
+        env.send(client, &["SET a 2"]);
+        env.drain_background();
+        assert_eq!(text(env.take_output(client)), "+OK\r\n");
         assert_eq!(reloaded(&["a"]), [Some(b"2".to_vec())]);
     }
 }
 
 #[test]
-fn a_snapshot_without_a_log_is_its_beginning() {
-    let mut world = World::new(&[("appendonly", "no")]);
-    let client = world.client();
-    world.send(client, &["SET a 1", "SAVE"]);
+fn missing_aof_is_created_from_rdb() {
+    let mut env = TestEnv::new(&[("appendonly", "no")]);
+    let client = env.client();
+    env.send(client, &["SET a 1", "SAVE"]);
     assert_eq!(reloaded(&["a"]), [Some(b"1".to_vec())]);
     std::fs::remove_file("dump.rdb").unwrap();
-    assert_eq!(reloaded(&["a"]), [Some(b"1".to_vec())], "the log has it");
+    assert_eq!(reloaded(&["a"]), [Some(b"1".to_vec())], "the key must be in the AOF");
 }
 
 #[test]
-fn torn_transactions_are_cut_off_whole() {
-    let mut world = World::new(&[]);
-    let client = world.client();
-    world.send(client, &["SET a 1", "MULTI", "SET a 2", "SET b 2", "EXEC"]);
+fn truncated_transaction_is_removed_entirely() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &["SET a 1", "MULTI", "SET a 2", "SET b 2", "EXEC"]);
     let path = "appendonlydir/appendonly.aof.1.incr.aof";
-    let whole = std::fs::read(path).unwrap();
-    let begin = whole.windows(5).position(|w| w == b"MULTI").unwrap() - 8;
-    for cut in begin + 1..whole.len() {
-        std::fs::write(path, &whole[..cut]).unwrap();
-        assert_eq!(reloaded(&["a", "b"]), [Some(b"1".to_vec()), None], "cut at {cut}");
-        assert_eq!(std::fs::metadata(path).unwrap().len(), begin as u64);
+    let original = std::fs::read(path).unwrap();
+    let multi_offset = original.windows(5).position(|w| w == b"MULTI").unwrap() - 8;
+    for length in multi_offset + 1..original.len() {
+        std::fs::write(path, &original[..length]).unwrap();
+        assert_eq!(reloaded(&["a", "b"]), [Some(b"1".to_vec()), None], "cut at {length}");
+        assert_eq!(std::fs::metadata(path).unwrap().len(), multi_offset as u64);
     }
 }
 
 #[test]
-fn a_restart_goes_on_from_the_stream_before() {
+fn restart_restores_offset_under_previous_replid() {
     for preamble in ["yes", "no"] {
-        let mut world = World::new(&[("aof-use-rdb-preamble", preamble)]);
-        let client = world.client();
-        let place = |server: &Server| Some((server.effects.history().id.clone(), server.effects.end()));
+        let mut env = TestEnv::new(&[("aof-use-rdb-preamble", preamble)]);
+        let client = env.client();
+        let position = |server: &Server| {
+            Some((server.repl_stream.repl_ids().replid.clone(), server.repl_stream.end_offset()))
+        };
         let restarted = || {
             let options = [("appendonly", "yes"), ("save", ""), ("aof-use-rdb-preamble", preamble)];
             let server = start(&options, Background::inline());
-            // What the server before has sent without writing it down may differ from what comes now.
-            let history = server.effects.history();
-            assert_ne!(Some(&history.id), history.before.as_ref().map(|(id, _)| id), "{preamble}");
+            // The ID must change: the old process may have sent replicas writes that never reached its AOF.
+            let history = server.repl_stream.repl_ids();
+            assert_ne!(Some(&history.replid), history.previous.as_ref().map(|(id, _)| id), "{preamble}");
             assert_eq!(
-                history.before.as_ref().map(|(_, end)| *end),
-                Some(server.effects.end()),
+                history.previous.as_ref().map(|(_, end)| *end),
+                Some(server.repl_stream.end_offset()),
                 "{preamble}"
             );
-            history.before.clone()
+            history.previous.clone()
         };
-        world.send(client, &["SET a 1", "MULTI", "SET b 1", "SET c 1", "EXEC", "SELECT 2", "SET d 1"]);
-        assert!(world.server.disk(Persist::flush_log_and_wait));
-        assert_eq!(restarted(), place(&world.server), "{preamble}");
-        world.send(client, &["BGREWRITEAOF"]);
-        world.rewrite();
-        assert_eq!(restarted(), place(&world.server), "{preamble}");
-        world.send(client, &["SET d 2"]);
-        assert!(world.server.disk(Persist::flush_log_and_wait));
-        let reached = place(&world.server);
+        env.send(client, &["SET a 1", "MULTI", "SET b 1", "SET c 1", "EXEC", "SELECT 2", "SET d 1"]);
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+        assert_eq!(restarted(), position(&env.server), "{preamble}");
+        env.send(client, &["BGREWRITEAOF"]);
+        env.wait_for_rewrite();
+        assert_eq!(restarted(), position(&env.server), "{preamble}");
+        env.send(client, &["SET d 2"]);
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+        let reached = position(&env.server);
         assert_eq!((restarted(), restarted()), (reached.clone(), reached), "{preamble}");
     }
 }
 
 #[test]
-fn loading_writes_nothing_to_the_log() {
-    let mut world = World::new(&[("enable-debug-command", "yes")]);
-    let client = world.client();
-    world.send(client, &["FLUSHALL", "MULTI", "SET a 1", "SET b 2", "EXEC", "SET c 3"]);
-    let appended = world.server.effects.end();
+fn debug_loadaof_does_not_append_to_aof() {
+    let mut env = TestEnv::new(&[("enable-debug-command", "yes")]);
+    let client = env.client();
+    env.send(client, &["FLUSHALL", "MULTI", "SET a 1", "SET b 2", "EXEC", "SET c 3"]);
+    let appended = env.server.repl_stream.end_offset();
     let digest = load().unwrap();
-    world.send(client, &["DEBUG LOADAOF"]);
-    world.settle();
-    assert!(!world.server.is_loading());
-    assert_eq!(world.server.effects.end(), appended);
+    env.send(client, &["DEBUG LOADAOF"]);
+    env.drain_background();
+    assert!(!env.server.is_loading());
+    assert_eq!(env.server.repl_stream.end_offset(), appended);
     assert_eq!(load().unwrap(), digest);
-    world.send(client, &["SET d 4"]);
-    world.settle();
+    env.send(client, &["SET d 4"]);
+    env.drain_background();
     assert_eq!(reloaded(&["a", "d"]), [Some(b"1".to_vec()), Some(b"4".to_vec())]);
 }
 
 #[test]
-fn waitaof_answers_when_the_write_is_on_disk() {
-    let mut world = World::new(&[("appendfsync", "everysec")]);
-    let client = world.client();
-    world.send(client, &["SET a 1", "WAITAOF 1 0 0"]);
-    assert_eq!(text(world.open(client)), "+OK\r\n");
-    world.settle();
-    assert_eq!(text(world.open(client)), "*2\r\n:1\r\n:0\r\n");
-    world.send(client, &["WAITAOF 0 1 50"]);
-    world.wait(60);
-    assert_eq!(text(world.open(client)), "*2\r\n:1\r\n:0\r\n", "there are no replicas");
-    world.send(client, &["SET b 1", "EVAL \"return redis.call('waitaof', 0, 0, 0)[1]\" 0"]);
-    assert_eq!(text(world.open(client)), "+OK\r\n:0\r\n", "a script asks about its client's writes");
-    world.send(client, &["WAITAOF 2 0 0", "WAITAOF 1 0 -1", "CONFIG SET appendonly no", "WAITAOF 1 0 0"]);
+fn waitaof_replies_after_fsync() {
+    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
+    let client = env.client();
+    env.send(client, &["SET a 1", "WAITAOF 1 0 0"]);
+    assert_eq!(text(env.take_output(client)), "+OK\r\n");
+    env.drain_background();
+    assert_eq!(text(env.take_output(client)), "*2\r\n:1\r\n:0\r\n");
+    env.send(client, &["WAITAOF 0 1 50"]);
+    env.advance_time(60);
+    assert_eq!(text(env.take_output(client)), "*2\r\n:1\r\n:0\r\n", "there are no replicas");
+    env.send(client, &["SET b 1", "EVAL \"return redis.call('waitaof', 0, 0, 0)[1]\" 0"]);
     assert_eq!(
-        text(world.open(client)),
+        text(env.take_output(client)),
+        "+OK\r\n:0\r\n",
+        "WAITAOF in a script must cover the caller's writes"
+    );
+    env.send(client, &["WAITAOF 2 0 0", "WAITAOF 1 0 -1", "CONFIG SET appendonly no", "WAITAOF 1 0 0"]);
+    assert_eq!(
+        text(env.take_output(client)),
         "-ERR value is out of range, must be between 0 and 1\r\n-ERR timeout is negative\r\n+OK\r\n\
          -ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.\r\n"
     );
 }
 
-/// A server that loads what is on disk: its data as one digest, or why it did not start.
+/// Loads the files into a new server. Returns a digest of its data, or the startup error.
 fn load() -> Result<Vec<u8>, String> {
     let mut server = start(&[("appendonly", "yes"), ("save", "")], Background::inline());
-    for op in server.host.asked() {
+    for op in server.env.take_net_requests() {
         if let crate::server::host::NetOp::Fail(failure) = op {
             return Err(failure);
         }
@@ -718,38 +742,38 @@ fn load() -> Result<Vec<u8>, String> {
     server.keyspace.begin(START_MS);
     let mut digest = vec![0; 20];
     for entry in server.keyspace.entries(0) {
-        let value = crate::value::digest::of_value(&entry);
+        let value = crate::value::digest::value_digest(&entry);
         let one = crate::util::crc::sha1(&[entry.key(), &value].concat());
         digest.iter_mut().zip(one).for_each(|(a, b)| *a ^= b);
     }
     Ok(digest)
 }
 
-/// Writes a small log of several types with a checksum at its end; gives its last file.
-fn small_log(world: &mut World) -> &'static str {
-    let client = world.client();
+/// Writes a small AOF with several data types and a final checksum. Returns the path of the incr file.
+fn write_small_aof(env: &mut TestEnv) -> &'static str {
+    let client = env.client();
     let requests = ["SET s 1", "RPUSH l a b c", "MULTI", "SADD m 1 2", "HSET h f v", "EXEC", "ZADD z 1 a"];
-    world.send(client, &requests);
-    assert!(world.server.disk(Persist::flush_log_and_wait));
+    env.send(client, &requests);
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     "appendonlydir/appendonly.aof.1.incr.aof"
 }
 
 #[test]
-fn every_flipped_byte_of_a_log_is_found_or_harmless() {
-    let mut world = World::new(&[]);
-    let path = small_log(&mut world);
-    let whole = std::fs::read(path).unwrap();
+fn bit_flip_in_aof_is_detected_or_harmless() {
+    let mut env = TestEnv::new(&[]);
+    let path = write_small_aof(&mut env);
+    let original = std::fs::read(path).unwrap();
     let digest = load().unwrap();
-    for at in 0..whole.len() {
-        let mut damaged = whole.clone();
-        damaged[at] ^= 1 << (at % 8);
-        std::fs::write(path, &damaged).unwrap();
+    for at in 0..original.len() {
+        let mut corrupt = original.clone();
+        corrupt[at] ^= 1 << (at % 8);
+        std::fs::write(path, &corrupt).unwrap();
         match load() {
             Ok(found) if found == digest => {}
-            // Only the line at the very end can look torn; then the log says what was cut.
+            // Only corruption at the very end can be mistaken for truncation, which is then logged.
             Ok(_) => {
                 let kept = std::fs::metadata(path).unwrap().len() as usize;
-                assert!(kept < damaged.len() && at > whole.len() - 90, "byte {at}: silent damage");
+                assert!(kept < corrupt.len() && at > original.len() - 90, "byte {at}: undetected corruption");
             }
             Err(failure) => {
                 assert!(failure.starts_with("Corrupted data file"), "byte {at}: {failure}");
@@ -760,60 +784,60 @@ fn every_flipped_byte_of_a_log_is_found_or_harmless() {
 }
 
 #[test]
-fn the_log_of_a_running_server_is_not_cut() {
-    let mut world = World::new(&[("aof-timestamp-enabled", "yes")]);
-    let path = small_log(&mut world);
-    let whole = std::fs::read(path).unwrap();
+fn check_aof_does_not_truncate_aof_in_use() {
+    let mut env = TestEnv::new(&[("aof-timestamp-enabled", "yes")]);
+    let path = write_small_aof(&mut env);
+    let original = std::fs::read(path).unwrap();
     let check = |mode| {
         let (mut out, mut confirm) = (Vec::new(), || true);
-        Check::new(mode, &mut out, &mut confirm).run(Path::new("appendonlydir"))
+        AofChecker::new(mode, &mut out, &mut confirm).run(Path::new("appendonlydir"))
     };
-    assert_eq!(check(Mode::Look).unwrap(), Verdict::Valid);
-    for mode in [Mode::Fix, Mode::TruncateTo(0)] {
+    assert_eq!(check(CheckMode::ReadOnly).unwrap(), CheckResult::Valid);
+    for mode in [CheckMode::Fix, CheckMode::TruncateTo(0)] {
         let error = check(mode).unwrap_err().to_string();
         assert_eq!(error, format!("{path} is in use by a running server: stop it first"));
     }
-    assert_eq!(std::fs::read(path).unwrap(), whole);
-    drop(world.server);
-    assert_eq!(check(Mode::Fix).unwrap(), Verdict::Valid);
+    assert_eq!(std::fs::read(path).unwrap(), original);
+    drop(env.server);
+    assert_eq!(check(CheckMode::Fix).unwrap(), CheckResult::Valid);
 }
 
 #[test]
-fn every_cut_of_a_log_is_mended() {
-    let mut world = World::new(&[]);
-    let path = small_log(&mut world);
-    let whole = std::fs::read(path).unwrap();
-    for length in 0..whole.len() {
-        std::fs::write(path, &whole[..length]).unwrap();
+fn aof_truncated_at_any_offset_is_repaired() {
+    let mut env = TestEnv::new(&[]);
+    let path = write_small_aof(&mut env);
+    let original = std::fs::read(path).unwrap();
+    for length in 0..original.len() {
+        std::fs::write(path, &original[..length]).unwrap();
         let first = load().unwrap_or_else(|failure| panic!("cut at {length}: {failure}"));
         assert!(std::fs::metadata(path).unwrap().len() <= length as u64);
-        assert_eq!(load().unwrap(), first, "a mended log stays as it is");
+        assert_eq!(load().unwrap(), first, "a repaired AOF must load identically again");
     }
 }
 
 #[test]
-fn random_damage_never_panics() {
-    let mut world = World::new(&[]);
-    let path = small_log(&mut world);
-    let whole = std::fs::read(path).unwrap();
+fn random_aof_corruption_does_not_panic() {
+    let mut env = TestEnv::new(&[]);
+    let path = write_small_aof(&mut env);
+    let original = std::fs::read(path).unwrap();
     let seed = 5;
     println!("seed {seed}");
     let mut rng = crate::util::rng::Rng::from_seed(seed);
     for _ in 0..300 {
-        let mut damaged = whole.clone();
+        let mut corrupt = original.clone();
         for _ in 0..1 + rng.below(3) {
-            let at = rng.below(damaged.len() as u64) as usize;
+            let at = rng.below(corrupt.len() as u64) as usize;
             match rng.below(4) {
-                0 => damaged[at] = rng.next_u64() as u8,
-                1 => damaged.truncate(at.max(1)),
-                2 => drop(damaged.splice(at..at, *b"*3\r\n$3\r\nSET\r\n$1\r\nx\r\n$1\r\n1\r\n")),
-                _ => drop(damaged.drain(at..(at + 9).min(damaged.len()))),
+                0 => corrupt[at] = rng.next_u64() as u8,
+                1 => corrupt.truncate(at.max(1)),
+                2 => drop(corrupt.splice(at..at, *b"*3\r\n$3\r\nSET\r\n$1\r\nx\r\n$1\r\n1\r\n")),
+                _ => drop(corrupt.drain(at..(at + 9).min(corrupt.len()))),
             }
-            if damaged.is_empty() {
-                damaged = whole.clone();
+            if corrupt.is_empty() {
+                corrupt = original.clone();
             }
         }
-        std::fs::write(path, &damaged).unwrap();
+        std::fs::write(path, &corrupt).unwrap();
         if let Err(failure) = load() {
             assert!(failure.contains("1.incr.aof"), "{failure}");
         }
@@ -821,107 +845,107 @@ fn random_damage_never_panics() {
 }
 
 #[test]
-fn the_log_is_loaded_again_with_functions_in_its_base() {
-    let mut world = World::new(&[]);
-    let client = world.client();
+fn debug_loadaof_reloads_functions_from_base() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
     let library =
         "FUNCTION LOAD \"#!lua name=lib\\nredis.register_function('one', function() return 1 end)\"";
-    world.send(client, &[library, "SET k 1", "BGREWRITEAOF"]);
-    world.rewrite();
-    world.open(client);
-    world.send(client, &["DEBUG LOADAOF"]);
+    env.send(client, &[library, "SET k 1", "BGREWRITEAOF"]);
+    env.wait_for_rewrite();
+    env.take_output(client);
+    env.send(client, &["DEBUG LOADAOF"]);
     for _ in 0..1000 {
-        world.server.begin_turn();
-        world.server.before_sleep();
+        env.server.begin_iteration();
+        env.server.before_sleep();
     }
-    assert_eq!(world.server.host.asked(), []);
-    assert_eq!(ask(&mut world.server, "FCALL one 0"), ":1\r\n");
-    assert_eq!(ask(&mut world.server, "GET k"), "$1\r\n1\r\n");
+    assert_eq!(env.server.env.take_net_requests(), []);
+    assert_eq!(query(&mut env.server, "FCALL one 0"), ":1\r\n");
+    assert_eq!(query(&mut env.server, "GET k"), "$1\r\n1\r\n");
 }
 
 #[test]
-fn shipments_wait_for_clients_not_for_their_commands() {
-    let mut world = World::new(&[("appendfsync", "no")]);
-    let (busy, other) = (world.client(), world.client());
+fn group_commit_counts_clients_not_commands() {
+    let mut env = TestEnv::new(&[("appendfsync", "no")]);
+    let (busy, other) = (env.client(), env.client());
     for _ in 0..2 {
-        let feed = |world: &mut World, slot: usize, count: usize| {
-            let input = &mut world.server.clients.get_mut(slot).unwrap().input;
+        let feed = |env: &mut TestEnv, index: usize, count: usize| {
+            let input = &mut env.server.clients.get_mut(index).unwrap().query_buf;
             input.feed("SET k v\r\n".repeat(count).as_bytes());
-            while world.server.clients.get_mut(slot).unwrap().input.pending_bytes() > 0 {
-                world.server.run(slot);
+            while env.server.clients.get_mut(index).unwrap().query_buf.pending_bytes() > 0 {
+                env.server.process_input(index);
             }
         };
-        feed(&mut world, busy, 100);
-        assert_eq!(world.server.persist.log.writers, 1);
-        feed(&mut world, other, 1);
-        feed(&mut world, busy, 10);
-        assert_eq!(world.server.persist.log.writers, 2);
-        world.server.persist.log.writers = 0;
-        world.server.before_sleep();
+        feed(&mut env, busy, 100);
+        assert_eq!(env.server.persistence.aof.writers, 1);
+        feed(&mut env, other, 1);
+        feed(&mut env, busy, 10);
+        assert_eq!(env.server.persistence.aof.writers, 2);
+        env.server.persistence.aof.writers = 0;
+        env.server.before_sleep();
     }
 }
 
 #[test]
-fn messages_are_no_news_after_a_restart() {
-    let mut world = World::new(&[]);
-    // Until then there may be replicas again.
-    world.wait(61_000);
-    ask(&mut world.server, "SET a 1");
-    ask(&mut world.server, "PUBLISH news old");
-    assert!(world.server.disk(Persist::flush_log_and_wait));
-    let log = &world.server.persist.log;
-    let path = log.folder.file(&log.manifest.incrs.last().unwrap().name);
+fn aof_load_does_not_republish_messages() {
+    let mut env = TestEnv::new(&[]);
+    // Until `repl-timeout` has passed, replicas might still reconnect.
+    env.advance_time(61_000);
+    query(&mut env.server, "SET a 1");
+    query(&mut env.server, "PUBLISH news old");
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    let aof = &env.server.persistence.aof;
+    let path = aof.dir.file(&aof.manifest.incrs.last().unwrap().name);
     let mut written = std::fs::read(&path).unwrap();
-    assert!(!text(written.clone()).contains("PUBLISH"), "nobody copies this server");
-    // Where there were replicas, they are in it.
+    assert!(!text(written.clone()).contains("PUBLISH"), "PUBLISH must not be propagated without replicas");
+    // With replicas, the AOF would contain the message.
     let unit = "*1\r\n$5\r\nMULTI\r\n*3\r\n$7\r\nPUBLISH\r\n$4\r\nnews\r\n$3\r\nold\r\n*1\r\n$4\r\nEXEC\r\n";
     written.extend_from_slice(unit.as_bytes());
     std::fs::write(&path, written).unwrap();
-    let mut server = begin_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), START_MS);
-    let listener = server.accept(Peer { is_local: true, ..Peer::default() }).unwrap();
-    server.clients.get_mut(listener).unwrap().input.feed(b"SUBSCRIBE news\r\n");
-    server.run(listener);
-    let confirmed = server.clients.get(listener).unwrap().reply.pending_bytes();
+    let mut server = create_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), START_MS);
+    let subscriber = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+    server.clients.get_mut(subscriber).unwrap().query_buf.feed(b"SUBSCRIBE news\r\n");
+    server.process_input(subscriber);
+    let confirmed = server.clients.get(subscriber).unwrap().reply.pending_bytes();
     assert!(confirmed > 0 && server.is_loading());
     for _ in 0..1000 {
-        server.begin_turn();
+        server.begin_iteration();
         server.before_sleep();
     }
     assert!(!server.is_loading());
-    assert_eq!(server.clients.get(listener).unwrap().reply.pending_bytes(), confirmed);
+    assert_eq!(server.clients.get(subscriber).unwrap().reply.pending_bytes(), confirmed);
 }
 
 #[test]
-fn nobody_is_cut_off_because_the_disk_is_still_full() {
-    let mut world = World::new(&[("appendfsync", "no")]);
-    let (writer, reader) = (world.client(), world.client());
-    ask(&mut world.server, "DEBUG SET-ACTIVE-EXPIRE 0");
-    world.send(writer, &["SET e 1 PX 10"]);
-    fail(Operation::Write, libc::ENOSPC);
-    world.send(writer, &["SET k 1"]);
-    world.server.time.clock.advance(1_100_000_000);
-    // It removes the key, and the log is to hold that.
-    world.server.clients.get_mut(reader).unwrap().input.feed(b"GET e\r\n");
-    world.server.begin_turn();
-    world.server.run(reader);
-    world.server.run_cron();
-    world.server.before_sleep();
-    assert!(world.server.persist.log.failure.is_some());
-    assert_eq!(text(world.open(reader)), "$-1\r\n");
-    Fault::inject(None);
+fn failed_write_retry_does_not_disconnect_readers() {
+    let mut env = TestEnv::new(&[("appendfsync", "no")]);
+    let (writer, reader) = (env.client(), env.client());
+    query(&mut env.server, "DEBUG SET-ACTIVE-EXPIRE 0");
+    env.send(writer, &["SET e 1 PX 10"]);
+    inject_fault(FileOperation::Write, libc::ENOSPC);
+    env.send(writer, &["SET k 1"]);
+    env.server.time.clock.advance(1_100_000_000);
+    // The read expires the key, which adds a `DEL` to the AOF buffer.
+    env.server.clients.get_mut(reader).unwrap().query_buf.feed(b"GET e\r\n");
+    env.server.begin_iteration();
+    env.server.process_input(reader);
+    env.server.run_cron();
+    env.server.before_sleep();
+    assert!(env.server.persistence.aof.failure.is_some());
+    assert_eq!(text(env.take_output(reader)), "$-1\r\n");
+    DiskFault::inject(None);
 }
 
 #[test]
-fn clients_wait_for_a_disk_that_is_too_slow_and_no_key_goes_for_it() {
-    let mut world = World::new(&[("appendfsync", "always")]);
-    let client = world.client();
-    world.server.config.debug.aof_flush_sleep_us = 200_000;
+fn slow_disk_applies_backpressure_without_eviction() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let client = env.client();
+    env.server.config.debug.aof_flush_sleep_us = 200_000;
     let set = "EVAL \"redis.call('set', 'k', string.rep('x', 40000000))\" 0";
-    world.send(client, &["SET a 1"]);
-    world.send(client, &[set]);
-    assert!(world.server.persist.log.buffered() > 40_000_000);
-    assert!(world.server.uncounted_bytes() > 40_000_000, "eviction would not make it less");
-    world.send(client, &[set]);
-    assert_eq!(world.server.persist.log.buffered(), 0, "all is on its way");
-    world.settle();
+    env.send(client, &["SET a 1"]);
+    env.send(client, &[set]);
+    assert!(env.server.persistence.aof.buffered_bytes() > 40_000_000);
+    assert!(env.server.uncounted_bytes() > 40_000_000, "the AOF buffer must not count toward maxmemory");
+    env.send(client, &[set]);
+    assert_eq!(env.server.persistence.aof.buffered_bytes(), 0, "the entire buffer must have been submitted");
+    env.drain_background();
 }

@@ -1,7 +1,11 @@
-//! The server and what it keeps on disk, as a whole but without sockets: `log` is the usual life of the log
-//! and of a disk that fails, `late` a log that is read after deadlines in it, `mishap` what happens to files;
-//! `options` what CONFIG SET changes;
-//! `replicas` who takes the stream, `copies` a replica and its log; `route` what a node of a cluster serves.
+//! Tests that drive a complete `Server` without sockets.
+//!
+//! - `aof`: normal AOF operation and disk errors. Also defines the shared `TestEnv`.
+//! - `aof_expiry`: loading an AOF after the TTLs in it have passed.
+//! - `aof_faults`: crashes, leftover files and deleted directories.
+//! - `options`: the effects of `CONFIG SET`.
+//! - `primary` and `replica`: the two sides of replication.
+//! - `routing`: request routing in cluster mode.
 
 mod copies;
 mod late;

@@ -1,28 +1,28 @@
-//! What a node of a cluster says to requests, without its groups: what they would say is set here. The gate
-//! is asked itself, since hashes of keys carry no slots in this process.
+//! Routing tests for a cluster node without Raft groups; the tests set the cluster state directly. They call
+//! the admission check itself, because key hashes do not include the slot in this test process.
 
-use super::log::{START_MS, ask as ask_server};
-use crate::cluster::disk::Identity;
-use crate::cluster::group::Settings;
-use crate::cluster::group::rules::Rules;
-use crate::cluster::map::{Address, Change, Newcomer, SlotState};
-use crate::cluster::peer::{Says, Told};
-use crate::cluster::seat::Part;
-use crate::command::Hashed;
+use super::log::{START_MS, query as ask_server};
+use crate::cluster::disk::NodeIdentity;
+use crate::cluster::group::RaftConfig;
+use crate::cluster::group::rules::SafetyRules;
+use crate::cluster::map::{JoiningNode, NodeAddress, SlotState, TopologyChange};
+use crate::cluster::peer::{ClusterEvent, ClusterRequest};
+use crate::cluster::seat::ShardRole;
+use crate::command::KeyHashHint;
 use crate::command::error::CmdError;
-use crate::command::script_flags::of_script;
+use crate::command::script_flags::parse_script_shebang;
 use crate::command::table::Command;
 use crate::config::Config;
-use crate::keyspace::{Key, Ttl};
+use crate::keyspace::{HashedKey, TtlUpdate};
 use crate::resp::OwnedArgs;
-use crate::script::What;
+use crate::script::ScriptTarget;
 use crate::server::Server;
-use crate::server::gate::Reject;
-use crate::server::member::Beginning;
+use crate::server::gate::Rejection;
+use crate::server::member::NodeBootstrap;
 use crate::server::route::route;
-use crate::session::client::{Client, Peer};
+use crate::session::client::{Client, ConnInfo};
 use crate::session::gates;
-use crate::session::queue::Queue;
+use crate::session::queue::MultiQueue;
 use crate::sys::background::Background;
 use crate::sys::clock::Clock;
 use crate::util::crc::{SLOTS, key_slot};
@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// A node that leads the only shard.
+/// Returns the primary of a single-shard cluster that owns all slots.
 fn node() -> Server {
     node_with(Clock::fake(START_MS))
 }
@@ -38,182 +38,194 @@ fn node() -> Server {
 fn node_with(clock: Clock) -> Server {
     let config = Config::default();
     let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
-    let identity = Identity { name: "a".repeat(40), key: String::new(), boot: 1, machine: String::new() };
-    let (settings, rules) = (Settings::default(), Rules::default());
+    let identity = NodeIdentity {
+        node_id: "a".repeat(40),
+        cluster_secret: String::new(),
+        incarnation: 1,
+        boot_id: String::new(),
+    };
+    let (settings, rules) = (RaftConfig::default(), SafetyRules::default());
     let (found, dir) = (Vec::new(), PathBuf::new());
-    server.take_seat(Beginning { identity, found, dir, settings, rules, seed: 7 });
-    let seat = server.seat.as_mut().unwrap();
-    let mut map = (*seat.map).clone();
-    map.owners.fill(seat.shard);
-    seat.take_map(Arc::new(map));
-    seat.part = Part::Leads(1);
+    server.start_cluster_node(NodeBootstrap { identity, recovered: found, dir, settings, rules, seed: 7 });
+    let cluster = server.cluster.as_mut().unwrap();
+    let mut topology = (*cluster.topology).clone();
+    topology.slot_owners.fill(cluster.shard);
+    cluster.set_topology(Arc::new(topology));
+    cluster.role = ShardRole::Primary(1);
     server
 }
 
-fn call(server: &Server, line: &str) -> (&'static Command, OwnedArgs) {
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    let args = OwnedArgs::from_slices(&words);
+fn resolve(server: &Server, line: &str) -> (&'static Command, OwnedArgs) {
+    let tokens: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    let args = OwnedArgs::from_slices(&tokens);
     (server.table.resolve(&args.as_args()).unwrap(), args)
 }
 
-fn ask(server: &mut Server, client: &Client, line: &str) -> Result<(), Reject> {
-    let (command, args) = call(server, line);
+fn route_line(server: &mut Server, client: &Client, line: &str) -> Result<(), Rejection> {
+    let (command, args) = resolve(server, line);
     route(server, client, command, &args.as_args())
 }
 
-fn ask_in_script(server: &mut Server, line: &str) -> Result<(), CmdError> {
-    let (command, args) = call(server, line);
-    let client = server.runner.client.take().unwrap();
-    let answer = server.route_in_script(&client, command, &args.as_args(), false);
-    server.runner.client = Some(client);
-    answer
+fn route_script_line(server: &mut Server, line: &str) -> Result<(), CmdError> {
+    let (command, args) = resolve(server, line);
+    let client = server.scripting.client.take().unwrap();
+    let result = server.route_in_script(&client, command, &args.as_args(), false);
+    server.scripting.client = Some(client);
+    result
 }
 
 fn client() -> Client {
-    Client::new(1, 0, Peer::default(), 0)
+    Client::new(1, 0, ConnInfo::default(), 0)
 }
 
-/// Asks for a transaction.
-fn exec(server: &mut Server, lines: &[&str]) -> Result<(), Reject> {
-    let (mut client, mut queue) = (client(), Queue::default());
+/// Routes the EXEC of a transaction with the given commands.
+fn exec(server: &mut Server, lines: &[&str]) -> Result<(), Rejection> {
+    let (mut client, mut queue) = (client(), MultiQueue::default());
     for line in lines {
-        let (command, args) = call(server, line);
-        queue.push(command, &args.as_args(), Hashed::default());
+        let (command, args) = resolve(server, line);
+        queue.push(command, &args.as_args(), KeyHashHint::default());
     }
     client.begin_multi(queue);
-    ask(server, &client, "EXEC")
+    route_line(server, &client, "EXEC")
 }
 
 #[test]
-fn only_the_primary_lets_keys_go() {
+fn only_primary_evicts_keys() {
     let mut server = node();
     (server.config.maxmemory, server.config.replica_ignore_maxmemory) = (1, false);
-    for follows in [false, true] {
-        server.life.follow(follows);
-        server.rearm();
-        assert_eq!((server.upkeep.room.barred, server.armed & gates::MEMORY == 0), (follows, follows));
+    for is_replica in [false, true] {
+        server.lifecycle.set_replica(is_replica);
+        server.refresh_derived_state();
+        assert_eq!(
+            (server.memory.eviction.eviction_paused, server.active_checks & gates::MEMORY == 0),
+            (is_replica, is_replica)
+        );
     }
 }
 
 #[test]
-fn what_changes_all_keys_waits_while_slots_change_hands_also_in_a_transaction() {
+fn flushall_is_postponed_during_cutover_even_in_transaction() {
     let mut server = node();
-    let away = key_slot(b"away");
-    server.seat.as_mut().unwrap().held = vec![(away, away)];
-    assert!(matches!(ask(&mut server, &client(), "FLUSHALL"), Err(Reject::Postpone)));
-    assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Reject::Postpone)));
-    assert!(matches!(exec(&mut server, &["SET key value", "FLUSHALL"]), Err(Reject::Postpone)));
+    let paused_slot = key_slot(b"away");
+    server.cluster.as_mut().unwrap().paused_slots = vec![(paused_slot, paused_slot)];
+    assert!(matches!(route_line(&mut server, &client(), "FLUSHALL"), Err(Rejection::Postpone)));
+    assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Rejection::Postpone)));
+    assert!(matches!(exec(&mut server, &["SET key value", "FLUSHALL"]), Err(Rejection::Postpone)));
     assert!(exec(&mut server, &["SET key value", "GET key"]).is_ok());
-    server.seat.as_mut().unwrap().held.clear();
+    server.cluster.as_mut().unwrap().paused_slots.clear();
     assert!(exec(&mut server, &["SET key value", "FLUSHALL"]).is_ok());
 }
 
 #[test]
-fn a_script_keeps_to_its_slot_whatever_others_ask_for_while_it_is_parked() {
+fn suspended_script_keeps_its_slot_while_others_are_routed() {
     let mut server = node();
     let line = "EVAL #!lua 1 key";
-    assert!(ask(&mut server, &client(), line).is_ok());
-    let (flags, _) = of_script(b"#!lua\n").unwrap();
-    server.runner.scripts.begin(What::Function(Vec::new()), flags, false, 0);
-    let (command, args) = call(&server, line);
-    server.note_script_keys(command, &args.as_args());
-    assert!(ask(&mut server, &client(), "MGET other").is_ok());
-    assert_eq!(ask_in_script(&mut server, "GET key"), Ok(()));
-    assert!(ask_in_script(&mut server, "GET other").is_err());
+    assert!(route_line(&mut server, &client(), line).is_ok());
+    let (flags, _) = parse_script_shebang(b"#!lua\n").unwrap();
+    server.scripting.scripts.start(ScriptTarget::Function(Vec::new()), flags, false, 0);
+    let (command, args) = resolve(&server, line);
+    server.record_script_keys(command, &args.as_args());
+    assert!(route_line(&mut server, &client(), "MGET other").is_ok());
+    assert_eq!(route_script_line(&mut server, "GET key"), Ok(()));
+    assert!(route_script_line(&mut server, "GET other").is_err());
 }
 
 #[test]
-fn clients_are_sent_on_to_who_leads_the_other_shard_now() {
+fn ask_redirects_to_current_primary_of_target_shard() {
     let mut server = node();
-    let seat = server.seat.as_mut().unwrap();
-    let (mut map, own) = ((*seat.map).clone(), seat.name.clone());
+    let cluster = server.cluster.as_mut().unwrap();
+    let (mut topology, my_id) = ((*cluster.topology).clone(), cluster.my_id.clone());
     let name = |name: &str| name.to_owned();
-    let address = Address { host: name("10.0.0.3"), port: 7003, ..Address::default() };
+    let address = NodeAddress { host: name("10.0.0.3"), port: 7003, ..NodeAddress::default() };
     for change in [
-        Change::Join(Newcomer::example("b", 2, vec![])),
-        Change::Join(Newcomer::example("c", 3, vec![])),
-        Change::Follow(name("c"), name("b"), 7),
-        Change::Move(name("c"), address),
-        Change::Slot(key_slot(b"key"), own, SlotState::Migrating(name("b"))),
-        Change::Lead(20, 7, 5),
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        TopologyChange::AddNode(JoiningNode::example("c", 3, vec![])),
+        TopologyChange::AddReplica(name("c"), name("b"), 7),
+        TopologyChange::SetAddress(name("c"), address),
+        TopologyChange::SetSlot(key_slot(b"key"), my_id, SlotState::Migrating(name("b"))),
+        TopologyChange::SetPrimary(20, 7, 5),
     ] {
-        map.apply(map.at + 1, &change).unwrap();
+        topology.apply(topology.version + 1, &change).unwrap();
     }
-    seat.take_map(Arc::new(map));
-    let Err(Reject::Error(error)) = ask(&mut server, &client(), "GET key") else { panic!("it is not here") };
+    cluster.set_topology(Arc::new(topology));
+    let Err(Rejection::Error(error)) = route_line(&mut server, &client(), "GET key") else {
+        panic!("expected a redirect")
+    };
     let slot = key_slot(b"key");
     assert_eq!(String::from_utf8_lossy(error.as_bytes()), format!("ASK {slot} 10.0.0.3:7003"));
 }
 
 #[test]
-fn a_script_that_was_parked_answers_only_under_a_lease() {
+fn busy_script_reply_is_held_without_lease() {
     let mut server = node_with(Clock::real());
     server.config.busy_reply_threshold = 1;
-    let slot = server.accept(Peer { is_local: true, ..Peer::default() }).unwrap();
+    let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
     let script = b"EVAL \"for i = 1, 1000000 do end return 1\" 0\r\n";
-    server.clients.get_mut(slot).unwrap().input.feed(script);
-    server.begin_turn();
-    server.run(slot);
-    assert!(server.runner.is_parked());
-    while server.runner.is_parked() {
-        server.begin_turn();
-        server.step_parked();
+    server.clients.get_mut(index).unwrap().query_buf.feed(script);
+    server.begin_iteration();
+    server.process_input(index);
+    assert!(server.scripting.is_suspended());
+    while server.scripting.is_suspended() {
+        server.begin_iteration();
+        server.resume_suspended();
     }
-    assert_eq!(server.clients.held(), 1);
+    assert_eq!(server.clients.held_count(), 1);
 }
 
 #[test]
-fn who_has_keys_that_nobody_else_has_follows_nobody() {
+fn node_with_unmigrated_keys_does_not_become_replica() {
     let mut server = node();
-    let seat = server.seat.as_mut().unwrap();
-    let (mut map, own) = ((*seat.map).clone(), seat.shard);
+    let cluster = server.cluster.as_mut().unwrap();
+    let (mut topology, my_shard) = ((*cluster.topology).clone(), cluster.shard);
     for change in [
-        Change::Join(Newcomer::example("b", 2, vec![])),
-        Change::Lead(20, 200, 5),
-        Change::Remove(own, vec![(0, SLOTS - 1)]),
-        Change::Add(20, vec![(0, SLOTS - 1)]),
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        TopologyChange::SetPrimary(20, 200, 5),
+        TopologyChange::DelSlots(my_shard, vec![(0, SLOTS - 1)]),
+        TopologyChange::AddSlots(20, vec![(0, SLOTS - 1)]),
     ] {
-        map.apply(map.at + 1, &change).unwrap();
+        topology.apply(topology.version + 1, &change).unwrap();
     }
-    seat.take_map(Arc::new(map));
-    seat.emptied_by = Some(20);
+    cluster.set_topology(Arc::new(topology));
+    cluster.last_slot_target = Some(20);
     let payload = crate::value::string::payload(b"1", None);
-    let key = Key::new(b"key");
-    server.keyspace.set(0, key, crate::value::Kind::String, payload, Ttl::Clear);
-    let mut follows = || {
-        server.look_for_shard();
-        let mail = server.seat.as_mut().unwrap().mail();
-        let follows = mail.iter().any(|told| matches!(told, Told::Ask(_, Change::Follow(..))));
-        server.keyspace.remove(0, key, crate::keyspace::Free::User);
-        follows
+    let key = HashedKey::new(b"key");
+    server.keyspace.set(0, key, crate::value::ValueType::String, payload, TtlUpdate::Clear);
+    let mut migrates = || {
+        server.replica_migration_cron();
+        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        let has_proposed = outbox
+            .iter()
+            .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::AddReplica(..))));
+        server.keyspace.remove(0, key, crate::keyspace::DeleteReason::User);
+        has_proposed
     };
-    assert!(!follows());
-    assert!(follows(), "with its last key its reason is gone");
+    assert!(!migrates());
+    assert!(migrates(), "the node migrates once its last key is deleted");
 }
 
 #[test]
-fn a_replica_without_a_primary_is_not_synchronizing() {
+fn replica_without_primary_does_not_report_sync_in_progress() {
     let mut server = node();
-    let seat = server.seat.as_mut().unwrap();
-    let (mut map, own) = ((*seat.map).clone(), seat.name.clone());
+    let cluster = server.cluster.as_mut().unwrap();
+    let (mut topology, my_id) = ((*cluster.topology).clone(), cluster.my_id.clone());
     for change in [
-        Change::Join(Newcomer::example("b", 2, vec![])),
-        Change::Follow("b".to_owned(), own, 7),
-        Change::Lead(seat.shard, 7, 5),
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        TopologyChange::AddReplica("b".to_owned(), my_id, 7),
+        TopologyChange::SetPrimary(cluster.shard, 7, 5),
     ] {
-        map.apply(map.at + 1, &change).unwrap();
+        topology.apply(topology.version + 1, &change).unwrap();
     }
-    seat.take_map(Arc::new(map));
-    seat.part = Part::Follows;
-    let gauges = Arc::clone(&seat.gauges);
-    gauges.is_full_member.store(true, Ordering::Relaxed);
-    for (out_of_touch, caught_up, role, status, syncs) in [
+    cluster.set_topology(Arc::new(topology));
+    cluster.role = ShardRole::Replica;
+    let raft_status = Arc::clone(&cluster.raft_status);
+    raft_status.is_voter.store(true, Ordering::Relaxed);
+    for (is_stale, caught_up, role, status, syncs) in [
         (false, true, "connected", "up", 0),
         (false, false, "sync", "down", 1),
         (true, false, "connect", "down", 0),
     ] {
-        gauges.is_out_of_touch.store(out_of_touch, Ordering::Relaxed);
-        gauges.has_caught_up.store(caught_up, Ordering::Relaxed);
+        raft_status.is_stale.store(is_stale, Ordering::Relaxed);
+        raft_status.has_caught_up.store(caught_up, Ordering::Relaxed);
         assert!(ask_server(&mut server, "ROLE").contains(&format!("\r\n{role}\r\n")), "{role}");
         let info = ask_server(&mut server, "INFO replication");
         let link = format!("master_link_status:{status}\r\n");
@@ -225,11 +237,12 @@ fn a_replica_without_a_primary_is_not_synchronizing() {
 }
 
 #[test]
-fn writes_wait_while_too_much_is_neither_on_disk_nor_with_a_majority() {
+fn backpressure_pauses_writes() {
     let mut server = node();
-    let holds = |server: &Server| server.life.paused().is_some_and(|pause| !pause.all);
-    server.hear_peer(Says::HoldWrites(true));
-    assert!(holds(&server) && server.armed & gates::PAUSE != 0);
-    server.hear_peer(Says::HoldWrites(false));
-    assert!(!holds(&server) && server.armed & gates::PAUSE == 0);
+    let are_writes_paused =
+        |server: &Server| server.lifecycle.current_pause().is_some_and(|pause| !pause.all);
+    server.handle_cluster_event(ClusterEvent::WriteStall(true));
+    assert!(are_writes_paused(&server) && server.active_checks & gates::PAUSE != 0);
+    server.handle_cluster_event(ClusterEvent::WriteStall(false));
+    assert!(!are_writes_paused(&server) && server.active_checks & gates::PAUSE == 0);
 }

@@ -1,26 +1,26 @@
-//! The `redis` table: calls of commands, replies, logging; the hook that stops long scripts; where errors
-//! were raised.
+//! The `redis` table (`redis.call`, `redis.log` and so on), the error handler that records source locations,
+//! and the count hook that interrupts long-running scripts.
 
 use super::state::{
-    CFunction, Context, State, begin_buffer, buffer, bytes_at, c, check_buffer, context, error_on_top,
-    need_stack_for_error, push, push_field_table, set_field, set_function, set_number, set_string,
-    trim_buffer, work,
+    CFunction, LuaState, VmContext, buffer, bytes_at, c, charge, check_buffer, clear_buffer, context, push,
+    push_field_table, raise_top, reserve_stack_for_error, set_field, set_function, set_number, set_string,
+    trim_buffer,
 };
-use super::vm::{Input, Role, Step, suspend};
+use super::vm::{ResumeInput, ScriptStep, VmRole, suspend};
 use super::{convert, debug, layout};
 use crate::util::version::{REDIS_VERSION, REDIS_VERSION_NUMBER, VALKEY_VERSION, VALKEY_VERSION_NUMBER};
 use mlua::ffi;
 use sha1::Digest;
 use std::ffi::c_int;
 
-/// Effects go to the log.
+/// `redis.set_repl` flag: propagate writes to the AOF.
 pub(super) const REPL_AOF: u8 = 1;
-/// Effects go to replicas.
+/// `redis.set_repl` flag: propagate writes to replicas.
 pub(super) const REPL_REPLICA: u8 = 2;
-/// Effects go everywhere.
+/// `redis.set_repl` flag: propagate writes to both the AOF and replicas.
 pub(super) const REPL_ALL: u8 = REPL_AOF | REPL_REPLICA;
 
-/// Levels of `redis.log` with their names, from 0 on.
+/// The `redis.log` levels, indexed by their numeric value.
 const LOG_LEVELS: [(&[u8], log::Level); 4] = [
     (b"LOG_DEBUG", log::Level::Trace),
     (b"LOG_VERBOSE", log::Level::Debug),
@@ -28,7 +28,7 @@ const LOG_LEVELS: [(&[u8], log::Level); 4] = [
     (b"LOG_WARNING", log::Level::Warn),
 ];
 
-/// Functions of the `redis` table in scripts and functions.
+/// Members of the `redis` table in both scripts and functions.
 const FUNCTIONS: &[(&[u8], CFunction)] = &[
     (b"call", call),
     (b"pcall", pcall),
@@ -40,7 +40,8 @@ const FUNCTIONS: &[(&[u8], CFunction)] = &[
     (b"acl_check_cmd", acl_check_cmd),
 ];
 
-/// Further ones in scripts: left from times when scripts were replicated whole, and for the debugger.
+/// Members available only to EVAL scripts: a leftover from verbatim script replication, and the debugger's
+/// functions.
 const SCRIPT_FUNCTIONS: &[(&[u8], CFunction)] = &[
     (b"replicate_commands", replicate_commands),
     (b"breakpoint", debug::breakpoint),
@@ -48,12 +49,12 @@ const SCRIPT_FUNCTIONS: &[(&[u8], CFunction)] = &[
 ];
 
 /// Pushes the `redis` table.
-pub(super) unsafe fn push_table(l: State, role: Role) {
+pub(super) unsafe fn push_table(l: LuaState, role: VmRole) {
     ffi::lua_createtable(l, 0, 32);
     for (name, function) in FUNCTIONS {
         set_function(l, name, *function);
     }
-    if role == Role::Scripts {
+    if role == VmRole::Scripts {
         for (name, function) in SCRIPT_FUNCTIONS {
             set_function(l, name, *function);
         }
@@ -71,28 +72,29 @@ pub(super) unsafe fn push_table(l: State, role: Role) {
     }
 }
 
-/// Adds to the table on top what libraries see too while they are loaded.
-pub(super) unsafe fn add_common(l: State) {
+/// Adds the members that are also available during FUNCTION LOAD to the table on top of the stack.
+pub(super) unsafe fn add_common(l: LuaState) {
     set_function(l, b"log", log_line);
     for (level, (name, _)) in LOG_LEVELS.iter().enumerate() {
         set_number(l, name, level as f64);
     }
     set_string(l, b"REDIS_VERSION", REDIS_VERSION.as_bytes());
     set_number(l, b"REDIS_VERSION_NUM", f64::from(REDIS_VERSION_NUMBER));
-    // Scripts written for Valkey ask by these whether they run there.
+    // Scripts written for Valkey use these to detect the server.
     set_string(l, b"SERVER_NAME", b"valkey");
     set_string(l, b"VALKEY_VERSION", VALKEY_VERSION.as_bytes());
     set_number(l, b"VALKEY_VERSION_NUM", f64::from(VALKEY_VERSION_NUMBER));
 }
 
-/// Pushes an error object, and tells the debugger, if there is one. See [`push_error_object`].
-pub(super) unsafe fn push_error(l: State, text: &[u8]) {
-    debug::note_error(l, text);
+/// Pushes an error object like [`push_error_object`], and logs the error to the debugger, if any.
+pub(super) unsafe fn push_error(l: LuaState, text: &[u8]) {
+    debug::log_error(l, text);
     push_error_object(l, text);
 }
 
-/// Pushes an error object. A text that begins with `-` has a code (or is a text of one word).
-pub(super) unsafe fn push_error_object(l: State, text: &[u8]) {
+/// Pushes the table `{err = text}`. If `text` starts with `-` and contains a space, its first word is the
+/// error code. Otherwise the code is `ERR`.
+pub(super) unsafe fn push_error_object(l: LuaState, text: &[u8]) {
     let text = match text.iter().rposition(|b| !matches!(b, b'\r' | b'\n')) {
         Some(last) => &text[..=last],
         None => b"",
@@ -109,27 +111,27 @@ pub(super) unsafe fn push_error_object(l: State, text: &[u8]) {
     ffi::lua_rawset(l, -3);
 }
 
-/// Raises an error object.
-pub(super) unsafe fn raise(l: State, text: &[u8]) -> ! {
-    need_stack_for_error(l);
+/// Raises `text` as an error object.
+pub(super) unsafe fn raise(l: LuaState, text: &[u8]) -> ! {
+    reserve_stack_for_error(l);
     push_error(l, text);
     ffi::lua_error(l)
 }
 
-// ---- commands ----
+// ---- Commands ----
 
-unsafe extern "C-unwind" fn call(l: State) -> c_int {
-    let failed = command(l);
+unsafe extern "C-unwind" fn call(l: LuaState) -> c_int {
+    let failed = run_command(l);
     if failed { ffi::lua_error(l) } else { 1 }
 }
 
-unsafe extern "C-unwind" fn pcall(l: State) -> c_int {
-    command(l);
+unsafe extern "C-unwind" fn pcall(l: LuaState) -> c_int {
+    run_command(l);
     1
 }
 
-/// What is wrong with the arguments of a call, if anything.
-unsafe fn wrong_arguments(l: State) -> Option<&'static [u8]> {
+/// Returns an error message if the arguments on the stack are not valid for `redis.call`.
+unsafe fn validate_call_args(l: LuaState) -> Option<&'static [u8]> {
     let values = layout::values(l);
     if values.is_empty() {
         return Some(b"Please specify at least one argument for this redis lib call");
@@ -140,51 +142,54 @@ unsafe fn wrong_arguments(l: State) -> Option<&'static [u8]> {
     None
 }
 
-/// Runs the command on the stack and leaves its reply there alone. True if that is an error.
-unsafe fn command(l: State) -> bool {
+/// Yields so that the server runs the command on the stack, then replaces the arguments with the reply.
+/// Returns true if the reply is an error.
+unsafe fn run_command(l: LuaState) -> bool {
     if (*context(l)).killed.is_some() {
-        // Another coroutine was stopped; this one may not have noticed yet.
+        // The script was killed in another Lua coroutine, and this one may not have reached its hook yet.
         raise_killed(l);
     }
-    if let Some(text) = wrong_arguments(l) {
+    if let Some(text) = validate_call_args(l) {
         ffi::lua_settop(l, 0);
         push_error(l, text);
         return true;
     }
     let ctx = context(l);
     (*ctx).calling = l;
-    let Input::Reply(data, len) = suspend(ctx, Step::Call) else { unreachable!("a call gets a reply") };
+    let ResumeInput::Reply(data, len) = suspend(ctx, ScriptStep::Call) else {
+        unreachable!("a call is resumed with a reply")
+    };
     ffi::lua_settop(l, 0);
     let reply = std::slice::from_raw_parts(data, len);
     let failed = reply.first() == Some(&b'-');
     convert::push_reply(l, reply);
-    if std::mem::take(&mut (*ctx).hurried) {
+    if std::mem::take(&mut (*ctx).interrupt_requested) {
         interrupt(l);
     }
     failed
 }
 
-unsafe extern "C-unwind" fn acl_check_cmd(l: State) -> c_int {
-    if let Some(text) = wrong_arguments(l) {
+unsafe extern "C-unwind" fn acl_check_cmd(l: LuaState) -> c_int {
+    if let Some(text) = validate_call_args(l) {
         raise(l, text);
     }
     let ctx = context(l);
     (*ctx).calling = l;
-    match suspend(ctx, Step::MayRun) {
-        Input::Answer(Some(may_run)) => ffi::lua_pushboolean(l, c_int::from(may_run)),
+    match suspend(ctx, ScriptStep::AclCheck) {
+        ResumeInput::AclResult(Some(may_run)) => ffi::lua_pushboolean(l, c_int::from(may_run)),
         _ => raise(l, b"Invalid command passed to redis.acl_check_cmd()"),
     }
     1
 }
 
-// ---- replies ----
+// ---- Replies ----
 
-unsafe fn one_string(l: State) -> bool {
+unsafe fn has_one_string_arg(l: LuaState) -> bool {
     ffi::lua_gettop(l) == 1 && ffi::lua_type(l, 1) == ffi::LUA_TSTRING
 }
 
-unsafe extern "C-unwind" fn error_reply(l: State) -> c_int {
-    match one_string(l) {
+unsafe extern "C-unwind" fn error_reply(l: LuaState) -> c_int {
+    match has_one_string_arg(l) {
         false => push_error(l, b"wrong number or type of arguments"),
         true if bytes_at(l, 1).first() == Some(&b'-') => push_error(l, bytes_at(l, 1)),
         true => {
@@ -197,34 +202,34 @@ unsafe extern "C-unwind" fn error_reply(l: State) -> c_int {
     1
 }
 
-unsafe extern "C-unwind" fn status_reply(l: State) -> c_int {
-    match one_string(l) {
+unsafe extern "C-unwind" fn status_reply(l: LuaState) -> c_int {
+    match has_one_string_arg(l) {
         false => push_error(l, b"wrong number or type of arguments"),
         true => push_field_table(l, b"ok", bytes_at(l, 1)),
     }
     1
 }
 
-// ---- the rest ----
+// ---- Utilities ----
 
-unsafe extern "C-unwind" fn sha1hex(l: State) -> c_int {
+unsafe extern "C-unwind" fn sha1hex(l: LuaState) -> c_int {
     if ffi::lua_gettop(l) != 1 {
         raise(l, b"wrong number of arguments");
     }
     let text = bytes_at(l, 1);
     let digest = hex(&sha1::Sha1::digest(text).into());
-    work(l, text.len() / 8);
+    charge(l, text.len() / 8);
     push(l, &digest);
     1
 }
 
-/// A digest as 40 hex digits.
+/// Formats a SHA1 digest as 40 hex digits.
 pub(super) fn hex(digest: &[u8; 20]) -> [u8; 40] {
     let digit = |i: usize| b"0123456789abcdef"[usize::from(digest[i / 2] >> (4 * (1 - i % 2)) & 15)];
     std::array::from_fn(digit)
 }
 
-unsafe extern "C-unwind" fn setresp(l: State) -> c_int {
+unsafe extern "C-unwind" fn setresp(l: LuaState) -> c_int {
     if ffi::lua_gettop(l) != 1 {
         raise(l, b"redis.setresp() requires one argument.");
     }
@@ -236,7 +241,7 @@ unsafe extern "C-unwind" fn setresp(l: State) -> c_int {
     0
 }
 
-unsafe extern "C-unwind" fn set_repl(l: State) -> c_int {
+unsafe extern "C-unwind" fn set_repl(l: LuaState) -> c_int {
     if ffi::lua_gettop(l) != 1 {
         raise(l, b"redis.set_repl() requires one argument.");
     }
@@ -248,7 +253,7 @@ unsafe extern "C-unwind" fn set_repl(l: State) -> c_int {
     0
 }
 
-unsafe extern "C-unwind" fn log_line(l: State) -> c_int {
+unsafe extern "C-unwind" fn log_line(l: LuaState) -> c_int {
     let count = ffi::lua_gettop(l);
     if count < 2 {
         raise(l, b"redis.log() requires two arguments or more.");
@@ -260,7 +265,7 @@ unsafe extern "C-unwind" fn log_line(l: State) -> c_int {
     if !(0.0..LOG_LEVELS.len() as f64).contains(&level) {
         raise(l, b"Invalid log level.");
     }
-    begin_buffer(l);
+    clear_buffer(l);
     for i in 2..=count {
         if ffi::lua_isstring(l, i) != 0 {
             let text = bytes_at(l, i);
@@ -269,7 +274,7 @@ unsafe extern "C-unwind" fn log_line(l: State) -> c_int {
                 buffer(l).push(b' ');
             }
             buffer(l).extend_from_slice(text);
-            work(l, text.len() / 8);
+            charge(l, text.len() / 8);
         }
     }
     let (_, level) = LOG_LEVELS[level as usize];
@@ -278,45 +283,46 @@ unsafe extern "C-unwind" fn log_line(l: State) -> c_int {
     0
 }
 
-/// Commands have been replicated by their effects since Redis 7: always true.
-unsafe extern "C-unwind" fn replicate_commands(l: State) -> c_int {
+/// Always returns true: effects replication has been the only mode since Redis 7.
+unsafe extern "C-unwind" fn replicate_commands(l: LuaState) -> c_int {
     ffi::lua_pushboolean(l, 1);
     1
 }
 
-// ---- errors and the hook ----
+// ---- Errors and interrupts ----
 
-/// Makes an error an object and notes where it was raised: at the function that raised it, or its caller
-/// when that is one of C.
-pub(super) unsafe extern "C-unwind" fn on_error(l: State) -> c_int {
+/// The message handler for scripts. Converts the error to an error object and records its source and line. If
+/// a C function raised the error, the location of its caller is used.
+pub(super) unsafe extern "C-unwind" fn on_error(l: LuaState) -> c_int {
     ffi::lua_settop(l, 1);
-    if ffi::lua_type(l, 1) != ffi::LUA_TTABLE || super::sandbox::is_protected(l, 1) {
+    if ffi::lua_type(l, 1) != ffi::LUA_TTABLE || super::sandbox::is_proxy(l, 1) {
         ffi::lua_createtable(l, 0, 4);
         push(l, b"ERR ");
-        push_as_text(l, 1);
+        push_as_string(l, 1);
         ffi::lua_concat(l, 2);
         set_field(l, b"err");
         ffi::lua_replace(l, 1);
     }
-    // SAFETY: a lua_Debug is plain numbers and pointers; it is filled before it is read.
-    let mut place: ffi::lua_Debug = std::mem::zeroed();
+    // SAFETY: `lua_Debug` contains only integers and raw pointers, so all zeros is a valid value. Lua fills
+    // in the fields before they are read.
+    let mut frame: ffi::lua_Debug = std::mem::zeroed();
     for level in [1, 2] {
-        if ffi::lua_getstack(l, level, &raw mut place) == 0 {
+        if ffi::lua_getstack(l, level, &raw mut frame) == 0 {
             return 1;
         }
-        ffi::lua_getinfo(l, c(c"Sl"), &raw mut place);
-        if *place.what != b'C' as std::ffi::c_char {
+        ffi::lua_getinfo(l, c(c"Sl"), &raw mut frame);
+        if *frame.what != b'C' as std::ffi::c_char {
             break;
         }
     }
-    ffi::lua_pushstring_(l, place.source);
+    ffi::lua_pushstring_(l, frame.source);
     set_field(l, b"source");
-    set_number(l, b"line", f64::from(place.currentline));
+    set_number(l, b"line", f64::from(frame.currentline));
     1
 }
 
-/// Pushes what `tostring` says of the value at `index`.
-unsafe fn push_as_text(l: State, index: c_int) {
+/// Pushes the value at `index` as a string, like `tostring` without metamethods.
+unsafe fn push_as_string(l: LuaState, index: c_int) {
     match ffi::lua_type(l, index) {
         ffi::LUA_TSTRING | ffi::LUA_TNUMBER => ffi::lua_pushvalue(l, index),
         ffi::LUA_TNIL => push(l, b"nil"),
@@ -329,59 +335,60 @@ unsafe fn push_as_text(l: State, index: c_int) {
     }
 }
 
-/// Lets a coroutine be interrupted.
-pub(super) unsafe fn watch(l: State) {
-    ffi::lua_sethook(l, Some(hook), ffi::LUA_MASKCOUNT, Context::period(context(l)));
+/// Installs the count hook on the Lua coroutine `l`.
+pub(super) unsafe fn install_hook(l: LuaState) {
+    ffi::lua_sethook(l, Some(hook), ffi::LUA_MASKCOUNT, VmContext::hook_period(context(l)));
 }
 
-/// Called by Lua every [`Context::period`]: the owner decides whether the script goes on.
-/// One that has to end is stopped at every instruction from now on, so that it cannot catch the error and
-/// live.
-pub(super) unsafe extern "C-unwind" fn hook(l: State, _: *mut ffi::lua_Debug) {
+/// The count hook. Lua calls it every [`VmContext::hook_period`] instructions, and it yields so that the
+/// caller can continue or kill the script. Once a script is killed, the hook fires on every instruction, so
+/// that `pcall` cannot keep the script alive.
+pub(super) unsafe extern "C-unwind" fn hook(l: LuaState, _: *mut ffi::lua_Debug) {
     let ctx = context(l);
-    if (*ctx).killed.is_none() && ffi::lua_gethookcount(l) != Context::period(ctx) {
-        watch(l);
+    if (*ctx).killed.is_none() && ffi::lua_gethookcount(l) != VmContext::hook_period(ctx) {
+        install_hook(l);
     }
     interrupt(l);
 }
 
-/// Lets the next instruction be interrupted: the running one was a long one.
-pub(super) unsafe fn hasten(l: State) {
+/// Makes the count hook fire on the next instruction, because the current one is expensive.
+pub(super) unsafe fn request_interrupt(l: LuaState) {
     let ctx = context(l);
-    if (*ctx).watched && (*ctx).limiting && (*ctx).killed.is_none() && !(*ctx).watch.active {
-        // This may be called at any moment, as few functions may.
+    if (*ctx).interruptible && (*ctx).enforce_limit && (*ctx).killed.is_none() && !(*ctx).debug.active {
+        // Unlike most of the Lua API, `lua_sethook` may be called at any point.
         ffi::lua_sethook(l, Some(hook), ffi::LUA_MASKCOUNT, 1);
     }
 }
 
-/// Lets the owner decide whether the script goes on, if it is watched; raises an error if not.
-pub(super) unsafe fn interrupt(l: State) {
+/// Yields [`ScriptStep::Interrupt`] if the script is interruptible, and raises an error if it has been
+/// killed.
+pub(super) unsafe fn interrupt(l: LuaState) {
     let ctx = context(l);
-    if !(*ctx).watched {
+    if !(*ctx).interruptible {
         return;
     }
     if (*ctx).killed.is_none() {
-        match suspend(ctx, Step::Interrupt) {
-            Input::Kill(why) => (*ctx).killed = Some(why),
+        match suspend(ctx, ScriptStep::Interrupt) {
+            ResumeInput::Kill(reason) => (*ctx).killed = Some(reason),
             _ => return,
         }
     }
-    // A debugger's own hook sees to it.
-    if !(*ctx).watch.active {
+    // The debugger's hook raises the error itself and must not be replaced.
+    if !(*ctx).debug.active {
         ffi::lua_sethook(l, Some(hook), ffi::LUA_MASKCOUNT, 1);
         ffi::lua_sethook((*ctx).main, Some(hook), ffi::LUA_MASKCOUNT, 1);
     }
     raise_killed(l)
 }
 
-/// Raises the error for which the script has to end.
-pub(super) unsafe fn raise_killed(l: State) -> ! {
-    let why = (*context(l)).killed.unwrap_or("");
-    raise(l, why.as_bytes())
+/// Raises the error with which the script was killed.
+pub(super) unsafe fn raise_killed(l: LuaState) -> ! {
+    let reason = (*context(l)).killed.unwrap_or("");
+    raise(l, reason.as_bytes())
 }
 
-/// `pcall`: an error object of ours becomes its text, as it was before Redis 7.
-pub(super) unsafe extern "C-unwind" fn protected_call(l: State) -> c_int {
+/// Implements `pcall`. An error object is returned as its message string, as before Redis 7.
+pub(super) unsafe extern "C-unwind" fn protected_call(l: LuaState) -> c_int {
     ffi::luaL_checkany(l, 1);
     let arguments = ffi::lua_gettop(l) - 1;
     let status = ffi::lua_pcall(l, arguments, ffi::LUA_MULTRET, 0);
@@ -404,12 +411,12 @@ pub(super) unsafe extern "C-unwind" fn protected_call(l: State) -> c_int {
     2
 }
 
-/// `xpcall`.
-pub(super) unsafe extern "C-unwind" fn protected_call_with_handler(l: State) -> c_int {
+/// Implements `xpcall`.
+pub(super) unsafe extern "C-unwind" fn protected_call_with_handler(l: LuaState) -> c_int {
     ffi::luaL_checkany(l, 2);
     ffi::lua_settop(l, 2);
-    // The script's handler, on top, becomes part of ours.
-    ffi::lua_pushcclosure(l, unless_killed, 1);
+    // Wrap the script's handler, which is on top of the stack, as an upvalue.
+    ffi::lua_pushcclosure(l, call_handler_unless_killed, 1);
     ffi::lua_insert(l, 1);
     let status = ffi::lua_pcall(l, 0, ffi::LUA_MULTRET, 1);
     ffi::lua_checkstack(l, 1);
@@ -418,9 +425,9 @@ pub(super) unsafe extern "C-unwind" fn protected_call_with_handler(l: State) -> 
     ffi::lua_gettop(l)
 }
 
-/// Calls the script's error handler, unless the script has to end: the handler would run inside the hook,
-/// where no hook stops it.
-unsafe extern "C-unwind" fn unless_killed(l: State) -> c_int {
+/// Calls the script's `xpcall` handler unless the script has been killed. In that case the handler would run
+/// inside the hook, where hooks are disabled and nothing could stop it.
+unsafe extern "C-unwind" fn call_handler_unless_killed(l: LuaState) -> c_int {
     if (*context(l)).killed.is_none() {
         ffi::lua_pushvalue(l, ffi::lua_upvalueindex(1));
         ffi::lua_insert(l, 1);
@@ -429,8 +436,8 @@ unsafe extern "C-unwind" fn unless_killed(l: State) -> c_int {
     1
 }
 
-/// Raised by the metatable of the globals for a name that is none.
-pub(super) unsafe extern "C-unwind" fn no_such_global(l: State) -> c_int {
+/// The `__index` metamethod of the globals table. Raises an error for an undefined global.
+pub(super) unsafe extern "C-unwind" fn no_such_global(l: LuaState) -> c_int {
     let name = match ffi::lua_type(l, 2) {
         ffi::LUA_TSTRING => ffi::lua_tolstring(l, 2, std::ptr::null_mut()),
         ffi::LUA_TNUMBER => {
@@ -440,5 +447,5 @@ pub(super) unsafe extern "C-unwind" fn no_such_global(l: State) -> c_int {
         kind => ffi::lua_typename(l, kind),
     };
     ffi::lua_pushfstring(l, c(c"Script attempted to access nonexistent global variable '%s'"), name);
-    error_on_top(l)
+    raise_top(l)
 }

@@ -1,33 +1,33 @@
-//! What of Lua's own library is replaced: functions that would reach past protected tables, that take
-//! compiled code, that would change the collector for all, or that need limits Lua 5.1 does not have.
+//! Replacements for functions of the Lua standard library that would bypass proxy tables, accept bytecode,
+//! reconfigure the shared garbage collector, or run without limits.
 
-use super::sandbox::{check_writable, is_protected, push_real, remember as remember_one};
+use super::sandbox::{check_writable, is_proxy, push_proxy_target, remember as remember_one};
 use super::state::{
-    CFunction, Original, State, argument_error, begin_buffer, buffer, bytes_at, c, check_buffer, check_bytes,
-    context, error, set_function, trim_buffer, work,
+    CFunction, LuaState, OriginalFn, argument_error, buffer, bytes_at, c, charge, check_buffer, check_bytes,
+    clear_buffer, context, error, set_function, trim_buffer,
 };
 use super::{api, pattern};
 use mlua::ffi;
 use std::ffi::{c_char, c_int, c_void};
 
-/// Bytes that are copied in one step.
+/// Number of copied bytes that cost as much as one Lua instruction.
 const BYTES_PER_STEP: usize = 64;
-/// What `math.random` divides its numbers by.
+/// The divisor that scales `math.random` to the range from 0 to 1.
 const RANDOM_MAX: f64 = i32::MAX as f64;
 
-/// A library (none: the globals), a name in it, the function that is remembered.
-type Row = (Option<&'static [u8]>, &'static [u8], Original);
+/// A standard function to save: its library (`None` for a global), its name and its slot in the context.
+type SavedFunction = (Option<&'static [u8]>, &'static [u8], OriginalFn);
 
-const REMEMBERED: &[Row] = &[
-    (Some(b"table"), b"insert", Original::Insert),
-    (Some(b"table"), b"remove", Original::Remove),
-    (Some(b"table"), b"sort", Original::Sort),
-    (Some(b"table"), b"concat", Original::Concat),
-    (Some(b"table"), b"maxn", Original::Maxn),
-    (Some(b"table"), b"foreach", Original::Foreach),
-    (None, b"next", Original::Next),
-    (None, b"setfenv", Original::Setfenv),
-    (None, b"collectgarbage", Original::Collectgarbage),
+const SAVED_FUNCTIONS: &[SavedFunction] = &[
+    (Some(b"table"), b"insert", OriginalFn::Insert),
+    (Some(b"table"), b"remove", OriginalFn::Remove),
+    (Some(b"table"), b"sort", OriginalFn::Sort),
+    (Some(b"table"), b"concat", OriginalFn::Concat),
+    (Some(b"table"), b"maxn", OriginalFn::Maxn),
+    (Some(b"table"), b"foreach", OriginalFn::Foreach),
+    (None, b"next", OriginalFn::Next),
+    (None, b"setfenv", OriginalFn::Setfenv),
+    (None, b"collectgarbage", OriginalFn::Collectgarbage),
 ];
 
 const BASE: &[(&[u8], CFunction)] = &[
@@ -63,26 +63,26 @@ const TABLE: &[(&[u8], CFunction)] = &[
 ];
 const MATH: &[(&[u8], CFunction)] = &[(b"random", random), (b"randomseed", randomseed)];
 
-/// Remembers the functions of Lua's own that ours call.
-pub(super) unsafe fn remember(l: State) {
-    for (library, name, original) in REMEMBERED {
+/// Saves the standard functions that the replacements delegate to.
+pub(super) unsafe fn save_originals(l: LuaState) {
+    for (library, name, original) in SAVED_FUNCTIONS {
         remember_one(l, *library, name, *original);
     }
 }
 
-unsafe fn add(l: State, functions: &[(&[u8], CFunction)]) {
+unsafe fn add(l: LuaState, functions: &[(&[u8], CFunction)]) {
     for (name, function) in functions {
         set_function(l, name, *function);
     }
 }
 
-/// Adds the replacements of base functions to the table on top.
-pub(super) unsafe fn add_base(l: State) {
+/// Adds the replacement base functions to the table on top of the stack.
+pub(super) unsafe fn add_base(l: LuaState) {
     add(l, BASE);
 }
 
-/// Adds the replacements of a library's functions to the table on top.
-pub(super) unsafe fn add_to(l: State, library: &[u8]) {
+/// Adds the replacement functions for `library` to the table on top of the stack.
+pub(super) unsafe fn add_to(l: LuaState, library: &[u8]) {
     match library {
         b"string" => add(l, STRING),
         b"table" => add(l, TABLE),
@@ -91,22 +91,23 @@ pub(super) unsafe fn add_to(l: State, library: &[u8]) {
     }
 }
 
-// ---- tables ----
+// ---- Tables ----
 
-/// Puts the real table in the place of a stand-in as argument 1.
-unsafe fn see_real(l: State) {
-    if push_real(l, 1) {
+/// If argument 1 is a proxy table, replaces it with the underlying table.
+unsafe fn unwrap_proxy_arg(l: LuaState) {
+    if push_proxy_target(l, 1) {
         ffi::lua_replace(l, 1);
     }
 }
 
-unsafe extern "C-unwind" fn next(l: State) -> c_int {
-    see_real(l);
-    Original::Next.run(l)
+unsafe extern "C-unwind" fn next(l: LuaState) -> c_int {
+    unwrap_proxy_arg(l);
+    OriginalFn::Next.call(l)
 }
 
-/// Gives `next` and the table as it came: a real table never reaches the script.
-unsafe extern "C-unwind" fn pairs(l: State) -> c_int {
+/// Returns the proxy-aware `next` and the argument unchanged, so that the underlying table never reaches the
+/// script.
+unsafe extern "C-unwind" fn pairs(l: LuaState) -> c_int {
     ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
     ffi::lua_pushcclosure(l, next, 0);
     ffi::lua_pushvalue(l, 1);
@@ -114,16 +115,16 @@ unsafe extern "C-unwind" fn pairs(l: State) -> c_int {
     3
 }
 
-unsafe extern "C-unwind" fn rawget(l: State) -> c_int {
+unsafe extern "C-unwind" fn rawget(l: LuaState) -> c_int {
     ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
     ffi::luaL_checkany(l, 2);
     ffi::lua_settop(l, 2);
-    see_real(l);
+    unwrap_proxy_arg(l);
     ffi::lua_rawget_(l, 1);
     1
 }
 
-unsafe extern "C-unwind" fn rawset(l: State) -> c_int {
+unsafe extern "C-unwind" fn rawset(l: LuaState) -> c_int {
     ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
     ffi::luaL_checkany(l, 2);
     ffi::luaL_checkany(l, 3);
@@ -133,7 +134,7 @@ unsafe extern "C-unwind" fn rawset(l: State) -> c_int {
     1
 }
 
-unsafe extern "C-unwind" fn setmetatable(l: State) -> c_int {
+unsafe extern "C-unwind" fn setmetatable(l: LuaState) -> c_int {
     let kind = ffi::lua_type(l, 2);
     ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
     if kind != ffi::LUA_TNIL && kind != ffi::LUA_TTABLE {
@@ -148,63 +149,63 @@ unsafe extern "C-unwind" fn setmetatable(l: State) -> c_int {
     1
 }
 
-/// Charges for a walk over the elements of the table in argument 1 from the place `from` on, of which an
-/// instruction of Lua's is as long as some.
-unsafe fn work_through(l: State, from: f64) {
+/// Charges for processing the elements of the table in argument 1 from index `from`. Four elements cost about
+/// one Lua instruction.
+unsafe fn charge_for_elements(l: LuaState, from: f64) {
     if ffi::lua_type(l, 1) == ffi::LUA_TTABLE {
-        work(l, (ffi::lua_objlen(l, 1) as f64 - from) as usize / 4);
+        charge(l, (ffi::lua_objlen(l, 1) as f64 - from) as usize / 4);
     }
 }
 
-unsafe extern "C-unwind" fn concat(l: State) -> c_int {
-    work_through(l, 0.0);
-    Original::Concat.run(l)
+unsafe extern "C-unwind" fn concat(l: LuaState) -> c_int {
+    charge_for_elements(l, 0.0);
+    OriginalFn::Concat.call(l)
 }
 
-unsafe extern "C-unwind" fn maxn(l: State) -> c_int {
-    work_through(l, 0.0);
-    Original::Maxn.run(l)
+unsafe extern "C-unwind" fn maxn(l: LuaState) -> c_int {
+    charge_for_elements(l, 0.0);
+    OriginalFn::Maxn.call(l)
 }
 
-/// The lowest place at which scripts may insert something.
-const LOWEST_PLACE: c_int = -1000;
+/// The lowest index that `table.insert` accepts.
+const MIN_INSERT_INDEX: c_int = -1000;
 
-unsafe extern "C-unwind" fn insert(l: State) -> c_int {
+unsafe extern "C-unwind" fn insert(l: LuaState) -> c_int {
     check_writable(l);
     if ffi::lua_gettop(l) == 3 {
-        // As Lua takes it; it moves everything from there on, whether there is something or not.
-        let place = ffi::luaL_checkinteger(l, 2) as c_int;
-        if place < LOWEST_PLACE {
+        // Truncate the index as Lua does. Lua shifts every position from there up, even empty ones.
+        let index = ffi::luaL_checkinteger(l, 2) as c_int;
+        if index < MIN_INSERT_INDEX {
             argument_error(l, 2, c"position out of bounds");
         }
-        work_through(l, f64::from(place));
+        charge_for_elements(l, f64::from(index));
     }
-    Original::Insert.run(l)
+    OriginalFn::Insert.call(l)
 }
 
-unsafe extern "C-unwind" fn remove(l: State) -> c_int {
+unsafe extern "C-unwind" fn remove(l: LuaState) -> c_int {
     check_writable(l);
     if ffi::lua_gettop(l) == 2 {
-        work_through(l, ffi::lua_tonumber(l, 2));
+        charge_for_elements(l, ffi::lua_tonumber(l, 2));
     }
-    Original::Remove.run(l)
+    OriginalFn::Remove.call(l)
 }
 
-unsafe extern "C-unwind" fn sort(l: State) -> c_int {
+unsafe extern "C-unwind" fn sort(l: LuaState) -> c_int {
     check_writable(l);
-    let results = Original::Sort.run(l);
+    let results = OriginalFn::Sort.call(l);
     let count = ffi::lua_objlen(l, 1);
-    work(l, count * (count.max(1).ilog2() as usize));
+    charge(l, count * (count.max(1).ilog2() as usize));
     results
 }
 
-unsafe extern "C-unwind" fn foreach(l: State) -> c_int {
-    see_real(l);
-    Original::Foreach.run(l)
+unsafe extern "C-unwind" fn foreach(l: LuaState) -> c_int {
+    unwrap_proxy_arg(l);
+    OriginalFn::Foreach.call(l)
 }
 
-/// Values of a table from one index to another; the count cannot overflow, as it can in Lua's own.
-unsafe extern "C-unwind" fn unpack(l: State) -> c_int {
+/// Implements `unpack`. Unlike in Lua 5.1, the element count cannot overflow.
+unsafe extern "C-unwind" fn unpack(l: LuaState) -> c_int {
     ffi::luaL_checktype(l, 1, ffi::LUA_TTABLE);
     let first = ffi::luaL_optinteger(l, 2, 1);
     let last = match ffi::lua_type(l, 3) {
@@ -225,38 +226,39 @@ unsafe extern "C-unwind" fn unpack(l: State) -> c_int {
     count as c_int
 }
 
-// ---- code ----
+// ---- Loading code ----
 
-unsafe extern "C-unwind" fn setfenv(l: State) -> c_int {
-    // Level 0 would be the globals of the whole state.
+unsafe extern "C-unwind" fn setfenv(l: LuaState) -> c_int {
+    // Level 0 would replace the globals of the whole Lua state.
     if ffi::lua_type(l, 1) != ffi::LUA_TFUNCTION && ffi::lua_tonumber(l, 1) as i64 == 0 {
         error(l, c"'setfenv' cannot change environment of given object");
     }
-    if is_protected(l, 1) {
+    if is_proxy(l, 1) {
         argument_error(l, 1, c"number expected, got table");
     }
-    Original::Setfenv.run(l)
+    OriginalFn::Setfenv.call(l)
 }
 
-/// Gives the parser the next piece of the code that is left in `data`.
-unsafe extern "C-unwind" fn next_piece(l: State, data: *mut c_void, len: *mut usize) -> *const c_char {
-    const PIECE_BYTES: usize = 16 * 1024;
-    let left: *mut &[u8] = data.cast();
-    let code: &[u8] = *left;
-    let (piece, rest) = code.split_at(code.len().min(PIECE_BYTES));
-    (*left, *len) = (rest, piece.len());
-    work(l, piece.len() / 4);
-    piece.as_ptr().cast()
+/// A `lua_Reader` that returns the next chunk of the source slice that `data` points to.
+unsafe extern "C-unwind" fn read_chunk(l: LuaState, data: *mut c_void, len: *mut usize) -> *const c_char {
+    const CHUNK_BYTES: usize = 16 * 1024;
+    let remaining: *mut &[u8] = data.cast();
+    let code: &[u8] = *remaining;
+    let (chunk, rest) = code.split_at(code.len().min(CHUNK_BYTES));
+    (*remaining, *len) = (rest, chunk.len());
+    charge(l, chunk.len() / 4);
+    chunk.as_ptr().cast()
 }
 
-/// Compiles the code on top of the stack, or leaves nil and why not.
-unsafe fn compile(l: State, code: &[u8], name: *const c_char) -> c_int {
+/// Compiles `code` and pushes the function, or pushes nil and an error message. Returns the number of
+/// results.
+unsafe fn compile(l: LuaState, code: &[u8], name: *const c_char) -> c_int {
     let status = if code.first() == Some(&0x1b) {
         ffi::lua_pushstring_(l, c(c"precompiled code is not accepted"));
         ffi::LUA_ERRSYNTAX
     } else {
         let mut code = code;
-        ffi::lua_load(l, next_piece, (&raw mut code).cast(), name)
+        ffi::lua_load(l, read_chunk, (&raw mut code).cast(), name)
     };
     if status == ffi::LUA_OK {
         return 1;
@@ -266,29 +268,29 @@ unsafe fn compile(l: State, code: &[u8], name: *const c_char) -> c_int {
     2
 }
 
-unsafe extern "C-unwind" fn loadstring(l: State) -> c_int {
+unsafe extern "C-unwind" fn loadstring(l: LuaState) -> c_int {
     let code = check_bytes(l, 1);
     let name = match ffi::lua_type(l, 2) {
-        ffi::LUA_TNONE | ffi::LUA_TNIL => code_name(l, 1),
+        ffi::LUA_TNONE | ffi::LUA_TNIL => default_chunk_name(l, 1),
         _ => ffi::luaL_checklstring(l, 2, std::ptr::null_mut()),
     };
     compile(l, code, name)
 }
 
-/// The code itself is its name.
-unsafe fn code_name(l: State, index: c_int) -> *const c_char {
+/// Returns the default chunk name, which is the source code itself.
+unsafe fn default_chunk_name(l: LuaState, index: c_int) -> *const c_char {
     ffi::lua_tolstring(l, index, std::ptr::null_mut())
 }
 
-/// Gathers all pieces before it compiles: no code of the script's runs while the parser works.
-unsafe extern "C-unwind" fn load(l: State) -> c_int {
+/// Implements `load`. Collects all chunks before compiling, so that no script code runs during parsing.
+unsafe extern "C-unwind" fn load(l: LuaState) -> c_int {
     ffi::luaL_checktype(l, 1, ffi::LUA_TFUNCTION);
     let name = match ffi::lua_type(l, 2) {
         ffi::LUA_TNONE | ffi::LUA_TNIL => c(c"=(load)"),
         _ => ffi::luaL_checklstring(l, 2, std::ptr::null_mut()),
     };
     ffi::lua_settop(l, 2);
-    // Until all are there they wait in a table: what gives them may do anything.
+    // Collect the chunks in a Lua table, because the reader function may use the shared buffer.
     ffi::lua_createtable(l, 0, 0);
     let mut count = 0;
     loop {
@@ -300,16 +302,16 @@ unsafe extern "C-unwind" fn load(l: State) -> c_int {
             ffi::LUA_TSTRING if count < c_int::MAX => {}
             _ => error(l, c"reader function must return a string"),
         }
-        work(l, 1);
+        charge(l, 1);
         count += 1;
         ffi::lua_rawseti_(l, 3, count);
     }
-    begin_buffer(l);
+    clear_buffer(l);
     for i in 1..=count {
         ffi::lua_rawgeti_(l, 3, i);
-        let piece = bytes_at(l, -1);
-        check_buffer(l, piece.len());
-        buffer(l).extend_from_slice(piece);
+        let chunk = bytes_at(l, -1);
+        check_buffer(l, chunk.len());
+        buffer(l).extend_from_slice(chunk);
         ffi::lua_pop(l, 1);
     }
     let results = compile(l, buffer(l), name);
@@ -317,53 +319,53 @@ unsafe extern "C-unwind" fn load(l: State) -> c_int {
     results
 }
 
-/// How and when garbage is collected is the same for all scripts.
-unsafe extern "C-unwind" fn collect_garbage(l: State) -> c_int {
+/// Implements `collectgarbage`. Options that would reconfigure the collector for all scripts are ignored.
+unsafe extern "C-unwind" fn collect_garbage(l: LuaState) -> c_int {
     if ffi::lua_type(l, 1) == ffi::LUA_TSTRING
         && matches!(bytes_at(l, 1), b"stop" | b"restart" | b"setpause" | b"setstepmul")
     {
         ffi::lua_pushnumber(l, 0.0);
         return 1;
     }
-    work(l, (*context(l)).used / BYTES_PER_STEP);
-    Original::Collectgarbage.run(l)
+    charge(l, (*context(l)).used / BYTES_PER_STEP);
+    OriginalFn::Collectgarbage.call(l)
 }
 
-// ---- strings ----
+// ---- Strings ----
 
-unsafe extern "C-unwind" fn rep(l: State) -> c_int {
-    let piece = check_bytes(l, 1);
+unsafe extern "C-unwind" fn rep(l: LuaState) -> c_int {
+    let chunk = check_bytes(l, 1);
     let times = usize::try_from(ffi::luaL_checkinteger(l, 2)).unwrap_or(0);
-    let Some(total) = piece.len().checked_mul(times).filter(|total| *total < usize::MAX / 4) else {
+    let Some(total) = chunk.len().checked_mul(times).filter(|total| *total < usize::MAX / 4) else {
         error(l, c"resulting string too large")
     };
     if total == 0 {
         super::state::push(l, b"");
         return 1;
     }
-    let room: *mut u8 = ffi::lua_newuserdata(l, total).cast();
-    std::ptr::copy_nonoverlapping(piece.as_ptr(), room, piece.len());
-    let mut done = piece.len();
+    let buf: *mut u8 = ffi::lua_newuserdata(l, total).cast();
+    std::ptr::copy_nonoverlapping(chunk.as_ptr(), buf, chunk.len());
+    let mut done = chunk.len();
     while done < total {
         let more = done.min(total - done);
-        std::ptr::copy_nonoverlapping(room, room.add(done), more);
+        std::ptr::copy_nonoverlapping(buf, buf.add(done), more);
         done += more;
     }
-    work(l, total / BYTES_PER_STEP);
-    ffi::lua_pushlstring_(l, room.cast(), total);
+    charge(l, total / BYTES_PER_STEP);
+    ffi::lua_pushlstring_(l, buf.cast(), total);
     1
 }
 
-// ---- numbers ----
+// ---- Random numbers ----
 
-/// The next random number, from 0 up to less than 1: the well-known generator with 48 bits of state.
-unsafe fn next_random(l: State) -> f64 {
+/// Returns the next random number in `[0, 1)`, using the 48-bit generator of `lrand48`, as Redis does.
+unsafe fn next_random(l: LuaState) -> f64 {
     let ctx = context(l);
     (*ctx).random = (*ctx).random.wrapping_mul(0x5_deec_e66d).wrapping_add(11) & ((1 << 48) - 1);
     ((*ctx).random >> 17) as f64 % RANDOM_MAX / RANDOM_MAX
 }
 
-unsafe extern "C-unwind" fn random(l: State) -> c_int {
+unsafe extern "C-unwind" fn random(l: LuaState) -> c_int {
     let r = next_random(l);
     let int = |i: c_int| f64::from(ffi::luaL_checkinteger(l, i) as i32);
     let number = match ffi::lua_gettop(l) {
@@ -388,7 +390,7 @@ unsafe extern "C-unwind" fn random(l: State) -> c_int {
     1
 }
 
-unsafe extern "C-unwind" fn randomseed(l: State) -> c_int {
+unsafe extern "C-unwind" fn randomseed(l: LuaState) -> c_int {
     let seed = ffi::luaL_checkinteger(l, 1) as u32;
     (*context(l)).random = u64::from(seed) << 16 | 0x330e;
     0

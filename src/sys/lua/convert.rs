@@ -1,41 +1,35 @@
-//! Values between the protocol and Lua: the reply to a script's command becomes a Lua value, what a script
-//! returns becomes a reply. Numbers lose their fraction on the way out, as they always did.
+//! Converts between RESP and Lua values: command replies become Lua values, and a script's return value
+//! becomes a reply. As in Redis, returned numbers are truncated to integers.
 
-use super::state::{State, bytes_at, need_stack, push, push_field_table, set_field, set_string};
-use super::vm::{Failure, place};
+use super::state::{LuaState, bytes_at, push, push_field_table, reserve_stack, set_field, set_string};
+use super::vm::{ScriptError, place};
 use mlua::ffi;
 use std::ffi::c_int;
 
-/// Takes the value that a script returned, piece by piece. Sizes of aggregates are numbers of elements,
-/// those of maps numbers of pairs.
-pub trait Out {
-    /// Nothing.
+/// Receives a script's return value, one RESP element at a time. The length of an array or set counts
+/// elements, and the length of a map counts pairs.
+pub trait ReplyWriter {
     fn null(&mut self);
-    /// A truth value of a script that speaks RESP3.
+    /// Writes a boolean. Used only if the script has selected RESP3.
     fn bool(&mut self, value: bool);
-    /// An integer.
     fn int(&mut self, value: i64);
-    /// A string.
     fn bulk(&mut self, value: &[u8]);
-    /// A status line.
     fn status(&mut self, text: &[u8]);
-    /// An error inside an aggregate.
-    fn error(&mut self, failure: &Failure);
-    /// A number with a fraction.
+    /// Writes an error nested in an aggregate.
+    fn error(&mut self, error: &ScriptError);
     fn double(&mut self, value: f64);
-    /// A big number.
     fn big_number(&mut self, digits: &[u8]);
-    /// A text with its format, of three bytes.
+    /// Writes a verbatim string with its three-byte format.
     fn verbatim(&mut self, format: [u8; 3], text: &[u8]);
-    /// Head of an array.
+    /// Writes an array header.
     fn array(&mut self, len: usize);
-    /// Head of a map.
+    /// Writes a map header.
     fn map(&mut self, len: usize);
-    /// Head of a set.
+    /// Writes a set header.
     fn set(&mut self, len: usize);
 }
 
-/// Field names of [`place::NAMES`] by their places.
+/// Stack indexes of the field names in [`place::NAMES`].
 mod name {
     use super::{c_int, place};
     pub const ERR: c_int = place::FIRST_NAME;
@@ -49,21 +43,21 @@ mod name {
     pub const STRING: c_int = ERR + 8;
 }
 
-// ---- the protocol -> Lua ----
+// ---- RESP to Lua ----
 
-/// Pushes a reply.
-pub(super) unsafe fn push_reply(l: State, reply: &[u8]) {
+/// Converts one RESP reply to a Lua value and pushes it.
+pub(super) unsafe fn push_reply(l: LuaState, reply: &[u8]) {
     let end = push_value(l, reply, 0);
     debug_assert_eq!(end, reply.len(), "a call has one reply");
 }
 
-/// Slots that an aggregate needs, those of a plain value in it included.
+/// Stack slots needed for an aggregate, including one scalar element.
 const AGGREGATE_SLOTS: c_int = 10;
 
-/// Pushes the value that begins at `at`; where it ends.
-unsafe fn push_value(l: State, reply: &[u8], at: usize) -> usize {
-    let (line, next) = line_at(reply, at + 1);
-    match reply[at] {
+/// Pushes the value that starts at offset `pos` and returns the offset after it.
+unsafe fn push_value(l: LuaState, reply: &[u8], pos: usize) -> usize {
+    let (line, next) = line_at(reply, pos + 1);
+    match reply[pos] {
         b'+' => push_field_table(l, b"ok", line),
         b'-' => push_reply_error(l, line),
         b':' => ffi::lua_pushnumber(l, integer(line) as f64),
@@ -96,15 +90,15 @@ unsafe fn push_value(l: State, reply: &[u8], at: usize) -> usize {
         b'%' => return push_map(l, reply, next, integer(line) as usize),
         b'~' => return push_set(l, reply, next, integer(line) as usize),
         b'|' => return skip_attribute(l, reply, next, integer(line) as usize),
-        other => unreachable!("the reply writer knows no {other}"),
+        other => unreachable!("unexpected RESP type byte {other}"),
     }
     next
 }
 
-/// A line without its end, and where the next begins.
-fn line_at(reply: &[u8], at: usize) -> (&[u8], usize) {
-    let len = reply[at..].iter().position(|b| *b == b'\r').expect("a reply has whole lines");
-    (&reply[at..at + len], at + len + 2)
+/// Returns the line at `pos` without its CRLF, and the offset of the next line.
+fn line_at(reply: &[u8], pos: usize) -> (&[u8], usize) {
+    let len = reply[pos..].iter().position(|b| *b == b'\r').expect("reply lines end with CRLF");
+    (&reply[pos..pos + len], pos + len + 2)
 }
 
 fn integer(line: &[u8]) -> i64 {
@@ -115,8 +109,8 @@ fn float(line: &[u8]) -> f64 {
     std::str::from_utf8(line).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NAN)
 }
 
-/// An error is a table, marked as counted.
-unsafe fn push_reply_error(l: State, line: &[u8]) {
+/// Pushes an error reply as an error object, marked as already counted in the error statistics.
+unsafe fn push_reply_error(l: LuaState, line: &[u8]) {
     match line.contains(&b' ') {
         true => push_field_table(l, b"err", line),
         false => super::api::push_error_object(l, line),
@@ -125,39 +119,39 @@ unsafe fn push_reply_error(l: State, line: &[u8]) {
     set_field(l, b"ignore_error_stats_update");
 }
 
-unsafe fn push_array(l: State, reply: &[u8], mut at: usize, len: usize) -> usize {
-    need_stack(l, AGGREGATE_SLOTS);
+unsafe fn push_array(l: LuaState, reply: &[u8], mut pos: usize, len: usize) -> usize {
+    reserve_stack(l, AGGREGATE_SLOTS);
     ffi::lua_createtable(l, len as c_int, 0);
     for i in 1..=len {
-        at = push_value(l, reply, at);
+        pos = push_value(l, reply, pos);
         ffi::lua_rawseti_(l, -2, i as c_int);
     }
-    at
+    pos
 }
 
-unsafe fn push_map(l: State, reply: &[u8], mut at: usize, len: usize) -> usize {
-    need_stack(l, AGGREGATE_SLOTS);
+unsafe fn push_map(l: LuaState, reply: &[u8], mut pos: usize, len: usize) -> usize {
+    reserve_stack(l, AGGREGATE_SLOTS);
     ffi::lua_createtable(l, 0, 1);
     ffi::lua_createtable(l, 0, len as c_int);
     for _ in 0..len {
-        at = push_value(l, reply, at);
-        at = push_value(l, reply, at);
-        // Nothing cannot be a key.
+        pos = push_value(l, reply, pos);
+        pos = push_value(l, reply, pos);
+        // Lua does not allow nil as a key.
         match ffi::lua_type(l, -2) {
             ffi::LUA_TNIL => ffi::lua_pop(l, 2),
             _ => ffi::lua_rawset(l, -3),
         }
     }
     set_field(l, b"map");
-    at
+    pos
 }
 
-unsafe fn push_set(l: State, reply: &[u8], mut at: usize, len: usize) -> usize {
-    need_stack(l, AGGREGATE_SLOTS);
+unsafe fn push_set(l: LuaState, reply: &[u8], mut pos: usize, len: usize) -> usize {
+    reserve_stack(l, AGGREGATE_SLOTS);
     ffi::lua_createtable(l, 0, 1);
     ffi::lua_createtable(l, 0, len as c_int);
     for _ in 0..len {
-        at = push_value(l, reply, at);
+        pos = push_value(l, reply, pos);
         match ffi::lua_type(l, -1) {
             ffi::LUA_TNIL => ffi::lua_pop(l, 1),
             _ => {
@@ -167,37 +161,38 @@ unsafe fn push_set(l: State, reply: &[u8], mut at: usize, len: usize) -> usize {
         }
     }
     set_field(l, b"set");
-    at
+    pos
 }
 
-/// Scripts do not see attributes.
-unsafe fn skip_attribute(l: State, reply: &[u8], mut at: usize, len: usize) -> usize {
-    need_stack(l, AGGREGATE_SLOTS);
+/// Skips a RESP3 attribute, which scripts do not see, and pushes the value after it.
+unsafe fn skip_attribute(l: LuaState, reply: &[u8], mut pos: usize, len: usize) -> usize {
+    reserve_stack(l, AGGREGATE_SLOTS);
     for _ in 0..2 * len {
-        at = push_value(l, reply, at);
+        pos = push_value(l, reply, pos);
         ffi::lua_pop(l, 1);
     }
-    push_value(l, reply, at)
+    push_value(l, reply, pos)
 }
 
-// ---- Lua -> the protocol ----
+// ---- Lua to RESP ----
 
-/// Replaces the top by a field of the table there; its type.
-unsafe fn field(l: State, name: c_int) -> c_int {
+/// Pushes a field of the table on top of the stack and returns its type. `name` is the stack index of the
+/// field name.
+unsafe fn push_field(l: LuaState, name: c_int) -> c_int {
     ffi::lua_pushvalue(l, name);
     ffi::lua_rawget_(l, -2);
     ffi::lua_type(l, -1)
 }
 
-/// Whether the table on top is an error reply.
-pub(super) unsafe fn is_error(l: State) -> bool {
-    let is_text = field(l, name::ERR) == ffi::LUA_TSTRING;
+/// Returns true if the table on top of the stack is an error reply.
+pub(super) unsafe fn is_error(l: LuaState) -> bool {
+    let is_string = push_field(l, name::ERR) == ffi::LUA_TSTRING;
     ffi::lua_pop(l, 1);
-    is_text
+    is_string
 }
 
-/// A field of the table on top, if it is text.
-unsafe fn text_of(l: State, name: &[u8]) -> Option<Vec<u8>> {
+/// Returns a field of the table on top of the stack if it is a string or a number.
+unsafe fn string_field(l: LuaState, name: &[u8]) -> Option<Vec<u8>> {
     push(l, name);
     ffi::lua_rawget_(l, -2);
     let text = (ffi::lua_isstring(l, -1) != 0).then(|| bytes_at(l, -1).to_vec());
@@ -205,92 +200,103 @@ unsafe fn text_of(l: State, name: &[u8]) -> Option<Vec<u8>> {
     text
 }
 
-/// The error that the table on top is.
-pub(super) unsafe fn failure(l: State) -> Failure {
-    Failure { place: text_of(l, b"source").zip(text_of(l, b"line")), ..placeless_failure(l) }
+/// Converts the error object on top of the stack.
+pub(super) unsafe fn to_error(l: LuaState) -> ScriptError {
+    ScriptError {
+        location: string_field(l, b"source").zip(string_field(l, b"line")),
+        ..to_error_without_location(l)
+    }
 }
 
-/// The same without its place.
-unsafe fn placeless_failure(l: State) -> Failure {
-    let text = text_of(l, b"err").unwrap_or_else(|| b"ERR unknown error".to_vec());
+/// Like [`to_error`], but ignores the source location.
+unsafe fn to_error_without_location(l: LuaState) -> ScriptError {
+    let text = string_field(l, b"err").unwrap_or_else(|| b"ERR unknown error".to_vec());
     push(l, b"ignore_error_stats_update");
     ffi::lua_rawget_(l, -2);
     let counted = ffi::lua_type(l, -1) == ffi::LUA_TBOOLEAN && ffi::lua_toboolean(l, -1) != 0;
     ffi::lua_pop(l, 1);
-    Failure { text, place: None, counted }
+    ScriptError { text, location: None, counted }
 }
 
-/// An aggregate that is being written. Its table is on the stack.
+/// An aggregate that is being written. Its table is on the Lua stack.
 enum Frame {
-    /// Elements: the next, and how many are left.
-    Array { next: c_int, left: c_int },
-    /// Pairs; above the table lies the key of the last one, or nil.
+    /// An array, with the next index and the number of remaining elements.
+    Array { next: c_int, remaining: c_int },
+    /// A map, between pairs. The previous key, or nil, is above the table.
     MapKey,
-    /// As before, but above the key lies a value that is still to be written.
+    /// A map whose key was just written. The pending value is above the key.
     MapValue,
-    /// Keys only.
+    /// A set, of which only the keys are written.
     Set,
 }
 
-/// How far a value is written.
+/// The result of writing one chunk of a script's return value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Written {
-    /// There is more of it.
-    Part,
-    /// All of it.
-    All,
-    /// It would be longer than scripts may be large: a table can hold itself many times.
+pub enum WriteProgress {
+    /// More of the value remains.
+    Partial,
+    /// The value has been written completely.
+    Complete,
+    /// The reply exceeds the Lua memory limit. A small table can produce a huge reply by referencing itself.
     TooLong,
 }
 
-/// Bytes that are written in one go.
-const STEP_BYTES: usize = 256 * 1024;
-/// Bytes that a value counts for beside its text.
+/// Approximate number of bytes written per chunk.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Size charged for each value in addition to its string data.
 const VALUE_BYTES: usize = 16;
 
-/// The way through a value. It keeps its own stack, so that nesting as deep as Lua's stack is no danger.
+/// The position within a return value that is being written. An explicit stack replaces recursion, so nesting
+/// as deep as the Lua stack allows cannot overflow the native stack.
 #[derive(Default)]
-pub(super) struct Walk {
-    begun: bool,
+pub(super) struct ReplyCursor {
+    started: bool,
     frames: Vec<Frame>,
-    /// What was written so far; elements count when the head of their aggregate is written, too.
+    /// Estimated bytes written so far. An aggregate's header also counts one byte per element.
     bytes: usize,
 }
 
-impl Walk {
-    /// The text on top of the stack, which is about to be written.
-    unsafe fn count_text<'a>(&mut self, l: State) -> &'a [u8] {
+impl ReplyCursor {
+    /// Returns the string on top of the stack and adds its length to the total.
+    unsafe fn count_string<'a>(&mut self, l: LuaState) -> &'a [u8] {
         let text = bytes_at(l, -1);
         self.bytes = self.bytes.saturating_add(text.len());
         text
     }
 }
 
-/// Writes some of the value on top of the stack, and takes it off when all is written. It may have `max`
-/// bytes.
-pub(super) unsafe fn write(l: State, resp: u8, out: &mut dyn Out, walk: &mut Walk, max: usize) -> Written {
-    let end = walk.bytes.saturating_add(STEP_BYTES);
-    while walk.bytes < end {
-        if walk.begun && !next_value(l, &mut walk.frames) {
-            match walk.frames.is_empty() {
-                true => return Written::All,
+/// Writes the next chunk of the value on top of the stack, and pops the value once it is complete. `max`
+/// limits the total size in bytes.
+pub(super) unsafe fn write(
+    l: LuaState,
+    resp: u8,
+    out: &mut dyn ReplyWriter,
+    cursor: &mut ReplyCursor,
+    max: usize,
+) -> WriteProgress {
+    let end = cursor.bytes.saturating_add(CHUNK_BYTES);
+    while cursor.bytes < end {
+        if cursor.started && !next_value(l, &mut cursor.frames) {
+            match cursor.frames.is_empty() {
+                true => return WriteProgress::Complete,
                 false => continue,
             }
         }
-        walk.begun = true;
-        write_top(l, resp, out, walk);
-        if walk.bytes > max {
-            return Written::TooLong;
+        cursor.started = true;
+        write_top(l, resp, out, cursor);
+        if cursor.bytes > max {
+            return WriteProgress::TooLong;
         }
     }
-    Written::Part
+    WriteProgress::Partial
 }
 
-/// Pushes the next value of the innermost aggregate; one that has no more is left, which gives false.
-unsafe fn next_value(l: State, frames: &mut Vec<Frame>) -> bool {
+/// Moves the next value of the innermost aggregate to the top of the stack. If there is none, pops the
+/// aggregate and returns false.
+unsafe fn next_value(l: LuaState, frames: &mut Vec<Frame>) -> bool {
     let Some(frame) = frames.last_mut() else { return false };
     match frame {
-        Frame::Array { next, left } if *left > 0 => {
+        Frame::Array { next, remaining: left } if *left > 0 => {
             ffi::lua_rawgeti_(l, -1, *next);
             (*next, *left) = (*next + 1, *left - 1);
         }
@@ -312,16 +318,16 @@ unsafe fn next_value(l: State, frames: &mut Vec<Frame>) -> bool {
     true
 }
 
-/// Writes a plain value and takes it off; of an aggregate only its head, and adds its frame.
-unsafe fn write_top(l: State, resp: u8, out: &mut dyn Out, walk: &mut Walk) {
-    walk.bytes += VALUE_BYTES;
+/// Writes and pops a scalar. For an aggregate, writes only the header and adds a frame.
+unsafe fn write_top(l: LuaState, resp: u8, out: &mut dyn ReplyWriter, cursor: &mut ReplyCursor) {
+    cursor.bytes += VALUE_BYTES;
     if ffi::lua_checkstack(l, 6) == 0 {
         let text = b"ERR reached lua stack limit".to_vec();
-        out.error(&Failure { text, ..Failure::default() });
+        out.error(&ScriptError { text, ..ScriptError::default() });
         return ffi::lua_pop(l, 1);
     }
     match ffi::lua_type(l, -1) {
-        ffi::LUA_TSTRING => out.bulk(walk.count_text(l)),
+        ffi::LUA_TSTRING => out.bulk(cursor.count_string(l)),
         ffi::LUA_TNUMBER => out.int(truncated(ffi::lua_tonumber(l, -1))),
         ffi::LUA_TBOOLEAN => {
             let value = ffi::lua_toboolean(l, -1) != 0;
@@ -331,84 +337,84 @@ unsafe fn write_top(l: State, resp: u8, out: &mut dyn Out, walk: &mut Walk) {
                 _ => out.bool(value),
             }
         }
-        ffi::LUA_TTABLE => return write_table(l, out, walk),
+        ffi::LUA_TTABLE => return write_table(l, out, cursor),
         _ => out.null(),
     }
     ffi::lua_pop(l, 1);
 }
 
-/// A number without its fraction; one that does not fit becomes the least, as the processor has it.
+/// Truncates a number to an integer. Out-of-range values become `i64::MIN`, like a C cast on x86.
 fn truncated(number: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     if (-LIMIT..LIMIT).contains(&number) { number as i64 } else { i64::MIN }
 }
 
-unsafe fn write_table(l: State, out: &mut dyn Out, walk: &mut Walk) {
-    // A field that is found stays above the table; both go.
+unsafe fn write_table(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut ReplyCursor) {
+    // A matching field stays above the table, so both must be popped.
     let mut popped = 2;
-    if field(l, name::ERR) == ffi::LUA_TSTRING {
-        walk.count_text(l);
+    if push_field(l, name::ERR) == ffi::LUA_TSTRING {
+        cursor.count_string(l);
         ffi::lua_pop(l, 1);
-        out.error(&placeless_failure(l));
+        out.error(&to_error_without_location(l));
         popped = 1;
-    } else if another(l, name::OK) == ffi::LUA_TSTRING {
-        out.status(walk.count_text(l));
-    } else if another(l, name::DOUBLE) == ffi::LUA_TNUMBER {
+    } else if replace_field(l, name::OK) == ffi::LUA_TSTRING {
+        out.status(cursor.count_string(l));
+    } else if replace_field(l, name::DOUBLE) == ffi::LUA_TNUMBER {
         out.double(ffi::lua_tonumber(l, -1));
-    } else if another(l, name::BIG_NUMBER) == ffi::LUA_TSTRING {
-        out.big_number(walk.count_text(l));
-    } else if another(l, name::VERBATIM) == ffi::LUA_TTABLE && write_verbatim(l, out, walk) {
-    } else if another(l, name::MAP) == ffi::LUA_TTABLE {
+    } else if replace_field(l, name::BIG_NUMBER) == ffi::LUA_TSTRING {
+        out.big_number(cursor.count_string(l));
+    } else if replace_field(l, name::VERBATIM) == ffi::LUA_TTABLE && write_verbatim(l, out, cursor) {
+    } else if replace_field(l, name::MAP) == ffi::LUA_TTABLE {
         let count = count_pairs(l);
         out.map(count);
-        return begin_pairs(l, Frame::MapKey, count, walk);
-    } else if another(l, name::SET) == ffi::LUA_TTABLE {
+        return start_pairs(l, Frame::MapKey, count, cursor);
+    } else if replace_field(l, name::SET) == ffi::LUA_TTABLE {
         let count = count_pairs(l);
         out.set(count);
-        return begin_pairs(l, Frame::Set, count, walk);
+        return start_pairs(l, Frame::Set, count, cursor);
     } else {
         ffi::lua_pop(l, 1);
-        let left = count_elements(l);
-        out.array(left as usize);
-        walk.bytes += left as usize;
-        return walk.frames.push(Frame::Array { next: 1, left });
+        let remaining = count_elements(l);
+        out.array(remaining as usize);
+        cursor.bytes += remaining as usize;
+        return cursor.frames.push(Frame::Array { next: 1, remaining });
     }
     ffi::lua_pop(l, popped);
 }
 
-/// Puts another field of the table in the place of the one on top; its type.
-unsafe fn another(l: State, name: c_int) -> c_int {
+/// Replaces the field on top of the stack with another field of the same table and returns its type.
+unsafe fn replace_field(l: LuaState, name: c_int) -> c_int {
     ffi::lua_pop(l, 1);
-    field(l, name)
+    push_field(l, name)
 }
 
-/// Writes the text in the table on top, if it is one.
-unsafe fn write_verbatim(l: State, out: &mut dyn Out, walk: &mut Walk) -> bool {
-    let is_text = field(l, name::FORMAT) == ffi::LUA_TSTRING && {
+/// Writes the table on top of the stack as a verbatim string. Returns false if a required field is missing.
+unsafe fn write_verbatim(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut ReplyCursor) -> bool {
+    let is_string = push_field(l, name::FORMAT) == ffi::LUA_TSTRING && {
         ffi::lua_pushvalue(l, name::STRING);
         ffi::lua_rawget_(l, -3);
-        let is_text = ffi::lua_type(l, -1) == ffi::LUA_TSTRING;
-        if is_text {
+        let is_string = ffi::lua_type(l, -1) == ffi::LUA_TSTRING;
+        if is_string {
             let mut format = *b"   ";
             bytes_at(l, -2).iter().zip(&mut format).for_each(|(from, to)| *to = *from);
-            out.verbatim(format, walk.count_text(l));
+            out.verbatim(format, cursor.count_string(l));
         }
         ffi::lua_pop(l, 1);
-        is_text
+        is_string
     };
     ffi::lua_pop(l, 1);
-    is_text
+    is_string
 }
 
-/// Takes the outer table away, and puts a nil above the inner one for the walk to begin.
-unsafe fn begin_pairs(l: State, frame: Frame, count: usize, walk: &mut Walk) {
+/// Removes the wrapper table and pushes nil above the inner table to start a `lua_next` traversal.
+unsafe fn start_pairs(l: LuaState, frame: Frame, count: usize, cursor: &mut ReplyCursor) {
     ffi::lua_remove(l, -2);
     ffi::lua_pushnil(l);
-    walk.bytes += count;
-    walk.frames.push(frame);
+    cursor.bytes += count;
+    cursor.frames.push(frame);
 }
 
-unsafe fn count_pairs(l: State) -> usize {
+unsafe fn count_pairs(l: LuaState) -> usize {
     let mut pairs = 0;
     ffi::lua_pushnil(l);
     while ffi::lua_next(l, -2) != 0 {
@@ -418,7 +424,7 @@ unsafe fn count_pairs(l: State) -> usize {
     pairs
 }
 
-unsafe fn count_elements(l: State) -> c_int {
+unsafe fn count_elements(l: LuaState) -> c_int {
     let mut count = 0;
     loop {
         ffi::lua_rawgeti_(l, -1, count + 1);

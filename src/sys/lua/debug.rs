@@ -1,42 +1,43 @@
-//! The machine under a debugger: it stops at every line ([`Step::Line`]), and what it stopped in can be
-//! looked at: the place, the frames, local variables and their values as text, code evaluated beside the
-//! script. Which lines matter and what a user says is not known here (`script/debugger`).
+//! VM support for the Lua debugger: a hook that yields [`ScriptStep::Line`] at every line, and access to the
+//! stopped script's location, call stack and variables. Breakpoints and user commands are implemented in
+//! `scripting::debugger`.
 //!
-//! Who looks does so on his own stack while the script's is stopped: an error of Lua's would jump from one to
-//! the other. So only calls that cannot raise are used there, and no limit of memory holds meanwhile. Code
-//! that a user gives runs on the script's stack, in a Lua coroutine of its own, protected.
+//! Inspection runs on the caller's native stack while the script's fiber is suspended, so a Lua error would
+//! `longjmp` from one stack to the other. Inspection therefore uses only calls that cannot raise, with the
+//! memory limit disabled. Code that the user evaluates runs on the fiber, in protected mode, in a separate
+//! Lua coroutine.
 
-use super::state::{State, bytes_at, c, context, push};
-use super::vm::{Input, Step, Vm, suspend};
+use super::state::{LuaState, bytes_at, c, context, push};
+use super::vm::{ResumeInput, ScriptStep, Vm, suspend};
 use super::{api, sandbox};
 use crate::util::quote::push_quoted;
 use mlua::ffi;
 use std::ffi::{CStr, c_char, c_int};
 
-/// Bytes that [`Notes`] hold at most.
-pub const NOTES_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// What a line of [`Notes`] costs beside its text.
-const LINE_BYTES: usize = 64;
-/// Tables inside of tables are shown so deep.
+/// Maximum size of a [`DebugLog`].
+pub const DEBUG_LOG_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Overhead charged for each line of a [`DebugLog`].
+const LINE_OVERHEAD_BYTES: usize = 64;
+/// Maximum nesting depth shown for tables.
 const DEPTH_MAX: usize = 10;
-/// Slots of the Lua stack that showing a value takes at most.
-const SHOW_SLOTS: c_int = 4 * DEPTH_MAX as c_int + 16;
-/// Instructions between two looks at whether a script or evaluated code runs too long.
-const INSTRUCTIONS: c_int = 100_000;
+/// Maximum number of Lua stack slots needed to format a value.
+const FORMAT_SLOTS: c_int = 4 * DEPTH_MAX as c_int + 16;
+/// Number of instructions between timeout checks in a debugged script or in evaluated code.
+const HOOK_INSTRUCTIONS: c_int = 100_000;
 
-/// Lines for the user of a debugger, in order. What does not fit is left out, and that is noted.
+/// Output lines buffered for the debugger's client. Lines beyond [`DEBUG_LOG_BYTES_MAX`] are dropped.
 #[derive(Debug, Default)]
-pub struct Notes {
+pub struct DebugLog {
     lines: Vec<Vec<u8>>,
     bytes: usize,
     is_full: bool,
 }
 
-impl Notes {
-    /// Adds a line.
+impl DebugLog {
+    /// Appends a line, or drops it if the log is full.
     pub fn push(&mut self, line: Vec<u8>) {
-        let bytes = line.len() + LINE_BYTES;
-        if self.is_full || self.bytes + bytes > NOTES_BYTES_MAX {
+        let bytes = line.len() + LINE_OVERHEAD_BYTES;
+        if self.is_full || self.bytes + bytes > DEBUG_LOG_BYTES_MAX {
             self.is_full = true;
             return;
         }
@@ -44,139 +45,136 @@ impl Notes {
         self.lines.push(line);
     }
 
-    /// Bytes that a further line may have.
-    pub fn room(&self) -> usize {
+    /// Returns the maximum size in bytes of the next line.
+    pub fn remaining(&self) -> usize {
         match self.is_full {
             true => 0,
-            false => NOTES_BYTES_MAX.saturating_sub(self.bytes + LINE_BYTES),
+            false => DEBUG_LOG_BYTES_MAX.saturating_sub(self.bytes + LINE_OVERHEAD_BYTES),
         }
     }
 
-    /// Takes all lines out; a last one tells if some were left out.
+    /// Removes and returns all lines, followed by a hint if any were dropped.
     pub fn take(&mut self) -> Vec<Vec<u8>> {
-        let mut notes = std::mem::take(self);
-        if notes.is_full {
-            notes.lines.push(b"<hint> Lines were left out here: there were too many.".to_vec());
+        let mut debug_log = std::mem::take(self);
+        if debug_log.is_full {
+            debug_log.lines.push(b"<hint> Output limit reached; further lines were dropped.".to_vec());
         }
-        notes.lines
+        debug_log.lines
     }
 }
 
-/// Which lines a script adds to the notes by itself.
+/// Selects the events that a running script adds to the [`DebugLog`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Noting {
-    /// Only those it asks for (`redis.debug`).
+pub enum DebugLogLevel {
+    /// Only the output of `redis.debug`.
     #[default]
-    Asked,
-    /// Errors as well.
+    Explicit,
+    /// The output of `redis.debug`, and errors.
     Errors,
 }
 
-/// Where a script has stopped, and why.
+/// The location and cause of a [`ScriptStep::Line`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stop {
-    /// The line.
+pub struct StopInfo {
     pub line: i32,
-    /// Whether that is a line of the script (not of evaluated code).
+    /// The line belongs to the user's script rather than to dynamically loaded code.
     pub in_script: bool,
-    /// Whether it has run for a while on its way there; else it is about to begin the line.
-    pub has_run: bool,
-    /// Whether it has called `redis.breakpoint` since the last stop that was in the script.
-    pub asked: bool,
+    /// The instruction count triggered the hook. Otherwise, the script is about to start the line.
+    pub is_count_event: bool,
+    /// `redis.breakpoint` was called since the last line event in the script.
+    pub breakpoint_called: bool,
 }
 
-/// A function that is being called.
+/// An entry in the call stack of a stopped script.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frame {
-    /// What it was called as; none: the script itself, or unknown.
+pub struct StackFrame {
+    /// The function name, or `None` for the top level or an anonymous function.
     pub name: Option<Vec<u8>>,
-    /// The line it is at.
+    /// The current line in that function.
     pub line: i32,
 }
 
-/// Code to be evaluated: as an expression, and as it stands if it is none.
+/// Code for the debugger's `eval`, which is tried first as an expression and then as a statement.
 pub(super) struct Evaluation {
     expression: Vec<u8>,
     statement: Vec<u8>,
 }
 
-/// What a state knows of the debugger that watches it.
-pub(super) struct Watch {
-    /// Whether there is one.
+/// The debugger's state inside a VM.
+pub(super) struct DebugState {
+    /// A debugger is attached.
     pub active: bool,
-    /// What the script notes.
-    pub noting: Noting,
-    /// The notes.
-    pub notes: Notes,
-    /// The last line that was begun.
+    pub log_level: DebugLogLevel,
+    pub debug_log: DebugLog,
+    /// The line of the most recent hook call.
     pub line: c_int,
-    /// Whether `redis.breakpoint` was called.
-    pub asked: bool,
-    /// The last stop.
-    stop: Stop,
-    /// The coroutine that stopped.
-    stopped: State,
-    /// The coroutine in which code is or was evaluated, with its value on top; null: there is none.
-    thread: State,
-    /// What became of it.
-    status: c_int,
-    /// Whether it runs.
+    /// `redis.breakpoint` was called.
+    pub breakpoint_called: bool,
+    stop: StopInfo,
+    /// The Lua coroutine that is stopped in the hook.
+    stopped_thread: LuaState,
+    /// The coroutine of the current or last `eval`, with the result on top of its stack. Null if there is
+    /// none.
+    eval_thread: LuaState,
+    /// The Lua status code of the last `eval`.
+    eval_status: c_int,
+    /// An `eval` is running.
     evaluating: bool,
 }
 
-impl Default for Watch {
-    fn default() -> Watch {
-        Watch {
+impl Default for DebugState {
+    fn default() -> DebugState {
+        DebugState {
             active: false,
-            noting: Noting::Asked,
-            notes: Notes::default(),
+            log_level: DebugLogLevel::Explicit,
+            debug_log: DebugLog::default(),
             line: 0,
-            asked: false,
-            stop: Stop::default(),
-            stopped: std::ptr::null_mut(),
-            thread: std::ptr::null_mut(),
-            status: ffi::LUA_OK,
+            breakpoint_called: false,
+            stop: StopInfo::default(),
+            stopped_thread: std::ptr::null_mut(),
+            eval_thread: std::ptr::null_mut(),
+            eval_status: ffi::LUA_OK,
             evaluating: false,
         }
     }
 }
 
-// ---- on the script's stack ----
+// ---- On the script's fiber ----
 
-/// Called by Lua for every line and every so many instructions of a script that is debugged.
-unsafe extern "C-unwind" fn hook(l: State, place: *mut ffi::lua_Debug) {
+/// The hook for debugged scripts. Lua calls it at every line and every `HOOK_INSTRUCTIONS` instructions.
+unsafe extern "C-unwind" fn hook(l: LuaState, event: *mut ffi::lua_Debug) {
     let ctx = context(l);
-    let has_run = (*place).event == ffi::LUA_HOOKCOUNT;
+    let is_count_event = (*event).event == ffi::LUA_HOOKCOUNT;
     if (*ctx).killed.is_some() {
         api::raise_killed(l);
     }
-    if (*ctx).watch.evaluating {
-        // Its lines are not the script's.
-        if !has_run {
+    if (*ctx).debug.evaluating {
+        // Ignore line events in evaluated code.
+        if !is_count_event {
             return;
         }
-        if let Input::Kill(why) = suspend(ctx, Step::Interrupt) {
-            (*ctx).killed = Some(why);
+        if let ResumeInput::Kill(reason) = suspend(ctx, ScriptStep::Interrupt) {
+            (*ctx).killed = Some(reason);
             api::raise_killed(l);
         }
         return;
     }
-    ffi::lua_getinfo(l, c(c"Sl"), place);
-    let watch = &raw mut (*ctx).watch;
-    let in_script = CStr::from_ptr((*place).short_src.as_ptr()) == c"user_script";
-    let line = (*place).currentline;
-    let asked = in_script && std::mem::take(&mut (*watch).asked);
-    ((*watch).line, (*watch).stopped) = (line, l);
-    (*watch).stop = Stop { line, in_script, has_run, asked };
+    ffi::lua_getinfo(l, c(c"Sl"), event);
+    let state = &raw mut (*ctx).debug;
+    let in_script = CStr::from_ptr((*event).short_src.as_ptr()) == c"user_script";
+    let line = (*event).currentline;
+    let breakpoint_called = in_script && std::mem::take(&mut (*state).breakpoint_called);
+    ((*state).line, (*state).stopped_thread) = (line, l);
+    (*state).stop = StopInfo { line, in_script, is_count_event, breakpoint_called };
     let top = ffi::lua_gettop(l);
     loop {
-        let input = suspend(ctx, Step::Line);
-        (*watch).thread = std::ptr::null_mut();
+        let input = suspend(ctx, ScriptStep::Line);
+        (*state).eval_thread = std::ptr::null_mut();
         ffi::lua_settop(l, top);
         match input {
-            Input::Evaluate(what) => evaluate(l, what),
-            Input::Kill(why) => {
-                (*ctx).killed = Some(why);
+            ResumeInput::Evaluate(evaluation) => evaluate(l, evaluation),
+            ResumeInput::Kill(reason) => {
+                (*ctx).killed = Some(reason);
                 api::raise_killed(l);
             }
             _ => return,
@@ -184,83 +182,85 @@ unsafe extern "C-unwind" fn hook(l: State, place: *mut ffi::lua_Debug) {
     }
 }
 
-/// Runs code beside the script `l`; its value or error is on top of the coroutine in [`Watch::thread`].
-unsafe fn evaluate(l: State, what: *const Evaluation) {
+/// Runs `evaluation` in a new coroutine while the script `l` is stopped. The result or error is left on top
+/// of [`DebugState::eval_thread`].
+unsafe fn evaluate(l: LuaState, evaluation: *const Evaluation) {
     let ctx = context(l);
-    // The coroutine is the debugger's, not the script's: having it cannot fail. It stays on the stack of `l`.
-    (*ctx).limiting = false;
+    // Creating the coroutine must not fail on the script's memory limit. It stays on the stack of `l`, which
+    // keeps it from being collected.
+    (*ctx).enforce_limit = false;
     let thread = ffi::lua_newthread(l);
-    (*ctx).limiting = true;
-    (*ctx).watch.thread = thread;
-    let mut status = load(thread, &(*what).expression);
-    if status != ffi::LUA_OK && (*what).statement.first() != Some(&0x1b) {
+    (*ctx).enforce_limit = true;
+    (*ctx).debug.eval_thread = thread;
+    let mut status = load(thread, &(*evaluation).expression);
+    if status != ffi::LUA_OK && (*evaluation).statement.first() != Some(&0x1b) {
         ffi::lua_settop(thread, 0);
-        status = load(thread, &(*what).statement);
+        status = load(thread, &(*evaluation).statement);
     }
     if status == ffi::LUA_OK {
-        (*ctx).watch.evaluating = true;
+        (*ctx).debug.evaluating = true;
         status = ffi::lua_pcall(thread, 0, 1, 0);
-        (*ctx).watch.evaluating = false;
-        // The end of this code is not the script's.
+        (*ctx).debug.evaluating = false;
+        // Killing the evaluated code must not kill the script.
         (*ctx).killed = None;
     }
-    (*ctx).watch.status = status;
+    (*ctx).debug.eval_status = status;
 }
 
-unsafe fn load(thread: State, code: &[u8]) -> c_int {
+unsafe fn load(thread: LuaState, code: &[u8]) -> c_int {
     ffi::luaL_loadbuffer(thread, code.as_ptr().cast(), code.len(), c(c"@ldb_eval"))
 }
 
-/// `redis.breakpoint`: stops at the next line, if a debugger is there to stop for.
-pub(super) unsafe extern "C-unwind" fn breakpoint(l: State) -> c_int {
-    let watch = &raw mut (*context(l)).watch;
-    (*watch).asked = (*watch).active;
-    ffi::lua_pushboolean(l, c_int::from((*watch).active));
+/// Implements `redis.breakpoint`: stops at the next line if a debugger is attached.
+pub(super) unsafe extern "C-unwind" fn breakpoint(l: LuaState) -> c_int {
+    let state = &raw mut (*context(l)).debug;
+    (*state).breakpoint_called = (*state).active;
+    ffi::lua_pushboolean(l, c_int::from((*state).active));
     1
 }
 
-/// `redis.debug`: shows its arguments to the user of the debugger, if there is one.
-pub(super) unsafe extern "C-unwind" fn debug(l: State) -> c_int {
+/// Implements `redis.debug`: logs the arguments if a debugger is attached.
+pub(super) unsafe extern "C-unwind" fn debug(l: LuaState) -> c_int {
     let ctx = context(l);
-    let notes = &raw mut (*ctx).watch.notes;
-    let room = (*notes).room();
-    if !(*ctx).watch.active || room == 0 {
+    let debug_log = &raw mut (*ctx).debug.debug_log;
+    let remaining = (*debug_log).remaining();
+    if !(*ctx).debug.active || remaining == 0 {
         return 0;
     }
     let count = ffi::lua_gettop(l);
-    // Nothing here raises an error, so that the line is dropped as it should be.
-    (*ctx).limiting = false;
-    let mut line = format!("<debug> line {}: ", (*ctx).watch.line).into_bytes();
-    if ffi::lua_checkstack(l, SHOW_SLOTS) != 0 {
+    // Disable the memory limit so that nothing below can raise an error and leak `line`.
+    (*ctx).enforce_limit = false;
+    let mut line = format!("<debug> line {}: ", (*ctx).debug.line).into_bytes();
+    if ffi::lua_checkstack(l, FORMAT_SLOTS) != 0 {
         for i in 1..=count {
             if i > 1 {
                 line.extend_from_slice(b", ");
             }
             ffi::lua_pushvalue(l, i);
-            show(l, &mut line, room, 0);
+            format_value(l, &mut line, remaining, 0);
             ffi::lua_pop(l, 1);
         }
     }
-    line.truncate(room);
-    (*notes).push(line);
-    (*ctx).limiting = true;
+    line.truncate(remaining);
+    (*debug_log).push(line);
+    (*ctx).enforce_limit = true;
     0
 }
 
-/// Notes an error that is about to be raised or returned.
-pub(super) unsafe fn note_error(l: State, text: &[u8]) {
-    let watch = &raw mut (*context(l)).watch;
-    if (*watch).noting == Noting::Errors {
-        let notes = &mut (*watch).notes;
-        notes.push([b"<error> ", &text[..text.len().min(notes.room() / 2)]].concat());
+/// Logs an error that is about to be raised or returned, if the log level includes errors.
+pub(super) unsafe fn log_error(l: LuaState, text: &[u8]) {
+    let state = &raw mut (*context(l)).debug;
+    if (*state).log_level == DebugLogLevel::Errors {
+        let debug_log = &mut (*state).debug_log;
+        debug_log.push([b"<error> ", &text[..text.len().min(debug_log.remaining() / 2)]].concat());
     }
 }
 
-// ---- values as text ----
+// ---- Formatting values ----
 
-/// Appends the value on top of the stack as text; it may stop when `out` has more than `max` bytes. Never
-/// raises an error; no limit of memory may hold, and there must be [`SHOW_SLOTS`] on the stack.
-unsafe fn show(l: State, out: &mut Vec<u8>, max: usize, depth: usize) {
+/// Appends the value on top of the stack to `out` as text, and may stop once `out` exceeds `max` bytes. Never
+/// raises an error, provided that the memory limit is disabled and [`FORMAT_SLOTS`] stack slots are free.
+unsafe fn format_value(l: LuaState, out: &mut Vec<u8>, max: usize, depth: usize) {
     if depth == DEPTH_MAX {
         return out.extend_from_slice(b"<max recursion level reached! Nested table?>");
     }
@@ -271,9 +271,9 @@ unsafe fn show(l: State, out: &mut Vec<u8>, max: usize, depth: usize) {
         }
         ffi::LUA_TBOOLEAN if ffi::lua_toboolean(l, -1) != 0 => out.extend_from_slice(b"true"),
         ffi::LUA_TBOOLEAN => out.extend_from_slice(b"false"),
-        ffi::LUA_TNUMBER => show_number(ffi::lua_tonumber(l, -1), out),
+        ffi::LUA_TNUMBER => format_number(ffi::lua_tonumber(l, -1), out),
         ffi::LUA_TNIL => out.extend_from_slice(b"nil"),
-        ffi::LUA_TTABLE => show_table(l, out, max, depth + 1),
+        ffi::LUA_TTABLE => format_table(l, out, max, depth + 1),
         kind => {
             let name = match kind {
                 ffi::LUA_TFUNCTION => "function",
@@ -286,14 +286,15 @@ unsafe fn show(l: State, out: &mut Vec<u8>, max: usize, depth: usize) {
     }
 }
 
-unsafe fn show_number(number: f64, out: &mut Vec<u8>) {
+unsafe fn format_number(number: f64, out: &mut Vec<u8>) {
     let mut text = [0u8; 32];
     let len = libc::snprintf(text.as_mut_ptr().cast(), text.len(), c(c"%g"), number);
     out.extend_from_slice(&text[..usize::try_from(len).unwrap_or(0).min(text.len() - 1)]);
 }
 
-/// Shows the table on top: its values if its keys are 1, 2, ... in this order, else keys and values.
-unsafe fn show_table(l: State, out: &mut Vec<u8>, max: usize, depth: usize) {
+/// Formats the table on top of the stack: only the values if its keys are 1, 2, ... in order, and otherwise
+/// keys and values.
+unsafe fn format_table(l: LuaState, out: &mut Vec<u8>, max: usize, depth: usize) {
     let is_array = is_array(l);
     out.push(b'{');
     let mut is_first = true;
@@ -309,17 +310,17 @@ unsafe fn show_table(l: State, out: &mut Vec<u8>, max: usize, depth: usize) {
         if !is_array {
             out.push(b'[');
             ffi::lua_pushvalue(l, -2);
-            show(l, out, max, depth);
+            format_value(l, out, max, depth);
             ffi::lua_pop(l, 1);
             out.extend_from_slice(b"]=");
         }
-        show(l, out, max, depth);
+        format_value(l, out, max, depth);
         ffi::lua_pop(l, 1);
     }
     out.push(b'}');
 }
 
-unsafe fn is_array(l: State) -> bool {
+unsafe fn is_array(l: LuaState) -> bool {
     let mut expected = 1.0;
     ffi::lua_pushnil(l);
     while ffi::lua_next(l, -2) != 0 {
@@ -333,69 +334,76 @@ unsafe fn is_array(l: State) -> bool {
     true
 }
 
-/// A name of Lua's.
-unsafe fn name_at(name: *const c_char) -> Option<Vec<u8>> {
+/// Copies a C string returned by Lua's debug API. Returns `None` for a null pointer.
+unsafe fn copy_name(name: *const c_char) -> Option<Vec<u8>> {
     (!name.is_null()).then(|| CStr::from_ptr(name).to_bytes().to_vec())
 }
 
-// ---- on the stack of who looks ----
+// ---- On the caller's stack ----
 
 impl Vm {
-    /// Lets what was begun stop at every line, for a debugger. To be called before it is started.
-    pub fn watch_lines(&mut self) {
-        assert!(!self.is_running(), "the script was not started yet");
-        // SAFETY: the context lives as long as `self`; the state is live, and a hook can be set at any time.
+    /// Makes the prepared script yield [`ScriptStep::Line`] at every line.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the script has already started.
+    pub fn enable_line_hook(&mut self) {
+        assert!(!self.is_running(), "the script must not be running yet");
+        // SAFETY: The context and the Lua state live as long as `self`, and a hook can be set at any time.
         unsafe {
             let ctx = self.context();
-            (*ctx).watch = Watch { active: true, ..Watch::default() };
+            (*ctx).debug = DebugState { active: true, ..DebugState::default() };
             let mask = ffi::LUA_MASKLINE | ffi::LUA_MASKCOUNT;
-            ffi::lua_sethook((*ctx).main, Some(hook), mask, INSTRUCTIONS);
+            ffi::lua_sethook((*ctx).main, Some(hook), mask, HOOK_INSTRUCTIONS);
         }
     }
 
-    /// The lines for the user.
-    pub fn notes(&mut self) -> &mut Notes {
-        // SAFETY: the context lives as long as `self`, and nothing runs in it while the notes are borrowed.
-        unsafe { &mut (*self.context()).watch.notes }
+    /// Returns the output buffered for the debugger's client.
+    pub fn debug_log(&mut self) -> &mut DebugLog {
+        // SAFETY: The context lives as long as `self`, and no script can run while the result borrows `self`.
+        unsafe { &mut (*self.context()).debug.debug_log }
     }
 
-    /// Chooses what the script adds to them.
-    pub fn set_noting(&mut self, noting: Noting) {
-        // SAFETY: as above.
-        unsafe { (*self.context()).watch.noting = noting }
+    /// Selects the events that the script adds to the debug log.
+    pub fn set_debug_log_level(&mut self, log_level: DebugLogLevel) {
+        // SAFETY: The context lives as long as `self`, and the fiber is suspended, so nothing else accesses
+        // it.
+        unsafe { (*self.context()).debug.log_level = log_level }
     }
 
-    /// Where the script has stopped ([`Step::Line`]).
-    pub fn stop(&self) -> Stop {
-        // SAFETY: as above.
-        unsafe { (*self.context()).watch.stop }
+    /// Returns the details of the last [`ScriptStep::Line`].
+    pub fn stop_info(&self) -> StopInfo {
+        // SAFETY: The context lives as long as `self`, and the fiber is suspended, so nothing else accesses
+        // it.
+        unsafe { (*self.context()).debug.stop }
     }
 
-    /// Evaluates code beside the script that has stopped at a line, first as an expression. When that is
-    /// done, the next step is [`Step::Line`] again, and [`Vm::evaluated`] has the value. Meanwhile there may
-    /// be other steps; [`Vm::kill`] at an interrupt ends the evaluation only.
-    pub fn evaluate(&mut self, code: &[u8]) -> Step {
-        let what = Evaluation { expression: [b"return ", code].concat(), statement: code.to_vec() };
-        // The fiber compiles it before it stops again.
-        self.resume(Input::Evaluate(&raw const what))
+    /// Evaluates `code` while the script is stopped at a line. The evaluation may yield other steps and ends
+    /// with another [`ScriptStep::Line`], after which [`Vm::eval_result`] returns its result. Calling
+    /// [`Vm::kill`] at an interrupt aborts only the evaluation.
+    pub fn evaluate(&mut self, code: &[u8]) -> ScriptStep {
+        let evaluation = Evaluation { expression: [b"return ", code].concat(), statement: code.to_vec() };
+        // The pointer stays valid long enough, because the fiber compiles the code before it yields again.
+        self.resume(ResumeInput::Evaluate(&raw const evaluation))
     }
 
-    /// The value that the evaluation came to, or the text of its error. It is complete if it has at most
-    /// `max` bytes.
-    pub fn evaluated(&mut self, max: usize) -> Result<Vec<u8>, Vec<u8>> {
-        // SAFETY: the fiber has stopped in the hook, which keeps the coroutine until the next step; its value
-        // is on top. See `show`.
+    /// Returns the formatted result of the last evaluation, or its error message. Output longer than `max`
+    /// bytes may be truncated.
+    pub fn eval_result(&mut self, max: usize) -> Result<Vec<u8>, Vec<u8>> {
+        // SAFETY: The fiber is suspended in the hook, which keeps the coroutine alive until the next resume,
+        // with its result on top. The memory limit is disabled and the stack space is checked, so
+        // `format_value` cannot raise.
         unsafe {
-            let watch = &raw const (*self.context()).watch;
-            let (l, status) = ((*watch).thread, (*watch).status);
-            assert!(!l.is_null(), "code was evaluated");
-            if ffi::lua_checkstack(l, SHOW_SLOTS) == 0 {
+            let state = &raw const (*self.context()).debug;
+            let (l, status) = ((*state).eval_thread, (*state).eval_status);
+            assert!(!l.is_null(), "code must have been evaluated");
+            if ffi::lua_checkstack(l, FORMAT_SLOTS) == 0 {
                 return Err(b"stack overflow".to_vec());
             }
             match status {
                 ffi::LUA_OK => {
                     let mut text = Vec::new();
-                    show(l, &mut text, max, 0);
+                    format_value(l, &mut text, max, 0);
                     Ok(text)
                 }
                 _ => Err(error_text(l, max)),
@@ -403,47 +411,52 @@ impl Vm {
         }
     }
 
-    /// Name and value of a local variable of the function that has stopped, by its number from 1 on. The
-    /// value is complete if it has at most `max` bytes.
+    /// Returns the name and formatted value of the local variable with the 1-based index `number` in the
+    /// stopped function. Output longer than `max` bytes may be truncated.
     pub fn local(&mut self, number: c_int, max: usize) -> Option<(Vec<u8>, Vec<u8>)> {
-        // SAFETY: the coroutine is stopped in the hook; see `show`.
+        // SAFETY: The coroutine is alive because it is stopped in the hook. The memory limit is disabled and
+        // the stack space is checked, so `format_value` cannot raise.
         unsafe {
-            let l = (*self.context()).watch.stopped;
+            let l = (*self.context()).debug.stopped_thread;
             let mut frame: ffi::lua_Debug = std::mem::zeroed();
-            if ffi::lua_checkstack(l, SHOW_SLOTS) == 0 || ffi::lua_getstack(l, 0, &raw mut frame) == 0 {
+            if ffi::lua_checkstack(l, FORMAT_SLOTS) == 0 || ffi::lua_getstack(l, 0, &raw mut frame) == 0 {
                 return None;
             }
-            let name = name_at(ffi::lua_getlocal(l, &raw const frame, number))?;
+            let name = copy_name(ffi::lua_getlocal(l, &raw const frame, number))?;
             let mut text = Vec::new();
-            show(l, &mut text, max, 0);
+            format_value(l, &mut text, max, 0);
             ffi::lua_pop(l, 1);
             Some((name, text))
         }
     }
 
-    /// The value of the local variable of this name in the innermost function that has one; `KEYS` and
-    /// `ARGV` also when they are none. It is complete if it has at most `max` bytes.
+    /// Returns the formatted value of the innermost local variable called `name`, falling back to the globals
+    /// `KEYS` and `ARGV`. Output longer than `max` bytes may be truncated.
     pub fn variable(&mut self, name: &[u8], max: usize) -> Option<Vec<u8>> {
-        // SAFETY: as above.
+        // SAFETY: The coroutine is alive because it is stopped in the hook. The memory limit is disabled and
+        // the stack space is checked, so neither the lookups nor `format_value` can raise.
         unsafe {
-            let l = (*self.context()).watch.stopped;
-            if ffi::lua_checkstack(l, SHOW_SLOTS) == 0 || !(push_local(l, name) || push_input(l, name)) {
+            let l = (*self.context()).debug.stopped_thread;
+            if ffi::lua_checkstack(l, FORMAT_SLOTS) == 0
+                || !(push_local(l, name) || push_keys_or_argv(l, name))
+            {
                 return None;
             }
             let mut text = Vec::new();
-            show(l, &mut text, max, 0);
+            format_value(l, &mut text, max, 0);
             ffi::lua_pop(l, 1);
             Some(text)
         }
     }
 
-    /// The functions of the script that are being called, the innermost first. The flag says whether it is
-    /// the one that has stopped.
-    pub fn frames(&self) -> Vec<(Frame, bool)> {
+    /// Returns the script's call stack, innermost frame first. The flag is true for the frame that is
+    /// stopped.
+    pub fn frames(&self) -> Vec<(StackFrame, bool)> {
         let mut frames = Vec::new();
-        // SAFETY: as above; nothing is pushed.
+        // SAFETY: The coroutine is alive because it is stopped in the hook. These calls push nothing and
+        // cannot raise.
         unsafe {
-            let l = (*self.context()).watch.stopped;
+            let l = (*self.context()).debug.stopped_thread;
             let mut frame: ffi::lua_Debug = std::mem::zeroed();
             for level in 0.. {
                 if ffi::lua_getstack(l, level, &raw mut frame) == 0 {
@@ -451,7 +464,10 @@ impl Vm {
                 }
                 ffi::lua_getinfo(l, c(c"Snl"), &raw mut frame);
                 if CStr::from_ptr(frame.short_src.as_ptr()) == c"user_script" {
-                    frames.push((Frame { name: name_at(frame.name), line: frame.currentline }, level == 0));
+                    frames.push((
+                        StackFrame { name: copy_name(frame.name), line: frame.currentline },
+                        level == 0,
+                    ));
                 }
             }
         }
@@ -459,8 +475,8 @@ impl Vm {
     }
 }
 
-/// Pushes the local variable of this name of the innermost function that has one.
-unsafe fn push_local(l: State, name: &[u8]) -> bool {
+/// Pushes the innermost local variable called `name`. Returns false if there is none.
+unsafe fn push_local(l: LuaState, name: &[u8]) -> bool {
     let mut frame: ffi::lua_Debug = std::mem::zeroed();
     for level in 0.. {
         if ffi::lua_getstack(l, level, &raw mut frame) == 0 {
@@ -480,13 +496,13 @@ unsafe fn push_local(l: State, name: &[u8]) -> bool {
     false
 }
 
-/// Pushes the keys or arguments of the script.
-unsafe fn push_input(l: State, name: &[u8]) -> bool {
+/// Pushes `KEYS` or `ARGV`. Returns false for any other name.
+unsafe fn push_keys_or_argv(l: LuaState, name: &[u8]) -> bool {
     if !matches!(name, b"KEYS" | b"ARGV") {
         return false;
     }
     ffi::lua_pushvalue(l, ffi::LUA_GLOBALSINDEX);
-    if !sandbox::push_real(l, -1) {
+    if !sandbox::push_proxy_target(l, -1) {
         ffi::lua_pop(l, 1);
         return false;
     }
@@ -497,8 +513,8 @@ unsafe fn push_input(l: State, name: &[u8]) -> bool {
     true
 }
 
-/// The text of the error on top: a string, or an error object of ours.
-unsafe fn error_text(l: State, max: usize) -> Vec<u8> {
+/// Returns the message of the error on top of the stack, which is usually a string or an error object.
+unsafe fn error_text(l: LuaState, max: usize) -> Vec<u8> {
     if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
         push(l, b"err");
         ffi::lua_rawget_(l, -2);
@@ -512,7 +528,7 @@ unsafe fn error_text(l: State, max: usize) -> Vec<u8> {
             let error = bytes_at(l, -1);
             text.extend_from_slice(&error[..error.len().min(max)]);
         }
-        _ => show(l, &mut text, max, 0),
+        _ => format_value(l, &mut text, max, 0),
     }
     text
 }

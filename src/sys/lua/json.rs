@@ -1,53 +1,54 @@
-//! The library `cjson`: its settings, and Lua values to JSON.
+//! The `cjson` library: its settings and the JSON encoder.
 
 use super::json_decode::decode;
-use super::sandbox::set_module;
+use super::sandbox::set_module_info;
 use super::state::{
-    CFunction, State, argument_error, begin_buffer, buffer, bytes_at, c, check_buffer, context, error,
-    error_on_top, push, push_buffer, set_field, work,
+    CFunction, LuaState, argument_error, buffer, bytes_at, c, charge, check_buffer, clear_buffer, context,
+    error, push, push_buffer, raise_top, set_field,
 };
 use mlua::ffi;
 use std::ffi::{c_char, c_int};
 
-/// What scripts can set. Each run begins with the defaults, so that scripts do not change each other's.
+/// The `cjson` settings. They are reset before each run, so that scripts cannot affect each other.
 #[derive(Clone, Copy)]
-pub(super) struct Settings {
-    /// Write very sparse arrays as objects, else refuse them.
+pub(super) struct CjsonSettings {
+    /// Encode excessively sparse arrays as objects instead of raising an error.
     pub sparse_convert: bool,
-    /// An array is sparse above this many places an element; 0: never.
+    /// An array is excessively sparse if its highest index exceeds its element count times this ratio. 0
+    /// disables the check.
     pub sparse_ratio: c_int,
-    /// Up to this length no array is sparse.
+    /// Arrays up to this length are never considered sparse.
     pub sparse_safe: c_int,
-    /// Nesting that is written.
+    /// Maximum nesting depth when encoding.
     pub encode_depth: c_int,
-    /// Nesting that is read.
+    /// Maximum nesting depth when decoding.
     pub decode_depth: c_int,
-    /// Digits of numbers.
+    /// Significant digits of encoded numbers.
     pub precision: c_int,
-    /// Kept only to be shown: the buffer is always kept.
+    /// Stored only so that scripts can read it back. The buffer is always reused.
     pub keep_buffer: bool,
-    /// What becomes of infinity and NaN.
-    pub invalid_numbers: Invalid,
-    /// Read infinity, NaN and hexadecimal numbers.
+    /// The encoding of infinity and NaN.
+    pub invalid_numbers: NonFinitePolicy,
+    /// Accept infinity, NaN and hexadecimal numbers when decoding.
     pub decode_invalid: bool,
 }
 
-/// Digits of numbers, unless the script wants fewer.
+/// Default and maximum number of significant digits.
 const DIGITS: c_int = 14;
-/// Room for a plain value, or the head of another.
+/// Buffer space checked for a scalar or the start of any other value.
 const VALUE_BYTES: usize = 40;
 
-/// What is written for infinity and NaN.
+/// Controls how infinity and NaN are encoded.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Invalid {
-    Refuse,
+pub(super) enum NonFinitePolicy {
+    Reject,
     Write,
     Null,
 }
 
-impl Default for Settings {
+impl Default for CjsonSettings {
     fn default() -> Self {
-        Settings {
+        CjsonSettings {
             sparse_convert: false,
             sparse_ratio: 2,
             sparse_safe: 10,
@@ -55,7 +56,7 @@ impl Default for Settings {
             decode_depth: 1000,
             precision: DIGITS,
             keep_buffer: true,
-            invalid_numbers: Invalid::Refuse,
+            invalid_numbers: NonFinitePolicy::Reject,
             decode_invalid: true,
         }
     }
@@ -74,15 +75,15 @@ const FUNCTIONS: &[(&[u8], CFunction)] = &[
     (b"new", new),
 ];
 
-/// Pushes the library that all scripts share.
-pub(super) unsafe fn push_main(l: State) {
+/// Pushes the `cjson` table that all scripts share.
+pub(super) unsafe fn push_main(l: LuaState) {
     (*context(l)).json = push_table(l);
 }
 
-/// Pushes a library with settings of its own, which its functions hold as their upvalue.
-unsafe fn push_table(l: State) -> *mut Settings {
-    let settings: *mut Settings = ffi::lua_newuserdata(l, size_of::<Settings>()).cast();
-    settings.write(Settings::default());
+/// Pushes a `cjson` table with its own settings, which its functions hold as an upvalue.
+unsafe fn push_table(l: LuaState) -> *mut CjsonSettings {
+    let settings: *mut CjsonSettings = ffi::lua_newuserdata(l, size_of::<CjsonSettings>()).cast();
+    settings.write(CjsonSettings::default());
     ffi::lua_createtable(l, 0, 16);
     for (name, function) in FUNCTIONS {
         push(l, name);
@@ -92,25 +93,26 @@ unsafe fn push_table(l: State) -> *mut Settings {
     }
     ffi::lua_pushlightuserdata(l, std::ptr::null_mut());
     set_field(l, b"null");
-    set_module(l, b"cjson", b"2.1.0");
+    set_module_info(l, b"cjson", b"2.1.0");
     ffi::lua_remove(l, -2);
     settings
 }
 
-unsafe extern "C-unwind" fn new(l: State) -> c_int {
+unsafe extern "C-unwind" fn new(l: LuaState) -> c_int {
     push_table(l);
     1
 }
 
-/// The settings of the function that runs.
-pub(super) unsafe fn settings(l: State) -> *mut Settings {
+/// Returns the settings of the running `cjson` function.
+pub(super) unsafe fn settings(l: LuaState) -> *mut CjsonSettings {
     ffi::lua_touserdata(l, ffi::lua_upvalueindex(1)).cast()
 }
 
-// ---- settings ----
+// ---- Settings ----
 
-/// The settings, with the arguments filled up to `count`.
-unsafe fn begin(l: State, count: c_int) -> *mut Settings {
+/// Pads the arguments with nil to `count` and returns the settings. Raises an error if there are more
+/// arguments.
+unsafe fn settings_with_args(l: LuaState, count: c_int) -> *mut CjsonSettings {
     if ffi::lua_gettop(l) > count {
         argument_error(l, count + 1, c"found too many arguments");
     }
@@ -118,7 +120,7 @@ unsafe fn begin(l: State, count: c_int) -> *mut Settings {
     settings(l)
 }
 
-unsafe fn integer_option(l: State, index: c_int, setting: *mut c_int, min: c_int, max: c_int) {
+unsafe fn integer_option(l: LuaState, index: c_int, setting: *mut c_int, min: c_int, max: c_int) {
     if ffi::lua_type(l, index) != ffi::LUA_TNIL {
         let value = ffi::luaL_checkinteger(l, index);
         if !(i64::from(min)..=i64::from(max)).contains(&value) {
@@ -130,8 +132,8 @@ unsafe fn integer_option(l: State, index: c_int, setting: *mut c_int, min: c_int
     ffi::lua_pushnumber(l, f64::from(*setting));
 }
 
-/// Reads a switch: a truth value, or `on` and `off`.
-unsafe fn switch_option(l: State, index: c_int, setting: *mut bool) {
+/// Updates a boolean setting from `true`, `false`, `"on"` or `"off"`, and pushes its value.
+unsafe fn boolean_option(l: LuaState, index: c_int, setting: *mut bool) {
     let options: [*const c_char; 3] = [c(c"off"), c(c"on"), std::ptr::null()];
     match ffi::lua_type(l, index) {
         ffi::LUA_TNIL => {}
@@ -141,46 +143,46 @@ unsafe fn switch_option(l: State, index: c_int, setting: *mut bool) {
     ffi::lua_pushboolean(l, c_int::from(*setting));
 }
 
-unsafe extern "C-unwind" fn encode_sparse_array(l: State) -> c_int {
-    let s = begin(l, 3);
-    switch_option(l, 1, &raw mut (*s).sparse_convert);
+unsafe extern "C-unwind" fn encode_sparse_array(l: LuaState) -> c_int {
+    let s = settings_with_args(l, 3);
+    boolean_option(l, 1, &raw mut (*s).sparse_convert);
     integer_option(l, 2, &raw mut (*s).sparse_ratio, 0, c_int::MAX);
     integer_option(l, 3, &raw mut (*s).sparse_safe, 0, c_int::MAX);
     3
 }
 
-unsafe extern "C-unwind" fn encode_max_depth(l: State) -> c_int {
-    let s = begin(l, 1);
+unsafe extern "C-unwind" fn encode_max_depth(l: LuaState) -> c_int {
+    let s = settings_with_args(l, 1);
     integer_option(l, 1, &raw mut (*s).encode_depth, 1, c_int::MAX);
     1
 }
 
-unsafe extern "C-unwind" fn decode_max_depth(l: State) -> c_int {
-    let s = begin(l, 1);
+unsafe extern "C-unwind" fn decode_max_depth(l: LuaState) -> c_int {
+    let s = settings_with_args(l, 1);
     integer_option(l, 1, &raw mut (*s).decode_depth, 1, c_int::MAX);
     1
 }
 
-unsafe extern "C-unwind" fn encode_number_precision(l: State) -> c_int {
-    let s = begin(l, 1);
+unsafe extern "C-unwind" fn encode_number_precision(l: LuaState) -> c_int {
+    let s = settings_with_args(l, 1);
     integer_option(l, 1, &raw mut (*s).precision, 1, 14);
     1
 }
 
-unsafe extern "C-unwind" fn encode_keep_buffer(l: State) -> c_int {
-    let s = begin(l, 1);
-    switch_option(l, 1, &raw mut (*s).keep_buffer);
+unsafe extern "C-unwind" fn encode_keep_buffer(l: LuaState) -> c_int {
+    let s = settings_with_args(l, 1);
+    boolean_option(l, 1, &raw mut (*s).keep_buffer);
     1
 }
 
-unsafe extern "C-unwind" fn decode_invalid_numbers(l: State) -> c_int {
-    let s = begin(l, 1);
-    switch_option(l, 1, &raw mut (*s).decode_invalid);
+unsafe extern "C-unwind" fn decode_invalid_numbers(l: LuaState) -> c_int {
+    let s = settings_with_args(l, 1);
+    boolean_option(l, 1, &raw mut (*s).decode_invalid);
     1
 }
 
-unsafe extern "C-unwind" fn encode_invalid_numbers(l: State) -> c_int {
-    let s = begin(l, 1);
+unsafe extern "C-unwind" fn encode_invalid_numbers(l: LuaState) -> c_int {
+    let s = settings_with_args(l, 1);
     let options: [*const c_char; 4] = [c(c"off"), c(c"on"), c(c"null"), std::ptr::null()];
     let chosen = match ffi::lua_type(l, 1) {
         ffi::LUA_TNIL => None,
@@ -188,38 +190,39 @@ unsafe extern "C-unwind" fn encode_invalid_numbers(l: State) -> c_int {
         _ => Some(ffi::luaL_checkoption(l, 1, std::ptr::null(), options.as_ptr())),
     };
     if let Some(chosen) = chosen {
-        (*s).invalid_numbers = [Invalid::Refuse, Invalid::Write, Invalid::Null][chosen as usize];
+        (*s).invalid_numbers =
+            [NonFinitePolicy::Reject, NonFinitePolicy::Write, NonFinitePolicy::Null][chosen as usize];
     }
     match (*s).invalid_numbers {
-        Invalid::Null => push(l, b"null"),
-        other => ffi::lua_pushboolean(l, c_int::from(other == Invalid::Write)),
+        NonFinitePolicy::Null => push(l, b"null"),
+        other => ffi::lua_pushboolean(l, c_int::from(other == NonFinitePolicy::Write)),
     }
     1
 }
 
-// ---- writing ----
+// ---- Encoding ----
 
-unsafe extern "C-unwind" fn encode(l: State) -> c_int {
+unsafe extern "C-unwind" fn encode(l: LuaState) -> c_int {
     if ffi::lua_gettop(l) != 1 {
         argument_error(l, 1, c"expected 1 argument");
     }
     let s = *settings(l);
-    begin_buffer(l);
+    clear_buffer(l);
     write(l, &s, 0);
     push_buffer(l);
     1
 }
 
-unsafe fn refuse(l: State, index: c_int, why: &std::ffi::CStr) -> ! {
+unsafe fn encode_error(l: LuaState, index: c_int, reason: &std::ffi::CStr) -> ! {
     let kind = ffi::lua_typename(l, ffi::lua_type(l, index));
-    ffi::lua_pushfstring(l, c(c"Cannot serialise %s: %s"), kind, why.as_ptr());
-    error_on_top(l)
+    ffi::lua_pushfstring(l, c(c"Cannot serialise %s: %s"), kind, reason.as_ptr());
+    raise_top(l)
 }
 
-/// Writes the value on top of the stack.
-unsafe fn write(l: State, s: &Settings, depth: c_int) {
-    work(l, 1);
-    // A sparse table may have far more places than elements.
+/// Encodes the value on top of the stack.
+unsafe fn write(l: LuaState, s: &CjsonSettings, depth: c_int) {
+    charge(l, 1);
+    // Check for every value, because a sparse array can produce far more output than it has elements.
     check_buffer(l, VALUE_BYTES);
     match ffi::lua_type(l, -1) {
         ffi::LUA_TSTRING => write_string(l, bytes_at(l, -1)),
@@ -231,15 +234,15 @@ unsafe fn write(l: State, s: &Settings, depth: c_int) {
         ffi::LUA_TLIGHTUSERDATA if ffi::lua_touserdata(l, -1).is_null() => {
             buffer(l).extend_from_slice(b"null");
         }
-        _ => refuse(l, -1, c"type not supported"),
+        _ => encode_error(l, -1, c"type not supported"),
     }
 }
 
-unsafe fn write_table(l: State, s: &Settings, depth: c_int) {
+unsafe fn write_table(l: LuaState, s: &CjsonSettings, depth: c_int) {
     if depth > s.encode_depth || ffi::lua_checkstack(l, 6) == 0 {
         ffi::lua_settop(l, 1);
         ffi::lua_pushfstring(l, c(c"Cannot serialise, excessive nesting (%d)"), depth);
-        error_on_top(l);
+        raise_top(l);
     }
     match array_len(l, s) {
         Some(len @ 1..) => {
@@ -258,7 +261,7 @@ unsafe fn write_table(l: State, s: &Settings, depth: c_int) {
     }
 }
 
-unsafe fn write_object(l: State, s: &Settings, depth: c_int) {
+unsafe fn write_object(l: LuaState, s: &CjsonSettings, depth: c_int) {
     buffer(l).push(b'{');
     let mut first = true;
     ffi::lua_pushnil(l);
@@ -273,7 +276,7 @@ unsafe fn write_object(l: State, s: &Settings, depth: c_int) {
                 buffer(l).push(b'"');
             }
             ffi::LUA_TSTRING => write_string(l, bytes_at(l, -2)),
-            _ => refuse(l, -2, c"table key must be a number or string"),
+            _ => encode_error(l, -2, c"table key must be a number or string"),
         }
         buffer(l).push(b':');
         write(l, s, depth);
@@ -282,8 +285,8 @@ unsafe fn write_object(l: State, s: &Settings, depth: c_int) {
     buffer(l).push(b'}');
 }
 
-/// Length of the array on top; nothing if it is none, or too sparse to be one.
-unsafe fn array_len(l: State, s: &Settings) -> Option<c_int> {
+/// Returns the length of the table on top of the stack, or `None` if it must be encoded as an object.
+unsafe fn array_len(l: LuaState, s: &CjsonSettings) -> Option<c_int> {
     let (mut max, mut items) = (0.0f64, 0);
     ffi::lua_pushnil(l);
     while ffi::lua_next(l, -2) != 0 {
@@ -296,19 +299,19 @@ unsafe fn array_len(l: State, s: &Settings) -> Option<c_int> {
         max = max.max(index);
         items += 1;
     }
-    work(l, items as usize / 4);
+    charge(l, items as usize / 4);
     let sparse = s.sparse_ratio > 0
         && max > f64::from(items) * f64::from(s.sparse_ratio)
         && max > f64::from(s.sparse_safe);
     if sparse && !s.sparse_convert {
-        refuse(l, -1, c"excessively sparse array");
+        encode_error(l, -1, c"excessively sparse array");
     }
     (!sparse).then_some(max as c_int)
 }
 
-unsafe fn write_string(l: State, text: &[u8]) {
+unsafe fn write_string(l: LuaState, text: &[u8]) {
     check_buffer(l, text.len().saturating_mul(2));
-    work(l, text.len() / 16);
+    charge(l, text.len() / 16);
     let out = buffer(l);
     out.push(b'"');
     for byte in text {
@@ -332,22 +335,22 @@ unsafe fn write_string(l: State, text: &[u8]) {
     out.push(b'"');
 }
 
-unsafe fn write_number(l: State, s: &Settings, index: c_int) {
+unsafe fn write_number(l: LuaState, s: &CjsonSettings, index: c_int) {
     let number = ffi::lua_tonumber(l, index);
     if !number.is_finite() {
         match s.invalid_numbers {
-            Invalid::Refuse => refuse(l, index, c"must not be NaN or Inf"),
-            Invalid::Write if number.is_nan() => return buffer(l).extend_from_slice(b"nan"),
-            Invalid::Write => {}
-            Invalid::Null => return buffer(l).extend_from_slice(b"null"),
+            NonFinitePolicy::Reject => encode_error(l, index, c"must not be NaN or Inf"),
+            NonFinitePolicy::Write if number.is_nan() => return buffer(l).extend_from_slice(b"nan"),
+            NonFinitePolicy::Write => {}
+            NonFinitePolicy::Null => return buffer(l).extend_from_slice(b"null"),
         }
     }
-    // An integer that has no more digits than are wanted (-0 is not written as one).
+    // Fast path for integers that fit the precision. Negative zero needs the general path to keep its sign.
     let is_integer = number.trunc() == number && number.to_bits() != (-0.0f64).to_bits();
     if is_integer && s.precision == DIGITS && number.abs() < 1e14 {
         return crate::util::num::push_i64(buffer(l), number as i64);
     }
-    // 14 digits, sign, point and exponent fit.
+    // Large enough for 14 digits, a sign, a decimal point and an exponent.
     let mut text = [0u8; 40];
     let len = libc::snprintf(text.as_mut_ptr().cast(), text.len(), c(c"%.*g"), s.precision, number);
     match usize::try_from(len) {

@@ -1,11 +1,11 @@
-//! The library `cjson`: JSON to Lua values.
+//! The JSON decoder of the `cjson` library.
 
-use super::json::{Settings, settings};
-use super::state::{State, argument_error, buffer, c, check_bytes, error, error_on_top, push, work};
+use super::json::{CjsonSettings, settings};
+use super::state::{LuaState, argument_error, buffer, c, charge, check_bytes, error, push, raise_top};
 use mlua::ffi;
 use std::ffi::{CStr, c_char, c_int};
 
-/// A piece of JSON. Strings are in the buffer of the state.
+/// A JSON token. The contents of a string token are in the shared buffer.
 #[derive(Clone, Copy, PartialEq)]
 enum Token {
     ObjectBegin,
@@ -41,19 +41,19 @@ impl Token {
     }
 }
 
-/// A walk over JSON.
+/// A recursive descent parser that builds values on the Lua stack.
 struct Parser {
-    l: State,
+    l: LuaState,
     text: &'static [u8],
-    at: usize,
-    /// Where the last token began.
-    token_at: usize,
+    pos: usize,
+    /// Offset of the last token, for error messages.
+    token_pos: usize,
     depth: c_int,
-    settings: Settings,
+    settings: CjsonSettings,
 }
 
-/// `cjson.decode`.
-pub(super) unsafe extern "C-unwind" fn decode(l: State) -> c_int {
+/// Implements `cjson.decode`.
+pub(super) unsafe extern "C-unwind" fn decode(l: LuaState) -> c_int {
     if ffi::lua_gettop(l) != 1 {
         argument_error(l, 1, c"expected 1 argument");
     }
@@ -61,7 +61,7 @@ pub(super) unsafe extern "C-unwind" fn decode(l: State) -> c_int {
     if text.len() >= 2 && (text[0] == 0 || text[1] == 0) {
         error(l, c"JSON parser does not support UTF-16 or UTF-32");
     }
-    let mut parser = Parser { l, text, at: 0, token_at: 0, depth: 0, settings: *settings(l) };
+    let mut parser = Parser { l, text, pos: 0, token_pos: 0, depth: 0, settings: *settings(l) };
     let first = parser.next();
     parser.value(first);
     match parser.next() {
@@ -71,25 +71,25 @@ pub(super) unsafe extern "C-unwind" fn decode(l: State) -> c_int {
 }
 
 impl Parser {
-    /// The byte at a place; zero beyond the end.
+    /// Returns the byte `ahead` positions after the current one, or 0 past the end.
     fn peek(&self, ahead: usize) -> u8 {
-        self.text.get(self.at + ahead).copied().unwrap_or(0)
+        self.text.get(self.pos + ahead).copied().unwrap_or(0)
     }
 
     fn rest(&self) -> &'static [u8] {
-        &self.text[self.at.min(self.text.len())..]
+        &self.text[self.pos.min(self.text.len())..]
     }
 
     fn fail(&mut self, text: &'static CStr) -> Token {
-        self.token_at = self.at;
+        self.token_pos = self.pos;
         Token::Error(text)
     }
 
     unsafe fn next(&mut self) -> Token {
         while matches!(self.peek(0), b' ' | b'\t' | b'\n' | b'\r') {
-            self.at += 1;
+            self.pos += 1;
         }
-        self.token_at = self.at;
+        self.token_pos = self.pos;
         let single = match self.peek(0) {
             b'{' => Token::ObjectBegin,
             b'}' => Token::ObjectEnd,
@@ -99,13 +99,13 @@ impl Parser {
             b':' => Token::Colon,
             _ => return self.next_long(),
         };
-        self.at += 1;
+        self.pos += 1;
         single
     }
 
-    /// A token of more than one character.
+    /// Reads a string, number or keyword token.
     unsafe fn next_long(&mut self) -> Token {
-        let words = [
+        let keywords = [
             (&b"true"[..], Token::Bool(true)),
             (&b"false"[..], Token::Bool(false)),
             (&b"null"[..], Token::Null),
@@ -119,20 +119,20 @@ impl Parser {
             b'-' | b'0'..=b'9' => return self.number(),
             _ => {}
         }
-        for (word, token) in words {
-            if self.rest().starts_with(word) {
-                self.at += word.len();
+        for (keyword, token) in keywords {
+            if self.rest().starts_with(keyword) {
+                self.pos += keyword.len();
                 return token;
             }
         }
-        let begins_number = matches!(self.peek(0), b'+' | b'i' | b'I' | b'n' | b'N');
-        if self.settings.decode_invalid && begins_number && self.is_invalid_number() {
+        let may_be_number = matches!(self.peek(0), b'+' | b'i' | b'I' | b'n' | b'N');
+        if self.settings.decode_invalid && may_be_number && self.is_invalid_number() {
             return self.number();
         }
         self.fail(c"invalid token")
     }
 
-    /// Whether C would read a number here that JSON does not allow.
+    /// Returns true if the input starts with a number that `strtod` accepts but JSON does not.
     fn is_invalid_number(&self) -> bool {
         if self.peek(0) == b'+' {
             return true;
@@ -143,14 +143,14 @@ impl Parser {
             [b'0', b'x' | b'X' | b'0'..=b'9', ..] => true,
             [first, ..] if *first <= b'9' => false,
             _ => {
-                let word = text.get(..3).unwrap_or(b"");
-                word.eq_ignore_ascii_case(b"inf") || word.eq_ignore_ascii_case(b"nan")
+                let prefix = text.get(..3).unwrap_or(b"");
+                prefix.eq_ignore_ascii_case(b"inf") || prefix.eq_ignore_ascii_case(b"nan")
             }
         }
     }
 
     unsafe fn number(&mut self) -> Token {
-        // Lua's strings end with a zero, so C reads no further than the text.
+        // Lua strings are NUL-terminated, so `strtod` cannot read past the end.
         let begin: *const c_char = self.rest().as_ptr().cast();
         let mut end: *mut c_char = std::ptr::null_mut();
         let number = libc::strtod(begin, &raw mut end);
@@ -158,19 +158,19 @@ impl Parser {
         if len == 0 {
             return self.fail(c"invalid number");
         }
-        self.at += len;
+        self.pos += len;
         Token::Number(number)
     }
 
-    /// Reads a string into the buffer.
+    /// Unescapes a string into the shared buffer.
     unsafe fn string(&mut self) -> Token {
-        self.at += 1;
+        self.pos += 1;
         let out = buffer(self.l);
         out.clear();
         loop {
-            let plain = self.rest().iter().take_while(|b| !matches!(b, b'"' | b'\\' | 0)).count();
-            out.extend_from_slice(&self.rest()[..plain]);
-            self.at += plain;
+            let unescaped_len = self.rest().iter().take_while(|b| !matches!(b, b'"' | b'\\' | 0)).count();
+            out.extend_from_slice(&self.rest()[..unescaped_len]);
+            self.pos += unescaped_len;
             match self.peek(0) {
                 b'"' => break,
                 b'\\' => {}
@@ -182,7 +182,7 @@ impl Parser {
                         return self.fail(c"invalid unicode escape code");
                     };
                     out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
-                    self.at += len;
+                    self.pos += len;
                     continue;
                 }
                 byte @ (b'"' | b'\\' | b'/') => byte,
@@ -194,13 +194,13 @@ impl Parser {
                 _ => return self.fail(c"invalid escape code"),
             };
             out.push(escaped);
-            self.at += 2;
+            self.pos += 2;
         }
-        self.at += 1;
+        self.pos += 1;
         Token::String
     }
 
-    /// The character of an escape `\u` with four hexadecimal digits, or of a pair of them, and its length.
+    /// Decodes a `\uXXXX` escape or a surrogate pair. Returns the character and the number of bytes consumed.
     fn unicode_escape(&self) -> Option<(char, usize)> {
         let unit = |from: usize| {
             let digits = self.rest().get(from..from + 4)?;
@@ -223,8 +223,8 @@ impl Parser {
         ffi::lua_settop(self.l, 1);
         let text = c(c"Expected %s but found %s at character %d");
         let (expected, found) = (expected.as_ptr(), found.name().as_ptr());
-        ffi::lua_pushfstring(self.l, text, expected, found, self.token_at as c_int + 1);
-        error_on_top(self.l)
+        ffi::lua_pushfstring(self.l, text, expected, found, self.token_pos as c_int + 1);
+        raise_top(self.l)
     }
 
     unsafe fn descend(&mut self) {
@@ -232,19 +232,19 @@ impl Parser {
         if self.depth > self.settings.decode_depth || ffi::lua_checkstack(self.l, 6) == 0 {
             ffi::lua_settop(self.l, 1);
             let text = c(c"Found too many nested data structures (%d) at character %d");
-            ffi::lua_pushfstring(self.l, text, self.depth, self.at as c_int);
-            error_on_top(self.l);
+            ffi::lua_pushfstring(self.l, text, self.depth, self.pos as c_int);
+            raise_top(self.l);
         }
     }
 
-    /// Pushes the string that was read last.
+    /// Pushes the most recently read string.
     unsafe fn push_string(&self) {
         push(self.l, buffer(self.l));
     }
 
-    /// Pushes the value that begins with `token`.
+    /// Parses and pushes the value that starts with `token`.
     unsafe fn value(&mut self, token: Token) {
-        work(self.l, 1);
+        charge(self.l, 1);
         match token {
             Token::String => self.push_string(),
             Token::Number(number) => ffi::lua_pushnumber(self.l, number),

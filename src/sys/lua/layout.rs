@@ -1,25 +1,25 @@
-//! How Lua 5.1 lays out what it keeps, as far as files here look at it without Lua's help. The structures are
-//! those of Lua 5.1.5, which has not changed since 2012; [`check`] looks.
+//! Mirrors of the Lua 5.1 internal structures that are accessed directly instead of through the C API. They
+//! match Lua 5.1.5, which has not changed since 2012, and [`check`] verifies them at startup.
 
-use super::state::{Context, State, allocate};
+use super::state::{LuaState, VmContext, allocate};
 use mlua::ffi;
 use std::ffi::{c_int, c_void};
 
-/// Type of numbers.
+/// `LUA_TNUMBER`.
 pub(super) const NUMBER: c_int = 3;
-/// Type of strings.
+/// `LUA_TSTRING`.
 pub(super) const STRING: u8 = 4;
-/// Type of userdata.
+/// `LUA_TUSERDATA`.
 pub(super) const USERDATA: u8 = 7;
-/// The two colours of what a collection may free, which take turns.
+/// `WHITEBITS`: the collector's two white colors, which alternate between cycles.
 pub(super) const WHITES: u8 = 3;
-/// The collector is walking through the table of strings.
+/// `GCSsweepstring`: the collector is sweeping the string table.
 pub(super) const SWEEPING_STRINGS: u8 = 2;
 
-/// The head of a string; its bytes and a zero follow.
+/// Lua's `TString` header. The string's bytes and a NUL follow it.
 #[repr(C)]
-pub(super) struct Text {
-    pub next: *mut Text,
+pub(super) struct TString {
+    pub next: *mut TString,
     pub kind: u8,
     pub marked: u8,
     pub reserved: u8,
@@ -27,9 +27,9 @@ pub(super) struct Text {
     pub len: usize,
 }
 
-/// The head of userdata.
+/// Lua's `Udata` header.
 #[repr(C)]
-pub(super) struct Data {
+pub(super) struct Udata {
     pub next: *mut c_void,
     pub kind: u8,
     pub marked: u8,
@@ -38,65 +38,65 @@ pub(super) struct Data {
     pub len: usize,
 }
 
-/// The part of `global_State` that is needed.
+/// A prefix of Lua's `global_State`.
 #[repr(C)]
-pub(super) struct Global {
-    pub buckets: *mut *mut Text,
+pub(super) struct GlobalState {
+    pub buckets: *mut *mut TString,
     pub used: u32,
     pub size: c_int,
     allocate: *const c_void,
-    pub context: *mut Context,
+    pub context: *mut VmContext,
     pub white: u8,
     pub phase: u8,
     sweep_at: c_int,
-    lists: [*mut c_void; 6],
+    gc_lists: [*mut c_void; 6],
     buffer: [usize; 3],
     sizes: [usize; 4],
-    pace: [c_int; 2],
+    gc_params: [c_int; 2],
     panic: *const c_void,
     registry: [usize; 2],
-    pub main: *mut Thread,
+    pub main: *mut ThreadState,
 }
 
-/// The part of `lua_State` that is needed.
+/// A prefix of `lua_State`.
 #[repr(C)]
-pub(super) struct Thread {
+pub(super) struct ThreadState {
     pub next: *mut c_void,
     kind: u8,
     marked: u8,
     status: u8,
-    top: *mut Value,
-    base: *mut Value,
-    global: *mut Global,
+    top: *mut TValue,
+    base: *mut TValue,
+    global: *mut GlobalState,
 }
 
-/// A value on the stack: a number, or the address of an object.
+/// Lua's `TValue`. `bits` holds a number or a pointer to an object, depending on `kind`.
 #[repr(C)]
-pub(super) struct Value {
+pub(super) struct TValue {
     bits: u64,
     pub kind: c_int,
 }
 
-/// A table.
+/// Lua's `Table`.
 #[repr(C)]
 struct Table {
     next: *mut c_void,
     kind: u8,
     marked: u8,
     flags: u8,
-    /// Logarithm of the number of nodes.
+    /// Base-2 logarithm of the size of the hash part.
     nodes_log: u8,
     metatable: *mut c_void,
-    array: *mut Value,
-    /// What is not in the array; each node begins with its value.
-    nodes: *mut Value,
+    array: *mut TValue,
+    /// The hash part. Each node starts with its value.
+    nodes: *mut TValue,
     free: *mut c_void,
     list: *mut c_void,
     array_len: c_int,
 }
 
-/// Makes sure that a new state looks as it is described here.
-pub(super) unsafe fn check(l: State) {
+/// Asserts that a new Lua state matches the layouts in this module.
+pub(super) unsafe fn check(l: LuaState) {
     let global = global(l);
     let is_ours = (*global).allocate == allocate as *const c_void && (*global).main == l.cast();
     ffi::lua_createtable(l, 3, 0);
@@ -104,16 +104,17 @@ pub(super) unsafe fn check(l: State) {
     ffi::lua_createtable(l, 3, 1);
     ffi::lua_pushboolean(l, 1);
     ffi::lua_setfield(l, -2, c"name".as_ptr());
-    let is_more = !is_array_on_top(l, 3);
+    let detects_hash_part = !is_array_on_top(l, 3);
     ffi::lua_pop(l, 2);
-    let is_known = is_ours && is_array && is_more && (*global).size.count_ones() == 1;
-    assert!(is_known, "Lua is not the version that was expected");
+    let is_expected_layout = is_ours && is_array && detects_hash_part && (*global).size.count_ones() == 1;
+    assert!(is_expected_layout, "the linked Lua does not have the Lua 5.1.5 memory layout");
 }
 
-/// Whether the value on top is a table that has room for exactly `len` elements and nothing else.
+/// Returns true if the value on top of the stack is a table with no metatable, an empty hash part and an
+/// array part of exactly `len` slots.
 #[inline]
-pub(super) unsafe fn is_array_on_top(l: State, len: usize) -> bool {
-    let value = (*l.cast::<Thread>()).top.sub(1);
+pub(super) unsafe fn is_array_on_top(l: LuaState, len: usize) -> bool {
+    let value = (*l.cast::<ThreadState>()).top.sub(1);
     if (*value).kind != ffi::LUA_TTABLE {
         return false;
     }
@@ -123,39 +124,38 @@ pub(super) unsafe fn is_array_on_top(l: State, len: usize) -> bool {
 }
 
 #[inline]
-pub(super) unsafe fn global(l: State) -> *mut Global {
-    (*l.cast::<Thread>()).global
+pub(super) unsafe fn global(l: LuaState) -> *mut GlobalState {
+    (*l.cast::<ThreadState>()).global
 }
 
-/// What the running function has on the stack.
+/// Returns the stack frame of the running function.
 #[inline]
-pub(super) unsafe fn values<'a>(l: State) -> &'a [Value] {
-    let thread: *mut Thread = l.cast();
+pub(super) unsafe fn values<'a>(l: LuaState) -> &'a [TValue] {
+    let thread: *mut ThreadState = l.cast();
     std::slice::from_raw_parts((*thread).base, (*thread).top.offset_from((*thread).base) as usize)
 }
 
-/// The bytes of a string.
+/// Returns the bytes of a Lua string.
 #[inline]
-pub(super) unsafe fn bytes_of<'a>(text: *mut Text) -> &'a [u8] {
+pub(super) unsafe fn bytes_of<'a>(text: *mut TString) -> &'a [u8] {
     std::slice::from_raw_parts(text.add(1).cast(), (*text).len)
 }
 
-impl Value {
-    /// Whether it is a string.
+impl TValue {
     #[inline]
     pub(super) fn is_string(&self) -> bool {
         self.kind == c_int::from(STRING)
     }
 
-    /// The number that it is.
+    /// Returns the value as a number. The result is meaningless for other types.
     #[inline]
     pub(super) fn number(&self) -> f64 {
         f64::from_bits(self.bits)
     }
 
-    /// The bytes of the string that it is.
+    /// Returns the bytes of the value, which must be a string.
     #[inline]
     pub(super) unsafe fn bytes(&self) -> &[u8] {
-        bytes_of(self.bits as *mut Text)
+        bytes_of(self.bits as *mut TString)
     }
 }

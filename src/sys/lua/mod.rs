@@ -1,13 +1,19 @@
-//! Lua 5.1 for scripts and functions: a [`Vm`] compiles code and runs it in steps. What runs in it sees a
-//! sandbox (`sandbox.rs`, `base.rs`), the `redis` table (`api.rs`) and the libraries cjson, cmsgpack, struct
-//! and bit. It knows no server: a command that a script wants to run is a [`Step`] the caller answers.
+//! An embedded Lua 5.1 runtime for scripts and functions. A [`Vm`] compiles code and runs it in a sandbox
+//! that provides the `redis` table and the cjson, cmsgpack, struct and bit libraries. The VM does not execute
+//! Redis commands itself: it yields a [`ScriptStep`], and the caller resumes it with the reply.
 //!
-//! A script runs on a stack of its own (a stackful coroutine), so that it can stop in the middle of any Lua
-//! or C frame and go on later. Lua raises errors by `longjmp`, which skips Rust frames without dropping
-//! anything: **a function that Lua calls holds nothing with a destructor while it calls Lua**. Buffers
-//! belong to the [`state::Context`] instead. That is the contract of every `unsafe fn` here: it is called
-//! with a live state, on the stack of its script, with the room on the Lua stack that it needs (Lua
-//! guarantees 20 slots to each function; loops and recursion check for more).
+//! A script runs on a fiber (a stackful coroutine with its own native stack), so it can be suspended inside
+//! any Lua or C frame.
+//!
+//! # Safety
+//!
+//! Lua raises errors with `longjmp`, which skips Rust frames without running destructors. Therefore **a
+//! function called by Lua must not hold a value with a destructor while it calls into Lua**. Buffers belong
+//! to the [`state::VmContext`] instead.
+//!
+//! Unless documented otherwise, every `unsafe fn` here must be called with a live Lua state, on the fiber of
+//! that state's script, and with enough free slots on the Lua stack. Lua guarantees 20 slots to each C
+//! function; loops and recursive functions reserve more.
 #![allow(unsafe_op_in_unsafe_fn)]
 #![allow(clippy::missing_safety_doc)]
 
@@ -31,7 +37,7 @@ mod strings;
 mod tests;
 mod vm;
 
-pub use convert::{Out, Written};
-pub use debug::{Frame, NOTES_BYTES_MAX, Notes, Noting, Stop};
+pub use convert::{ReplyWriter, WriteProgress};
+pub use debug::{DEBUG_LOG_BYTES_MAX, DebugLog, DebugLogLevel, StackFrame, StopInfo};
 pub use register::Registration;
-pub use vm::{Arg, Failure, Function, Returned, Role, Step, Vm};
+pub use vm::{CallArg, FunctionRef, ScriptError, ScriptOutcome, ScriptStep, Vm, VmRole};

@@ -1,37 +1,37 @@
-//! The library `cmsgpack`: Lua values to and from MessagePack.
+//! The `cmsgpack` library: encodes and decodes MessagePack.
 
-use super::sandbox::set_module;
+use super::sandbox::set_module_info;
 use super::state::{
-    CFunction, State, argument_error, begin_buffer, buffer, bytes_at, check_buffer, check_bytes, error, push,
-    push_buffer, set_function, set_string, work,
+    CFunction, LuaState, argument_error, buffer, bytes_at, charge, check_buffer, check_bytes, clear_buffer,
+    error, push, push_buffer, set_function, set_string,
 };
 use mlua::ffi;
 use std::ffi::c_int;
 
-/// Tables nested deeper are written as nil, so that circular references end.
+/// Tables nested deeper than this are encoded as nil, which terminates cycles.
 const NESTING_MAX: u32 = 16;
 
 const FUNCTIONS: &[(&[u8], CFunction)] =
     &[(b"pack", pack), (b"unpack", unpack), (b"unpack_one", unpack_one), (b"unpack_limit", unpack_limit)];
 
-/// Pushes the library.
-pub(super) unsafe fn push_table(l: State) {
+/// Pushes the library table.
+pub(super) unsafe fn push_table(l: LuaState) {
     ffi::lua_createtable(l, 0, 8);
     for (name, function) in FUNCTIONS {
         set_function(l, name, *function);
     }
-    set_module(l, b"cmsgpack", b"lua-cmsgpack 0.4.0");
+    set_module_info(l, b"cmsgpack", b"lua-cmsgpack 0.4.0");
     set_string(l, b"_DESCRIPTION", b"MessagePack for Lua");
 }
 
-// ---- writing ----
+// ---- Encoding ----
 
-unsafe extern "C-unwind" fn pack(l: State) -> c_int {
+unsafe extern "C-unwind" fn pack(l: LuaState) -> c_int {
     let count = ffi::lua_gettop(l);
     if count == 0 {
         argument_error(l, 0, c"MessagePack pack needs input.");
     }
-    begin_buffer(l);
+    clear_buffer(l);
     for i in 1..=count {
         ffi::lua_pushvalue(l, i);
         write(l, 0);
@@ -40,9 +40,9 @@ unsafe extern "C-unwind" fn pack(l: State) -> c_int {
     1
 }
 
-/// Writes the value on top of the stack, and takes it off.
-unsafe fn write(l: State, level: u32) {
-    work(l, 1);
+/// Encodes and pops the value on top of the stack.
+unsafe fn write(l: LuaState, level: u32) {
+    charge(l, 1);
     check_buffer(l, 16);
     match ffi::lua_type(l, -1) {
         ffi::LUA_TSTRING => write_string(l, bytes_at(l, -1)),
@@ -59,7 +59,7 @@ unsafe fn write(l: State, level: u32) {
     ffi::lua_pop(l, 1);
 }
 
-unsafe fn write_string(l: State, text: &[u8]) {
+unsafe fn write_string(l: LuaState, text: &[u8]) {
     check_buffer(l, text.len() + 5);
     let out = buffer(l);
     match text.len() {
@@ -70,7 +70,7 @@ unsafe fn write_string(l: State, text: &[u8]) {
     out.extend_from_slice(text);
 }
 
-/// A length of two bytes or of four, each with its own first byte.
+/// Writes the type byte `short` with a 16-bit length, or `long` with a 32-bit length.
 fn write_len(out: &mut Vec<u8>, short: u8, long: u8, len: usize) {
     match u16::try_from(len) {
         Ok(len) => {
@@ -116,7 +116,7 @@ fn write_integer(out: &mut Vec<u8>, n: i64) {
     out.extend_from_slice(&n.to_be_bytes()[8 - bytes..]);
 }
 
-unsafe fn write_table(l: State, level: u32) {
+unsafe fn write_table(l: LuaState, level: u32) {
     let Some(count) = array_len(l) else { return write_map(l, level) };
     match count {
         0..=15 => buffer(l).push(0x90 | count as u8),
@@ -128,7 +128,7 @@ unsafe fn write_table(l: State, level: u32) {
     }
 }
 
-unsafe fn write_map(l: State, level: u32) {
+unsafe fn write_map(l: LuaState, level: u32) {
     let mut pairs: usize = 0;
     ffi::lua_pushnil(l);
     while ffi::lua_next(l, -2) != 0 {
@@ -147,8 +147,8 @@ unsafe fn write_map(l: State, level: u32) {
     }
 }
 
-/// Length of the table on top if its keys are the numbers from 1 up to it, and nothing else.
-unsafe fn array_len(l: State) -> Option<c_int> {
+/// Returns the length of the table on top of the stack if its keys are exactly 1 to n.
+unsafe fn array_len(l: LuaState) -> Option<c_int> {
     let (mut count, mut max) = (0, 0.0);
     ffi::lua_pushnil(l);
     while ffi::lua_next(l, -2) != 0 {
@@ -161,49 +161,50 @@ unsafe fn array_len(l: State) -> Option<c_int> {
         max = index.max(max);
         count += 1;
     }
-    work(l, count as usize / 4);
+    charge(l, count as usize / 4);
     (max == f64::from(count)).then_some(count)
 }
 
-// ---- reading ----
+// ---- Decoding ----
 
-/// What is wrong with the bytes.
-enum Bad {
-    Missing,
-    Format,
+/// An error in MessagePack input.
+enum DecodeError {
+    Truncated,
+    BadFormat,
 }
 
-/// What is left to be read.
+/// The input that remains to be decoded.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
-    fn take(&mut self, len: usize) -> Result<&'a [u8], Bad> {
-        let (taken, rest) = self.0.split_at_checked(len).ok_or(Bad::Missing)?;
+    fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
+        let (taken, rest) = self.0.split_at_checked(len).ok_or(DecodeError::Truncated)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    /// A number of `len` bytes, the high end first.
-    fn number(&mut self, len: usize) -> Result<u64, Bad> {
+    /// Reads a big-endian unsigned integer of `len` bytes.
+    fn number(&mut self, len: usize) -> Result<u64, DecodeError> {
         Ok(self.take(len)?.iter().fold(0, |n, b| n << 8 | u64::from(*b)))
     }
 
-    fn signed(&mut self, len: usize) -> Result<i64, Bad> {
+    fn signed(&mut self, len: usize) -> Result<i64, DecodeError> {
         let unused = 64 - 8 * len as u32;
         Ok((self.number(len)? << unused) as i64 >> unused)
     }
 }
 
-/// Makes room for a value, with what it needs while it is read.
-unsafe fn need_room(l: State) {
+/// Reserves the Lua stack slots needed to decode one value.
+unsafe fn reserve_stack(l: LuaState) {
     if ffi::lua_checkstack(l, 6) == 0 {
         error(l, c"stack overflow (too many return values at once; use unpack_one or unpack_limit instead.)");
     }
 }
 
-/// Reads one value and pushes it: the caller has made room. On an error the stack is in no special state.
-unsafe fn read(l: State, input: &mut Input<'_>) -> Result<(), Bad> {
-    work(l, 1);
+/// Decodes and pushes one value. The caller must have called [`reserve_stack`]. After an error, the contents
+/// of the stack are unspecified.
+unsafe fn read(l: LuaState, input: &mut Input<'_>) -> Result<(), DecodeError> {
+    charge(l, 1);
     let first = input.take(1)?[0];
     match first {
         0xcc..=0xcf => ffi::lua_pushnumber(l, input.number(1 << (first - 0xcc))? as f64),
@@ -229,13 +230,13 @@ unsafe fn read(l: State, input: &mut Input<'_>) -> Result<(), Bad> {
         0xa0..=0xbf => push(l, input.take(usize::from(first & 0x1f))?),
         0x90..=0x9f => return read_array(l, input, u64::from(first & 0xf)),
         0x80..=0x8f => return read_map(l, input, u64::from(first & 0xf)),
-        _ => return Err(Bad::Format),
+        _ => return Err(DecodeError::BadFormat),
     }
     Ok(())
 }
 
-unsafe fn read_array(l: State, input: &mut Input<'_>, len: u64) -> Result<(), Bad> {
-    need_room(l);
+unsafe fn read_array(l: LuaState, input: &mut Input<'_>, len: u64) -> Result<(), DecodeError> {
+    reserve_stack(l);
     ffi::lua_createtable(l, 0, 0);
     for i in 1..=len {
         read(l, input)?;
@@ -244,41 +245,42 @@ unsafe fn read_array(l: State, input: &mut Input<'_>, len: u64) -> Result<(), Ba
     Ok(())
 }
 
-unsafe fn read_map(l: State, input: &mut Input<'_>, len: u64) -> Result<(), Bad> {
-    need_room(l);
+unsafe fn read_map(l: LuaState, input: &mut Input<'_>, len: u64) -> Result<(), DecodeError> {
+    reserve_stack(l);
     ffi::lua_createtable(l, 0, 0);
     for _ in 0..len {
         read(l, input)?;
         read(l, input)?;
-        // A nil or a NaN cannot be a key: Lua says so.
+        // Lua raises an error if the key is nil or NaN.
         ffi::lua_settable(l, -3);
     }
     Ok(())
 }
 
-/// Reads values from argument 1, at most `limit` of them, from `offset` on. `All`: the values alone are
-/// given, else with where the next begins in front of them.
-unsafe fn read_many(l: State, limit: i64, offset: i64) -> c_int {
+/// Decodes up to `limit` values from argument 1, starting at `offset`. The results are preceded by the next
+/// offset, or -1 at the end of the input. If `limit` and `offset` are both 0, decodes all values and returns
+/// no offset.
+unsafe fn read_many(l: LuaState, limit: i64, offset: i64) -> c_int {
     let all = limit == 0 && offset == 0;
     let data = check_bytes(l, 1);
     if offset < 0 || limit < 0 {
         let text = c"Invalid request to unpack with offset of %d and limit of %d.";
         ffi::lua_pushfstring(l, text.as_ptr(), offset as c_int, data.len() as c_int);
-        super::state::error_on_top(l);
+        super::state::raise_top(l);
     }
     if offset > data.len() as i64 {
         let text = c"Start offset %d greater than input length %d.";
         ffi::lua_pushfstring(l, text.as_ptr(), offset as c_int, data.len() as c_int);
-        super::state::error_on_top(l);
+        super::state::raise_top(l);
     }
     let mut input = Input(&data[offset as usize..]);
     let mut count = 0;
     while !input.0.is_empty() && (all || i64::from(count) < limit) {
-        need_room(l);
+        reserve_stack(l);
         match read(l, &mut input) {
             Ok(()) => count += 1,
-            Err(Bad::Missing) => error(l, c"Missing bytes in input."),
-            Err(Bad::Format) => error(l, c"Bad data format in input."),
+            Err(DecodeError::Truncated) => error(l, c"Missing bytes in input."),
+            Err(DecodeError::BadFormat) => error(l, c"Bad data format in input."),
         }
     }
     if all {
@@ -290,18 +292,18 @@ unsafe fn read_many(l: State, limit: i64, offset: i64) -> c_int {
     count + 1
 }
 
-unsafe extern "C-unwind" fn unpack(l: State) -> c_int {
+unsafe extern "C-unwind" fn unpack(l: LuaState) -> c_int {
     ffi::lua_settop(l, 1);
     read_many(l, 0, 0)
 }
 
-unsafe extern "C-unwind" fn unpack_one(l: State) -> c_int {
+unsafe extern "C-unwind" fn unpack_one(l: LuaState) -> c_int {
     let offset = ffi::luaL_optinteger(l, 2, 0);
     ffi::lua_settop(l, 1);
     read_many(l, 1, offset)
 }
 
-unsafe extern "C-unwind" fn unpack_limit(l: State) -> c_int {
+unsafe extern "C-unwind" fn unpack_limit(l: LuaState) -> c_int {
     let limit = ffi::luaL_checkinteger(l, 2);
     let offset = ffi::luaL_optinteger(l, 3, 0);
     ffi::lua_settop(l, 1);

@@ -1,85 +1,86 @@
-//! Small blocks that Lua has given back and soon wants again. A short script makes hundreds of objects, and
-//! the collector frees them in bursts that the program's allocator cannot keep in its own cache.
+//! Free lists for Lua's small allocations. Even a short script creates hundreds of objects, and the collector
+//! frees them in bursts that overflow the global allocator's thread cache.
 
 use crate::sys::cache::prefetch;
 use std::alloc::Layout;
 
-/// Largest size that is kept.
+/// Largest block size that is pooled.
 const SMALL_BYTES: usize = 256;
-/// Sizes are rounded up to a multiple of this, which is also their alignment: Lua has doubles and pointers.
-const STEP: usize = 8;
-/// Bytes of free blocks that are kept at most.
-const KEPT_BYTES: usize = 2 * 1024 * 1024;
+/// Size class granularity, and also the alignment, which suffices for Lua's doubles and pointers.
+const CLASS_BYTES: usize = 8;
+/// Maximum total size of pooled blocks.
+const POOLED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// A free block begins with the address of the next.
-struct Free {
-    next: *mut Free,
+/// The start of a free block, which links to the next one.
+struct FreeBlock {
+    next: *mut FreeBlock,
 }
 
-/// The free blocks of a state.
+/// The free blocks of one Lua state.
 pub(super) struct Pool {
-    /// By size.
-    lists: [*mut Free; SMALL_BYTES / STEP + 1],
-    kept: usize,
+    /// One free list per size class.
+    lists: [*mut FreeBlock; SMALL_BYTES / CLASS_BYTES + 1],
+    pooled_bytes: usize,
 }
 
 fn layout(size: usize) -> Option<Layout> {
-    Layout::from_size_align(size, STEP).ok()
+    Layout::from_size_align(size, CLASS_BYTES).ok()
 }
 
 impl Pool {
     pub(super) fn new() -> Pool {
-        Pool { lists: [std::ptr::null_mut(); SMALL_BYTES / STEP + 1], kept: 0 }
+        Pool { lists: [std::ptr::null_mut(); SMALL_BYTES / CLASS_BYTES + 1], pooled_bytes: 0 }
     }
 
-    /// A block of `size` bytes, which are not 0; null if there is no memory.
+    /// Allocates `size` bytes, which must be nonzero. Returns null if out of memory.
     #[inline]
-    pub(super) unsafe fn take(&mut self, size: usize) -> *mut u8 {
-        let class = size.div_ceil(STEP);
+    pub(super) unsafe fn alloc(&mut self, size: usize) -> *mut u8 {
+        let class = size.div_ceil(CLASS_BYTES);
         if size <= SMALL_BYTES && !self.lists[class].is_null() {
             let block = self.lists[class];
             self.lists[class] = (*block).next;
-            self.kept -= class * STEP;
-            // Free blocks are cold, and the next is soon wanted: 6 % of a job of BullMQ.
+            self.pooled_bytes -= class * CLASS_BYTES;
+            // The next free block is cold and will be needed soon. These cache misses cost 6% of a BullMQ
+            // job.
             prefetch(self.lists[class]);
             prefetch(self.lists[class].wrapping_byte_add(size - 1));
             return block.cast();
         }
-        layout(class * STEP).map_or(std::ptr::null_mut(), |layout| std::alloc::alloc(layout))
+        layout(class * CLASS_BYTES).map_or(std::ptr::null_mut(), |layout| std::alloc::alloc(layout))
     }
 
-    /// Takes back a block of `size` bytes.
+    /// Frees a block that was allocated with this `size`.
     #[inline]
-    pub(super) unsafe fn give(&mut self, block: *mut u8, size: usize) {
-        let class = size.div_ceil(STEP);
-        if size <= SMALL_BYTES && self.kept < KEPT_BYTES {
-            let block: *mut Free = block.cast();
+    pub(super) unsafe fn free(&mut self, block: *mut u8, size: usize) {
+        let class = size.div_ceil(CLASS_BYTES);
+        if size <= SMALL_BYTES && self.pooled_bytes < POOLED_BYTES_MAX {
+            let block: *mut FreeBlock = block.cast();
             (*block).next = self.lists[class];
             self.lists[class] = block;
-            self.kept += class * STEP;
-        } else if let Some(layout) = layout(class * STEP) {
+            self.pooled_bytes += class * CLASS_BYTES;
+        } else if let Some(layout) = layout(class * CLASS_BYTES) {
             std::alloc::dealloc(block, layout);
         }
     }
 
-    /// Gives a block another size; null, and the old block stays, if there is no memory.
-    pub(super) unsafe fn resize(&mut self, block: *mut u8, old: usize, new: usize) -> *mut u8 {
-        let (old_class, new_class) = (old.div_ceil(STEP), new.div_ceil(STEP));
+    /// Resizes a block. If out of memory, returns null and leaves the old block valid.
+    pub(super) unsafe fn realloc(&mut self, block: *mut u8, old: usize, new: usize) -> *mut u8 {
+        let (old_class, new_class) = (old.div_ceil(CLASS_BYTES), new.div_ceil(CLASS_BYTES));
         if old_class == new_class {
             return block;
         }
         if old > SMALL_BYTES && new > SMALL_BYTES {
-            return match layout(old_class * STEP) {
-                Some(layout) if new < isize::MAX as usize - STEP => {
-                    std::alloc::realloc(block, layout, new_class * STEP)
+            return match layout(old_class * CLASS_BYTES) {
+                Some(layout) if new < isize::MAX as usize - CLASS_BYTES => {
+                    std::alloc::realloc(block, layout, new_class * CLASS_BYTES)
                 }
                 _ => std::ptr::null_mut(),
             };
         }
-        let moved = self.take(new);
+        let moved = self.alloc(new);
         if !moved.is_null() {
             std::ptr::copy_nonoverlapping(block, moved, old.min(new));
-            self.give(block, old);
+            self.free(block, old);
         }
         moved
     }
@@ -90,10 +91,11 @@ impl Drop for Pool {
         for (class, list) in self.lists.iter().enumerate() {
             let mut block = *list;
             while !block.is_null() {
-                // SAFETY: free blocks belong to the pool alone, and have the size of their list.
+                // SAFETY: The pool exclusively owns its free blocks, and each was allocated with the layout
+                // of its size class.
                 unsafe {
                     let next = (*block).next;
-                    if let Some(layout) = layout(class * STEP) {
+                    if let Some(layout) = layout(class * CLASS_BYTES) {
                         std::alloc::dealloc(block.cast(), layout);
                     }
                     block = next;

@@ -1,84 +1,81 @@
-//! `redis.register_function`: how a library names its functions while it is loaded.
+//! Implements `redis.register_function`, which a library calls during FUNCTION LOAD.
 
 use super::api::raise;
-use super::state::{State, bytes_at, context, work};
-use super::vm::Function;
+use super::state::{LuaState, bytes_at, charge, context};
+use super::vm::FunctionRef;
 use mlua::ffi;
 use std::ffi::c_int;
 
-/// A function that a library registered.
+/// The arguments of one `redis.register_function` call.
 #[derive(Debug, Default)]
 pub struct Registration {
-    /// Its name.
     pub name: Vec<u8>,
-    /// Its description, if it has one.
     pub description: Option<Vec<u8>>,
-    /// Names of its flags.
+    /// Flag names, in lowercase.
     pub flags: Vec<Vec<u8>>,
-    /// What runs.
-    pub callback: Option<Function>,
+    /// The Lua function. Always `Some` once the registration has succeeded.
+    pub callback: Option<FunctionRef>,
 }
 
-/// What is wrong with an argument.
-type Wrong = &'static str;
+/// The message for an invalid registration.
+type ErrorMessage = &'static str;
 
-/// A name that cannot be a function's or a library's.
-pub(super) const BAD_NAME: Wrong = "Library names can only contain letters, numbers, or underscores(_) \
+pub(super) const BAD_NAME: ErrorMessage = "Library names can only contain letters, numbers, or underscores(_) \
                                     and must be at least one character long";
 
-/// The function that libraries call. What it reads is gathered in the state's context, so that an error of
-/// Lua's leaves nothing behind.
-pub(super) unsafe extern "C-unwind" fn register_function(l: State) -> c_int {
-    if all(l).is_none() {
+/// Implements `redis.register_function`. The arguments are collected in the VM's context, so a Lua error
+/// cannot leak them.
+pub(super) unsafe extern "C-unwind" fn register_function(l: LuaState) -> c_int {
+    if registrations(l).is_none() {
         raise(l, b"redis.register_function can only be called on FUNCTION LOAD command");
     }
-    if let Some(wrong) = register(l) {
-        raise(l, wrong.as_bytes());
+    if let Some(error) = register(l) {
+        raise(l, error.as_bytes());
     }
     0
 }
 
-unsafe fn register(l: State) -> Option<Wrong> {
+unsafe fn register(l: LuaState) -> Option<ErrorMessage> {
     let read = match ffi::lua_gettop(l) {
         1 => read_named,
         2 => read_positional,
         _ => return Some("wrong number of arguments to redis.register_function"),
     };
-    // The new name is compared with all others.
-    work(l, all(l)?.len());
-    all(l)?.push(Registration::default());
-    let wrong = read(l).or_else(|| check(all(l)?));
-    if wrong.is_some() {
-        let callback = all(l)?.pop().and_then(|r| r.callback);
+    // Charge for comparing the new name with all earlier ones.
+    charge(l, registrations(l)?.len());
+    registrations(l)?.push(Registration::default());
+    let error = read(l).or_else(|| check(registrations(l)?));
+    if error.is_some() {
+        let callback = registrations(l)?.pop().and_then(|r| r.callback);
         if let Some(function) = callback {
             ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, function.0);
         }
     }
-    wrong
+    error
 }
 
-unsafe fn all<'a>(l: State) -> Option<&'a mut Vec<Registration>> {
+unsafe fn registrations<'a>(l: LuaState) -> Option<&'a mut Vec<Registration>> {
     let registered = &mut (*context(l)).registered;
     registered.as_mut()
 }
 
-unsafe fn last<'a>(l: State) -> &'a mut Registration {
-    all(l).and_then(|all| all.last_mut()).expect("it was just added")
+unsafe fn last<'a>(l: LuaState) -> &'a mut Registration {
+    registrations(l).and_then(|all| all.last_mut()).expect("a registration was just pushed")
 }
 
-/// Whether the last registration can stand beside the others.
-fn check(all: &[Registration]) -> Option<Wrong> {
+/// Validates the name of the last registration and checks that it is unique.
+fn check(all: &[Registration]) -> Option<ErrorMessage> {
     let (last, others) = all.split_last()?;
-    let fits = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
-    if last.name.is_empty() || !last.name.iter().all(fits) {
+    let is_valid = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
+    if last.name.is_empty() || !last.name.iter().all(is_valid) {
         return Some(BAD_NAME);
     }
     let same = |other: &Registration| other.name.eq_ignore_ascii_case(&last.name);
     others.iter().any(same).then_some("Function already exists in the library")
 }
 
-/// The string or number at `index`.
-unsafe fn text_at(l: State, index: c_int) -> Option<Vec<u8>> {
+/// Returns the string or number at `index` as bytes.
+unsafe fn string_at(l: LuaState, index: c_int) -> Option<Vec<u8>> {
     match ffi::lua_type(l, index) {
         ffi::LUA_TSTRING => Some(bytes_at(l, index).to_vec()),
         ffi::LUA_TNUMBER => Some(ffi::lua_tonumber(l, index).to_string().into_bytes()),
@@ -86,47 +83,47 @@ unsafe fn text_at(l: State, index: c_int) -> Option<Vec<u8>> {
     }
 }
 
-/// Keeps the function on top, and takes it off.
-unsafe fn keep_callback(l: State) {
+/// Pops the function on top of the stack and stores it as the callback.
+unsafe fn store_callback(l: LuaState) {
     let function = ffi::luaL_ref(l, ffi::LUA_REGISTRYINDEX);
-    if let Some(old) = last(l).callback.replace(Function(function)) {
+    if let Some(old) = last(l).callback.replace(FunctionRef(function)) {
         ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, old.0);
     }
 }
 
-unsafe fn read_positional(l: State) -> Option<Wrong> {
-    match text_at(l, 1) {
+unsafe fn read_positional(l: LuaState) -> Option<ErrorMessage> {
+    match string_at(l, 1) {
         Some(name) => last(l).name = name,
         None => return Some("first argument to redis.register_function must be a string"),
     }
     if ffi::lua_type(l, 2) != ffi::LUA_TFUNCTION {
         return Some("second argument to redis.register_function must be a function");
     }
-    keep_callback(l);
+    store_callback(l);
     None
 }
 
-unsafe fn read_named(l: State) -> Option<Wrong> {
+unsafe fn read_named(l: LuaState) -> Option<ErrorMessage> {
     if ffi::lua_type(l, 1) != ffi::LUA_TTABLE {
         return Some(
             "calling redis.register_function with a single argument is only applicable to Lua table \
              (representing named arguments).",
         );
     }
-    let mut named = false;
+    let mut has_name = false;
     ffi::lua_pushnil(l);
     while ffi::lua_next(l, 1) != 0 {
         if ffi::lua_type(l, -2) != ffi::LUA_TSTRING {
             return Some("named argument key given to redis.register_function is not a string");
         }
         let key = bytes_at(l, -2);
-        named |= key.eq_ignore_ascii_case(b"function_name");
-        if let Some(wrong) = read_argument(l, key) {
-            return Some(wrong);
+        has_name |= key.eq_ignore_ascii_case(b"function_name");
+        if let Some(error) = read_argument(l, key) {
+            return Some(error);
         }
         ffi::lua_settop(l, 2);
     }
-    if !named {
+    if !has_name {
         return Some("redis.register_function must get a function name argument");
     }
     if last(l).callback.is_none() {
@@ -135,21 +132,21 @@ unsafe fn read_named(l: State) -> Option<Wrong> {
     None
 }
 
-/// Reads the value on top as the argument `key`.
-unsafe fn read_argument(l: State, key: &[u8]) -> Option<Wrong> {
+/// Applies the value on top of the stack as the named argument `key`.
+unsafe fn read_argument(l: LuaState, key: &[u8]) -> Option<ErrorMessage> {
     let is = |name: &str| key.eq_ignore_ascii_case(name.as_bytes());
     let kind = ffi::lua_type(l, -1);
     match () {
-        () if is("function_name") => match text_at(l, -1) {
+        () if is("function_name") => match string_at(l, -1) {
             Some(name) => last(l).name = name,
             None => return Some("function_name argument given to redis.register_function must be a string"),
         },
-        () if is("description") => match text_at(l, -1) {
+        () if is("description") => match string_at(l, -1) {
             Some(text) => last(l).description = Some(text),
             None => return Some("description argument given to redis.register_function must be a string"),
         },
         () if is("callback") => match kind {
-            ffi::LUA_TFUNCTION => keep_callback(l),
+            ffi::LUA_TFUNCTION => store_callback(l),
             _ => return Some("callback argument given to redis.register_function must be a function"),
         },
         () if is("flags") => match kind {
@@ -165,13 +162,13 @@ unsafe fn read_argument(l: State, key: &[u8]) -> Option<Wrong> {
     None
 }
 
-unsafe fn read_flags(l: State) -> Option<Wrong> {
+unsafe fn read_flags(l: LuaState) -> Option<ErrorMessage> {
     for i in 1.. {
         ffi::lua_rawgeti_(l, -1, i);
         if ffi::lua_type(l, -1) == ffi::LUA_TNIL {
             break;
         }
-        let known = text_at(l, -1).filter(|flag| is_flag(flag));
+        let known = string_at(l, -1).filter(|flag| is_flag(flag));
         ffi::lua_pop(l, 1);
         match known {
             Some(flag) => last(l).flags.push(flag.to_ascii_lowercase()),
@@ -182,7 +179,7 @@ unsafe fn read_flags(l: State) -> Option<Wrong> {
     None
 }
 
-/// Names of flags that functions and scripts may have.
+/// The flags that functions and scripts can declare.
 pub const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 
 fn is_flag(name: &[u8]) -> bool {

@@ -1,24 +1,24 @@
-//! The sandbox: which names a script sees, and tables it cannot change.
+//! The script sandbox: the allowed globals and the read-only tables.
 //!
-//! Lua 5.1 knows no read-only tables. A protected table is an empty stand-in whose metatable reads from the
-//! real one and refuses writes; `getmetatable` gives another such stand-in. Scripts never get hold of a real
-//! table: what of Lua's own library would read or write past the metatable (`rawset`, `next`,
-//! `table.insert`, ...) is replaced in `base.rs` by functions that know stand-ins.
+//! Lua 5.1 has no read-only tables. A protected table is therefore an empty proxy whose metatable reads from
+//! the underlying table and rejects writes; `getmetatable` returns another proxy. Scripts never obtain an
+//! underlying table: the standard functions that bypass metatables (`rawset`, `next`, `table.insert` and
+//! others) are replaced by proxy-aware versions in `lib_base`.
 
-use super::state::{Original, State, error, push, set_field, set_function, set_string};
-use super::vm::{Role, place};
+use super::state::{LuaState, OriginalFn, error, push, set_field, set_function, set_string};
+use super::vm::{VmRole, place};
 use super::{api, base, bits, json, msgpack, pack, register};
 use mlua::ffi;
 use std::ffi::{c_int, c_void};
 
-/// Key in the metatable of a stand-in under which its real table is.
-static REAL: u8 = 0;
+/// The address of this static is the key under which a proxy's metatable stores the underlying table.
+static TARGET_KEY: u8 = 0;
 
-/// A library's name, and what pushes it.
-type Library = (&'static [u8], unsafe fn(State));
+/// A library name and the function that pushes its table.
+type Library = (&'static [u8], unsafe fn(LuaState));
 
-/// What of Lua's own library stays as it is.
-const KEPT: &[(&[u8], &[&[u8]])] = &[
+/// Members of the standard libraries that are exposed unchanged.
+const ALLOWED: &[(&[u8], &[&[u8]])] = &[
     (b"string", &[b"byte", b"char", b"dump", b"format", b"len", b"lower", b"reverse", b"sub", b"upper"]),
     (b"table", &[b"foreachi", b"getn", b"setn"]),
     (b"os", &[b"clock"]),
@@ -33,8 +33,8 @@ const KEPT: &[(&[u8], &[&[u8]])] = &[
     ),
 ];
 
-/// Functions of Lua's base library that stay as they are.
-const KEPT_BASE: &[&[u8]] = &[
+/// Members of the base library that are exposed unchanged.
+const ALLOWED_BASE: &[&[u8]] = &[
     b"_VERSION",
     b"assert",
     b"error",
@@ -50,12 +50,12 @@ const KEPT_BASE: &[&[u8]] = &[
     b"xpcall",
 ];
 
-fn real_key() -> *mut c_void {
-    (&raw const REAL).cast_mut().cast()
+fn target_key() -> *mut c_void {
+    (&raw const TARGET_KEY).cast_mut().cast()
 }
 
-/// Builds the sandbox in a new state.
-pub(super) unsafe fn set_up(l: State, role: Role) {
+/// Builds the sandbox in a new Lua state.
+pub(super) unsafe fn set_up(l: LuaState, role: VmRole) {
     ffi::lua_checkstack(l, 60);
     for open in
         [ffi::luaopen_base, ffi::luaopen_table, ffi::luaopen_string, ffi::luaopen_math, ffi::luaopen_os]
@@ -64,7 +64,7 @@ pub(super) unsafe fn set_up(l: State, role: Role) {
         push(l, b"");
         ffi::lua_call(l, 1, 0);
     }
-    base::remember(l);
+    base::save_originals(l);
     ffi::lua_settop(l, 0);
     ffi::lua_pushvalue(l, ffi::LUA_GLOBALSINDEX);
     let original = ffi::luaL_ref(l, ffi::LUA_REGISTRYINDEX);
@@ -77,15 +77,16 @@ pub(super) unsafe fn set_up(l: State, role: Role) {
     for name in place::NAMES {
         push(l, name);
     }
-    debug_assert_eq!(ffi::lua_gettop(l), place::TOP, "the bottom of the stack is as named");
-    forget_library(l, original);
+    debug_assert_eq!(ffi::lua_gettop(l), place::TOP, "the stack base matches the `place` constants");
+    release_standard_libraries(l, original);
     protect_strings(l);
     ffi::lua_gc(l, ffi::LUA_GCCOLLECT, 0);
 }
 
-/// Lets go of Lua's own libraries, of which not all is used: they hang on a list of Lua's and on the globals
-/// it began with, which every function of the library refers to.
-unsafe fn forget_library(l: State, globals: c_int) {
+/// Drops the references to the original standard libraries so that their unused parts can be collected. They
+/// are reachable from `_LOADED` and from the original globals table, which is the environment of every
+/// standard function.
+unsafe fn release_standard_libraries(l: LuaState, globals: c_int) {
     ffi::lua_pushnil(l);
     ffi::lua_setfield(l, ffi::LUA_REGISTRYINDEX, c"_LOADED".as_ptr());
     ffi::lua_rawgeti_(l, ffi::LUA_REGISTRYINDEX, globals);
@@ -100,17 +101,17 @@ unsafe fn forget_library(l: State, globals: c_int) {
     ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, globals);
 }
 
-/// Pushes the table behind the globals: what of the library is kept, and ours.
-unsafe fn push_globals(l: State, role: Role) {
+/// Pushes the underlying globals table, with the allowed standard functions and AiKv's libraries.
+unsafe fn push_globals(l: LuaState, role: VmRole) {
     ffi::lua_createtable(l, 0, 64);
-    for name in KEPT_BASE {
+    for name in ALLOWED_BASE {
         push(l, name);
         push(l, name);
         ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
         ffi::lua_rawset(l, -3);
     }
     base::add_base(l);
-    for (library, names) in KEPT {
+    for (library, names) in ALLOWED {
         ffi::lua_createtable(l, 0, names.len() as c_int + 8);
         push(l, library);
         ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
@@ -139,20 +140,20 @@ unsafe fn push_globals(l: State, role: Role) {
     api::push_table(l, role);
     protect(l);
     set_field(l, b"redis");
-    name_as_valkey(l);
-    if role == Role::Scripts {
+    add_server_alias(l);
+    if role == VmRole::Scripts {
         ffi::lua_pushcclosure(l, api::on_error, 0);
         set_field(l, b"__redis__err__handler");
     }
-    refuse_unknown(l);
+    reject_undefined_fields(l);
 }
 
-/// Pushes the metatable of the globals that scripts see, and puts those in the place of Lua's own.
-unsafe fn push_scripts_globals(l: State) {
+/// Installs a proxy as the globals table and pushes its metatable.
+unsafe fn push_scripts_globals(l: LuaState) {
     ffi::lua_createtable(l, 0, 0);
     ffi::lua_pushvalue(l, place::GLOBALS);
-    stand_in(l, -2);
-    // The metatable stays on the stack, so that its `__index` can be changed.
+    make_proxy(l, -2);
+    // The metatable stays on the stack so that `set_globals` can change its `__index`.
     ffi::lua_getmetatable(l, -1);
     ffi::lua_insert(l, -2);
     ffi::lua_pushvalue(l, -1);
@@ -162,75 +163,75 @@ unsafe fn push_scripts_globals(l: State) {
     ffi::lua_rawset(l, place::GLOBALS);
 }
 
-/// Pushes what a library sees while it is loaded: hardly more than the means to register functions.
-unsafe fn push_load_globals(l: State, role: Role) {
-    if role == Role::Scripts {
+/// Pushes the globals for FUNCTION LOAD, which allow little more than registering functions. Pushes nil in
+/// the EVAL VM.
+unsafe fn push_load_globals(l: LuaState, role: VmRole) {
+    if role == VmRole::Scripts {
         return ffi::lua_pushnil(l);
     }
     ffi::lua_createtable(l, 0, 1);
     ffi::lua_createtable(l, 0, 16);
     set_function(l, b"register_function", register::register_function);
     api::add_common(l);
-    refuse_unknown(l);
+    reject_undefined_fields(l);
     protect(l);
     set_field(l, b"redis");
-    name_as_valkey(l);
-    refuse_unknown(l);
+    add_server_alias(l);
+    reject_undefined_fields(l);
 }
 
-/// Gives the table `redis` of the one on top the name that scripts of Valkey call it by, too.
-unsafe fn name_as_valkey(l: State) {
+/// Adds Valkey's alias `server` for `redis` to the table on top of the stack.
+unsafe fn add_server_alias(l: LuaState) {
     push(l, b"redis");
     ffi::lua_rawget_(l, -2);
     set_field(l, b"server");
 }
 
-/// Lets reading an unknown name of the table on top be an error.
-unsafe fn refuse_unknown(l: State) {
+/// Makes reading an undefined field of the table on top of the stack raise an error.
+unsafe fn reject_undefined_fields(l: LuaState) {
     ffi::lua_createtable(l, 0, 1);
     set_function(l, b"__index", api::no_such_global);
     ffi::lua_setmetatable(l, -2);
 }
 
-/// Chooses the table that the globals are read from: one of the places on the stack.
-pub(super) unsafe fn set_globals(l: State, from: c_int) {
+/// Redirects the globals proxy to the table at stack index `from`.
+pub(super) unsafe fn set_globals(l: LuaState, from: c_int) {
     for key in [true, false] {
         match key {
             true => push(l, b"__index"),
-            false => ffi::lua_pushlightuserdata(l, real_key()),
+            false => ffi::lua_pushlightuserdata(l, target_key()),
         }
         ffi::lua_pushvalue(l, from);
         ffi::lua_rawset(l, place::GLOBALS_META);
     }
 }
 
-/// Puts a stand-in in the place of the table on top.
-pub(super) unsafe fn protect(l: State) {
+/// Replaces the table on top of the stack with a read-only proxy for it.
+pub(super) unsafe fn protect(l: LuaState) {
     ffi::lua_createtable(l, 0, 0);
     ffi::lua_insert(l, -2);
-    stand_in(l, -2);
+    make_proxy(l, -2);
 }
 
-/// Makes the empty table at `index` a stand-in for the one on top, which is taken off.
-unsafe fn stand_in(l: State, index: c_int) {
+/// Pops the table on top of the stack and turns the empty table at `index` into a proxy for it.
+unsafe fn make_proxy(l: LuaState, index: c_int) {
     ffi::lua_createtable(l, 0, 4);
-    // ... empty, real, meta
+    // Stack: ..., proxy, underlying table, metatable
     ffi::lua_pushvalue(l, -2);
     set_field(l, b"__index");
-    set_function(l, b"__newindex", refuse_write);
+    set_function(l, b"__newindex", reject_write);
     push_hidden_metatable(l);
     set_field(l, b"__metatable");
-    ffi::lua_pushlightuserdata(l, real_key());
+    ffi::lua_pushlightuserdata(l, target_key());
     ffi::lua_pushvalue(l, -3);
     ffi::lua_rawset(l, -3);
     ffi::lua_remove(l, -2);
     ffi::lua_setmetatable(l, index);
 }
 
-/// Pushes what `getmetatable` gives for a stand-in: an empty table that cannot be changed either, the same
-/// for all.
-unsafe fn push_hidden_metatable(l: State) {
-    ffi::lua_pushlightuserdata(l, real_key());
+/// Pushes the result of `getmetatable` for a proxy: an empty read-only table shared by all proxies.
+unsafe fn push_hidden_metatable(l: LuaState) {
+    ffi::lua_pushlightuserdata(l, target_key());
     ffi::lua_rawget_(l, ffi::LUA_REGISTRYINDEX);
     if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
         return;
@@ -238,20 +239,20 @@ unsafe fn push_hidden_metatable(l: State) {
     ffi::lua_pop(l, 1);
     ffi::lua_createtable(l, 0, 0);
     ffi::lua_createtable(l, 0, 3);
-    set_function(l, b"__newindex", refuse_write);
+    set_function(l, b"__newindex", reject_write);
     ffi::lua_pushboolean(l, 0);
     set_field(l, b"__metatable");
-    ffi::lua_pushlightuserdata(l, real_key());
+    ffi::lua_pushlightuserdata(l, target_key());
     ffi::lua_createtable(l, 0, 0);
     ffi::lua_rawset(l, -3);
     ffi::lua_setmetatable(l, -2);
-    ffi::lua_pushlightuserdata(l, real_key());
+    ffi::lua_pushlightuserdata(l, target_key());
     ffi::lua_pushvalue(l, -2);
     ffi::lua_rawset(l, ffi::LUA_REGISTRYINDEX);
 }
 
-/// Strings have a metatable that all share: it is hidden, and reads from the protected library.
-unsafe fn protect_strings(l: State) {
+/// Hides the metatable shared by all strings and points its `__index` at the protected `string` library.
+unsafe fn protect_strings(l: LuaState) {
     push(l, b"");
     ffi::lua_getmetatable(l, -1);
     push(l, b"string");
@@ -259,7 +260,7 @@ unsafe fn protect_strings(l: State) {
     ffi::lua_pushvalue(l, -1);
     ffi::lua_insert(l, -3);
     set_field(l, b"__index");
-    // ... library, metatable
+    // Stack: ..., library, metatable
     ffi::lua_createtable(l, 0, 1);
     ffi::lua_pushvalue(l, -3);
     set_field(l, b"__index");
@@ -268,12 +269,13 @@ unsafe fn protect_strings(l: State) {
     ffi::lua_settop(l, place::TOP);
 }
 
-/// Pushes the real table behind the stand-in at `index`. False, and nothing pushed, if it is none.
-pub(super) unsafe fn push_real(l: State, index: c_int) -> bool {
+/// Pushes the underlying table of the proxy at `index`. Returns false and pushes nothing if the value is not
+/// a proxy.
+pub(super) unsafe fn push_proxy_target(l: LuaState, index: c_int) -> bool {
     if ffi::lua_type(l, index) != ffi::LUA_TTABLE || ffi::lua_getmetatable(l, index) == 0 {
         return false;
     }
-    ffi::lua_pushlightuserdata(l, real_key());
+    ffi::lua_pushlightuserdata(l, target_key());
     ffi::lua_rawget_(l, -2);
     ffi::lua_remove(l, -2);
     if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
@@ -283,35 +285,35 @@ pub(super) unsafe fn push_real(l: State, index: c_int) -> bool {
     false
 }
 
-/// Whether the value at `index` is a stand-in.
-pub(super) unsafe fn is_protected(l: State, index: c_int) -> bool {
-    let real = push_real(l, index);
-    if real {
+/// Returns true if the value at `index` is a proxy table.
+pub(super) unsafe fn is_proxy(l: LuaState, index: c_int) -> bool {
+    let found = push_proxy_target(l, index);
+    if found {
         ffi::lua_pop(l, 1);
     }
-    real
+    found
 }
 
-/// Raises the error of a write to a protected table.
-pub(super) unsafe extern "C-unwind" fn refuse_write(l: State) -> c_int {
+/// Raises the error for a write to a read-only table.
+pub(super) unsafe extern "C-unwind" fn reject_write(l: LuaState) -> c_int {
     error(l, c"Attempt to modify a readonly table")
 }
 
-/// Raises it if argument 1 is protected.
-pub(super) unsafe fn check_writable(l: State) {
-    if is_protected(l, 1) {
-        refuse_write(l);
+/// Raises the read-only error if argument 1 is a proxy table.
+pub(super) unsafe fn check_writable(l: LuaState) {
+    if is_proxy(l, 1) {
+        reject_write(l);
     }
 }
 
-/// Names and values that libraries have besides functions.
-pub(super) unsafe fn set_module(l: State, name: &[u8], version: &[u8]) {
+/// Sets `_NAME` and `_VERSION` in the library table on top of the stack.
+pub(super) unsafe fn set_module_info(l: LuaState, name: &[u8], version: &[u8]) {
     set_string(l, b"_NAME", name);
     set_string(l, b"_VERSION", version);
 }
 
-/// Remembers a function of a library of Lua's own.
-pub(super) unsafe fn remember(l: State, library: Option<&[u8]>, name: &[u8], original: Original) {
+/// Saves a standard library function in the slot `original`. `library` is `None` for a global.
+pub(super) unsafe fn remember(l: LuaState, library: Option<&[u8]>, name: &[u8], original: OriginalFn) {
     match library {
         Some(library) => {
             push(l, library);
@@ -325,5 +327,5 @@ pub(super) unsafe fn remember(l: State, library: Option<&[u8]>, name: &[u8], ori
             ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
         }
     }
-    original.remember(l);
+    original.save(l);
 }

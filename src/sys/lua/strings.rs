@@ -1,34 +1,37 @@
-//! Lua's table of strings, in the place of Lua's own `lstring.c`: the linker takes the functions here, by
-//! their names, and leaves that file out. Lua 5.1 looks at 32 bytes of a long string at most, so strings that
-//! differ elsewhere all had one hash, and a reply of many of them took seconds.
+//! A replacement for Lua's string interning (`lstring.c`). The functions here have the same symbol names, so
+//! the linker uses them and omits that file. Lua 5.1 hashes at most 32 bytes of a long string; strings that
+//! differ only in other bytes all collide, and a reply with many of them took seconds to convert.
 //!
-//! There are two hashes. The place in the table here follows from one with a seed, which nobody who chooses
-//! strings knows; it is computed anew when the table grows. Tables of scripts use the one that a string
-//! carries: Lua's own for short strings, since it decides in which order `pairs` and `cjson` give the fields
-//! of a table, and one of all bytes for long ones.
+//! Two hashes are used. The bucket in the string table comes from a secretly seeded hash, which is recomputed
+//! when the table is resized. Lua tables use the hash stored in the string. For short strings that is Lua's
+//! original hash, because it determines the field order of `pairs` and `cjson`. For long strings it covers
+//! all bytes.
 
-use super::api::hasten;
-use super::layout::{Data, Global, STRING, SWEEPING_STRINGS, Text, USERDATA, WHITES, bytes_of, global};
-use super::state::{Context, HOOK_INSTRUCTIONS, State};
+use super::api::request_interrupt;
+use super::layout::{
+    GlobalState, STRING, SWEEPING_STRINGS, TString, USERDATA, Udata, WHITES, bytes_of, global,
+};
+use super::state::{HOOK_INSTRUCTIONS, LuaState, VmContext};
 use std::ffi::{c_char, c_int, c_void};
 
-/// From this length on all of a string decides its hash: Lua's own function would begin to skip bytes.
+/// The length at which Lua's original hash starts to skip bytes.
 const LONG_BYTES: usize = 32;
-/// Making a string of this length is work of its own, which no instruction shows.
+/// Creating a string of at least this length is charged, because the instruction count does not reflect its
+/// cost.
 const BIG_BYTES: usize = 4096;
-/// A string of so many bytes doubles the weight.
-pub(super) const STRING_BYTES: usize = 128 * 1024;
-/// Bytes that are copied, hashed and compared in the time of an instruction.
+/// Each multiple of this size in one string adds 1 to `VmContext::weight`.
+pub(super) const STRING_WEIGHT_BYTES: usize = 128 * 1024;
+/// Number of bytes that can be copied, hashed and compared in the time of one instruction.
 const BYTES_PER_STEP: usize = 64;
-/// The table does not shrink below this size: with short scripts it would grow again after each collection.
-const BUCKETS_KEPT: c_int = 2048;
+/// The table never shrinks below this size, because short scripts would regrow it after every collection.
+const BUCKETS_MIN: c_int = 2048;
 
 unsafe extern "C-unwind" {
-    fn luaM_realloc_(l: State, block: *mut c_void, old: usize, new: usize) -> *mut c_void;
-    fn luaM_toobig(l: State) -> *mut c_void;
+    fn luaM_realloc_(l: LuaState, block: *mut c_void, old: usize, new: usize) -> *mut c_void;
+    fn luaM_toobig(l: LuaState) -> *mut c_void;
 }
 
-/// A hash of all bytes.
+/// Hashes all bytes of `text`.
 fn full_hash(text: &[u8], seed: u64) -> u64 {
     const FACTOR: u64 = 0x9fb2_1c65_1e98_df25;
     let fold = |a: u64, b: u64| {
@@ -56,39 +59,39 @@ fn full_hash(text: &[u8], seed: u64) -> u64 {
     fold(hash ^ last, FACTOR ^ seed)
 }
 
-/// Lua's own hash, of which the order of a table's fields depends.
+/// Lua's original hash, which determines the iteration order of table fields.
 fn short_hash(text: &[u8]) -> u32 {
     let add = |h: u32, byte: &u8| h ^ (h << 5).wrapping_add(h >> 2).wrapping_add(u32::from(*byte));
     text.iter().rev().fold(text.len() as u32, add)
 }
 
-/// The hash that a string carries.
-fn carried_hash(text: &[u8]) -> u32 {
+/// Returns the hash stored in the string header and used by Lua tables.
+fn stored_hash(text: &[u8]) -> u32 {
     if text.len() < LONG_BYTES { short_hash(text) } else { full_hash(text, 0) as u32 }
 }
 
-/// The bucket of a string.
-unsafe fn bucket(global: *mut Global, text: &[u8]) -> *mut *mut Text {
+/// Returns the string table bucket for `text`.
+unsafe fn bucket(global: *mut GlobalState, text: &[u8]) -> *mut *mut TString {
     let hash = full_hash(text, (*(*global).context).hash_seed);
     (*global).buckets.add(hash as usize & ((*global).size as usize - 1))
 }
 
-/// The string with these bytes; a new one if there is none.
+/// Returns the interned string with these bytes, creating it if necessary.
 #[unsafe(no_mangle)]
-unsafe extern "C-unwind" fn luaS_newlstr(l: State, bytes: *const c_char, len: usize) -> *mut c_void {
+unsafe extern "C-unwind" fn luaS_newlstr(l: LuaState, bytes: *const c_char, len: usize) -> *mut c_void {
     let global = global(l);
     let text = match len {
         0 => &[][..],
         _ => std::slice::from_raw_parts(bytes.cast::<u8>(), len),
     };
     if len >= BIG_BYTES {
-        charge(l, (*global).context, len);
+        charge_long_string(l, (*global).context, len);
     }
     let bucket = bucket(global, text);
     let mut found = *bucket;
     while !found.is_null() {
         if (*found).len == len && bytes_of(found) == text {
-            // It may be about to be freed.
+            // Resurrect the string if it is dead but not yet swept.
             if (*found).marked & ((*global).white ^ WHITES) & WHITES != 0 {
                 (*found).marked ^= WHITES;
             }
@@ -96,18 +99,18 @@ unsafe extern "C-unwind" fn luaS_newlstr(l: State, bytes: *const c_char, len: us
         }
         found = (*found).next;
     }
-    add(l, text, bucket)
+    insert(l, text, bucket)
 }
 
-unsafe fn add(l: State, text: &[u8], bucket: *mut *mut Text) -> *mut c_void {
+unsafe fn insert(l: LuaState, text: &[u8], bucket: *mut *mut TString) -> *mut c_void {
     if text.len() > usize::MAX / 2 {
         luaM_toobig(l);
     }
-    let size = size_of::<Text>() + text.len() + 1;
-    let new: *mut Text = luaM_realloc_(l, std::ptr::null_mut(), 0, size).cast();
+    let size = size_of::<TString>() + text.len() + 1;
+    let new: *mut TString = luaM_realloc_(l, std::ptr::null_mut(), 0, size).cast();
     let global = global(l);
-    let (marked, hash) = ((*global).white & WHITES, carried_hash(text));
-    new.write(Text { next: *bucket, kind: STRING, marked, reserved: 0, hash, len: text.len() });
+    let (marked, hash) = ((*global).white & WHITES, stored_hash(text));
+    new.write(TString { next: *bucket, kind: STRING, marked, reserved: 0, hash, len: text.len() });
     let bytes: *mut u8 = new.add(1).cast();
     std::ptr::copy_nonoverlapping(text.as_ptr(), bytes, text.len());
     bytes.add(text.len()).write(0);
@@ -119,26 +122,26 @@ unsafe fn add(l: State, text: &[u8], bucket: *mut *mut Text) -> *mut c_void {
     new.cast()
 }
 
-/// Charges for a long string, which may take long in other instructions, too. Only an instruction can be
-/// interrupted: the next one is.
+/// Charges for creating a long string and raises the weight, since later instructions may scan it. Yielding
+/// is not possible here, so this requests an interrupt at the next instruction.
 #[cold]
-unsafe fn charge(l: State, ctx: *mut Context, len: usize) {
-    Context::weigh(ctx, len / STRING_BYTES);
-    (*ctx).worked = (*ctx).worked.saturating_add(len / BYTES_PER_STEP);
-    if (*ctx).worked >= HOOK_INSTRUCTIONS as usize {
-        (*ctx).worked = 0;
-        hasten(l);
+unsafe fn charge_long_string(l: LuaState, ctx: *mut VmContext, len: usize) {
+    VmContext::raise_weight(ctx, len / STRING_WEIGHT_BYTES);
+    (*ctx).charged_steps = (*ctx).charged_steps.saturating_add(len / BYTES_PER_STEP);
+    if (*ctx).charged_steps >= HOOK_INSTRUCTIONS as usize {
+        (*ctx).charged_steps = 0;
+        request_interrupt(l);
     }
 }
 
-/// Gives the table of strings another size, a power of two.
+/// Resizes the string table. `size` must be a power of two.
 #[unsafe(no_mangle)]
-unsafe extern "C-unwind" fn luaS_resize(l: State, size: c_int) {
-    if (*global(l)).phase == SWEEPING_STRINGS || size < (*global(l)).size.min(BUCKETS_KEPT) {
+unsafe extern "C-unwind" fn luaS_resize(l: LuaState, size: c_int) {
+    if (*global(l)).phase == SWEEPING_STRINGS || size < (*global(l)).size.min(BUCKETS_MIN) {
         return;
     }
-    let bytes = |size: c_int| size as usize * size_of::<*mut Text>();
-    let buckets: *mut *mut Text = luaM_realloc_(l, std::ptr::null_mut(), 0, bytes(size)).cast();
+    let bytes = |size: c_int| size as usize * size_of::<*mut TString>();
+    let buckets: *mut *mut TString = luaM_realloc_(l, std::ptr::null_mut(), 0, bytes(size)).cast();
     std::ptr::write_bytes(buckets, 0, size as usize);
     let global = global(l);
     let (old, old_size) = ((*global).buckets, (*global).size);
@@ -156,17 +159,25 @@ unsafe extern "C-unwind" fn luaS_resize(l: State, size: c_int) {
     luaM_realloc_(l, old.cast(), bytes(old_size), 0);
 }
 
-/// New userdata; it stands behind the main coroutine in the list of all objects.
+/// Allocates a userdata object and links it after the main thread in the collector's object list, as Lua
+/// does.
 #[unsafe(no_mangle)]
-unsafe extern "C-unwind" fn luaS_newudata(l: State, len: usize, env: *mut c_void) -> *mut c_void {
+unsafe extern "C-unwind" fn luaS_newudata(l: LuaState, len: usize, env: *mut c_void) -> *mut c_void {
     if len > usize::MAX / 2 {
         luaM_toobig(l);
     }
-    let new: *mut Data = luaM_realloc_(l, std::ptr::null_mut(), 0, size_of::<Data>() + len).cast();
+    let new: *mut Udata = luaM_realloc_(l, std::ptr::null_mut(), 0, size_of::<Udata>() + len).cast();
     let global = global(l);
     let main = (*global).main;
     let marked = (*global).white & WHITES;
-    new.write(Data { next: (*main).next, kind: USERDATA, marked, metatable: std::ptr::null_mut(), env, len });
+    new.write(Udata {
+        next: (*main).next,
+        kind: USERDATA,
+        marked,
+        metatable: std::ptr::null_mut(),
+        env,
+        len,
+    });
     (*main).next = new.cast();
     new.cast()
 }
@@ -177,14 +188,14 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn short_strings_have_the_hash_of_lua() {
+    fn short_string_hash_matches_lua() {
         assert_eq!(short_hash(b""), 0);
-        // By hand: 1 ^ ((1 << 5) + (1 >> 2) + 97).
+        // Computed by hand: 1 ^ ((1 << 5) + (1 >> 2) + 97).
         assert_eq!(short_hash(b"a"), 128);
     }
 
     #[test]
-    fn every_byte_of_a_long_string_counts() {
+    fn long_string_hash_depends_on_every_byte() {
         let text = [b'x'; 1000];
         let of_changed = |i: usize| {
             let mut changed = text;

@@ -1,13 +1,13 @@
-//! The machine and its sandbox against scripts that mean well, and scripts that do not.
+//! Tests of the Lua VM, its libraries and its sandbox, with both ordinary and hostile scripts.
 
 use super::*;
 use crate::util::rng::Rng;
 
-/// Prints what a script returned, on one line.
+/// Renders a script's return value as a single line.
 #[derive(Default)]
-struct Text(String);
+struct TextWriter(String);
 
-impl Text {
+impl TextWriter {
     fn add(&mut self, text: impl std::fmt::Display) {
         if !self.0.is_empty() {
             self.0.push(' ');
@@ -16,7 +16,7 @@ impl Text {
     }
 }
 
-impl Out for Text {
+impl ReplyWriter for TextWriter {
     fn null(&mut self) {
         self.add("nil");
     }
@@ -32,7 +32,7 @@ impl Out for Text {
     fn status(&mut self, text: &[u8]) {
         self.add(format_args!("+{}", text.escape_ascii()));
     }
-    fn error(&mut self, failure: &Failure) {
+    fn error(&mut self, failure: &ScriptError) {
         self.add(format_args!("-{}", failure.text.escape_ascii()));
     }
     fn double(&mut self, value: f64) {
@@ -55,18 +55,18 @@ impl Out for Text {
     }
 }
 
-/// A machine whose commands are answered with `reply`; interrupts let it go on `patience` times.
-struct World {
+/// A VM that replies to every command with `reply` and kills the script after `interrupts_left` interrupts.
+struct Harness {
     vm: Vm,
     reply: &'static [u8],
-    patience: usize,
+    interrupts_left: usize,
     calls: Vec<String>,
 }
 
-impl World {
-    fn new() -> World {
-        let vm = Vm::new(Role::Scripts, 64 << 20, 1);
-        World { vm, reply: b"+OK\r\n", patience: 1000, calls: Vec::new() }
+impl Harness {
+    fn new() -> Harness {
+        let vm = Vm::new(VmRole::Scripts, 64 << 20, 1);
+        Harness { vm, reply: b"+OK\r\n", interrupts_left: 1000, calls: Vec::new() }
     }
 
     fn run(&mut self, code: &str) -> String {
@@ -78,77 +78,78 @@ impl World {
             Ok(function) => function,
             Err(text) => return format!("compile: {}", String::from_utf8_lossy(&text)),
         };
-        self.vm.begin(&function, keys.iter().copied(), args.iter().copied(), true);
+        self.vm.prepare_call(&function, keys.iter().copied(), args.iter().copied(), true);
         let mut step = self.vm.start();
         loop {
             step = match step {
-                Step::Call => {
+                ScriptStep::Call => {
                     let args: Vec<String> = self.vm.args().map(|a| format!("{a:?}")).collect();
                     self.calls.push(args.join(" "));
                     self.vm.reply(self.reply)
                 }
-                Step::MayRun => self.vm.answer(Some(true)),
-                Step::Interrupt if self.patience == 0 => self.vm.kill("Script killed"),
-                Step::Interrupt => {
-                    self.patience -= 1;
+                ScriptStep::AclCheck => self.vm.reply_acl_check(Some(true)),
+                ScriptStep::Interrupt if self.interrupts_left == 0 => self.vm.kill("Script killed"),
+                ScriptStep::Interrupt => {
+                    self.interrupts_left -= 1;
                     self.vm.proceed()
                 }
-                Step::Line => unreachable!("nothing is debugged"),
-                Step::Done => break,
+                ScriptStep::Line => unreachable!("no debugger is attached"),
+                ScriptStep::Done => break,
             };
         }
         let shown = self.result();
-        self.vm.end();
-        self.vm.forget(function);
+        self.vm.reset();
+        self.vm.release(function);
         shown
     }
 
     fn result(&mut self) -> String {
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        match self.vm.returned() {
-            Returned::Value => {
-                let mut out = Text::default();
+        match self.vm.outcome() {
+            ScriptOutcome::Value => {
+                let mut out = TextWriter::default();
                 loop {
                     match self.vm.write_result(&mut out) {
-                        Written::All => return out.0,
-                        Written::TooLong => return "too long".into(),
-                        Written::Part if self.patience == 0 => {
+                        WriteProgress::Complete => return out.0,
+                        WriteProgress::TooLong => return "too long".into(),
+                        WriteProgress::Partial if self.interrupts_left == 0 => {
                             self.vm.kill("Script killed");
                             return self.result();
                         }
-                        Written::Part => self.patience -= 1,
+                        WriteProgress::Partial => self.interrupts_left -= 1,
                     }
                 }
             }
-            Returned::Error(failure) => format!("-{}", text(failure.text)),
-            Returned::Raised(failure) => {
-                let place = failure.place.map(|(source, line)| format!(" @{}:{}", text(source), text(line)));
-                format!("raised {}{}", text(failure.text), place.unwrap_or_default())
+            ScriptOutcome::Error(failure) => format!("-{}", text(failure.text)),
+            ScriptOutcome::Raised(failure) => {
+                let location =
+                    failure.location.map(|(source, line)| format!(" @{}:{}", text(source), text(line)));
+                format!("raised {}{}", text(failure.text), location.unwrap_or_default())
             }
-            Returned::Broken(why) => format!("broken {}", text(why)),
+            ScriptOutcome::Fatal(message) => format!("broken {}", text(message)),
         }
     }
 }
 
-/// Runs rows of (code, result) in one state.
-fn check(rows: &[(&str, &str)]) {
-    let mut world = World::new();
-    for (code, wanted) in rows {
-        assert_eq!(world.run(code), *wanted, "{code}");
+/// Runs each `(code, expected result)` case in the same VM.
+fn check(cases: &[(&str, &str)]) {
+    let mut harness = Harness::new();
+    for (code, wanted) in cases {
+        assert_eq!(harness.run(code), *wanted, "{code}");
     }
 }
 
-/// Runs rows of (code, part of the result) in one state.
-fn check_parts(rows: &[(&str, &str)]) {
-    let mut world = World::new();
-    for (code, part) in rows {
-        let result = world.run(code);
-        assert!(result.contains(part), "{code}\n gives {result}\n and not {part}");
+/// Runs each `(code, expected substring)` case in the same VM.
+fn check_contains(cases: &[(&str, &str)]) {
+    let mut harness = Harness::new();
+    for (code, part) in cases {
+        let result = harness.run(code);
+        assert!(result.contains(part), "{code}\n returned {result}\n expected {part}");
     }
 }
 
 #[test]
-fn values_become_replies() {
+fn lua_values_convert_to_replies() {
     check(&[
         ("return 'hello'", "'hello'"),
         ("return 100.9", "100"),
@@ -179,32 +180,32 @@ fn values_become_replies() {
 }
 
 #[test]
-fn texts_of_any_kind_count_for_the_length_of_a_reply() {
+fn all_string_reply_types_count_toward_reply_limit() {
     let verbatim = "{verbatim_string={format='txt', string=text}}";
     for value in ["text", "{ok=text}", "{err=text}", "{big_number=text}", verbatim] {
         let code = format!(
             "local text = string.rep('1', 1e6) local value, all = {value}, {{}} \
              for i = 1, 100 do all[i] = value end return all"
         );
-        assert_eq!(World::new().run(&code), "too long", "{value}");
+        assert_eq!(Harness::new().run(&code), "too long", "{value}");
     }
 }
 
 #[test]
 fn keys_and_arguments_are_globals() {
-    let mut world = World::new();
-    let shown = world.run_with("return {KEYS[1], KEYS[2], ARGV[1], #ARGV}", &[b"a", b"b"], &[b"c"]);
+    let mut harness = Harness::new();
+    let shown = harness.run_with("return {KEYS[1], KEYS[2], ARGV[1], #ARGV}", &[b"a", b"b"], &[b"c"]);
     assert_eq!(shown, "*4 'a' 'b' 'c' 1");
-    assert_eq!(world.run("return {#KEYS, #ARGV}"), "*2 0 0");
+    assert_eq!(harness.run("return {#KEYS, #ARGV}"), "*2 0 0");
 }
 
 #[test]
-fn calls_get_replies() {
-    let mut world = World::new();
-    assert_eq!(world.run("return redis.call('set', 'k', 5, 1.5)"), "+OK");
+fn command_replies_convert_to_lua_values() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.run("return redis.call('set', 'k', 5, 1.5)"), "+OK");
     let wanted = r#"Bytes([115, 101, 116]) Bytes([107]) Number(5.0) Number(1.5)"#;
-    assert_eq!(world.calls, [wanted]);
-    let rows: &[(&'static [u8], &str)] = &[
+    assert_eq!(harness.calls, [wanted]);
+    let cases: &[(&'static [u8], &str)] = &[
         (b":7\r\n", "*2 'number' 7"),
         (b"$-1\r\n", "*2 'boolean' nil"),
         (b"$5\r\na\r\nbc\r\n", r"*2 'string' 'a\r\nbc'"),
@@ -220,22 +221,22 @@ fn calls_get_replies() {
         (b"|1\r\n+a\r\n:1\r\n+b\r\n", "*2 'table' +b"),
         (b"-WRONG type\r\n", "*2 'table' -WRONG type"),
     ];
-    for (reply, wanted) in rows {
-        world.reply = reply;
-        assert_eq!(world.run("local r = redis.pcall('x') return {type(r), r}"), *wanted);
+    for (reply, wanted) in cases {
+        harness.reply = reply;
+        assert_eq!(harness.run("local r = redis.pcall('x') return {type(r), r}"), *wanted);
     }
-    world.reply = b"-WRONG type\r\n";
-    assert_eq!(world.run("\nredis.call('x')"), "raised WRONG type @@user_script:2");
-    assert_eq!(world.run("return redis.pcall('x')"), "-WRONG type");
-    assert_eq!(world.run("return {pcall(redis.call, 'x')}"), "*2 nil 'WRONG type'");
+    harness.reply = b"-WRONG type\r\n";
+    assert_eq!(harness.run("\nredis.call('x')"), "raised WRONG type @@user_script:2");
+    assert_eq!(harness.run("return redis.pcall('x')"), "-WRONG type");
+    assert_eq!(harness.run("return {pcall(redis.call, 'x')}"), "*2 nil 'WRONG type'");
     assert_eq!(
-        world.run("return coroutine.wrap(function() return redis.pcall('x').err end)()"),
+        harness.run("return coroutine.wrap(function() return redis.pcall('x').err end)()"),
         "'WRONG type'"
     );
 }
 
 #[test]
-fn errors_say_where() {
+fn errors_include_source_location() {
     check(&[
         (
             "return foo",
@@ -282,7 +283,7 @@ fn errors_say_where() {
 }
 
 #[test]
-fn nothing_shared_can_be_changed() {
+fn shared_tables_are_read_only() {
     let readonly = "Attempt to modify a readonly table";
     let attempts = [
         "setmetatable(_G, {})",
@@ -313,40 +314,40 @@ fn nothing_shared_can_be_changed() {
         "coroutine.wrap(function() x = 1 end)()",
         "setfenv(0, {})",
     ];
-    let mut world = World::new();
+    let mut harness = Harness::new();
     for code in attempts {
-        let result = world.run(code);
-        let refused = result.contains(readonly) || result.contains("cannot change environment");
-        assert!(refused || result.contains("a boolean value"), "{code} gives {result}");
+        let result = harness.run(code);
+        let rejected = result.contains(readonly) || result.contains("cannot change environment");
+        assert!(rejected || result.contains("a boolean value"), "{code} returned {result}");
     }
-    assert_eq!(world.run("return redis.call('x')"), "+OK");
-    assert_eq!(world.run("return {rawget(_G, 'x'), (next({})), ('a'):rep(2), #'ab'}"), "*0");
-    assert_eq!(world.run("return {type(rawget(redis, 'call')), ('a'):rep(2)}"), "*2 'function' 'aa'");
-    // A script's environment is its own, and only for that run.
-    assert_eq!(world.run("setfenv(1, {}) x = 1 return x"), "1");
+    assert_eq!(harness.run("return redis.call('x')"), "+OK");
+    assert_eq!(harness.run("return {rawget(_G, 'x'), (next({})), ('a'):rep(2), #'ab'}"), "*0");
+    assert_eq!(harness.run("return {type(rawget(redis, 'call')), ('a'):rep(2)}"), "*2 'function' 'aa'");
+    // `setfenv` affects only the calling script, and only for that run.
+    assert_eq!(harness.run("setfenv(1, {}) x = 1 return x"), "1");
 }
 
 #[test]
-fn an_environment_lasts_one_run() {
-    let mut vm = Vm::new(Role::Scripts, 0, 1);
+fn setfenv_lasts_for_one_run() {
+    let mut vm = Vm::new(VmRole::Scripts, 0, 1);
     let code = b"local env = getfenv(1) if env == _G then setfenv(1, {_G=1}) return 1 end return 2";
     let function = vm.compile(c"@user_script", code).unwrap();
     for _ in 0..2 {
-        vm.begin(&function, [].into_iter(), [].into_iter(), true);
-        assert_eq!(vm.start(), Step::Done);
-        let mut out = Text::default();
+        vm.prepare_call(&function, [].into_iter(), [].into_iter(), true);
+        assert_eq!(vm.start(), ScriptStep::Done);
+        let mut out = TextWriter::default();
         vm.write_result(&mut out);
         assert_eq!(out.0, "1");
-        vm.end();
+        vm.reset();
     }
 }
 
 #[test]
-fn dangerous_names_are_not_there() {
+fn unsafe_globals_and_bytecode_are_unavailable() {
     let names = ["loadfile", "dofile", "print", "newproxy", "require", "module", "io", "package", "debug"];
-    let mut world = World::new();
+    let mut harness = Harness::new();
     for name in names {
-        let result = world.run(&format!("return {name}"));
+        let result = harness.run(&format!("return {name}"));
         assert!(result.contains("nonexistent global variable"), "{name}: {result}");
     }
     check(&[
@@ -356,7 +357,7 @@ fn dangerous_names_are_not_there() {
         // The chunk's name must not be collected while the parser runs.
         ("return type(load(function() collectgarbage() return nil end, ('n'):rep(100)))", "'function'"),
     ]);
-    check_parts(&[
+    check_contains(&[
         ("return loadstring(string.dump(function() return 1 end))()", "attempt to call a nil value"),
         ("return {select(2, loadstring(string.dump(function() end)))}", "not accepted"),
         (
@@ -368,9 +369,9 @@ fn dangerous_names_are_not_there() {
 }
 
 #[test]
-fn runaway_scripts_end() {
-    let mut world = World::new();
-    world.patience = 3;
+fn runaway_scripts_can_be_killed() {
+    let mut harness = Harness::new();
+    harness.interrupts_left = 3;
     let codes = [
         "while true do end",
         "while true do pcall(function() while true do end end) end",
@@ -382,16 +383,16 @@ fn runaway_scripts_end() {
         "string.gsub('x', 'x', function() while true do end end)",
     ];
     for code in codes {
-        let result = world.run(code);
+        let result = harness.run(code);
         assert!(result.contains("Script killed") || result.starts_with("broken"), "{code}: {result}");
-        world.patience = 1;
+        harness.interrupts_left = 1;
     }
-    assert_eq!(world.run("return 1"), "1");
+    assert_eq!(harness.run("return 1"), "1");
 }
 
 #[test]
 fn memory_and_depth_are_bounded() {
-    let mut world = World::new();
+    let mut harness = Harness::new();
     let codes = [
         "local s = 'x' while true do s = s .. s end",
         "return ('x'):rep(1e9)",
@@ -412,18 +413,18 @@ fn memory_and_depth_are_bounded() {
         "local t = setmetatable({}, {__index=function(t, k) return t[k + 1] end}) return t[1]",
     ];
     for code in codes {
-        world.patience = 1000;
-        let result = world.run(code);
+        harness.interrupts_left = 1000;
+        let result = harness.run(code);
         assert!(result.starts_with("raised") || result.starts_with("broken"), "{code}: {}", result.len());
-        assert_eq!(world.run("return 1"), "1", "after {code}");
+        assert_eq!(harness.run("return 1"), "1", "after {code}");
     }
-    assert!(world.vm.used_bytes() < 64 << 20);
-    let deep = world.run("local a = {} local b = {a} a[1] = b return a");
+    assert!(harness.vm.used_bytes() < 64 << 20);
+    let deep = harness.run("local a = {} local b = {a} a[1] = b return a");
     assert!(deep.ends_with("*1 -ERR reached lua stack limit"));
 }
 
 #[test]
-fn json_both_ways() {
+fn cjson_encodes_and_decodes() {
     check(&[
         (
             "return cjson.encode({1, 'a\\n\"/', true, cjson.null, 1.5, {}})",
@@ -450,7 +451,7 @@ fn json_both_ways() {
             "*2 1 1000",
         ),
     ]);
-    check_parts(&[
+    check_contains(&[
         ("return cjson.encode({[1000]=1})", "Cannot serialise table: excessively sparse array"),
         ("return cjson.encode({num=0/0})", "must not be NaN or Inf"),
         ("return cjson.encode({[false]=1})", "table key must be a number or string"),
@@ -469,7 +470,7 @@ fn json_both_ways() {
 }
 
 #[test]
-fn msgpack_both_ways() {
+fn cmsgpack_packs_and_unpacks() {
     check(&[
         ("return cmsgpack.pack(0.1)", r"'\xcb?\xb9\x99\x99\x99\x99\x99\x9a'"),
         ("return cmsgpack.pack(-1099511627776)", r"'\xd3\xff\xff\xff\x00\x00\x00\x00\x00'"),
@@ -489,7 +490,7 @@ fn msgpack_both_ways() {
         ),
         ("local a = {} a[1] = a return #cmsgpack.pack(a)", "17"),
     ]);
-    check_parts(&[
+    check_contains(&[
         ("return cmsgpack.unpack('\\217\\255')", "Missing bytes in input."),
         ("return cmsgpack.unpack('\\221\\255\\255\\255\\255')", "Missing bytes in input."),
         ("return cmsgpack.unpack('\\193')", "Bad data format in input."),
@@ -500,7 +501,7 @@ fn msgpack_both_ways() {
     ]);
 }
 
-/// Bytes that a decoder meets: of its format, damaged, or any.
+/// Returns decoder input that is valid, corrupted or random.
 fn hostile(rng: &mut Rng) -> Vec<u8> {
     const SEEDS: &[&[u8]] = &[
         b"[1,{\"a\":[true,null,\"\\u00e9\\ud83d\\ude00\"]},-1.5e3]",
@@ -526,7 +527,7 @@ fn hostile(rng: &mut Rng) -> Vec<u8> {
     bytes
 }
 
-/// A format of struct, most likely a bad one.
+/// Returns a random, usually invalid, `struct` format.
 fn struct_format(rng: &mut Rng) -> Vec<u8> {
     const PARTS: &[&str] = &[
         "i",
@@ -553,7 +554,7 @@ fn struct_format(rng: &mut Rng) -> Vec<u8> {
 }
 
 #[test]
-fn hostile_input_breaks_no_library() {
+fn libraries_survive_hostile_input() {
     let codes = [
         "return {pcall(cjson.decode, ARGV[1])}",
         "local ok, v = pcall(cjson.decode, ARGV[1]) if ok then return cjson.encode(v) end",
@@ -570,27 +571,27 @@ fn hostile_input_breaks_no_library() {
     ];
     let numbers = ["0", "1", "-1", "3", "2147483647", "-2147483648", "1e300", "nan", "0x7fffffffffffffff"];
     for seed in 0..4 {
-        let (mut rng, mut world) = (Rng::from_seed(seed), World::new());
+        let (mut rng, mut harness) = (Rng::from_seed(seed), Harness::new());
         for round in 0..1500 {
             let (bytes, format) = (hostile(&mut rng), struct_format(&mut rng));
             let mut number = || numbers[rng.below(numbers.len() as u64) as usize].as_bytes();
             let args = [&bytes[..], &format[..], number(), number()];
             let code = codes[round % codes.len()];
-            world.patience = 100;
-            let result = world.run_with(code, &[], &args);
+            harness.interrupts_left = 100;
+            let result = harness.run_with(code, &[], &args);
             assert!(!result.starts_with("compile"), "seed {seed}, {code}: {result}");
         }
-        // The state is as good as new.
+        // The VM must still work normally.
         assert_eq!(
-            world.run("return cmsgpack.unpack(cmsgpack.pack(cjson.encode({1, 'a'})))"),
+            harness.run("return cmsgpack.unpack(cmsgpack.pack(cjson.encode({1, 'a'})))"),
             "'[1,\\\"a\\\"]'"
         );
-        assert!(world.vm.used_bytes() < 8 << 20, "seed {seed}: {}", world.vm.used_bytes());
+        assert!(harness.vm.used_bytes() < 8 << 20, "seed {seed}: {}", harness.vm.used_bytes());
     }
 }
 
 #[test]
-fn struct_and_bit() {
+fn struct_and_bit_libraries_work() {
     check(&[
         ("return struct.pack('>I2h', 258, -2)", r"'\x01\x02\xff\xfe'"),
         ("return struct.pack('<!4bi', 1, 2)", r"'\x01\x00\x00\x00\x02\x00\x00\x00'"),
@@ -608,7 +609,7 @@ fn struct_and_bit() {
             "*4 '0000FFFF' 'ff' -4 16777216",
         ),
     ]);
-    check_parts(&[
+    check_contains(&[
         ("return struct.unpack('I4', 'ab')", "data string too short"),
         ("return struct.unpack('s', 'ab')", "unfinished string in data"),
         ("return struct.unpack('c0', 'ab')", "needs a previous size"),
@@ -625,19 +626,20 @@ fn struct_and_bit() {
 
 #[test]
 fn libraries_register_functions() {
-    let mut vm = Vm::new(Role::Functions, 64 << 20, 1);
+    let mut vm = Vm::new(VmRole::Functions, 64 << 20, 1);
     let mut load = |code: &str| {
         let chunk = vm.compile(c"@user_function", code.as_bytes()).unwrap();
-        vm.begin_load(&chunk);
-        assert_eq!(vm.start(), Step::Done);
-        let result = vm.returned();
-        let names: Vec<_> = vm.end_load().into_iter().map(|r| String::from_utf8(r.name).unwrap()).collect();
-        vm.forget(chunk);
+        vm.prepare_load(&chunk);
+        assert_eq!(vm.start(), ScriptStep::Done);
+        let result = vm.outcome();
+        let names: Vec<_> =
+            vm.finish_load().into_iter().map(|r| String::from_utf8(r.name).unwrap()).collect();
+        vm.release(chunk);
         match result {
-            Returned::Value => names.join(" "),
-            Returned::Raised(failure) => String::from_utf8(failure.text).unwrap(),
-            Returned::Broken(text) => String::from_utf8(text).unwrap(),
-            Returned::Error(_) => unreachable!(),
+            ScriptOutcome::Value => names.join(" "),
+            ScriptOutcome::Raised(failure) => String::from_utf8(failure.text).unwrap(),
+            ScriptOutcome::Fatal(text) => String::from_utf8(text).unwrap(),
+            ScriptOutcome::Error(_) => unreachable!(),
         }
     };
     let two = "redis.register_function('f', function() end) \
@@ -667,8 +669,8 @@ fn libraries_register_functions() {
 }
 
 #[test]
-fn what_gives_code_to_load_may_use_every_library() {
-    // What `load` had gathered was in the buffer that these use.
+fn load_reader_can_use_buffered_libraries() {
+    // Regression test: `load` used to collect its chunks in the buffer that these functions share.
     for other in [
         "cjson.encode({})",
         "cjson.decode('\"x\"')",
@@ -682,12 +684,12 @@ fn what_gives_code_to_load_may_use_every_library() {
         let code = format!(
             "local n = 0 return load(function() n = n + 1 {other} return ({{'return ', '4', '2'}})[n] end)()"
         );
-        assert_eq!(World::new().run(&code), "42", "{other}");
+        assert_eq!(Harness::new().run(&code), "42", "{other}");
     }
 }
 
 #[test]
-fn patterns_match_as_in_the_manual() {
+fn patterns_follow_lua_manual() {
     check(&[
         ("return {string.find('hello world', 'o w')}", "*2 5 7"),
         ("return {string.find('hello world', 'l+')}", "*2 3 4"),
@@ -726,7 +728,7 @@ fn patterns_match_as_in_the_manual() {
         ("return {string.gsub('abc', '^%w', 'x')}", "*2 'xbc' 1"),
         ("return #string.gsub(string.rep('a', 100000), 'a', 'bc')", "200000"),
     ]);
-    check_parts(&[
+    check_contains(&[
         ("return string.find('a', '[a')", "malformed pattern (missing ']')"),
         ("return string.find('a', 'a%')", "malformed pattern (ends with '%')"),
         ("return string.find('a', '%1')", "invalid capture index"),
@@ -743,7 +745,7 @@ fn patterns_match_as_in_the_manual() {
     ]);
 }
 
-/// Every long work of a library function can be stopped.
+/// Every long-running library function can be killed.
 #[test]
 fn library_functions_are_interrupted() {
     for code in [
@@ -767,20 +769,20 @@ fn library_functions_are_interrupted() {
         "local s = string.rep('x', 1e7) while true do local t = s .. 'a' end",
         "local s = ('x'):rep(1e7) coroutine.wrap(function() while true do local t = s .. 'a' end end)()",
     ] {
-        let mut world = World { vm: Vm::new(Role::Scripts, 0, 1), ..World::new() };
-        world.patience = 3;
-        let result = world.run(code);
+        let mut harness = Harness { vm: Vm::new(VmRole::Scripts, 0, 1), ..Harness::new() };
+        harness.interrupts_left = 3;
+        let result = harness.run(code);
         assert!(result.contains("Script killed"), "{code}: {result}");
     }
 }
 
 #[test]
-fn a_big_string_slows_functions_only_while_it_is_there() {
-    let mut world = World { vm: Vm::new(Role::Functions, 0, 1), ..World::new() };
+fn large_string_shortens_hook_period_only_while_live() {
+    let mut harness = Harness { vm: Vm::new(VmRole::Functions, 0, 1), ..Harness::new() };
     let mut interrupts = |code: &str| {
-        world.patience = 1_000_000;
-        assert_eq!(world.run(code), "1", "{code}");
-        1_000_000 - world.patience
+        harness.interrupts_left = 1_000_000;
+        assert_eq!(harness.run(code), "1", "{code}");
+        1_000_000 - harness.interrupts_left
     };
     let work = "for i = 1, 1e6 do end return 1";
     let before = interrupts(work);
@@ -790,23 +792,26 @@ fn a_big_string_slows_functions_only_while_it_is_there() {
 }
 
 #[test]
-fn insertion_far_below_the_first_element_is_refused() {
-    let mut world = World::new();
-    for place in ["-2000000000", "2^31", "-1001"] {
-        let result = world.run(&format!("table.insert({{}}, {place}, 'x')"));
-        assert!(result.contains("position out of bounds"), "{place}: {result}");
+fn table_insert_rejects_very_negative_index() {
+    let mut harness = Harness::new();
+    for index in ["-2000000000", "2^31", "-1001"] {
+        let result = harness.run(&format!("table.insert({{}}, {index}, 'x')"));
+        assert!(result.contains("position out of bounds"), "{index}: {result}");
     }
-    assert_eq!(world.run("local t = {1, 2} table.insert(t, 0, 'x') return t[0]"), world.run("return 'x'"));
+    assert_eq!(
+        harness.run("local t = {1, 2} table.insert(t, 0, 'x') return t[0]"),
+        harness.run("return 'x'")
+    );
 }
 
-/// Where the stack is nearly full there is still room for an error.
+/// A kill error can still be raised when the Lua stack is nearly full.
 #[test]
-fn deep_recursion_of_libraries_can_be_stopped() {
+fn deep_library_recursion_can_be_killed() {
     let deep = "local t = {x = 1} for i = 1, 3000 do t = {[1.5] = t, x = t} end";
     for call in ["cmsgpack.pack(t)", "cjson.encode(t)", "cjson.encode_max_depth(1e9) cjson.encode(t)"] {
-        for patience in 0..20 {
-            let mut world = World { patience, ..World::new() };
-            let result = world.run(&format!("{deep} {call}"));
+        for interrupts_left in 0..20 {
+            let mut harness = Harness { interrupts_left, ..Harness::new() };
+            let result = harness.run(&format!("{deep} {call}"));
             let ended = ["Script killed", "nesting", "nil"].iter().any(|end| result.contains(end));
             assert!(ended, "{call}: {result}");
         }
@@ -814,28 +819,28 @@ fn deep_recursion_of_libraries_can_be_stopped() {
 }
 
 #[test]
-fn values_without_end_become_errors() {
-    let mut world = World { vm: Vm::new(Role::Scripts, 8 << 20, 1), ..World::new() };
+fn cyclic_or_huge_return_values_fail() {
+    let mut harness = Harness { vm: Vm::new(VmRole::Scripts, 8 << 20, 1), ..Harness::new() };
     for code in [
         "local a = {} a[1] = a a[2] = a return a",
         "local a = {} a.map = {x = a, y = a} return a",
         "local a, s = {}, string.rep('x', 1e6) for i = 1, 100 do a[i] = s end return a",
     ] {
-        assert_eq!(world.run(code), "too long", "{code}");
+        assert_eq!(harness.run(code), "too long", "{code}");
     }
-    // Each table of this is written once in a long while.
-    world.vm.set_limit(0);
-    world.patience = 100;
+    // Without a memory limit, this reply is practically endless, so it must be killable.
+    harness.vm.set_limit(0);
+    harness.interrupts_left = 100;
     let code = "local t = {} for i = 1, 1e5 do t[i] = t end return t";
-    assert_eq!(world.run(code), "raised ERR Script killed");
-    assert_eq!(world.run("return 1"), "1");
+    assert_eq!(harness.run(code), "raised ERR Script killed");
+    assert_eq!(harness.run("return 1"), "1");
 }
 
 #[test]
-fn keys_are_as_new_whatever_the_last_script_did_to_them() {
-    let look = "return {KEYS[1], #KEYS, KEYS.x == nil, KEYS[3] == nil, getmetatable(KEYS) == nil, ARGV[1]}";
-    let mut world = World::new();
-    for harm in [
+fn keys_and_argv_are_reset_between_scripts() {
+    let probe = "return {KEYS[1], #KEYS, KEYS.x == nil, KEYS[3] == nil, getmetatable(KEYS) == nil, ARGV[1]}";
+    let mut harness = Harness::new();
+    for mutation in [
         "KEYS[1] = nil",
         "KEYS.x = 1",
         "KEYS[3] = 'more'",
@@ -844,9 +849,9 @@ fn keys_are_as_new_whatever_the_last_script_did_to_them() {
         "ARGV[1], KEYS[2] = KEYS, ARGV",
         "return KEYS",
     ] {
-        world.run_with(harm, &[b"old", b"older"], &[b"o"]);
-        let seen = world.run_with(look, &[b"a", b"b"], &[b"c"]);
-        assert_eq!(seen, "*6 'a' 2 1 1 1 'c'", "{harm}");
-        assert_eq!(world.run("return #KEYS + #ARGV"), "0", "{harm}");
+        harness.run_with(mutation, &[b"old", b"older"], &[b"o"]);
+        let seen = harness.run_with(probe, &[b"a", b"b"], &[b"c"]);
+        assert_eq!(seen, "*6 'a' 2 1 1 1 'c'", "{mutation}");
+        assert_eq!(harness.run("return #KEYS + #ARGV"), "0", "{mutation}");
     }
 }

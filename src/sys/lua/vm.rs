@@ -1,39 +1,41 @@
-//! The machine: compiles code, runs it step by step on a stack of its own, and gives what it returned.
+//! The Lua VM: compiles code, runs it on a fiber and exposes the result.
 //!
-//! States: idle -> (`begin`, `begin_load`) ready -> (`resume`) waiting for an answer, or done
-//! -> (`end`) idle.
+//! A run passes through four phases. `prepare_call` or `prepare_load` takes the VM from idle to ready.
+//! `start` makes it running, and it stays so while the caller handles each [`ScriptStep`] and resumes it.
+//! After [`ScriptStep::Done`], the caller reads the result and calls `reset` or `finish_load` to return to
+//! idle.
 
-use super::convert::{self, Out, Walk, Written};
+use super::convert::{self, ReplyCursor, ReplyWriter, WriteProgress};
 use super::register::Registration;
-use super::state::{self, Context, State, bytes_at, push};
-use super::strings::STRING_BYTES;
+use super::state::{self, LuaState, VmContext, bytes_at, push};
+use super::strings::STRING_WEIGHT_BYTES;
 use super::{api, layout, sandbox};
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 use mlua::ffi;
 use std::ffi::{CStr, c_int};
 
-/// Size of a script's stack. Lua limits nested C calls to 200, of which one may take 10 KiB, and the pattern
-/// matcher recurses once per item of a pattern, whose length is limited; pages not touched cost nothing.
+/// Size of the fiber's native stack. Lua allows 200 nested C calls of up to 10 KiB each, and the pattern
+/// matcher recurses up to its own depth limit. Untouched pages use no memory.
 const STACK_BYTES: usize = 16 * 1024 * 1024;
-/// Percentage of the live bytes at which the collector begins anew.
+/// A new collection cycle starts when the heap reaches this percentage of its live size.
 const GC_PAUSE: c_int = 200;
 
-/// Compiling makes much garbage and runs little: after so many, the collector goes a step.
-const COMPILES_PER_STEP: u32 = 50;
-/// Size of that step, in KiB.
-const STEP_KIB: c_int = 200;
+/// Compiling creates garbage without driving the collector, so a GC step runs after this many compilations.
+const COMPILES_PER_GC_STEP: u32 = 50;
+/// Size of that GC step.
+const GC_STEP_KIB: c_int = 200;
 
-/// What always lies at the bottom of the main coroutine's stack.
+/// Indexes of the values that stay permanently at the base of the main coroutine's stack.
 pub(super) mod place {
     use std::ffi::c_int;
-    /// The function that notes where an error was raised.
+    /// The message handler that records error locations.
     pub const ON_ERROR: c_int = 1;
-    /// The table behind the globals.
+    /// The underlying globals table.
     pub const GLOBALS: c_int = 2;
-    /// The metatable of the globals that scripts see.
+    /// The metatable of the globals proxy.
     pub const GLOBALS_META: c_int = 3;
-    /// What a library sees while it is loaded.
+    /// The globals for FUNCTION LOAD.
     pub const LOAD_GLOBALS: c_int = 4;
     /// The string `KEYS`.
     pub const KEYS: c_int = 5;
@@ -41,92 +43,90 @@ pub(super) mod place {
     pub const ARGV: c_int = 6;
     /// The first of the [`NAMES`].
     pub const FIRST_NAME: c_int = 7;
-    /// Names of the fields that make a table a reply of a certain kind.
+    /// The field names that give a table a special reply type.
     pub const NAMES: [&[u8]; 9] =
         [b"err", b"ok", b"double", b"big_number", b"verbatim_string", b"map", b"set", b"format", b"string"];
-    /// The last of them.
+    /// The last permanent slot.
     pub const TOP: c_int = FIRST_NAME + NAMES.len() as c_int - 1;
 }
 
-/// What a state is for.
+/// Selects whether a [`Vm`] runs EVAL scripts or functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// EVAL: keys and arguments are globals.
+pub enum VmRole {
+    /// EVAL: keys and arguments are passed in the globals `KEYS` and `ARGV`.
     Scripts,
-    /// FCALL: keys and arguments are the function's own.
+    /// FCALL: keys and arguments are passed as function parameters.
     Functions,
 }
 
-/// A function that is kept in a state until it is [`Vm::forget`]-ed.
+/// A reference to a function in the Lua registry. It must be released with [`Vm::release`].
 #[derive(Debug)]
-pub struct Function(pub(super) c_int);
+pub struct FunctionRef(pub(super) c_int);
 
-/// Why a script has stopped.
+/// The reason a script yielded to its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// It called a command ([`Vm::args`]); [`Vm::reply`] goes on.
+pub enum ScriptStep {
+    /// The script called the command in [`Vm::args`]. Resume with [`Vm::reply`].
     Call,
-    /// It asks whether its user may run a command ([`Vm::args`]); [`Vm::answer`] goes on.
-    MayRun,
-    /// It has run for a while; [`Vm::proceed`] or [`Vm::kill`] goes on.
+    /// The script called `redis.acl_check_cmd` with [`Vm::args`]. Resume with [`Vm::reply_acl_check`].
+    AclCheck,
+    /// A periodic interrupt. Resume with [`Vm::proceed`] or [`Vm::kill`].
     Interrupt,
-    /// It is about to begin a line, or has run for a while: it is debugged ([`Vm::watch_lines`]).
-    /// [`Vm::proceed`], [`Vm::evaluate`] or [`Vm::kill`] goes on.
+    /// A debugged script reached a new line or its instruction limit (see [`Vm::enable_line_hook`]). Resume
+    /// with [`Vm::proceed`], [`Vm::evaluate`] or [`Vm::kill`].
     Line,
-    /// It has ended: [`Vm::returned`] tells how.
+    /// The script has ended. See [`Vm::outcome`].
     Done,
 }
 
-/// What a stopped script is told.
-pub(super) enum Input {
-    /// Run what was begun.
+/// The value with which a suspended script is resumed.
+pub(super) enum ResumeInput {
+    /// Start the prepared script.
     Start,
-    /// The reply to its command, in the protocol; it lives until the next step.
+    /// The RESP reply to the script's command. The bytes are valid until the script yields again.
     Reply(*const u8, usize),
-    /// Whether the command may run; nothing: there is no such command.
-    Answer(Option<bool>),
-    /// Go on.
+    /// Whether ACL allows the command, or `None` if the command is invalid.
+    AclResult(Option<bool>),
+    /// Continue after an interrupt or a line event.
     Proceed,
-    /// Raise this error, wherever it is.
+    /// Raise this error, which the script cannot catch.
     Kill(&'static str),
-    /// Evaluate code beside the script, then stop again; it lives until the next step.
+    /// Evaluate code for the debugger and stop again. The pointer is valid until the script yields again.
     Evaluate(*const super::debug::Evaluation),
 }
 
-/// An argument of a call.
+/// An argument that a script passed to `redis.call`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Arg<'a> {
-    /// A string.
+pub enum CallArg<'a> {
     Bytes(&'a [u8]),
-    /// A number.
     Number(f64),
 }
 
-/// How a script ended.
+/// The way in which a script ended.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Returned {
-    /// It returned a value: [`Vm::write_result`].
+pub enum ScriptOutcome {
+    /// The script returned a value, which [`Vm::write_result`] writes.
     Value,
-    /// It returned an error reply.
-    Error(Failure),
-    /// It raised an error.
-    Raised(Failure),
-    /// It failed without an error object: out of memory, or while handling an error.
-    Broken(Vec<u8>),
+    /// The script returned an error reply.
+    Error(ScriptError),
+    /// The script raised an error.
+    Raised(ScriptError),
+    /// The script failed without an error object: it ran out of memory, or the error handler failed.
+    Fatal(Vec<u8>),
 }
 
-/// An error.
+/// An error returned or raised by a script.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Failure {
-    /// Code and text.
+pub struct ScriptError {
+    /// The error code and message.
     pub text: Vec<u8>,
-    /// Source (`@user_script`) and line.
-    pub place: Option<(Vec<u8>, Vec<u8>)>,
-    /// Whether it is a command's error that was counted already.
+    /// The source name, such as `@user_script`, and the line number.
+    pub location: Option<(Vec<u8>, Vec<u8>)>,
+    /// The error came from a Redis command and is already counted in the error statistics.
     pub counted: bool,
 }
 
-/// How the run that ended last came to its end.
+/// The progress of the current run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Idle,
@@ -135,119 +135,130 @@ enum Phase {
     Done { status: c_int },
 }
 
-/// A Lua state and the stack its scripts run on.
+/// A sandboxed Lua state and the fiber on which its scripts run, one at a time.
 pub struct Vm {
-    context: *mut Context,
-    fiber: Coroutine<Input, Step, (), DefaultStack>,
-    role: Role,
+    context: *mut VmContext,
+    fiber: Coroutine<ResumeInput, ScriptStep, (), DefaultStack>,
+    role: VmRole,
     phase: Box<Phase>,
-    /// Compilations so far.
+    /// Number of compilations so far.
     compiled: u32,
-    /// How far the value of the run that has ended is written.
-    walk: Walk,
-    /// Why it is not written to its end.
-    refused: Option<&'static str>,
+    /// Progress in writing the return value of the finished script.
+    cursor: ReplyCursor,
+    /// Set if the script was killed while its return value was being written.
+    kill_reason: Option<&'static str>,
 }
 
-// SAFETY: the state, its context and the stack belong to this value alone and hold nothing bound to a
-// thread; nobody else has their addresses.
+// SAFETY: The `Vm` exclusively owns the Lua state, its context and the fiber's stack. None of them holds
+// anything tied to a thread, and no pointers to them exist elsewhere.
 unsafe impl Send for Vm {}
 
 impl Vm {
-    /// A fresh sandbox. Scripts may hold `limit` bytes (0: any number); `seed` is that of `math.random`.
-    pub fn new(role: Role, limit: usize, seed: u64) -> Vm {
-        let context = Box::into_raw(Box::new(Context::new(limit, seed)));
-        // SAFETY: the context lives until `drop`; the state is new, and no limit holds while it is set up,
-        // so nothing in it can fail.
+    /// Creates a sandboxed VM. `limit` is the memory limit in bytes (0 for none), and `seed` seeds
+    /// `math.random`.
+    pub fn new(role: VmRole, limit: usize, seed: u64) -> Vm {
+        let context = Box::into_raw(Box::new(VmContext::new(limit, seed)));
+        // SAFETY: The context lives until `drop`. The state is new and the memory limit is not enforced
+        // during setup, so no call can raise an error.
         unsafe {
             let main = ffi::lua_newstate(state::allocate, context.cast());
-            assert!(!main.is_null(), "there is memory for a Lua state");
+            assert!(!main.is_null(), "out of memory creating a Lua state");
             (*context).main = main;
             layout::check(main);
             sandbox::set_up(main, role);
             ffi::lua_gc(main, ffi::LUA_GCSETPAUSE, GC_PAUSE);
         }
         let mut phase = Box::new(Phase::Idle);
-        let fiber = fiber(context, &raw mut *phase);
-        Vm { context, fiber, role, phase, compiled: 0, walk: Walk::default(), refused: None }
+        let fiber = new_fiber(context, &raw mut *phase);
+        Vm { context, fiber, role, phase, compiled: 0, cursor: ReplyCursor::default(), kill_reason: None }
     }
 
-    fn main(&self) -> State {
-        // SAFETY: the context lives as long as `self`.
+    fn main(&self) -> LuaState {
+        // SAFETY: The context lives as long as `self`.
         unsafe { (*self.context).main }
     }
 
-    pub(super) fn context(&self) -> *mut Context {
+    pub(super) fn context(&self) -> *mut VmContext {
         self.context
     }
 
-    /// Bytes the state holds.
+    /// Returns the number of bytes allocated by Lua.
     pub fn used_bytes(&self) -> usize {
-        // SAFETY: as above.
+        // SAFETY: The context lives as long as `self`.
         unsafe { (*self.context).used }
     }
 
-    /// Changes the bytes that scripts may hold; 0: any number.
+    /// Sets the memory limit. 0 means no limit.
     pub fn set_limit(&mut self, bytes: usize) {
-        // SAFETY: as above.
+        // SAFETY: The context lives as long as `self`, and the fiber is suspended.
         unsafe { (*self.context).limit = bytes }
     }
 
-    /// Whether a script is in the middle of its run.
+    /// Returns true if a script has started and not yet ended.
     pub fn is_running(&self) -> bool {
         *self.phase == Phase::Running
     }
 
-    /// Compiles code; `name` is what errors call it (`@user_script`). The error is Lua's text.
-    pub fn compile(&mut self, name: &CStr, code: &[u8]) -> Result<Function, Vec<u8>> {
+    /// Compiles `code`. `name` is the chunk name used in error messages, such as `@user_script`.
+    ///
+    /// # Errors
+    ///
+    /// Returns Lua's error message, or an error if `code` is bytecode.
+    pub fn compile(&mut self, name: &CStr, code: &[u8]) -> Result<FunctionRef, Vec<u8>> {
         if code.first() == Some(&0x1b) {
             return Err(b"precompiled code is not accepted".to_vec());
         }
         let l = self.main();
         self.compiled += 1;
-        // SAFETY: the state is live; loading is protected, and after it no limit holds, so that keeping the
-        // function cannot fail.
+        // SAFETY: The state is live. `luaL_loadbuffer` runs in protected mode, and the memory limit is
+        // disabled again before `luaL_ref`, so storing the function cannot raise.
         unsafe {
-            if self.compiled.is_multiple_of(COMPILES_PER_STEP) {
-                ffi::lua_gc(l, ffi::LUA_GCSTEP, STEP_KIB);
+            if self.compiled.is_multiple_of(COMPILES_PER_GC_STEP) {
+                ffi::lua_gc(l, ffi::LUA_GCSTEP, GC_STEP_KIB);
             }
-            (*self.context).limiting = true;
+            (*self.context).enforce_limit = true;
             let status = ffi::luaL_loadbuffer(l, code.as_ptr().cast(), code.len(), name.as_ptr());
-            (*self.context).limiting = false;
+            (*self.context).enforce_limit = false;
             if status != ffi::LUA_OK {
                 let text = bytes_at(l, -1).to_vec();
                 ffi::lua_pop(l, 1);
                 return Err(text);
             }
-            Ok(Function(ffi::luaL_ref(l, ffi::LUA_REGISTRYINDEX)))
+            Ok(FunctionRef(ffi::luaL_ref(l, ffi::LUA_REGISTRYINDEX)))
         }
     }
 
-    /// Drops a function.
-    pub fn forget(&mut self, function: Function) {
-        // SAFETY: the state is live; a reference is given back once, since it is taken by value.
+    /// Releases a function so that Lua can collect it.
+    pub fn release(&mut self, function: FunctionRef) {
+        // SAFETY: The state is live. The reference is taken by value, so it is released only once.
         unsafe { ffi::luaL_unref(self.main(), ffi::LUA_REGISTRYINDEX, function.0) }
     }
 
-    // ---- running ----
+    // ---- Running ----
 
-    /// Makes a function ready to run with keys and arguments. `watched` lets it stop for
-    /// [`Step::Interrupt`].
-    pub fn begin<'a>(
+    /// Prepares a call to `function` with these keys and arguments. If `interruptible` is set, the script
+    /// yields [`ScriptStep::Interrupt`] periodically.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the VM is not idle.
+    pub fn prepare_call<'a>(
         &mut self,
-        function: &Function,
+        function: &FunctionRef,
         keys: impl ExactSizeIterator<Item = &'a [u8]>,
         args: impl ExactSizeIterator<Item = &'a [u8]>,
-        watched: bool,
+        interruptible: bool,
     ) {
-        let l = self.prepare(watched);
-        // SAFETY: the state is idle and its stack as `prepare` left it, with room for 20 values.
+        let l = self.prepare(interruptible);
+        // SAFETY: `prepare` asserted that the state is idle, so the stack holds only its base and has 20 free
+        // slots.
         let arguments = unsafe {
-            if self.role == Role::Scripts {
+            if self.role == VmRole::Scripts {
                 set_global_array(l, place::KEYS, keys);
                 set_global_array(l, place::ARGV, args);
                 ffi::lua_rawgeti_(l, ffi::LUA_REGISTRYINDEX, function.0);
-                // A script may have changed its own environment: the next run gets the globals again.
+                // Restore the globals, because an earlier run may have changed the environment with
+                // `setfenv`.
                 ffi::lua_pushvalue(l, ffi::LUA_GLOBALSINDEX);
                 ffi::lua_setfenv(l, -2);
                 0
@@ -258,42 +269,45 @@ impl Vm {
                 2
             }
         };
-        self.ready(arguments, 1, place::ON_ERROR);
+        self.set_ready(arguments, 1, place::ON_ERROR);
     }
 
-    /// Makes the code of a library ready to run: it may register functions and little else.
-    pub fn begin_load(&mut self, chunk: &Function) {
+    /// Prepares to run a library's code, with the restricted globals of FUNCTION LOAD.
+    pub fn prepare_load(&mut self, chunk: &FunctionRef) {
         let l = self.prepare(true);
-        // SAFETY: as in `begin`.
+        // SAFETY: `prepare` asserted that the state is idle, so the stack holds only its base and has 20 free
+        // slots.
         unsafe {
             (*self.context).registered = Some(Vec::new());
             sandbox::set_globals(l, place::LOAD_GLOBALS);
             ffi::lua_rawgeti_(l, ffi::LUA_REGISTRYINDEX, chunk.0);
         }
-        self.ready(0, 0, 0);
+        self.set_ready(0, 0, 0);
     }
 
-    fn prepare(&mut self, watched: bool) -> State {
+    fn prepare(&mut self, interruptible: bool) -> LuaState {
         assert!(*self.phase == Phase::Idle, "one script runs at a time");
         let (l, ctx) = (self.main(), self.context);
-        // SAFETY: the state is idle: nothing but its bottom is on the stack.
+        // SAFETY: The state is idle, so no script is using the context. `json` was set during sandbox setup
+        // and stays reachable from the globals.
         unsafe {
             ((*ctx).resp, (*ctx).repl, (*ctx).killed) = (2, api::REPL_ALL, None);
-            (*ctx).watched = watched;
-            *(*ctx).json = super::json::Settings::default();
-            if (*ctx).watch.active {
-                (*ctx).watch = super::debug::Watch::default();
+            (*ctx).interruptible = interruptible;
+            *(*ctx).json = super::json::CjsonSettings::default();
+            if (*ctx).debug.active {
+                (*ctx).debug = super::debug::DebugState::default();
             }
         }
         l
     }
 
-    /// Ends the preparations, of which the arguments of the script are a part.
-    fn ready(&mut self, arguments: c_int, results: c_int, handler: c_int) {
-        // SAFETY: the state is idle, and a hook can be set at any time.
+    /// Installs the hook and marks the VM as ready. This comes after the arguments are pushed, because their
+    /// size affects the hook period.
+    fn set_ready(&mut self, arguments: c_int, results: c_int, handler: c_int) {
+        // SAFETY: The state is live and idle, and a hook can be set at any time.
         unsafe {
-            if (*self.context).watched {
-                api::watch(self.main());
+            if (*self.context).interruptible {
+                api::install_hook(self.main());
             } else {
                 ffi::lua_sethook(self.main(), None, 0, 0);
             }
@@ -301,135 +315,144 @@ impl Vm {
         *self.phase = Phase::Ready { arguments, results, handler };
     }
 
-    /// Runs what was begun up to its first step.
-    pub fn start(&mut self) -> Step {
-        self.resume(Input::Start)
+    /// Runs the prepared script until it first yields.
+    pub fn start(&mut self) -> ScriptStep {
+        self.resume(ResumeInput::Start)
     }
 
-    /// Lets the script stop for an interrupt as soon as it has taken the reply to its command.
-    pub fn hurry(&mut self) {
-        // SAFETY: the context lives as long as the machine, and no script runs on it now.
-        unsafe { (*self.context).hurried = true };
+    /// Makes the script yield an interrupt as soon as it has received the reply to its current command.
+    pub fn interrupt_after_reply(&mut self) {
+        // SAFETY: The context lives as long as `self`, and the fiber is suspended.
+        unsafe { (*self.context).interrupt_requested = true };
     }
 
-    /// Goes on with the reply to the command, in the protocol.
-    pub fn reply(&mut self, reply: &[u8]) -> Step {
-        self.resume(Input::Reply(reply.as_ptr(), reply.len()))
+    /// Resumes after [`ScriptStep::Call`] with the command's RESP reply.
+    pub fn reply(&mut self, reply: &[u8]) -> ScriptStep {
+        self.resume(ResumeInput::Reply(reply.as_ptr(), reply.len()))
     }
 
-    /// Goes on with whether the command may run; nothing: there is no such command.
-    pub fn answer(&mut self, may_run: Option<bool>) -> Step {
-        self.resume(Input::Answer(may_run))
+    /// Resumes after [`ScriptStep::AclCheck`]. `None` means that the command is invalid.
+    pub fn reply_acl_check(&mut self, may_run: Option<bool>) -> ScriptStep {
+        self.resume(ResumeInput::AclResult(may_run))
     }
 
-    /// Goes on after an interrupt. A script that has ended stays so.
-    pub fn proceed(&mut self) -> Step {
+    /// Resumes after an interrupt or a line event. Returns [`ScriptStep::Done`] if the script has already
+    /// ended.
+    pub fn proceed(&mut self) -> ScriptStep {
         match self.is_running() {
-            true => self.resume(Input::Proceed),
-            false => Step::Done,
+            true => self.resume(ResumeInput::Proceed),
+            false => ScriptStep::Done,
         }
     }
 
-    /// Goes on after an interrupt with an error that the script cannot catch. One that has ended gets the
-    /// error in the place of its value.
-    pub fn kill(&mut self, why: &'static str) -> Step {
+    /// Resumes with an error that the script cannot catch. If the script has already ended, the error
+    /// replaces its return value.
+    pub fn kill(&mut self, reason: &'static str) -> ScriptStep {
         if self.is_running() {
-            return self.resume(Input::Kill(why));
+            return self.resume(ResumeInput::Kill(reason));
         }
-        self.refused = Some(why);
-        Step::Done
+        self.kill_reason = Some(reason);
+        ScriptStep::Done
     }
 
     #[inline]
-    pub(super) fn resume(&mut self, input: Input) -> Step {
-        // SAFETY: the context lives; the limit holds only here, where errors are caught on the fiber.
-        unsafe { (*self.context).limiting = true };
+    pub(super) fn resume(&mut self, input: ResumeInput) -> ScriptStep {
+        // SAFETY: The context lives as long as `self`. The limit is enforced only while the fiber runs, where
+        // `lua_pcall` catches the resulting errors.
+        unsafe { (*self.context).enforce_limit = true };
         let step = match self.fiber.resume(input) {
             CoroutineResult::Yield(step) => step,
             CoroutineResult::Return(()) => unreachable!("the fiber never ends"),
         };
-        // SAFETY: as above.
-        unsafe { (*self.context).limiting = false };
+        // SAFETY: The context lives as long as `self`, and the fiber is suspended again.
+        unsafe { (*self.context).enforce_limit = false };
         step
     }
 
-    /// Arguments of the call that waits.
-    pub fn args(&self) -> impl ExactSizeIterator<Item = Arg<'_>> {
-        // SAFETY: the coroutine that calls is alive while its call waits; the arguments were found to be
-        // strings and numbers, and stay on its stack until the answer.
+    /// Returns the arguments of the pending [`ScriptStep::Call`] or [`ScriptStep::AclCheck`].
+    pub fn args(&self) -> impl ExactSizeIterator<Item = CallArg<'_>> {
+        // SAFETY: The calling coroutine is alive while its call is pending. The arguments were validated as
+        // strings and numbers, and they stay on its stack until the script is resumed.
         let values = unsafe { layout::values((*self.context).calling) };
         values.iter().map(|value| match value.is_string() {
-            // SAFETY: see above.
-            true => Arg::Bytes(unsafe { value.bytes() }),
-            false => Arg::Number(value.number()),
+            // SAFETY: The value is a string, and the suspended coroutine's stack keeps it alive.
+            true => CallArg::Bytes(unsafe { value.bytes() }),
+            false => CallArg::Number(value.number()),
         })
     }
 
-    /// The protocol version that replies to the script's commands have.
+    /// Returns the RESP version that the script expects for command replies.
     pub fn resp(&self) -> u8 {
-        // SAFETY: the context lives as long as `self`.
+        // SAFETY: The context lives as long as `self`.
         unsafe { (*self.context).resp }
     }
 
-    /// Whether what the script's commands change is to go to replicas, or else to the log
-    /// ([`redis.set_repl`]).
+    /// Returns true if `redis.set_repl` currently enables propagation to replicas (if `to_replicas` is set)
+    /// or to the AOF (otherwise).
     pub fn propagates(&self, to_replicas: bool) -> bool {
         let wanted = if to_replicas { api::REPL_REPLICA } else { api::REPL_AOF };
-        // SAFETY: as above.
+        // SAFETY: The context lives as long as `self`.
         unsafe { (*self.context).repl & wanted != 0 }
     }
 
-    // ---- the end of a run ----
+    // ---- Finishing ----
 
-    /// How the run ended.
-    pub fn returned(&self) -> Returned {
+    /// Returns the outcome of the script.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the script has not ended.
+    pub fn outcome(&self) -> ScriptOutcome {
         let Phase::Done { status } = *self.phase else { unreachable!("the script has ended") };
-        if let Some(why) = self.refused {
-            let text = [b"ERR ", why.as_bytes()].concat();
-            return Returned::Raised(Failure { text, ..Failure::default() });
+        if let Some(reason) = self.kill_reason {
+            let text = [b"ERR ", reason.as_bytes()].concat();
+            return ScriptOutcome::Raised(ScriptError { text, ..ScriptError::default() });
         }
         let l = self.main();
-        // SAFETY: a finished run left its one result or error above the bottom of the stack; no limit holds.
+        // SAFETY: The finished run left its result or error above the stack base. The memory limit is
+        // disabled, so nothing can raise.
         unsafe {
             let is_table = ffi::lua_gettop(l) > place::TOP && ffi::lua_type(l, -1) == ffi::LUA_TTABLE;
             match (status, is_table) {
-                (ffi::LUA_OK, true) if convert::is_error(l) => Returned::Error(convert::failure(l)),
-                (ffi::LUA_OK, _) => Returned::Value,
-                (_, true) => Returned::Raised(convert::failure(l)),
+                (ffi::LUA_OK, true) if convert::is_error(l) => ScriptOutcome::Error(convert::to_error(l)),
+                (ffi::LUA_OK, _) => ScriptOutcome::Value,
+                (_, true) => ScriptOutcome::Raised(convert::to_error(l)),
                 (_, false) if ffi::lua_type(l, -1) == ffi::LUA_TSTRING => {
-                    Returned::Broken(bytes_at(l, -1).to_vec())
+                    ScriptOutcome::Fatal(bytes_at(l, -1).to_vec())
                 }
-                (_, false) => Returned::Broken(b"execution failure".to_vec()),
+                (_, false) => ScriptOutcome::Fatal(b"execution failure".to_vec()),
             }
         }
     }
 
-    /// Writes some of the value that was returned. It may be as long as scripts may be large.
-    pub fn write_result(&mut self, out: &mut dyn Out) -> Written {
+    /// Writes the next chunk of the return value. The whole reply may be as large as the memory limit.
+    pub fn write_result(&mut self, out: &mut dyn ReplyWriter) -> WriteProgress {
         assert!(matches!(*self.phase, Phase::Done { status: ffi::LUA_OK }), "the script returned a value");
-        // SAFETY: as above; the walk is that of this value.
+        // SAFETY: The finished run left its result above the stack base, and `cursor` describes that value.
+        // The memory limit is disabled, so nothing can raise.
         unsafe {
             let max = if (*self.context).limit == 0 { usize::MAX } else { (*self.context).limit };
-            convert::write(self.main(), (*self.context).resp, out, &mut self.walk, max)
+            convert::write(self.main(), (*self.context).resp, out, &mut self.cursor, max)
         }
     }
 
-    /// Makes the state idle again.
-    pub fn end(&mut self) {
+    /// Discards the result of the last run and returns the VM to idle.
+    pub fn reset(&mut self) {
         assert!(*self.phase != Phase::Running, "the script has ended");
-        // SAFETY: nothing runs on the state.
+        // SAFETY: The state is live, and the assertion above shows that no script is running on it.
         unsafe {
             let l = self.main();
             ffi::lua_settop(l, place::TOP);
-            (self.walk, self.refused) = (Walk::default(), None);
+            (self.cursor, self.kill_reason) = (ReplyCursor::default(), None);
             state::trim_buffer(self.context);
-            // Nothing of a script outlives it; libraries may keep what they have made.
-            let kept_max = if self.role == Role::Scripts { 0 } else { (*self.context).used / STRING_BYTES };
+            // No object outlives an EVAL script, but function libraries can retain large objects.
+            let kept_max =
+                if self.role == VmRole::Scripts { 0 } else { (*self.context).used / STRING_WEIGHT_BYTES };
             (*self.context).weight = (*self.context).weight.min(kept_max);
-            // What one script has piled up is not in the way of the next.
+            // Collect now, so that one script's garbage does not push the next one over the limit.
             let (used, limit) = ((*self.context).used, (*self.context).limit);
             if limit > 0 && used > limit / 2 {
-                if self.role == Role::Scripts {
+                if self.role == VmRole::Scripts {
                     ffi::lua_pushvalue(l, place::KEYS);
                     ffi::lua_pushnil(l);
                     ffi::lua_rawset(l, place::GLOBALS);
@@ -443,10 +466,10 @@ impl Vm {
         *self.phase = Phase::Idle;
     }
 
-    /// Ends the loading of a library: what it has registered, in order.
-    pub fn end_load(&mut self) -> Vec<Registration> {
-        self.end();
-        // SAFETY: as above.
+    /// Finishes loading a library and returns the functions that it registered, in order.
+    pub fn finish_load(&mut self) -> Vec<Registration> {
+        self.reset();
+        // SAFETY: The state is live, and it is idle after `reset`.
         unsafe {
             sandbox::set_globals(self.main(), place::GLOBALS);
             (*self.context).registered.take().unwrap_or_default()
@@ -456,47 +479,50 @@ impl Vm {
 
 impl Drop for Vm {
     fn drop(&mut self) {
-        // SAFETY: the fiber is stopped, in its loop or in a script of this state; what is on its stack has no
-        // destructors that count, and is never gone on with. Then nobody uses the state, then its context.
+        // SAFETY: The fiber is suspended, either in its loop or inside a script of this state. Its frames
+        // have no destructors that need to run, and it is never resumed. After that nothing uses the Lua
+        // state, and after `lua_close` nothing uses the context.
         unsafe {
             if self.fiber.started() {
                 self.fiber.force_reset();
             }
-            (*self.context).limiting = false;
+            (*self.context).enforce_limit = false;
             ffi::lua_close(self.main());
             drop(Box::from_raw(self.context));
         }
     }
 }
 
-/// The stack on which all scripts of a state run: it takes one after the other.
-fn fiber(ctx: *mut Context, phase: *mut Phase) -> Coroutine<Input, Step, (), DefaultStack> {
-    let stack = DefaultStack::new(STACK_BYTES).expect("there is address space for a script's stack");
-    Coroutine::with_stack(stack, move |yielder: &Yielder<Input, Step>, _first: Input| {
-        // SAFETY: context and phase outlive the fiber; only one of the fiber and its owner runs at a time.
+/// Creates the fiber that runs all scripts of a VM, one after another.
+fn new_fiber(ctx: *mut VmContext, phase: *mut Phase) -> Coroutine<ResumeInput, ScriptStep, (), DefaultStack> {
+    let stack = DefaultStack::new(STACK_BYTES).expect("failed to allocate the Lua fiber stack");
+    Coroutine::with_stack(stack, move |yielder: &Yielder<ResumeInput, ScriptStep>, _first: ResumeInput| {
+        // SAFETY: The context and the phase outlive the fiber, and the fiber never runs concurrently with its
+        // owner.
         unsafe {
             (*ctx).yielder = yielder;
             loop {
                 let Phase::Ready { arguments, results, handler } = *phase else {
-                    unreachable!("a script was begun")
+                    unreachable!("a script was prepared")
                 };
                 *phase = Phase::Running;
                 let status = ffi::lua_pcall((*ctx).main, arguments, results, handler);
                 *phase = Phase::Done { status };
-                yielder.suspend(Step::Done);
+                yielder.suspend(ScriptStep::Done);
             }
         }
     })
 }
 
-/// Hands control to the owner of the machine; what it answers.
-pub(super) unsafe fn suspend(ctx: *mut Context, step: Step) -> Input {
+/// Yields `step` to the VM's caller and returns the value with which the script is resumed.
+pub(super) unsafe fn suspend(ctx: *mut VmContext, step: ScriptStep) -> ResumeInput {
     (*(*ctx).yielder).suspend(step)
 }
 
-/// Makes an array the global with the name at `name`. The table of the last run serves again if it is still
-/// as it was made: nothing of a script outlives it, so nobody else has it.
-unsafe fn set_global_array<'a>(l: State, name: c_int, items: impl ExactSizeIterator<Item = &'a [u8]>) {
+/// Sets the global whose name is at stack index `name` to an array of `items`. The previous run's table is
+/// reused if it still has the right shape. That is safe because nothing outlives a script, so no other
+/// reference to the table exists.
+unsafe fn set_global_array<'a>(l: LuaState, name: c_int, items: impl ExactSizeIterator<Item = &'a [u8]>) {
     ffi::lua_pushvalue(l, name);
     ffi::lua_rawget_(l, place::GLOBALS);
     if layout::is_array_on_top(l, items.len()) {
@@ -509,13 +535,13 @@ unsafe fn set_global_array<'a>(l: State, name: c_int, items: impl ExactSizeItera
     ffi::lua_rawset(l, place::GLOBALS);
 }
 
-unsafe fn push_array<'a>(l: State, items: impl ExactSizeIterator<Item = &'a [u8]>) {
+unsafe fn push_array<'a>(l: LuaState, items: impl ExactSizeIterator<Item = &'a [u8]>) {
     ffi::lua_createtable(l, items.len() as c_int, 0);
     fill_array(l, items);
 }
 
-/// Sets the first elements of the table on top.
-unsafe fn fill_array<'a>(l: State, items: impl Iterator<Item = &'a [u8]>) {
+/// Stores `items` in the table on top of the stack, starting at index 1.
+unsafe fn fill_array<'a>(l: LuaState, items: impl Iterator<Item = &'a [u8]>) {
     for (i, item) in items.enumerate() {
         push(l, item);
         ffi::lua_rawseti_(l, -2, i as c_int + 1);

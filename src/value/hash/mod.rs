@@ -1,14 +1,14 @@
-//! Hashes: a listpack of fields and values while they are few and short, or the values alone where many
-//! hashes have the same fields; a listpack with deadlines (`listpackex`) from the first field expiry on; a
-//! table beyond, and never back. Knows no command and no clock.
+//! The hash type. A hash with few and short fields is a listpack, or a *shaped* hash that stores only its
+//! values and shares its field names with other hashes. The first field TTL converts it to `listpackex`. A
+//! larger hash uses a hash table and never converts back.
 //!
-//! Reading goes through [`view`], which hides fields that are over at the time it is given; [`remove_due`]
-//! takes them out. What changes a hash takes its entry and the limits in force, and sees fields that are over
-//! as any others: a command that writes removes them first. A hash that has become empty is the caller's to
-//! remove.
+//! Read hashes through [`view`], which hides fields that are expired at the given time; [`remove_expired`]
+//! deletes them. The functions that modify a hash treat expired fields like any other, so a write command
+//! must remove them first. The caller must delete a key whose hash has become empty.
 //!
-//! - `table`: the big hash. `triples`: the listpack with deadlines.
-//! - `shape`: names that hashes share. `shaped`: the hash that does. Everybody else takes it for a listpack.
+//! - `table`: the hash table encoding. `listpack_ex`: the listpack with field TTLs.
+//! - `shape`: shared lists of field names. `shaped`: the encoding that uses them, which is reported and saved
+//!   as a listpack.
 
 mod shape;
 mod shaped;
@@ -17,236 +17,229 @@ mod table;
 mod tests;
 mod triples;
 
-pub use shaped::Shaped;
-pub use table::Table;
+pub use shaped::ShapedHash;
+pub use table::FieldTable;
 
-use super::packed::{self, Distinct, Packed};
-use super::{Entry, Fresh, Kind, Object, Unfit, Value};
+use super::packed::{self, DuplicateChecker, PackedBuffer};
+use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use crate::collections::dict;
-use crate::collections::element::Field;
+use crate::collections::element::HashField;
 use crate::collections::entry::{NewPayload, Payload, PayloadMut};
 use crate::collections::hash::hash_bytes;
-use crate::collections::listpack::{self, Digits, bare};
+use crate::collections::listpack::{self, DigitBuffer, bare};
 use crate::resp::Args;
 use crate::util::rng::Rng;
 use shape::Shape;
-use shaped::Packer;
+use shaped::ShapedBuilder;
 use std::collections::HashSet;
 
-/// A random pick that finds a field that is over tries again so often, then looks at all fields.
+/// Number of random picks that may hit expired fields before falling back to a linear scan.
 const RANDOM_TRIES: u32 = 100;
 
-/// When a hash changes its encoding.
+/// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Most fields of a listpack.
+pub struct HashLimits {
     pub max_listpack_entries: usize,
-    /// Longest field or value of a listpack, in bytes.
+    /// Maximum length of a listpack field or value, in bytes.
     pub max_listpack_value: usize,
 }
 
-/// A hash that does not lie in its entry.
-pub enum Large {
-    /// Field, value, deadline (0: none), the earliest deadline first and those without behind all others.
-    Triples(Box<[u8]>),
-    /// Too many or too long for a listpack.
-    Table(Table),
+/// The hash encodings that are allocated separately from the entry.
+pub enum HashObject {
+    /// A listpack of field, value and expire time (0 for none), sorted by expire time. Fields without a TTL
+    /// come last.
+    ListpackEx(Box<[u8]>),
+    Table(FieldTable),
 }
 
-/// What becomes of a field's deadline when its value is set.
+/// The effect on a field's TTL when its value is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldTtl {
-    /// It stays.
     Keep,
-    /// It goes.
     Clear,
-    /// It is set, in milliseconds since 1970.
+    /// Expire at this Unix time in ms.
     At(i64),
 }
 
-/// A field.
+/// A hash field with its value and expire time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Item<'a> {
-    /// Its name.
-    pub field: Value<'a>,
-    /// Its value.
-    pub value: Value<'a>,
-    /// Its deadline in milliseconds since 1970, if it has one.
+pub struct FieldEntry<'a> {
+    pub field: ListpackValue<'a>,
+    pub value: ListpackValue<'a>,
+    /// Unix time in ms, or `None` if the field has no TTL.
     pub expiry: Option<i64>,
 }
 
-/// Where the fields are.
+/// A borrowed hash in its internal encoding.
 #[derive(Clone, Copy)]
-pub enum Repr<'a> {
-    /// Fields and values in turn.
+pub enum HashRepr<'a> {
+    /// Alternating fields and values.
     Listpack(&'a [u8]),
-    /// Values only: a listpack to everybody else.
-    Shaped(Shaped<'a>),
-    /// Fields, values and deadlines in turn, see [`Large::Triples`].
+    /// Values only. Reported and saved as a listpack.
+    Shaped(ShapedHash<'a>),
+    /// Triples of field, value and expire time. See [`HashObject::ListpackEx`].
     ListpackEx(&'a [u8]),
-    /// A table.
-    Table(&'a Table),
+    Table(&'a FieldTable),
 }
 
-/// A hash to be read at a time.
+/// A read-only view of a hash that hides the fields expired at a given time.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
-    repr: Repr<'a>,
+pub struct HashView<'a> {
+    repr: HashRepr<'a>,
     now_ms: i64,
 }
 
-/// The hash of an entry, which must hold one, as it is at `now_ms` (milliseconds since 1970; `i64::MIN` shows
-/// all fields).
+/// Returns a view of the hash in `entry`, which must hold a hash, as of `now_ms` (Unix time in ms). Pass
+/// `i64::MIN` to include expired fields.
 #[inline]
-pub fn view(entry: &Entry, now_ms: i64) -> View<'_> {
+pub fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
     let repr = match entry.payload() {
-        Payload::Object(Object::Hash(Large::Table(table))) => Repr::Table(table),
-        Payload::Object(Object::Hash(Large::Triples(bytes))) => Repr::ListpackEx(bytes),
+        Payload::Object(Object::Hash(HashObject::Table(table))) => HashRepr::Table(table),
+        Payload::Object(Object::Hash(HashObject::ListpackEx(bytes))) => HashRepr::ListpackEx(bytes),
         _ => {
-            let bytes = packed::bytes(entry).expect("a hash is packed or an object of its own");
-            Shaped::new(bytes).map_or(Repr::Listpack(bytes), Repr::Shaped)
+            let bytes = packed::bytes(entry).expect("a hash is packed or a hash object");
+            ShapedHash::new(bytes).map_or(HashRepr::Listpack(bytes), HashRepr::Shaped)
         }
     };
-    View { repr, now_ms }
+    HashView { repr, now_ms }
 }
 
-/// All fields of a hash, those that are over included.
-enum Items<'a> {
-    Listpack(listpack::Iter<'a>),
-    Shaped(bare::Iter<'a>, bare::Iter<'a>),
-    ListpackEx(listpack::Iter<'a>),
-    Table(dict::Iter<'a, Field>),
+/// An iterator over all fields, including expired ones.
+enum FieldIter<'a> {
+    Listpack(listpack::ListpackIter<'a>),
+    Shaped(bare::HeaderlessIter<'a>, bare::HeaderlessIter<'a>),
+    ListpackEx(listpack::ListpackIter<'a>),
+    Table(dict::DictIter<'a, HashField>),
 }
 
-impl<'a> Iterator for Items<'a> {
-    type Item = Item<'a>;
+impl<'a> Iterator for FieldIter<'a> {
+    type Item = FieldEntry<'a>;
 
     #[inline]
-    fn next(&mut self) -> Option<Item<'a>> {
+    fn next(&mut self) -> Option<FieldEntry<'a>> {
         match self {
-            Items::Listpack(values) => {
+            FieldIter::Listpack(values) => {
                 let field = values.next()?;
-                Some(Item { field, value: values.next()?, expiry: None })
+                Some(FieldEntry { field, value: values.next()?, expiry: None })
             }
-            Items::Shaped(names, values) => {
+            FieldIter::Shaped(names, values) => {
                 let field = names.next()?;
-                Some(Item { field, value: values.next()?, expiry: None })
+                Some(FieldEntry { field, value: values.next()?, expiry: None })
             }
-            Items::ListpackEx(values) => {
+            FieldIter::ListpackEx(values) => {
                 let field = values.next()?;
                 let value = values.next()?;
-                Some(Item { field, value, expiry: triples::deadline(values.next()?) })
+                Some(FieldEntry { field, value, expiry: triples::decode_expiry(values.next()?) })
             }
-            Items::Table(fields) => {
+            FieldIter::Table(fields) => {
                 let field = fields.next()?;
                 let (expiry, (name, value)) = (field.expiry(), field.into_pair());
-                Some(Item { field: Value::Str(name), value: Value::Str(value), expiry })
+                Some(FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry })
             }
         }
     }
 }
 
-impl<'a> View<'a> {
-    /// Where the fields are, for writing files.
-    pub fn repr(self) -> Repr<'a> {
+impl<'a> HashView<'a> {
+    /// Returns the internal encoding, for serialization.
+    pub fn repr(self) -> HashRepr<'a> {
         self.repr
     }
 
-    /// Number of fields, those that are over included (as HLEN counts).
+    /// Returns the number of fields, including expired ones, as `HLEN` does.
     #[inline]
     pub fn len(self) -> usize {
         match self.repr {
-            Repr::Listpack(bytes) => listpack::len(bytes) / 2,
-            Repr::Shaped(shaped) => shaped.shape().len(),
-            Repr::ListpackEx(bytes) => listpack::len(bytes) / 3,
-            Repr::Table(table) => table.fields().len(),
+            HashRepr::Listpack(bytes) => listpack::len(bytes) / 2,
+            HashRepr::Shaped(shaped) => shaped.shape().len(),
+            HashRepr::ListpackEx(bytes) => listpack::len(bytes) / 3,
+            HashRepr::Table(table) => table.fields().len(),
         }
     }
 
-    /// Whether there is no field at all.
+    /// Returns true if there are no fields, not even expired ones.
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// Number of fields that are not over.
+    /// Returns the number of unexpired fields.
     pub fn live_len(self) -> usize {
-        let due = match self.repr {
-            _ if !self.has_due() => 0,
-            Repr::Listpack(_) | Repr::Shaped(_) => 0,
-            Repr::ListpackEx(_) => self.items().take_while(|item| self.is_over(item)).count(),
-            Repr::Table(table) => table.count_due(self.now_ms),
+        let expired = match self.repr {
+            _ if !self.has_expired_fields() => 0,
+            HashRepr::Listpack(_) | HashRepr::Shaped(_) => 0,
+            HashRepr::ListpackEx(_) => self.items().take_while(|item| self.is_expired(item)).count(),
+            HashRepr::Table(table) => table.count_expired(self.now_ms),
         };
-        self.len() - due
+        self.len() - expired
     }
 
-    /// The encoding's name.
+    /// Returns the name for `OBJECT ENCODING`.
     pub fn encoding(self) -> &'static str {
         match self.repr {
-            Repr::Listpack(_) | Repr::Shaped(_) => "listpack",
-            Repr::ListpackEx(_) => "listpackex",
-            Repr::Table(_) => "hashtable",
+            HashRepr::Listpack(_) | HashRepr::Shaped(_) => "listpack",
+            HashRepr::ListpackEx(_) => "listpackex",
+            HashRepr::Table(_) => "hashtable",
         }
     }
 
-    /// The earliest deadline of a field, those that are over included.
+    /// Returns the earliest expire time of any field, including expired ones.
     pub fn next_expiry(self) -> Option<i64> {
         match self.repr {
-            Repr::Listpack(_) | Repr::Shaped(_) => None,
-            Repr::ListpackEx(bytes) => triples::next_expiry(bytes),
-            Repr::Table(table) => table.next_expiry(),
+            HashRepr::Listpack(_) | HashRepr::Shaped(_) => None,
+            HashRepr::ListpackEx(bytes) => triples::next_expiry(bytes),
+            HashRepr::Table(table) => table.next_expiry(),
         }
     }
 
-    /// Whether there are fields that are over.
     #[inline]
-    pub fn has_due(self) -> bool {
+    pub fn has_expired_fields(self) -> bool {
         self.next_expiry().is_some_and(|at| at <= self.now_ms)
     }
 
-    /// A field's value.
+    /// Returns the value of a field, or `None` if it is missing or expired.
     #[inline]
-    pub fn get(self, field: &[u8]) -> Option<Value<'a>> {
+    pub fn get(self, field: &[u8]) -> Option<ListpackValue<'a>> {
         match self.repr {
-            Repr::Shaped(shaped) => shaped.position(field).map(|which| shaped.value(which)),
+            HashRepr::Shaped(shaped) => shaped.position(field).map(|field_index| shaped.value(field_index)),
             _ => self.item(field).map(|item| item.value),
         }
     }
 
-    /// A field with value and deadline.
+    /// Returns a field with its value and expire time, or `None` if it is missing or expired.
     #[inline]
-    pub fn item(self, field: &[u8]) -> Option<Item<'a>> {
+    pub fn item(self, field: &[u8]) -> Option<FieldEntry<'a>> {
         let item = match self.repr {
-            Repr::Listpack(bytes) => {
+            HashRepr::Listpack(bytes) => {
                 let at = find(bytes, field, 2)?;
                 let value = listpack::get(bytes, listpack::after(bytes, at));
-                Item { field: listpack::get(bytes, at), value, expiry: None }
+                FieldEntry { field: listpack::get(bytes, at), value, expiry: None }
             }
-            Repr::Shaped(shaped) => {
-                let which = shaped.position(field)?;
-                Item { field: shaped.name(which), value: shaped.value(which), expiry: None }
+            HashRepr::Shaped(shaped) => {
+                let field_index = shaped.position(field)?;
+                FieldEntry { field: shaped.name(field_index), value: shaped.value(field_index), expiry: None }
             }
-            Repr::ListpackEx(bytes) => triples::item(bytes, find(bytes, field, 3)?),
-            Repr::Table(table) => {
+            HashRepr::ListpackEx(bytes) => triples::item(bytes, find(bytes, field, 3)?),
+            HashRepr::Table(table) => {
                 let found = table.fields().get(hash_bytes(field), field)?;
                 let (expiry, (name, value)) = (found.expiry(), found.into_pair());
-                Item { field: Value::Str(name), value: Value::Str(value), expiry }
+                FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry }
             }
         };
-        (!self.is_over(&item)).then_some(item)
+        (!self.is_expired(&item)).then_some(item)
     }
 
-    /// All fields that are not over.
-    pub fn iter(self) -> impl Iterator<Item = Item<'a>> {
-        let hiding = self.has_due();
-        self.items().filter(move |item| !hiding || !self.is_over(item))
+    /// Iterates over the unexpired fields.
+    pub fn iter(self) -> impl Iterator<Item = FieldEntry<'a>> {
+        let hiding = self.has_expired_fields();
+        self.items().filter(move |item| !hiding || !self.is_expired(item))
     }
 
-    /// A random field; all that are not over are equally likely.
-    pub fn random(self, rng: &mut Rng) -> Option<Item<'a>> {
-        let tries = if self.has_due() { RANDOM_TRIES } else { 1 };
+    /// Returns a uniformly random unexpired field.
+    pub fn random(self, rng: &mut Rng) -> Option<FieldEntry<'a>> {
+        let tries = if self.has_expired_fields() { RANDOM_TRIES } else { 1 };
         for _ in 0..tries {
-            let item = self.random_of_all(rng)?;
-            if !self.is_over(&item) {
+            let item = self.random_including_expired(rng)?;
+            if !self.is_expired(&item) {
                 return Some(item);
             }
         }
@@ -254,63 +247,63 @@ impl<'a> View<'a> {
         self.iter().nth(index)
     }
 
-    /// Shows `count` different random fields (all, if there are no more).
-    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(Item<'a>)) {
+    /// Calls `each` for `count` distinct random fields, or for all fields if there are fewer.
+    pub fn sample(self, count: usize, rng: &mut Rng, each: &mut dyn FnMut(FieldEntry<'a>)) {
         let len = self.live_len();
         match self.repr {
-            Repr::Table(_) if count < len / 3 => {
+            HashRepr::Table(_) if count < len / 3 => {
                 let mut seen = HashSet::with_capacity(count);
                 while seen.len() < count {
                     let Some(item) = self.random(rng) else { return };
-                    let Value::Str(name) = item.field else { return };
+                    let ListpackValue::Str(name) = item.field else { return };
                     if seen.insert(name.as_ptr()) {
                         each(item);
                     }
                 }
             }
-            _ => super::select(self.iter(), len, count, rng, each),
+            _ => super::sample_in_order(self.iter(), len, count, rng, each),
         }
     }
 
-    /// Shows some fields from a cursor on and gives the next cursor; see `Dict::scan`. Packed encodings are
-    /// shown whole.
-    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(Item<'_>)) -> u64 {
-        let Repr::Table(table) = self.repr else {
+    /// Calls `each` for some fields from `cursor` and returns the next cursor; see `Dict::scan`. Packed
+    /// encodings are returned in one call.
+    pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(FieldEntry<'_>)) -> u64 {
+        let HashRepr::Table(table) = self.repr else {
             self.iter().for_each(each);
             return 0;
         };
         table.fields().scan(cursor, count, &mut |field| {
-            let (name, value) = (Value::Str(field.name()), Value::Str(field.value()));
-            let item = Item { field: name, value, expiry: field.expiry() };
-            if !self.is_over(&item) {
+            let (name, value) = (ListpackValue::Str(field.name()), ListpackValue::Str(field.value()));
+            let item = FieldEntry { field: name, value, expiry: field.expiry() };
+            if !self.is_expired(&item) {
                 each(item);
             }
         })
     }
 
     #[inline]
-    fn is_over(self, item: &Item<'_>) -> bool {
+    fn is_expired(self, item: &FieldEntry<'_>) -> bool {
         item.expiry.is_some_and(|at| at <= self.now_ms)
     }
 
-    fn items(self) -> Items<'a> {
+    fn items(self) -> FieldIter<'a> {
         match self.repr {
-            Repr::Listpack(bytes) => Items::Listpack(listpack::iter(bytes)),
-            Repr::Shaped(shaped) => {
-                let (names, values) = shaped.parts();
-                Items::Shaped(names, values)
+            HashRepr::Listpack(bytes) => FieldIter::Listpack(listpack::iter(bytes)),
+            HashRepr::Shaped(shaped) => {
+                let (names, values) = shaped.names_and_values();
+                FieldIter::Shaped(names, values)
             }
-            Repr::ListpackEx(bytes) => Items::ListpackEx(listpack::iter(bytes)),
-            Repr::Table(table) => Items::Table(table.fields().iter()),
+            HashRepr::ListpackEx(bytes) => FieldIter::ListpackEx(listpack::iter(bytes)),
+            HashRepr::Table(table) => FieldIter::Table(table.fields().iter()),
         }
     }
 
-    fn random_of_all(self, rng: &mut Rng) -> Option<Item<'a>> {
+    fn random_including_expired(self, rng: &mut Rng) -> Option<FieldEntry<'a>> {
         match self.repr {
-            Repr::Table(table) => {
+            HashRepr::Table(table) => {
                 let found = table.fields().random(&mut || rng.next_u64())?;
                 let (expiry, (name, value)) = (found.expiry(), found.into_pair());
-                Some(Item { field: Value::Str(name), value: Value::Str(value), expiry })
+                Some(FieldEntry { field: ListpackValue::Str(name), value: ListpackValue::Str(value), expiry })
             }
             _ => {
                 let index = rng.below(self.len() as u64) as usize;
@@ -320,37 +313,37 @@ impl<'a> View<'a> {
     }
 }
 
-/// Brings what a lookup of a field will touch into the cache; the bytes are those of a small hash, and their
-/// ends are there already.
+/// Prefetches the memory that a lookup of `field` touches in a packed hash. The end of `bytes` should already
+/// be in the CPU cache.
 #[inline]
 pub(super) fn prefetch(bytes: &[u8], field: &[u8]) {
-    match Shaped::new(bytes) {
+    match ShapedHash::new(bytes) {
         Some(shaped) => shaped.prefetch(field),
         None => packed::prefetch(bytes),
     }
 }
 
 fn find(lp: &[u8], field: &[u8], stride: usize) -> Option<usize> {
-    listpack::find(lp, listpack::first(lp)?, Value::new(field), stride)
+    listpack::find(lp, listpack::first(lp)?, ListpackValue::new(field), stride)
 }
 
-/// The payload of an empty hash.
+/// Returns the payload of an empty hash.
 pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Chooses the encoding before so many fields are set, with all their names and values: what would be
-/// outgrown is not even begun.
+/// Converts to a hash table in advance if `fields` new fields, whose names and values are `strings`, would
+/// not fit in a listpack. Redis: `hashTypeTryConversion`.
 pub fn prepare<'a>(
     entry: &mut Entry,
-    limits: &Limits,
+    limits: &HashLimits,
     fields: usize,
     mut strings: impl Iterator<Item = &'a [u8]>,
 ) {
     let packed = match view(entry, i64::MIN).repr {
-        Repr::Listpack(bytes) | Repr::ListpackEx(bytes) => bytes,
-        Repr::Shaped(shaped) => shaped.values(),
-        Repr::Table(_) => return,
+        HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes) => bytes,
+        HashRepr::Shaped(shaped) => shaped.values(),
+        HashRepr::Table(_) => return,
     };
     let mut sum = 0;
     let long = fields > limits.max_listpack_entries
@@ -358,26 +351,27 @@ pub fn prepare<'a>(
             sum += string.len();
             string.len() > limits.max_listpack_value
         });
-    if long || !listpack::has_room(packed, sum) {
+    if long || !listpack::can_grow_by(packed, sum) {
         make_table(entry);
     }
 }
 
-/// Sets fields, each of which stands before its value; says how many are new.
-pub fn set_all(entry: &mut Entry, limits: &Limits, fields: Args<'_>) -> usize {
+/// Sets fields from alternating field and value arguments. Returns the number of new fields.
+pub fn set_all(entry: &mut Entry, limits: &HashLimits, fields: Args<'_>) -> usize {
     let mut done = 0;
     if fields.len() > 2 {
         prepare(entry, limits, fields.len() / 2, fields.iter());
-        if is_blank(entry) {
-            let every_other =
-                |first: usize| (first..fields.len()).step_by(2).map(move |i| Value::new(fields.get(i)));
+        if is_empty_listpack(entry) {
+            let every_other = |first: usize| {
+                (first..fields.len()).step_by(2).map(move |i| ListpackValue::new(fields.get(i)))
+            };
             if let Some(bytes) =
-                shape::of(every_other(0)).and_then(|shape| shaped::pack(shape, every_other(1)))
+                shape::for_names(every_other(0)).and_then(|shape| shaped::pack(shape, every_other(1)))
             {
-                entry.set_payload(Kind::Hash as u8, packed::payload(&bytes));
+                entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
                 return fields.len() / 2;
             }
-            append(entry, Value::new(fields.get(0)), Value::new(fields.get(1)));
+            append(entry, ListpackValue::new(fields.get(0)), ListpackValue::new(fields.get(1)));
             done = 1;
         }
     }
@@ -385,80 +379,90 @@ pub fn set_all(entry: &mut Entry, limits: &Limits, fields: Args<'_>) -> usize {
     done + (2 * done..fields.len()).step_by(2).filter(set).count()
 }
 
-/// Whether the hash has no field yet, and is no table.
-fn is_blank(entry: &Entry) -> bool {
-    matches!(view(entry, i64::MIN).repr, Repr::Listpack(bytes) if listpack::is_empty(bytes))
+fn is_empty_listpack(entry: &Entry) -> bool {
+    matches!(view(entry, i64::MIN).repr, HashRepr::Listpack(bytes) if listpack::is_empty(bytes))
 }
 
-/// Adds a field that is not there to a listpack.
-fn append(entry: &mut Entry, field: Value<'_>, value: Value<'_>) {
+/// Appends a new field to a listpack hash.
+fn append(entry: &mut Entry, field: ListpackValue<'_>, value: ListpackValue<'_>) {
     let end = packed::bytes(entry).map_or(0, listpack::end);
-    listpack::splice(&mut Packed(entry), end, 0, &[field, value]);
+    listpack::splice(&mut PackedBuffer(entry), end, 0, &[field, value]);
 }
 
-/// The same to a hash that has this shape, or no field yet.
-fn grow(entry: &mut Entry, old: Option<&Shape>, field: Value<'_>, value: Value<'_>) {
-    let new = shape::with(old, field);
+/// Adds a new field to a hash that has the shape `old` or is empty. Falls back to a listpack if the resulting
+/// field list has no shape.
+fn add_field_with_shape(
+    entry: &mut Entry,
+    old: Option<&Shape>,
+    field: ListpackValue<'_>,
+    value: ListpackValue<'_>,
+) {
+    let new = shape::with_name(old, field);
     if let (Some(new), Some(_)) = (new, old) {
         shaped::push(entry, new, value);
     } else if let Some(bytes) = new.and_then(|new| shaped::pack(new, std::iter::once(value))) {
-        entry.set_payload(Kind::Hash as u8, packed::payload(&bytes));
+        entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
     } else {
         shaped::make_listpack(entry);
         append(entry, field, value);
     }
 }
 
-/// Sets a field; true if it is new.
-pub fn set(entry: &mut Entry, limits: &Limits, field: &[u8], value: &[u8], ttl: FieldTtl) -> bool {
+/// Sets a field. Returns true if the field is new.
+pub fn set(entry: &mut Entry, limits: &HashLimits, field: &[u8], value: &[u8], ttl: FieldTtl) -> bool {
     let longest = field.len().max(value.len());
     if longest > limits.max_listpack_value {
         make_table(entry);
     }
     if let FieldTtl::At(_) = ttl {
-        make_expirable(entry);
+        make_listpack_ex(entry);
     }
     let created = match view(entry, i64::MIN).repr {
-        Repr::Shaped(shaped) if !shaped.has_room(value.len()) => {
+        HashRepr::Shaped(shaped) if !shaped.has_capacity(value.len()) => {
             shaped::make_listpack(entry);
             return set(entry, limits, field, value, ttl);
         }
-        Repr::Shaped(shaped) => match shaped.position(field) {
-            Some(which) => {
-                shaped::replace(entry, which, Value::new(value));
+        HashRepr::Shaped(shaped) => match shaped.position(field) {
+            Some(field_index) => {
+                shaped::replace(entry, field_index, ListpackValue::new(value));
                 return false;
             }
             None => {
-                grow(entry, Some(shaped.shape()), Value::new(field), Value::new(value));
+                add_field_with_shape(
+                    entry,
+                    Some(shaped.shape()),
+                    ListpackValue::new(field),
+                    ListpackValue::new(value),
+                );
                 true
             }
         },
-        Repr::Listpack(bytes) | Repr::ListpackEx(bytes)
-            if !listpack::has_room(bytes, field.len() + value.len()) =>
+        HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes)
+            if !listpack::can_grow_by(bytes, field.len() + value.len()) =>
         {
             make_table(entry);
             return set(entry, limits, field, value, ttl);
         }
-        Repr::Listpack(bytes) if listpack::is_empty(bytes) => {
-            grow(entry, None, Value::new(field), Value::new(value));
+        HashRepr::Listpack(bytes) if listpack::is_empty(bytes) => {
+            add_field_with_shape(entry, None, ListpackValue::new(field), ListpackValue::new(value));
             true
         }
-        Repr::Listpack(bytes) => match find(bytes, field, 2).map(|at| listpack::after(bytes, at)) {
+        HashRepr::Listpack(bytes) => match find(bytes, field, 2).map(|at| listpack::after(bytes, at)) {
             Some(at) => {
-                listpack::replace(&mut Packed(entry), at, Value::new(value));
+                listpack::replace(&mut PackedBuffer(entry), at, ListpackValue::new(value));
                 return false;
             }
             None => {
-                append(entry, Value::new(field), Value::new(value));
+                append(entry, ListpackValue::new(field), ListpackValue::new(value));
                 true
             }
         },
-        Repr::ListpackEx(bytes) => {
+        HashRepr::ListpackEx(bytes) => {
             let at = find(bytes, field, 3);
-            triples::set(triples(entry), at, field, value, ttl);
+            triples::set(listpack_ex_mut(entry), at, field, value, ttl);
             at.is_none()
         }
-        Repr::Table(_) => {
+        HashRepr::Table(_) => {
             let expiry = match ttl {
                 FieldTtl::Keep => None,
                 FieldTtl::Clear => Some(None),
@@ -473,93 +477,101 @@ pub fn set(entry: &mut Entry, limits: &Limits, field: &[u8], value: &[u8], ttl: 
     created
 }
 
-/// Removes a field; false if it was not there.
+/// Removes a field. Returns false if it does not exist.
 pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
     let (bytes, stride) = match view(entry, i64::MIN).repr {
-        Repr::Listpack(bytes) => (bytes, 2),
-        Repr::Shaped(shaped) => {
-            let Some(which) = shaped.position(field) else { return false };
-            if let Some(shape) = shape::without(shaped.shape(), which) {
-                shaped::remove(entry, which, shape);
+        HashRepr::Listpack(bytes) => (bytes, 2),
+        HashRepr::Shaped(shaped) => {
+            let Some(field_index) = shaped.position(field) else { return false };
+            if let Some(shape) = shape::without_name(shaped.shape(), field_index) {
+                shaped::remove(entry, field_index, shape);
                 return true;
             }
             shaped::make_listpack(entry);
             return remove(entry, field);
         }
-        Repr::ListpackEx(bytes) => (bytes, 3),
-        Repr::Table(_) => return make_table(entry).remove(field),
+        HashRepr::ListpackEx(bytes) => (bytes, 3),
+        HashRepr::Table(_) => return make_table(entry).remove(field),
     };
     let Some(at) = find(bytes, field, stride) else { return false };
     match stride {
-        2 => listpack::delete(&mut Packed(entry), at, stride),
-        _ => listpack::delete(triples(entry), at, stride),
+        2 => listpack::delete(&mut PackedBuffer(entry), at, stride),
+        _ => listpack::delete(listpack_ex_mut(entry), at, stride),
     }
     true
 }
 
-/// Sets or removes a field's deadline, in milliseconds since 1970; false if there is no such field.
+/// Sets a field's expire time (Unix time in ms), or removes it with `None`. Returns false if the field does
+/// not exist.
 pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool {
     if expiry.is_some() {
-        make_expirable(entry);
+        make_listpack_ex(entry);
     }
     match view(entry, i64::MIN).repr {
-        Repr::Listpack(bytes) => find(bytes, field, 2).is_some(),
-        Repr::Shaped(shaped) => shaped.position(field).is_some(),
-        Repr::ListpackEx(bytes) => {
+        HashRepr::Listpack(bytes) => find(bytes, field, 2).is_some(),
+        HashRepr::Shaped(shaped) => shaped.position(field).is_some(),
+        HashRepr::ListpackEx(bytes) => {
             let found = find(bytes, field, 3);
-            found.inspect(|at| triples::set_expiry(triples(entry), *at, expiry)).is_some()
+            found.inspect(|at| triples::set_expiry(listpack_ex_mut(entry), *at, expiry)).is_some()
         }
-        Repr::Table(_) => make_table(entry).set_expiry(field, expiry),
+        HashRepr::Table(_) => make_table(entry).set_expiry(field, expiry),
     }
 }
 
-/// Removes up to `max` fields whose deadline is over at `now_ms`, showing each; says how many.
-pub fn remove_due(entry: &mut Entry, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
+/// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the number
+/// removed.
+pub fn remove_expired(entry: &mut Entry, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
     match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(Large::Triples(bytes))) => {
-            triples::remove_due(bytes, now_ms, max, each)
+        PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => {
+            triples::remove_expired(bytes, now_ms, max, each)
         }
-        PayloadMut::Object(Object::Hash(Large::Table(table))) => table.remove_due(now_ms, max, each),
+        PayloadMut::Object(Object::Hash(HashObject::Table(table))) => table.remove_expired(now_ms, max, each),
         _ => 0,
     }
 }
 
-/// Makes a value from a listpack of a file, of pairs or (with deadlines) of triples; see [`super::load`].
-pub(super) fn load(fresh: Fresh<'_>, limits: &Limits, bytes: &[u8], stride: usize) -> Result<Entry, Unfit> {
-    let (mut names, mut count, mut next_name) = (Distinct::new(), 0, 0);
+/// Builds a hash from an RDB listpack. `stride` is 2 for pairs, or 3 for triples with expire times. See
+/// [`super::load`].
+pub(super) fn load(
+    new_key: NewKey<'_>,
+    limits: &HashLimits,
+    bytes: &[u8],
+    stride: usize,
+) -> Result<Entry, CorruptValue> {
+    let (mut names, mut count, mut next_name) = (DuplicateChecker::new(), 0, 0);
     let (mut key, mut packer) = (0, None);
-    let lp = listpack::adopt_with(bytes, |value| {
+    let lp = listpack::validate_and_normalize_with(bytes, |value| {
         if count == 0 && stride == 2 {
-            key = packed::hash_value(value) ^ u64::from(listpack::said_len(bytes));
-            packer = Packer::new(key, bytes.len());
+            key = packed::hash_value(value) ^ u64::from(listpack::declared_len(bytes));
+            packer = ShapedBuilder::new(key, bytes.len());
         }
         if count < next_name {
-            packer.iter_mut().for_each(|packer| packer.value(value));
+            packer.iter_mut().for_each(|packer| packer.push_value(value));
         } else {
             next_name += stride;
-            if !packer.as_mut().is_some_and(|packer| packer.field(value)) {
-                packer.take().iter().flat_map(Packer::fields).for_each(|name| names.add(name));
+            if !packer.as_mut().is_some_and(|packer| packer.match_field(value)) {
+                packer.take().iter().flat_map(ShapedBuilder::matched_fields).for_each(|name| names.add(name));
                 names.add(value);
             }
         }
         count += 1;
     });
-    let lp = lp.filter(|_| count == next_name).ok_or(Unfit)?;
-    if !names.all_are(listpack::iter(&lp).step_by(stride)) {
-        return Err(Unfit);
+    let lp = lp.filter(|_| count == next_name).ok_or(CorruptValue)?;
+    if !names.are_all_distinct(listpack::iter(&lp).step_by(stride)) {
+        return Err(CorruptValue);
     }
-    let mut entry = match (packer.and_then(Packer::end), stride) {
-        (Some(shaped), _) => fresh.entry(Kind::Hash, packed::payload(&shaped)),
+    let mut entry = match (packer.and_then(ShapedBuilder::finish), stride) {
+        (Some(shaped), _) => new_key.entry(ValueType::Hash, packed::payload(&shaped)),
         (None, 2) => {
-            let shape = shape::of(listpack::iter(&lp).step_by(2));
-            shape.iter().for_each(|shape| shape::note(key, shape));
+            let shape = shape::for_names(listpack::iter(&lp).step_by(2));
+            shape.iter().for_each(|shape| shape::record_guess(key, shape));
             let shaped = shape.and_then(|shape| shaped::pack(shape, listpack::iter(&lp).skip(1).step_by(2)));
-            fresh.entry(Kind::Hash, packed::payload(shaped.as_deref().unwrap_or(&lp)))
+            new_key.entry(ValueType::Hash, packed::payload(shaped.as_deref().unwrap_or(&lp)))
         }
         _ => {
-            triples::check(&lp)?;
-            let large = Large::Triples(lp.into_owned().into_boxed_slice());
-            fresh.entry(Kind::Hash, NewPayload::Object(Box::new(Object::Hash(large))))
+            triples::validate(&lp)?;
+            let large = HashObject::ListpackEx(lp.into_owned().into_boxed_slice());
+            new_key.entry(ValueType::Hash, NewPayload::Object(Box::new(Object::Hash(large))))
         }
     };
     if count / stride > limits.max_listpack_entries {
@@ -568,37 +580,37 @@ pub(super) fn load(fresh: Fresh<'_>, limits: &Limits, bytes: &[u8], stride: usiz
     Ok(entry)
 }
 
-fn triples(entry: &mut Entry) -> &mut Box<[u8]> {
+fn listpack_ex_mut(entry: &mut Entry) -> &mut Box<[u8]> {
     match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(Large::Triples(bytes))) => bytes,
-        _ => unreachable!("the hash is a listpack with deadlines"),
+        PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => bytes,
+        _ => unreachable!("the hash has the listpackex encoding"),
     }
 }
 
-/// Gives a listpack room for deadlines.
-fn make_expirable(entry: &mut Entry) {
+/// Converts a listpack or shaped hash to `listpackex`, so that it can hold field TTLs.
+fn make_listpack_ex(entry: &mut Entry) {
     shaped::make_listpack(entry);
-    if let Repr::Listpack(bytes) = view(entry, i64::MIN).repr {
-        let large = Large::Triples(triples::from_pairs(bytes));
-        entry.set_payload(Kind::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
+    if let HashRepr::Listpack(bytes) = view(entry, i64::MIN).repr {
+        let large = HashObject::ListpackEx(triples::from_pairs(bytes));
+        entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
     }
 }
 
-/// The hash as a table, whatever it was.
-pub fn make_table(entry: &mut Entry) -> &mut Table {
+/// Converts the hash to the hash table encoding if necessary, and returns the table.
+pub fn make_table(entry: &mut Entry) -> &mut FieldTable {
     let all = view(entry, i64::MIN);
-    if !matches!(all.repr, Repr::Table(_)) {
-        let mut table = Table::default();
-        let (mut name, mut value) = (Digits::default(), Digits::default());
+    if !matches!(all.repr, HashRepr::Table(_)) {
+        let mut table = FieldTable::default();
+        let (mut name, mut value) = (DigitBuffer::default(), DigitBuffer::default());
         for item in all.items() {
             let (name, value) = (item.field.bytes(&mut name), item.value.bytes(&mut value));
             table.insert_new(hash_bytes(name), name, value, item.expiry);
         }
-        let large = Large::Table(table);
-        entry.set_payload(Kind::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
+        let large = HashObject::Table(table);
+        entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
     }
     match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(Large::Table(table))) => table,
+        PayloadMut::Object(Object::Hash(HashObject::Table(table))) => table,
         _ => unreachable!("the hash was made a table"),
     }
 }

@@ -1,63 +1,65 @@
-//! Shapes: what the fields of hashes are called, kept once for all hashes that have the same fields in the
-//! same order, as the objects of an application do. A shape lives for ever, and its number stands in the
-//! hashes that have it: so anyone may read them, and whoever frees one need not know. In return a list of
-//! names becomes a shape only when it was asked for several times in short order, and there are limits: what
-//! is refused stays a listpack. Knows no hash.
+//! A *shape* is an ordered list of field names, stored once and shared by all hashes that have exactly those
+//! fields. This is common when hashes represent an application's objects.
+//!
+//! Shapes are immutable and never freed, and a hash refers to its shape by ID. Any thread can therefore read
+//! or free a hash without reference counting. To bound memory, a field list becomes a shape only after it was
+//! requested several times in quick succession, and the number and size of shapes are limited. A hash without
+//! a shape stays a listpack.
 
 use super::super::packed::hash_value;
-use crate::collections::listpack::{Value, bare};
+use crate::collections::listpack::{ListpackValue, bare};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize, Ordering::Relaxed};
 
-/// Most shapes. Their numbers fit 12 bits.
+/// Maximum number of shapes. IDs fit in 12 bits.
 const SHAPES_MAX: usize = 1 << 12;
-/// Most bytes that all shapes take together.
+/// Maximum total memory of all shapes, in bytes.
 const BYTES_MAX: usize = 4 << 20;
-/// Most names of a shape.
+/// Maximum number of field names in a shape.
 const NAMES_MAX: usize = 128;
-/// Most bytes that its names take.
+/// Maximum encoded size of a shape's names, in bytes.
 const NAMES_BYTES_MAX: usize = 8192;
-/// A list becomes a shape when it is asked so many times.
-const SIGHTINGS: u32 = 4;
-/// The bits in which the times are counted.
-const SIGHTINGS_MASK: u32 = 7;
-/// How many lists that are no shape yet are remembered; a new one takes the place of an old one.
-const REMEMBERED: usize = 4096;
-/// Places of the table that finds shapes: at least half of them stay free.
-const PLACES: usize = 2 * SHAPES_MAX;
-/// How many shapes are remembered that were found lately.
-const LATELY: usize = 64;
-/// A free place in the index of a shape.
-const FREE: u8 = u8::MAX;
+/// A field list becomes a shape after this many requests.
+const PROMOTION_THRESHOLD: u32 = 4;
+/// The bits of a candidate slot that hold its request count.
+const REQUEST_COUNT_MASK: u32 = 7;
+/// Number of slots that track candidate field lists. A new candidate evicts the previous one in its slot.
+const CANDIDATE_SLOTS: usize = 4096;
+/// Number of slots in the shape lookup table, which is at most half full.
+const LOOKUP_SLOTS: usize = 2 * SHAPES_MAX;
+/// Number of slots in the cache of recently used shapes.
+const RECENT_SLOTS: usize = 64;
+/// Marks an empty slot in a shape's name index.
+const EMPTY_SLOT: u8 = u8::MAX;
 
-/// The names of some hashes' fields.
+/// An immutable list of field names that is shared between hashes.
 pub struct Shape {
-    number: u16,
-    /// Of all names in their order.
+    id: u16,
+    /// Hash of all names, in order.
     hash: u64,
-    /// The names, one behind the other.
+    /// The names, as consecutive headerless listpack elements.
     names: Box<[u8]>,
-    /// Where each begins.
+    /// Offset of each name in `names`.
     starts: Box<[u16]>,
-    /// Open addressing by a name's hash: eight more bits of it, and which name it is.
+    /// Open-addressing index of the names. Each slot holds an 8-bit hash tag and the position of the name.
     index: Box<[(u8, u8)]>,
 }
 
-/// The hash of some names and one more.
+/// Extends the hash of a name list with one more name.
 #[inline]
-fn chained(hash: u64, name: Value<'_>) -> u64 {
+fn chain_hash(hash: u64, name: ListpackValue<'_>) -> u64 {
     (hash.rotate_left(5) ^ hash_value(name)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Those bits of a name's hash that its place does not tell.
+/// Returns hash bits that are independent of the index slot.
 #[inline]
 fn tag(hash: u64) -> u8 {
     (hash >> 56) as u8
 }
 
 impl Shape {
-    /// None if there are too many names, too long ones, or one comes twice.
-    fn new(number: u16, hash: u64, names: Vec<u8>) -> Option<Shape> {
+    /// Returns `None` if the names are empty, too many, too long or not distinct.
+    fn new(id: u16, hash: u64, names: Vec<u8>) -> Option<Shape> {
         if names.len() > NAMES_BYTES_MAX {
             return None;
         }
@@ -70,73 +72,73 @@ impl Shape {
         if !(1..=NAMES_MAX).contains(&starts.len()) {
             return None;
         }
-        let index = vec![(0, FREE); (2 * starts.len()).next_power_of_two()].into();
-        let mut shape = Shape { number, hash, names: names.into(), starts: starts.into(), index };
-        for which in 0..shape.len() {
-            let name = shape.name(which);
+        let index = vec![(0, EMPTY_SLOT); (2 * starts.len()).next_power_of_two()].into();
+        let mut shape = Shape { id, hash, names: names.into(), starts: starts.into(), index };
+        for field_index in 0..shape.len() {
+            let name = shape.name(field_index);
             if shape.position(name).is_some() {
                 return None;
             }
             let hash = hash_value(name);
-            let place = shape.places(hash).find(|place| shape.index[*place].1 == FREE)?;
-            shape.index[place] = (tag(hash), which as u8);
+            let slot = shape.probe_slots(hash).find(|slot| shape.index[*slot].1 == EMPTY_SLOT)?;
+            shape.index[slot] = (tag(hash), field_index as u8);
         }
         Some(shape)
     }
 
-    /// What stands in hashes for this shape.
+    /// Returns the ID that hashes store to refer to this shape.
     #[inline]
-    pub(super) fn number(&self) -> u16 {
-        self.number
+    pub(super) fn id(&self) -> u16 {
+        self.id
     }
 
-    /// How many names there are.
+    /// Returns the number of names.
     #[inline]
     pub(super) fn len(&self) -> usize {
         self.starts.len()
     }
 
-    /// The names, one behind the other.
+    /// Returns the names as consecutive headerless listpack elements.
     #[inline]
     pub(super) fn names(&self) -> &[u8] {
         &self.names
     }
 
-    /// One of them.
     #[inline]
-    pub(super) fn name(&self, which: usize) -> Value<'_> {
-        bare::get(&self.names, usize::from(self.starts[which]))
+    pub(super) fn name(&self, field_index: usize) -> ListpackValue<'_> {
+        bare::get(&self.names, usize::from(self.starts[field_index]))
     }
 
-    /// Which of the names this is.
+    /// Returns the position of `name` in the shape.
     #[inline]
-    pub(super) fn position(&self, name: Value<'_>) -> Option<usize> {
+    pub(super) fn position(&self, name: ListpackValue<'_>) -> Option<usize> {
         let hash = hash_value(name);
-        for place in self.places(hash) {
-            let (some_bits, which) = self.index[place];
-            if which == FREE {
+        for slot in self.probe_slots(hash) {
+            let (slot_tag, field_index) = self.index[slot];
+            if field_index == EMPTY_SLOT {
                 return None;
             }
-            if some_bits == tag(hash) && self.name(usize::from(which)) == name {
-                return Some(usize::from(which));
+            if slot_tag == tag(hash) && self.name(usize::from(field_index)) == name {
+                return Some(usize::from(field_index));
             }
         }
         None
     }
 
-    /// Where in the index a name may be, the likeliest place first.
+    /// Returns the index slots to probe for a name's hash, in probe order.
     #[inline]
-    fn places(&self, hash: u64) -> impl Iterator<Item = usize> + use<> {
+    fn probe_slots(&self, hash: u64) -> impl Iterator<Item = usize> + use<> {
         let mask = self.index.len() - 1;
         (0..=mask).map(move |step| (hash as usize).wrapping_add(step) & mask)
     }
 
-    fn is_list<'n>(&self, mut names: impl Iterator<Item = Value<'n>>) -> bool {
-        (0..self.len()).all(|which| names.next() == Some(self.name(which))) && names.next().is_none()
+    fn has_names<'n>(&self, mut names: impl Iterator<Item = ListpackValue<'n>>) -> bool {
+        (0..self.len()).all(|field_index| names.next() == Some(self.name(field_index)))
+            && names.next().is_none()
     }
 
-    /// Whether it has the names of another one and one more, which takes so many bytes.
-    fn is_longer(&self, other: &[u8], name: Value<'_>) -> bool {
+    /// Returns true if this shape consists of the encoded names `other` followed by `name`.
+    fn is_extension_of(&self, other: &[u8], name: ListpackValue<'_>) -> bool {
         self.names.len() == other.len() + bare::size(name)
             && self.names.starts_with(other)
             && bare::get(&self.names, other.len()) == name
@@ -147,127 +149,133 @@ impl Shape {
     }
 }
 
-/// All shapes of the process. Only the thread that has the data makes any; tests have several such threads,
-/// so a place is taken by whoever is first, and the other one goes without.
-struct Shapes {
-    made: [OnceLock<Box<Shape>>; SHAPES_MAX],
+/// The process-wide registry of shapes. In a server, only the main thread creates shapes. Tests have several
+/// such threads; if two race for an ID, the loser gets no shape.
+struct ShapeRegistry {
+    shapes: [OnceLock<Box<Shape>>; SHAPES_MAX],
     count: AtomicUsize,
     bytes: AtomicUsize,
-    /// Finds shapes by their hash: a number and one, or 0. Open addressing; nothing ever goes.
-    places: [AtomicU16; PLACES],
-    /// Lists that are no shapes: bits of their hash, and how often they were asked for.
-    remembered: [AtomicU32; REMEMBERED],
-    /// Shapes that were found lately, each a number and one: see [`guess`].
-    lately: [AtomicU16; LATELY],
-    /// Most of them.
+    /// Open-addressing table from a shape's hash to its ID plus one, or 0 if empty. Entries are never
+    /// removed.
+    lookup: [AtomicU16; LOOKUP_SLOTS],
+    /// Field lists that are not shapes yet. Each slot holds some hash bits and a request count.
+    candidates: [AtomicU32; CANDIDATE_SLOTS],
+    /// Recently used shape IDs plus one. See [`guess`].
+    recent: [AtomicU16; RECENT_SLOTS],
+    /// Maximum number of shapes.
     limit: usize,
 }
 
-static SHAPES: Shapes = Shapes::new(SHAPES_MAX);
+static SHAPES: ShapeRegistry = ShapeRegistry::new(SHAPES_MAX);
 
-impl Shapes {
-    const fn new(limit: usize) -> Shapes {
-        Shapes {
-            made: [const { OnceLock::new() }; SHAPES_MAX],
+impl ShapeRegistry {
+    const fn new(limit: usize) -> ShapeRegistry {
+        ShapeRegistry {
+            shapes: [const { OnceLock::new() }; SHAPES_MAX],
             count: AtomicUsize::new(0),
             bytes: AtomicUsize::new(0),
-            places: [const { AtomicU16::new(0) }; PLACES],
-            remembered: [const { AtomicU32::new(0) }; REMEMBERED],
-            lately: [const { AtomicU16::new(0) }; LATELY],
+            lookup: [const { AtomicU16::new(0) }; LOOKUP_SLOTS],
+            candidates: [const { AtomicU32::new(0) }; CANDIDATE_SLOTS],
+            recent: [const { AtomicU16::new(0) }; RECENT_SLOTS],
             limit,
         }
     }
 
     #[inline]
-    fn find(&self, hash: u64, is_it: impl Fn(&Shape) -> bool) -> Option<&Shape> {
-        let mut place = hash as usize % PLACES;
+    fn find(&self, hash: u64, is_match: impl Fn(&Shape) -> bool) -> Option<&Shape> {
+        let mut slot = hash as usize % LOOKUP_SLOTS;
         loop {
-            let number = usize::from(self.places[place].load(Relaxed)).checked_sub(1)?;
-            let shape = self.made.get(number)?.get()?;
-            if shape.hash == hash && is_it(shape) {
+            let id = usize::from(self.lookup[slot].load(Relaxed)).checked_sub(1)?;
+            let shape = self.shapes.get(id)?.get()?;
+            if shape.hash == hash && is_match(shape) {
                 return Some(shape);
             }
-            place = (place + 1) % PLACES;
+            slot = (slot + 1) % LOOKUP_SLOTS;
         }
     }
 
-    /// Remembers that a list was asked for; true when that happened often enough.
-    fn is_due(&self, hash: u64) -> bool {
-        let remembered = &self.remembered[(hash >> 20) as usize % REMEMBERED];
-        let (old, this) = (remembered.load(Relaxed), (hash >> 32) as u32 & !SIGHTINGS_MASK);
-        let times = if old & !SIGHTINGS_MASK == this { (old & SIGHTINGS_MASK) + 1 } else { 1 };
-        let due = times == SIGHTINGS;
-        remembered.store(if due { 0 } else { this | times }, Relaxed);
-        due && self.count.load(Relaxed) < self.limit && self.bytes.load(Relaxed) < BYTES_MAX
+    /// Counts a request for a field list. Returns true if it has reached the threshold and the registry has
+    /// capacity.
+    fn should_create(&self, hash: u64) -> bool {
+        let candidates = &self.candidates[(hash >> 20) as usize % CANDIDATE_SLOTS];
+        let (old, this) = (candidates.load(Relaxed), (hash >> 32) as u32 & !REQUEST_COUNT_MASK);
+        let times = if old & !REQUEST_COUNT_MASK == this { (old & REQUEST_COUNT_MASK) + 1 } else { 1 };
+        let promote = times == PROMOTION_THRESHOLD;
+        candidates.store(if promote { 0 } else { this | times }, Relaxed);
+        promote && self.count.load(Relaxed) < self.limit && self.bytes.load(Relaxed) < BYTES_MAX
     }
 
-    fn make(&self, hash: u64, names: Vec<u8>) -> Option<&Shape> {
-        let number = self.count.load(Relaxed);
-        let shape = Shape::new(number as u16, hash, names)?;
+    fn create(&self, hash: u64, names: Vec<u8>) -> Option<&Shape> {
+        let id = self.count.load(Relaxed);
+        let shape = Shape::new(id as u16, hash, names)?;
         let bytes = shape.memory_bytes();
-        self.made.get(number)?.set(Box::new(shape)).ok()?;
-        self.count.store(number + 1, Relaxed);
+        self.shapes.get(id)?.set(Box::new(shape)).ok()?;
+        self.count.store(id + 1, Relaxed);
         self.bytes.fetch_add(bytes, Relaxed);
-        let mut place = hash as usize % PLACES;
-        while self.places[place].compare_exchange(0, number as u16 + 1, Relaxed, Relaxed).is_err() {
-            place = (place + 1) % PLACES;
+        let mut slot = hash as usize % LOOKUP_SLOTS;
+        while self.lookup[slot].compare_exchange(0, id as u16 + 1, Relaxed, Relaxed).is_err() {
+            slot = (slot + 1) % LOOKUP_SLOTS;
         }
-        self.made[number].get().map(Box::as_ref)
+        self.shapes[id].get().map(Box::as_ref)
     }
 
-    fn of<'n>(&self, names: impl Iterator<Item = Value<'n>> + Clone) -> Option<&Shape> {
-        let hash = names.clone().fold(0, chained);
-        self.find(hash, |shape| shape.is_list(names.clone())).or_else(|| {
+    fn for_names<'n>(&self, names: impl Iterator<Item = ListpackValue<'n>> + Clone) -> Option<&Shape> {
+        let hash = names.clone().fold(0, chain_hash);
+        self.find(hash, |shape| shape.has_names(names.clone())).or_else(|| {
             let list = || bare::pack(names.clone());
-            self.is_due(hash).then(list).and_then(|list| self.make(hash, list))
+            self.should_create(hash).then(list).and_then(|list| self.create(hash, list))
         })
     }
 
     #[inline]
-    fn with(&self, shape: Option<&Shape>, name: Value<'_>) -> Option<&Shape> {
+    fn with_name(&self, shape: Option<&Shape>, name: ListpackValue<'_>) -> Option<&Shape> {
         let (hash, names) = shape.map_or((0, &[][..]), |shape| (shape.hash, shape.names()));
-        let hash = chained(hash, name);
-        self.find(hash, |other| other.is_longer(names, name)).or_else(|| {
+        let hash = chain_hash(hash, name);
+        self.find(hash, |other| other.is_extension_of(names, name)).or_else(|| {
             let list = || [names, &bare::pack([name].into_iter())].concat();
-            self.is_due(hash).then(list).and_then(|list| self.make(hash, list))
+            self.should_create(hash).then(list).and_then(|list| self.create(hash, list))
         })
     }
 }
 
-/// The shape of this number, which is one that a hash has.
+/// Returns the shape with this ID, which must come from an existing hash.
 #[inline]
-pub(super) fn numbered(number: u16) -> &'static Shape {
-    SHAPES.made[usize::from(number) % SHAPES_MAX].get().expect("a shape lives for ever")
+pub(super) fn by_id(id: u16) -> &'static Shape {
+    SHAPES.shapes[usize::from(id) % SHAPES_MAX].get().expect("shapes are never freed")
 }
 
-/// The shape with these names in this order, if it is worth one. The names need not be different: then it is
-/// not.
-pub(super) fn of<'n>(names: impl Iterator<Item = Value<'n>> + Clone) -> Option<&'static Shape> {
-    SHAPES.of(names)
+/// Returns the shape with these names in this order, creating it if the list is requested often enough.
+/// Returns `None` otherwise, and for a list with duplicates.
+pub(super) fn for_names<'n>(
+    names: impl Iterator<Item = ListpackValue<'n>> + Clone,
+) -> Option<&'static Shape> {
+    SHAPES.for_names(names)
 }
 
-/// The shape that was found the last time for the same key, which the caller makes of what it knows before it
-/// has seen all names.
+/// Returns the shape last recorded for `key`. The caller derives `key` from what it knows before it has read
+/// all names, and must verify the guess.
 pub(super) fn guess(key: u64) -> Option<&'static Shape> {
-    let number = SHAPES.lately[key as usize % LATELY].load(Relaxed).checked_sub(1)?;
-    Some(numbered(number))
+    let id = SHAPES.recent[key as usize % RECENT_SLOTS].load(Relaxed).checked_sub(1)?;
+    Some(by_id(id))
 }
 
-/// Remembers what a key stands for.
-pub(super) fn note(key: u64, shape: &Shape) {
-    SHAPES.lately[key as usize % LATELY].store(shape.number + 1, Relaxed);
+/// Records `shape` as the result of [`guess`] for `key`.
+pub(super) fn record_guess(key: u64, shape: &Shape) {
+    SHAPES.recent[key as usize % RECENT_SLOTS].store(shape.id + 1, Relaxed);
 }
 
-/// The shape that has one more name than another one, or than none; if it is worth one.
+/// Returns the shape that appends `name` to `shape`, or to the empty list for `None`. Creates it if it is
+/// requested often enough.
 #[inline]
-pub(super) fn with(shape: Option<&Shape>, name: Value<'_>) -> Option<&'static Shape> {
-    SHAPES.with(shape, name)
+pub(super) fn with_name(shape: Option<&Shape>, name: ListpackValue<'_>) -> Option<&'static Shape> {
+    SHAPES.with_name(shape, name)
 }
 
-/// The shape that lacks one of the names, if there is one.
-pub(super) fn without(shape: &Shape, which: usize) -> Option<&'static Shape> {
-    let names = (0..shape.len()).filter(|other| *other != which).map(|which| shape.name(which));
-    SHAPES.find(names.clone().fold(0, chained), |shape| shape.is_list(names.clone()))
+/// Returns the existing shape, if any, that has all names of `shape` except the one at `field_index`.
+pub(super) fn without_name(shape: &Shape, field_index: usize) -> Option<&'static Shape> {
+    let names =
+        (0..shape.len()).filter(|other| *other != field_index).map(|field_index| shape.name(field_index));
+    SHAPES.find(names.clone().fold(0, chain_hash), |shape| shape.has_names(names.clone()))
 }
 
 #[cfg(test)]
@@ -276,48 +284,60 @@ mod tests {
 
     fn names(count: usize) -> Vec<String> {
         (0..count)
-            .map(|which| if which % 3 == 0 { which.to_string() } else { format!("name {which}") })
+            .map(
+                |field_index| {
+                    if field_index % 3 == 0 { field_index.to_string() } else { format!("name {field_index}") }
+                },
+            )
             .collect()
     }
 
-    fn ask(shapes: &Shapes, times: u32, names: &[String]) -> Option<u16> {
-        let ask = || shapes.of(names.iter().map(|name| Value::new(name.as_bytes())));
-        (1..times).for_each(|_| _ = ask());
-        ask().map(Shape::number)
+    fn request(shapes: &ShapeRegistry, times: u32, names: &[String]) -> Option<u16> {
+        let request = || shapes.for_names(names.iter().map(|name| ListpackValue::new(name.as_bytes())));
+        (1..times).for_each(|_| _ = request());
+        request().map(Shape::id)
     }
 
     #[test]
-    fn a_list_is_worth_a_shape_when_it_comes_again() {
-        static SHAPES: Shapes = Shapes::new(4);
-        assert_eq!(ask(&SHAPES, SIGHTINGS - 1, &names(5)), None);
-        assert_eq!(ask(&SHAPES, 1, &names(5)), Some(0));
-        assert_eq!(ask(&SHAPES, SIGHTINGS, &names(NAMES_MAX)), Some(1));
-        assert_eq!(ask(&SHAPES, 2 * SIGHTINGS, &names(NAMES_MAX + 1)), None, "too many");
-        assert_eq!(ask(&SHAPES, 2 * SIGHTINGS, &["x".repeat(NAMES_BYTES_MAX)]), None, "too long");
-        assert_eq!(ask(&SHAPES, 2 * SIGHTINGS, &["a".into(), "b".into(), "a".into()]), None, "one twice");
-        assert_eq!(ask(&SHAPES, 1, &names(5)), Some(0));
-        let five = SHAPES.made[0].get().unwrap();
-        let longer = || SHAPES.with(Some(five), Value::new(b"5")).map(Shape::number);
+    fn field_list_becomes_shape_after_repeated_requests() {
+        static SHAPES: ShapeRegistry = ShapeRegistry::new(4);
+        assert_eq!(request(&SHAPES, PROMOTION_THRESHOLD - 1, &names(5)), None);
+        assert_eq!(request(&SHAPES, 1, &names(5)), Some(0));
+        assert_eq!(request(&SHAPES, PROMOTION_THRESHOLD, &names(NAMES_MAX)), Some(1));
+        assert_eq!(request(&SHAPES, 2 * PROMOTION_THRESHOLD, &names(NAMES_MAX + 1)), None, "too many");
+        assert_eq!(
+            request(&SHAPES, 2 * PROMOTION_THRESHOLD, &["x".repeat(NAMES_BYTES_MAX)]),
+            None,
+            "too long"
+        );
+        assert_eq!(
+            request(&SHAPES, 2 * PROMOTION_THRESHOLD, &["a".into(), "b".into(), "a".into()]),
+            None,
+            "duplicate name"
+        );
+        assert_eq!(request(&SHAPES, 1, &names(5)), Some(0));
+        let five = SHAPES.shapes[0].get().unwrap();
+        let longer = || SHAPES.with_name(Some(five), ListpackValue::new(b"5")).map(Shape::id);
         assert_eq!([longer(), longer(), longer(), longer(), longer()], [None, None, None, Some(2), Some(2)]);
-        assert_eq!(ask(&SHAPES, SIGHTINGS, &names(7)), Some(3));
-        assert_eq!(ask(&SHAPES, 3 * SIGHTINGS, &names(8)), None, "there are no more");
-        for which in 0..4 {
-            let shape = SHAPES.made[which].get().unwrap();
+        assert_eq!(request(&SHAPES, PROMOTION_THRESHOLD, &names(7)), Some(3));
+        assert_eq!(request(&SHAPES, 3 * PROMOTION_THRESHOLD, &names(8)), None, "the registry is full");
+        for field_index in 0..4 {
+            let shape = SHAPES.shapes[field_index].get().unwrap();
             let all = names(shape.len());
             for (at, name) in all.iter().enumerate() {
                 if *name != names(6)[5] || shape.len() != 6 {
-                    assert_eq!(shape.position(Value::new(name.as_bytes())), Some(at));
+                    assert_eq!(shape.position(ListpackValue::new(name.as_bytes())), Some(at));
                 }
             }
-            assert_eq!(shape.position(Value::new(b"other")), None);
+            assert_eq!(shape.position(ListpackValue::new(b"other")), None);
         }
     }
 
     #[test]
-    fn what_never_comes_again_costs_nothing() {
-        static SHAPES: Shapes = Shapes::new(SHAPES_MAX);
-        for which in 0..100_000 {
-            ask(&SHAPES, 1, &[format!("id {which}"), "count".into()]);
+    fn unique_field_lists_create_almost_no_shapes() {
+        static SHAPES: ShapeRegistry = ShapeRegistry::new(SHAPES_MAX);
+        for field_index in 0..100_000 {
+            request(&SHAPES, 1, &[format!("id {field_index}"), "count".into()]);
         }
         assert!(SHAPES.count.load(Relaxed) < 5);
     }

@@ -1,51 +1,51 @@
-//! The big hash: a table of fields, and the deadlines of those that expire in order. Knows no limits and no
-//! clock: whether a deadline is over is the caller's to say.
+//! The hash table encoding of a hash, with an ordered index of field expire times.
 
 use crate::collections::dict::Dict;
-use crate::collections::element::Field;
+use crate::collections::element::HashField;
 use crate::collections::hash::hash_bytes;
 use crate::collections::relocate::rebuild_set;
-use crate::sys::defrag::Mover;
+use crate::sys::defrag::Defragger;
 use std::collections::BTreeSet;
 
-/// Fields with their values.
+/// The fields of a large hash, and an index of those with a TTL.
 #[derive(Default)]
-pub struct Table {
-    fields: Dict<Field>,
-    /// (deadline in milliseconds since 1970, hash of the field). Of fields that share both, one stands here.
-    deadlines: BTreeSet<(i64, u64)>,
+pub struct FieldTable {
+    fields: Dict<HashField>,
+    /// Pairs of expire time (Unix time in ms) and field name hash. Fields that have both in common share one
+    /// pair.
+    expire_index: BTreeSet<(i64, u64)>,
 }
 
-impl Table {
-    /// The fields.
+impl FieldTable {
     #[inline]
-    pub fn fields(&self) -> &Dict<Field> {
+    pub fn fields(&self) -> &Dict<HashField> {
         &self.fields
     }
 
-    /// Makes room for so many fields, if there have been none.
-    pub fn expect(&mut self, count: usize) {
-        self.fields.expect(count);
+    /// Reserves capacity for `count` fields in a table that has never held any.
+    pub fn reserve(&mut self, count: usize) {
+        self.fields.reserve(count);
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest expire time of any field.
     #[inline]
     pub fn next_expiry(&self) -> Option<i64> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
+        self.expire_index.first().map(|(expire_ms, _)| *expire_ms)
     }
 
-    /// Number of fields that are over.
-    pub fn count_due(&self, now_ms: i64) -> usize {
-        let due = self.deadlines.range(..=(now_ms, u64::MAX));
-        due.map(|&(deadline, hash)| self.sharing(deadline, hash)).sum()
+    /// Returns the number of fields that are expired at `now_ms`.
+    pub fn count_expired(&self, now_ms: i64) -> usize {
+        let expired = self.expire_index.range(..=(now_ms, u64::MAX));
+        expired.map(|&(expire_ms, hash)| self.count_matching(expire_ms, hash)).sum()
     }
 
-    /// Number of fields with a deadline, at least.
+    /// Returns the number of fields with a TTL. Hash collisions can make this an undercount.
     pub fn volatile(&self) -> usize {
-        self.deadlines.len()
+        self.expire_index.len()
     }
 
-    /// Sets a field. `expiry`: none leaves what an old field has. True if the field is new.
+    /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL;
+    /// otherwise the inner value replaces it.
     pub fn set(&mut self, name: &[u8], value: &[u8], expiry: Option<Option<i64>>) -> bool {
         let hash = hash_bytes(name);
         let Some(mut field) = self.fields.get_mut(hash, name) else {
@@ -59,94 +59,94 @@ impl Table {
         {
             field.set_expiry(new);
             drop(field);
-            self.refile(hash, old, new);
+            self.reindex_expiry(hash, old, new);
         }
         false
     }
 
-    /// Adds a field that is not there.
+    /// Inserts a field that must not exist yet.
     pub fn insert_new(&mut self, hash: u64, name: &[u8], value: &[u8], expiry: Option<i64>) {
-        self.fields.insert_new(hash, Field::new(name, value, expiry));
-        self.refile(hash, None, expiry);
+        self.fields.insert_new(hash, HashField::new(name, value, expiry));
+        self.reindex_expiry(hash, None, expiry);
     }
 
-    /// Sets or removes a field's deadline; false if there is no such field.
+    /// Sets or removes a field's expire time. Returns false if the field does not exist.
     pub fn set_expiry(&mut self, name: &[u8], expiry: Option<i64>) -> bool {
         let hash = hash_bytes(name);
         let Some(mut field) = self.fields.get_mut(hash, name) else { return false };
         let old = field.expiry();
         field.set_expiry(expiry);
         drop(field);
-        self.refile(hash, old, expiry);
+        self.reindex_expiry(hash, old, expiry);
         true
     }
 
-    /// Removes a field; false if there is no such field.
+    /// Removes a field. Returns false if it does not exist.
     pub fn remove(&mut self, name: &[u8]) -> bool {
         let hash = hash_bytes(name);
         let Some(field) = self.fields.remove(hash, name) else { return false };
-        self.refile(hash, field.expiry(), None);
+        self.reindex_expiry(hash, field.expiry(), None);
         true
     }
 
-    /// Removes up to `max` fields whose deadline is over, showing each; says how many.
-    pub fn remove_due(&mut self, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
+    /// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the
+    /// number removed.
+    pub fn remove_expired(&mut self, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
         let mut removed = 0;
         while removed < max {
-            let Some(&(deadline, hash)) = self.deadlines.first().filter(|first| first.0 <= now_ms) else {
+            let Some(&(expire_ms, hash)) = self.expire_index.first().filter(|first| first.0 <= now_ms) else {
                 break;
             };
-            let field = self.fields.remove_by_hash(hash, |field| field.expiry() == Some(deadline));
-            let field = field.expect("every deadline is that of a field");
-            self.refile(hash, Some(deadline), None);
+            let field = self.fields.remove_by_hash(hash, |field| field.expiry() == Some(expire_ms));
+            let field = field.expect("every indexed expire time belongs to a field");
+            self.reindex_expiry(hash, Some(expire_ms), None);
             each(field.name());
             removed += 1;
         }
         removed
     }
 
-    /// Bytes the allocator spends on table and deadlines, without the fields.
+    /// Returns the memory used by the table and the expire index, excluding the fields themselves.
     pub fn memory_bytes(&self) -> usize {
-        // A B-tree of the standard library is about three quarters full.
-        self.fields.memory_bytes() + self.deadlines.len() * size_of::<(i64, u64)>() * 4 / 3
+        // A `BTreeSet` is about three quarters full.
+        self.fields.memory_bytes() + self.expire_index.len() * size_of::<(i64, u64)>() * 4 / 3
     }
 
-    /// Moves blocks of one bucket of fields, and builds the deadlines anew (at the start, if they are few),
-    /// for active defragmentation; see `Dict::relocate_some`. Deadlines name fields by hash.
-    pub fn relocate_some(&mut self, cursor: u64, mover: &mut Mover) -> u64 {
+    /// Defragments one bucket of fields; see `Dict::defrag_step`. The first step also rebuilds the expire
+    /// index if it is small. The index refers to fields by hash, so moving a field does not affect it.
+    pub fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> u64 {
         if cursor == 0 {
-            rebuild_set(&mut self.deadlines, mover);
+            rebuild_set(&mut self.expire_index, defragger);
         }
-        self.fields.relocate_some(cursor, mover, &mut Field::relocate)
+        self.fields.defrag_step(cursor, defragger, &mut HashField::defrag)
     }
 
-    /// A copy.
-    pub fn duplicate(&self) -> Table {
-        let mut copy = Table::default();
+    pub fn duplicate(&self) -> FieldTable {
+        let mut copy = FieldTable::default();
         for field in &self.fields {
             copy.insert_new(hash_bytes(field.name()), field.name(), field.value(), field.expiry());
         }
         copy
     }
 
-    /// Moves a field's deadline, when the field itself already has the new one or is gone.
-    fn refile(&mut self, hash: u64, old: Option<i64>, new: Option<i64>) {
+    /// Updates the expire index. The field must already have its new expire time or be removed.
+    fn reindex_expiry(&mut self, hash: u64, old: Option<i64>, new: Option<i64>) {
         if let Some(old) = old
-            && self.sharing(old, hash) == 0
+            && self.count_matching(old, hash) == 0
         {
-            self.deadlines.remove(&(old, hash));
+            self.expire_index.remove(&(old, hash));
         }
         if let Some(new) = new {
-            self.deadlines.insert((new, hash));
+            self.expire_index.insert((new, hash));
         }
     }
 
-    /// Number of fields of this hash and deadline: one, unless hashes collide.
-    fn sharing(&self, deadline: i64, hash: u64) -> usize {
+    /// Counts the fields with this name hash and expire time. More than one means a hash collision.
+    fn count_matching(&self, expire_ms: i64, hash: u64) -> usize {
         let mut count = 0;
-        // The predicate sees every field of this hash, as it accepts none.
+        // The predicate rejects every field, so it is called for all fields with this hash.
         self.fields.get_by_hash(hash, |field| {
-            count += usize::from(field.expiry() == Some(deadline));
+            count += usize::from(field.expiry() == Some(expire_ms));
             false
         });
         count

@@ -1,7 +1,7 @@
-//! Hashes against a plain map, with and without deadlines, in all encodings.
+//! Model tests for hashes in all encodings, with and without field TTLs.
 
-use super::super::tests::{relocate_often, rounds, some_member, tight};
-use super::super::{draft, encoding};
+use super::super::tests::{maybe_defrag, random_member, rounds, tight_limits};
+use super::super::{empty_entry, encoding};
 use super::*;
 use crate::collections::testing::Random;
 use crate::resp::OwnedArgs;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, Option<i64>)>;
 
-fn shown(entry: &Entry, now_ms: i64) -> Model {
+fn visible_fields(entry: &Entry, now_ms: i64) -> Model {
     let items = view(entry, now_ms).iter();
     items.map(|item| (item.field.to_vec(), (item.value.to_vec(), item.expiry))).collect()
 }
@@ -21,11 +21,11 @@ fn check(entry: &Entry, model: &Model, now_ms: i64, random: &mut Random, rng: &m
         .filter(|(_, (_, at))| at.is_none_or(|at| at > now_ms))
         .map(|(name, item)| (name.clone(), item.clone()))
         .collect();
-    assert_eq!(shown(entry, now_ms), live);
+    assert_eq!(visible_fields(entry, now_ms), live);
     assert_eq!((hash.len(), hash.live_len()), (model.len(), live.len()));
     assert_eq!(hash.next_expiry(), model.values().filter_map(|(_, at)| *at).min());
     let mut seen = Model::new();
-    let mut add = |item: Item<'_>| {
+    let mut add = |item: FieldEntry<'_>| {
         assert!(seen.insert(item.field.to_vec(), (item.value.to_vec(), item.expiry)).is_none());
     };
     let mut cursor = hash.scan(0, 2, &mut add);
@@ -45,13 +45,13 @@ fn check(entry: &Entry, model: &Model, now_ms: i64, random: &mut Random, rng: &m
     assert!(one.is_none_or(|name| live.contains_key(&name)));
 }
 
-fn step(entry: &mut Entry, limits: &Limits, model: &mut Model, now_ms: i64, random: &mut Random) {
-    let (field, value) = (some_member(random), some_member(random));
-    let deadline = now_ms + random.below(30) as i64 - 5;
+fn step(entry: &mut Entry, limits: &HashLimits, model: &mut Model, now_ms: i64, random: &mut Random) {
+    let (field, value) = (random_member(random), random_member(random));
+    let expire_ms = now_ms + random.below(30) as i64 - 5;
     match random.below(10) {
         0..4 => {
             let ttl = match random.below(8) {
-                0 => FieldTtl::At(deadline),
+                0 => FieldTtl::At(expire_ms),
                 1 => FieldTtl::Keep,
                 _ => FieldTtl::Clear,
             };
@@ -65,51 +65,51 @@ fn step(entry: &mut Entry, limits: &Limits, model: &mut Model, now_ms: i64, rand
             assert_eq!(created, model.insert(field, (value, expiry)).is_none());
         }
         4 | 5 => {
-            let expiry = [None, Some(deadline)][random.below(2) as usize];
+            let expiry = [None, Some(expire_ms)][random.below(2) as usize];
             let found = set_expiry(entry, &field, expiry);
             assert_eq!(found, model.contains_key(&field));
             model.entry(field).and_modify(|item| item.1 = expiry);
         }
         6 => {
             let max = random.below(4) as usize;
-            let removed = remove_due(entry, now_ms, max, &mut |name| {
+            let removed = remove_expired(entry, now_ms, max, &mut |name| {
                 let (_, at) = model.remove(name).unwrap();
                 assert!(at.unwrap() <= now_ms);
             });
-            let due = model.values().filter(|(_, at)| at.is_some_and(|at| at <= now_ms)).count();
-            assert!(removed == max || due == 0);
+            let expired = model.values().filter(|(_, at)| at.is_some_and(|at| at <= now_ms)).count();
+            assert!(removed == max || expired == 0);
         }
         7 => assert_eq!(remove(entry, &field), model.remove(&field).is_some()),
         _ => {
-            let wanted = model.get(&field).filter(|(_, at)| at.is_none_or(|at| at > now_ms));
+            let expected = model.get(&field).filter(|(_, at)| at.is_none_or(|at| at > now_ms));
             let found = view(entry, now_ms).item(&field);
-            assert_eq!(found.map(|item| (item.value.to_vec(), item.expiry)), wanted.cloned());
+            assert_eq!(found.map(|item| (item.value.to_vec(), item.expiry)), expected.cloned());
         }
     }
 }
 
 #[test]
-fn agrees_with_a_map() {
+fn hash_matches_btreemap_model() {
     let mut random = Random::from_env();
     let mut rng = Rng::from_seed(random.next());
     for _ in 0..rounds() {
-        let limits = tight(&mut random).hash;
-        let (mut entry, mut model) = (draft(Kind::Hash), Model::new());
+        let limits = tight_limits(&mut random).hash;
+        let (mut entry, mut model) = (empty_entry(ValueType::Hash), Model::new());
         let mut now_ms = 1_000_000;
         for _ in 0..80 {
-            relocate_often(&mut entry, &mut random);
+            maybe_defrag(&mut entry, &mut random);
             now_ms += random.below(3) as i64;
             step(&mut entry, &limits, &mut model, now_ms, &mut random);
             check(&entry, &model, now_ms, &mut random, &mut rng);
         }
-        assert_eq!(shown(&super::super::duplicate(&entry, b"copy"), i64::MIN), model);
+        assert_eq!(visible_fields(&super::super::duplicate(&entry, b"copy"), i64::MIN), model);
     }
 }
 
 #[test]
-fn encodings_are_those_of_redis() {
-    let limits = Limits { max_listpack_entries: 3, max_listpack_value: 5 };
-    let mut entry = draft(Kind::Hash);
+fn hash_encodings_match_redis() {
+    let limits = HashLimits { max_listpack_entries: 3, max_listpack_value: 5 };
+    let mut entry = empty_entry(ValueType::Hash);
     for field in ["a", "b", "c"] {
         set(&mut entry, &limits, field.as_bytes(), b"12345", FieldTtl::Clear);
     }
@@ -117,32 +117,32 @@ fn encodings_are_those_of_redis() {
     assert!(set_expiry(&mut entry, b"b", Some(100)));
     assert_eq!(encoding(&entry), "listpackex");
     set_expiry(&mut entry, b"b", None);
-    assert_eq!(encoding(&entry), "listpackex", "never back");
+    assert_eq!(encoding(&entry), "the encoding never converts back", "never back");
     let mut copy = super::super::duplicate(&entry, b"copy");
     set(&mut copy, &limits, b"d", b"1", FieldTtl::Clear);
     assert_eq!(encoding(&copy), "hashtable");
     set(&mut entry, &limits, b"a", b"123456", FieldTtl::Clear);
     assert_eq!(encoding(&entry), "hashtable");
-    let mut prepared = draft(Kind::Hash);
+    let mut prepared = empty_entry(ValueType::Hash);
     prepare(&mut prepared, &limits, 1, [&b"f"[..], b"123456"].into_iter());
     assert_eq!(encoding(&prepared), "hashtable");
 }
 
 #[test]
-fn triples_are_in_order_of_deadlines() {
-    let limits = Limits { max_listpack_entries: 100, max_listpack_value: 64 };
-    let mut entry = draft(Kind::Hash);
+fn listpack_ex_is_sorted_by_expire_time() {
+    let limits = HashLimits { max_listpack_entries: 100, max_listpack_value: 64 };
+    let mut entry = empty_entry(ValueType::Hash);
     for (field, at) in [("a", 0), ("b", 300), ("c", 100), ("d", 300), ("e", 0), ("f", 200)] {
         let ttl = if at == 0 { FieldTtl::Clear } else { FieldTtl::At(at) };
         set(&mut entry, &limits, field.as_bytes(), b"v", ttl);
     }
-    let Repr::ListpackEx(bytes) = view(&entry, 0).repr() else { panic!("a listpack with deadlines") };
-    let names: Vec<_> = listpack::iter(bytes).step_by(3).map(Value::to_vec).collect();
+    let HashRepr::ListpackEx(bytes) = view(&entry, 0).repr() else { panic!("expected listpackex") };
+    let names: Vec<_> = listpack::iter(bytes).step_by(3).map(ListpackValue::to_vec).collect();
     assert_eq!(names.concat(), b"cfbdae");
     assert_eq!(view(&entry, 250).live_len(), 4);
 }
 
-/// Fields with their values, in their order.
+/// Fields and values in insertion order.
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
 const NAMES: [&[u8]; 20] = [
@@ -168,8 +168,8 @@ const NAMES: [&[u8]; 20] = [
     b"t",
 ];
 
-/// A value of any encoding; few are so long that the hash leaves its entry.
-fn some_value(random: &mut Random) -> Vec<u8> {
+/// Returns a value of a random encoding. A few are long enough to move the hash into a blob.
+fn random_value(random: &mut Random) -> Vec<u8> {
     match random.below(12) {
         0 => vec![b'v'; random.below(400) as usize],
         1..6 => (random.next() as i64 >> random.below(64)).to_string().into_bytes(),
@@ -177,25 +177,25 @@ fn some_value(random: &mut Random) -> Vec<u8> {
     }
 }
 
-/// Changes a hash as applications do: mostly in the order of the names.
-fn change(entry: &mut Entry, limits: &Limits, model: &mut Fields, random: &mut Random) {
+/// Applies a random change. Like an application, it mostly adds fields in a fixed order.
+fn change(entry: &mut Entry, limits: &HashLimits, model: &mut Fields, random: &mut Random) {
     let next = NAMES[model.len() % NAMES.len()];
     let any = NAMES[random.below(NAMES.len() as u64) as usize];
     let mut fields = vec![if random.below(4) == 0 { any } else { next }];
     if random.below(3) == 0 {
         fields = NAMES[..random.below(NAMES.len() as u64) as usize + 1].to_vec();
-        // Now and then a name comes twice.
+        // Occasionally repeat a name.
         fields.extend((random.below(8) == 0).then_some(any));
     }
     if random.below(5) == 0 {
-        let place = model.iter().position(|(name, _)| name == any);
-        assert_eq!(remove(entry, any), place.is_some());
-        place.map(|place| model.remove(place));
+        let pos = model.iter().position(|(name, _)| name == any);
+        assert_eq!(remove(entry, any), pos.is_some());
+        pos.map(|pos| model.remove(pos));
         return;
     }
     let (old, mut args) = (model.len(), OwnedArgs::default());
     for name in fields {
-        let value = some_value(random);
+        let value = random_value(random);
         args.push(name);
         args.push(&value);
         match model.iter_mut().find(|(other, _)| other == name) {
@@ -206,22 +206,22 @@ fn change(entry: &mut Entry, limits: &Limits, model: &mut Fields, random: &mut R
     assert_eq!(set_all(entry, limits, args.as_args()), model.len() - old);
 }
 
-/// Compares a hash with the model; true if it has a shape.
-fn is_shaped(entry: &Entry, model: &Fields) -> bool {
+/// Asserts that a hash matches the model, and returns true if it is shaped.
+fn check_shaped(entry: &Entry, model: &Fields) -> bool {
     let hash = view(entry, 0);
     assert_eq!(hash.len(), model.len());
     for name in NAMES {
-        let wanted = model.iter().find(|(other, _)| other == name).map(|(_, value)| value.clone());
-        assert_eq!(hash.get(name).map(Value::to_vec), wanted, "{}", name.escape_ascii());
-        assert_eq!(hash.item(name).map(|item| item.field.to_vec()), wanted.map(|_| name.to_vec()));
+        let expected = model.iter().find(|(other, _)| other == name).map(|(_, value)| value.clone());
+        assert_eq!(hash.get(name).map(ListpackValue::to_vec), expected, "{}", name.escape_ascii());
+        assert_eq!(hash.item(name).map(|item| item.field.to_vec()), expected.map(|_| name.to_vec()));
     }
-    let flat = model.iter().flat_map(|(name, value)| [Value::new(name), Value::new(value)]);
+    let flat = model.iter().flat_map(|(name, value)| [ListpackValue::new(name), ListpackValue::new(value)]);
     match hash.repr() {
-        Repr::Listpack(bytes) => assert_eq!(bytes, listpack::from_values(flat)),
-        Repr::Shaped(shaped) => {
+        HashRepr::Listpack(bytes) => assert_eq!(bytes, listpack::from_values(flat)),
+        HashRepr::Shaped(shaped) => {
             assert_eq!(shaped.to_listpack(), listpack::from_values(flat));
             assert!(hash.iter().zip(model).all(|(item, (name, value))| {
-                (item.field, item.value) == (Value::new(name), Value::new(value))
+                (item.field, item.value) == (ListpackValue::new(name), ListpackValue::new(value))
             }));
             return true;
         }
@@ -231,19 +231,19 @@ fn is_shaped(entry: &Entry, model: &Fields) -> bool {
 }
 
 #[test]
-fn hashes_that_look_alike_agree_with_plain_lists() {
+fn shaped_hashes_match_model() {
     let mut random = Random::from_env();
     let (mut with_shape, mut loaded_with_shape) = (0, 0);
     for _ in 0..10 * rounds() {
-        let (mut entry, mut model) = (draft(Kind::Hash), Fields::new());
+        let (mut entry, mut model) = (empty_entry(ValueType::Hash), Fields::new());
         for _ in 0..random.below(20) {
-            let limits = Limits {
+            let limits = HashLimits {
                 max_listpack_entries: [3, 10, 512, 512][random.below(4) as usize],
                 max_listpack_value: [40, 512, 512, 512][random.below(4) as usize],
             };
-            relocate_often(&mut entry, &mut random);
+            maybe_defrag(&mut entry, &mut random);
             change(&mut entry, &limits, &mut model, &mut random);
-            with_shape += usize::from(is_shaped(&entry, &model));
+            with_shape += usize::from(check_shaped(&entry, &model));
             if random.below(100) == 0 && !model.is_empty() {
                 let name = model[0].0.clone();
                 assert!(set_expiry(&mut entry, &name, Some(7)));
@@ -252,27 +252,29 @@ fn hashes_that_look_alike_agree_with_plain_lists() {
             }
         }
         if view(&entry, 0).next_expiry().is_none() && !model.is_empty() {
-            is_shaped(&super::super::duplicate(&entry, b"copy"), &model);
-            let flat = model.iter().flat_map(|(name, value)| [Value::new(name), Value::new(value)]);
-            let limits = Limits { max_listpack_entries: 20, max_listpack_value: 512 };
-            let fresh = Fresh { key: b"key", expiry: None };
-            let loaded = load(fresh, &limits, &listpack::from_values(flat), 2).unwrap();
-            loaded_with_shape += usize::from(is_shaped(&loaded, &model));
+            check_shaped(&super::super::duplicate(&entry, b"copy"), &model);
+            let flat =
+                model.iter().flat_map(|(name, value)| [ListpackValue::new(name), ListpackValue::new(value)]);
+            let limits = HashLimits { max_listpack_entries: 20, max_listpack_value: 512 };
+            let new_key = NewKey { key: b"key", expiry: None };
+            let loaded = load(new_key, &limits, &listpack::from_values(flat), 2).unwrap();
+            loaded_with_shape += usize::from(check_shaped(&loaded, &model));
         }
     }
     assert!(cfg!(miri) || with_shape > 1000 && loaded_with_shape > 100, "{with_shape} {loaded_with_shape}");
 }
 
-/// What is loaded is first taken for a hash like the one before it: whatever differs has to be seen.
+/// The loader guesses that a hash has the same fields as the previous one, and must detect every difference.
 #[test]
-fn files_may_hold_anything_behind_hashes_that_look_alike() {
-    let limits = Limits { max_listpack_entries: 512, max_listpack_value: 64 };
+fn load_detects_mismatch_with_guessed_shape() {
+    let limits = HashLimits { max_listpack_entries: 512, max_listpack_value: 64 };
     let load = |fields: &[&str]| {
-        let flat = fields.iter().flat_map(|name| [Value::new(name.as_bytes()), Value::new(b"7")]);
-        let fresh = Fresh { key: b"key", expiry: None };
-        load(fresh, &limits, &listpack::from_values(flat), 2).map(|entry| {
-            let own = |item: Item<'_>| String::from_utf8(item.field.to_vec()).unwrap();
-            view(&entry, 0).items().map(own).collect::<Vec<_>>()
+        let flat =
+            fields.iter().flat_map(|name| [ListpackValue::new(name.as_bytes()), ListpackValue::new(b"7")]);
+        let new_key = NewKey { key: b"key", expiry: None };
+        load(new_key, &limits, &listpack::from_values(flat), 2).map(|entry| {
+            let field_name = |item: FieldEntry<'_>| String::from_utf8(item.field.to_vec()).unwrap();
+            view(&entry, 0).items().map(field_name).collect::<Vec<_>>()
         })
     };
     for _ in 0..10 {

@@ -1,81 +1,81 @@
-//! The small hash with deadlines, as Redis 7.4 keeps and stores it: a listpack of field, value, deadline. The
-//! fields that expire come first, the earliest first; those without a deadline have 0 there.
+//! The `listpackex` encoding of Redis 7.4: a listpack of field, value and expire time triples, sorted by
+//! expire time. Fields without a TTL come last and store 0.
 
-use super::super::{Unfit, Value};
-use super::{FieldTtl, Item};
+use super::super::{CorruptValue, ListpackValue};
+use super::{FieldEntry, FieldTtl};
 use crate::collections::listpack;
 
 const STRIDE: usize = 3;
-/// What stands for no deadline.
-const NONE: i64 = 0;
-/// The latest deadline that a file may hold: 48 bits of milliseconds.
+/// The stored expire time of a field without a TTL.
+const NO_TTL: i64 = 0;
+/// The largest valid expire time: 48 bits of Unix time in ms.
 const EXPIRY_MAX: i64 = (1 << 48) - 1;
 
-/// The deadline that a third element tells.
+/// Decodes the third element of a triple.
 #[inline]
-pub(super) fn deadline(value: Value<'_>) -> Option<i64> {
-    value.as_int().filter(|at| *at != NONE)
+pub(super) fn decode_expiry(value: ListpackValue<'_>) -> Option<i64> {
+    value.as_int().filter(|at| *at != NO_TTL)
 }
 
-/// The field at an offset.
+/// Returns the field at byte offset `at`.
 #[inline]
-pub(super) fn item(bytes: &[u8], at: usize) -> Item<'_> {
+pub(super) fn item(bytes: &[u8], at: usize) -> FieldEntry<'_> {
     let mut values = listpack::iter_between(bytes, at, listpack::end(bytes));
-    let mut next = || values.next().expect("triples are whole");
-    Item { field: next(), value: next(), expiry: deadline(next()) }
+    let mut next = || values.next().expect("the listpack holds complete triples");
+    FieldEntry { field: next(), value: next(), expiry: decode_expiry(next()) }
 }
 
-/// The earliest deadline.
+/// Returns the earliest expire time.
 #[inline]
 pub(super) fn next_expiry(bytes: &[u8]) -> Option<i64> {
     item(bytes, listpack::first(bytes)?).expiry
 }
 
-/// Whether deadlines are numbers in the right order.
-pub(super) fn check(bytes: &[u8]) -> Result<(), Unfit> {
+/// Validates that the expire times are in range and sorted.
+pub(super) fn validate(bytes: &[u8]) -> Result<(), CorruptValue> {
     let mut before = i64::MIN;
     for value in listpack::iter(bytes).skip(STRIDE - 1).step_by(STRIDE) {
         let rank = match value {
-            Value::Int(NONE) => i64::MAX,
-            Value::Int(at @ 1..=EXPIRY_MAX) => at,
-            _ => return Err(Unfit),
+            ListpackValue::Int(NO_TTL) => i64::MAX,
+            ListpackValue::Int(at @ 1..=EXPIRY_MAX) => at,
+            _ => return Err(CorruptValue),
         };
         if rank < before {
-            return Err(Unfit);
+            return Err(CorruptValue);
         }
         before = rank;
     }
     Ok(())
 }
 
-/// From a listpack of pairs: no field has a deadline.
+/// Converts a listpack of pairs. No field has a TTL afterwards.
 pub(super) fn from_pairs(pairs: &[u8]) -> Box<[u8]> {
     let mut triples = Vec::with_capacity(listpack::len(pairs) / 2 * STRIDE);
     let mut values = listpack::iter(pairs);
     while let (Some(field), Some(value)) = (values.next(), values.next()) {
-        triples.extend([field, value, Value::Int(NONE)]);
+        triples.extend([field, value, ListpackValue::Int(NO_TTL)]);
     }
     listpack::from_values(triples).into_boxed_slice()
 }
 
-/// Sets the field that was found at `at`, or a new one.
+/// Updates the field at offset `at`, or inserts a new field if `at` is `None`.
 pub(super) fn set(bytes: &mut Box<[u8]>, at: Option<usize>, field: &[u8], value: &[u8], ttl: FieldTtl) {
-    let wanted = match ttl {
+    let new_expiry = match ttl {
         FieldTtl::Keep => None,
         FieldTtl::Clear => Some(None),
         FieldTtl::At(at) => Some(Some(at)),
     };
     let Some(at) = at else {
-        return insert(bytes, Value::new(field), Value::new(value), wanted.flatten());
+        return insert(bytes, ListpackValue::new(field), ListpackValue::new(value), new_expiry.flatten());
     };
     let value_at = listpack::after(bytes, at);
-    listpack::replace(bytes, value_at, Value::new(value));
-    if let Some(expiry) = wanted {
+    listpack::replace(bytes, value_at, ListpackValue::new(value));
+    if let Some(expiry) = new_expiry {
         set_expiry(bytes, at, expiry);
     }
 }
 
-/// Sets or removes the deadline of the field at `at`.
+/// Sets or removes the expire time of the field at offset `at`, and moves the field to keep the order.
 pub(super) fn set_expiry(bytes: &mut Box<[u8]>, at: usize, expiry: Option<i64>) {
     let old = item(bytes, at);
     if old.expiry == expiry {
@@ -83,43 +83,44 @@ pub(super) fn set_expiry(bytes: &mut Box<[u8]>, at: usize, expiry: Option<i64>) 
     }
     let (field, value) = (old.field.to_vec(), old.value.to_vec());
     listpack::delete(bytes, at, STRIDE);
-    insert(bytes, Value::new(&field), Value::new(&value), expiry);
+    insert(bytes, ListpackValue::new(&field), ListpackValue::new(&value), expiry);
 }
 
-/// Puts a field in its place by deadline, behind those of the same.
-fn insert(bytes: &mut Box<[u8]>, field: Value<'_>, value: Value<'_>, expiry: Option<i64>) {
+/// Inserts a field in expire time order, after fields with the same time.
+fn insert(bytes: &mut Box<[u8]>, field: ListpackValue<'_>, value: ListpackValue<'_>, expiry: Option<i64>) {
     let mut at = listpack::end(bytes);
     if let Some(new) = expiry {
-        let mut place = listpack::first(bytes);
-        while let Some(here) = place {
+        let mut cursor = listpack::first(bytes);
+        while let Some(here) = cursor {
             if item(bytes, here).expiry.is_none_or(|old| old > new) {
                 at = here;
                 break;
             }
             let (after, _) = listpack::advance(bytes, here, STRIDE);
-            place = (after < listpack::end(bytes)).then_some(after);
+            cursor = (after < listpack::end(bytes)).then_some(after);
         }
     }
-    listpack::splice(bytes, at, 0, &[field, value, Value::Int(expiry.unwrap_or(NONE))]);
+    listpack::splice(bytes, at, 0, &[field, value, ListpackValue::Int(expiry.unwrap_or(NO_TTL))]);
 }
 
-/// Removes up to `max` fields that are over, showing each; says how many.
-pub(super) fn remove_due(
+/// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the number
+/// removed.
+pub(super) fn remove_expired(
     bytes: &mut Box<[u8]>,
     now_ms: i64,
     max: usize,
     each: &mut dyn FnMut(&[u8]),
 ) -> usize {
     let Some(first) = listpack::first(bytes) else { return 0 };
-    let mut due = 0;
+    let mut expired = 0;
     let mut values = listpack::iter(bytes);
-    while due < max
+    while expired < max
         && let (Some(field), Some(_), Some(at)) = (values.next(), values.next(), values.next())
-        && deadline(at).is_some_and(|at| at <= now_ms)
+        && decode_expiry(at).is_some_and(|at| at <= now_ms)
     {
-        each(field.bytes(&mut listpack::Digits::default()));
-        due += 1;
+        each(field.bytes(&mut listpack::DigitBuffer::default()));
+        expired += 1;
     }
-    listpack::delete(bytes, first, due * STRIDE);
-    due
+    listpack::delete(bytes, first, expired * STRIDE);
+    expired
 }

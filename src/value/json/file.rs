@@ -1,39 +1,40 @@
-//! Documents as the values of a type: in files as RedisJSON writes them, in memory, copied and moved.
+//! Implements JSON as a module type: the RedisJSON RDB encoding, memory usage, copying and defragmentation.
 
-use super::formats::{from_cbor, from_parts};
+use super::formats::{from_cbor, from_v0_fields};
 use super::parse::parse_stored;
-use super::print::text_of;
-use super::{Node, View};
-use crate::sys::defrag::Mover;
-use crate::value::custom::{Custom, CustomType, Part};
-use crate::value::{Kind, Object};
+use super::print::to_json_text;
+use super::{JsonView, Node};
+use crate::sys::defrag::Defragger;
+use crate::value::custom::{ModuleField, ModuleType, ModuleValue};
+use crate::value::{Object, ValueType};
 use std::sync::Arc;
 
-/// The type: the third version of RedisJSON's format is the text.
-pub const TYPE: CustomType = CustomType { kind: Kind::Json, module: ("ReJSON", 20803), version: 3, load };
+/// The JSON module type. Encoding version 3 of RedisJSON stores the document as JSON text.
+pub const TYPE: ModuleType =
+    ModuleType { kind: ValueType::Json, module: ("ReJSON", 20803), version: 3, load };
 
-fn load(version: u16, parts: &[Part<'_>]) -> Option<Object> {
-    let node = match (version, parts) {
-        (0, parts) => {
-            let mut parts = parts.iter();
-            from_parts(&mut parts, 0).filter(|_| parts.next().is_none())
+fn load(version: u16, fields: &[ModuleField<'_>]) -> Option<Object> {
+    let node = match (version, fields) {
+        (0, fields) => {
+            let mut fields = fields.iter();
+            from_v0_fields(&mut fields, 0).filter(|_| fields.next().is_none())
         }
-        // In the second version, parts for a search index follow the text.
-        (3, [Part::String(text)]) | (2, [Part::String(text), Part::Unsigned(_), ..]) => {
+        // In version 2, fields for a search index follow the text.
+        (3, [ModuleField::String(text)]) | (2, [ModuleField::String(text), ModuleField::Unsigned(_), ..]) => {
             parse_stored(std::str::from_utf8(text).ok()?).ok()
         }
-        (4, [Part::String(bytes)]) => from_cbor(bytes),
+        (4, [ModuleField::String(bytes)]) => from_cbor(bytes),
         _ => None,
     };
     node.map(Object::Json)
 }
 
-/// Nodes that are measured one by one; what comes behind them in a bigger document is taken to be like them.
+/// Approximate number of nodes that are measured. The size of a larger document is extrapolated.
 const MEASURED_MAX: usize = 1 << 14;
-/// Nodes that are visited before the moving of blocks pauses.
-const MOVED_TOGETHER: usize = 200;
+/// Number of nodes visited in one defragmentation step.
+const NODES_PER_DEFRAG_STEP: usize = 200;
 
-impl Custom for Node {
+impl ModuleValue for Node {
     fn duplicate(&self) -> Object {
         Object::Json(self.clone())
     }
@@ -42,33 +43,34 @@ impl Custom for Node {
         measure(self, MEASURED_MAX)
     }
 
-    fn has_more_parts(&self, than: usize) -> bool {
-        fn passes(node: &Node, left: &mut usize) -> bool {
-            let Some(less) = left.checked_sub(1) else { return true };
-            *left = less;
-            node.children().iter().any(|child| passes(child, left))
+    fn free_effort_exceeds(&self, threshold: usize) -> bool {
+        fn exceeds(node: &Node, budget: &mut usize) -> bool {
+            let Some(remaining) = budget.checked_sub(1) else { return true };
+            *budget = remaining;
+            node.children().iter().any(|child| exceeds(child, budget))
         }
-        passes(self, &mut { than })
+        exceeds(self, &mut { threshold })
     }
 
-    fn relocate_some(&mut self, mut at: u64, mover: &mut Mover) -> Option<u64> {
-        (!move_from(self, &mut at, u64::MAX, &mut { MOVED_TOGETHER }, mover)).then_some(at)
+    fn defrag_step(&mut self, mut cursor: u64, defragger: &mut Defragger) -> Option<u64> {
+        (!defrag_subtree(self, &mut cursor, u64::MAX, &mut { NODES_PER_DEFRAG_STEP }, defragger))
+            .then_some(cursor)
     }
 
-    fn save(&self, put: &mut dyn FnMut(Part<'_>)) {
-        put(Part::String(text_of(self).into()));
+    fn save(&self, emit: &mut dyn FnMut(ModuleField<'_>)) {
+        emit(ModuleField::String(to_json_text(self).into()));
     }
 
-    fn command(&self, key: &[u8]) -> Vec<Vec<u8>> {
-        vec![b"JSON.SET".to_vec(), key.to_vec(), b"$".to_vec(), text_of(self)]
+    fn rewrite_command(&self, key: &[u8]) -> Vec<Vec<u8>> {
+        vec![b"JSON.SET".to_vec(), key.to_vec(), b"$".to_vec(), to_json_text(self)]
     }
 }
 
-/// Bytes of a node with all below it, of which about `nodes` are looked at.
+/// Estimates the memory of a subtree in bytes, measuring about `nodes` nodes.
 fn measure(node: &Node, nodes: usize) -> usize {
-    // Of keys that others have too, each counts its part.
+    // A shared key list is divided evenly among its users.
     let keys = match node.view() {
-        View::Object(object) => object.extra.memory_bytes() / Arc::strong_count(object.extra),
+        JsonView::JsonObjectView(object) => object.extra.memory_bytes() / Arc::strong_count(object.extra),
         _ => 0,
     };
     let children = node.children();
@@ -78,25 +80,34 @@ fn measure(node: &Node, nodes: usize) -> usize {
     keys + node.block_bytes() + (bytes as f64 * children.len() as f64 / measured.max(1) as f64) as usize
 }
 
-/// Moves blocks from a place on, and gives the place to go on from; true when all are moved. A place is the
-/// number of a child and, multiplied by how many numbers there are, the place below that child: it has to
-/// stay below `room`, so that very deep down there is no pause.
-fn move_from(node: &mut Node, at: &mut u64, room: u64, left: &mut usize, mover: &mut Mover) -> bool {
-    *left = left.saturating_sub(1);
-    if *at == 0 {
-        node.relocate(mover);
+/// Defragments a subtree from `cursor`. Returns true when it is finished, or false with `cursor` set to the
+/// resume position.
+///
+/// The cursor is a mixed-radix number: the child index plus the cursor within that child times the radix,
+/// which is the number of children plus one. It must stay below `cursor_limit`, so very deep subtrees are
+/// processed without pausing.
+fn defrag_subtree(
+    node: &mut Node,
+    cursor: &mut u64,
+    cursor_limit: u64,
+    budget: &mut usize,
+    defragger: &mut Defragger,
+) -> bool {
+    *budget = budget.saturating_sub(1);
+    if *cursor == 0 {
+        node.defrag(defragger);
     }
-    let numbers = node.children().len() as u64 + 1;
-    let room = room / numbers;
-    let (mut child, mut below) = (*at % numbers, *at / numbers);
+    let radix = node.children().len() as u64 + 1;
+    let cursor_limit = cursor_limit / radix;
+    let (mut child, mut child_cursor) = (*cursor % radix, *cursor / radix);
     while let Some(next) = node.children_mut().get_mut(child as usize) {
-        if !move_from(next, &mut below, room, left, mover) {
-            *at = child + numbers * below;
+        if !defrag_subtree(next, &mut child_cursor, cursor_limit, budget, defragger) {
+            *cursor = child + radix * child_cursor;
             return false;
         }
-        (child, below) = (child + 1, 0);
-        if *left == 0 && room > 0 {
-            *at = child;
+        (child, child_cursor) = (child + 1, 0);
+        if *budget == 0 && cursor_limit > 0 {
+            *cursor = child;
             return false;
         }
     }

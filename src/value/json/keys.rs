@@ -1,57 +1,55 @@
-//! The keys of objects. Documents of an application look alike, so objects with the same keys in the same
-//! order share one list of them: a member then costs its value only. Lists are found again through a small
-//! table in which a new one replaces an old one: whoever is forgotten there is merely not shared any more.
-//! Long lists belong to one object; they have an index, and change in place.
+//! Key lists of JSON objects. An application's documents usually have the same structure, so objects with the
+//! same keys in the same order share one list, and each member costs only its value. Lists are interned in a
+//! small direct-mapped cache; eviction from it only prevents further sharing. Long lists are not interned and
+//! are modified in place.
 
-use super::text::Text;
+use super::text::JsonString;
 use crate::collections::hash::hash_bytes;
 use crate::collections::size_class;
 use hashbrown::HashTable;
 use std::cell::RefCell;
 use std::sync::Arc;
 
-/// Lists of more keys than this are not shared.
+/// Maximum number of keys in an interned list.
 const SHARED_MAX: usize = 64;
-/// Nor are those whose keys have more bytes together.
+/// Maximum total size of the keys in an interned list, in bytes.
 const SHARED_BYTES_MAX: usize = 2048;
-/// From so many keys on a list has an index.
-const INDEXED: usize = 24;
-/// Places for lists that are shared.
-const PLACES: usize = 2048;
+/// A list with at least this many keys has a hash index.
+const INDEX_THRESHOLD: usize = 24;
+/// Number of slots in the interning cache.
+const CACHE_SLOTS: usize = 2048;
 
 thread_local! {
-    static SHARED: RefCell<Vec<Option<Arc<Keys>>>> = const { RefCell::new(Vec::new()) };
+    static SHARED: RefCell<Vec<Option<Arc<ObjectKeys>>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The keys of an object, none twice.
+/// The distinct keys of a JSON object, in order.
 #[derive(Clone, Default)]
-pub struct Keys {
-    names: Vec<Text>,
-    /// Positions by hash, if there are many.
+pub struct ObjectKeys {
+    names: Vec<JsonString>,
+    /// Maps key hashes to positions. Present only for long lists.
     index: Option<Box<HashTable<u32>>>,
 }
 
-/// Names that are gathered, one behind the other, before a list is made of them.
+/// A stack of key names in one buffer, collected before they become an [`ObjectKeys`].
 #[derive(Default)]
-pub struct Names {
+pub struct KeyBuffer {
     bytes: Vec<u8>,
-    /// Where each begins.
+    /// Offset of each name in `bytes`.
     starts: Vec<usize>,
 }
 
-impl Names {
-    /// Adds a name.
+impl KeyBuffer {
     pub fn push(&mut self, name: &[u8]) {
         self.starts.push(self.bytes.len());
         self.bytes.extend_from_slice(name);
     }
 
-    /// How many there are.
     pub fn count(&self) -> usize {
         self.starts.len()
     }
 
-    /// Forgets those from the `first` on.
+    /// Removes the names from index `first` on.
     pub fn truncate(&mut self, first: usize) {
         if let Some(start) = self.starts.get(first) {
             self.bytes.truncate(*start);
@@ -59,8 +57,8 @@ impl Names {
         }
     }
 
-    /// The names from the `first` on.
-    fn from(&self, first: usize) -> impl Iterator<Item = &[u8]> {
+    /// Iterates over the names from index `first` on.
+    fn iter_from(&self, first: usize) -> impl Iterator<Item = &[u8]> {
         (first..self.count()).map(|at| {
             let end = self.starts.get(at + 1).copied().unwrap_or(self.bytes.len());
             &self.bytes[self.starts[at]..end]
@@ -68,13 +66,12 @@ impl Names {
     }
 }
 
-impl Keys {
-    /// The keys in their order.
-    pub fn names(&self) -> &[Text] {
+impl ObjectKeys {
+    pub fn names(&self) -> &[JsonString] {
         &self.names
     }
 
-    /// The place of a key.
+    /// Returns the position of a key.
     pub fn position(&self, name: &[u8]) -> Option<usize> {
         match &self.index {
             None => self.names.iter().position(|key| key.bytes() == name),
@@ -85,14 +82,14 @@ impl Keys {
         }
     }
 
-    /// Adds a key that is new.
+    /// Appends a key that must not be in the list yet.
     pub fn push(&mut self, name: &[u8]) {
-        self.names.push(Text::new(name));
+        self.names.push(JsonString::new(name));
         let hash = |at: &u32| hash_bytes(self.names[*at as usize].bytes());
         if let Some(index) = &mut self.index {
             index.insert_unique(hash_bytes(name), self.names.len() as u32 - 1, hash);
-        } else if self.names.len() >= INDEXED {
-            let mut index = HashTable::with_capacity(2 * INDEXED);
+        } else if self.names.len() >= INDEX_THRESHOLD {
+            let mut index = HashTable::with_capacity(2 * INDEX_THRESHOLD);
             for at in 0..self.names.len() as u32 {
                 index.insert_unique(hash(&at), at, hash);
             }
@@ -100,7 +97,7 @@ impl Keys {
         }
     }
 
-    /// Removes the key at a place, which the last one takes.
+    /// Removes the key at position `at` and moves the last key there.
     pub fn swap_remove(&mut self, at: usize) {
         let last = self.names.len() - 1;
         if let Some(index) = &mut self.index {
@@ -116,34 +113,33 @@ impl Keys {
         self.names.swap_remove(at);
     }
 
-    /// Bytes of memory.
     pub fn memory_bytes(&self) -> usize {
         let index = self.index.as_ref().map_or(0, |index| size_class(index.capacity() * 5) + 32);
-        let apart: usize = self.names.iter().map(Text::apart_bytes).sum();
-        size_class(size_of::<Keys>() + 16) + size_class(self.names.capacity() * 16) + apart + index
+        let external: usize = self.names.iter().map(JsonString::heap_bytes).sum();
+        size_class(size_of::<ObjectKeys>() + 16) + size_class(self.names.capacity() * 16) + external + index
     }
 
-    fn is<'n>(&self, mut names: impl Iterator<Item = &'n [u8]>) -> bool {
+    fn matches<'n>(&self, mut names: impl Iterator<Item = &'n [u8]>) -> bool {
         self.names.iter().all(|key| names.next() == Some(key.bytes()))
     }
 }
 
-/// A list of the names from the `first` on, shared if there is one like it. If it is not, `placed` is told
-/// for each name its number, counted from `first`, and the place of that key: a name that comes again has
-/// the place of the first.
-pub fn listed(names: &Names, first: usize, placed: &mut dyn FnMut(usize, usize)) -> Arc<Keys> {
+/// Returns a key list for the names from index `first` on, reusing an interned list if one matches. If a new
+/// list is built, `on_position` receives each name's index relative to `first` and its position in the list.
+/// A duplicate name gets the position of its first occurrence.
+pub fn intern(names: &KeyBuffer, first: usize, on_position: &mut dyn FnMut(usize, usize)) -> Arc<ObjectKeys> {
     let count = names.count() - first;
     let start = names.starts.get(first).copied().unwrap_or(names.bytes.len());
     let bytes = &names.bytes[start..];
     let may_share = count <= SHARED_MAX && bytes.len() <= SHARED_BYTES_MAX;
-    let place = (hash_bytes(bytes) as usize ^ count) % PLACES;
-    if may_share && let Some(keys) = found(place, count, names, first) {
+    let slot = (hash_bytes(bytes) as usize ^ count) % CACHE_SLOTS;
+    if may_share && let Some(keys) = find_interned(slot, count, names, first) {
         return keys;
     }
-    let mut keys = Keys { names: Vec::with_capacity(count), index: None };
-    for (number, name) in names.from(first).enumerate() {
+    let mut keys = ObjectKeys { names: Vec::with_capacity(count), index: None };
+    for (number, name) in names.iter_from(first).enumerate() {
         let known = keys.position(name);
-        placed(number, known.unwrap_or(keys.names.len()));
+        on_position(number, known.unwrap_or(keys.names.len()));
         if known.is_none() {
             keys.push(name);
         }
@@ -151,28 +147,29 @@ pub fn listed(names: &Names, first: usize, placed: &mut dyn FnMut(usize, usize))
     let keys = Arc::new(keys);
     if may_share && keys.names.len() == count {
         SHARED.with_borrow_mut(|shared| {
-            shared.resize(PLACES, None);
-            shared[place] = Some(Arc::clone(&keys));
+            shared.resize(CACHE_SLOTS, None);
+            shared[slot] = Some(Arc::clone(&keys));
         });
     }
     keys
 }
 
-fn found(place: usize, count: usize, names: &Names, first: usize) -> Option<Arc<Keys>> {
+fn find_interned(slot: usize, count: usize, names: &KeyBuffer, first: usize) -> Option<Arc<ObjectKeys>> {
     SHARED.with_borrow(|shared| {
-        let keys = shared.get(place)?.as_ref()?;
-        (keys.names.len() == count && keys.is(names.from(first))).then(|| Arc::clone(keys))
+        let keys = shared.get(slot)?.as_ref()?;
+        (keys.names.len() == count && keys.matches(names.iter_from(first))).then(|| Arc::clone(keys))
     })
 }
 
-/// The list of an object that changes: short lists are made anew, so that objects go on sharing.
-pub fn change(keys: &mut Arc<Keys>, change: impl FnOnce(&mut Keys)) {
+/// Applies `change` to an object's key list. A short list is interned again afterwards, so that objects keep
+/// sharing.
+pub fn change(keys: &mut Arc<ObjectKeys>, change: impl FnOnce(&mut ObjectKeys)) {
     if keys.names.len() > SHARED_MAX {
         return change(Arc::make_mut(keys));
     }
-    let mut new = Keys::clone(keys);
+    let mut new = ObjectKeys::clone(keys);
     change(&mut new);
-    let mut names = Names::default();
+    let mut names = KeyBuffer::default();
     new.names.iter().for_each(|name| names.push(name.bytes()));
-    *keys = listed(&names, 0, &mut |_, _| {});
+    *keys = intern(&names, 0, &mut |_, _| {});
 }

@@ -1,12 +1,13 @@
-//! JSON documents: a tree of nodes of 8 bytes (`collections/tree`). Numbers, short strings and the rest of
-//! what is small lie in the node; arrays and objects are one block each, and objects that look alike share
-//! their keys. A change touches the node it is about, and nothing else.
+//! The JSON type, compatible with RedisJSON. A document is a tree of 8-byte nodes (`json_node` in the
+//! collections). Numbers, short strings and other small values are stored in the node itself. Each array or
+//! object is one allocation, and objects with the same keys share their key list. An update touches only the
+//! affected node.
 //!
-//! - `text`, `keys`: strings, and the keys of objects.
-//! - `parse`, `print`: from and to text.
-//! - `path`: finding nodes; `syntax` reads paths.
-//! - `file`: documents as the values of a type of their own: files, memory, copies; `formats`: files of other
-//!   versions.
+//! - `text`, `keys`: strings and object keys.
+//! - `parse`, `print`: conversion from and to JSON text.
+//! - `path`: JSONPath evaluation. `path_parser`: JSONPath syntax.
+//! - `module_type`: RDB encoding, memory usage, copying and defragmentation. `rdb_formats`: other RDB
+//!   encoding versions.
 
 mod file;
 mod formats;
@@ -21,134 +22,127 @@ pub mod text;
 
 pub use file::TYPE;
 pub use parse::parse;
-pub use path::{Crumb, Path, Place};
-pub use print::{Layout, print};
-pub use text::Text;
+pub use path::{JsonPath, NodeLocation, PathSegment};
+pub use print::{PrintOptions, print};
+pub use text::JsonString;
 
-use crate::collections::thin::Thin;
+use crate::collections::thin::ThinVec;
 use crate::collections::tree;
-use keys::Keys;
+use keys::ObjectKeys;
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-/// Levels of arrays and objects that a document may have. Text that a client sends has at most 128 of them;
-/// more come together when it is put deep into a document, or from a file.
+/// Maximum nesting depth of a document. Text from a client is limited to 128 levels, but a document gets
+/// deeper when such text is inserted at a nested path or when it is loaded from an RDB.
 pub const DEPTH_MAX: usize = 256;
 
-/// Why something is not done, in the words for the client.
+/// A JSON or JSONPath error, holding the error text for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal(pub Cow<'static, str>);
+pub struct JsonError(pub Cow<'static, str>);
 
-impl Refusal {
-    /// A fixed text.
-    pub const fn new(text: &'static str) -> Refusal {
-        Refusal(Cow::Borrowed(text))
+impl JsonError {
+    pub const fn new(text: &'static str) -> JsonError {
+        JsonError(Cow::Borrowed(text))
     }
 }
 
-/// A value in a document.
-pub type Node = tree::Node<Arc<Keys>>;
-/// A look at a value.
-pub type View<'a> = tree::View<'a, Arc<Keys>>;
-/// A look at an object: its values, in the order of its keys.
-pub type Object<'a> = tree::Object<'a, Arc<Keys>>;
+/// A JSON value in a document.
+pub type Node = tree::JsonNode<Arc<ObjectKeys>>;
+/// A borrowed view of a JSON value, for matching on its type.
+pub type JsonView<'a> = tree::JsonNodeView<'a, Arc<ObjectKeys>>;
+/// A borrowed view of a JSON object, with its values in key order.
+pub type JsonObject<'a> = tree::JsonObjectView<'a, Arc<ObjectKeys>>;
 
-impl<'a> Object<'a> {
-    /// Number of members.
+impl<'a> JsonObject<'a> {
     pub fn len(self) -> usize {
         self.values.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(self) -> bool {
         self.values.is_empty()
     }
 
-    /// The keys.
-    pub fn keys(self) -> &'a [Text] {
+    pub fn keys(self) -> &'a [JsonString] {
         self.extra.names()
     }
 
-    /// Keys and values.
-    pub fn members(self) -> impl ExactSizeIterator<Item = (&'a Text, &'a Node)> {
+    /// Iterates over the keys and values.
+    pub fn members(self) -> impl ExactSizeIterator<Item = (&'a JsonString, &'a Node)> {
         self.keys().iter().zip(self.values)
     }
 
-    /// The value of a key.
     pub fn get(self, key: &[u8]) -> Option<&'a Node> {
         self.extra.position(key).map(|at| &self.values[at])
     }
 }
 
 impl Node {
-    /// An array without elements.
     pub fn empty_array() -> Node {
-        Node::array(Thin::with_room((), 0))
+        Node::array(ThinVec::with_capacity((), 0))
     }
 
-    /// An object without members.
     pub fn empty_object() -> Node {
-        Node::object(Thin::with_room(Arc::default(), 0))
+        Node::object(ThinVec::with_capacity(Arc::default(), 0))
     }
 
-    /// The type's name, as JSON.TYPE has it.
+    /// Returns the name that `JSON.TYPE` reports.
     pub fn type_name(&self) -> &'static str {
         match self.view() {
-            View::Null => "null",
-            View::Bool(_) => "boolean",
-            View::Int(_) | View::Big(_) => "integer",
-            View::Float(_) => "number",
-            View::Text(_) => "string",
-            View::Array(_) => "array",
-            View::Object(_) => "object",
+            JsonView::Null => "null",
+            JsonView::Bool(_) => "boolean",
+            JsonView::Int(_) | JsonView::UInt(_) => "integer",
+            JsonView::Float(_) => "number",
+            JsonView::Text(_) => "string",
+            JsonView::Array(_) => "array",
+            JsonView::JsonObjectView(_) => "object",
         }
     }
 
-    /// Whether it is an array or an object.
+    /// Returns true for an array or an object.
     pub fn is_container(&self) -> bool {
-        matches!(self.view(), View::Array(_) | View::Object(_))
+        matches!(self.view(), JsonView::Array(_) | JsonView::JsonObjectView(_))
     }
 
-    /// Whether it is an array.
     pub fn is_array(&self) -> bool {
-        matches!(self.view(), View::Array(_))
+        matches!(self.view(), JsonView::Array(_))
     }
 
-    /// What CLEAR makes of it: an empty container, zero, or the same.
+    /// Returns the result of `JSON.CLEAR`: an empty container for containers, zero for numbers, and a copy
+    /// otherwise.
     pub fn cleared(&self) -> Node {
         match self.view() {
-            View::Array(_) => Node::empty_array(),
-            View::Object(_) => Node::empty_object(),
-            View::Int(_) | View::Big(_) | View::Float(_) => Node::int(0),
+            JsonView::Array(_) => Node::empty_array(),
+            JsonView::JsonObjectView(_) => Node::empty_object(),
+            JsonView::Int(_) | JsonView::UInt(_) | JsonView::Float(_) => Node::int(0),
             _ => self.clone(),
         }
     }
 
-    /// A number as a double.
+    /// Returns the value as a double, or `None` if it is not a number.
     pub fn as_f64(&self) -> Option<f64> {
         match self.view() {
-            View::Int(n) => Some(n as f64),
-            View::Big(n) => Some(n as f64),
-            View::Float(n) => Some(n),
+            JsonView::Int(n) => Some(n as f64),
+            JsonView::UInt(n) => Some(n as f64),
+            JsonView::Float(n) => Some(n),
             _ => None,
         }
     }
 
-    /// Levels of arrays and objects.
+    /// Returns the nesting depth, which is 0 for a scalar.
     pub fn depth(&self) -> usize {
         let below = self.children().iter().filter(|child| child.is_container()).map(Node::depth).max();
         usize::from(self.is_container()) + below.unwrap_or(0)
     }
 
-    /// The value of a key of an object, to be changed.
+    /// Returns the value of `key`, or `None` if the key is missing or this is not an object.
     pub fn member_mut(&mut self, key: &[u8]) -> Option<&mut Node> {
-        let View::Object(object) = self.view() else { return None };
+        let JsonView::JsonObjectView(object) = self.view() else { return None };
         let at = object.extra.position(key)?;
         self.children_mut().get_mut(at)
     }
 
-    /// Adds a member to an object, or gives it another value; false if this is none.
+    /// Inserts or replaces an object member. Returns false if this is not an object.
     pub fn insert(&mut self, key: &[u8], value: Node) -> bool {
         if let Some(old) = self.member_mut(key) {
             *old = value;
@@ -160,8 +154,8 @@ impl Node {
         true
     }
 
-    /// Takes a member out of an object. The last one takes its place, as in RedisJSON: so the order does not
-    /// cost a walk.
+    /// Removes an object member. As in RedisJSON, the last member takes its position, so no members are
+    /// shifted.
     pub fn remove(&mut self, key: &[u8]) -> Option<Node> {
         let mut members = self.members_mut()?;
         let at = members.extra().position(key)?;
@@ -169,17 +163,18 @@ impl Node {
         members.swap_remove(at)
     }
 
-    /// Applies a merge patch (RFC 7396): what is null goes, objects are merged, the rest is replaced.
+    /// Applies a merge patch (RFC 7396): null deletes a member, objects are merged recursively, and other
+    /// values replace the target.
     pub fn merge(&mut self, patch: &Node) {
-        let View::Object(patch) = patch.view() else {
+        let JsonView::JsonObjectView(patch) = patch.view() else {
             *self = patch.clone();
             return;
         };
-        if !matches!(self.view(), View::Object(_)) {
+        if !matches!(self.view(), JsonView::JsonObjectView(_)) {
             *self = Node::empty_object();
         }
         for (key, value) in patch.members() {
-            if matches!(value.view(), View::Null) {
+            if matches!(value.view(), JsonView::Null) {
                 self.remove(key.bytes());
             } else if let Some(old) = self.member_mut(key.bytes()) {
                 old.merge(value);
@@ -191,25 +186,27 @@ impl Node {
         }
     }
 
-    /// Whether both are equal: numbers by value, whatever they are kept as; the order of members is none.
-    /// Counts the elements it looks at down; when none are left, the answer means nothing.
-    pub fn same(&self, other: &Node, left: &mut usize) -> bool {
-        *left = left.saturating_sub(self.children().len());
+    /// Compares two values. Numbers are compared by value regardless of representation, and member order is
+    /// ignored. The work is subtracted from `budget`; if it reaches zero, the result is meaningless.
+    pub fn equals_within_budget(&self, other: &Node, budget: &mut usize) -> bool {
+        *budget = budget.saturating_sub(self.children().len());
         match (self.view(), other.view()) {
-            (View::Null, View::Null) => true,
-            (View::Bool(a), View::Bool(b)) => a == b,
-            (View::Int(a), View::Int(b)) => a == b,
-            (View::Big(a), View::Big(b)) => a == b,
-            (View::Text(a), View::Text(b)) => {
-                *left = left.saturating_sub(a.len().min(b.len()) / path::BYTES_A_VISIT);
+            (JsonView::Null, JsonView::Null) => true,
+            (JsonView::Bool(a), JsonView::Bool(b)) => a == b,
+            (JsonView::Int(a), JsonView::Int(b)) => a == b,
+            (JsonView::UInt(a), JsonView::UInt(b)) => a == b,
+            (JsonView::Text(a), JsonView::Text(b)) => {
+                *budget = budget.saturating_sub(a.len().min(b.len()) / path::BYTES_PER_VISIT);
                 a == b
             }
-            (View::Array(a), View::Array(b)) => {
-                a.len() == b.len() && a.iter().zip(b.iter()).all(|(a, b)| *left > 0 && a.same(b, left))
+            (JsonView::Array(a), JsonView::Array(b)) => {
+                a.len() == b.len()
+                    && a.iter().zip(b.iter()).all(|(a, b)| *budget > 0 && a.equals_within_budget(b, budget))
             }
-            (View::Object(a), View::Object(b)) => {
-                let mut same = |key: &Text, value: &Node| {
-                    *left > 0 && b.get(key.bytes()).is_some_and(|other| value.same(other, left))
+            (JsonView::JsonObjectView(a), JsonView::JsonObjectView(b)) => {
+                let mut same = |key: &JsonString, value: &Node| {
+                    *budget > 0
+                        && b.get(key.bytes()).is_some_and(|other| value.equals_within_budget(other, budget))
                 };
                 a.len() == b.len() && a.members().all(|(key, value)| same(key, value))
             }
@@ -220,12 +217,12 @@ impl Node {
 
 impl PartialEq for Node {
     fn eq(&self, other: &Node) -> bool {
-        self.same(other, &mut usize::MAX.clone())
+        self.equals_within_budget(other, &mut usize::MAX.clone())
     }
 }
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&String::from_utf8_lossy(&print::text_of(self)))
+        f.write_str(&String::from_utf8_lossy(&print::to_json_text(self)))
     }
 }

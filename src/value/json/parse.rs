@@ -1,79 +1,79 @@
-//! From text to a document: serde_json reads, and what it finds goes straight into nodes.
+//! Parses JSON text with `serde_json`, building document nodes directly.
 
-use super::keys::{Names, listed};
-use super::{DEPTH_MAX, Node, Refusal};
-use crate::collections::thin::Thin;
+use super::keys::{KeyBuffer, intern};
+use super::{DEPTH_MAX, JsonError, Node};
+use crate::collections::thin::ThinVec;
 use serde_json::Deserializer;
 use serde_json::de::StrRead;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Error, MapAccess, SeqAccess, Visitor};
 
-/// Reads a value at the beginning of the text, as RedisJSON does: what follows is not looked at.
-pub fn parse(text: &str) -> Result<Node, Refusal> {
+/// Parses the value at the start of `text`. Like RedisJSON, this ignores any trailing text.
+pub fn parse(text: &str) -> Result<Node, JsonError> {
     read(&mut Deserializer::from_str(text))
 }
 
-/// Reads a text that is one value and nothing else.
-pub fn parse_whole(text: &str) -> Result<Node, Refusal> {
+/// Parses `text` as exactly one value and rejects trailing text.
+pub fn parse_exact(text: &str) -> Result<Node, JsonError> {
     let mut source = Deserializer::from_str(text);
     let node = read(&mut source)?;
-    source.end().map_err(|error| Refusal(error.to_string().into()))?;
+    source.end().map_err(|error| JsonError(error.to_string().into()))?;
     Ok(node)
 }
 
-/// Reads the text of a file, which may be deeper than what clients send.
-pub fn parse_stored(text: &str) -> Result<Node, Refusal> {
+/// Parses a document from an RDB, which may be nested more deeply than client input.
+pub fn parse_stored(text: &str) -> Result<Node, JsonError> {
     let mut source = Deserializer::from_str(text);
     source.disable_recursion_limit();
     read(&mut source)
 }
 
-fn read(source: &mut Deserializer<StrRead<'_>>) -> Result<Node, Refusal> {
-    let mut stack = Stack::default();
-    let node = Reader { stack: &mut stack, depth: 0 }.deserialize(source);
-    node.map_err(|error| Refusal(error.to_string().into()))
+fn read(source: &mut Deserializer<StrRead<'_>>) -> Result<Node, JsonError> {
+    let mut stack = ParseStack::default();
+    let node = NodeSeed { stack: &mut stack, depth: 0 }.deserialize(source);
+    node.map_err(|error| JsonError(error.to_string().into()))
 }
 
-/// Elements and keys of containers that are not complete yet; the innermost lie on top.
+/// The elements and keys of containers that are still being parsed, with the innermost container on top.
 #[derive(Default)]
-pub(super) struct Stack {
+pub(super) struct ParseStack {
     pub nodes: Vec<Node>,
-    pub names: Names,
+    pub names: KeyBuffer,
 }
 
-impl Stack {
-    /// Makes an array of the nodes from the `first` on.
+impl ParseStack {
+    /// Pops the nodes from index `first` on and returns them as an array.
     pub fn array(&mut self, first: usize) -> Node {
-        Node::array(Thin::split_off((), &mut self.nodes, first))
+        Node::array(ThinVec::split_off((), &mut self.nodes, first))
     }
 
-    /// Makes an object of the nodes and the names from these on. Of a name that comes twice the later value
-    /// counts, in the place of the first.
+    /// Pops the nodes from `first` and the names from `first_name` on and returns them as an object. For a
+    /// duplicate key, the last value wins and takes the position of the first.
     pub fn object(&mut self, first: usize, first_name: usize) -> Node {
-        let Stack { nodes, names } = self;
-        let keys = listed(names, first_name, &mut |number, place| nodes.swap(first + number, first + place));
+        let ParseStack { nodes, names } = self;
+        let keys = intern(names, first_name, &mut |number, pos| nodes.swap(first + number, first + pos));
         names.truncate(first_name);
         nodes.truncate(first + keys.names().len());
-        Node::object(Thin::split_off(keys, nodes, first))
+        Node::object(ThinVec::split_off(keys, nodes, first))
     }
 }
 
-struct Reader<'s> {
-    stack: &'s mut Stack,
+struct NodeSeed<'s> {
+    stack: &'s mut ParseStack,
     depth: usize,
 }
 
-impl Reader<'_> {
-    fn inner<E: Error>(&mut self) -> Result<Reader<'_>, E> {
+impl NodeSeed<'_> {
+    fn inner<E: Error>(&mut self) -> Result<NodeSeed<'_>, E> {
         if self.depth >= DEPTH_MAX {
             return Err(E::custom("recursion limit exceeded"));
         }
-        Ok(Reader { stack: self.stack, depth: self.depth + 1 })
+        Ok(NodeSeed { stack: self.stack, depth: self.depth + 1 })
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Reader<'_> {
+impl<'de> DeserializeSeed<'de> for NodeSeed<'_> {
     type Value = Node;
 
     fn deserialize<D: serde::Deserializer<'de>>(self, source: D) -> Result<Node, D::Error> {
@@ -81,7 +81,7 @@ impl<'de> DeserializeSeed<'de> for Reader<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Reader<'_> {
+impl<'de> Visitor<'de> for NodeSeed<'_> {
     type Value = Node;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -101,7 +101,7 @@ impl<'de> Visitor<'de> for Reader<'_> {
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
-        Ok(Node::big(value))
+        Ok(Node::uint(value))
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
@@ -122,7 +122,7 @@ impl<'de> Visitor<'de> for Reader<'_> {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut members: A) -> Result<Node, A::Error> {
         let (first, first_name) = (self.stack.nodes.len(), self.stack.names.count());
-        while members.next_key_seed(Key(&mut self.stack.names))?.is_some() {
+        while members.next_key_seed(KeySeed(&mut self.stack.names))?.is_some() {
             let node = members.next_value_seed(self.inner()?)?;
             self.stack.nodes.push(node);
         }
@@ -130,9 +130,9 @@ impl<'de> Visitor<'de> for Reader<'_> {
     }
 }
 
-struct Key<'s>(&'s mut Names);
+struct KeySeed<'s>(&'s mut KeyBuffer);
 
-impl<'de> DeserializeSeed<'de> for Key<'_> {
+impl<'de> DeserializeSeed<'de> for KeySeed<'_> {
     type Value = ();
 
     fn deserialize<D: serde::Deserializer<'de>>(self, source: D) -> Result<(), D::Error> {
@@ -140,7 +140,7 @@ impl<'de> DeserializeSeed<'de> for Key<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Key<'_> {
+impl<'de> Visitor<'de> for KeySeed<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

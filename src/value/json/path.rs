@@ -1,60 +1,60 @@
-//! Finding nodes by a path. What is visited is counted: a path that would go through a document over and over
-//! is given up.
+//! JSONPath evaluation. Each evaluation has a budget of node visits, so a path that would traverse the
+//! document many times fails instead of blocking the server.
 
-use super::text::Text;
-use super::{Node, Refusal, View, syntax};
+use super::text::JsonString;
+use super::{JsonError, JsonView, Node, syntax};
 use regex::bytes::{Regex, RegexBuilder};
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 
-/// Nodes that a path may visit: some tenths of a second.
+/// Maximum number of node visits per evaluation, which takes a few tenths of a second.
 const VISITS_MAX: usize = 5_000_000;
-/// Bytes of text that are as much work as a visit.
-pub(super) const BYTES_A_VISIT: usize = 16;
-/// Places that a change may find.
-const PLACES_MAX: usize = 1_000_000;
-/// Bytes of a compiled regular expression.
+/// Number of string bytes that count as one visit.
+pub(super) const BYTES_PER_VISIT: usize = 16;
+/// Maximum number of nodes that a path can match for an update.
+const LOCATIONS_MAX: usize = 1_000_000;
+/// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 1 << 18;
-/// What compiling one counts as, in visits.
+/// Cost of compiling a regular expression, in visits.
 const REGEX_COST: usize = 2_000;
 
-const TOO_EXPENSIVE: Refusal = Refusal::new("ERR the path visits too many values of the document");
+const TOO_EXPENSIVE: JsonError = JsonError::new("ERR the path visits too many values of the document");
 
-/// A path that was read.
+/// A parsed JSONPath expression.
 #[derive(Debug)]
-pub struct Path {
-    pub(super) steps: Vec<Step>,
+pub struct JsonPath {
+    pub(super) steps: Vec<Selector>,
 }
 
-/// A step from a node to others.
+/// One selector of a JSONPath, which maps a node to zero or more nodes.
 #[derive(Debug)]
-pub(super) enum Step {
-    /// To the member of a key.
-    Key(Text),
-    /// To the members of several keys.
-    Keys(Vec<Text>),
-    /// To elements by number; negative ones count from the end.
+pub(super) enum Selector {
+    /// The object member with this key.
+    Key(JsonString),
+    /// The object members with these keys.
+    Keys(Vec<JsonString>),
+    /// Array elements by index. Negative indexes count from the end.
     Indexes(Vec<i64>),
-    /// To the elements of a range.
+    /// An array slice.
     Range { start: Option<i64>, end: Option<i64>, stride: usize },
-    /// To all children.
-    All,
-    /// To the node itself and all below it.
+    /// All children (`*`).
+    Wildcard,
+    /// The node and all its descendants (`..`).
     Descend,
-    /// To the children for which it holds; of a node without children, to itself.
+    /// The children that match the filter. A scalar is tested itself.
     Filter(Filter),
 }
 
-/// One of the lists has to hold as a whole.
+/// A filter expression as a disjunction of conjunctions: all conditions in at least one list must hold.
 #[derive(Debug)]
 pub(super) struct Filter(pub Vec<Vec<Condition>>);
 
 #[derive(Debug)]
 pub(super) enum Condition {
-    /// The term names one value.
-    There(Term),
-    Compared(Term, Operator, Term),
-    Inner(Filter),
+    /// True if the operand evaluates to exactly one value.
+    Exists(Operand),
+    Comparison(Operand, Operator, Operand),
+    Nested(Filter),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -69,135 +69,145 @@ pub(super) enum Operator {
 }
 
 #[derive(Debug)]
-pub(super) enum Term {
+pub(super) enum Operand {
     Int(i64),
     Float(f64),
-    /// The text, and what it is as a regular expression once that was asked.
-    Text(Text, OnceCell<Option<Regex>>),
+    /// A string literal, with its lazily compiled regular expression.
+    Text(JsonString, OnceCell<Option<Regex>>),
     Bool(bool),
     Null,
-    Current(Vec<Step>),
-    Root(Vec<Step>),
+    Current(Vec<Selector>),
+    Root(Vec<Selector>),
 }
 
-impl Term {
-    pub(super) fn text(text: Text) -> Term {
-        Term::Text(text, OnceCell::new())
+impl Operand {
+    pub(super) fn text(text: JsonString) -> Operand {
+        Operand::Text(text, OnceCell::new())
     }
 }
 
-/// A step of a way that was gone.
+/// One segment of a [`NodeLocation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Crumb {
-    /// To an element.
+pub enum PathSegment {
     Index(u32),
-    /// To a member.
-    Key(Text),
+    Key(JsonString),
 }
 
-/// Where a node is: it can be looked for again after a change.
+/// The concrete path from the root to one node, which can be resolved again after the document has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place(pub Vec<Crumb>);
+pub struct NodeLocation(pub Vec<PathSegment>);
 
-/// The way to a node while it is being gone.
+/// The path to the current node during evaluation, as a linked list on the call stack.
 #[derive(Clone, Copy)]
-struct Trail<'t, 'd> {
-    before: Option<&'t Trail<'t, 'd>>,
-    last: Last<'d>,
+struct PathStack<'t, 'd> {
+    parent: Option<&'t PathStack<'t, 'd>>,
+    last: BorrowedSegment<'d>,
 }
 
 #[derive(Clone, Copy)]
-enum Last<'d> {
+enum BorrowedSegment<'d> {
     Root,
     Index(usize),
-    Key(&'d Text),
+    Key(&'d JsonString),
 }
 
-impl<'t, 'd> Trail<'t, 'd> {
-    fn then(&'t self, last: Last<'d>) -> Trail<'t, 'd> {
-        Trail { before: Some(self), last }
+impl<'t, 'd> PathStack<'t, 'd> {
+    fn child(&'t self, last: BorrowedSegment<'d>) -> PathStack<'t, 'd> {
+        PathStack { parent: Some(self), last }
     }
 
-    fn place(&self) -> Place {
-        let mut crumbs = Vec::new();
+    fn to_location(&self) -> NodeLocation {
+        let mut segments = Vec::new();
         let mut at = Some(self);
-        while let Some(trail) = at {
-            match trail.last {
-                Last::Root => {}
-                Last::Index(index) => crumbs.push(Crumb::Index(index as u32)),
-                Last::Key(key) => crumbs.push(Crumb::Key(key.clone())),
+        while let Some(stack) = at {
+            match stack.last {
+                BorrowedSegment::Root => {}
+                BorrowedSegment::Index(index) => segments.push(PathSegment::Index(index as u32)),
+                BorrowedSegment::Key(key) => segments.push(PathSegment::Key(key.clone())),
             }
-            at = trail.before;
+            at = stack.parent;
         }
-        crumbs.reverse();
-        Place(crumbs)
+        segments.reverse();
+        NodeLocation(segments)
     }
 }
 
-impl Place {
-    /// The node that is there now.
-    pub fn find<'d>(&self, root: &'d mut Node) -> Option<&'d mut Node> {
-        self.0.iter().try_fold(root, |node, crumb| match crumb {
-            Crumb::Index(index) if node.is_array() => node.children_mut().get_mut(*index as usize),
-            Crumb::Index(_) => None,
-            Crumb::Key(key) => node.member_mut(key.bytes()),
+impl NodeLocation {
+    /// Returns the node at this location, or `None` if it no longer exists.
+    pub fn resolve_mut<'d>(&self, root: &'d mut Node) -> Option<&'d mut Node> {
+        self.0.iter().try_fold(root, |node, segment| match segment {
+            PathSegment::Index(index) if node.is_array() => node.children_mut().get_mut(*index as usize),
+            PathSegment::Index(_) => None,
+            PathSegment::Key(key) => node.member_mut(key.bytes()),
         })
     }
 
-    /// Levels above it.
+    /// Returns the number of containers above the node.
     pub fn depth(&self) -> usize {
         self.0.len()
     }
 }
 
-impl Path {
-    /// Reads a path that begins with `$`.
-    pub fn read(text: &str) -> Result<Path, Refusal> {
-        syntax::read(text)
+impl JsonPath {
+    /// Parses a path that starts with `$`.
+    pub fn parse(text: &str) -> Result<JsonPath, JsonError> {
+        syntax::parse(text)
     }
 
-    /// The nodes that it finds.
-    pub fn select<'d>(&self, root: &'d Node) -> Result<Vec<&'d Node>, Refusal> {
-        if let Some(found) = self.follow(root) {
+    /// Returns the matching nodes.
+    ///
+    /// # Errors
+    /// Fails if the evaluation exceeds its budget.
+    pub fn select<'d>(&self, root: &'d Node) -> Result<Vec<&'d Node>, JsonError> {
+        if let Some(found) = self.resolve_definite(root) {
             return Ok(found.into_iter().collect());
         }
         let mut all = Vec::new();
-        let mut found = |node, _: &Trail<'_, 'd>| {
+        let mut found = |node, _: &PathStack<'_, 'd>| {
             all.push(node);
             Ok(())
         };
-        Walk { root, left: VISITS_MAX, found: &mut found }.start(&self.steps, root)?;
+        Evaluator { root, budget: VISITS_MAX, on_match: &mut found }.start(&self.steps, root)?;
         Ok(all)
     }
 
-    /// The places that it finds, and whether what is there is wanted. Work on a node counts by its size.
-    pub fn places(&self, root: &Node, wanted: impl Fn(&Node) -> bool) -> Result<Vec<(Place, bool)>, Refusal> {
+    /// Returns the location of each matching node and the result of `predicate` for it. Each match is also
+    /// charged by its size, to bound the update that follows.
+    ///
+    /// # Errors
+    /// Fails if the evaluation exceeds its budget or matches too many nodes.
+    pub fn locate(
+        &self,
+        root: &Node,
+        predicate: impl Fn(&Node) -> bool,
+    ) -> Result<Vec<(NodeLocation, bool)>, JsonError> {
         let (mut all, mut work) = (Vec::new(), 0);
-        let mut found = |node: &Node, trail: &Trail<'_, '_>| {
+        let mut found = |node: &Node, stack: &PathStack<'_, '_>| {
             work += node.children().len() / 16;
-            if all.len() == PLACES_MAX || work > VISITS_MAX {
+            if all.len() == LOCATIONS_MAX || work > VISITS_MAX {
                 return Err(TOO_EXPENSIVE);
             }
-            all.push((trail.place(), wanted(node)));
+            all.push((stack.to_location(), predicate(node)));
             Ok(())
         };
-        Walk { root, left: VISITS_MAX, found: &mut found }.start(&self.steps, root)?;
+        Evaluator { root, budget: VISITS_MAX, on_match: &mut found }.start(&self.steps, root)?;
         Ok(all)
     }
 
-    /// Whether it can find one node at most.
-    pub fn is_single(&self) -> bool {
+    /// Returns true if the path can match at most one node.
+    pub fn is_definite(&self) -> bool {
         self.steps.iter().all(|step| match step {
-            Step::Key(_) => true,
-            Step::Indexes(all) => all.len() == 1,
+            Selector::Key(_) => true,
+            Selector::Indexes(all) => all.len() == 1,
             _ => false,
         })
     }
 
-    /// The last step and the path to there, if it leads to a member.
-    pub fn split_key(mut self) -> Result<(Path, Text), Path> {
+    /// Splits the path into its parent and final key. Returns the path unchanged as `Err` if the last
+    /// selector is not a single key.
+    pub fn split_key(mut self) -> Result<(JsonPath, JsonString), JsonPath> {
         match self.steps.pop() {
-            Some(Step::Key(key)) => Ok((self, key)),
+            Some(Selector::Key(key)) => Ok((self, key)),
             last => {
                 self.steps.extend(last);
                 Err(self)
@@ -205,37 +215,39 @@ impl Path {
         }
     }
 
-    /// Whether it has no steps.
+    /// Returns true if the path is just `$`.
     pub fn is_root(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Goes a way without branches; none if there are some.
-    fn follow<'d>(&self, root: &'d Node) -> Option<Option<&'d Node>> {
+    /// Fast path for a definite path. The outer `None` means that the path is not definite, and the inner
+    /// `None` that no node matches.
+    fn resolve_definite<'d>(&self, root: &'d Node) -> Option<Option<&'d Node>> {
         let mut node = Some(root);
         for step in &self.steps {
             node = match (step, node.map(Node::view)) {
-                (Step::Key(key), Some(View::Object(object))) => object.get(key.bytes()),
-                (Step::Indexes(all), Some(View::Array(elements))) if all.len() == 1 => {
-                    elements.get(absolute(all[0], elements.len()))
+                (Selector::Key(key), Some(JsonView::JsonObjectView(object))) => object.get(key.bytes()),
+                (Selector::Indexes(all), Some(JsonView::Array(elements))) if all.len() == 1 => {
+                    elements.get(normalize_index(all[0], elements.len()))
                 }
-                (Step::Key(_), _) => None,
-                (Step::Indexes(all), _) if all.len() == 1 => None,
+                (Selector::Key(_), _) => None,
+                (Selector::Indexes(all), _) if all.len() == 1 => None,
                 _ => return None,
             };
         }
         Some(node)
     }
 
-    /// The node at the end of a way without branches, to be changed; none in the outer option if it has some.
-    pub fn follow_mut<'d>(&self, root: &'d mut Node) -> Option<Option<&'d mut Node>> {
-        if !self.is_single() {
+    /// Resolves a definite path for modification. The outer `None` means that the path is not definite, and
+    /// the inner `None` that no node matches.
+    pub fn resolve_definite_mut<'d>(&self, root: &'d mut Node) -> Option<Option<&'d mut Node>> {
+        if !self.is_definite() {
             return None;
         }
         Some(self.steps.iter().try_fold(root, |node, step| match step {
-            Step::Key(key) => node.member_mut(key.bytes()),
-            Step::Indexes(all) if node.is_array() => {
-                let at = absolute(all[0], node.children().len());
+            Selector::Key(key) => node.member_mut(key.bytes()),
+            Selector::Indexes(all) if node.is_array() => {
+                let at = normalize_index(all[0], node.children().len());
                 node.children_mut().get_mut(at)
             }
             _ => None,
@@ -243,62 +255,72 @@ impl Path {
     }
 }
 
-/// The number of an element from the beginning; one behind the last stays there.
-fn absolute(index: i64, len: usize) -> usize {
+/// Converts a possibly negative index to a position, clamped to `0..=len`.
+fn normalize_index(index: i64, len: usize) -> usize {
     match usize::try_from(index) {
         Ok(index) => index.min(len),
         Err(_) => len.saturating_sub(index.unsigned_abs() as usize),
     }
 }
 
-struct Walk<'w, 'd> {
+struct Evaluator<'w, 'd> {
     root: &'d Node,
-    left: usize,
-    found: &'w mut dyn FnMut(&'d Node, &Trail<'_, 'd>) -> Result<(), Refusal>,
+    budget: usize,
+    on_match: &'w mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), JsonError>,
 }
 
-impl<'d> Walk<'_, 'd> {
-    fn start(&mut self, steps: &[Step], from: &'d Node) -> Result<(), Refusal> {
-        self.go(steps, from, &Trail { before: None, last: Last::Root })
+impl<'d> Evaluator<'_, 'd> {
+    fn start(&mut self, steps: &[Selector], from: &'d Node) -> Result<(), JsonError> {
+        self.eval(steps, from, &PathStack { parent: None, last: BorrowedSegment::Root })
     }
 
-    fn charge(&mut self, visits: usize) -> Result<(), Refusal> {
-        self.left = self.left.checked_sub(visits).ok_or(TOO_EXPENSIVE)?;
+    fn consume_budget(&mut self, visits: usize) -> Result<(), JsonError> {
+        self.budget = self.budget.checked_sub(visits).ok_or(TOO_EXPENSIVE)?;
         Ok(())
     }
 
-    fn go(&mut self, steps: &[Step], node: &'d Node, trail: &Trail<'_, 'd>) -> Result<(), Refusal> {
-        self.charge(1)?;
-        let Some((step, rest)) = steps.split_first() else { return (self.found)(node, trail) };
+    fn eval(
+        &mut self,
+        steps: &[Selector],
+        node: &'d Node,
+        stack: &PathStack<'_, 'd>,
+    ) -> Result<(), JsonError> {
+        self.consume_budget(1)?;
+        let Some((step, rest)) = steps.split_first() else { return (self.on_match)(node, stack) };
         match (step, node.view()) {
-            (Step::Key(key), _) => self.member(rest, node, key, trail),
-            (Step::Keys(keys), _) => {
-                // Also those that are not there have to be looked for.
-                self.charge(keys.len() - 1)?;
-                keys.iter().try_for_each(|key| self.member(rest, node, key, trail))
+            (Selector::Key(key), _) => self.member(rest, node, key, stack),
+            (Selector::Keys(keys), _) => {
+                // Charge for every key, because missing keys also cost a lookup.
+                self.consume_budget(keys.len() - 1)?;
+                keys.iter().try_for_each(|key| self.member(rest, node, key, stack))
             }
-            (Step::Indexes(all), View::Array(elements)) => {
-                self.charge(all.len() - 1)?;
-                let all = all.iter().map(|index| absolute(*index, elements.len()));
-                self.elements(rest, elements, all, trail)
+            (Selector::Indexes(all), JsonView::Array(elements)) => {
+                self.consume_budget(all.len() - 1)?;
+                let all = all.iter().map(|index| normalize_index(*index, elements.len()));
+                self.elements(rest, elements, all, stack)
             }
-            (Step::Range { start, end, stride }, View::Array(elements)) => {
-                let at = |index: Option<i64>, or| index.map_or(or, |index| absolute(index, elements.len()));
+            (Selector::Range { start, end, stride }, JsonView::Array(elements)) => {
+                let at =
+                    |index: Option<i64>, or| index.map_or(or, |index| normalize_index(index, elements.len()));
                 let range = at(*start, 0)..at(*end, elements.len());
-                self.elements(rest, elements, range.step_by(*stride), trail)
+                self.elements(rest, elements, range.step_by(*stride), stack)
             }
-            (Step::Indexes(_) | Step::Range { .. }, _) => Ok(()),
-            (Step::All, _) => each(node, trail, &mut |child, trail| self.go(rest, child, trail)),
-            (Step::Descend, _) => {
-                self.go(rest, node, trail)?;
-                self.descend(rest, node, trail)
+            (Selector::Indexes(_) | Selector::Range { .. }, _) => Ok(()),
+            (Selector::Wildcard, _) => {
+                for_each_child(node, stack, &mut |child, stack| self.eval(rest, child, stack))
             }
-            (Step::Filter(filter), _) if node.is_container() => each(node, trail, &mut |child, trail| {
-                if self.holds(filter, child)? { self.go(rest, child, trail) } else { Ok(()) }
-            }),
-            (Step::Filter(filter), _) => {
-                if self.holds(filter, node)? {
-                    self.go(rest, node, trail)
+            (Selector::Descend, _) => {
+                self.eval(rest, node, stack)?;
+                self.descend(rest, node, stack)
+            }
+            (Selector::Filter(filter), _) if node.is_container() => {
+                for_each_child(node, stack, &mut |child, stack| {
+                    if self.eval_filter(filter, child)? { self.eval(rest, child, stack) } else { Ok(()) }
+                })
+            }
+            (Selector::Filter(filter), _) => {
+                if self.eval_filter(filter, node)? {
+                    self.eval(rest, node, stack)
                 } else {
                     Ok(())
                 }
@@ -308,40 +330,45 @@ impl<'d> Walk<'_, 'd> {
 
     fn member(
         &mut self,
-        rest: &[Step],
+        rest: &[Selector],
         node: &'d Node,
-        key: &Text,
-        trail: &Trail<'_, 'd>,
-    ) -> Result<(), Refusal> {
-        let View::Object(object) = node.view() else { return Ok(()) };
-        self.charge(key.bytes().len() / BYTES_A_VISIT / 4)?;
+        key: &JsonString,
+        stack: &PathStack<'_, 'd>,
+    ) -> Result<(), JsonError> {
+        let JsonView::JsonObjectView(object) = node.view() else { return Ok(()) };
+        self.consume_budget(key.bytes().len() / BYTES_PER_VISIT / 4)?;
         let Some(at) = object.extra.position(key.bytes()) else { return Ok(()) };
-        self.go(rest, &object.values[at], &trail.then(Last::Key(&object.keys()[at])))
+        self.eval(rest, &object.values[at], &stack.child(BorrowedSegment::Key(&object.keys()[at])))
     }
 
     fn elements(
         &mut self,
-        rest: &[Step],
+        rest: &[Selector],
         elements: &'d [Node],
-        mut which: impl Iterator<Item = usize>,
-        trail: &Trail<'_, 'd>,
-    ) -> Result<(), Refusal> {
-        which.try_for_each(|at| match elements.get(at) {
-            Some(element) => self.go(rest, element, &trail.then(Last::Index(at))),
+        mut indexes: impl Iterator<Item = usize>,
+        stack: &PathStack<'_, 'd>,
+    ) -> Result<(), JsonError> {
+        indexes.try_for_each(|at| match elements.get(at) {
+            Some(element) => self.eval(rest, element, &stack.child(BorrowedSegment::Index(at))),
             None => Ok(()),
         })
     }
 
-    fn descend(&mut self, rest: &[Step], node: &'d Node, trail: &Trail<'_, 'd>) -> Result<(), Refusal> {
-        each(node, trail, &mut |child, trail| {
-            self.go(rest, child, trail)?;
-            self.descend(rest, child, trail)
+    fn descend(
+        &mut self,
+        rest: &[Selector],
+        node: &'d Node,
+        stack: &PathStack<'_, 'd>,
+    ) -> Result<(), JsonError> {
+        for_each_child(node, stack, &mut |child, stack| {
+            self.eval(rest, child, stack)?;
+            self.descend(rest, child, stack)
         })
     }
 
     // ---- filters ----
 
-    fn holds(&mut self, filter: &Filter, node: &'d Node) -> Result<bool, Refusal> {
+    fn eval_filter(&mut self, filter: &Filter, node: &'d Node) -> Result<bool, JsonError> {
         for all in &filter.0 {
             let mut holds = true;
             for condition in all {
@@ -354,27 +381,31 @@ impl<'d> Walk<'_, 'd> {
         Ok(false)
     }
 
-    fn condition(&mut self, condition: &Condition, node: &'d Node) -> Result<bool, Refusal> {
-        self.charge(1)?;
+    fn condition(&mut self, condition: &Condition, node: &'d Node) -> Result<bool, JsonError> {
+        self.consume_budget(1)?;
         let (left, operator, right) = match condition {
-            Condition::Inner(filter) => return self.holds(filter, node),
-            Condition::There(term) => return Ok(!matches!(self.value(term, node)?, Seen::Nothing)),
-            Condition::Compared(left, operator, right) => (left, operator, right),
+            Condition::Nested(filter) => return self.eval_filter(filter, node),
+            Condition::Exists(operand) => {
+                return Ok(!matches!(self.eval_operand(operand, node)?, OperandValue::Missing));
+            }
+            Condition::Comparison(left, operator, right) => (left, operator, right),
         };
-        let (a, b) = (self.value(left, node)?, self.value(right, node)?);
+        let (a, b) = (self.eval_operand(left, node)?, self.eval_operand(right, node)?);
         if let Operator::Matches = operator {
             return self.matches(&a, &b, right);
         }
         let order = match (&a, &b) {
-            (Seen::Node(a), Seen::Node(b)) if matches!(operator, Operator::Eq | Operator::Ne) => {
-                let same = a.same(b, &mut self.left);
-                self.charge(1)?;
+            (OperandValue::Node(a), OperandValue::Node(b))
+                if matches!(operator, Operator::Eq | Operator::Ne) =>
+            {
+                let same = a.equals_within_budget(b, &mut self.budget);
+                self.consume_budget(1)?;
                 same.then_some(Ordering::Equal)
             }
             _ => {
-                let (a, b) = (a.plain(), b.plain());
-                if let (Seen::Text(a), Seen::Text(b)) = (&a, &b) {
-                    self.charge(a.len().min(b.len()) / BYTES_A_VISIT)?;
+                let (a, b) = (a.to_scalar(), b.to_scalar());
+                if let (OperandValue::Text(a), OperandValue::Text(b)) = (&a, &b) {
+                    self.consume_budget(a.len().min(b.len()) / BYTES_PER_VISIT)?;
                 }
                 a.compare(&b)
             }
@@ -389,58 +420,68 @@ impl<'d> Walk<'_, 'd> {
         })
     }
 
-    /// What a term is; a path in it has to find one node.
-    fn value<'p>(&mut self, term: &'p Term, node: &'d Node) -> Result<Seen<'p, 'd>, Refusal> {
-        let (steps, from) = match term {
-            Term::Int(n) => return Ok(Seen::Int(*n)),
-            Term::Float(n) => return Ok(Seen::Float(*n)),
-            Term::Text(text, _) => return Ok(Seen::Text(text.bytes())),
-            Term::Bool(value) => return Ok(Seen::Bool(*value)),
-            Term::Null => return Ok(Seen::Null),
-            Term::Current(steps) => (steps, node),
-            Term::Root(steps) => (steps, self.root),
+    /// Evaluates an operand. A path must match exactly one node to produce a value.
+    fn eval_operand<'p>(
+        &mut self,
+        operand: &'p Operand,
+        node: &'d Node,
+    ) -> Result<OperandValue<'p, 'd>, JsonError> {
+        let (steps, from) = match operand {
+            Operand::Int(n) => return Ok(OperandValue::Int(*n)),
+            Operand::Float(n) => return Ok(OperandValue::Float(*n)),
+            Operand::Text(text, _) => return Ok(OperandValue::Text(text.bytes())),
+            Operand::Bool(value) => return Ok(OperandValue::Bool(*value)),
+            Operand::Null => return Ok(OperandValue::Null),
+            Operand::Current(steps) => (steps, node),
+            Operand::Root(steps) => (steps, self.root),
         };
         let mut one = None;
         let mut count = 0;
-        let mut found = |node: &'d Node, _: &Trail<'_, 'd>| {
+        let mut found = |node: &'d Node, _: &PathStack<'_, 'd>| {
             (one, count) = (Some(node), count + 1);
             Ok(())
         };
-        let mut walk = Walk { root: self.root, left: self.left, found: &mut found };
-        walk.start(steps, from)?;
-        self.left = walk.left;
-        Ok(one.filter(|_| count == 1).map_or(Seen::Nothing, Seen::Node))
+        let mut evaluator = Evaluator { root: self.root, budget: self.budget, on_match: &mut found };
+        evaluator.start(steps, from)?;
+        self.budget = evaluator.budget;
+        Ok(one.filter(|_| count == 1).map_or(OperandValue::Missing, OperandValue::Node))
     }
 
-    fn matches(&mut self, text: &Seen<'_, 'd>, regex: &Seen<'_, 'd>, term: &Term) -> Result<bool, Refusal> {
-        let (Seen::Node(_), Seen::Text(text), Seen::Text(pattern)) = (text, text.plain(), regex.plain())
+    fn matches(
+        &mut self,
+        text: &OperandValue<'_, 'd>,
+        regex: &OperandValue<'_, 'd>,
+        operand: &Operand,
+    ) -> Result<bool, JsonError> {
+        let (OperandValue::Node(_), OperandValue::Text(text), OperandValue::Text(pattern)) =
+            (text, text.to_scalar(), regex.to_scalar())
         else {
             return Ok(false);
         };
-        self.charge(1 + text.len() / BYTES_A_VISIT)?;
-        if let Term::Text(_, known) = term {
+        self.consume_budget(1 + text.len() / BYTES_PER_VISIT)?;
+        if let Operand::Text(_, known) = operand {
             let regex = known.get_or_init(|| compile(pattern));
             return Ok(regex.as_ref().is_some_and(|regex| regex.is_match(text)));
         }
-        self.charge(REGEX_COST + pattern.len())?;
+        self.consume_budget(REGEX_COST + pattern.len())?;
         Ok(compile(pattern).is_some_and(|regex| regex.is_match(text)))
     }
 }
 
-/// Goes to all children.
-fn each<'d>(
+/// Calls `visit` for each child of `node`.
+fn for_each_child<'d>(
     node: &'d Node,
-    trail: &Trail<'_, 'd>,
-    visit: &mut dyn FnMut(&'d Node, &Trail<'_, 'd>) -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
+    stack: &PathStack<'_, 'd>,
+    visit: &mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), JsonError>,
+) -> Result<(), JsonError> {
     match node.view() {
-        View::Array(elements) => {
+        JsonView::Array(elements) => {
             let mut all = elements.iter().enumerate();
-            all.try_for_each(|(at, element)| visit(element, &trail.then(Last::Index(at))))
+            all.try_for_each(|(at, element)| visit(element, &stack.child(BorrowedSegment::Index(at))))
         }
-        View::Object(object) => {
-            object.members().try_for_each(|(key, value)| visit(value, &trail.then(Last::Key(key))))
-        }
+        JsonView::JsonObjectView(object) => object
+            .members()
+            .try_for_each(|(key, value)| visit(value, &stack.child(BorrowedSegment::Key(key)))),
         _ => Ok(()),
     }
 }
@@ -450,50 +491,50 @@ fn compile(pattern: &[u8]) -> Option<Regex> {
     RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build().ok()
 }
 
-/// What a term of a filter is for one node.
-enum Seen<'p, 'd> {
+/// The value of a filter operand for one node.
+enum OperandValue<'p, 'd> {
     Int(i64),
     Float(f64),
     Text(&'p [u8]),
     Bool(bool),
     Null,
     Node(&'d Node),
-    Nothing,
+    Missing,
 }
 
-impl<'a> Seen<'a, 'a> {
-    fn compare(&self, other: &Seen<'a, 'a>) -> Option<Ordering> {
+impl<'a> OperandValue<'a, 'a> {
+    fn compare(&self, other: &OperandValue<'a, 'a>) -> Option<Ordering> {
         match (self, other) {
-            (Seen::Int(a), Seen::Int(b)) => Some(a.cmp(b)),
-            (Seen::Int(a), Seen::Float(b)) => (*a as f64).partial_cmp(b),
-            (Seen::Float(a), Seen::Int(b)) => a.partial_cmp(&(*b as f64)),
-            (Seen::Float(a), Seen::Float(b)) => a.partial_cmp(b),
-            (Seen::Text(a), Seen::Text(b)) => Some(a.cmp(b)),
-            (Seen::Bool(a), Seen::Bool(b)) => Some(a.cmp(b)),
-            (Seen::Null, Seen::Null) => Some(Ordering::Equal),
+            (OperandValue::Int(a), OperandValue::Int(b)) => Some(a.cmp(b)),
+            (OperandValue::Int(a), OperandValue::Float(b)) => (*a as f64).partial_cmp(b),
+            (OperandValue::Float(a), OperandValue::Int(b)) => a.partial_cmp(&(*b as f64)),
+            (OperandValue::Float(a), OperandValue::Float(b)) => a.partial_cmp(b),
+            (OperandValue::Text(a), OperandValue::Text(b)) => Some(a.cmp(b)),
+            (OperandValue::Bool(a), OperandValue::Bool(b)) => Some(a.cmp(b)),
+            (OperandValue::Null, OperandValue::Null) => Some(Ordering::Equal),
             _ => None,
         }
     }
 }
 
-impl Seen<'_, '_> {
-    /// The value of a node that has no parts.
-    fn plain(&self) -> Seen<'_, '_> {
+impl OperandValue<'_, '_> {
+    /// Unwraps a scalar node. Containers become `Missing`.
+    fn to_scalar(&self) -> OperandValue<'_, '_> {
         match self {
-            Seen::Int(n) => Seen::Int(*n),
-            Seen::Float(n) => Seen::Float(*n),
-            Seen::Text(text) => Seen::Text(text),
-            Seen::Bool(value) => Seen::Bool(*value),
-            Seen::Null => Seen::Null,
-            Seen::Nothing => Seen::Nothing,
-            Seen::Node(node) => match node.view() {
-                View::Null => Seen::Null,
-                View::Bool(value) => Seen::Bool(value),
-                View::Int(n) => Seen::Int(n),
-                View::Big(n) => Seen::Float(n as f64),
-                View::Float(n) => Seen::Float(n),
-                View::Text(text) => Seen::Text(text),
-                View::Array(_) | View::Object(_) => Seen::Nothing,
+            OperandValue::Int(n) => OperandValue::Int(*n),
+            OperandValue::Float(n) => OperandValue::Float(*n),
+            OperandValue::Text(text) => OperandValue::Text(text),
+            OperandValue::Bool(value) => OperandValue::Bool(*value),
+            OperandValue::Null => OperandValue::Null,
+            OperandValue::Missing => OperandValue::Missing,
+            OperandValue::Node(node) => match node.view() {
+                JsonView::Null => OperandValue::Null,
+                JsonView::Bool(value) => OperandValue::Bool(value),
+                JsonView::Int(n) => OperandValue::Int(n),
+                JsonView::UInt(n) => OperandValue::Float(n as f64),
+                JsonView::Float(n) => OperandValue::Float(n),
+                JsonView::Text(text) => OperandValue::Text(text),
+                JsonView::Array(_) | JsonView::JsonObjectView(_) => OperandValue::Missing,
             },
         }
     }

@@ -1,29 +1,31 @@
-//! From a document to text, as serde_json writes it.
+//! Serializes documents to JSON text in the same format as `serde_json`.
 
-use super::{Node, View};
+use super::{JsonView, Node};
 use crate::util::num;
 
-/// What stands between the parts of the text, nothing by default; and how long that may become.
+/// The `INDENT`, `NEWLINE` and `SPACE` options of `JSON.GET`, and an output size limit. The default is
+/// compact and unlimited.
 #[derive(Clone, Copy, Debug)]
-pub struct Layout<'a> {
-    /// For each level, at the beginning of a line.
+pub struct PrintOptions<'a> {
+    /// Written once per nesting level at the start of each line.
     pub indent: &'a [u8],
-    /// Before each element, and before the bracket that ends what has elements.
+    /// Written before each element, and before the closing bracket of a non-empty container.
     pub newline: &'a [u8],
-    /// Between a key and its value.
+    /// Written between a key and its value.
     pub space: &'a [u8],
-    /// Bytes of text after which no elements follow: nobody will want it.
+    /// Output stops once it exceeds this many bytes. The text is then incomplete, and the caller must discard
+    /// it.
     pub bytes_max: usize,
 }
 
-impl Default for Layout<'_> {
+impl Default for PrintOptions<'_> {
     fn default() -> Self {
-        Layout { indent: b"", newline: b"", space: b"", bytes_max: usize::MAX }
+        PrintOptions { indent: b"", newline: b"", space: b"", bytes_max: usize::MAX }
     }
 }
 
-impl Layout<'_> {
-    fn line(&self, level: usize, out: &mut Vec<u8>) {
+impl PrintOptions<'_> {
+    fn start_line(&self, level: usize, out: &mut Vec<u8>) {
         out.extend_from_slice(self.newline);
         let levels = if self.indent.is_empty() { 0 } else { level };
         for _ in 0..levels {
@@ -35,34 +37,34 @@ impl Layout<'_> {
     }
 }
 
-/// Appends the text of a node that stands on a level.
-pub fn print(node: &Node, layout: &Layout<'_>, level: usize, out: &mut Vec<u8>) {
+/// Appends the JSON text of a node at nesting depth `level`.
+pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
     match node.view() {
-        View::Null => out.extend_from_slice(b"null"),
-        View::Bool(value) => out.extend_from_slice(if value { b"true" } else { b"false" }),
-        View::Int(n) => num::push_i64(out, n),
-        View::Big(n) => out.extend_from_slice(itoa::Buffer::new().format(n).as_bytes()),
-        View::Float(n) => push_double(n, out),
-        View::Text(text) => quote(text, out),
-        View::Array(elements) => {
-            list(elements.iter(), (b'[', b']'), layout, level, out, |element, out| {
+        JsonView::Null => out.extend_from_slice(b"null"),
+        JsonView::Bool(value) => out.extend_from_slice(if value { b"true" } else { b"false" }),
+        JsonView::Int(n) => num::push_i64(out, n),
+        JsonView::UInt(n) => out.extend_from_slice(itoa::Buffer::new().format(n).as_bytes()),
+        JsonView::Float(n) => push_double(n, out),
+        JsonView::Text(text) => quote(text, out),
+        JsonView::Array(elements) => {
+            print_list(elements.iter(), (b'[', b']'), layout, level, out, |element, out| {
                 print(element, layout, level + 1, out);
             });
         }
-        View::Object(object) => {
-            list(object.members(), (b'{', b'}'), layout, level, out, |(key, value), out| {
-                member(key.bytes(), layout, out);
+        JsonView::JsonObjectView(object) => {
+            print_list(object.members(), (b'{', b'}'), layout, level, out, |(key, value), out| {
+                print_key(key.bytes(), layout, out);
                 print(value, layout, level + 1, out);
             });
         }
     }
 }
 
-/// Appends a list of anything between brackets.
-pub fn list<T>(
+/// Appends comma-separated elements between the given brackets.
+pub fn print_list<T>(
     elements: impl ExactSizeIterator<Item = T>,
     (open, close): (u8, u8),
-    layout: &Layout<'_>,
+    layout: &PrintOptions<'_>,
     level: usize,
     out: &mut Vec<u8>,
     mut print: impl FnMut(T, &mut Vec<u8>),
@@ -76,33 +78,34 @@ pub fn list<T>(
         if at > 0 {
             out.push(b',');
         }
-        layout.line(level + 1, out);
+        layout.start_line(level + 1, out);
         print(element, out);
     }
     if any {
-        layout.line(level, out);
+        layout.start_line(level, out);
     }
     out.push(close);
 }
 
-/// Appends a key and what stands before its value.
-pub fn member(key: &[u8], layout: &Layout<'_>, out: &mut Vec<u8>) {
+/// Appends an object key and the separator before its value.
+pub fn print_key(key: &[u8], layout: &PrintOptions<'_>, out: &mut Vec<u8>) {
     quote(key, out);
     out.push(b':');
     out.extend_from_slice(layout.space);
 }
 
-/// Appends the shortest digits that give the same number again.
+/// Appends the shortest decimal form that round-trips.
 pub fn push_double(value: f64, out: &mut Vec<u8>) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value).as_bytes();
-    // JSON of other servers has no plus.
+    // Other servers omit the plus sign in exponents.
     let plus = text.iter().position(|byte| *byte == b'+').unwrap_or(text.len());
     out.extend_from_slice(&text[..plus]);
     out.extend_from_slice(text.get(plus + 1..).unwrap_or_default());
 }
 
-/// What stands for a byte behind a backslash: 0 if the byte needs none, `u` for four digits.
+/// The character that follows the backslash in each byte's escape: 0 if no escape is needed, `u` for
+/// `\u00XX`.
 const ESCAPES: [u8; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
@@ -120,7 +123,7 @@ const ESCAPES: [u8; 256] = {
     table
 };
 
-/// Appends a string between quotes.
+/// Appends a quoted and escaped JSON string.
 pub fn quote(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     let mut rest = text;
@@ -138,9 +141,9 @@ pub fn quote(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-/// The text of a node, without anything between its parts.
-pub fn text_of(node: &Node) -> Vec<u8> {
+/// Returns the compact JSON text of a node.
+pub fn to_json_text(node: &Node) -> Vec<u8> {
     let mut out = Vec::new();
-    print(node, &Layout::default(), 0, &mut out);
+    print(node, &PrintOptions::default(), 0, &mut out);
     out
 }

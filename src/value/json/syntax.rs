@@ -1,18 +1,19 @@
-//! Reading paths, by the grammar that RedisJSON has. Its errors tell what could have come at the farthest
-//! place that was reached, by names of rules; so the same rules are tried here in the same order, and each
-//! that fails is noted as the original's parser (pest) does.
+//! A JSONPath parser for the grammar of RedisJSON. RedisJSON's error messages list the grammar rules that
+//! could have matched at the farthest position reached. To reproduce them exactly, this parser tries the same
+//! rules in the same order and records failures in the same way as pest, the parser generator that RedisJSON
+//! uses.
 
-use super::path::{Condition, Filter, Operator, Path, Step, Term};
-use super::{Refusal, Text};
+use super::path::{Condition, Filter, JsonPath, Operand, Operator, Selector};
+use super::{JsonError, JsonString};
 
-/// Filters and parentheses inside of one another.
+/// Maximum nesting depth of filters and parentheses.
 const NESTED_MAX: usize = 8;
-/// Steps of a path, those in filters included.
+/// Maximum number of selectors in a path, including those in filters.
 const STEPS_MAX: usize = 256;
 
-const TOO_LONG: Refusal = Refusal::new("ERR the path has too many steps or nested filters");
+const TOO_LONG: JsonError = JsonError::new("ERR the path has too many steps or nested filters");
 
-/// Rules that errors name, in the order in which they are listed.
+/// The grammar rules that appear in error messages, in the order in which they are listed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rule {
     End,
@@ -86,28 +87,29 @@ impl Rule {
     }
 }
 
-/// Reads a path that begins with `$`.
-pub(super) fn read(text: &str) -> Result<Path, Refusal> {
-    let mut reader = Reader { text: text.as_bytes(), at: 0, farthest: 0, tried: vec![], nested: 0, steps: 0 };
-    let steps = reader.query();
-    if reader.steps > STEPS_MAX || reader.nested > NESTED_MAX {
+/// Parses a path that starts with `$`.
+pub(super) fn parse(text: &str) -> Result<JsonPath, JsonError> {
+    let mut parser =
+        PathParser { text: text.as_bytes(), at: 0, farthest: 0, tried: vec![], nested: 0, steps: 0 };
+    let steps = parser.query();
+    if parser.steps > STEPS_MAX || parser.nested > NESTED_MAX {
         return Err(TOO_LONG);
     }
-    steps.map(|steps| Path { steps }).ok_or_else(|| reader.complaint(text))
+    steps.map(|steps| JsonPath { steps }).ok_or_else(|| parser.syntax_error(text))
 }
 
-struct Reader<'t> {
+struct PathParser<'t> {
     text: &'t [u8],
     at: usize,
-    /// The farthest place at which a rule failed, and the rules that did.
+    /// The farthest offset at which a rule failed. `tried` lists the rules that failed there.
     farthest: usize,
     tried: Vec<Rule>,
     nested: usize,
     steps: usize,
 }
 
-impl<'t> Reader<'t> {
-    fn complaint(&mut self, text: &str) -> Refusal {
+impl<'t> PathParser<'t> {
+    fn syntax_error(&mut self, text: &str) -> JsonError {
         self.tried.sort_unstable();
         self.tried.dedup();
         let names: Vec<&str> = self.tried.iter().map(|rule| rule.name()).collect();
@@ -121,16 +123,17 @@ impl<'t> Reader<'t> {
             "" => format!("\"{text} <<<<----\""),
             after => format!("\"{before} ---->>>> {after}\""),
         };
-        Refusal(format!("Error occurred on position {at}, {shown}, {expected}.").into())
+        JsonError(format!("Error occurred on position {at}, {shown}, {expected}.").into())
     }
 
-    // ---- the ways of the original's parser ----
+    // ---- pest-compatible backtracking and error tracking ----
 
     fn tried_at(&self, at: usize) -> usize {
         if at == self.farthest { self.tried.len() } else { 0 }
     }
 
-    /// Tries a rule. One that fails is noted, unless just one of those it consists of was.
+    /// Tries a named rule and backtracks on failure. A failed rule is recorded for the error message, unless
+    /// exactly one of its subrules was recorded at the same offset.
     fn rule<T>(&mut self, rule: Rule, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
         let (from, before) = (self.at, self.tried_at(self.at));
         let found = read(self);
@@ -152,8 +155,8 @@ impl<'t> Reader<'t> {
         None
     }
 
-    /// Tries something that has no name.
-    fn either<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
+    /// Tries an unnamed alternative and backtracks on failure.
+    fn attempt<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
         let from = self.at;
         let found = read(self);
         if found.is_none() {
@@ -162,7 +165,7 @@ impl<'t> Reader<'t> {
         found
     }
 
-    fn spaces(&mut self) {
+    fn skip_spaces(&mut self) {
         while self.text.get(self.at) == Some(&b' ') {
             self.at += 1;
         }
@@ -174,31 +177,31 @@ impl<'t> Reader<'t> {
         found.then_some(())
     }
 
-    /// The token and the spaces behind it.
-    fn sign(&mut self, token: &str) -> Option<()> {
+    /// Consumes `token` and any spaces after it.
+    fn token_and_spaces(&mut self, token: &str) -> Option<()> {
         self.token(token)?;
-        self.spaces();
+        self.skip_spaces();
         Some(())
     }
 
-    fn run(&mut self, fits: impl Fn(u8) -> bool) -> &'t [u8] {
+    fn take_while(&mut self, accepts: impl Fn(u8) -> bool) -> &'t [u8] {
         let rest = &self.text[self.at..];
-        let len = rest.iter().position(|byte| !fits(*byte)).unwrap_or(rest.len());
+        let len = rest.iter().position(|byte| !accepts(*byte)).unwrap_or(rest.len());
         self.at += len;
         &rest[..len]
     }
 
     // ---- the grammar ----
 
-    fn query(&mut self) -> Option<Vec<Step>> {
-        self.sign("$")?;
+    fn query(&mut self) -> Option<Vec<Selector>> {
+        self.token_and_spaces("$")?;
         let steps = self.root().unwrap_or_default();
-        self.spaces();
+        self.skip_spaces();
         self.rule(Rule::End, |r| (r.at == r.text.len()).then_some(()))?;
         Some(steps)
     }
 
-    fn root(&mut self) -> Option<Vec<Step>> {
+    fn root(&mut self) -> Option<Vec<Selector>> {
         self.rule(Rule::Root, |r| {
             let mut steps = Vec::new();
             if r.element(&mut steps).is_none() {
@@ -206,8 +209,8 @@ impl<'t> Reader<'t> {
                 r.steps += 1;
             }
             while r.steps <= STEPS_MAX {
-                let next = r.either(|r| {
-                    r.spaces();
+                let next = r.attempt(|r| {
+                    r.skip_spaces();
                     r.element(&mut steps)
                 });
                 if next.is_none() {
@@ -218,31 +221,31 @@ impl<'t> Reader<'t> {
         })
     }
 
-    fn element(&mut self, steps: &mut Vec<Step>) -> Option<()> {
+    fn element(&mut self, steps: &mut Vec<Selector>) -> Option<()> {
         let known = steps.len();
-        let scanned = |r: &mut Self, steps: &mut Vec<Step>| {
+        let scanned = |r: &mut Self, steps: &mut Vec<Selector>| {
             r.rule(Rule::FullScan, |r| r.token(".."))?;
-            r.spaces();
-            steps.push(Step::Descend);
+            r.skip_spaces();
+            steps.push(Selector::Descend);
             steps.push(r.literal().or_else(|| r.all()).or_else(|| r.brackets())?);
             Some(())
         };
-        let step = self.either(|r| {
-            r.sign(".")?;
+        let step = self.attempt(|r| {
+            r.token_and_spaces(".")?;
             r.literal()
         });
         if let Some(step) = step {
             steps.push(step);
-        } else if self.either(|r| scanned(r, steps)).is_none() {
+        } else if self.attempt(|r| scanned(r, steps)).is_none() {
             steps.truncate(known);
-            let all = self.either(|r| {
-                r.sign(".")?;
+            let all = self.attempt(|r| {
+                r.token_and_spaces(".")?;
                 r.all()
             });
             steps.push(match all {
                 Some(all) => all,
-                None => self.either(|r| {
-                    r.either(|r| r.sign("."));
+                None => self.attempt(|r| {
+                    r.attempt(|r| r.token_and_spaces("."));
                     r.brackets()
                 })?,
             });
@@ -251,30 +254,30 @@ impl<'t> Reader<'t> {
         Some(())
     }
 
-    fn literal(&mut self) -> Option<Step> {
-        let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_`~+#%$^/:".contains(&byte);
+    fn literal(&mut self) -> Option<Selector> {
+        let accepts = |byte: u8| byte.is_ascii_alphanumeric() || b"-_`~+#%$^/:".contains(&byte);
         self.rule(Rule::Literal, |r| {
-            let name = r.run(fits);
-            (!name.is_empty()).then(|| Step::Key(Text::new(name)))
+            let name = r.take_while(accepts);
+            (!name.is_empty()).then(|| Selector::Key(JsonString::new(name)))
         })
     }
 
-    fn all(&mut self) -> Option<Step> {
-        self.rule(Rule::All, |r| r.token("*")).map(|()| Step::All)
+    fn all(&mut self) -> Option<Selector> {
+        self.rule(Rule::All, |r| r.token("*")).map(|()| Selector::Wildcard)
     }
 
-    fn brackets(&mut self) -> Option<Step> {
-        self.either(|r| {
-            r.sign("[")?;
+    fn brackets(&mut self) -> Option<Selector> {
+        self.attempt(|r| {
+            r.token_and_spaces("[")?;
             let ranged = r.range();
             let step = ranged.or_else(|| r.numbers()).or_else(|| r.strings()).or_else(|| r.all());
             let step = step.or_else(|| {
-                r.either(|r| {
-                    r.sign("?")?;
-                    r.filter().map(Step::Filter)
+                r.attempt(|r| {
+                    r.token_and_spaces("?")?;
+                    r.filter().map(Selector::Filter)
                 })
             })?;
-            r.spaces();
+            r.skip_spaces();
             r.token("]")?;
             Some(step)
         })
@@ -282,17 +285,17 @@ impl<'t> Reader<'t> {
 
     fn digits(&mut self) -> Option<i64> {
         let from = self.at;
-        self.either(|r| {
+        self.attempt(|r| {
             let _ = r.token("-");
             match r.text.get(r.at)? {
                 b'0' => r.at += 1,
-                b'1'..=b'9' => drop(r.run(|byte| byte.is_ascii_digit())),
+                b'1'..=b'9' => drop(r.take_while(|byte| byte.is_ascii_digit())),
                 _ => return None,
             }
-            // What does not fit is beyond every array.
+            // Saturate on overflow. Such an index is out of range for any array.
             let text = std::str::from_utf8(&r.text[from..r.at]).ok()?;
-            let farthest = if text.starts_with('-') { i64::MIN } else { i64::MAX };
-            Some(text.parse().unwrap_or(farthest))
+            let saturated = if text.starts_with('-') { i64::MIN } else { i64::MAX };
+            Some(text.parse().unwrap_or(saturated))
         })
     }
 
@@ -300,22 +303,22 @@ impl<'t> Reader<'t> {
         self.rule(Rule::Number, Self::digits)
     }
 
-    fn numbers(&mut self) -> Option<Step> {
-        self.rule(Rule::NumbersList, |r| r.listed(Self::number)).map(Step::Indexes)
+    fn numbers(&mut self) -> Option<Selector> {
+        self.rule(Rule::NumbersList, |r| r.comma_separated(Self::number)).map(Selector::Indexes)
     }
 
-    fn strings(&mut self) -> Option<Step> {
-        let mut all = self.rule(Rule::StringList, |r| r.listed(Self::string))?;
+    fn strings(&mut self) -> Option<Selector> {
+        let mut all = self.rule(Rule::StringList, |r| r.comma_separated(Self::string))?;
         let one = if all.len() == 1 { all.pop() } else { None };
-        Some(one.map_or_else(|| Step::Keys(all), Step::Key))
+        Some(one.map_or_else(|| Selector::Keys(all), Selector::Key))
     }
 
-    fn listed<T>(&mut self, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+    fn comma_separated<T>(&mut self, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let mut all = vec![read(self)?];
         loop {
-            let next = self.either(|r| {
-                r.spaces();
-                r.sign(",")?;
+            let next = self.attempt(|r| {
+                r.skip_spaces();
+                r.token_and_spaces(",")?;
                 read(r)
             });
             match next {
@@ -325,7 +328,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    fn range(&mut self) -> Option<Step> {
+    fn range(&mut self) -> Option<Selector> {
         type Bounds = (Option<i64>, Option<i64>, usize);
         let forms: [(Rule, bool, bool); 4] = [
             (Rule::FullRange, true, true),
@@ -337,46 +340,46 @@ impl<'t> Reader<'t> {
             forms.into_iter().find_map(|(rule, has_start, has_end)| {
                 r.rule(rule, |r| -> Option<Bounds> {
                     let start = if has_start { Some(r.number()?) } else { None };
-                    r.spaces();
+                    r.skip_spaces();
                     r.token(":")?;
                     if has_end {
-                        r.spaces();
+                        r.skip_spaces();
                     }
                     let end = if has_end { Some(r.number()?) } else { None };
                     Some((start, end, r.stride()))
                 })
             })
         });
-        bounds.map(|(start, end, stride)| Step::Range { start, end, stride })
+        bounds.map(|(start, end, stride)| Selector::Range { start, end, stride })
     }
 
-    /// A second colon, and perhaps how many elements to go at once.
+    /// Parses the optional `:step` of a slice. The default is 1.
     fn stride(&mut self) -> usize {
-        let stride = self.either(|r| {
-            r.spaces();
-            r.sign(":")?;
+        let stride = self.attempt(|r| {
+            r.skip_spaces();
+            r.token_and_spaces(":")?;
             r.rule(Rule::PosNumber, |r| r.digits().filter(|n| *n > 0))
         });
         if stride.is_none() {
-            self.either(|r| {
-                r.spaces();
+            self.attempt(|r| {
+                r.skip_spaces();
                 r.token(":")
             });
         }
         stride.map_or(1, |stride| stride as usize)
     }
 
-    /// A string between quotes; those without quotes and backslashes are tried first.
-    fn string(&mut self) -> Option<Text> {
+    /// Parses a quoted string. The forms without quotes or backslashes inside are tried first.
+    fn string(&mut self) -> Option<JsonString> {
         for (quote, plain) in [("'", true), ("\"", true), ("\"", false), ("'", false)] {
-            let found = self.either(|r| {
-                r.sign(quote)?;
+            let found = self.attempt(|r| {
+                r.token_and_spaces(quote)?;
                 let text = if plain {
-                    Text::new(r.run(|byte| !b"\"\\'".contains(&byte)))
+                    JsonString::new(r.take_while(|byte| !b"\"\\'".contains(&byte)))
                 } else {
                     r.escaped(quote.as_bytes()[0])
                 };
-                r.spaces();
+                r.skip_spaces();
                 r.token(quote)?;
                 Some(text)
             });
@@ -387,14 +390,14 @@ impl<'t> Reader<'t> {
         None
     }
 
-    /// A string in which a backslash stands before quotes and backslashes.
-    fn escaped(&mut self, quote: u8) -> Text {
+    /// Parses string contents in which quotes and backslashes are escaped.
+    fn escaped(&mut self, quote: u8) -> JsonString {
         let mut text = Vec::new();
         loop {
-            text.extend_from_slice(self.run(|byte| byte != quote && byte != b'\\'));
+            text.extend_from_slice(self.take_while(|byte| byte != quote && byte != b'\\'));
             match self.text[self.at..] {
                 [b'\\', next, ..] if next == quote || next == b'\\' => text.push(next),
-                _ => return Text::new(&text),
+                _ => return JsonString::new(&text),
             }
             self.at += 2;
         }
@@ -408,13 +411,13 @@ impl<'t> Reader<'t> {
         let filter = self.rule(Rule::Filter, |r| {
             let mut any = vec![vec![r.condition()?]];
             loop {
-                let next = r.either(|r| {
-                    r.spaces();
+                let next = r.attempt(|r| {
+                    r.skip_spaces();
                     let and = r.rule(Rule::And, |r| r.token("&&")).is_some();
                     if !and {
                         r.rule(Rule::Or, |r| r.token("||"))?;
                     }
-                    r.spaces();
+                    r.skip_spaces();
                     Some((and, r.condition()?))
                 });
                 match next {
@@ -424,7 +427,7 @@ impl<'t> Reader<'t> {
                 }
             }
         });
-        // Beyond the limit the count stays, so that all that is read is refused.
+        // Leave the depth above the limit once it is exceeded, so that the entire path is rejected.
         self.nested -= usize::from(self.nested <= NESTED_MAX);
         filter
     }
@@ -432,24 +435,24 @@ impl<'t> Reader<'t> {
     fn condition(&mut self) -> Option<Condition> {
         let single = self.rule(Rule::SingleFilter, |r| {
             let left = r.term()?;
-            let compared = r.either(|r| {
-                r.spaces();
+            let compared = r.attempt(|r| {
+                r.skip_spaces();
                 let operator = r.operator()?;
-                r.spaces();
+                r.skip_spaces();
                 Some((operator, r.term()?))
             });
             Some(match compared {
-                Some((operator, right)) => Condition::Compared(left, operator, right),
-                None => Condition::There(left),
+                Some((operator, right)) => Condition::Comparison(left, operator, right),
+                None => Condition::Exists(left),
             })
         });
         single.or_else(|| {
-            self.either(|r| {
-                r.sign("(")?;
+            self.attempt(|r| {
+                r.token_and_spaces("(")?;
                 let inner = r.filter()?;
-                r.spaces();
+                r.skip_spaces();
                 r.token(")")?;
-                Some(Condition::Inner(inner))
+                Some(Condition::Nested(inner))
             })
         })
     }
@@ -468,47 +471,49 @@ impl<'t> Reader<'t> {
             .find_map(|(rule, sign, operator)| self.rule(rule, |r| r.token(sign)).map(|()| operator))
     }
 
-    fn term(&mut self) -> Option<Term> {
+    fn term(&mut self) -> Option<Operand> {
         let from = |r: &mut Self, rule, sign: &str| {
             r.rule(rule, |r| {
                 r.token(sign)?;
-                let steps = r.either(|r| {
-                    r.spaces();
+                let steps = r.attempt(|r| {
+                    r.skip_spaces();
                     r.root()
                 });
                 Some(steps.unwrap_or_default())
             })
         };
         if let Some(steps) = from(self, Rule::FromCurrent, "@") {
-            return Some(Term::Current(steps));
+            return Some(Operand::Current(steps));
         }
         if let Some(steps) = from(self, Rule::FromRoot, "$") {
-            return Some(Term::Root(steps));
+            return Some(Operand::Root(steps));
         }
         if let Some(number) = self.decimal() {
             return Some(number);
         }
         if let Some(text) = self.string() {
-            return Some(Term::text(text));
+            return Some(Operand::text(text));
         }
-        let words = [
-            (Rule::True, "true", Term::Bool(true)),
-            (Rule::False, "false", Term::Bool(false)),
-            (Rule::Null, "null", Term::Null),
+        let keywords = [
+            (Rule::True, "true", Operand::Bool(true)),
+            (Rule::False, "false", Operand::Bool(false)),
+            (Rule::Null, "null", Operand::Null),
         ];
-        words.into_iter().find_map(|(rule, word, term)| self.rule(rule, |r| r.token(word)).map(|()| term))
+        keywords
+            .into_iter()
+            .find_map(|(rule, keyword, term)| self.rule(rule, |r| r.token(keyword)).map(|()| term))
     }
 
-    fn decimal(&mut self) -> Option<Term> {
+    fn decimal(&mut self) -> Option<Operand> {
         self.rule(Rule::Decimal, |r| {
             let from = r.at;
             r.digits()?;
-            r.either(|r| {
+            r.attempt(|r| {
                 r.token(".")?;
-                (!r.run(|byte| byte.is_ascii_digit()).is_empty()).then_some(())
+                (!r.take_while(|byte| byte.is_ascii_digit()).is_empty()).then_some(())
             });
             let text = std::str::from_utf8(&r.text[from..r.at]).ok()?;
-            text.parse().map(Term::Int).or_else(|_| text.parse().map(Term::Float)).ok()
+            text.parse().map(Operand::Int).or_else(|_| text.parse().map(Operand::Float)).ok()
         })
     }
 }

@@ -1,11 +1,11 @@
-//! Documents against a simple model, which is serde_json's value: text, changes, paths. And what is hostile:
-//! deep documents, dear paths, texts that are no paths.
+//! Model tests of parsing, updates and paths against `serde_json::Value`, and tests of hostile input: deep
+//! documents, expensive paths and invalid paths.
 
-use super::print::text_of;
+use super::print::to_json_text;
 use super::*;
-use crate::sys::defrag::{Mover, Select};
+use crate::sys::defrag::{DefragSelection, Defragger};
 use crate::util::rng::{Rng, test_seed};
-use crate::value::custom::Custom;
+use crate::value::custom::ModuleValue;
 use serde_json::{Value, json};
 
 fn rng() -> Rng {
@@ -18,11 +18,11 @@ fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
 
 const KEYS: &[&str] = &["a", "b", "c", "a key of more than fourteen bytes", "", "10", "\\u00e9", "x y"];
 
-/// The text of a random document. Objects may have a key twice.
+/// Returns the text of a random document. Objects may have duplicate keys.
 pub(crate) fn random_text(rng: &mut Rng, depth: u32) -> String {
     let list = |rng: &mut Rng, item: &dyn Fn(&mut Rng) -> String| {
-        let most = if rng.below(20) == 0 { 40 } else { 5 };
-        (0..rng.below(most)).map(|_| item(rng)).collect::<Vec<_>>().join(",")
+        let max_len = if rng.below(20) == 0 { 40 } else { 5 };
+        (0..rng.below(max_len)).map(|_| item(rng)).collect::<Vec<_>>().join(",")
     };
     match rng.below(if depth > 4 { 6 } else { 10 }) {
         0 => pick(rng, &["null", "true", "false", "18446744073709551615"]).to_owned(),
@@ -45,38 +45,38 @@ pub(crate) fn random_text(rng: &mut Rng, depth: u32) -> String {
 }
 
 fn model(node: &Node) -> Value {
-    serde_json::from_slice(&text_of(node)).expect("what is printed can be read")
+    serde_json::from_slice(&to_json_text(node)).expect("printed JSON is valid")
 }
 
 fn read(text: &str) -> Node {
-    parse(text).unwrap_or_else(|refusal| panic!("{text}: {refusal:?}"))
+    parse(text).unwrap_or_else(|error| panic!("{text}: {error:?}"))
 }
 
 #[test]
-fn text_comes_out_as_it_went_in() {
+fn parse_print_and_defrag_preserve_document() {
     let mut rng = rng();
     for _ in 0..2000 {
         let text = random_text(&mut rng, 0);
         let node = read(&text);
-        assert_eq!(model(&node), serde_json::from_str::<Value>(&text).expect("it is JSON"), "{text}");
-        assert_eq!(read(&String::from_utf8(text_of(&node)).expect("UTF-8")), node);
+        assert_eq!(model(&node), serde_json::from_str::<Value>(&text).expect("valid JSON"), "{text}");
+        assert_eq!(read(&String::from_utf8(to_json_text(&node)).expect("UTF-8")), node);
         let mut moved = node.clone();
-        let (mut mover, mut at) = (Mover::new(Select::Everything), Some(0));
+        let (mut defragger, mut at) = (Defragger::new(DefragSelection::All), Some(0));
         while let Some(cursor) = at {
-            at = moved.relocate_some(cursor, &mut mover);
+            at = moved.defrag_step(cursor, &mut defragger);
         }
-        assert_eq!(text_of(&moved), text_of(&node));
+        assert_eq!(to_json_text(&moved), to_json_text(&node));
     }
-    assert_eq!(text_of(&read(r#"{"a":1,"b":2,"a":3}"#)), br#"{"a":3,"b":2}"#);
-    assert_eq!(text_of(&read("[1e21,1E-7,1e16,100.0]")), b"[1e21,1e-7,1e16,100.0]");
+    assert_eq!(to_json_text(&read(r#"{"a":1,"b":2,"a":3}"#)), br#"{"a":3,"b":2}"#);
+    assert_eq!(to_json_text(&read("[1e21,1E-7,1e16,100.0]")), b"[1e21,1e-7,1e16,100.0]");
 }
 
 #[test]
-fn objects_agree_with_maps() {
+fn object_matches_map_model() {
     let mut rng = rng();
     for _ in 0..30 {
         let (mut object, mut map) = (Node::empty_object(), serde_json::Map::new());
-        // Some stay small, some go beyond what is shared and have an index.
+        // Some objects stay small; others exceed the interning limit and get an index.
         let names = [5, 70, 500][rng.below(3) as usize];
         for _ in 0..1000 {
             let key = format!("{}{}", "long ".repeat(rng.below(2) as usize * 4), rng.below(names));
@@ -96,7 +96,7 @@ fn objects_agree_with_maps() {
     }
 }
 
-/// RFC 7396, as it is written there.
+/// The reference algorithm from RFC 7396.
 fn merged(target: Value, patch: &Value) -> Value {
     let Value::Object(patch) = patch else { return patch.clone() };
     let mut target = if let Value::Object(target) = target { target } else { serde_json::Map::new() };
@@ -110,20 +110,20 @@ fn merged(target: Value, patch: &Value) -> Value {
 }
 
 #[test]
-fn merging_follows_the_rfc() {
+fn merge_follows_rfc_7396() {
     let mut rng = rng();
     for _ in 0..2000 {
         let (mut node, patch) = (read(&random_text(&mut rng, 0)), read(&random_text(&mut rng, 0)));
-        let wanted = merged(model(&node), &model(&patch));
+        let expected = merged(model(&node), &model(&patch));
         node.merge(&patch);
-        assert_eq!(model(&node), wanted);
+        assert_eq!(model(&node), expected);
     }
 }
 
-/// What a step finds in the model.
+/// Applies one selector to a model value.
 type Find = Box<dyn Fn(&Value) -> Vec<Value>>;
 
-/// A step of a path in text, and what it finds.
+/// Returns a random selector as text, with its model implementation.
 fn random_step(rng: &mut Rng) -> (String, Find) {
     fn children(value: &Value) -> Vec<Value> {
         match value {
@@ -168,7 +168,7 @@ fn random_step(rng: &mut Rng) -> (String, Find) {
 }
 
 #[test]
-fn paths_find_what_the_model_does() {
+fn path_results_match_model() {
     let mut rng = rng();
     let sorted = |mut all: Vec<String>| {
         all.sort();
@@ -177,28 +177,31 @@ fn paths_find_what_the_model_does() {
     let mut count = 0;
     for _ in 0..3000 {
         let node = read(&random_text(&mut rng, 0));
-        let (mut path, mut wanted) = ("$".to_owned(), vec![model(&node)]);
+        let (mut path, mut expected) = ("$".to_owned(), vec![model(&node)]);
         for _ in 0..rng.below(4) {
             let (text, find) = random_step(&mut rng);
             path += &text;
-            wanted = wanted.iter().flat_map(find).collect();
+            expected = expected.iter().flat_map(find).collect();
         }
         let found =
-            Path::read(&path).and_then(|read| Ok(read.select(&node)?.into_iter().map(model).collect()));
-        let found: Vec<Value> = found.unwrap_or_else(|refusal| panic!("{path}: {refusal:?}"));
+            JsonPath::parse(&path).and_then(|read| Ok(read.select(&node)?.into_iter().map(model).collect()));
+        let found: Vec<Value> = found.unwrap_or_else(|error| panic!("{path}: {error:?}"));
         count += found.len();
         let texts = |all: &[Value]| sorted(all.iter().map(Value::to_string).collect());
-        assert_eq!(texts(&found), texts(&wanted), "{path} in {}", model(&node));
-        let places = Path::read(&path).and_then(|read| read.places(&node, |_| true)).expect("it is a path");
+        assert_eq!(texts(&found), texts(&expected), "{path} in {}", model(&node));
+        let locations =
+            JsonPath::parse(&path).and_then(|read| read.locate(&node, |_| true)).expect("valid path");
         let mut copy = node.clone();
-        let there = places.iter().map(|(place, _)| model(place.find(&mut copy).expect("it is there")));
-        assert_eq!(texts(&there.collect::<Vec<_>>()), texts(&wanted), "places of {path}");
+        let there = locations
+            .iter()
+            .map(|(location, _)| model(location.resolve_mut(&mut copy).expect("node exists")));
+        assert_eq!(texts(&there.collect::<Vec<_>>()), texts(&expected), "locations of {path}");
     }
     assert!(count > 300, "{count} values were found");
 }
 
 #[test]
-fn no_text_is_too_much_for_paths() {
+fn random_and_hostile_paths_never_panic() {
     let mut rng = rng();
     let node = read(r#"{"a":[1,{"b":[{"c":"x"},2]},"y"],"b":{"a":null}}"#);
     let parts = [
@@ -236,24 +239,24 @@ fn no_text_is_too_much_for_paths() {
     ];
     for _ in 0..100_000 {
         let path: String = (0..rng.below(12)).map(|_| pick(&mut rng, &parts)).collect();
-        if let Ok(path) = Path::read(&format!("${path}")) {
-            path.select(&node).and_then(|_| path.places(&node, |_| true)).expect("the document is small");
+        if let Ok(path) = JsonPath::parse(&format!("${path}")) {
+            path.select(&node).and_then(|_| path.locate(&node, |_| true)).expect("the document is small");
         }
     }
     for hostile in ["[?(", "(", "..a", "[?(@.a==", "[?(@", ".a"] {
-        assert!(Path::read(&format!("${}", hostile.repeat(100_000))).is_err(), "{hostile} many times");
+        assert!(JsonPath::parse(&format!("${}", hostile.repeat(100_000))).is_err(), "{hostile} repeated");
     }
 }
 
 #[test]
-fn damaged_text_is_refused_or_read() {
-    const DAMAGE: &[u8] = b"{}[]\",:\\0eE-+. x";
+fn corrupted_text_is_rejected_or_round_trips() {
+    const NOISE: &[u8] = b"{}[]\",:\\0eE-+. x";
     let mut rng = rng();
     for _ in 0..20_000 {
         let mut text = random_text(&mut rng, 2).into_bytes();
         for _ in 0..1 + rng.below(3) {
             let at = rng.below(text.len() as u64) as usize;
-            let byte = DAMAGE[rng.below(DAMAGE.len() as u64) as usize];
+            let byte = NOISE[rng.below(NOISE.len() as u64) as usize];
             if rng.below(2) == 0 {
                 text[at] = byte;
             } else {
@@ -262,57 +265,57 @@ fn damaged_text_is_refused_or_read() {
         }
         let Ok(text) = String::from_utf8(text) else { continue };
         if let Ok(node) = parse(&text) {
-            assert_eq!(read(&String::from_utf8_lossy(&text_of(&node))), node, "{text}");
+            assert_eq!(read(&String::from_utf8_lossy(&to_json_text(&node))), node, "{text}");
         }
     }
 }
 
 #[test]
-fn dear_paths_are_given_up() {
+fn expensive_paths_exceed_budget() {
     let wide = read(&format!("[{}]", vec!["[[1,[2]]]"; 50_000].join(",")));
     let deep = read(&format!("{}1{}", "[".repeat(120), "]".repeat(120)));
     for path in ["$..*..*..*..*..*..x", "$..[?($..x)]"] {
-        let path = Path::read(path).expect("it is a path");
+        let path = JsonPath::parse(path).expect("valid path");
         assert!(path.select(&wide).is_err() || path.select(&deep).is_err(), "{path:?}");
     }
-    assert_eq!(Path::read("$..*").and_then(|path| path.select(&wide).map(|all| all.len())), Ok(250_000));
+    assert_eq!(JsonPath::parse("$..*").and_then(|path| path.select(&wide).map(|all| all.len())), Ok(250_000));
 }
 
 #[test]
-fn deep_documents_fit_a_small_stack() {
+fn deepest_document_fits_in_1_mib_stack() {
     let nested = |levels| format!("{}1{}", "[".repeat(levels), "]".repeat(levels));
     assert!(parse(&nested(127)).is_ok() && parse(&nested(128)).is_err());
     let work = move || {
         assert!(parse::parse_stored(&nested(DEPTH_MAX + 1)).is_err());
-        let node = parse::parse_stored(&nested(DEPTH_MAX)).expect("as deep as may be");
+        let node = parse::parse_stored(&nested(DEPTH_MAX)).expect("the depth is within the limit");
         assert_eq!(node.depth(), DEPTH_MAX);
-        assert_eq!(text_of(&node.clone()).len(), 2 * DEPTH_MAX + 1);
+        assert_eq!(to_json_text(&node.clone()).len(), 2 * DEPTH_MAX + 1);
     };
     let thread = std::thread::Builder::new().stack_size(1 << 20).spawn(work).expect("a thread starts");
-    thread.join().expect("the stack was enough");
+    thread.join().expect("the thread does not panic");
 }
 
 #[test]
-fn documents_are_small() {
-    let text = r#"{"id":1,"name":"somebody","tags":["x","y"],"address":{"street":"Long Street 12b","no":5}}"#;
+fn small_document_memory_is_compact() {
+    let text = r#"{"id":1,"name":"Jane Doe","tags":["x","y"],"address":{"street":"Long Street 12b","no":5}}"#;
     let all: Vec<Node> = (0..100).map(|_| read(text)).collect();
-    // Root 16 + 4 * 8, tags 8 + 2 * 8, address 16 + 2 * 8, street 16, name 8; and a part of the keys.
+    // Root 16 + 4 * 8, tags 8 + 2 * 8, address 16 + 2 * 8, street 16, name 8, plus a share of the key lists.
     let bytes = all[99].memory_bytes();
     assert!((120..135).contains(&bytes), "{bytes} bytes");
 }
 
 #[test]
-fn big_documents_are_taken_for_big_ones() {
+fn large_document_is_estimated_and_defragged_incrementally() {
     let items: Vec<String> = (0..50_000).map(|i| format!("\"a string of some length {i}\"")).collect();
     let text = format!(r#"{{"a":1,"b":{{"c":[0,{{"d":{{"e":[{}]}}}}]}}}}"#, items.join(","));
     let mut node = read(&text);
-    assert!(node.has_more_parts(50_000) && !node.has_more_parts(51_000));
+    assert!(node.free_effort_exceeds(50_000) && !node.free_effort_exceeds(51_000));
     let exact = 50_000 * (16 + 32);
     assert!(node.memory_bytes().abs_diff(exact) < exact / 5, "{} of {exact}", node.memory_bytes());
-    let (mut mover, mut at, mut steps) = (Mover::new(Select::Everything), Some(0), 0);
+    let (mut defragger, mut at, mut steps) = (Defragger::new(DefragSelection::All), Some(0), 0);
     while let Some(cursor) = at {
-        (at, steps) = (node.relocate_some(cursor, &mut mover), steps + 1);
+        (at, steps) = (node.defrag_step(cursor, &mut defragger), steps + 1);
     }
     assert!(steps >= 50_000 / 250, "{steps} steps");
-    assert_eq!(text_of(&node), text.as_bytes());
+    assert_eq!(to_json_text(&node), text.as_bytes());
 }

@@ -1,35 +1,33 @@
-//! A string of a document, or a key of an object: 16 bytes, up to 14 of which are the text itself. Always
-//! UTF-8, which was checked where it came in.
+//! A compact string for JSON object keys. It takes 16 bytes and stores up to 14 bytes inline. The contents
+//! are always UTF-8, validated on input.
 
-use crate::collections::element::Member;
-use crate::sys::defrag::Mover;
+use crate::collections::element::SetMember;
+use crate::sys::defrag::Defragger;
 use std::fmt;
 
-/// The longest text without a block of its own.
-const SHORT: usize = 14;
+/// Maximum length stored without a separate allocation.
+const INLINE_MAX: usize = 14;
 
-/// A string that does not change.
+/// An immutable JSON string with inline storage for short contents.
 #[repr(transparent)]
-pub struct Text(Repr);
+pub struct JsonString(Repr);
 
 enum Repr {
-    Short { len: u8, bytes: [u8; SHORT] },
-    Long(Member),
+    Short { len: u8, bytes: [u8; INLINE_MAX] },
+    Long(SetMember),
 }
 
-impl Text {
-    /// A copy of these bytes.
+impl JsonString {
     #[inline]
-    pub fn new(text: &[u8]) -> Text {
-        if text.len() > SHORT {
-            return Text(Repr::Long(Member::new(text)));
+    pub fn new(text: &[u8]) -> JsonString {
+        if text.len() > INLINE_MAX {
+            return JsonString(Repr::Long(SetMember::new(text)));
         }
-        let mut bytes = [0; SHORT];
+        let mut bytes = [0; INLINE_MAX];
         bytes[..text.len()].copy_from_slice(text);
-        Text(Repr::Short { len: text.len() as u8, bytes })
+        JsonString(Repr::Short { len: text.len() as u8, bytes })
     }
 
-    /// The bytes.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
         match &self.0 {
@@ -38,37 +36,37 @@ impl Text {
         }
     }
 
-    /// Bytes of memory besides its own 16.
-    pub fn apart_bytes(&self) -> usize {
+    /// Returns the size of the separate allocation, or 0 for an inline string.
+    pub fn heap_bytes(&self) -> usize {
         match &self.0 {
             Repr::Short { .. } => 0,
             Repr::Long(member) => member.allocated_bytes(),
         }
     }
 
-    /// Moves its block for active defragmentation.
-    pub fn relocate(&mut self, mover: &mut Mover) {
+    /// Defragments the separate allocation, if there is one.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
         if let Repr::Long(member) = &mut self.0 {
-            member.relocate(mover);
+            member.defrag(defragger);
         }
     }
 }
 
-impl Clone for Text {
-    fn clone(&self) -> Text {
-        Text::new(self.bytes())
+impl Clone for JsonString {
+    fn clone(&self) -> JsonString {
+        JsonString::new(self.bytes())
     }
 }
 
-impl PartialEq for Text {
-    fn eq(&self, other: &Text) -> bool {
+impl PartialEq for JsonString {
+    fn eq(&self, other: &JsonString) -> bool {
         self.bytes() == other.bytes()
     }
 }
 
-impl Eq for Text {}
+impl Eq for JsonString {}
 
-impl fmt::Debug for Text {
+impl fmt::Debug for JsonString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.bytes().escape_ascii())
     }

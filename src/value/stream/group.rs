@@ -1,132 +1,130 @@
-//! A consumer group: how far it has read, its consumers, and what was delivered to them and not yet
-//! acknowledged (*pending*). Knows no entries: an ID may be pending that is no longer in the stream.
+//! A consumer group: its read position, its consumers, and its pending entries list (PEL) of delivered but
+//! unacknowledged IDs. An ID can stay pending after its entry is deleted from the stream. An ID released by
+//! `XNACK` (*nacked*) stays pending without an owner.
 //!
-//! Consumers have numbers for as long as they are there; a pending ID names its consumer by number.
+//! Pending entries refer to their owner by [`ConsumerId`].
 
-use super::id::Id;
-use crate::collections::relocate::{rebuild_map, rebuild_set, relocate_slice, relocate_vec};
-use crate::sys::defrag::Mover;
-use crate::value::Unfit;
+use super::id::StreamId;
+use crate::collections::relocate::{defrag_slice, defrag_vec, rebuild_map, rebuild_set};
+use crate::sys::defrag::Defragger;
+use crate::value::CorruptValue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// A consumer of a group. Valid until the consumer is removed.
+/// Identifies a consumer within its group. The ID may be reused after the consumer is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConsumerId(u32);
 
 impl ConsumerId {
-    /// Stands for no consumer: the ID was given back, or the group is being built from a file.
-    const NOBODY: ConsumerId = ConsumerId(u32::MAX);
+    /// The owner of an entry that was nacked, or that was loaded but not yet assigned.
+    const NO_OWNER: ConsumerId = ConsumerId(u32::MAX);
 }
 
-/// Who reads.
+/// A consumer in a consumer group, with the IDs that are pending for it.
 #[derive(Clone, Debug)]
 pub struct Consumer {
     name: Box<[u8]>,
-    /// Milliseconds since 1970 at which it last asked for something.
+    /// Unix time in ms of the last attempted read or claim.
     pub seen_ms: i64,
-    /// Milliseconds since 1970 at which it last got something; none: never.
+    /// Unix time in ms of the last successful read or claim, or `None` if there was none.
     pub active_ms: Option<i64>,
-    pending: BTreeSet<Id>,
+    pending: BTreeSet<StreamId>,
 }
 
 impl Consumer {
-    /// Its name.
     pub fn name(&self) -> &[u8] {
         &self.name
     }
 
-    /// Number of its pending IDs.
     pub fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
-    /// Its pending IDs from one on.
-    pub fn pending(&self, from: Id) -> impl Iterator<Item = Id> + '_ {
+    /// Iterates over the consumer's pending IDs, starting at `from`.
+    pub fn pending(&self, from: StreamId) -> impl Iterator<Item = StreamId> + '_ {
         self.pending.range(from..).copied()
     }
 }
 
-/// A pending ID.
+/// The delivery state of an ID in a group's PEL. Redis: `streamNACK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pending {
-    /// To whom it was delivered.
+pub struct PendingEntry {
+    /// The current owner.
     consumer: ConsumerId,
-    /// When, in milliseconds since 1970. What was given back has numbers below zero, in the order in which
-    /// that happened, so that it comes before all others.
+    /// Unix time in ms of the last delivery. Nacked entries use increasing negative numbers, so that they
+    /// sort first and in the order in which they were nacked.
     delivered_ms: i64,
-    /// How often.
+    /// Number of times the entry was delivered.
     pub deliveries: u64,
 }
 
-impl Pending {
-    /// To whom it was delivered; nobody if it was given back.
+impl PendingEntry {
+    /// Returns the owner, or `None` if the entry was nacked.
     pub fn consumer(&self) -> Option<ConsumerId> {
-        (self.consumer != ConsumerId::NOBODY).then_some(self.consumer)
+        (self.consumer != ConsumerId::NO_OWNER).then_some(self.consumer)
     }
 
-    /// When it was delivered, in milliseconds since 1970; 0 if it was given back.
+    /// Returns the Unix time in ms of the last delivery, or 0 if the entry was nacked.
     pub fn delivered_ms(&self) -> i64 {
         self.delivered_ms.max(0)
     }
 
-    /// Milliseconds since it was delivered; what was given back has waited for ever.
+    /// Returns the time since the last delivery, or `i64::MAX` if the entry was nacked.
     pub fn idle_ms(&self, now_ms: i64) -> i64 {
-        if self.consumer == ConsumerId::NOBODY { i64::MAX } else { now_ms.saturating_sub(self.delivered_ms) }
+        if self.consumer == ConsumerId::NO_OWNER {
+            i64::MAX
+        } else {
+            now_ms.saturating_sub(self.delivered_ms)
+        }
     }
 }
 
-/// The highest number of deliveries: commands take signed numbers.
+/// Maximum delivery count. Commands represent the count as a signed integer.
 const DELIVERIES_MAX: u64 = i64::MAX as u64;
 
-/// What a claim does to the number of deliveries.
+/// The effect of a claim on the delivery count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deliveries {
-    /// One more.
-    Count,
-    /// None.
+pub enum DeliveryCountUpdate {
+    Increment,
     Keep,
-    /// Sets it.
     Set(u64),
 }
 
-/// A consumer group.
+/// A consumer group of a stream. Redis: `streamCG`.
 #[derive(Clone, Debug)]
-pub struct Group {
+pub struct ConsumerGroup {
     name: Box<[u8]>,
-    /// The last ID that was delivered.
-    pub last_id: Id,
-    /// Number of entries of the stream up to it, deleted ones counted; none when that is not known.
+    /// The last delivered ID.
+    pub last_id: StreamId,
+    /// Number of entries ever added up to `last_id`, including deleted ones, or `None` if unknown.
     pub entries_read: Option<u64>,
-    pending: BTreeMap<Id, Pending>,
-    /// Pending IDs by the time of their delivery, from the first time on that somebody asks for it.
-    by_time: Option<BTreeSet<(i64, Id)>>,
-    /// Number of IDs that were ever given back.
-    given_back: i64,
+    pending: BTreeMap<StreamId, PendingEntry>,
+    /// Pending IDs ordered by delivery time. Built on first use and maintained from then on.
+    by_time: Option<BTreeSet<(i64, StreamId)>>,
+    /// Total number of nacks, used to order nacked entries.
+    nack_count: i64,
     slots: Vec<Option<Consumer>>,
-    /// Numbers of the consumers, by name.
-    order: Vec<ConsumerId>,
-    /// Numbers that are free.
+    /// Consumer IDs, sorted by name.
+    by_name: Vec<ConsumerId>,
+    /// IDs of vacant slots.
     free: Vec<ConsumerId>,
 }
 
-impl Group {
-    /// A group without consumers.
-    pub(super) fn new(name: &[u8], last_id: Id, entries_read: Option<u64>) -> Group {
-        Group {
+impl ConsumerGroup {
+    pub(super) fn new(name: &[u8], last_id: StreamId, entries_read: Option<u64>) -> ConsumerGroup {
+        ConsumerGroup {
             name: name.into(),
             last_id,
             entries_read,
             pending: BTreeMap::new(),
             by_time: None,
-            given_back: 0,
+            nack_count: 0,
             slots: Vec::new(),
-            order: Vec::new(),
+            by_name: Vec::new(),
             free: Vec::new(),
         }
     }
 
-    /// Its name.
     pub fn name(&self) -> &[u8] {
         &self.name
     }
@@ -134,41 +132,37 @@ impl Group {
     // ---- consumers ----
 
     fn slot(&self, id: ConsumerId) -> &Consumer {
-        self.slots[id.0 as usize].as_ref().expect("a consumer is there until it is removed")
+        self.slots[id.0 as usize].as_ref().expect("the consumer ID is valid")
     }
 
-    /// A consumer.
     pub fn consumer(&self, id: ConsumerId) -> &Consumer {
         self.slot(id)
     }
 
-    /// A consumer, to note when it was seen.
     pub fn consumer_mut(&mut self, id: ConsumerId) -> &mut Consumer {
-        self.slots[id.0 as usize].as_mut().expect("a consumer is there until it is removed")
+        self.slots[id.0 as usize].as_mut().expect("the consumer ID is valid")
     }
 
-    /// Number of consumers.
     pub fn consumers_len(&self) -> usize {
-        self.order.len()
+        self.by_name.len()
     }
 
-    /// The consumers, ordered by name.
+    /// Iterates over the consumers, sorted by name.
     pub fn consumers(&self) -> impl ExactSizeIterator<Item = &Consumer> + '_ {
-        self.order.iter().map(|id| self.slot(*id))
+        self.by_name.iter().map(|id| self.slot(*id))
     }
 
-    fn place(&self, name: &[u8]) -> Result<usize, usize> {
-        self.order.binary_search_by(|id| (*self.slot(*id).name).cmp(name))
+    fn name_index(&self, name: &[u8]) -> Result<usize, usize> {
+        self.by_name.binary_search_by(|id| (*self.slot(*id).name).cmp(name))
     }
 
-    /// The consumer of this name.
     pub fn find_consumer(&self, name: &[u8]) -> Option<ConsumerId> {
-        self.place(name).ok().map(|at| self.order[at])
+        self.name_index(name).ok().map(|at| self.by_name[at])
     }
 
-    /// Adds a consumer that was seen at a time and never got anything; none when the name is taken.
+    /// Creates a consumer that has never been active. Returns `None` if the name is already in use.
     pub fn create_consumer(&mut self, name: &[u8], seen_ms: i64) -> Option<ConsumerId> {
-        let at = self.place(name).err()?;
+        let at = self.name_index(name).err()?;
         let consumer = Consumer { name: name.into(), seen_ms, active_ms: None, pending: BTreeSet::new() };
         let id = match self.free.pop() {
             Some(id) => {
@@ -180,51 +174,50 @@ impl Group {
                 ConsumerId(u32::try_from(self.slots.len() - 1).expect("fewer consumers than 4 billion"))
             }
         };
-        self.order.insert(at, id);
+        self.by_name.insert(at, id);
         Some(id)
     }
 
-    /// Removes a consumer with all that is pending for it; says how much that was.
+    /// Removes a consumer and its pending entries. Returns the number of entries that were pending.
     pub fn remove_consumer(&mut self, id: ConsumerId) -> usize {
-        let at = self.place(&self.slot(id).name).expect("a consumer stands in the order");
-        self.order.remove(at);
-        let consumer = self.slots[id.0 as usize].take().expect("the consumer was just there");
+        let at = self.name_index(&self.slot(id).name).expect("every consumer is in the name index");
+        self.by_name.remove(at);
+        let consumer = self.slots[id.0 as usize].take().expect("the consumer ID is valid");
         self.free.push(id);
         consumer.pending.iter().for_each(|entry| {
-            self.forget(*entry);
+            self.remove_pending(*entry);
         });
         consumer.pending.len()
     }
 
     // ---- pending IDs ----
 
-    /// Number of pending IDs.
     pub fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
-    /// A pending ID.
-    pub fn get_pending(&self, id: Id) -> Option<&Pending> {
+    pub fn get_pending(&self, id: StreamId) -> Option<&PendingEntry> {
         self.pending.get(&id)
     }
 
-    /// The pending IDs from one on.
-    pub fn pending(&self, from: Id) -> impl Iterator<Item = (Id, &Pending)> + '_ {
+    /// Iterates over the PEL, starting at `from`.
+    pub fn pending(&self, from: StreamId) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
         self.pending.range(from..).map(|(id, pending)| (*id, pending))
     }
 
-    /// The lowest and the highest pending ID.
-    pub fn pending_bounds(&self) -> Option<(Id, Id)> {
+    /// Returns the lowest and highest pending IDs.
+    pub fn pending_bounds(&self) -> Option<(StreamId, StreamId)> {
         Some((*self.pending.first_key_value()?.0, *self.pending.last_key_value()?.0))
     }
 
-    /// The first pending ID from a bound on.
-    pub fn next_pending(&self, from: Bound<Id>) -> Option<Id> {
+    /// Returns the first pending ID within the lower bound `from`.
+    pub fn next_pending(&self, from: Bound<StreamId>) -> Option<StreamId> {
         self.pending.range((from, Bound::Unbounded)).next().map(|(id, _)| *id)
     }
 
-    /// Makes an ID pending, in place of what it was.
-    fn put(&mut self, id: Id, new: Pending) -> Option<Pending> {
+    /// Inserts or replaces a PEL entry and returns the old one. Removes the ID from its previous owner; the
+    /// caller adds it to the new owner.
+    fn upsert_pending(&mut self, id: StreamId, new: PendingEntry) -> Option<PendingEntry> {
         let old = self.pending.insert(id, new);
         if let Some(by_time) = &mut self.by_time {
             old.iter().for_each(|old| {
@@ -233,12 +226,12 @@ impl Group {
             by_time.insert((new.delivered_ms, id));
         }
         if let Some(old) = old.filter(|old| old.consumer != new.consumer) {
-            self.disown(old, id);
+            self.remove_from_owner(old, id);
         }
         old
     }
 
-    fn forget(&mut self, id: Id) -> Option<Pending> {
+    fn remove_pending(&mut self, id: StreamId) -> Option<PendingEntry> {
         let old = self.pending.remove(&id)?;
         if let Some(by_time) = &mut self.by_time {
             by_time.remove(&(old.delivered_ms, id));
@@ -246,60 +239,61 @@ impl Group {
         Some(old)
     }
 
-    /// Takes an ID from the consumer that it was pending for.
-    fn disown(&mut self, old: Pending, id: Id) {
+    /// Removes an ID from the pending set of its previous owner.
+    fn remove_from_owner(&mut self, old: PendingEntry, id: StreamId) {
         if let Some(consumer) = old.consumer() {
             self.consumer_mut(consumer).pending.remove(&id);
         }
     }
 
-    /// The name of the consumer that an ID is pending for; empty when it was given back.
-    pub fn owner(&self, pending: &Pending) -> &[u8] {
+    /// Returns the name of an entry's owner, or an empty name if the entry was nacked.
+    pub fn owner(&self, pending: &PendingEntry) -> &[u8] {
         pending.consumer().map_or(b"", |consumer| self.consumer(consumer).name())
     }
 
-    /// The pending IDs in the order in which they were delivered, those first that were given back.
-    pub fn pending_by_time(&mut self) -> impl Iterator<Item = (Id, &Pending)> + '_ {
+    /// Iterates over the PEL in order of delivery time, with nacked entries first.
+    pub fn pending_by_time(&mut self) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
         let pending = &self.pending;
-        let order = || pending.iter().map(|(id, pending)| (pending.delivered_ms, *id)).collect();
-        self.by_time.get_or_insert_with(order).iter().map(|(_, id)| (*id, &pending[id]))
+        let build_index = || pending.iter().map(|(id, pending)| (pending.delivered_ms, *id)).collect();
+        self.by_time.get_or_insert_with(build_index).iter().map(|(_, id)| (*id, &pending[id]))
     }
 
-    /// Gives an ID back: it is pending for nobody, until somebody claims it.
-    pub fn give_back(&mut self, id: Id, deliveries: u64) {
-        super::note_new();
-        let delivered_ms = i64::MIN + self.given_back;
-        self.given_back += 1;
-        self.put(id, Pending { consumer: ConsumerId::NOBODY, delivered_ms, deliveries });
+    /// Releases an ID (`XNACK`). It stays pending without an owner until a consumer claims it.
+    pub fn nack(&mut self, id: StreamId, deliveries: u64) {
+        super::record_idmp_or_xnack_use();
+        let delivered_ms = i64::MIN + self.nack_count;
+        self.nack_count += 1;
+        self.upsert_pending(id, PendingEntry { consumer: ConsumerId::NO_OWNER, delivered_ms, deliveries });
     }
 
-    /// The pending IDs that were given back, in the order in which that happened.
-    pub fn given_back(&self) -> Vec<Id> {
-        if self.given_back == 0 {
+    /// Returns the nacked IDs in the order in which they were nacked.
+    pub fn nacked_ids(&self) -> Vec<StreamId> {
+        if self.nack_count == 0 {
             return Vec::new();
         }
-        let free = self.pending.iter().filter(|(_, pending)| pending.consumer().is_none());
-        let mut free: Vec<(i64, Id)> = free.map(|(id, pending)| (pending.delivered_ms, *id)).collect();
-        free.sort_unstable();
-        free.into_iter().map(|(_, id)| id).collect()
+        let nacked = self.pending.iter().filter(|(_, pending)| pending.consumer().is_none());
+        let mut nacked: Vec<(i64, StreamId)> =
+            nacked.map(|(id, pending)| (pending.delivered_ms, *id)).collect();
+        nacked.sort_unstable();
+        nacked.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Delivers an entry for the first time; if it is pending (the group was set back), it becomes this
-    /// consumer's.
-    pub fn deliver(&mut self, id: Id, consumer: ConsumerId, now_ms: i64) {
-        let new = Pending { consumer, delivered_ms: now_ms, deliveries: 1 };
-        self.put(id, new);
+    /// Records the first delivery of an entry. If the ID is already pending because the group's last ID was
+    /// moved back, this consumer takes it over.
+    pub fn deliver(&mut self, id: StreamId, consumer: ConsumerId, now_ms: i64) {
+        let new = PendingEntry { consumer, delivered_ms: now_ms, deliveries: 1 };
+        self.upsert_pending(id, new);
         let consumer = self.consumer_mut(consumer);
         consumer.pending.insert(id);
         consumer.active_ms = Some(now_ms);
     }
 
-    /// Notes that a consumer was shown an ID again that is pending for it.
-    pub fn deliver_again(&mut self, id: Id, now_ms: i64) {
+    /// Updates the delivery time and count of an ID that is delivered to its owner again.
+    pub fn redeliver(&mut self, id: StreamId, now_ms: i64) {
         if let Some(old) = self.pending.get(&id).copied() {
-            self.put(
+            self.upsert_pending(
                 id,
-                Pending {
+                PendingEntry {
                     delivered_ms: now_ms,
                     deliveries: old.deliveries.saturating_add(1).min(DELIVERIES_MAX),
                     ..old
@@ -308,128 +302,136 @@ impl Group {
         }
     }
 
-    /// Makes an ID pending for a consumer, whether it was pending for another one, for this one, or not at
-    /// all; then it counts as delivered once before. What is pending now is given.
+    /// Assigns an ID to `consumer` and returns the new PEL entry. An ID that was not pending counts as
+    /// delivered once before.
     pub fn claim(
         &mut self,
-        id: Id,
+        id: StreamId,
         consumer: ConsumerId,
         delivered_ms: i64,
-        deliveries: Deliveries,
+        deliveries: DeliveryCountUpdate,
         now_ms: i64,
-    ) -> Pending {
+    ) -> PendingEntry {
         let old = self.pending.get(&id).copied();
         let before = old.map_or(1, |old| old.deliveries);
         let deliveries = match deliveries {
-            Deliveries::Count => before.saturating_add(1).min(DELIVERIES_MAX),
-            Deliveries::Keep => before,
-            Deliveries::Set(n) => n,
+            DeliveryCountUpdate::Increment => before.saturating_add(1).min(DELIVERIES_MAX),
+            DeliveryCountUpdate::Keep => before,
+            DeliveryCountUpdate::Set(n) => n,
         };
-        let new = Pending { consumer, delivered_ms, deliveries };
-        self.put(id, new);
+        let new = PendingEntry { consumer, delivered_ms, deliveries };
+        self.upsert_pending(id, new);
         let consumer = self.consumer_mut(consumer);
         consumer.pending.insert(id);
         consumer.active_ms = Some(now_ms);
         new
     }
 
-    /// Takes an ID off the pending ones; what it was.
-    pub fn acknowledge(&mut self, id: Id) -> Option<Pending> {
-        let pending = self.forget(id)?;
-        self.disown(pending, id);
+    /// Removes an ID from the PEL and returns its entry, or `None` if it was not pending.
+    pub fn acknowledge(&mut self, id: StreamId) -> Option<PendingEntry> {
+        let pending = self.remove_pending(id)?;
+        self.remove_from_owner(pending, id);
         Some(pending)
     }
 
-    // ---- building from a file ----
+    // ---- loading from an RDB ----
 
-    /// Adds a pending ID that [`Group::assign`] will give to a consumer: files have those of a group first,
-    /// then the consumers with their IDs.
-    pub fn load_pending(&mut self, id: Id, delivered_ms: i64, deliveries: u64) -> Result<(), Unfit> {
-        let pending = Pending { consumer: ConsumerId::NOBODY, delivered_ms: delivered_ms.max(0), deliveries };
-        self.pending.insert(id, pending).map_or(Ok(()), |_| Err(Unfit))
+    /// Adds an unowned PEL entry for a later [`ConsumerGroup::assign`]. An RDB lists the group's PEL before
+    /// the consumers. Fails if the ID is a duplicate.
+    pub fn load_pending(
+        &mut self,
+        id: StreamId,
+        delivered_ms: i64,
+        deliveries: u64,
+    ) -> Result<(), CorruptValue> {
+        let pending =
+            PendingEntry { consumer: ConsumerId::NO_OWNER, delivered_ms: delivered_ms.max(0), deliveries };
+        self.pending.insert(id, pending).map_or(Ok(()), |_| Err(CorruptValue))
     }
 
-    /// Gives a pending ID that was loaded to a consumer.
-    pub fn assign(&mut self, id: Id, consumer: ConsumerId) -> Result<(), Unfit> {
-        let pending = self.pending.get_mut(&id).ok_or(Unfit)?;
-        if pending.consumer != ConsumerId::NOBODY {
-            return Err(Unfit);
+    /// Assigns a loaded PEL entry to a consumer. Fails if the ID is not pending or already has an owner.
+    pub fn assign(&mut self, id: StreamId, consumer: ConsumerId) -> Result<(), CorruptValue> {
+        let pending = self.pending.get_mut(&id).ok_or(CorruptValue)?;
+        if pending.consumer != ConsumerId::NO_OWNER {
+            return Err(CorruptValue);
         }
         pending.consumer = consumer;
         self.consumer_mut(consumer).pending.insert(id);
         Ok(())
     }
 
-    /// Takes a pending ID that was loaded as given back.
-    pub fn load_given_back(&mut self, id: Id) -> Result<(), Unfit> {
-        let free = self
+    /// Marks a loaded PEL entry as nacked. Fails if the ID is not pending, has an owner or is already nacked.
+    pub fn load_nacked(&mut self, id: StreamId) -> Result<(), CorruptValue> {
+        let unowned = self
             .pending
             .get(&id)
-            .filter(|pending| pending.consumer == ConsumerId::NOBODY && pending.delivered_ms >= 0);
-        let deliveries = free.ok_or(Unfit)?.deliveries;
-        self.give_back(id, deliveries);
+            .filter(|pending| pending.consumer == ConsumerId::NO_OWNER && pending.delivered_ms >= 0);
+        let deliveries = unowned.ok_or(CorruptValue)?.deliveries;
+        self.nack(id, deliveries);
         Ok(())
     }
 
-    /// Whether every pending ID belongs to a consumer or was given back: what a file holds has to end like
-    /// this.
-    pub fn is_whole(&self) -> bool {
+    /// Returns true if every pending ID has an owner or was nacked, which must hold after loading.
+    pub fn is_fully_assigned(&self) -> bool {
         self.pending.values().all(|pending| pending.consumer().is_some() || pending.delivered_ms < 0)
     }
 
-    /// Moves its blocks and those of some consumers from a slot on, for active defragmentation. Trees of
-    /// pending IDs are built anew when they are small; big ones stay where they are. Gives the slot to go on
-    /// from.
-    pub(super) fn relocate_some(&mut self, from: usize, mover: &mut Mover) -> Option<usize> {
-        /// Elements of trees, and consumers, that are looked at together.
-        const ELEMENTS: usize = 256;
+    /// Defragments some consumers starting at slot `from`, and in the first step the group's own allocations.
+    /// Small PEL trees are rebuilt, and large ones stay in place. Returns the slot at which to resume, or
+    /// `None` when done.
+    pub(super) fn defrag_step(&mut self, from: usize, defragger: &mut Defragger) -> Option<usize> {
+        /// Number of consumers and pending IDs processed per step.
+        const ELEMENTS_PER_STEP: usize = 256;
         if from == 0 {
-            relocate_slice(&mut self.name, mover);
-            rebuild_map(&mut self.pending, mover);
-            self.by_time.iter_mut().for_each(|by_time| rebuild_set(by_time, mover));
-            relocate_vec(&mut self.slots, mover);
-            relocate_vec(&mut self.order, mover);
-            relocate_vec(&mut self.free, mover);
+            defrag_slice(&mut self.name, defragger);
+            rebuild_map(&mut self.pending, defragger);
+            self.by_time.iter_mut().for_each(|by_time| rebuild_set(by_time, defragger));
+            defrag_vec(&mut self.slots, defragger);
+            defrag_vec(&mut self.by_name, defragger);
+            defrag_vec(&mut self.free, defragger);
         }
         let mut elements = 0;
         for slot in from..self.slots.len() {
-            if elements >= ELEMENTS {
+            if elements >= ELEMENTS_PER_STEP {
                 return Some(slot);
             }
             elements += 1;
             let Some(consumer) = &mut self.slots[slot] else { continue };
-            relocate_slice(&mut consumer.name, mover);
-            rebuild_set(&mut consumer.pending, mover);
+            defrag_slice(&mut consumer.name, defragger);
+            rebuild_set(&mut consumer.pending, defragger);
             elements += consumer.pending.len();
         }
         None
     }
 
-    // ---- figures ----
+    // ---- memory usage ----
 
-    /// Allocations that freeing it takes, about.
-    pub(super) fn parts(&self) -> usize {
-        self.pending.len() + self.order.len()
+    /// Returns the approximate number of allocations to free.
+    pub(super) fn free_effort(&self) -> usize {
+        self.pending.len() + self.by_name.len()
     }
 
-    /// Bytes of memory beside its own struct.
+    /// Returns the heap memory used by the group, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         let consumers = self
             .consumers()
-            .map(|consumer| consumer.name.len() + super::tree_bytes::<Id, ()>(consumer.pending.len()));
+            .map(|consumer| consumer.name.len() + super::tree_bytes::<StreamId, ()>(consumer.pending.len()));
         self.name.len()
-            + super::tree_bytes::<Id, Pending>(self.pending.len())
-            + self.by_time.as_ref().map_or(0, |by_time| super::tree_bytes::<(i64, Id), ()>(by_time.len()))
+            + super::tree_bytes::<StreamId, PendingEntry>(self.pending.len())
+            + self
+                .by_time
+                .as_ref()
+                .map_or(0, |by_time| super::tree_bytes::<(i64, StreamId), ()>(by_time.len()))
             + self.slots.capacity() * size_of::<Option<Consumer>>()
-            + (self.order.capacity() + self.free.capacity()) * size_of::<ConsumerId>()
+            + (self.by_name.capacity() + self.free.capacity()) * size_of::<ConsumerId>()
             + consumers.sum::<usize>()
     }
 
-    /// Panics unless group and consumers agree on what is pending.
+    /// Asserts that the group's PEL, its indexes and the consumers' pending sets are consistent.
     #[cfg(test)]
-    pub(super) fn check(&self) {
+    pub(super) fn assert_invariants(&self) {
         let of_consumers: usize = self.consumers().map(Consumer::pending_len).sum();
-        assert_eq!(of_consumers + self.given_back().len(), self.pending.len());
+        assert_eq!(of_consumers + self.nacked_ids().len(), self.pending.len());
         for (id, pending) in &self.pending {
             assert!(pending.consumer().is_none_or(|consumer| self.slot(consumer).pending.contains(id)));
         }
@@ -437,6 +439,6 @@ impl Group {
             let times: BTreeSet<_> = self.pending.iter().map(|(id, p)| (p.delivered_ms, *id)).collect();
             assert_eq!(*by_time, times);
         }
-        assert!(self.order.is_sorted_by_key(|id| &self.slot(*id).name));
+        assert!(self.by_name.is_sorted_by_key(|id| &self.slot(*id).name));
     }
 }

@@ -1,56 +1,55 @@
-//! What a stream remembers of its producers (IDMP): which entry each message became, so that one that is sent
-//! again is not added again. Knows no entries. IDs are made of times, so an entry's ID says how old it is.
+//! Idempotent production for streams (`XADD ... IDMP`). For each producer, the stream maps recent message IDs
+//! to the entries that they created, so that a retried message is not added twice. The age of a record is
+//! derived from the timestamp in its entry ID.
 
-use super::id::Id;
+use super::id::StreamId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 type Name = Arc<[u8]>;
 
-/// How long and how much is remembered.
+/// Limits on how long and how many idempotency records are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
-    /// Seconds for which a message is remembered.
+pub struct IdmpRetention {
+    /// Maximum age of a record.
     pub seconds: u64,
-    /// Messages of each producer that are.
+    /// Maximum number of records per producer.
     pub messages: u64,
 }
 
-impl Default for Memory {
-    fn default() -> Memory {
-        Memory { seconds: 100, messages: 100 }
+impl Default for IdmpRetention {
+    fn default() -> IdmpRetention {
+        IdmpRetention { seconds: 100, messages: 100 }
     }
 }
 
-/// The messages of one producer.
+/// The idempotency records of one producer.
 #[derive(Clone, Debug, Default)]
 struct Producer {
-    entries: BTreeMap<Name, Id>,
-    /// The same, the oldest first.
-    order: BTreeSet<(Id, Name)>,
+    entries: BTreeMap<Name, StreamId>,
+    /// The records of `entries`, oldest first.
+    order: BTreeSet<(StreamId, Name)>,
 }
 
-/// What is remembered.
+/// The idempotency records and counters of a stream.
 #[derive(Clone, Debug)]
-pub struct Idmp {
-    /// For how long.
-    pub memory: Memory,
+pub struct IdmpState {
+    pub retention: IdmpRetention,
     producers: BTreeMap<Name, Producer>,
-    /// The oldest message of each producer.
-    oldest: BTreeSet<(Id, Name)>,
+    /// Each producer's name, keyed by the entry ID of its oldest record.
+    oldest: BTreeSet<(StreamId, Name)>,
     messages: usize,
     bytes: usize,
-    /// Messages that were ever added.
+    /// Number of idempotent messages ever added.
     pub added: u64,
-    /// Messages that came again.
+    /// Number of duplicate messages detected.
     pub duplicates: u64,
 }
 
-impl Idmp {
-    /// Nothing is remembered yet.
-    pub fn new(memory: Memory) -> Idmp {
-        Idmp {
-            memory,
+impl IdmpState {
+    pub fn new(retention: IdmpRetention) -> IdmpState {
+        IdmpState {
+            retention,
             producers: BTreeMap::new(),
             oldest: BTreeSet::new(),
             messages: 0,
@@ -60,34 +59,33 @@ impl Idmp {
         }
     }
 
-    /// Whether no message is remembered.
     pub fn is_empty(&self) -> bool {
         self.messages == 0
     }
 
-    /// The lowest ID that is young enough to be remembered.
-    fn first_young(&self, now_ms: i64) -> Id {
-        let age_ms = self.memory.seconds.saturating_mul(1000);
-        Id::new((now_ms.max(0) as u64).saturating_sub(age_ms), 0)
+    /// Returns the lowest entry ID that is still within the retention period.
+    fn retention_cutoff(&self, now_ms: i64) -> StreamId {
+        let age_ms = self.retention.seconds.saturating_mul(1000);
+        StreamId::new((now_ms.max(0) as u64).saturating_sub(age_ms), 0)
     }
 
-    /// Forgets what is too old.
+    /// Removes the records that are older than the retention period.
     pub fn expire(&mut self, now_ms: i64) {
-        let young = self.first_young(now_ms);
-        while let Some((_, name)) = self.oldest.first().filter(|(id, _)| *id < young) {
+        let cutoff = self.retention_cutoff(now_ms);
+        while let Some((_, name)) = self.oldest.first().filter(|(id, _)| *id < cutoff) {
             let name = name.clone();
-            self.forget_oldest(&name);
+            self.evict_oldest(&name);
         }
     }
 
-    /// The entry that a message became.
-    pub fn find(&self, producer: &[u8], message: &[u8]) -> Option<Id> {
+    /// Returns the ID of the entry that a message created, if it is still recorded.
+    pub fn find(&self, producer: &[u8], message: &[u8]) -> Option<StreamId> {
         self.producers.get(producer)?.entries.get(message).copied()
     }
 
-    /// Remembers what entry a message became, and forgets the oldest ones of its producer if there are too
-    /// many.
-    pub fn remember(&mut self, producer: &[u8], message: &[u8], id: Id) {
+    /// Records the entry that a message created, and evicts the producer's oldest records if it exceeds the
+    /// limit.
+    pub fn record(&mut self, producer: &[u8], message: &[u8], id: StreamId) {
         let name = match self.producers.get_key_value(producer) {
             Some((name, _)) => name.clone(),
             None => {
@@ -96,38 +94,43 @@ impl Idmp {
                 name
             }
         };
-        let known = self.producers.get_mut(&name).expect("it was just found or made");
-        super::note_new();
-        let before = known.order.first().cloned();
+        let records = self.producers.get_mut(&name).expect("the producer was just found or inserted");
+        super::record_idmp_or_xnack_use();
+        let before = records.order.first().cloned();
         let message = Name::from(message);
-        if let Some(old) = known.entries.insert(message.clone(), id) {
-            known.order.remove(&(old, message.clone()));
+        if let Some(old) = records.entries.insert(message.clone(), id) {
+            records.order.remove(&(old, message.clone()));
         } else {
             self.messages += 1;
             self.bytes += message.len();
         }
-        known.order.insert((id, message));
-        let (count, after) = (known.order.len() as u64, known.order.first().cloned());
-        self.refile(&name, before, after);
-        for _ in self.memory.messages..count {
-            self.forget_oldest(&name);
+        records.order.insert((id, message));
+        let (count, after) = (records.order.len() as u64, records.order.first().cloned());
+        self.reindex_oldest(&name, before, after);
+        for _ in self.retention.messages..count {
+            self.evict_oldest(&name);
         }
     }
 
-    fn forget_oldest(&mut self, name: &Name) {
-        let known = self.producers.get_mut(name).expect("the caller found it");
-        let before = known.order.pop_first().expect("who is known has sent something");
-        known.entries.remove(&before.1);
+    fn evict_oldest(&mut self, name: &Name) {
+        let records = self.producers.get_mut(name).expect("the producer exists");
+        let before = records.order.pop_first().expect("every producer has at least one record");
+        records.entries.remove(&before.1);
         self.messages -= 1;
         self.bytes -= before.1.len();
-        let after = known.order.first().cloned();
+        let after = records.order.first().cloned();
         if after.is_none() {
             self.producers.remove(name);
         }
-        self.refile(name, Some(before), after);
+        self.reindex_oldest(name, Some(before), after);
     }
 
-    fn refile(&mut self, name: &Name, before: Option<(Id, Name)>, after: Option<(Id, Name)>) {
+    fn reindex_oldest(
+        &mut self,
+        name: &Name,
+        before: Option<(StreamId, Name)>,
+        after: Option<(StreamId, Name)>,
+    ) {
         if let Some((id, _)) = before {
             self.oldest.remove(&(id, name.clone()));
         }
@@ -136,40 +139,41 @@ impl Idmp {
         }
     }
 
-    /// Forgets all messages; what was counted stays.
+    /// Removes all records but keeps the counters.
     pub fn clear(&mut self) {
-        *self = Idmp { added: self.added, duplicates: self.duplicates, ..Idmp::new(self.memory) };
+        *self =
+            IdmpState { added: self.added, duplicates: self.duplicates, ..IdmpState::new(self.retention) };
     }
 
-    /// Numbers of producers and of messages that are young enough to be remembered.
+    /// Returns the numbers of producers and of records within the retention period.
     pub fn counts(&self, now_ms: i64) -> (usize, usize) {
-        let young = self.first_young(now_ms);
+        let cutoff = self.retention_cutoff(now_ms);
         let (mut producers, mut messages) = (self.producers.len(), self.messages);
-        for (_, name) in self.oldest.iter().take_while(|(id, _)| *id < young) {
+        for (_, name) in self.oldest.iter().take_while(|(id, _)| *id < cutoff) {
             let order = &self.producers[name].order;
-            let old = order.iter().take_while(|(id, _)| *id < young).count();
+            let old = order.iter().take_while(|(id, _)| *id < cutoff).count();
             producers -= usize::from(old == order.len());
             messages -= old;
         }
         (producers, messages)
     }
 
-    /// The producers with their messages, the oldest first.
-    pub fn producers(&self) -> impl ExactSizeIterator<Item = (&[u8], &BTreeSet<(Id, Name)>)> {
+    /// Iterates over the producers. Each producer's records are ordered oldest first.
+    pub fn producers(&self) -> impl ExactSizeIterator<Item = (&[u8], &BTreeSet<(StreamId, Name)>)> {
         self.producers.iter().map(|(name, producer)| (&**name, &producer.order))
     }
 
-    /// Allocations that freeing it takes, about.
-    pub fn parts(&self) -> usize {
+    /// Returns the approximate number of allocations to free.
+    pub fn free_effort(&self) -> usize {
         self.messages + self.producers.len()
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
-        /// Two counters beside the bytes of each name.
+        /// Size of the two reference counts of each `Arc`.
         const COUNTERS: usize = 16;
-        let each = 2 * size_of::<(Id, Name)>() + COUNTERS;
-        size_of::<Idmp>()
+        let each = 2 * size_of::<(StreamId, Name)>() + COUNTERS;
+        size_of::<IdmpState>()
             + self.bytes
             + self.messages * each
             + self.producers.len() * (each + size_of::<Producer>())
@@ -180,18 +184,18 @@ impl Idmp {
 mod tests {
     use super::*;
 
-    fn id(ms: u64) -> Id {
-        Id::new(ms, 0)
+    fn id(ms: u64) -> StreamId {
+        StreamId::new(ms, 0)
     }
 
     #[test]
-    fn messages_are_forgotten_by_age_and_number() {
-        let mut idmp = Idmp::new(Memory { seconds: 10, messages: 2 });
-        idmp.remember(b"p", b"a", id(1_000));
-        idmp.remember(b"p", b"b", id(2_000));
-        idmp.remember(b"q", b"a", id(3_000));
+    fn records_are_evicted_by_age_and_count() {
+        let mut idmp = IdmpState::new(IdmpRetention { seconds: 10, messages: 2 });
+        idmp.record(b"p", b"a", id(1_000));
+        idmp.record(b"p", b"b", id(2_000));
+        idmp.record(b"q", b"a", id(3_000));
         assert_eq!((idmp.find(b"p", b"a"), idmp.find(b"q", b"a")), (Some(id(1_000)), Some(id(3_000))));
-        idmp.remember(b"p", b"c", id(4_000));
+        idmp.record(b"p", b"c", id(4_000));
         assert_eq!((idmp.find(b"p", b"a"), idmp.counts(5_000)), (None, (2, 3)));
         assert_eq!(idmp.counts(13_001), (1, 1));
         idmp.expire(13_001);

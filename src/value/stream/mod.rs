@@ -1,10 +1,12 @@
-//! Streams: entries in the order of their IDs, packed into nodes, and the groups that read them. Knows no
-//! command. A stream may be empty and stays.
+//! The stream type: entries ordered by ID and packed into listpack nodes, and the consumer groups that read
+//! them. Unlike other collections, an empty stream is not deleted.
 //!
-//! - `id`: IDs. `node`: the bytes of one node. `nodes`: all nodes. `group`: consumer groups. `refs`: what
-//!   becomes of their pending IDs. `idmp`: messages that producers send again.
-//! - Reading goes through [`view`], changing through [`view_mut`]. [`Stream::load_node`] and its like build a
-//!   stream from a file.
+//! - `id`: entry IDs. `node`: the format of one node. `nodes`: the ordered set of nodes.
+//! - `group`: consumer groups. `refs`: the `KEEPREF`, `DELREF` and `ACKED` policies. `idmp`: idempotent
+//!   producers.
+//!
+//! Access a stream through [`view`] and [`view_mut`]. The RDB loader builds one with [`Stream::load_node`]
+//! and [`Stream::load_meta`].
 
 mod group;
 mod id;
@@ -15,41 +17,40 @@ mod refs;
 #[cfg(test)]
 mod tests;
 
-pub use group::{Consumer, ConsumerId, Deliveries, Group, Pending};
-pub use id::{Id, Text};
-pub use idmp::{Idmp, Memory};
-pub use node::{Fields, Item};
-pub use nodes::Range;
-pub use refs::{Refs, Removed};
+pub use group::{Consumer, ConsumerGroup, ConsumerId, DeliveryCountUpdate, PendingEntry};
+pub use id::{StreamId, StreamIdText};
+pub use idmp::{IdmpRetention, IdmpState};
+pub use node::{EntryFields, StreamEntry};
+pub use nodes::EntryRange;
+pub use refs::{RefPolicy, RemovedIds};
 
-use super::{Direction, Entry, Object, Unfit};
+use super::{CorruptValue, Direction, Entry, Object};
 use crate::collections::entry::{NewPayload, Payload, PayloadMut};
 use crate::collections::listpack;
-use crate::collections::relocate::relocate_vec;
+use crate::collections::relocate::defrag_vec;
 use crate::config::Config;
-use crate::sys::defrag::Mover;
-use nodes::Nodes;
+use crate::sys::defrag::Defragger;
+use nodes::NodeTree;
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Fields and values of an entry may not be longer in all than this, in bytes.
+/// Maximum total size of an entry's fields and values, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 1 << 30;
-/// A node is not made longer than this, whatever the limits are, in bytes.
+/// Hard limit on the size of a node in bytes, regardless of the configuration.
 const NODE_BYTES_MAX: usize = 1 << 30;
 
-/// When a node is full.
+/// The thresholds at which a stream starts a new node (the `stream-node-max-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Bytes of a node; 0: no limit.
+pub struct StreamLimits {
+    /// Zero means no limit.
     pub node_max_bytes: usize,
-    /// Entries of a node, deleted ones counted; 0: no limit.
+    /// Includes deleted entries. Zero means no limit.
     pub node_max_entries: u64,
 }
 
-impl Limits {
-    /// As configured.
-    pub fn from_config(config: &Config) -> Limits {
-        Limits {
+impl StreamLimits {
+    pub fn from_config(config: &Config) -> StreamLimits {
+        StreamLimits {
             node_max_bytes: config.stream_node_max_bytes,
             node_max_entries: config.stream_node_max_entries as u64,
         }
@@ -63,71 +64,74 @@ impl Limits {
         if lp.len() + adding >= max_bytes {
             return true;
         }
-        let head = node::head(lp);
+        let head = node::header(lp);
         self.node_max_entries != 0 && head.live + head.deleted >= self.node_max_entries
     }
 }
 
-/// What a stream knows of itself besides its entries.
+/// A stream's length, boundary IDs and counters, as shown by `XINFO STREAM`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Meta {
-    /// Number of entries.
+pub struct StreamMeta {
     pub len: u64,
-    /// ID of the first entry; the lowest ID when there is none.
-    pub first_id: Id,
-    /// The highest ID that ever was, or a higher one that was set.
-    pub last_id: Id,
-    /// The highest ID that XDEL deleted.
-    pub max_deleted_id: Id,
-    /// Number of entries that were ever added.
+    /// The ID of the first entry, or `0-0` if the stream is empty.
+    pub first_id: StreamId,
+    /// The highest ID ever added, or the ID set by `XSETID`.
+    pub last_id: StreamId,
+    /// The highest ID deleted by `XDEL`.
+    pub max_deleted_id: StreamId,
+    /// Number of entries ever added.
     pub entries_added: u64,
 }
 
-impl Meta {
-    /// Whether there may be a hole among the entries from `start` on.
-    fn has_hole_from(&self, start: Id) -> bool {
+impl StreamMeta {
+    /// Returns true if an entry with an ID of at least `start` may have been deleted. Redis:
+    /// `streamRangeHasTombstones`.
+    fn has_tombstones_from(&self, start: StreamId) -> bool {
         self.len > 0
-            && self.max_deleted_id != Id::MIN
+            && self.max_deleted_id != StreamId::MIN
             && self.first_id <= self.max_deleted_id
             && start <= self.max_deleted_id
     }
 
-    /// The number of entries ever added up to this ID; none where that cannot be told.
-    pub fn entries_up_to(&self, id: Id) -> Option<u64> {
+    /// Returns the number of entries ever added up to and including `id`, or `None` if it cannot be
+    /// determined. Redis: `streamEstimateDistanceFromFirstEverEntry`.
+    pub fn entries_up_to(&self, id: StreamId) -> Option<u64> {
         if self.entries_added == 0 {
             return Some(0);
         }
         if id == self.last_id || (self.len == 0 && id < self.last_id) {
             return Some(self.entries_added);
         }
-        let holes = self.max_deleted_id != Id::MIN && self.max_deleted_id >= self.first_id;
-        if id > self.last_id || holes || id > self.first_id {
+        let has_tombstones = self.max_deleted_id != StreamId::MIN && self.max_deleted_id >= self.first_id;
+        if id > self.last_id || has_tombstones || id > self.first_id {
             return None;
         }
         let before = self.entries_added.wrapping_sub(self.len);
         Some(before.wrapping_add(u64::from(id == self.first_id)))
     }
 
-    /// The number of entries that a group has not read yet; none where that cannot be told.
-    pub fn lag(&self, group: &Group) -> Option<i64> {
+    /// Returns the number of entries that a group has not read yet, or `None` if it cannot be determined.
+    pub fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
         if self.entries_added == 0 || self.len == 0 {
             return Some(0);
         }
         if group.last_id < self.first_id && self.max_deleted_id < self.first_id {
-            // It has all entries before it, whatever it is said to have read.
+            // Every entry is still unread, regardless of the group's `entries_read`.
             return Some(self.len as i64);
         }
         let read = match group.entries_read {
-            Some(read) if !self.has_hole_from(group.last_id) => read,
+            Some(read) if !self.has_tombstones_from(group.last_id) => read,
             _ => self.entries_up_to(group.last_id)?,
         };
         Some(self.entries_added.wrapping_sub(read) as i64)
     }
 
-    /// Moves a group on to an entry that is delivered to it.
-    fn advance(&self, group: &mut Group, id: Id) {
+    /// Updates a group's last ID and read counter for a delivered entry.
+    fn advance(&self, group: &mut ConsumerGroup, id: StreamId) {
         match &mut group.entries_read {
-            Some(read) if group.last_id >= self.first_id && !self.has_hole_from(group.last_id) => *read += 1,
+            Some(read) if group.last_id >= self.first_id && !self.has_tombstones_from(group.last_id) => {
+                *read += 1
+            }
             read if self.entries_added > 0 => *read = self.entries_up_to(id),
             _ => {}
         }
@@ -135,135 +139,133 @@ impl Meta {
     }
 }
 
-/// The ID that an entry is to get.
+/// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NewId {
-    /// The time, or the next one after the last ID.
+pub enum IdSpec {
+    /// `*`: the current time, or the successor of the last ID if the time is not greater.
     Auto,
-    /// The next one of these milliseconds.
+    /// `<ms>-*`: the next sequence number in this millisecond.
     AutoSeq(u64),
-    /// This one.
-    Given(Id),
+    /// An explicit ID.
+    Explicit(StreamId),
 }
 
-/// What a trimmed stream keeps.
+/// The `MAXLEN` or `MINID` argument of a trim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keep {
-    /// So many entries, the last ones.
-    Len(u64),
-    /// Entries from this ID on.
-    From(Id),
+pub enum TrimStrategy {
+    /// Keep this many of the newest entries.
+    MaxLen(u64),
+    /// Keep the entries with at least this ID.
+    MinId(StreamId),
 }
 
-/// How exactly a stream is trimmed.
+/// Whether a trim is exact (`=`) or approximate (`~`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Precision {
-    /// Exactly.
+pub enum TrimPrecision {
     Exact,
-    /// By whole nodes; at most so many entries (0: no limit).
-    Nodes(u64),
+    /// Remove only entire nodes, and at most this many entries (`LIMIT`; 0 means no limit).
+    Approximate(u64),
 }
 
-/// A stream.
+/// A stream value: its entries, consumer groups and idempotency records.
 #[derive(Clone, Default)]
 pub struct Stream {
-    nodes: Nodes,
-    meta: Meta,
-    /// By name.
-    groups: Vec<Group>,
-    /// What is remembered of producers, once there are some.
-    pub idmp: Option<Box<Idmp>>,
+    nodes: NodeTree,
+    meta: StreamMeta,
+    /// Sorted by name.
+    groups: Vec<ConsumerGroup>,
+    /// Idempotency state, allocated on first use.
+    pub idmp: Option<Box<IdmpState>>,
 }
 
-/// The stream of an entry, which must hold one.
+/// Returns the stream in `entry`, which must hold a stream.
 #[inline]
 pub fn view(entry: &Entry) -> &Stream {
     match entry.payload() {
         Payload::Object(Object::Stream(stream)) => stream,
-        _ => unreachable!("a stream is an object"),
+        _ => unreachable!("the entry holds a stream"),
     }
 }
 
-/// The same, to be changed.
+/// Mutable version of [`view`].
 #[inline]
 pub fn view_mut(entry: &mut Entry) -> &mut Stream {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Stream(stream)) => stream,
-        _ => unreachable!("a stream is an object"),
+        _ => unreachable!("the entry holds a stream"),
     }
 }
 
-/// Whether this process has ever stored a stream, and one with what came with Redis 8.6.
-static MADE: [AtomicBool; 2] = [AtomicBool::new(false), AtomicBool::new(false)];
+/// Whether this process has ever created (0) a stream and (1) stream data that needs the RDB format of Redis
+/// 8.6 or later.
+static FEATURES_USED: [AtomicBool; 2] = [AtomicBool::new(false), AtomicBool::new(false)];
 
-/// Whether this process has ever stored a stream. If not, a snapshot needs no format that knows all of them.
-pub fn were_made() -> bool {
-    MADE[0].load(Ordering::Relaxed)
+/// Returns true if this process has ever stored a stream. If not, an RDB does not need a version with the
+/// newer stream types.
+pub fn were_streams_used() -> bool {
+    FEATURES_USED[0].load(Ordering::Relaxed)
 }
 
-/// Whether a stream has ever had producers, or entries that were given back.
-pub fn new_ones_were_made() -> bool {
-    MADE[1].load(Ordering::Relaxed)
+/// Returns true if any stream in this process has ever had idempotency records or nacked entries.
+pub fn were_idmp_or_xnack_used() -> bool {
+    FEATURES_USED[1].load(Ordering::Relaxed)
 }
 
-/// Notes that a stream gets what only new formats know.
-fn note_new() {
-    MADE[1].store(true, Ordering::Relaxed);
+/// Records that a stream now has data that only newer RDB versions can represent.
+fn record_idmp_or_xnack_use() {
+    FEATURES_USED[1].store(true, Ordering::Relaxed);
 }
 
-/// A stream, to be stored.
+/// Wraps a stream in an entry payload.
 pub fn payload(stream: Stream) -> NewPayload<'static, Object> {
-    MADE[0].store(true, Ordering::Relaxed);
+    FEATURES_USED[0].store(true, Ordering::Relaxed);
     NewPayload::Object(Box::new(Object::Stream(Box::new(stream))))
 }
 
 impl Stream {
-    /// What it knows of itself.
     #[inline]
-    pub fn meta(&self) -> Meta {
+    pub fn meta(&self) -> StreamMeta {
         self.meta
     }
 
-    /// Number of entries.
     #[inline]
     pub fn len(&self) -> u64 {
         self.meta.len
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.meta.len == 0
     }
 
     // ---- entries ----
 
-    /// The ID that a new entry gets; none when the wanted one is not higher than the last ID.
+    /// Returns the ID for a new entry, or `None` if the requested ID is not greater than the last ID.
     #[inline]
-    pub fn next_id(&self, wanted: NewId, now_ms: i64) -> Option<Id> {
+    pub fn next_id(&self, spec: IdSpec, now_ms: i64) -> Option<StreamId> {
         let last = self.meta.last_id;
-        let id = match wanted {
-            NewId::Auto if now_ms as u64 > last.ms => Id::new(now_ms as u64, 0),
-            NewId::Auto => last.next()?,
-            NewId::AutoSeq(ms) if ms == last.ms => Id::new(ms, last.seq.checked_add(1)?),
-            NewId::AutoSeq(ms) => Id::new(ms, 0),
-            NewId::Given(id) => id,
+        let id = match spec {
+            IdSpec::Auto if now_ms as u64 > last.ms => StreamId::new(now_ms as u64, 0),
+            IdSpec::Auto => last.next()?,
+            IdSpec::AutoSeq(ms) if ms == last.ms => StreamId::new(ms, last.seq.checked_add(1)?),
+            IdSpec::AutoSeq(ms) => StreamId::new(ms, 0),
+            IdSpec::Explicit(id) => id,
         };
         (id > last).then_some(id)
     }
 
-    /// Appends an entry. Its ID must be higher than the last one, its fields and values no longer in all than
-    /// [`ENTRY_BYTES_MAX`].
+    /// Appends an entry. `id` must be greater than the last ID, and the fields and values must not exceed
+    /// [`ENTRY_BYTES_MAX`] in total.
     pub fn append<'a>(
         &mut self,
-        limits: &Limits,
-        id: Id,
+        limits: &StreamLimits,
+        id: StreamId,
         pairs: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
     ) {
         debug_assert!(id > self.meta.last_id);
         let adding: usize = pairs.clone().map(|(field, value)| field.len() + value.len()).sum();
         match self.nodes.tail_mut().filter(|(_, lp)| !limits.is_full(lp, adding)) {
             Some((master, lp)) => node::append(lp, master, id, pairs),
-            None => self.nodes.push(id, node::create(id, pairs, self.nodes.room())),
+            None => self.nodes.push(id, node::create(id, pairs, self.nodes.next_node_capacity())),
         }
         self.meta.len += 1;
         self.meta.entries_added += 1;
@@ -273,35 +275,34 @@ impl Stream {
         }
     }
 
-    /// The entry with this ID.
-    pub fn get(&self, id: Id) -> Option<Item<'_>> {
+    pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
         self.nodes.get(id)
     }
 
-    /// The entries between two IDs, both included.
-    pub fn range(&self, start: Id, end: Id, direction: Direction) -> Range<'_> {
+    /// Iterates over the entries from `start` to `end`, inclusive.
+    pub fn range(&self, start: StreamId, end: StreamId, direction: Direction) -> EntryRange<'_> {
         self.nodes.range(start, end, direction)
     }
 
-    /// The last entry's ID.
-    pub fn last_entry_id(&self) -> Option<Id> {
-        self.range(Id::MIN, Id::MAX, Direction::Backward).next().map(|item| item.id)
+    /// Returns the ID of the last live entry.
+    pub fn last_entry_id(&self) -> Option<StreamId> {
+        self.range(StreamId::MIN, StreamId::MAX, Direction::Backward).next().map(|item| item.id)
     }
 
-    /// The ID of the first entry, deleted or not, that is still there.
-    pub fn first_kept_id(&self) -> Option<Id> {
+    /// Returns the ID of the first stored entry, even if it is marked as deleted.
+    pub fn first_stored_id(&self) -> Option<StreamId> {
         let (master, lp) = self.nodes.first()?;
-        node::Walk::forward(lp, master).next().map(|item| item.id)
+        node::NodeCursor::forward(lp, master).next().map(|item| item.id)
     }
 
-    /// The ID of the last entry, deleted or not, that is still there: new ones have to be higher.
-    pub fn last_kept_id(&self) -> Option<Id> {
+    /// Returns the ID of the last stored entry, even if it is marked as deleted. New IDs must be greater.
+    pub fn last_stored_id(&self) -> Option<StreamId> {
         let (master, lp) = self.nodes.tail()?;
-        node::Walk::backward(lp, master).prev().map(|item| item.id)
+        node::NodeCursor::backward(lp, master).prev().map(|item| item.id)
     }
 
-    /// Deletes an entry; false when it is not there. [`Stream::settle`] has to follow.
-    pub fn delete(&mut self, id: Id) -> bool {
+    /// Deletes an entry. Returns false if it does not exist. Call [`Stream::update_first_id`] afterwards.
+    pub fn delete(&mut self, id: StreamId) -> bool {
         let found = self.nodes.delete(id);
         if found {
             self.meta.len -= 1;
@@ -310,55 +311,63 @@ impl Stream {
         found
     }
 
-    /// Finds the first entry again after some were deleted.
-    pub fn settle(&mut self) {
+    /// Recomputes the first ID after deletions.
+    pub fn update_first_id(&mut self) {
         if self.meta.len == 0 || self.nodes.get(self.meta.first_id).is_none() {
-            let first = self.range(Id::MIN, Id::MAX, Direction::Forward).next();
-            self.meta.first_id = first.map_or(Id::MIN, |item| item.id);
+            let first = self.range(StreamId::MIN, StreamId::MAX, Direction::Forward).next();
+            self.meta.first_id = first.map_or(StreamId::MIN, |item| item.id);
         }
     }
 
-    /// Removes entries from the front; says how many.
-    pub fn trim(&mut self, keep: Keep, precision: Precision) -> u64 {
+    /// Removes entries from the front and returns the number removed.
+    pub fn trim(&mut self, strategy: TrimStrategy, precision: TrimPrecision) -> u64 {
         let mut deleted = 0;
         while let Some((master, lp)) = self.nodes.first() {
-            if matches!(keep, Keep::Len(max) if self.meta.len <= max) {
+            if matches!(strategy, TrimStrategy::MaxLen(max) if self.meta.len <= max) {
                 break;
             }
-            let live = node::head(lp).live;
-            if matches!(precision, Precision::Nodes(limit) if limit != 0 && deleted + live > limit) {
+            let live = node::header(lp).live;
+            if matches!(precision, TrimPrecision::Approximate(limit) if limit != 0 && deleted + live > limit)
+            {
                 break;
             }
-            let whole = match keep {
-                Keep::Len(max) => self.meta.len - live >= max,
-                Keep::From(id) => node::Walk::backward(lp, master).prev().is_none_or(|last| last.id < id),
+            let whole_node = match strategy {
+                TrimStrategy::MaxLen(max) => self.meta.len - live >= max,
+                TrimStrategy::MinId(id) => {
+                    node::NodeCursor::backward(lp, master).prev().is_none_or(|last| last.id < id)
+                }
             };
-            if !whole && precision != Precision::Exact {
+            if !whole_node && precision != TrimPrecision::Exact {
                 break;
             }
-            if whole {
+            if whole_node {
                 self.nodes.remove(master);
                 self.meta.len -= live;
                 deleted += live;
                 continue;
             }
             let len = self.meta.len;
-            let from_node = self.nodes.delete_front(master, |id, deleted| match keep {
-                Keep::Len(max) => len - deleted <= max,
-                Keep::From(min) => id >= min,
+            let from_node = self.nodes.delete_front(master, |id, deleted| match strategy {
+                TrimStrategy::MaxLen(max) => len - deleted <= max,
+                TrimStrategy::MinId(min) => id >= min,
             });
             self.meta.len -= from_node;
             deleted += from_node;
             break;
         }
         if deleted > 0 {
-            self.settle();
+            self.update_first_id();
         }
         deleted
     }
 
-    /// Sets the last ID, and the other two where they are given.
-    pub fn set_id(&mut self, last_id: Id, entries_added: Option<u64>, max_deleted_id: Option<Id>) {
+    /// Sets the last ID and, optionally, the other two counters (`XSETID`).
+    pub fn set_id(
+        &mut self,
+        last_id: StreamId,
+        entries_added: Option<u64>,
+        max_deleted_id: Option<StreamId>,
+    ) {
         self.meta.last_id = last_id;
         self.meta.entries_added = entries_added.unwrap_or(self.meta.entries_added);
         self.meta.max_deleted_id = max_deleted_id.unwrap_or(self.meta.max_deleted_id);
@@ -366,46 +375,51 @@ impl Stream {
 
     // ---- groups ----
 
-    /// The groups, ordered by name.
-    pub fn groups(&self) -> &[Group] {
+    /// Returns the consumer groups, sorted by name.
+    pub fn groups(&self) -> &[ConsumerGroup] {
         &self.groups
     }
 
-    fn place(&self, name: &[u8]) -> Result<usize, usize> {
+    fn group_index(&self, name: &[u8]) -> Result<usize, usize> {
         self.groups.binary_search_by(|group| group.name().cmp(name))
     }
 
-    /// The group of this name.
-    pub fn group(&self, name: &[u8]) -> Option<&Group> {
-        self.place(name).ok().map(|at| &self.groups[at])
+    pub fn group(&self, name: &[u8]) -> Option<&ConsumerGroup> {
+        self.group_index(name).ok().map(|at| &self.groups[at])
     }
 
-    /// The same, to be changed.
-    pub fn group_mut(&mut self, name: &[u8]) -> Option<&mut Group> {
-        self.place(name).ok().map(|at| &mut self.groups[at])
+    pub fn group_mut(&mut self, name: &[u8]) -> Option<&mut ConsumerGroup> {
+        self.group_index(name).ok().map(|at| &mut self.groups[at])
     }
 
-    /// Adds a group; none when the name is taken.
+    /// Creates a consumer group. Returns `None` if the name is already in use.
     pub fn create_group(
         &mut self,
         name: &[u8],
-        last_id: Id,
+        last_id: StreamId,
         entries_read: Option<u64>,
-    ) -> Option<&mut Group> {
-        let at = self.place(name).err()?;
-        self.groups.insert(at, Group::new(name, last_id, entries_read));
+    ) -> Option<&mut ConsumerGroup> {
+        let at = self.group_index(name).err()?;
+        self.groups.insert(at, ConsumerGroup::new(name, last_id, entries_read));
         Some(&mut self.groups[at])
     }
 
-    /// Removes a group; what it was.
-    pub fn remove_group(&mut self, name: &[u8]) -> Option<Group> {
-        self.place(name).ok().map(|at| self.groups.remove(at))
+    /// Removes a consumer group and returns it.
+    pub fn remove_group(&mut self, name: &[u8]) -> Option<ConsumerGroup> {
+        self.group_index(name).ok().map(|at| self.groups.remove(at))
     }
 
-    /// The IDs, up to `count`, that have been pending in a group for so long, the longest first; and the
-    /// milliseconds until there is another one, if any is pending. Entries that are gone do not count.
-    pub fn idle(&mut self, group: &[u8], min_ms: i64, now_ms: i64, count: usize) -> (Vec<Id>, Option<i64>) {
-        let Ok(at) = self.place(group) else { return (Vec::new(), None) };
+    /// Returns up to `count` IDs that have been pending in `group` for at least `min_ms`, longest idle first.
+    /// The second result is the time in ms until the last ID examined has been idle that long (0 if it
+    /// already has), or `None` if no ID is pending. IDs of deleted entries are ignored.
+    pub fn idle_pending_ids(
+        &mut self,
+        group: &[u8],
+        min_ms: i64,
+        now_ms: i64,
+        count: usize,
+    ) -> (Vec<StreamId>, Option<i64>) {
+        let Ok(at) = self.group_index(group) else { return (Vec::new(), None) };
         let (mut idle, mut left_ms) = (Vec::new(), None);
         for (id, pending) in self.groups[at].pending_by_time() {
             if self.nodes.get(id).is_none() {
@@ -420,22 +434,22 @@ impl Stream {
         (idle, left_ms)
     }
 
-    /// Delivers up to `count` entries (0: all) that a group has not read yet, showing each after the group
-    /// has moved on to it. Without a consumer they do not become pending.
+    /// Delivers up to `count` new entries (0 means all) to a group, calling `each` after the group has
+    /// advanced to each entry. If `consumer` is `None` (`NOACK`), the entries do not become pending.
     pub fn deliver(
         &mut self,
         group: &[u8],
         consumer: Option<ConsumerId>,
         count: usize,
         now_ms: i64,
-        each: &mut dyn FnMut(&Item<'_>, &Group),
+        each: &mut dyn FnMut(&StreamEntry<'_>, &ConsumerGroup),
     ) {
-        let Ok(at) = self.place(group) else { return };
+        let Ok(at) = self.group_index(group) else { return };
         let Stream { nodes, meta, groups, .. } = self;
         let group = &mut groups[at];
         let Some(start) = group.last_id.next() else { return };
         let limit = if count == 0 { usize::MAX } else { count };
-        for item in nodes.range(start, Id::MAX, Direction::Forward).take(limit) {
+        for item in nodes.range(start, StreamId::MAX, Direction::Forward).take(limit) {
             meta.advance(group, item.id);
             if let Some(consumer) = consumer {
                 group.deliver(item.id, consumer, now_ms);
@@ -444,56 +458,55 @@ impl Stream {
         }
     }
 
-    /// Shows a consumer up to `count` (0: all) of the IDs from `start` on that are pending for it, with their
-    /// entries as far as these are still there.
-    pub fn deliver_again(
+    /// Redelivers up to `count` (0 means all) of a consumer's pending IDs, starting at `start`. `each`
+    /// receives `None` for an entry that was deleted.
+    pub fn redeliver(
         &mut self,
         group: &[u8],
         consumer: ConsumerId,
-        start: Id,
+        start: StreamId,
         count: usize,
         now_ms: i64,
-        each: &mut dyn FnMut(Id, Option<Item<'_>>),
+        each: &mut dyn FnMut(StreamId, Option<StreamEntry<'_>>),
     ) {
-        let Ok(at) = self.place(group) else { return };
+        let Ok(at) = self.group_index(group) else { return };
         let group = &mut self.groups[at];
         let limit = if count == 0 { usize::MAX } else { count };
-        let ids: Vec<Id> = group.consumer(consumer).pending(start).take(limit).collect();
+        let ids: Vec<StreamId> = group.consumer(consumer).pending(start).take(limit).collect();
         for id in ids {
             let item = self.nodes.get(id);
             if item.is_some() {
-                group.deliver_again(id, now_ms);
+                group.redeliver(id, now_ms);
             }
             each(id, item);
         }
     }
 
-    // ---- nodes, as files hold them ----
+    // ---- RDB access to nodes ----
 
-    /// Number of nodes.
     pub fn nodes_len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The nodes: master ID and listpack. See the head of `node.rs` for what is in them.
-    pub fn nodes(&self) -> impl Iterator<Item = (Id, &[u8])> + '_ {
-        self.nodes.iter(Id::MIN)
+    /// Iterates over the master ID and listpack of each node. The `node` module describes the format.
+    pub fn nodes(&self) -> impl Iterator<Item = (StreamId, &[u8])> + '_ {
+        self.nodes.iter(StreamId::MIN)
     }
 
-    /// Adds a node behind all others, which must have lower IDs. Its bytes are checked. One without a live
-    /// entry is passed over. The entries are counted, and the last and first ID follow them;
-    /// [`Stream::load_meta`] has the last word.
-    pub fn load_node(&mut self, master: Id, bytes: &[u8]) -> Result<(), Unfit> {
-        let lp = listpack::adopt(bytes).ok_or(Unfit)?;
-        let last = node::check(&lp, master).ok_or(Unfit)?;
-        let behind = match self.nodes.tail() {
+    /// Validates a node from an RDB and appends it. Its IDs must be greater than those of all earlier nodes.
+    /// A node without live entries is skipped. The metadata is updated provisionally until
+    /// [`Stream::load_meta`] is called.
+    pub fn load_node(&mut self, master: StreamId, bytes: &[u8]) -> Result<(), CorruptValue> {
+        let lp = listpack::validate_and_normalize(bytes).ok_or(CorruptValue)?;
+        let last = node::validate(&lp, master).ok_or(CorruptValue)?;
+        let is_ordered = match self.nodes.tail() {
             Some(_) => master > self.meta.last_id,
             None => true,
         };
-        if !behind {
-            return Err(Unfit);
+        if !is_ordered {
+            return Err(CorruptValue);
         }
-        let live = node::head(&lp).live;
+        let live = node::header(&lp).live;
         self.meta.last_id = last;
         if live == 0 {
             return Ok(());
@@ -502,87 +515,90 @@ impl Stream {
         self.meta.len += live;
         self.meta.entries_added += live;
         if self.meta.len == live {
-            self.settle();
+            self.update_first_id();
         }
         Ok(())
     }
 
-    /// Sets what a file says of the stream. Its length must be that of the nodes, its last ID not below
-    /// theirs. The first ID is not taken from the file: it follows from the nodes.
-    pub fn load_meta(&mut self, meta: Meta) -> Result<(), Unfit> {
+    /// Sets the metadata from an RDB. The first ID is derived from the nodes instead.
+    ///
+    /// # Errors
+    /// Fails if the length does not match the nodes, or if the last ID is less than that of the last entry.
+    pub fn load_meta(&mut self, meta: StreamMeta) -> Result<(), CorruptValue> {
         let fits = meta.len == self.meta.len && self.last_entry_id().is_none_or(|id| id <= meta.last_id);
         if !fits {
-            return Err(Unfit);
+            return Err(CorruptValue);
         }
-        let last_id = self.last_kept_id().map_or(meta.last_id, |kept| kept.max(meta.last_id));
-        self.meta = Meta { first_id: self.meta.first_id, last_id, ..meta };
+        let last_id = self.last_stored_id().map_or(meta.last_id, |stored| stored.max(meta.last_id));
+        self.meta = StreamMeta { first_id: self.meta.first_id, last_id, ..meta };
         Ok(())
     }
 
     // ---- active defragmentation ----
 
-    /// Moves the blocks of some nodes; see [`Nodes::relocate_some`].
-    pub(super) fn relocate_nodes(&mut self, from: Id, mover: &mut Mover) -> Option<Id> {
-        self.nodes.relocate_some(from, mover)
+    /// Defragments some nodes. See [`NodeTree::defrag_step`].
+    pub(super) fn defrag_nodes(&mut self, from: StreamId, defragger: &mut Defragger) -> Option<StreamId> {
+        self.nodes.defrag_step(from, defragger)
     }
 
-    /// Moves the blocks of some consumers of a group, from a slot on, with the first the list of groups.
-    /// Gives the group and slot to go on from.
-    pub(super) fn relocate_group(
+    /// Defragments some consumers of a group, starting at `slot`. The first step also moves the list of
+    /// groups. Returns the group and slot at which to resume, or `None` when done.
+    pub(super) fn defrag_group(
         &mut self,
         (group, slot): (usize, usize),
-        mover: &mut Mover,
+        defragger: &mut Defragger,
     ) -> Option<(usize, usize)> {
         if (group, slot) == (0, 0) {
-            relocate_vec(&mut self.groups, mover);
+            defrag_vec(&mut self.groups, defragger);
         }
-        match self.groups.get_mut(group)?.relocate_some(slot, mover) {
+        match self.groups.get_mut(group)?.defrag_step(slot, defragger) {
             Some(slot) => Some((group, slot)),
             None => (group + 1 < self.groups.len()).then_some((group + 1, 0)),
         }
     }
 
-    // ---- figures ----
+    // ---- memory usage ----
 
-    /// Its blocks of memory, about.
-    pub fn parts(&self) -> usize {
+    /// Returns the approximate number of allocations.
+    pub fn free_effort(&self) -> usize {
         self.nodes.len()
-            + self.groups.iter().map(Group::parts).sum::<usize>()
-            + self.idmp.as_ref().map_or(0, |idmp| idmp.parts())
+            + self.groups.iter().map(ConsumerGroup::free_effort).sum::<usize>()
+            + self.idmp.as_ref().map_or(0, |idmp| idmp.free_effort())
     }
 
-    /// Bytes of memory beside the entry's: of the nodes, `samples` are measured (0: all).
+    /// Returns the memory used outside the entry, in bytes. Node sizes are extrapolated from `samples` nodes;
+    /// 0 measures all of them.
     pub fn memory_bytes(&self, samples: usize) -> usize {
         size_of::<Stream>()
             + self.nodes.memory_bytes(samples)
-            + self.groups.capacity() * size_of::<Group>()
-            + self.groups.iter().map(Group::memory_bytes).sum::<usize>()
+            + self.groups.capacity() * size_of::<ConsumerGroup>()
+            + self.groups.iter().map(ConsumerGroup::memory_bytes).sum::<usize>()
             + self.idmp.as_ref().map_or(0, |idmp| idmp.memory_bytes())
     }
 
-    /// Panics unless everything agrees with everything.
+    /// Asserts the stream's invariants.
     #[cfg(test)]
-    fn check(&self) {
+    fn assert_invariants(&self) {
         let mut live = 0;
         for (master, lp) in self.nodes() {
             assert!(listpack::is_valid(lp));
-            let last = node::check(lp, master).expect("a node of ours is one");
-            assert!(last <= self.meta.last_id && node::head(lp).live > 0);
-            live += node::head(lp).live;
+            let last = node::validate(lp, master).expect("stored nodes are valid");
+            assert!(last <= self.meta.last_id && node::header(lp).live > 0);
+            live += node::header(lp).live;
         }
         assert_eq!(live, self.meta.len);
-        let first = self.range(Id::MIN, Id::MAX, Direction::Forward).next();
-        assert_eq!(first.map_or(Id::MIN, |item| item.id), self.meta.first_id);
-        self.groups.iter().for_each(Group::check);
+        let first = self.range(StreamId::MIN, StreamId::MAX, Direction::Forward).next();
+        assert_eq!(first.map_or(StreamId::MIN, |item| item.id), self.meta.first_id);
+        self.groups.iter().for_each(ConsumerGroup::assert_invariants);
     }
 }
 
-/// Bytes that a tree of the standard library takes, about: its nodes have room for 11 pairs and are half full
-/// after appending.
+/// Estimates the memory of a `BTreeMap`. Its nodes hold up to 11 pairs and are about half full after
+/// sequential inserts.
 fn tree_bytes<K, V>(len: usize) -> usize {
     const FILL: usize = 6;
-    const ROOM: usize = 11;
-    /// Links and lengths of a node.
+    const CAPACITY: usize = 11;
+    /// Bytes per node for the parent link and lengths.
     const LINKS: usize = 16;
-    len.div_ceil(FILL) * (ROOM * (size_of::<K>() + size_of::<V>()) + LINKS)
+    len.div_ceil(FILL) * (CAPACITY * (size_of::<K>() + size_of::<V>()) + LINKS)
 }

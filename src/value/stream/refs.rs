@@ -1,84 +1,92 @@
-//! Entries and the groups that still refer to them: what becomes of pending IDs when entries are deleted or
-//! trimmed (KEEPREF, DELREF, ACKED).
+//! The `KEEPREF`, `DELREF` and `ACKED` policies, which determine how deleting or trimming entries affects the
+//! consumer groups that still refer to them.
 
-use super::id::Id;
+use super::id::StreamId;
 use super::node;
-use super::{Direction, Keep, Precision, Stream};
+use super::{Direction, Stream, TrimPrecision, TrimStrategy};
 
-/// What becomes of references to entries that are deleted.
+/// How a deletion treats consumer group references to an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Refs {
-    /// They stay: IDs are pending whose entries are gone.
+pub enum RefPolicy {
+    /// `KEEPREF`: delete the entry and leave its ID in the PELs.
     #[default]
     Keep,
-    /// They go.
+    /// `DELREF`: delete the entry and remove its ID from all PELs.
     Delete,
-    /// Entries stay that are referred to: some group has not read them, or not acknowledged them.
+    /// `ACKED`: delete the entry only if every group has read and acknowledged it.
     Acked,
 }
 
-/// What was removed.
+/// The entries and PEL references removed by a deletion or trim.
 #[derive(Debug, Default)]
-pub struct Removed {
-    /// Entries, in the order in which they went.
-    pub entries: Vec<Id>,
-    /// Pending IDs, with the number of their group.
-    pub pending: Vec<(usize, Id)>,
-    /// Whether an entry stays that is older than one that went.
+pub struct RemovedIds {
+    /// IDs of the deleted entries, in order of deletion.
+    pub entries: Vec<StreamId>,
+    /// The group index and ID of each removed PEL entry.
+    pub pending: Vec<(usize, StreamId)>,
+    /// True if an entry was kept although a newer one was deleted.
     pub has_holes: bool,
 }
 
 impl Stream {
-    /// Whether a group has yet to read an entry, or to acknowledge it.
-    pub fn is_referenced(&self, id: Id) -> bool {
+    /// Returns true if some group has not yet read or acknowledged the entry.
+    pub fn is_referenced(&self, id: StreamId) -> bool {
         self.groups.iter().any(|group| group.last_id < id || group.get_pending(id).is_some())
     }
 
-    /// Takes an ID off the pending ones of all groups.
-    pub fn unreference(&mut self, id: Id, removed: &mut Removed) {
+    /// Removes an ID from the PEL of every group.
+    pub fn unreference(&mut self, id: StreamId, removed: &mut RemovedIds) {
         let groups = self.groups.iter_mut().enumerate();
         let acknowledged = groups.filter_map(|(at, group)| group.acknowledge(id).map(|_| (at, id)));
         removed.pending.extend(acknowledged);
     }
 
-    /// Removes entries from the front as [`Stream::trim`] does, with regard to their references. A trim by
-    /// nodes ends at the first one that has to stay.
-    pub fn trim_by(&mut self, keep: Keep, precision: Precision, refs: Refs) -> Removed {
-        let mut removed = Removed::default();
-        let (mut from, mut skipped) = (Some(Id::MIN), false);
+    /// Like [`Stream::trim`], but applies a reference policy. An approximate trim stops at the first node
+    /// that has an entry that must be kept.
+    pub fn trim_with_policy(
+        &mut self,
+        strategy: TrimStrategy,
+        precision: TrimPrecision,
+        policy: RefPolicy,
+    ) -> RemovedIds {
+        let mut removed = RemovedIds::default();
+        let (mut from, mut skipped) = (Some(StreamId::MIN), false);
         while let Some(start) = from {
             let Some((master, lp)) = self.nodes.iter(start).find(|(master, _)| *master >= start) else {
                 break;
             };
-            let (live, len) = (node::head(lp).live, self.meta.len);
-            let last = node::Walk::backward(lp, master).prev().map_or(master, |item| item.id);
-            let whole = match keep {
-                Keep::Len(max) => len.saturating_sub(live) >= max,
-                Keep::From(id) => last < id,
+            let (live, len) = (node::header(lp).live, self.meta.len);
+            let last = node::NodeCursor::backward(lp, master).prev().map_or(master, |item| item.id);
+            let whole_node = match strategy {
+                TrimStrategy::MaxLen(max) => len.saturating_sub(live) >= max,
+                TrimStrategy::MinId(id) => last < id,
             };
             let beyond = |limit: u64| limit != 0 && removed.entries.len() as u64 + live > limit;
             let by_nodes = match precision {
-                Precision::Exact => false,
-                Precision::Nodes(limit) if !whole || beyond(limit) => break,
-                Precision::Nodes(_) => true,
+                TrimPrecision::Exact => false,
+                TrimPrecision::Approximate(limit) if !whole_node || beyond(limit) => break,
+                TrimPrecision::Approximate(_) => true,
             };
-            let old = |id: &Id| matches!(keep, Keep::Len(_)) || matches!(keep, Keep::From(min) if *id < min);
+            let old = |id: &StreamId| {
+                matches!(strategy, TrimStrategy::MaxLen(_))
+                    || matches!(strategy, TrimStrategy::MinId(min) if *id < min)
+            };
             let items = self.range(master, last, Direction::Forward).map(|item| item.id);
-            let ids: Vec<Id> = items.take_while(old).collect();
+            let ids: Vec<StreamId> = items.take_while(old).collect();
             let done = ids.len() < live as usize;
-            let stays = |id: &Id| refs == Refs::Acked && self.is_referenced(*id);
-            if by_nodes && ids.iter().any(stays) {
+            let must_keep = |id: &StreamId| policy == RefPolicy::Acked && self.is_referenced(*id);
+            if by_nodes && ids.iter().any(must_keep) {
                 break;
             }
             for id in ids {
-                if matches!(keep, Keep::Len(max) if self.meta.len <= max) {
-                    return self.trimmed(removed);
+                if matches!(strategy, TrimStrategy::MaxLen(max) if self.meta.len <= max) {
+                    return self.finish_trim(removed);
                 }
-                if refs == Refs::Acked && self.is_referenced(id) {
+                if policy == RefPolicy::Acked && self.is_referenced(id) {
                     skipped = true;
                     continue;
                 }
-                if refs == Refs::Delete {
+                if policy == RefPolicy::Delete {
                     self.unreference(id, &mut removed);
                 }
                 self.nodes.delete(id);
@@ -88,16 +96,17 @@ impl Stream {
             }
             from = if done { None } else { last.next() };
         }
-        self.trimmed(removed)
+        self.finish_trim(removed)
     }
 
-    /// Settles what a trim did. One that left holes counts as deleting: lags are told by that.
-    fn trimmed(&mut self, removed: Removed) -> Removed {
+    /// Updates the metadata after a trim. A trim that left holes updates the maximum deleted ID like `XDEL`,
+    /// because the lag computation depends on it.
+    fn finish_trim(&mut self, removed: RemovedIds) -> RemovedIds {
         if let Some(last) = removed.entries.last() {
             if removed.has_holes {
                 self.meta.max_deleted_id = self.meta.max_deleted_id.max(*last);
             }
-            self.settle();
+            self.update_first_id();
         }
         removed
     }

@@ -1,104 +1,108 @@
-//! The small sorted set: a listpack of members and scores in turn, in order of score, then of bytes. Scores
-//! that are whole numbers are integers there, others their shortest text, as Redis writes them.
+//! The listpack encoding of a sorted set: alternating members and scores, ordered by score and then by
+//! member. As in Redis, integral scores are stored as integers and other scores in their shortest text form.
 
-use super::super::Value;
-use super::{Cut, Side};
+use super::super::ListpackValue;
+use super::{BoundSide, SortedBound};
 use crate::collections::buffer::Buffer;
-use crate::collections::listpack::{self, Digits};
+use crate::collections::listpack::{self, DigitBuffer};
 use crate::util::num;
 use std::cmp::Ordering;
 
 const STRIDE: usize = 2;
-/// Whole numbers beyond this are written as text (half of the range of an i64, as in Redis).
+/// Integral scores of greater magnitude are stored as text. As in Redis, this is half the range of an `i64`.
 const MAX_INT: f64 = (i64::MAX / 2) as f64;
 
-/// The score that a second element tells.
+/// Decodes a score element.
 #[inline]
-pub(super) fn score(value: Value<'_>) -> f64 {
+pub(super) fn score(value: ListpackValue<'_>) -> f64 {
     match value {
-        Value::Int(n) => n as f64,
-        Value::Str(text) => num::parse_f64(text).unwrap_or(0.0),
+        ListpackValue::Int(n) => n as f64,
+        ListpackValue::Str(text) => num::parse_f64(text).unwrap_or(0.0),
     }
 }
 
-/// Whether this is a score.
-pub(super) fn is_score(value: Value<'_>) -> bool {
-    matches!(value, Value::Int(_)) || matches!(value, Value::Str(text) if num::parse_f64(text).is_some())
+/// Returns true if an element is a valid score.
+pub(super) fn is_score(value: ListpackValue<'_>) -> bool {
+    matches!(value, ListpackValue::Int(_))
+        || matches!(value, ListpackValue::Str(text) if num::parse_f64(text).is_some())
 }
 
-/// A score as an element; `text` gives the room.
-fn element(score: f64, text: &mut Vec<u8>) -> Value<'_> {
+/// Encodes a score as a listpack element, using `text` as a buffer.
+fn element(score: f64, text: &mut Vec<u8>) -> ListpackValue<'_> {
     if score.abs() <= MAX_INT && score.trunc() == score {
-        return Value::Int(score as i64);
+        return ListpackValue::Int(score as i64);
     }
     text.clear();
     num::push_f64(text, score);
-    Value::new(text)
+    ListpackValue::new(text)
 }
 
-/// The pair at an offset.
+/// Returns the member and score at byte offset `at`.
 #[inline]
-pub(super) fn get(bytes: &[u8], at: usize) -> (Value<'_>, f64) {
+pub(super) fn get(bytes: &[u8], at: usize) -> (ListpackValue<'_>, f64) {
     (listpack::get(bytes, at), score(listpack::get(bytes, listpack::after(bytes, at))))
 }
 
-/// Offset of the member.
+/// Returns the byte offset of a member.
 #[inline]
 pub(super) fn find(bytes: &[u8], member: &[u8]) -> Option<usize> {
-    listpack::find(bytes, listpack::first(bytes)?, Value::new(member), STRIDE)
+    listpack::find(bytes, listpack::first(bytes)?, ListpackValue::new(member), STRIDE)
 }
 
-/// All pairs in order, with their offsets.
-fn walk(bytes: &[u8]) -> impl Iterator<Item = (usize, Value<'_>, f64)> {
+/// Iterates over the byte offset, member and score of each pair.
+fn iter_pairs(bytes: &[u8]) -> impl Iterator<Item = (usize, ListpackValue<'_>, f64)> {
     let (mut at, end) = (listpack::first(bytes).unwrap_or(usize::MAX), listpack::end(bytes));
     std::iter::from_fn(move || {
         if at >= end {
             return None;
         }
-        let (member, middle) = listpack::get_with_after(bytes, at);
-        let (value, after) = listpack::get_with_after(bytes, middle);
+        let (member, middle) = listpack::get_with_end_offset(bytes, at);
+        let (value, after) = listpack::get_with_end_offset(bytes, middle);
         let here = std::mem::replace(&mut at, after);
         Some((here, member, score(value)))
     })
 }
 
-/// Index and score of the member at an offset.
+/// Returns a member's rank and score.
 pub(super) fn rank(bytes: &[u8], member: &[u8]) -> Option<(usize, f64)> {
-    let wanted = Value::new(member);
-    let found = walk(bytes).enumerate().find(|(_, (_, member, _))| *member == wanted);
+    let wanted = ListpackValue::new(member);
+    let found = iter_pairs(bytes).enumerate().find(|(_, (_, member, _))| *member == wanted);
     found.map(|(index, (_, _, score))| (index, score))
 }
 
-/// Whether a member is before the cut.
+/// Returns true if a member sorts before `bound`.
 #[inline]
-pub(super) fn is_before(member: Value<'_>, score: f64, cut: &Cut<'_>) -> bool {
-    let bytes = |other: &[u8]| member.bytes(&mut Digits::default()).cmp(other);
-    match cut {
-        Cut::Score(cut, Side::Before) => score < *cut,
-        Cut::Score(cut, Side::After) => score <= *cut,
-        Cut::Lex(cut, Side::Before) => bytes(cut) == Ordering::Less,
-        Cut::Lex(cut, Side::After) => bytes(cut) != Ordering::Greater,
-        Cut::Member(cut, other) => score < *cut || (score == *cut && bytes(other) == Ordering::Less),
+pub(super) fn is_before(member: ListpackValue<'_>, score: f64, bound: &SortedBound<'_>) -> bool {
+    let bytes = |other: &[u8]| member.bytes(&mut DigitBuffer::default()).cmp(other);
+    match bound {
+        SortedBound::Score(bound, BoundSide::Before) => score < *bound,
+        SortedBound::Score(bound, BoundSide::After) => score <= *bound,
+        SortedBound::Lex(bound, BoundSide::Before) => bytes(bound) == Ordering::Less,
+        SortedBound::Lex(bound, BoundSide::After) => bytes(bound) != Ordering::Greater,
+        SortedBound::Member(bound, other) => {
+            score < *bound || (score == *bound && bytes(other) == Ordering::Less)
+        }
     }
 }
 
-/// Number of members before the cut.
-pub(super) fn count_before(bytes: &[u8], cut: &Cut<'_>) -> usize {
-    walk(bytes).take_while(|(_, member, score)| is_before(*member, *score, cut)).count()
+/// Returns the number of members before `bound`.
+pub(super) fn count_before(bytes: &[u8], bound: &SortedBound<'_>) -> usize {
+    iter_pairs(bytes).take_while(|(_, member, score)| is_before(*member, *score, bound)).count()
 }
 
-/// Adds a member that is not there, or gives the one found at `old` another score.
+/// Inserts a new member, or updates the score of the member at offset `old`.
 pub(super) fn insert(lp: &mut impl Buffer, old: Option<usize>, member: &[u8], score: f64) {
     let mut text = Vec::new();
     let element = element(score, &mut text);
     let Some(old) = old else {
-        let at = place(lp.bytes(), member, score);
-        return listpack::splice(lp, at, 0, &[Value::new(member), element]);
+        let at = insert_offset(lp.bytes(), member, score);
+        return listpack::splice(lp, at, 0, &[ListpackValue::new(member), element]);
     };
-    let at = if stays(lp.bytes(), old, score) { old } else { place(lp.bytes(), member, score) };
+    let at =
+        if keeps_position(lp.bytes(), old, score) { old } else { insert_offset(lp.bytes(), member, score) };
     let (len, second) = (lp.bytes().len(), listpack::after(lp.bytes(), old));
     listpack::replace(lp, second, element);
-    // The pair changes places with those between its old place and its new one.
+    // Rotate the pair past the pairs between its old and new positions.
     let bytes = lp.bytes_mut();
     let end = listpack::after(bytes, second);
     if at <= old {
@@ -109,27 +113,29 @@ pub(super) fn insert(lp: &mut impl Buffer, old: Option<usize>, member: &[u8], sc
     }
 }
 
-/// Whether the member at `at` keeps its place with another score. (A neighbour of the very same score makes
-/// it no: the bytes would have to be compared.)
-fn stays(bytes: &[u8], at: usize, new: f64) -> bool {
-    let behind = listpack::after(bytes, listpack::after(bytes, at));
-    let after = (behind < listpack::end(bytes)).then(|| get(bytes, behind).1);
+/// Returns true if the member at `at` keeps its position with the score `new`. Conservatively returns false
+/// if a neighbor has the same score, because the members would then have to be compared.
+fn keeps_position(bytes: &[u8], at: usize, new: f64) -> bool {
+    let next_at = listpack::after(bytes, listpack::after(bytes, at));
+    let after = (next_at < listpack::end(bytes)).then(|| get(bytes, next_at).1);
     let before = listpack::prev(bytes, at).map(|at| score(listpack::get(bytes, at)));
     before.is_none_or(|score| score < new) && after.is_none_or(|score| new < score)
 }
 
-/// Where a member that is not there belongs.
-fn place(bytes: &[u8], member: &[u8], new: f64) -> usize {
+/// Returns the byte offset at which a pair with this member and score belongs.
+fn insert_offset(bytes: &[u8], member: &[u8], new: f64) -> usize {
     let end = listpack::end(bytes);
-    // Members often come in order: look at the last one first.
+    // Members are often added in order, so check the last one first.
     if last(bytes).is_none_or(|(_, score)| score < new) {
         return end;
     }
     let mut at = listpack::first(bytes).unwrap_or(end);
     while at < end {
-        let (value, next) = listpack::get_with_after(bytes, listpack::after(bytes, at));
+        let (value, next) = listpack::get_with_end_offset(bytes, listpack::after(bytes, at));
         let old = score(value);
-        if old > new || (old == new && !is_before(listpack::get(bytes, at), old, &Cut::Member(new, member))) {
+        if old > new
+            || (old == new && !is_before(listpack::get(bytes, at), old, &SortedBound::Member(new, member)))
+        {
             return at;
         }
         at = next;
@@ -137,22 +143,22 @@ fn place(bytes: &[u8], member: &[u8], new: f64) -> usize {
     end
 }
 
-fn last(bytes: &[u8]) -> Option<(Value<'_>, f64)> {
+fn last(bytes: &[u8]) -> Option<(ListpackValue<'_>, f64)> {
     let score = listpack::last(bytes)?;
     Some(get(bytes, listpack::prev(bytes, score)?))
 }
 
-/// Removes the pair at `at`.
+/// Removes the pair at byte offset `at`.
 pub(super) fn remove(lp: &mut impl Buffer, at: usize) {
     listpack::delete(lp, at, STRIDE);
 }
 
-/// Offset of the pair of this index, or the end.
+/// Returns the byte offset of the pair with this rank, or the end offset if there is none.
 pub(super) fn seek(bytes: &[u8], index: usize) -> usize {
     listpack::seek(bytes, index * STRIDE).unwrap_or(listpack::end(bytes))
 }
 
-/// Pairs between two offsets, in a direction.
-pub(super) fn range(bytes: &[u8], front: usize, back: usize) -> listpack::Iter<'_> {
+/// Iterates over the elements between two byte offsets.
+pub(super) fn range(bytes: &[u8], front: usize, back: usize) -> listpack::ListpackIter<'_> {
     listpack::iter_between(bytes, front, back)
 }

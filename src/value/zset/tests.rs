@@ -1,13 +1,13 @@
-//! Sorted sets against a plain ordered list, in both encodings.
+//! Model tests for sorted sets in both encodings.
 
-use super::super::tests::{relocate_often, rounds, some_member, tight};
-use super::super::{draft, encoding};
+use super::super::tests::{maybe_defrag, random_member, rounds, tight_limits};
+use super::super::{empty_entry, encoding};
 use super::*;
 use crate::collections::testing::Random;
 
 type Model = Vec<(f64, Vec<u8>)>;
 
-fn some_score(random: &mut Random) -> f64 {
+fn random_score(random: &mut Random) -> f64 {
     match random.below(8) {
         0 => f64::INFINITY,
         1 => f64::NEG_INFINITY,
@@ -22,7 +22,7 @@ fn sort(model: &mut Model) {
     model.sort_by(|a, b| a.partial_cmp(b).unwrap());
 }
 
-fn collect<'a>(items: impl Iterator<Item = (Value<'a>, f64)>) -> Model {
+fn collect<'a>(items: impl Iterator<Item = (ListpackValue<'a>, f64)>) -> Model {
     items.map(|(member, score)| (score, member.to_vec())).collect()
 }
 
@@ -31,15 +31,16 @@ fn check(entry: &Entry, model: &Model, random: &mut Random, rng: &mut Rng) {
     assert_eq!((collect(set.iter()), set.len()), (model.clone(), model.len()));
     let start = random.below(model.len() as u64 + 2) as usize;
     let end = start + random.below(8) as usize;
-    let wanted = &model[start.min(model.len())..end.min(model.len())];
-    assert_eq!(collect(set.range(start..end, Direction::Forward)), wanted);
+    let expected = &model[start.min(model.len())..end.min(model.len())];
+    assert_eq!(collect(set.range(start..end, Direction::Forward)), expected);
     let backward = collect(set.range(start..end, Direction::Backward));
-    assert!(backward.iter().eq(wanted.iter().rev()));
-    let (a, b) = (some_score(random), some_score(random));
-    let ranks = set.ranks(Cut::Score(a, Side::Before), Cut::Score(b, Side::After));
+    assert!(backward.iter().eq(expected.iter().rev()));
+    let (a, b) = (random_score(random), random_score(random));
+    let ranks = set.ranks(SortedBound::Score(a, BoundSide::Before), SortedBound::Score(b, BoundSide::After));
     let between = model.iter().filter(|(score, _)| a <= *score && *score <= b).count();
     assert_eq!(ranks.len(), between);
-    let exclusive = set.ranks(Cut::Score(a, Side::After), Cut::Score(b, Side::Before));
+    let exclusive =
+        set.ranks(SortedBound::Score(a, BoundSide::After), SortedBound::Score(b, BoundSide::Before));
     assert_eq!(exclusive.len(), model.iter().filter(|(score, _)| a < *score && *score < b).count());
     let count = random.below(15) as usize;
     let mut seen = vec![];
@@ -58,26 +59,26 @@ fn check(entry: &Entry, model: &Model, random: &mut Random, rng: &mut Rng) {
 }
 
 #[test]
-fn agrees_with_a_sorted_list() {
+fn zset_matches_sorted_vec_model() {
     let mut random = Random::from_env();
     let mut rng = Rng::from_seed(random.next());
     for _ in 0..rounds() {
-        let limits = tight(&mut random).zset;
-        let (mut entry, mut model) = (draft(Kind::Zset), Model::new());
+        let limits = tight_limits(&mut random).zset;
+        let (mut entry, mut model) = (empty_entry(ValueType::Zset), Model::new());
         for _ in 0..60 {
-            relocate_often(&mut entry, &mut random);
-            let member = some_member(&mut random);
-            let place = model.iter().position(|(_, other)| *other == member);
+            maybe_defrag(&mut entry, &mut random);
+            let member = random_member(&mut random);
+            let pos = model.iter().position(|(_, other)| *other == member);
             match random.below(8) {
                 0..5 => {
-                    let score = some_score(&mut random);
-                    let old = place.map(|i| model.swap_remove(i).0);
+                    let score = random_score(&mut random);
+                    let old = pos.map(|i| model.swap_remove(i).0);
                     assert_eq!(super::set(&mut entry, &limits, &member, score), old);
                     model.push((score, member));
                     sort(&mut model);
                 }
                 5 => {
-                    assert_eq!(remove(&mut entry, &member), place.map(|i| model.remove(i).0));
+                    assert_eq!(remove(&mut entry, &member), pos.map(|i| model.remove(i).0));
                 }
                 6 => {
                     let start = random.below(model.len() as u64 + 1) as usize;
@@ -90,9 +91,9 @@ fn agrees_with_a_sorted_list() {
                     assert_eq!(removed, model.drain(start..end).collect::<Vec<_>>());
                 }
                 _ => {
-                    let wanted = place.map(|i| (i, model[i].0));
-                    assert_eq!(view(&entry).rank(&member), wanted);
-                    assert_eq!(view(&entry).score(&member), wanted.map(|(_, score)| score));
+                    let expected = pos.map(|i| (i, model[i].0));
+                    assert_eq!(view(&entry).rank(&member), expected);
+                    assert_eq!(view(&entry).score(&member), expected.map(|(_, score)| score));
                 }
             }
             check(&entry, &model, &mut random, &mut rng);
@@ -101,21 +102,21 @@ fn agrees_with_a_sorted_list() {
         assert_eq!(collect(view(&copy).iter()), model);
         let mut tree = copy;
         make_tree(&mut tree);
-        let large = Limits { max_listpack_entries: 100, max_listpack_value: 1000 };
-        fit(&mut tree, &large, 500);
+        let large = ZsetLimits { max_listpack_entries: 100, max_listpack_value: 1000 };
+        maybe_convert_to_listpack(&mut tree, &large, 500);
         assert_eq!((collect(view(&tree).iter()), encoding(&tree)), (model, "listpack"));
     }
 }
 
 #[test]
-fn bytes_are_those_of_redis() {
-    // ZADD z 1 a 2.5 b inf c, from DUMP of Redis 7.0.15.
+fn listpack_bytes_match_redis() {
+    // From `DUMP` in Redis 7.0.15 after `ZADD z 1 a 2.5 b inf c`.
     let redis = [
         0x1c, 0, 0, 0, 6, 0, 0x81, b'a', 2, 1, 1, 0x81, b'b', 2, 0x83, b'2', b'.', b'5', 4, 0x81, b'c', 2,
         0x83, b'i', b'n', b'f', 4, 0xff,
     ];
-    let limits = Limits { max_listpack_entries: 128, max_listpack_value: 64 };
-    let mut entry = draft(Kind::Zset);
+    let limits = ZsetLimits { max_listpack_entries: 128, max_listpack_value: 64 };
+    let mut entry = empty_entry(ValueType::Zset);
     for (member, score) in [("c", f64::INFINITY), ("a", 1.0), ("b", 2.5)] {
         super::set(&mut entry, &limits, member.as_bytes(), score);
     }
@@ -123,10 +124,10 @@ fn bytes_are_those_of_redis() {
 }
 
 #[test]
-fn lexical_ranges() {
-    let limits = Limits { max_listpack_entries: 128, max_listpack_value: 64 };
+fn lex_ranges_match_in_both_encodings() {
+    let limits = ZsetLimits { max_listpack_entries: 128, max_listpack_value: 64 };
     for small in [true, false] {
-        let mut entry = draft(Kind::Zset);
+        let mut entry = empty_entry(ValueType::Zset);
         for member in ["a", "b", "bb", "c", "7"] {
             super::set(&mut entry, &limits, member.as_bytes(), 0.0);
         }
@@ -134,8 +135,8 @@ fn lexical_ranges() {
             make_tree(&mut entry);
         }
         let ranks = |from: &'static str, to: &'static str| {
-            let from = Cut::Lex(from.as_bytes(), Side::Before);
-            view(&entry).ranks(from, Cut::Lex(to.as_bytes(), Side::After))
+            let from = SortedBound::Lex(from.as_bytes(), BoundSide::Before);
+            view(&entry).ranks(from, SortedBound::Lex(to.as_bytes(), BoundSide::After))
         };
         assert_eq!(
             [ranks("b", "c"), ranks("", "a"), ranks("bc", "bd"), ranks("c", "a")],

@@ -1,469 +1,546 @@
-//! The commands of cluster mode. Outside of that mode clients find out by the error (CLUSTER HELP gives it
-//! too, as in Redis), but for those that make a plain server a node: CLUSTER MEET and those that give it
-//! slots.
+//! The CLUSTER command, plus ASKING, READONLY and READWRITE. Outside cluster mode they return an error, by
+//! which clients detect the mode; as in Redis, that includes CLUSTER HELP. The exceptions are CLUSTER MEET,
+//! INVITE, ADDSLOTS and ADDSLOTSRANGE, which switch an empty standalone server to cluster mode.
 //!
-//! `show`: what a node tells of the cluster. `change`: what it asks the cluster to do. `transfer`: slots that
-//! go to another shard as a whole. `slot_stats`: the busiest slots.
+//! - `info`: subcommands that report the cluster's state.
+//! - `admin`: subcommands that change the topology.
+//! - `migration`: atomic slot migration.
+//! - `slot_stats`: CLUSTER SLOT-STATS.
 
 mod change;
 mod show;
 mod slot_stats;
 mod transfer;
 
-pub use show::{slot, state};
+pub use show::{info_text, parse_slot};
 
-use crate::cluster::seat::Seat;
+use crate::cluster::seat::ClusterState;
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
-use crate::server::{Run, ServerCtx, ServerFn};
+use crate::server::{ServerCtx, ServerFn, ServerHandler};
 use crate::session::gates;
 
-const CHANGING: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
-const LOOKING: Flags = Flags::STALE;
+const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
+const TOPOLOGY_READ: Flags = Flags::STALE;
 const LOADING: Flags = Flags::LOADING.with(Flags::STALE);
 const ADMIN: Flags = Flags::ADMIN.with(Flags::STALE);
 const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
 
-/// The tip of what is told differently by each node.
+/// Command tip for replies that differ between nodes.
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
-/// What the rows share.
+/// Defaults shared by all specs in this file.
 const CLUSTER: Spec = Spec { group: "cluster", since: "3.0.0", ..SPEC };
 
-const fn row(
+const fn command_spec(
     name: &'static str,
     arity: i32,
     flags: Flags,
     usage: &'static str,
     summary: &'static str,
     run: ServerFn,
-) -> (Spec, Run) {
-    (Spec { name, arity, flags, usage, summary, ..CLUSTER }, Run::Server(run))
+) -> (Spec, ServerHandler) {
+    (Spec { name, arity, flags, usage, summary, ..CLUSTER }, ServerHandler::Server(run))
 }
 
-/// A row that is `since` a later version.
-const fn since(version: &'static str, (spec, handler): (Spec, Run)) -> (Spec, Run) {
+/// Sets the version that introduced the command.
+const fn since(version: &'static str, (spec, handler): (Spec, ServerHandler)) -> (Spec, ServerHandler) {
     (Spec { since: version, ..spec }, handler)
 }
 
-/// A row with tips.
-const fn tips(tips: &'static [&'static str], (spec, handler): (Spec, Run)) -> (Spec, Run) {
-    (Spec { tips, ..spec }, handler)
+/// Sets the command tips.
+const fn with_tips(
+    with_tips: &'static [&'static str],
+    (spec, handler): (Spec, ServerHandler),
+) -> (Spec, ServerHandler) {
+    (Spec { tips: with_tips, ..spec }, handler)
 }
 
-/// A row whose time is not constant.
-const fn takes(complexity: &'static str, (spec, handler): (Spec, Run)) -> (Spec, Run) {
+/// Sets the documented time complexity.
+const fn with_complexity(
+    complexity: &'static str,
+    (spec, handler): (Spec, ServerHandler),
+) -> (Spec, ServerHandler) {
     (Spec { complexity, ..spec }, handler)
 }
 
-/// A row of a command that another one has replaced.
-const fn replaced(
+/// Marks the command as deprecated.
+const fn deprecated(
     since: &'static str,
     replaced_by: &'static str,
-    (spec, handler): (Spec, Run),
-) -> (Spec, Run) {
+    (spec, handler): (Spec, ServerHandler),
+) -> (Spec, ServerHandler) {
     (Spec { deprecated: Some(Deprecated { since, replaced_by }), ..spec }, handler)
 }
 
-/// A row of the category `connection`.
-const fn of_connection((spec, handler): (Spec, Run)) -> (Spec, Run) {
+/// Puts the command in the `@connection` ACL category.
+const fn connection_category((spec, handler): (Spec, ServerHandler)) -> (Spec, ServerHandler) {
     (Spec { acl: Acl::CONNECTION, ..spec }, handler)
 }
 
-const SLOTS: &str = "O(N) where N is the number of slots named.";
-const NODES: &str = "O(N) where N is the number of nodes.";
+const O_SLOTS: &str = "O(N) where N is the number of slots specified.";
+const O_NODES: &str = "O(N) where N is the number of nodes.";
 
-/// The rows.
-pub const COMMANDS: &[(Spec, Run)] = &[
-    of_connection(row(
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+    connection_category(command_spec(
         "asking",
         1,
         Flags::FAST,
         "",
-        "Says that the next command follows a redirection (-ASK).",
+        "Marks the next command as following an ASK redirect.",
         asking,
     )),
-    of_connection(row(
+    connection_category(command_spec(
         "readonly",
         1,
         CLIENT,
         "",
-        "Lets the client read from a replica of a cluster.",
+        "Allows the connection to read from a cluster replica.",
         readonly,
     )),
-    of_connection(row("readwrite", 1, CLIENT, "", "Ends what READONLY began.", readwrite)),
+    connection_category(command_spec("readwrite", 1, CLIENT, "", "Reverts READONLY.", readwrite)),
     (
         Spec {
             name: "cluster",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "Commands about the cluster.",
+            summary: "A container for cluster commands.",
             complexity: "Depends on subcommand.",
             ..CLUSTER
         },
-        Run::Container,
+        ServerHandler::Container,
     ),
-    takes(
-        SLOTS,
-        row(
+    with_complexity(
+        O_SLOTS,
+        command_spec(
             "cluster|addslots",
             -3,
-            CHANGING,
+            TOPOLOGY_WRITE,
             "slot [slot ...]",
-            "Gives slots to this node.",
+            "Assigns hash slots to this node.",
             change::add_slots,
         ),
     ),
-    takes(
-        SLOTS,
+    with_complexity(
+        O_SLOTS,
         since(
             "7.0.0",
-            row(
+            command_spec(
                 "cluster|addslotsrange",
                 -4,
-                CHANGING,
+                TOPOLOGY_WRITE,
                 "start-slot end-slot [start-slot end-slot ...]",
-                "Gives ranges of slots to this node.",
+                "Assigns ranges of hash slots to this node.",
                 change::add_ranges,
             ),
         ),
     ),
-    tips(
+    with_tips(
         NONDETERMINISTIC,
-        row("cluster|bumpepoch", 2, CHANGING, "", "Raises the configuration epoch.", change::bump_epoch),
+        command_spec(
+            "cluster|bumpepoch",
+            2,
+            TOPOLOGY_WRITE,
+            "",
+            "Returns the config epoch unchanged.",
+            change::bump_epoch,
+        ),
     ),
     since(
         "valkey 9.0.0",
-        row(
+        command_spec(
             "cluster|cancelslotmigrations",
             2,
-            CHANGING,
+            TOPOLOGY_WRITE,
             "",
-            "Ends the migrations of slots that began at this node.",
+            "Cancels the atomic slot migrations from this shard.",
             transfer::cancel_migrations,
         ),
     ),
-    takes(
+    with_complexity(
         "O(N) where N is the number of failure reports.",
-        tips(
+        with_tips(
             NONDETERMINISTIC,
-            row(
+            command_spec(
                 "cluster|count-failure-reports",
                 3,
                 ADMIN,
                 "node-id",
-                "Counts the nodes that report a node as failing.",
+                "Returns 1 if a node is marked as failed, and 0 otherwise.",
                 show::failure_reports,
             ),
         ),
     ),
-    row("cluster|countkeysinslot", 3, LOOKING, "slot", "Counts the keys of a slot.", show::count_keys),
-    takes(
-        SLOTS,
-        row(
+    command_spec(
+        "cluster|countkeysinslot",
+        3,
+        TOPOLOGY_READ,
+        "slot",
+        "Counts the keys in a slot.",
+        show::count_keys_in_slot,
+    ),
+    with_complexity(
+        O_SLOTS,
+        command_spec(
             "cluster|delslots",
             -3,
-            CHANGING,
+            TOPOLOGY_WRITE,
             "slot [slot ...]",
-            "Takes slots from this node.",
+            "Unassigns hash slots.",
             change::remove_slots,
         ),
     ),
-    takes(
-        SLOTS,
+    with_complexity(
+        O_SLOTS,
         since(
             "7.0.0",
-            row(
+            command_spec(
                 "cluster|delslotsrange",
                 -4,
-                CHANGING,
+                TOPOLOGY_WRITE,
                 "start-slot end-slot [start-slot end-slot ...]",
-                "Takes ranges of slots from this node.",
+                "Unassigns ranges of hash slots.",
                 change::remove_ranges,
             ),
         ),
     ),
-    row(
+    command_spec(
         "cluster|failover",
         -2,
-        CHANGING,
+        TOPOLOGY_WRITE,
         "[FORCE | TAKEOVER]",
-        "Makes a replica the primary of its shard.",
-        change::fail_over,
+        "Promotes a replica to primary of its shard.",
+        change::failover,
     ),
-    row("cluster|flushslots", 2, CHANGING, "", "Takes all slots from this node.", change::flush_slots),
-    row("cluster|forget", 3, CHANGING, "node-id", "Takes a node out of the table of nodes.", change::forget),
-    takes(
-        "O(N) where N is the number of keys asked for.",
-        tips(
+    command_spec(
+        "cluster|flushslots",
+        2,
+        TOPOLOGY_WRITE,
+        "",
+        "Unassigns all slots of this node.",
+        change::flush_slots,
+    ),
+    command_spec(
+        "cluster|forget",
+        3,
+        TOPOLOGY_WRITE,
+        "node-id",
+        "Removes a node from the cluster.",
+        change::forget,
+    ),
+    with_complexity(
+        "O(N) where N is the number of keys requested.",
+        with_tips(
             NONDETERMINISTIC,
-            row(
+            command_spec(
                 "cluster|getkeysinslot",
                 4,
-                LOOKING,
+                TOPOLOGY_READ,
                 "slot count",
-                "Tells some of the keys of a slot.",
-                show::some_keys,
+                "Returns the names of keys in a hash slot.",
+                show::get_keys_in_slot,
             ),
         ),
     ),
     since(
         "valkey 9.0.0",
-        tips(
+        with_tips(
             NONDETERMINISTIC,
-            row(
+            command_spec(
                 "cluster|getslotmigrations",
                 2,
-                LOOKING,
+                TOPOLOGY_READ,
                 "",
-                "Tells of slots that go to other shards as a whole, or come from them.",
+                "Lists the atomic slot migrations to and from this shard.",
                 transfer::get_migrations,
             ),
         ),
     ),
-    since("5.0.0", row("cluster|help", 2, LOADING, "", "Explains the subcommands.", show::help)),
-    row(
+    since("5.0.0", command_spec("cluster|help", 2, LOADING, "", "Describes the subcommands.", show::help)),
+    command_spec(
         "cluster|invite",
         -5,
-        CHANGING.with(Flags::SENSITIVE),
+        TOPOLOGY_WRITE.with(Flags::SENSITIVE),
         "node key nodes [map]",
-        "A server asks this one to be with it in one cluster; CLUSTER MEET does so.",
+        "Internal command that nodes send to each other during CLUSTER MEET.",
         change::invite,
     ),
-    tips(
+    with_tips(
         NONDETERMINISTIC,
-        row("cluster|info", 2, LOOKING, "", "Tells the state of the cluster.", show::info),
+        command_spec("cluster|info", 2, TOPOLOGY_READ, "", "Returns the state of the cluster.", show::info),
     ),
-    takes(
+    with_complexity(
         "O(N) where N is the length of the key.",
-        row("cluster|keyslot", 3, LOOKING, "key", "Tells the slot of a key.", show::key_slot),
+        command_spec(
+            "cluster|keyslot",
+            3,
+            TOPOLOGY_READ,
+            "key",
+            "Returns the hash slot of a key.",
+            show::key_slot,
+        ),
     ),
-    takes(
-        NODES,
+    with_complexity(
+        O_NODES,
         since(
             "7.0.0",
-            tips(
+            with_tips(
                 NONDETERMINISTIC,
-                row("cluster|links", 2, LOOKING, "", "Tells the connections between nodes.", show::links),
+                command_spec(
+                    "cluster|links",
+                    2,
+                    TOPOLOGY_READ,
+                    "",
+                    "Lists the links to other nodes.",
+                    show::links,
+                ),
             ),
         ),
     ),
-    row(
+    command_spec(
         "cluster|meet",
         -4,
-        CHANGING,
+        TOPOLOGY_WRITE,
         "ip port [cluster-bus-port]",
-        "Makes this node and another one know each other.",
+        "Joins this node and another node into one cluster.",
         change::meet,
     ),
-    takes(
-        SLOTS,
+    with_complexity(
+        O_SLOTS,
         since(
             "valkey 9.0.0",
-            row(
+            command_spec(
                 "cluster|migrateslots",
                 -7,
-                CHANGING,
+                TOPOLOGY_WRITE,
                 "SLOTSRANGE start-slot end-slot [start-slot end-slot ...] NODE node-id",
-                "Gives slots to another shard as a whole.",
+                "Atomically migrates hash slots to another shard.",
                 transfer::migrate_slots,
             ),
         ),
     ),
-    takes(
-        SLOTS,
+    with_complexity(
+        O_SLOTS,
         since(
             "8.4.0",
-            row(
+            command_spec(
                 "cluster|migration",
                 -4,
-                CHANGING,
+                TOPOLOGY_WRITE,
                 "<IMPORT start-slot end-slot [start-slot end-slot ...] | CANCEL <ID task-id | ALL> | \
                  STATUS <ID task-id | ALL>>",
-                "Gets slots from another shard as a whole.",
-                transfer::migration,
+                "Starts, cancels or lists atomic slot migrations.",
+                transfer::migration_command,
             ),
         ),
     ),
-    row("cluster|myid", 2, LOOKING, "", "Tells the ID of this node.", show::my_id),
+    command_spec("cluster|myid", 2, TOPOLOGY_READ, "", "Returns the ID of this node.", show::my_id),
     since(
         "7.2.0",
-        tips(
+        with_tips(
             NONDETERMINISTIC,
-            row("cluster|myshardid", 2, LOOKING, "", "Tells the ID of this node's shard.", show::my_shard_id),
+            command_spec(
+                "cluster|myshardid",
+                2,
+                TOPOLOGY_READ,
+                "",
+                "Returns this node's shard ID.",
+                show::my_shard_id,
+            ),
         ),
     ),
-    takes(
-        NODES,
-        tips(
+    with_complexity(
+        O_NODES,
+        with_tips(
             NONDETERMINISTIC,
-            row("cluster|nodes", 2, LOOKING, "", "Tells all nodes and their slots.", show::nodes),
+            command_spec(
+                "cluster|nodes",
+                2,
+                TOPOLOGY_READ,
+                "",
+                "Lists all nodes and their slots.",
+                show::nodes,
+            ),
         ),
     ),
-    takes(
-        NODES,
+    with_complexity(
+        O_NODES,
         since(
             "5.0.0",
-            tips(
+            with_tips(
                 NONDETERMINISTIC,
-                row(
+                command_spec(
                     "cluster|replicas",
                     3,
                     ADMIN,
                     "node-id",
-                    "Tells the replicas of a primary.",
+                    "Lists the replicas of a primary.",
                     show::replicas,
                 ),
             ),
         ),
     ),
-    row(
+    command_spec(
         "cluster|replicate",
         3,
-        CHANGING,
+        TOPOLOGY_WRITE,
         "node-id",
         "Makes this node a replica of a primary.",
         change::replicate,
     ),
-    takes(
-        NODES,
-        row(
+    with_complexity(
+        O_NODES,
+        command_spec(
             "cluster|reset",
             -2,
             Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE),
             "[HARD | SOFT]",
-            "Makes this node forget the cluster.",
+            "Resets this node to an empty single-node cluster.",
             change::reset,
         ),
     ),
-    row(
+    command_spec(
         "cluster|saveconfig",
         2,
-        CHANGING,
+        TOPOLOGY_WRITE,
         "",
-        "Writes the state of the cluster to disk.",
+        "Does nothing, because the cluster state is always on disk.",
         change::save_config,
     ),
-    row(
+    command_spec(
         "cluster|set-config-epoch",
         3,
-        CHANGING,
+        TOPOLOGY_WRITE,
         "config-epoch",
-        "Sets the epoch of a new node.",
+        "Accepted on a new node for compatibility; has no effect.",
         change::set_epoch,
     ),
-    row(
+    command_spec(
         "cluster|setslot",
         -4,
-        CHANGING,
+        TOPOLOGY_WRITE,
         "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>",
         "Sets the state or the owner of a slot.",
         change::set_slot,
     ),
-    takes(
-        NODES,
+    with_complexity(
+        O_NODES,
         since(
             "7.0.0",
-            tips(
+            with_tips(
                 NONDETERMINISTIC,
-                row("cluster|shards", 2, LOADING, "", "Tells the shards and their nodes.", show::shards),
+                command_spec(
+                    "cluster|shards",
+                    2,
+                    LOADING,
+                    "",
+                    "Lists the shards and their nodes.",
+                    show::shards,
+                ),
             ),
         ),
     ),
-    replaced(
+    deprecated(
         "5.0.0",
         "`CLUSTER REPLICAS`",
-        takes(
-            NODES,
-            tips(
+        with_complexity(
+            O_NODES,
+            with_tips(
                 NONDETERMINISTIC,
-                row(
+                command_spec(
                     "cluster|slaves",
                     3,
                     ADMIN,
                     "node-id",
-                    "Tells the replicas of a primary (old name).",
+                    "Lists the replicas of a primary (deprecated name).",
                     show::replicas,
                 ),
             ),
         ),
     ),
-    takes(
-        "O(N) where N is the number of slots, or O(N*log(N)) in an order.",
+    with_complexity(
+        "O(N) where N is the number of slots, or O(N*log(N)) with ORDERBY.",
         since(
             "8.2.0",
-            tips(
+            with_tips(
                 &["nondeterministic_output", "request_policy:all_shards"],
-                row(
+                command_spec(
                     "cluster|slot-stats",
                     -4,
                     LOADING,
                     "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>",
-                    "Tells how many keys slots have, and what they take.",
+                    "Returns key counts and usage statistics per hash slot.",
                     slot_stats::slot_stats,
                 ),
             ),
         ),
     ),
-    replaced(
+    deprecated(
         "7.0.0",
         "`CLUSTER SHARDS`",
-        takes(
-            NODES,
-            tips(
+        with_complexity(
+            O_NODES,
+            with_tips(
                 NONDETERMINISTIC,
-                row("cluster|slots", 2, LOADING, "", "Tells the slots and their nodes.", show::slots),
+                command_spec(
+                    "cluster|slots",
+                    2,
+                    LOADING,
+                    "",
+                    "Lists the slots and their nodes.",
+                    show::slots,
+                ),
             ),
         ),
     ),
-    takes(
-        SLOTS,
+    with_complexity(
+        O_SLOTS,
         since(
             "8.4.0",
-            row(
+            command_spec(
                 "cluster|trimslots",
                 -6,
-                CHANGING.with(Flags::WRITE),
+                TOPOLOGY_WRITE.with(Flags::WRITE),
                 "RANGES numranges start-slot end-slot [start-slot end-slot ...]",
-                "Removes the keys of slots that another shard has.",
+                "Deletes the keys in hash slots that this node does not serve.",
                 transfer::trim_slots,
             ),
         ),
     ),
 ];
 
-/// The server is not in cluster mode.
 const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
 
-/// The place of this node, if it is one.
-fn seat<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a Seat, CmdError> {
-    ctx.server.seat.as_deref().ok_or(DISABLED)
+/// Returns the cluster state, or an error outside cluster mode.
+fn cluster_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdError> {
+    ctx.server.cluster.as_deref().ok_or(DISABLED)
 }
 
-/// The next command comes from a redirection by -ASK: nothing may come in between. If it is MULTI, so does
-/// the transaction.
+/// ASKING: allows the next command to access a slot that is being imported. If that command is MULTI, the
+/// flag lasts for the whole transaction.
 fn asking(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    seat(ctx)?;
-    ctx.client.asked_upto = ctx.client.commands + 1;
+    cluster_state(ctx)?;
+    ctx.client.asking_until = ctx.client.commands + 1;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn readonly(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    read_replicas(ctx, true)
+    set_replica_reads(ctx, true)
 }
 
 fn readwrite(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    read_replicas(ctx, false)
+    set_replica_reads(ctx, false)
 }
 
-fn read_replicas(ctx: &mut ServerCtx<'_>, reads: bool) -> CmdResult {
-    // Outside of a cluster it means something to those who are sent from replicas to primaries.
-    if ctx.client.gates & gates::REDIRECT == 0 {
-        seat(ctx)?;
+fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
+    // In standalone mode, the setting applies to clients that have enabled redirects from replicas to the
+    // primary.
+    if ctx.client.active_checks & gates::REDIRECT == 0 {
+        cluster_state(ctx)?;
     }
-    ctx.client.reads_replicas = reads;
+    ctx.client.readonly = enabled;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

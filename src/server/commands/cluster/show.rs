@@ -1,8 +1,8 @@
-//! What a node tells of the cluster: its nodes, shards and slots, and the keys of a slot.
+//! CLUSTER subcommands that report nodes, shards, slots and the keys in a slot.
 
-use super::seat;
-use crate::cluster::map::{Address, Map, Node, Shard};
-use crate::cluster::seat::Seat;
+use super::cluster_state;
+use crate::cluster::map::{ClusterNode, NodeAddress, Shard, Topology};
+use crate::cluster::seat::ClusterState;
 use crate::command::Outcome;
 use crate::command::args;
 use crate::command::error::{CmdError, CmdResult};
@@ -16,110 +16,109 @@ use std::sync::atomic::Ordering;
 
 const BAD_SLOT: CmdError = CmdError::new("ERR Invalid or out of range slot");
 
-/// Lines of CLUSTER HELP.
 const HELP: &[&str] = &[
     "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "ADDSLOTS <slot> [<slot> ...]",
-    "    Gives slots to this node.",
+    "    Assign slots to this node.",
     "ADDSLOTSRANGE <first> <last> [<first> <last> ...]",
-    "    The same for ranges of slots.",
+    "    Assign ranges of slots to this node.",
     "CANCELSLOTMIGRATIONS",
-    "    Ends what MIGRATESLOTS began; the slots stay here.",
+    "    Cancel the slot migrations from this shard. The slots stay here.",
     "COUNTKEYSINSLOT <slot>",
-    "    Counts the keys of a slot on this node.",
+    "    Return the number of keys in <slot> on this node.",
     "DELSLOTS <slot> [<slot> ...]",
-    "    Takes slots from this node.",
+    "    Unassign slots.",
     "DELSLOTSRANGE <first> <last> [<first> <last> ...]",
-    "    The same for ranges of slots.",
+    "    Unassign ranges of slots.",
     "FAILOVER [FORCE|TAKEOVER]",
-    "    Makes this replica the primary of its shard.",
+    "    Promote this replica to primary of its shard.",
     "FLUSHSLOTS",
-    "    Takes all slots from this node.",
+    "    Unassign all slots of this node.",
     "FORGET <node>",
-    "    Takes a node out of the cluster.",
+    "    Remove a node from the cluster.",
     "GETKEYSINSLOT <slot> <count>",
-    "    Tells some of the keys of a slot on this node.",
+    "    Return up to <count> key names in <slot> on this node.",
     "GETSLOTMIGRATIONS",
-    "    Tells of slots that go to other shards as a whole, or come from them.",
+    "    List the atomic slot migrations to and from this shard.",
     "INFO",
-    "    Tells how the cluster is.",
+    "    Return the state of the cluster.",
     "KEYSLOT <key>",
-    "    Tells the slot of a key.",
+    "    Return the hash slot of <key>.",
     "LINKS",
-    "    Tells the connections of this node to others.",
-    "MEET <ip> <port> [<port-for-nodes>]",
-    "    Makes this node and another one members of one cluster.",
+    "    List the links between this node and other nodes.",
+    "MEET <ip> <port> [<cluster-port>]",
+    "    Join this node and another node into one cluster.",
     "MIGRATESLOTS SLOTSRANGE <first> <last> [<first> <last> ...] NODE <node> [SLOTSRANGE ...]",
-    "    Gives slots to another shard as a whole.",
+    "    Atomically migrate slots to another shard.",
     "MIGRATION (IMPORT <first> <last> [<first> <last> ...]|CANCEL (ID <id>|ALL)|STATUS (ID <id>|ALL))",
-    "    Gets slots from another shard as a whole.",
+    "    Atomically import slots from another shard, or cancel or list migrations.",
     "MYID",
-    "    Tells the name of this node.",
+    "    Return the ID of this node.",
     "MYSHARDID",
-    "    Tells the name of this node's shard.",
+    "    Return the ID of this node's shard.",
     "NODES",
-    "    Tells all nodes, one in each line.",
+    "    List all nodes, one per line.",
     "REPLICAS <node>",
-    "    Tells the replicas of a primary.",
+    "    List the replicas of a primary.",
     "REPLICATE <node>",
-    "    Makes this node a replica of a primary.",
+    "    Make this node a replica of a primary.",
     "RESET [HARD|SOFT]",
-    "    Makes this node forget the cluster.",
+    "    Reset this node to an empty single-node cluster. HARD also changes its ID.",
     "SETSLOT <slot> (IMPORTING <node>|MIGRATING <node>|STABLE|NODE <node>)",
-    "    Says what becomes of a slot.",
+    "    Set the migration state or the owner of a slot.",
     "SHARDS",
-    "    Tells the shards with their slots and nodes.",
+    "    List the shards with their slots and nodes.",
     "SLOT-STATS SLOTSRANGE <first> <last>",
-    "    Tells how many keys these slots have; with cluster-slot-stats-enabled also what they take.",
+    "    Return key counts per slot, and CPU and network usage if cluster-slot-stats-enabled is set.",
     "SLOT-STATS ORDERBY <metric> [LIMIT <limit>] [ASC|DESC]",
-    "    The same for the slots with most keys, or with most of another metric.",
+    "    Return the same statistics for the top slots by <metric>.",
     "SLOTS",
-    "    Tells the slots with their nodes.",
+    "    List the slot ranges with their nodes.",
     "HELP",
-    "    Prints this help.",
+    "    Print this help.",
 ];
 
 pub fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    seat(ctx)?;
+    cluster_state(ctx)?;
     ctx.client.reply.array(HELP.len());
     HELP.iter().for_each(|line| ctx.client.reply.simple(line));
     Ok(Outcome::Done)
 }
 
-/// A slot among the arguments.
-pub fn slot(arg: &[u8]) -> Result<u16, CmdError> {
+/// Parses a hash slot argument.
+pub fn parse_slot(arg: &[u8]) -> Result<u16, CmdError> {
     let slot = crate::util::num::parse_i64(arg).and_then(|slot| u16::try_from(slot).ok());
     slot.filter(|slot| *slot < SLOTS).ok_or(BAD_SLOT)
 }
 
 pub fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    seat(ctx)?;
+    cluster_state(ctx)?;
     ctx.client.reply.int(i64::from(crc::key_slot(ctx.args.get(2))));
     Ok(Outcome::Done)
 }
 
-/// A slot whose keys are asked for. While it moves its primary alone knows them: whoever moves it takes
-/// "none" for the end of it.
-fn slot_with_keys(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
-    let (seat, slot) = (seat(ctx)?, slot(ctx.args.get(2))?);
-    match seat.map.migrating.contains_key(&slot) && !seat.leads() {
-        true => Err(CmdError::text(format!("TRYAGAIN Slot {slot} moves: only its primary knows its keys"))),
+/// Parses the slot argument of COUNTKEYSINSLOT or GETKEYSINSLOT. For a `MIGRATING` slot, only a primary may
+/// reply: a resharding tool treats an empty result as the end of the migration, and a replica may be stale.
+fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
+    let (cluster, slot) = (cluster_state(ctx)?, parse_slot(ctx.args.get(2))?);
+    match cluster.topology.migrating.contains_key(&slot) && !cluster.is_primary() {
+        true => Err(CmdError::text(format!("TRYAGAIN Slot {slot} is migrating; query its primary"))),
         false => Ok(slot),
     }
 }
 
-pub fn count_keys(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let slot = slot_with_keys(ctx)?;
+pub fn count_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let slot = parse_key_query_slot(ctx)?;
     let keyspace = &ctx.server.keyspace;
-    let count = if keyspace.hides_slot(slot) { 0 } else { keyspace.db(0).slot_len(slot) };
+    let count = if keyspace.is_slot_invisible(slot) { 0 } else { keyspace.db(0).slot_len(slot) };
     ctx.client.reply.len_int(count);
     Ok(Outcome::Done)
 }
 
-pub fn some_keys(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let (slot, count) = (slot_with_keys(ctx)?, args::int(ctx.args.get(3))?);
+pub fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (slot, count) = (parse_key_query_slot(ctx)?, args::int(ctx.args.get(3))?);
     let count = usize::try_from(count).map_err(|_| CmdError::new("ERR Invalid number of keys"))?;
-    let count = if ctx.server.keyspace.hides_slot(slot) { 0 } else { count };
+    let count = if ctx.server.keyspace.is_slot_invisible(slot) { 0 } else { count };
     let keys = ctx.server.keyspace.db(0).slot_keys(slot, count);
     ctx.client.reply.array(keys.len());
     keys.iter().for_each(|key| ctx.client.reply.bulk(key));
@@ -127,100 +126,118 @@ pub fn some_keys(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub fn my_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = seat(ctx)?.name.clone();
+    let name = cluster_state(ctx)?.my_id.clone();
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
 
-/// The name of a shard, or of a transfer, as clients see it: forty hex digits.
-pub fn long_name(id: u64) -> String {
+/// Formats a shard ID or migration ID as clients see it: 40 hex digits.
+pub fn format_id(id: u64) -> String {
     format!("{id:040x}")
 }
 
 pub fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = long_name(seat(ctx)?.shard);
+    let name = format_id(cluster_state(ctx)?.shard);
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
 
 // ---- nodes ----
 
-/// The line of a node in CLUSTER NODES.
-fn line(seat: &Seat, name: &str, node: &Node, client: &Client, now_ms: i64) -> String {
-    let (map, address) = (&seat.map, &node.address);
-    let port = address.port_for(client.peer.is_tls);
-    let mut line = format!("{name} {}:{port}@{}", address.host, address.link_port);
+/// Formats one line of CLUSTER NODES.
+fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Client, now_ms: i64) -> String {
+    let (topology, address) = (&cluster.topology, &node.address);
+    let port = address.port_for(client.conn.is_tls);
+    let mut line = format!("{name} {}:{port}@{}", address.host, address.cluster_port);
     if !address.hostname.is_empty() {
         line.push_str(&format!(",{}", address.hostname));
     }
-    let is_primary = map.is_primary(name);
-    let moves = |slots: &std::collections::BTreeMap<u16, String>| {
-        is_primary && slots.keys().any(|slot| map.owners[*slot as usize] == node.shard)
+    let is_primary = topology.is_primary(name);
+    let has_slot_in = |slots: &std::collections::BTreeMap<u16, String>| {
+        is_primary && slots.keys().any(|slot| topology.slot_owners[*slot as usize] == node.shard_id)
     };
     let mut flags = vec![];
-    let mut flag = |on: bool, word: &'static str| flags.extend(on.then_some(word));
-    flag(name == seat.name, "myself");
+    let mut flag = |on: bool, flag_name: &'static str| flags.extend(on.then_some(flag_name));
+    flag(name == cluster.my_id, "myself");
     flag(is_primary, "master");
     flag(!is_primary, "slave");
     flag(node.failed, "fail");
-    flag(node.reluctant, "nofailover");
-    flag(moves(&map.migrating), "migrating");
-    flag(is_primary && map.importing.keys().any(|slot| map.is_coming(*slot, node.shard)), "importing");
-    let primary = if is_primary { None } else { map.primary_of(node.shard) };
-    let epoch = map.shards.get(&node.shard).map_or(0, |shard| shard.epoch);
+    flag(node.no_failover, "nofailover");
+    flag(has_slot_in(&topology.migrating), "migrating");
+    flag(
+        is_primary && topology.importing.keys().any(|slot| topology.is_importing(*slot, node.shard_id)),
+        "importing",
+    );
+    let primary = if is_primary { None } else { topology.primary_of(node.shard_id) };
+    let epoch = topology.shards.get(&node.shard_id).map_or(0, |shard| shard.epoch);
     let state = if node.failed { "disconnected" } else { "connected" };
-    // Who is silent is marked above: the others are heard of all the time.
-    let heard = if name == seat.name { 0 } else { now_ms / 1000 * 1000 };
+    // There is no per-node pong time, so report the current second. The `fail` flag marks unreachable nodes.
+    let pong_received_ms = if name == cluster.my_id { 0 } else { now_ms / 1000 * 1000 };
     let primary = primary.map_or("-", |name| &name[..]);
-    write!(line, " {} {primary} 0 {heard} {epoch} {state}", flags.join(","))
-        .expect("a string takes everything");
+    write!(line, " {} {primary} 0 {pong_received_ms} {epoch} {state}", flags.join(","))
+        .expect("writing to a String cannot fail");
     if is_primary {
-        for (first, last) in map.ranges_of(node.shard) {
+        for (first, last) in topology.slot_ranges(node.shard_id) {
             line.push_str(&if first == last { format!(" {first}") } else { format!(" {first}-{last}") });
         }
     }
-    if name == seat.name && is_primary {
-        let own = |slot: &u16| map.owners[*slot as usize] == node.shard;
-        map.migrating
+    if name == cluster.my_id && is_primary {
+        let is_owned = |slot: &u16| topology.slot_owners[*slot as usize] == node.shard_id;
+        topology
+            .migrating
             .iter()
-            .filter(|(s, _)| own(s))
+            .filter(|(s, _)| is_owned(s))
             .for_each(|(s, to)| line.push_str(&format!(" [{s}->-{to}]")));
-        let comes = map.importing.iter().filter(|(slot, _)| map.is_coming(**slot, node.shard));
-        comes.for_each(|(slot, (_, from))| line.push_str(&format!(" [{slot}-<-{from}]")));
+        let importing =
+            topology.importing.iter().filter(|(slot, _)| topology.is_importing(**slot, node.shard_id));
+        importing.for_each(|(slot, (_, from))| line.push_str(&format!(" [{slot}-<-{from}]")));
     }
     line
 }
 
 pub fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let seat = seat(ctx)?;
+    let cluster = cluster_state(ctx)?;
     let now_ms = ctx.server.time.now.wall_ms;
-    let lines = seat.map.nodes.iter().map(|(name, node)| line(seat, name, node, ctx.client, now_ms) + "\n");
+    let lines = cluster
+        .topology
+        .nodes
+        .iter()
+        .map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms) + "\n");
     let text: String = lines.collect();
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
 
 pub fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let seat = seat(ctx)?;
+    let cluster = cluster_state(ctx)?;
     let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
-    let Some(node) = seat.map.nodes.get(&name) else {
+    let Some(node) = cluster.topology.nodes.get(&name) else {
         return Err(CmdError::text(format!("ERR Unknown node {name}")));
     };
-    if !seat.map.is_primary(&name) {
+    if !cluster.topology.is_primary(&name) {
         return Err(CmdError::new("ERR The specified node is not a master"));
     }
     let now_ms = ctx.server.time.now.wall_ms;
-    let others = seat.map.nodes.iter().filter(|(other, info)| info.shard == node.shard && **other != name);
-    let lines: Vec<String> = others.map(|(name, node)| line(seat, name, node, ctx.client, now_ms)).collect();
+    let others = cluster
+        .topology
+        .nodes
+        .iter()
+        .filter(|(other, info)| info.shard_id == node.shard_id && **other != name);
+    let lines: Vec<String> =
+        others.map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms)).collect();
     ctx.client.reply.array(lines.len());
     lines.iter().for_each(|line| ctx.client.reply.bulk_str(line));
     Ok(Outcome::Done)
 }
 
 pub fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let seat = seat(ctx)?;
+    let cluster = cluster_state(ctx)?;
     let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
-    let node = seat.map.nodes.get(&name).ok_or_else(|| CmdError::text(format!("ERR Unknown node {name}")))?;
+    let node = cluster
+        .topology
+        .nodes
+        .get(&name)
+        .ok_or_else(|| CmdError::text(format!("ERR Unknown node {name}")))?;
     let count = i64::from(node.failed);
     ctx.client.reply.int(count);
     Ok(Outcome::Done)
@@ -228,27 +245,27 @@ pub fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 // ---- slots and shards ----
 
-/// The nodes of a shard, its primary first.
-fn in_order<'a>(map: &'a Map, shard: &'a Shard) -> Vec<(&'a String, &'a Node)> {
+/// Returns the nodes of a shard, primary first.
+fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a String, &'a ClusterNode)> {
     let mut members: Vec<_> = shard.members.iter().collect();
     members.sort_by_key(|(member, _)| **member != shard.primary);
-    members.into_iter().filter_map(|(_, name)| Some((name, map.nodes.get(name)?))).collect()
+    members.into_iter().filter_map(|(_, name)| Some((name, topology.nodes.get(name)?))).collect()
 }
 
 pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let seat = ctx.server.seat.as_deref().ok_or(super::DISABLED)?;
-    let is_tls = ctx.client.peer.is_tls;
-    let (map, server, reply) = (&seat.map, &*ctx.server, &mut ctx.client.reply);
+    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let is_tls = ctx.client.conn.is_tls;
+    let (topology, server, reply) = (&cluster.topology, &*ctx.server, &mut ctx.client.reply);
     let mut ranges: Vec<((u16, u16), u64)> = Vec::new();
-    for id in map.shards.keys() {
-        ranges.extend(map.ranges_of(*id).into_iter().map(|range| (range, *id)));
+    for id in topology.shards.keys() {
+        ranges.extend(topology.slot_ranges(*id).into_iter().map(|range| (range, *id)));
     }
     ranges.sort_unstable();
     reply.array(ranges.len());
     for ((first, last), id) in ranges {
-        let mut nodes = in_order(map, &map.shards[&id]);
-        // Clients would read from replicas that are not there.
-        nodes.retain(|(name, node)| !node.failed || map.is_primary(name));
+        let mut nodes = nodes_primary_first(topology, &topology.shards[&id]);
+        // Omit failed replicas, so that clients do not try to read from them.
+        nodes.retain(|(name, node)| !node.failed || topology.is_primary(name));
         reply.array(2 + nodes.len());
         reply.int(i64::from(first));
         reply.int(i64::from(last));
@@ -260,11 +277,11 @@ pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
             }
             reply.int(i64::from(node.address.port_for(is_tls)));
             reply.bulk_str(name);
-            // What is known of it beside the preferred endpoint.
-            let Address { host, hostname, .. } = &node.address;
-            let facts = [("ip", host, EndpointType::Ip), ("hostname", hostname, EndpointType::Hostname)];
+            // The metadata map lists the endpoints other than the preferred one.
+            let NodeAddress { host, hostname, .. } = &node.address;
+            let endpoints = [("ip", host, EndpointType::Ip), ("hostname", hostname, EndpointType::Hostname)];
             let preferred = server.config.cluster_preferred_endpoint_type;
-            let others = facts.iter().filter(|(_, value, of)| *of != preferred && !value.is_empty());
+            let others = endpoints.iter().filter(|(_, value, kind)| *kind != preferred && !value.is_empty());
             reply.map(others.clone().count());
             for (name, value, _) in others {
                 reply.bulk_str(name);
@@ -276,29 +293,35 @@ pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let seat = ctx.server.seat.as_deref().ok_or(super::DISABLED)?;
-    let (map, server, reply) = (&seat.map, &*ctx.server, &mut ctx.client.reply);
-    let offset = server.effects.end().0 as i64;
-    reply.array(map.shards.len());
-    for (id, shard) in &map.shards {
-        let ranges = map.ranges_of(*id);
+    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let (topology, server, reply) = (&cluster.topology, &*ctx.server, &mut ctx.client.reply);
+    let offset = server.repl_stream.end_offset().0 as i64;
+    reply.array(topology.shards.len());
+    for (id, shard) in &topology.shards {
+        let ranges = topology.slot_ranges(*id);
         reply.map(2);
         reply.bulk_str("slots");
         reply.array(2 * ranges.len());
         ranges.iter().flat_map(|(first, last)| [first, last]).for_each(|slot| reply.int(i64::from(*slot)));
         reply.bulk_str("nodes");
-        let nodes = in_order(map, shard);
+        let nodes = nodes_primary_first(topology, shard);
         reply.array(nodes.len());
         for (name, node) in nodes {
-            let role = if map.is_primary(name) { "master" } else { "replica" };
-            show_node(server.endpoint(&node.address), (name, node), role, offset, reply);
+            let role = if topology.is_primary(name) { "master" } else { "replica" };
+            write_shard_node(server.endpoint(&node.address), (name, node), role, offset, reply);
         }
     }
     Ok(Outcome::Done)
 }
 
-fn show_node(endpoint: &str, (name, node): (&str, &Node), role: &str, offset: i64, reply: &mut Reply) {
-    let Address { hostname, port, tls_port, .. } = &node.address;
+fn write_shard_node(
+    endpoint: &str,
+    (name, node): (&str, &ClusterNode),
+    role: &str,
+    offset: i64,
+    reply: &mut Reply,
+) {
+    let NodeAddress { hostname, port, tls_port, .. } = &node.address;
     let ports = [("port", *port), ("tls-port", *tls_port)].into_iter().filter(|(_, port)| *port > 0);
     reply.map(6 + ports.clone().count() + usize::from(!hostname.is_empty()));
     let mut field = |name: &str, value: &str| {
@@ -322,9 +345,9 @@ fn show_node(endpoint: &str, (name, node): (&str, &Node), role: &str, offset: i6
 }
 
 pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let seat = ctx.server.seat.as_deref().ok_or(super::DISABLED)?;
+    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let reply = &mut ctx.client.reply;
-    let others = seat.map.nodes.iter().filter(|(name, node)| **name != seat.name && !node.failed);
+    let others = cluster.topology.nodes.iter().filter(|(name, node)| **name != cluster.my_id && !node.failed);
     let others: Vec<_> = others.map(|(name, _)| name).collect();
     reply.array(2 * others.len());
     for (name, direction) in others.iter().flat_map(|name| [(name, "to"), (name, "from")]) {
@@ -334,7 +357,7 @@ pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
             reply.bulk_str(value);
         }
         reply.bulk_str("create-time");
-        reply.int(ctx.server.host.process.started_ms);
+        reply.int(ctx.server.env.process.started_ms);
         reply.bulk_str("events");
         reply.bulk_str(if direction == "to" { "rw" } else { "r" });
         for field in ["send-buffer-allocated", "send-buffer-used"] {
@@ -346,23 +369,23 @@ pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let text = state(ctx.server).ok_or(super::DISABLED)?;
+    let text = info_text(ctx.server).ok_or(super::DISABLED)?;
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
 
-/// What CLUSTER INFO says; nothing if this server is no node.
-pub fn state(server: &Server) -> Option<String> {
-    let seat = server.seat.as_deref()?;
-    let map = &seat.map;
-    let assigned = map.owners.iter().filter(|owner| **owner != 0).count();
-    let failing = map.failing_slots();
-    let has_no_map = seat.gauges.has_no_map.load(Ordering::Relaxed);
-    let is_ok = server.cluster_is_up() && failing == 0 && !has_no_map;
+/// Returns the text of CLUSTER INFO, or `None` outside cluster mode.
+pub fn info_text(server: &Server) -> Option<String> {
+    let cluster = server.cluster.as_deref()?;
+    let topology = &cluster.topology;
+    let assigned = topology.slot_owners.iter().filter(|owner| **owner != 0).count();
+    let failing = topology.failed_slot_count();
+    let is_topology_stale = cluster.raft_status.is_topology_stale.load(Ordering::Relaxed);
+    let is_ok = server.is_cluster_up() && failing == 0 && !is_topology_stale;
     let state = if is_ok { "ok" } else { "fail" };
-    let size = map.shards.keys().filter(|id| map.has_slots(**id)).count();
-    let epoch = map.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
-    let own = map.shard_of(&seat.name).map_or(0, |(_, shard)| shard.epoch);
+    let size = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
+    let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
+    let my_epoch = topology.shard_of(&cluster.my_id).map_or(0, |(_, shard)| shard.epoch);
     let mut text = String::new();
     let fields: [(&str, &dyn std::fmt::Display); 10] = [
         ("cluster_state", &state),
@@ -370,14 +393,14 @@ pub fn state(server: &Server) -> Option<String> {
         ("cluster_slots_ok", &(assigned - failing)),
         ("cluster_slots_pfail", &0),
         ("cluster_slots_fail", &failing),
-        ("cluster_known_nodes", &map.nodes.len()),
+        ("cluster_known_nodes", &topology.nodes.len()),
         ("cluster_size", &size),
         ("cluster_current_epoch", &epoch),
-        ("cluster_my_epoch", &own),
+        ("cluster_my_epoch", &my_epoch),
         ("total_cluster_links_buffer_limit_exceeded", &0),
     ];
     for (name, value) in fields {
-        write!(text, "{name}:{value}\r\n").expect("a string takes everything");
+        write!(text, "{name}:{value}\r\n").expect("writing to a String cannot fail");
     }
     Some(text)
 }

@@ -1,27 +1,27 @@
-//! CLUSTER SLOT-STATS: which slots of this node's shard have most keys, and take most time and network.
+//! CLUSTER SLOT-STATS: key count, CPU time and network traffic for each slot of this node's shard.
 
-use super::seat;
-use super::show::slot;
+use super::cluster_state;
+use super::show::parse_slot;
 use crate::command::Outcome;
-use crate::command::args::{Cursor, int_in, is};
+use crate::command::args::{ArgCursor, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::resp::Args;
 use crate::server::ServerCtx;
-use crate::stats::slots::SlotUse;
+use crate::stats::slots::SlotUsage;
 use crate::util::crc::SLOTS;
 
 const NO_METRIC: CmdError = CmdError::new("ERR Unrecognized sort metric for ORDERBY.");
 const BAD_LIMIT: CmdError =
     CmdError::new("ERR Limit has to lie in between 1 and 16384 (maximum number of slots).");
-const TWICE: CmdError = CmdError::new("ERR Multiple filters of the same type are disallowed.");
+const DUPLICATE_FILTER: CmdError = CmdError::new("ERR Multiple filters of the same type are disallowed.");
 
-/// A slot with its number of keys and what it took.
-type Row = (u16, u64, SlotUse);
+/// A slot, its key count and its usage counters.
+type SlotRow = (u16, u64, SlotUsage);
 
-/// The name of something that is told, and where it is.
-type Metric = (&'static str, fn(&Row) -> u64);
+/// A metric's name and the function that extracts its value.
+type Metric = (&'static str, fn(&SlotRow) -> u64);
 
-/// What is told; all but the first are counted only where that is wanted.
+/// The reported metrics. All except `key-count` require `cluster-slot-stats-enabled`.
 const METRICS: &[Metric] = &[
     ("key-count", |row| row.1),
     ("cpu-usec", |row| row.2.ns / 1000),
@@ -31,22 +31,22 @@ const METRICS: &[Metric] = &[
 
 pub fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let args = ctx.args;
-    seat(ctx)?;
-    let counts = ctx.server.config.cluster_slot_stats_enabled;
-    let metrics = if counts { METRICS } else { &METRICS[..1] };
+    cluster_state(ctx)?;
+    let is_enabled = ctx.server.config.cluster_slot_stats_enabled;
+    let metrics = if is_enabled { METRICS } else { &METRICS[..1] };
     let rows = match args.len() {
-        5 if is(args.get(2), "slotsrange") => {
-            let (first, last) = (slot(args.get(3))?, slot(args.get(4))?);
+        5 if is_keyword(args.get(2), "slotsrange") => {
+            let (first, last) = (parse_slot(args.get(3))?, parse_slot(args.get(4))?);
             if first > last {
                 let text = format!("ERR Start slot number {first} is greater than end slot number {last}");
                 return Err(CmdError::text(text));
             }
-            rows(ctx, first, last)
+            collect_rows(ctx, first, last)
         }
-        _ if is(args.get(2), "orderby") => {
-            let order = Order::parse(args, metrics)?;
-            let mut rows = rows(ctx, 0, SLOTS - 1);
-            // Slots with the same figure stay in the order of their numbers.
+        _ if is_keyword(args.get(2), "orderby") => {
+            let order = OrderBy::parse(args, metrics)?;
+            let mut rows = collect_rows(ctx, 0, SLOTS - 1);
+            // The sort is stable, so ties stay in slot order.
             rows.sort_by_key(|row| if order.ascending { (order.metric)(row) } else { !(order.metric)(row) });
             rows.truncate(order.limit);
             rows
@@ -67,42 +67,43 @@ pub fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// The slots of the shard among `first..=last`.
-fn rows(ctx: &ServerCtx<'_>, first: u16, last: u16) -> Vec<Row> {
-    let Some(seat) = &ctx.server.seat else { return Vec::new() };
-    let (db, taken) = (ctx.server.keyspace.db(0), &ctx.server.stats.slots);
-    let own = (first..=last).filter(|slot| seat.map.owners[usize::from(*slot)] == seat.shard);
-    own.map(|slot| (slot, db.slot_len(slot) as u64, taken.get(slot))).collect()
+/// Returns the statistics of this shard's slots in `first..=last`.
+fn collect_rows(ctx: &ServerCtx<'_>, first: u16, last: u16) -> Vec<SlotRow> {
+    let Some(cluster) = &ctx.server.cluster else { return Vec::new() };
+    let (db, usage) = (ctx.server.keyspace.db(0), &ctx.server.stats.slots);
+    let owned =
+        (first..=last).filter(|slot| cluster.topology.slot_owners[usize::from(*slot)] == cluster.shard);
+    owned.map(|slot| (slot, db.slot_len(slot) as u64, usage.get(slot))).collect()
 }
 
 /// `ORDERBY metric [LIMIT limit] [ASC | DESC]`.
-struct Order {
-    metric: fn(&Row) -> u64,
+struct OrderBy {
+    metric: fn(&SlotRow) -> u64,
     limit: usize,
     ascending: bool,
 }
 
-impl Order {
-    fn parse(args: Args<'_>, metrics: &[Metric]) -> Result<Order, CmdError> {
-        let (_, metric) = *metrics.iter().find(|(name, _)| is(args.get(3), name)).ok_or(NO_METRIC)?;
+impl OrderBy {
+    fn parse(args: Args<'_>, metrics: &[Metric]) -> Result<OrderBy, CmdError> {
+        let (_, metric) = *metrics.iter().find(|(name, _)| is_keyword(args.get(3), name)).ok_or(NO_METRIC)?;
         let (mut limit, mut ascending) = (None, None);
-        let mut cursor = Cursor::new(args, 4);
+        let mut cursor = ArgCursor::new(args, 4);
         while !cursor.is_done() {
-            let again = if cursor.left() > 1 && cursor.word("limit") {
-                let wanted = int_in(cursor.take()?, 1, i64::from(SLOTS), BAD_LIMIT).map_err(|_| BAD_LIMIT)?;
-                limit.replace(wanted as usize).is_some()
-            } else if cursor.word("asc") {
+            let is_duplicate = if cursor.remaining() > 1 && cursor.take_keyword("limit") {
+                let value = int_in(cursor.take()?, 1, i64::from(SLOTS), BAD_LIMIT).map_err(|_| BAD_LIMIT)?;
+                limit.replace(value as usize).is_some()
+            } else if cursor.take_keyword("asc") {
                 ascending.replace(true).is_some()
-            } else if cursor.word("desc") {
+            } else if cursor.take_keyword("desc") {
                 ascending.replace(false).is_some()
             } else {
                 return Err(error::SYNTAX);
             };
-            if again {
-                return Err(TWICE);
+            if is_duplicate {
+                return Err(DUPLICATE_FILTER);
             }
         }
         let (limit, ascending) = (limit.unwrap_or(usize::from(SLOTS)), ascending.unwrap_or(false));
-        Ok(Order { metric, limit, ascending })
+        Ok(OrderBy { metric, limit, ascending })
     }
 }

@@ -1,108 +1,125 @@
-//! Slots that go to another shard as a whole: the commands of Valkey 9 (given to the node that has them) and
-//! of Redis 8.4 (given to the node that gets them).
+//! Commands for atomic slot migration. Valkey 9's CLUSTER MIGRATESLOTS is sent to the source, and Redis 8.4's
+//! CLUSTER MIGRATION IMPORT is sent to the target. Both start the same kind of migration.
 
-use super::seat;
-use super::show::{long_name, slot};
-use crate::cluster::map::Change;
-use crate::cluster::peer::Told;
-use crate::cluster::transfer::{Stage, Transfer};
+use super::cluster_state;
+use super::show::{format_id, parse_slot};
+use crate::cluster::map::TopologyChange;
+use crate::cluster::peer::ClusterRequest;
+use crate::cluster::transfer::{MigrationState, SlotMigration};
 use crate::command::Outcome;
-use crate::command::args::is;
+use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::resp::Reply;
 use crate::server::ServerCtx;
-use crate::session::client::Role;
+use crate::session::client::ClientRole;
 use crate::util::num;
 
-const NOT_PRIMARY: CmdError = CmdError::new("ERR Only a primary can give or get slots");
-const NO_SLOTS: CmdError = CmdError::new("ERR No slots are named");
+const NOT_PRIMARY: CmdError = CmdError::new("ERR Slot migrations can only be started on a primary");
+const NO_SLOTS: CmdError = CmdError::new("ERR No slot ranges specified");
 
-/// Ranges of slots from an argument on, up to the first that is no number.
-fn ranges_from(ctx: &ServerCtx<'_>, at: &mut usize) -> Result<Vec<(u16, u16)>, CmdError> {
+/// Parses slot ranges starting at argument `index`, up to the first non-numeric argument, and advances
+/// `index` past them.
+fn parse_ranges(ctx: &ServerCtx<'_>, index: &mut usize) -> Result<Vec<(u16, u16)>, CmdError> {
     let mut ranges = Vec::new();
-    while ctx.args.try_get(*at).is_some_and(|word| num::parse_i64(word).is_some()) {
-        let (first, last) = (slot(ctx.args.get(*at))?, slot(ctx.args.try_get(*at + 1).unwrap_or_default())?);
+    while ctx.args.try_get(*index).is_some_and(|arg| num::parse_i64(arg).is_some()) {
+        let (first, last) = (
+            parse_slot(ctx.args.get(*index))?,
+            parse_slot(ctx.args.try_get(*index + 1).unwrap_or_default())?,
+        );
         if first > last {
             let text = format!("ERR start slot number {first} is greater than end slot number {last}");
             return Err(CmdError::text(text));
         }
         ranges.push((first, last));
-        *at += 2;
+        *index += 2;
     }
     if ranges.is_empty() { Err(NO_SLOTS) } else { Ok(ranges) }
 }
 
-/// A transfer between two nodes that begins now.
-fn transfer(
+/// Builds a migration of `slots` between the primaries `from` and `to`.
+fn new_migration(
     ctx: &mut ServerCtx<'_>,
     from: &str,
     to: &str,
     slots: Vec<(u16, u16)>,
-) -> Result<Transfer, CmdError> {
+) -> Result<SlotMigration, CmdError> {
     let now_ms = ctx.server.time.now.wall_ms;
-    let seat = ctx.server.seat.as_mut().ok_or(super::DISABLED)?;
-    let id = seat.new_number();
-    let shard = |name: &str| match seat.map.nodes.get(name) {
-        Some(node) if seat.map.is_primary(name) => Ok((node.shard, name.to_owned())),
+    let cluster = ctx.server.cluster.as_mut().ok_or(super::DISABLED)?;
+    let id = cluster.random_id();
+    let shard = |name: &str| match cluster.topology.nodes.get(name) {
+        Some(node) if cluster.topology.is_primary(name) => Ok((node.shard_id, name.to_owned())),
         Some(_) => Err(CmdError::text(format!("ERR Node {name} is not a primary"))),
         None => Err(CmdError::text(format!("ERR Unknown node {name}"))),
     };
     let (from, to) = (shard(from)?, shard(to)?);
-    let (stage, began_ms, ended_ms) = (Stage::Moving, now_ms, now_ms);
-    Ok(Transfer { id, from, to, slots, attempt: 0, stage, began_ms, ended_ms })
+    let (stage, began_ms, ended_ms) = (MigrationState::InProgress, now_ms, now_ms);
+    Ok(SlotMigration {
+        id,
+        source: from,
+        target: to,
+        slots,
+        attempt: 0,
+        state: stage,
+        start_ms: began_ms,
+        end_ms: ended_ms,
+    })
 }
 
 /// CLUSTER MIGRATESLOTS SLOTSRANGE first last [first last ...] NODE id [SLOTSRANGE ...]
 pub fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let own = seat(ctx)?;
-    let (own, leads) = (own.name.clone(), own.leads());
-    if !leads {
+    let cluster = cluster_state(ctx)?;
+    let (my_id, is_primary) = (cluster.my_id.clone(), cluster.is_primary());
+    if !is_primary {
         return Err(NOT_PRIMARY);
     }
-    let (mut transfers, mut at) = (Vec::new(), 2);
-    while at < ctx.args.len() {
-        if !is(ctx.args.get(at), "slotsrange") {
+    let (mut migrations, mut index) = (Vec::new(), 2);
+    while index < ctx.args.len() {
+        if !is_keyword(ctx.args.get(index), "slotsrange") {
             return Err(error::SYNTAX);
         }
-        at += 1;
-        let slots = ranges_from(ctx, &mut at)?;
-        let to = ctx.args.try_get(at + 1).filter(|_| is(ctx.args.get(at), "node")).ok_or(error::SYNTAX)?;
+        index += 1;
+        let slots = parse_ranges(ctx, &mut index)?;
+        let to = ctx
+            .args
+            .try_get(index + 1)
+            .filter(|_| is_keyword(ctx.args.get(index), "node"))
+            .ok_or(error::SYNTAX)?;
         let to = String::from_utf8_lossy(to).into_owned();
-        at += 2;
-        transfers.push(transfer(ctx, &own, &to, slots)?);
+        index += 2;
+        migrations.push(new_migration(ctx, &my_id, &to, slots)?);
     }
-    super::change::ask(ctx, Change::Carry(transfers))
+    super::change::propose(ctx, TopologyChange::StartMigrations(migrations))
 }
 
-/// The transfers that a node of this shard tells of, and whether the slots go away.
-fn own_transfers(ctx: &ServerCtx<'_>) -> Result<Vec<(Transfer, bool)>, CmdError> {
-    let seat = seat(ctx)?;
-    let of_shard = |t: &&Transfer| [t.from.0, t.to.0].contains(&seat.shard);
-    let mut all: Vec<Transfer> = seat.map.transfers.iter().filter(of_shard).cloned().collect();
+/// Returns this shard's migrations, newest first, each with a flag that is true for an export.
+fn shard_migrations(ctx: &ServerCtx<'_>) -> Result<Vec<(SlotMigration, bool)>, CmdError> {
+    let cluster = cluster_state(ctx)?;
+    let of_shard = |t: &&SlotMigration| [t.source.0, t.target.0].contains(&cluster.shard);
+    let mut all: Vec<SlotMigration> = cluster.topology.migrations.iter().filter(of_shard).cloned().collect();
     all.reverse();
     Ok(all
         .into_iter()
-        .map(|transfer| (transfer.from.0 == seat.shard, transfer))
+        .map(|migration| (migration.source.0 == cluster.shard, migration))
         .map(|(a, b)| (b, a))
         .collect())
 }
 
-fn ranges_text(transfer: &Transfer) -> String {
-    let ranges = transfer.slots.iter().map(|(first, last)| match first == last {
+fn ranges_text(migration: &SlotMigration) -> String {
+    let ranges = migration.slots.iter().map(|(first, last)| match first == last {
         true => first.to_string(),
         false => format!("{first}-{last}"),
     });
     ranges.collect::<Vec<_>>().join(" ")
 }
 
-fn texts(reply: &mut Reply, fields: &[(&str, &str)]) {
+fn write_strings(reply: &mut Reply, fields: &[(&str, &str)]) {
     for (name, value) in fields {
         reply.bulk_str(name);
         reply.bulk_str(value);
     }
 }
 
-fn numbers(reply: &mut Reply, fields: &[(&str, i64)]) {
+fn write_integers(reply: &mut Reply, fields: &[(&str, i64)]) {
     for (name, value) in fields {
         reply.bulk_str(name);
         reply.int(*value);
@@ -110,157 +127,165 @@ fn numbers(reply: &mut Reply, fields: &[(&str, i64)]) {
 }
 
 pub fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let all = own_transfers(ctx)?;
-    let remaining = ctx.server.carry.remaining();
+    let all = shard_migrations(ctx)?;
+    let remaining = ctx.server.slot_migrations.export_progress();
     let reply = &mut ctx.client.reply;
     reply.array(all.len());
-    for (transfer, goes) in &all {
-        let is_sent = remaining.filter(|(id, _)| *id == transfer.id);
-        let state = if transfer.stage == Stage::Moving { "replicating" } else { transfer.stage.text() };
+    for (migration, is_export) in &all {
+        let progress = remaining.filter(|(id, _)| *id == migration.id);
+        let state = if migration.state == MigrationState::InProgress {
+            "replicating"
+        } else {
+            migration.state.as_str()
+        };
         reply.map(12);
-        texts(
+        write_strings(
             reply,
             &[
-                ("name", &long_name(transfer.id)),
-                ("operation", if *goes { "EXPORT" } else { "IMPORT" }),
-                ("slot_ranges", &ranges_text(transfer)),
-                ("target_node", &transfer.to.1),
-                ("source_node", &transfer.from.1),
+                ("name", &format_id(migration.id)),
+                ("operation", if *is_export { "EXPORT" } else { "IMPORT" }),
+                ("slot_ranges", &ranges_text(migration)),
+                ("target_node", &migration.target.1),
+                ("source_node", &migration.source.1),
             ],
         );
-        let times = [("create_time", transfer.began_ms), ("last_update_time", transfer.ended_ms)];
-        numbers(reply, &times.map(|(name, ms)| (name, ms / 1000)));
-        numbers(reply, &[("last_ack_time", transfer.ended_ms / 1000)]);
-        texts(reply, &[("state", state), ("message", message(transfer.stage))]);
-        let bytes = is_sent.map_or(0, |(_, bytes)| bytes as i64);
-        numbers(reply, &[("cow_size", 0), ("remaining_repl_size", bytes)]);
+        let times = [("create_time", migration.start_ms), ("last_update_time", migration.end_ms)];
+        write_integers(reply, &times.map(|(name, ms)| (name, ms / 1000)));
+        write_integers(reply, &[("last_ack_time", migration.end_ms / 1000)]);
+        write_strings(reply, &[("state", state), ("message", error_message(migration.state))]);
+        let bytes = progress.map_or(0, |(_, bytes)| bytes as i64);
+        write_integers(reply, &[("cow_size", 0), ("remaining_repl_size", bytes)]);
     }
     Ok(Outcome::Done)
 }
 
-fn message(stage: Stage) -> &'static str {
+fn error_message(stage: MigrationState) -> &'static str {
     match stage {
-        Stage::Failed => "The slots, or one of the two shards, are not what they were",
-        Stage::Moving | Stage::Done | Stage::Cancelled => "",
+        MigrationState::Failed => "The slot ownership or one of the two shards changed during the migration",
+        MigrationState::InProgress | MigrationState::Succeeded | MigrationState::Cancelled => "",
     }
 }
 
-/// Ends transfers of this shard; gives how many there were.
-fn cancel(ctx: &mut ServerCtx<'_>, which: impl Fn(&Transfer, bool) -> bool) -> Result<usize, CmdError> {
-    let all = own_transfers(ctx)?.into_iter();
-    let all = all.filter(|(t, goes)| t.stage == Stage::Moving && which(t, *goes));
-    let ids: Vec<u64> = all.map(|(transfer, _)| transfer.id).collect();
+/// Proposes canceling this shard's active migrations that match `filter`. Returns their number.
+fn cancel(ctx: &mut ServerCtx<'_>, filter: impl Fn(&SlotMigration, bool) -> bool) -> Result<usize, CmdError> {
+    let all = shard_migrations(ctx)?.into_iter();
+    let all = all.filter(|(t, is_export)| t.state == MigrationState::InProgress && filter(t, *is_export));
+    let ids: Vec<u64> = all.map(|(migration, _)| migration.id).collect();
     let (count, now_ms) = (ids.len(), ctx.server.time.now.wall_ms);
-    if let Some(seat) = ctx.server.seat.as_mut().filter(|_| count > 0) {
-        seat.tell(Told::Ask(0, Change::Cancel(ids, now_ms)));
+    if let Some(cluster) = ctx.server.cluster.as_mut().filter(|_| count > 0) {
+        cluster.send(ClusterRequest::Propose(0, TopologyChange::CancelMigrations(ids, now_ms)));
     }
     Ok(count)
 }
 
 pub fn cancel_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    cancel(ctx, |_, goes| goes)?;
+    cancel(ctx, |_, is_export| is_export)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 /// CLUSTER MIGRATION IMPORT first last [...] | CANCEL <ID id | ALL> | STATUS <ID id | ALL>
-pub fn migration(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let word = ctx.args.get(2);
-    if is(word, "import") {
+pub fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let arg = ctx.args.get(2);
+    if is_keyword(arg, "import") {
         return import(ctx);
     }
     let id = match (ctx.args.try_get(3), ctx.args.try_get(4)) {
-        (Some(id), Some(name)) if is(id, "id") && ctx.args.len() == 5 => {
+        (Some(id), Some(name)) if is_keyword(id, "id") && ctx.args.len() == 5 => {
             Some(String::from_utf8_lossy(name).to_lowercase())
         }
-        (Some(all), None) if is(all, "all") => None,
+        (Some(all), None) if is_keyword(all, "all") => None,
         _ => return Err(error::SYNTAX),
     };
-    let wanted = |transfer: &Transfer| id.as_ref().is_none_or(|id| *id == long_name(transfer.id));
-    if is(word, "cancel") {
-        let count = cancel(ctx, |transfer, _| wanted(transfer))?;
+    let is_selected = |migration: &SlotMigration| id.as_ref().is_none_or(|id| *id == format_id(migration.id));
+    if is_keyword(arg, "cancel") {
+        let count = cancel(ctx, |migration, _| is_selected(migration))?;
         ctx.client.reply.len_int(count);
         return Ok(Outcome::Done);
     }
-    if !is(word, "status") {
+    if !is_keyword(arg, "status") {
         return Err(error::SYNTAX);
     }
-    let all: Vec<_> = own_transfers(ctx)?.into_iter().filter(|(transfer, _)| wanted(transfer)).collect();
+    let all: Vec<_> =
+        shard_migrations(ctx)?.into_iter().filter(|(migration, _)| is_selected(migration)).collect();
     let reply = &mut ctx.client.reply;
     reply.array(all.len());
-    for (transfer, goes) in &all {
-        let state = match transfer.stage {
-            Stage::Moving => "streaming",
-            Stage::Done => "completed",
-            Stage::Cancelled => "canceled",
-            Stage::Failed => "failed",
+    for (migration, is_export) in &all {
+        let state = match migration.state {
+            MigrationState::InProgress => "streaming",
+            MigrationState::Succeeded => "completed",
+            MigrationState::Cancelled => "canceled",
+            MigrationState::Failed => "failed",
         };
-        let ended_ms = if transfer.stage == Stage::Moving { 0 } else { transfer.ended_ms };
+        let ended_ms = if migration.state == MigrationState::InProgress { 0 } else { migration.end_ms };
         reply.map(12);
-        texts(
+        write_strings(
             reply,
             &[
-                ("id", &long_name(transfer.id)),
-                ("slots", &ranges_text(transfer)),
-                ("source", &transfer.from.1),
-                ("dest", &transfer.to.1),
-                ("operation", if *goes { "migrate" } else { "import" }),
+                ("id", &format_id(migration.id)),
+                ("slots", &ranges_text(migration)),
+                ("source", &migration.source.1),
+                ("dest", &migration.target.1),
+                ("operation", if *is_export { "migrate" } else { "import" }),
                 ("state", state),
-                ("last_error", message(transfer.stage)),
+                ("last_error", error_message(migration.state)),
             ],
         );
-        let began_ms = transfer.began_ms;
-        numbers(reply, &[("retries", transfer.attempt as i64), ("create_time", began_ms)]);
-        numbers(reply, &[("start_time", began_ms), ("end_time", ended_ms), ("write_pause_ms", 0)]);
+        let began_ms = migration.start_ms;
+        write_integers(reply, &[("retries", migration.attempt as i64), ("create_time", began_ms)]);
+        write_integers(reply, &[("start_time", began_ms), ("end_time", ended_ms), ("write_pause_ms", 0)]);
     }
     Ok(Outcome::Done)
 }
 
 fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let mut at = 3;
-    let slots = ranges_from(ctx, &mut at)?;
-    if at < ctx.args.len() {
+    let mut index = 3;
+    let slots = parse_ranges(ctx, &mut index)?;
+    if index < ctx.args.len() {
         return Err(error::SYNTAX);
     }
-    let own = seat(ctx)?;
-    if !own.leads() {
+    let cluster = cluster_state(ctx)?;
+    if !cluster.is_primary() {
         return Err(NOT_PRIMARY);
     }
-    let owner = own.map.primary_of(own.map.owners[usize::from(slots[0].0)]).cloned();
-    let (own, map) = (own.name.clone(), std::sync::Arc::clone(&own.map));
+    let owner = cluster.topology.primary_of(cluster.topology.slot_owners[usize::from(slots[0].0)]).cloned();
+    let (my_id, topology) = (cluster.my_id.clone(), std::sync::Arc::clone(&cluster.topology));
     let owner = owner.ok_or_else(|| CmdError::text(format!("ERR Slot {} is not served", slots[0].0)))?;
-    let transfer = transfer(ctx, &owner, &own, slots)?;
-    let name = long_name(transfer.id);
-    let change = Change::Carry(vec![transfer]);
-    // Whether it can be: the answer is its name, not what becomes of the request.
-    crate::cluster::map::Map::clone(&map).apply(map.at + 1, &change).map_err(CmdError::text)?;
-    if let Some(seat) = &mut ctx.server.seat {
-        seat.tell(Told::Ask(0, change));
+    let task = new_migration(ctx, &owner, &my_id, slots)?;
+    let name = format_id(task.id);
+    let change = TopologyChange::StartMigrations(vec![task]);
+    // The reply is the migration ID, not the proposal result, so validate the change on a copy first.
+    crate::cluster::map::Topology::clone(&topology)
+        .apply(topology.version + 1, &change)
+        .map_err(CmdError::text)?;
+    if let Some(cluster) = &mut ctx.server.cluster {
+        cluster.send(ClusterRequest::Propose(0, change));
     }
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
 
-/// What a primary says to who has the same data: the keys of these slots go. Others may say it of slots that
-/// this node does not serve.
+/// CLUSTER TRIMSLOTS: deletes all keys in the given slots. A primary propagates this command after a
+/// migration. Ordinary clients may use it only for slots that this node neither serves nor hides.
 pub fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let mut at = 4;
-    if !is(ctx.args.get(2), "ranges") {
+    let mut index = 4;
+    if !is_keyword(ctx.args.get(2), "ranges") {
         return Err(error::SYNTAX);
     }
-    let ranges = ranges_from(ctx, &mut at)?;
-    if at < ctx.args.len() || num::parse_i64(ctx.args.get(3)) != i64::try_from(ranges.len()).ok() {
+    let ranges = parse_ranges(ctx, &mut index)?;
+    if index < ctx.args.len() || num::parse_i64(ctx.args.get(3)) != i64::try_from(ranges.len()).ok() {
         return Err(error::SYNTAX);
     }
     let slots: Vec<u16> = ranges.iter().flat_map(|(first, last)| *first..=*last).collect();
-    let own = seat(ctx)?;
-    if matches!(ctx.client.role, Role::Normal | Role::Script)
-        && let Some(slot) =
-            slots.iter().find(|slot| own.has_slot(**slot) || own.hidden_slots().contains(slot))
+    let cluster = cluster_state(ctx)?;
+    if matches!(ctx.client.role, ClientRole::Normal | ClientRole::Script)
+        && let Some(slot) = slots
+            .iter()
+            .find(|slot| cluster.owns_or_imports(**slot) || cluster.invisible_slots().contains(slot))
     {
-        return Err(CmdError::text(format!("ERR Slot {slot} is served by this node, or comes to it")));
+        return Err(CmdError::text(format!("ERR Slot {slot} is served or being migrated by this node")));
     }
-    ctx.server.drop_slots(&slots);
+    ctx.server.delete_slot_keys(&slots);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
