@@ -1,13 +1,12 @@
-//! Builds the C shim for `long double` and records which source the binary comes from.
+//! Records the Git commit from which the binary is built.
 
 use std::process::Command;
 
 fn main() {
-    println!("cargo:rerun-if-changed=src/sys/longdouble.c");
-    cc::Build::new().file("src/sys/longdouble.c").warnings(true).compile("aikv_longdouble");
+    println!("cargo:rerun-if-changed=build.rs");
 
-    // Only release builds show the commit: a debug build need not be made anew at every commit. A build from
-    // a source archive has none.
+    // Only release builds embed the commit, so that a commit does not trigger a debug rebuild. A build
+    // from a source archive has no commit.
     let release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
     let commit = if release { git(&["rev-parse", "--short=8", "HEAD"]) } else { None };
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|_| commit.is_some()) {

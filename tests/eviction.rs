@@ -3,12 +3,12 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
-use aikv::collections::hash::seed_hashes;
+use aikv::client::state::ConnInfo;
 use aikv::config::Config;
 use aikv::server::Server;
-use aikv::session::client::ConnInfo;
-use aikv::sys::background::Background;
-use aikv::sys::clock::Clock;
+use aikv_collections::hash::seed_hashes;
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
 use std::ops::Range;
 
 const SEED: u64 = 7;
@@ -60,7 +60,7 @@ impl TestServer {
 
     /// Sets the policy, and sets `maxmemory` to `HEADROOM` bytes above used memory.
     fn limit(&mut self, policy: &str) {
-        let limit = aikv::sys::alloc::used_memory() + HEADROOM;
+        let limit = aikv_sys::alloc::used_memory() + HEADROOM;
         let reply = self.request(&format!("CONFIG SET maxmemory-policy {policy} maxmemory {limit}"));
         assert_eq!(reply, "+OK\r\n");
     }
@@ -82,7 +82,7 @@ impl TestServer {
         for i in 0..500 {
             assert_eq!(self.set("new", i, options), "+OK\r\n");
         }
-        let used = aikv::sys::alloc::used_memory();
+        let used = aikv_sys::alloc::used_memory();
         let limit = self.server.config.maxmemory as usize;
         assert!(used < limit + 20 * VALUE_BYTES, "{used} of {limit}");
         assert!(self.server.keyspace.stats.evicted >= 350, "{}", self.server.keyspace.stats.evicted);
@@ -262,7 +262,7 @@ fn invalidation_messages_do_not_cause_evictions() {
         }
     }
     node.client_index = writer;
-    let limit = aikv::sys::alloc::used_memory() - 40 * VALUE_BYTES;
+    let limit = aikv_sys::alloc::used_memory() - 40 * VALUE_BYTES;
     node.request(&format!("CONFIG SET maxmemory {limit}"));
     for client_index in &trackers {
         let invalidations =

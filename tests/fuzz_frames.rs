@@ -3,16 +3,16 @@
 //! repeat a run and `AIKV_FRAMES` to change its length. For the long run, use `cargo test --test fuzz_frames
 //! -- --ignored`.
 
+use aikv::client::state::{CloseMode, ConnInfo};
 use aikv::command::spec::Flags;
 use aikv::config::Config;
 use aikv::server::Server;
 use aikv::server::command_table;
-use aikv::server::request::BatchResult;
-use aikv::session::client::{CloseMode, ConnInfo};
-use aikv::sys::alloc::used_memory;
-use aikv::sys::background::Background;
-use aikv::sys::clock::Clock;
-use aikv::util::rng::Rng;
+use aikv::server::exec::request::BatchResult;
+use aikv_sys::alloc::used_memory;
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
+use aikv_sys::util::rng::Rng;
 
 /// Number of frames in the default run and in the long run.
 const FRAMES: u64 = 50_000;

@@ -3,20 +3,20 @@
 //! `AIKV_SEED` to repeat a run and `AIKV_ROUNDS` to change its length. For the long run, use `cargo test
 //! --test fuzz_rdb -- --ignored`.
 
-use aikv::collections::hash::seed_hashes;
 use aikv::config::Config;
 use aikv::keyspace::Keyspace;
-use aikv::keyspace::access::{AccessClock, AccessPolicy};
+use aikv::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv::rdb::read::{ChecksumMode, RejectReason};
 use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump};
-use aikv::sys::alloc::used_memory;
-use aikv::sys::background::Background;
-use aikv::util::rng::Rng;
 use aikv::value::digest::value_digest;
 use aikv::value::stream::{self, IdSpec, Stream};
 use aikv::value::{
     EncodingLimits, Entry, VALUE_TYPES, ValueType, empty_entry, hash, list, set, string, zset,
 };
+use aikv_collections::hash::seed_hashes;
+use aikv_sys::alloc::used_memory;
+use aikv_sys::background::Background;
+use aikv_sys::util::rng::Rng;
 
 /// Number of rounds in the default run.
 const ROUNDS: u64 = 5_000;

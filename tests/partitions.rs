@@ -5,15 +5,15 @@
 //! Run with `AIKV_SECONDS=3600 cargo test --release --test partitions -- --ignored --nocapture`. Set
 //! `AIKV_PEER=redis-server` to test another server instead.
 
-mod support;
+mod common;
 
+use common::{Client, Reply};
 use std::collections::HashSet;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use support::{Client, Reply};
 
 const NODES: usize = 6;
 const WORKERS: usize = 12;

@@ -13,7 +13,7 @@ pub use log::{AclLog, AclLogEntry, DenialContext, DenialEvent, DenialReason};
 pub use selector::{ChannelMatch, Selector};
 pub use user::{RuleContext, User};
 
-use crate::util::quote::split_args;
+use aikv_sys::util::quote::split_args;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -234,8 +234,7 @@ impl Acl {
                 }
             })?;
             if !user.enabled {
-                ::log::info!(
-                    target: "aikv",
+                aikv_sys::log::info!(
                     "The user '{display_name}' is disabled (there is no 'on' modifier in the user description). \
                      Make sure this is not a configuration error."
                 );

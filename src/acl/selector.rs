@@ -3,10 +3,10 @@
 
 use super::catalog::{CommandCatalog, CommandId};
 use super::{Denial, DenialReason, RuleContext, RuleError};
-use crate::command::keys::find_keys;
+use crate::command::key_specs::find_keys;
 use crate::command::spec::{ChannelArgs, Flags, Spec, access};
 use crate::resp::Args;
-use crate::util::glob::{self, Case};
+use aikv_sys::util::glob::{self, Case};
 use std::collections::HashMap;
 
 /// Key permission bit for `%R`.

@@ -7,8 +7,8 @@ use super::{Denial, RuleError};
 use crate::command::spec::Spec;
 use crate::pubsub::{SubscriptionKind, Subscriptions};
 use crate::resp::Args;
-use crate::util::crc::sha256_hex;
-use crate::util::quote::split_args;
+use aikv_sys::util::checksum::sha256_hex;
+use aikv_sys::util::quote::split_args;
 
 /// An ACL user: credentials and one or more selectors.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,14 +4,14 @@
 
 use super::manifest::{AofFile, AofFileKind, Manifest, ManifestLoadError};
 use super::reader::{AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, TailState, classify_tail};
-use super::rescue::{KeyCounter, count_commands_after, find_best_rdb, save_tail};
+use super::truncation_report::{KeyCounter, count_commands_after, find_best_rdb, save_tail};
 use crate::config::Config;
+use crate::progress_bar::ProgressReader;
 use crate::rdb;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use crate::resp::OwnedArgs;
-use crate::sys::bar::ProgressReader;
-use crate::sys::file;
 use crate::value::EncodingLimits;
+use aikv_sys::file;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};

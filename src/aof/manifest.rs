@@ -4,8 +4,9 @@
 //! Each line has the form `file <name> seq <number> type <b|i|h>`. The types are the base file, the incr
 //! files in load order, and history files that await deletion. Unknown key-value pairs are ignored.
 
-use crate::sys::file;
-use crate::util::{num, quote};
+use aikv_sys::file;
+use aikv_sys::log;
+use aikv_sys::util::{num, quote};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -364,7 +365,7 @@ impl AofDir {
         let temp_files =
             [self.temporary_incr(), self.temporary_base()].into_iter().filter(|path| path.exists());
         for path in self.orphans(manifest).iter().map(|name| self.file(name)).chain(temp_files) {
-            log::info!(target: "aikv", "Removing {}, which is not listed in the AOF manifest", path.display());
+            log::info!("Removing {}, which is not listed in the AOF manifest", path.display());
             file::remove_if_exists(&path);
         }
     }
@@ -380,7 +381,7 @@ impl AofDir {
         let files = old.files().chain(&old.history).map(|entry| self.file(&archived_name(&entry.name)));
         // A file that does not exist was never archived.
         for path in files.chain([self.archived_manifest()]).filter(|path| path.exists()) {
-            log::info!(target: "aikv", "Removing {}, which the RDB file has superseded", path.display());
+            log::info!("Removing {}, which the RDB file has superseded", path.display());
             file::remove_if_exists(&path);
         }
     }
@@ -397,13 +398,12 @@ impl AofDir {
             self.orphans(&Manifest::default()).into_iter().partition(is_archived);
         for name in old {
             file::rename(&self.file(&name), &self.file(&archived_name(&name)))?;
-            log::info!(target: "aikv", "Archived AOF file {name}, which the RDB file has superseded");
+            log::info!("Archived AOF file {name}, which the RDB file has superseded");
         }
         for name in lost {
             let new_path = self.file(&format!("lost-{now_s}-{name}"));
             file::rename(&self.file(&name), &new_path)?;
             log::warn!(
-                target: "aikv",
                 "There is no AOF manifest, so {name} is not loaded. It was renamed to {}.",
                 new_path.display()
             );

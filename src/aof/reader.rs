@@ -2,8 +2,8 @@
 //! checksum annotations and distinguishes a truncated tail from corruption in the middle.
 
 use crate::resp::{OwnedArgs, push_request};
-use crate::util::crc::Crc64;
-use crate::util::num;
+use aikv_sys::util::checksum::Crc64;
+use aikv_sys::util::num;
 use std::fmt;
 use std::io::{self, Read, Seek, SeekFrom};
 

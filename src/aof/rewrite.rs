@@ -1,16 +1,17 @@
 //! Serializes the keyspace as the commands that recreate it. This is the base file format under
 //! `aof-use-rdb-preamble no`; the Redis counterpart is `rewriteAppendOnlyFileRio`.
 
-use super::log::Annotator;
 use super::reader::ReplAnnotation;
+use super::writer::Annotator;
 use crate::keyspace::Keyspace;
 use crate::rdb::SaveObserver;
 use crate::resp::{push_arg, push_header, push_request};
-use crate::util::num;
 use crate::value::stream::{ConsumerGroup, Stream, StreamId};
 use crate::value::{
-    self, DigitBuffer, Direction, Entry, ValueType, custom, entry_type, hash, list, set, stream, string, zset,
+    self, DigitBuffer, Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, string,
+    zset,
 };
+use aikv_sys::util::num;
 use std::io::{self, Write};
 
 /// Maximum number of collection elements per command (`AOF_REWRITE_ITEMS_PER_CMD` in Redis).
@@ -163,8 +164,9 @@ impl CommandWriter {
             ValueType::Hash => self.hash(key, hash::view(entry, i64::MIN)),
             ValueType::Stream => self.stream(key, stream::view(entry)),
             _ => {
-                let command =
-                    custom::module_value(entry).map(|value| value.rewrite_command(key)).unwrap_or_default();
+                let command = module_type::module_value(entry)
+                    .map(|value| value.rewrite_command(key))
+                    .unwrap_or_default();
                 self.command(&command.iter().map(Vec::as_slice).collect::<Vec<_>>());
             }
         }

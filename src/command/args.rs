@@ -2,7 +2,7 @@
 
 use super::error::{self, CmdError};
 use crate::resp::Args;
-use crate::util::num;
+use aikv_sys::util::num;
 
 /// Parses an integer argument.
 #[inline]

@@ -4,13 +4,13 @@
 //! and sets [`Propagate`] to control what the AOF and replicas receive.
 
 use super::error::CmdError;
-use crate::collections::dict::PREFETCH_BATCH_SIZE;
-use crate::collections::hash::hash_key;
 use crate::config::Config;
-use crate::keyspace::change::subscriber;
+use crate::keyspace::change_log::subscriber;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::value::list;
+use aikv_collections::dict::PREFETCH_BATCH_SIZE;
+use aikv_collections::hash::hash_key;
 use std::ops::Range;
 
 /// How a command is propagated to the AOF and to replicas.

@@ -6,11 +6,11 @@ use super::error::{CmdError, CmdResult};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key, range};
 use super::string::WRITE_DENYOOM;
 use super::{Ctx, DataFn, Outcome, check_type};
-use crate::keyspace::change::{KeyspaceEvent, class};
-use crate::util::rng::Rng;
+use crate::keyspace::change_log::{KeyspaceEvent, class};
 use crate::value::hyperloglog::{self as hll, CorruptHll, HllEncoding, REGISTERS, Registers, SparseRun};
 use crate::value::string::{self, Digits};
 use crate::value::{Entry, ValueType};
+use aikv_sys::util::rng::Rng;
 
 const HLL: Spec = Spec { group: "hyperloglog", acl: Acl::HYPERLOGLOG, since: "2.8.9", ..SPEC };
 

@@ -4,55 +4,26 @@
 //! handler can reach the keyspace, its arguments, its reply and the configuration, but no client.
 
 pub mod args;
-pub mod bitfield;
 pub mod bitmap;
 pub mod ctx;
-pub mod database;
 pub mod docs;
 pub mod error;
-pub mod expire;
 pub mod generic;
 pub mod geo;
-pub mod geo_search;
 pub mod hash;
-pub mod hash_more;
-pub mod hash_ttl;
 pub mod hyperloglog;
 pub mod json;
-pub mod keys;
-pub mod lcs;
+pub mod key_specs;
 pub mod list;
-pub mod list_move;
-pub mod list_movem;
-pub mod object;
 pub mod redact;
-pub mod scan;
 pub mod script_flags;
 pub mod set;
-pub mod set_algebra;
-pub mod sort;
 pub mod spec;
 pub mod stream;
-pub mod stream_claim;
-pub mod stream_group;
-mod stream_id;
-pub mod stream_idmp;
-pub mod stream_info;
-pub mod stream_read;
-pub mod stream_refs;
 pub mod string;
-pub mod string_compare;
-pub mod string_increx;
-pub mod string_number;
-mod string_options;
-pub mod string_range;
 pub mod table;
 pub mod usage;
 pub mod zset;
-pub mod zset_algebra;
-pub mod zset_move;
-pub mod zset_pop;
-pub mod zset_range;
 
 pub use ctx::{Ctx, KeyHashHint, Propagate};
 pub use error::{CmdError, CmdResult};
@@ -103,42 +74,42 @@ pub struct BlockOn {
 /// The specs and handlers of all data commands, by command group.
 pub const COMMAND_GROUPS: &[&[(Spec, DataFn)]] = &[
     generic::COMMANDS,
-    expire::COMMANDS,
-    scan::COMMANDS,
-    object::COMMANDS,
-    database::COMMANDS,
+    generic::expire::COMMANDS,
+    generic::scan::COMMANDS,
+    generic::object::COMMANDS,
+    generic::database::COMMANDS,
     string::COMMANDS,
-    string_range::COMMANDS,
-    string_number::COMMANDS,
-    string_increx::COMMANDS,
-    string_compare::COMMANDS,
-    lcs::COMMANDS,
+    string::range::COMMANDS,
+    string::incr::COMMANDS,
+    string::increx::COMMANDS,
+    string::compare::COMMANDS,
+    string::lcs::COMMANDS,
     bitmap::COMMANDS,
-    bitfield::COMMANDS,
+    bitmap::bitfield::COMMANDS,
     stream::COMMANDS,
-    stream_read::COMMANDS,
-    stream_group::COMMANDS,
-    stream_claim::COMMANDS,
-    stream_info::COMMANDS,
-    stream_refs::COMMANDS,
-    stream_idmp::COMMANDS,
+    stream::read::COMMANDS,
+    stream::group::COMMANDS,
+    stream::claim::COMMANDS,
+    stream::info::COMMANDS,
+    stream::refs::COMMANDS,
+    stream::idmp::COMMANDS,
     hash::COMMANDS,
-    hash_more::COMMANDS,
-    hash_ttl::COMMANDS,
+    hash::random::COMMANDS,
+    hash::expire::COMMANDS,
     set::COMMANDS,
-    set_algebra::COMMANDS,
+    set::ops::COMMANDS,
     zset::COMMANDS,
-    zset_range::COMMANDS,
-    zset_algebra::COMMANDS,
-    zset_pop::COMMANDS,
-    zset_move::COMMANDS,
+    zset::range::COMMANDS,
+    zset::ops::COMMANDS,
+    zset::pop::COMMANDS,
+    zset::zmove::COMMANDS,
     geo::COMMANDS,
-    geo_search::COMMANDS,
+    geo::search::COMMANDS,
     hyperloglog::COMMANDS,
     list::COMMANDS,
-    list_move::COMMANDS,
-    list_movem::COMMANDS,
-    sort::COMMANDS,
+    list::lmove::COMMANDS,
+    list::lmovem::COMMANDS,
+    generic::sort::COMMANDS,
     json::COMMANDS,
 ];
 

@@ -2,7 +2,7 @@
 
 use crate::command::error::CmdError;
 use crate::command::spec::Flags;
-use crate::util::quote::split_args;
+use aikv_sys::util::quote::split_args;
 
 /// The flags that a script or function declares, such as `no-writes`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

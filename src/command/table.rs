@@ -5,10 +5,10 @@
 //! server maps to the handler.
 
 use crate::command::DataFn;
-use crate::command::keys::fixed_first_key;
+use crate::command::key_specs::fixed_first_key;
 use crate::command::script_flags::ScriptFlags;
 use crate::command::spec::{Acl, Flags, Spec};
-use crate::util::text::lowercase;
+use aikv_sys::util::text::lowercase;
 use std::collections::HashMap;
 use std::sync::OnceLock;
 

@@ -7,7 +7,7 @@ use super::error::{ConfigError, Location};
 use super::load::by_flag;
 use super::lookup;
 use super::text::quoted;
-use crate::util::quote::split_args;
+use aikv_sys::util::quote::split_args;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;

@@ -4,7 +4,7 @@
 use super::OPTIONS;
 use super::setting::ValueError;
 use super::spec::{OptionSpec, SENSITIVE};
-use crate::util::version::REDIS_VERSION;
+use aikv_sys::version::REDIS_VERSION;
 use std::fmt::{self, Display};
 use std::path::PathBuf;
 

@@ -5,7 +5,7 @@ use super::command_line::CommandLine;
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
 use super::setting::{Occurrence, PORT, Setting, ValueError};
 use super::spec::OptionSpec;
-use super::{Config, OPTIONS, conf, tomlfile};
+use super::{Config, OPTIONS, redis_conf, toml_file};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
@@ -87,10 +87,10 @@ impl Loader {
         self.config.config_file = Some(full.canonicalize().unwrap_or(full));
         match ConfigSyntax::detect(path, &text) {
             ConfigSyntax::Toml => match String::from_utf8(text) {
-                Ok(text) => tomlfile::read(self, &text, path),
+                Ok(text) => toml_file::read(self, &text, path),
                 Err(_) => Err(ConfigError::at(&location, "the file is not valid UTF-8")),
             },
-            ConfigSyntax::RedisConf => conf::read(self, &text, &location),
+            ConfigSyntax::RedisConf => redis_conf::read(self, &text, &location),
         }
     }
 
@@ -167,9 +167,9 @@ impl Config {
             let location = Location { file: Some(PathBuf::from("standard input")), line: None };
             let mut text = Vec::new();
             stdin.read_to_end(&mut text).map_err(|error| read_error(&location, &error))?;
-            conf::read(&mut loader, &text, &location)?;
+            redis_conf::read(&mut loader, &text, &location)?;
         }
-        conf::read(&mut loader, line.options.as_bytes(), &Location::default())?;
+        redis_conf::read(&mut loader, line.options.as_bytes(), &Location::default())?;
         loader.finish()
     }
 

@@ -5,28 +5,28 @@
 //! every option, and `load` reads the configuration at startup. This module never acts on a change itself: it
 //! returns an [`ApplyHook`] that the caller must run.
 
-mod choices;
 mod command_line;
 pub mod completion;
-mod conf;
+mod compound;
 mod debug;
 pub mod docs;
+mod enums;
 mod error;
-mod lists;
 mod load;
 mod oom;
 mod options;
+mod redis_conf;
 mod rewrite;
 mod setting;
 mod spec;
 mod text;
-mod tomlfile;
+mod toml_file;
 
-pub use choices::*;
 pub use command_line::{CliAction, CommandLine};
+pub use compound::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
 pub use debug::{DebugSettings, REPLY_PEAK_RESET_MS};
+pub use enums::*;
 pub use error::{ConfigError, ConfigWarning};
-pub use lists::{BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, ShutdownFlags};
 pub use load::ConfigSyntax;
 pub use oom::OomClass;
 pub use options::{Config, OPTIONS};
@@ -34,7 +34,7 @@ pub use rewrite::RewriteScope;
 pub use setting::{Choice, MemoryOrPercent, Occurrence, Secret, TomlValue, ValueError};
 pub use spec::*;
 
-use crate::util::glob::{Case, matches};
+use aikv_sys::util::glob::{Case, matches};
 use std::fmt::{self, Display};
 
 /// Looks up an option by name or alias, ignoring case.
@@ -99,7 +99,7 @@ impl Config {
     /// Returns the Redis version reported to clients in INFO and HELLO.
     pub fn announced_version(&self) -> &str {
         match &*self.announce_redis_version {
-            "" => crate::util::version::REDIS_VERSION,
+            "" => aikv_sys::version::REDIS_VERSION,
             version => version,
         }
     }
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
     use std::collections::HashSet;
 
-    const REDIS_DEFAULTS: &str = include_str!("../../tests/facts/config-defaults.tsv");
+    const REDIS_DEFAULTS: &str = include_str!("../../tests/fixtures/config-defaults.tsv");
 
     fn value(config: &Config, name: &str) -> String {
         let found = config.get(name.as_bytes());

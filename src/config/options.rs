@@ -10,8 +10,8 @@
 //! Names, defaults, bounds and flags match Redis 7.4, except as listed in
 //! `tests/fixtures/config-defaults.tsv`.
 
-use super::choices::*;
-use super::lists::*;
+use super::compound::*;
+use super::enums::*;
 use super::setting::*;
 use super::spec::options;
 use super::{

@@ -5,9 +5,9 @@
 use super::error::{ConfigError, Location};
 use super::load::{ConfigSyntax, Loader};
 use super::spec::{OptionSpec, Section};
-use super::tomlfile::{self, USERS, is_key, is_key_of};
-use super::{Config, OPTIONS, TomlValue, conf, lookup, lossy};
-use crate::util::quote::{join_args, split_args};
+use super::toml_file::{self, USERS, is_key, is_key_of};
+use super::{Config, OPTIONS, TomlValue, lookup, lossy, redis_conf};
+use aikv_sys::util::quote::{join_args, split_args};
 use std::path::Path;
 use toml_edit::{Array, DocumentMut, Item, Table, Value};
 
@@ -116,7 +116,7 @@ fn classify_line(line: &mut String, loaded: &mut Loader) -> LineKind {
     if let Some(option) = lookup(name) {
         // An invalid value leaves the option unchanged in `loaded`, so the line is still rewritten if the
         // current value differs.
-        let _ = conf::set(loaded, option, option.name, &args, &Location::default());
+        let _ = redis_conf::set(loaded, option, option.name, &args, &Location::default());
         return LineKind::Option(option);
     }
     match name.to_ascii_lowercase().as_slice() {
@@ -151,7 +151,7 @@ fn rewrite_toml(config: &Config, old: &str, scope: RewriteScope) -> Result<Strin
     let invalid = |error: toml_edit::TomlError| ConfigError::at(&location, error.message());
     let mut document: DocumentMut = old.parse().map_err(invalid)?;
     let mut loaded = Loader::new(&config.start_dir);
-    tomlfile::read(&mut loaded, old, path)?;
+    toml_file::read(&mut loaded, old, path)?;
     for option in OPTIONS {
         let table = document.get_mut(option.section.name()).and_then(Item::as_table_like_mut);
         let key = table.as_ref().and_then(|table| {
@@ -230,7 +230,7 @@ pub(super) fn value(literal: TomlValue) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::rng::Rng;
+    use aikv_sys::util::rng::Rng;
 
     const CONF: &str = "\
 # My server
@@ -253,9 +253,9 @@ include other.conf
         let location = Location::default();
         let result = match syntax {
             ConfigSyntax::RedisConf => {
-                conf::read(&mut loader, text.replace("include", "# include").as_bytes(), &location)
+                redis_conf::read(&mut loader, text.replace("include", "# include").as_bytes(), &location)
             }
-            ConfigSyntax::Toml => tomlfile::read(&mut loader, text, Path::new("config.toml")),
+            ConfigSyntax::Toml => toml_file::read(&mut loader, text, Path::new("config.toml")),
         };
         result.unwrap_or_else(|error| panic!("{error}\n{text}"));
         loader.config

@@ -3,8 +3,8 @@
 //! the `compound` module.
 
 use super::text;
-use crate::util::memsize::parse_memory;
-use crate::util::num::parse_i64;
+use aikv_sys::util::memsize::parse_memory;
+use aikv_sys::util::num::parse_i64;
 use std::fmt::{self, Display};
 use std::path::{Component, Path, PathBuf};
 

@@ -1,6 +1,6 @@
 //! Formatting helpers for configuration values.
 
-use crate::util::quote::push_quoted;
+use aikv_sys::util::quote::push_quoted;
 
 /// Formats `bytes` with the largest binary unit that divides it evenly.
 pub(super) fn with_unit(bytes: u64) -> String {

@@ -1,16 +1,16 @@
 //! One database: its entries, and the timing wheel that schedules the expiry of keys and hash fields. All
 //! access to the hash tables is through [`Db`], which keeps the counts and the wheel consistent with them.
 
-use super::horizon::{ExpireWindow, REFILL_STEP_ENTRIES};
-use super::parts::{earliest_expiry, has_any_ttl};
-use super::tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
+use super::expire_window::{ExpireWindow, REFILL_STEP_ENTRIES};
+use super::field_expire::{earliest_expiry, has_any_ttl};
+use super::slot_tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
 use super::{ExpirePolicy, HashedKey};
-use crate::collections::dict::{Dict, DictLookup, DictMut, DictRef, DictStats, PREFETCH_BATCH_SIZE};
-use crate::collections::hash::{hash_key, hashes_embed_slots, slot_of_hash};
-use crate::collections::prefetch;
-use crate::collections::wheel::TimingWheel;
-use crate::util::rng::Rng;
 use crate::value::Entry;
+use aikv_collections::dict::{Dict, DictLookup, DictMut, DictRef, DictStats, PREFETCH_BATCH_SIZE};
+use aikv_collections::hash::{hash_key, hashes_embed_slots, slot_of_hash};
+use aikv_collections::prefetch;
+use aikv_collections::timing_wheel::TimingWheel;
+use aikv_sys::util::rng::Rng;
 
 /// Bytes of an entry to prefetch. A 64-byte value extends into the second cache line, and prefetching that
 /// line saves 5 to 10% of a GET.

@@ -1,15 +1,15 @@
 //! Selects the keys to evict under `maxmemory`. As in Redis, LRU and LFU are approximated by sampling keys
 //! into a pool of the best candidates. The pool stores only key hashes.
 
-use super::access::AccessClock;
-use super::change::{ChangeKind, event};
+use super::change_log::{ChangeKind, event};
 use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
+use super::lru_lfu::AccessClock;
 use super::{Db, Keyspace, free_entry, removal_command};
-use crate::collections::hash::hash_key;
-use crate::sys::alloc::used_memory;
-use crate::util::crc::SLOTS;
-use crate::util::rng::Rng;
 use crate::value::Entry;
+use aikv_collections::hash::hash_key;
+use aikv_sys::alloc::used_memory;
+use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::rng::Rng;
 
 /// Number of candidates kept between evictions (`EVPOOL_SIZE` in Redis).
 const POOL_SIZE: usize = 16;
@@ -261,9 +261,9 @@ fn insert_victim(pool: &mut Vec<Victim>, victim: Victim) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expire::tests::{keyspace, set};
-    use super::super::{HashedKey, TtlUpdate};
     use super::*;
+    use crate::keyspace::expire::tests::{keyspace, set};
+    use crate::keyspace::{HashedKey, TtlUpdate};
 
     const FAR_MS: i64 = 2_000_000_000_000;
 

@@ -1,9 +1,9 @@
 //! Active expiry. Keys and hash fields are deleted at their expire time, regardless of how many other keys
 //! have a TTL. The timing wheel yields the hashes that may be due, and each is checked against its entry.
 
-use super::parts::{FIELD_EXPIRE_BUDGET, INVISIBLE_RECHECK_MS, earliest_expiry, has_any_ttl};
+use super::field_expire::{FIELD_EXPIRE_BUDGET, INVISIBLE_RECHECK_MS, earliest_expiry, has_any_ttl};
 use super::{Db, ExpirePolicy, Keyspace};
-use crate::collections::wheel::WheelProgress;
+use aikv_collections::timing_wheel::WheelProgress;
 
 /// Keys deleted or rescheduled per database in one event loop iteration, which keeps iterations short.
 const EXPIRE_BUDGET: usize = 400;
@@ -102,32 +102,32 @@ impl Keyspace {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::access::{AccessClock, AccessPolicy};
-    use super::super::evict::{EvictionOrder, EvictionScope};
-    use super::super::horizon::{MIN_VOLATILE_KEYS, WINDOW_MS};
-    use super::super::{DeleteReason, HashedKey, TtlUpdate};
     use super::*;
-    use crate::collections::entry::NewPayload;
-    use crate::sys::background::Background;
-    use crate::util::rng::{Rng, test_seed};
+    use crate::keyspace::evict::{EvictionOrder, EvictionScope};
+    use crate::keyspace::expire_window::{MIN_VOLATILE_KEYS, WINDOW_MS};
+    use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+    use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
     use crate::value::ValueType;
+    use aikv_collections::entry::NewPayload;
+    use aikv_sys::background::Background;
+    use aikv_sys::util::rng::{Rng, test_seed};
     use std::collections::HashMap;
 
     const START_MS: i64 = 1_767_225_600_000;
 
-    pub(in super::super) fn keyspace(databases: usize) -> Keyspace {
+    pub(crate) fn keyspace(databases: usize) -> Keyspace {
         let access = AccessClock::new(AccessPolicy::Lru, START_MS);
         let mut ks = Keyspace::new(databases, access, 5, Background::inline());
         ks.begin(START_MS);
         ks
     }
 
-    pub(in super::super) fn set(ks: &mut Keyspace, db: usize, name: &str, ttl: TtlUpdate) {
+    pub(crate) fn set(ks: &mut Keyspace, db: usize, name: &str, ttl: TtlUpdate) {
         ks.set(db, HashedKey::new(name.as_bytes()), ValueType::String, NewPayload::Int(1), ttl);
     }
 
     /// Runs expire cycles until there is no more work and returns how many were needed.
-    pub(in super::super) fn run_expire_cycles(ks: &mut Keyspace) -> usize {
+    pub(crate) fn run_expire_cycles(ks: &mut Keyspace) -> usize {
         let mut cycles = 0;
         while ks.next_expiry_ms().is_some_and(|t| t <= ks.now_ms()) {
             ks.active_expire_cycle();

@@ -1,12 +1,12 @@
 //! Operations on entire keys and databases: rename, move, copy, random, scan, flush and swap.
 
-use super::change::KeyspaceChange;
+use super::change_log::KeyspaceChange;
 use super::evict::sample_volatile;
 use super::{Db, DeleteReason, ExpirePolicy, HashedKey, Keyspace};
-use crate::collections::dict::DictRef;
-use crate::collections::hash::slot_of_hash;
-use crate::util::crc::{SLOTS, key_slot};
 use crate::value::{Entry, duplicate};
+use aikv_collections::dict::DictRef;
+use aikv_collections::hash::slot_of_hash;
+use aikv_sys::util::checksum::{SLOTS, key_slot};
 
 /// Number of random draws before giving up on finding a visible, unexpired key. As in Redis, RANDOMKEY then
 /// returns an expired key under [`ExpirePolicy::Hide`], because there may be no other.

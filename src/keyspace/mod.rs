@@ -1,30 +1,30 @@
 //! The databases: typed access to entries, expiry, eviction and the change log. The keyspace never reads the
 //! clock; each execution unit passes its time to [`Keyspace::begin`].
 
-pub mod access;
-mod adopt;
-pub mod change;
+pub mod change_log;
 mod db;
+pub mod defrag;
 pub mod evict;
 mod expire;
-mod horizon;
+mod expire_window;
+mod field_expire;
 mod keys;
-mod parts;
-pub mod relocate;
-mod tables;
+mod load;
+pub mod lru_lfu;
+mod slot_tables;
 
-use crate::collections::dict::{DictMut, DictRef, PREFETCH_BATCH_SIZE};
-use crate::collections::entry::NewPayload;
-use crate::collections::hash::hash_key;
 use crate::config::Config;
-use crate::sys::background::Background;
-use crate::util::rng::Rng;
 use crate::value::{Entry, Object, ValueType};
 use crate::value::{entry_type, free_effort_exceeds, memory_bytes, next_field_expiry};
-use access::AccessClock;
-use change::{ChangeKind, ChangeLog, KeyspaceEvent, event};
+use aikv_collections::dict::{DictMut, DictRef, PREFETCH_BATCH_SIZE};
+use aikv_collections::entry::NewPayload;
+use aikv_collections::hash::hash_key;
+use aikv_sys::background::Background;
+use aikv_sys::util::rng::Rng;
+use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, event};
 pub use db::Db;
-pub use tables::SlotTable;
+use lru_lfu::AccessClock;
+pub use slot_tables::SlotTable;
 
 /// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug)]

@@ -2,12 +2,12 @@
 //! produces a [`MetricsSnapshot`]. The HTTP thread renders every response from the latest snapshot. This
 //! module works on bytes; `net::http` owns the sockets.
 
-pub mod exposition;
+mod dashboard;
 pub mod history;
 mod json;
-mod names;
-mod page;
-pub mod site;
+pub mod prometheus;
+mod prometheus_names;
+pub mod routes;
 
 use crate::config::Secret;
 use crate::stats::histogram::Durations;

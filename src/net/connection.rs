@@ -1,13 +1,14 @@
 //! A non-blocking client connection: its socket (TCP, Unix or TLS), its readiness flags, and reads and
 //! writes.
 
-use crate::collections::blob::zeroed;
+use crate::client::state::ConnInfo;
 use crate::config::Config;
 use crate::resp::request::ByteSource;
 use crate::resp::{QueryBuffer, Reply};
-use crate::session::client::ConnInfo;
-use crate::sys::wire;
 use crate::tls::{TlsContext, TlsStream, describe_error};
+use aikv_collections::blob::zeroed;
+use aikv_sys::blocking_socket;
+use aikv_sys::log;
 use mio::event::Source;
 use mio::net::{TcpStream, UnixStream};
 use mio::{Interest, Registry, Token};
@@ -71,7 +72,7 @@ impl Stream {
         {
             let peer =
                 tls.stream().peer_addr().map_or_else(|_| "a client".to_owned(), |peer| peer.to_string());
-            log::info!(target: "aikv", "TLS connection with {peer} failed: {}", describe_error(error));
+            log::info!("TLS connection with {peer} failed: {}", describe_error(error));
         }
     }
 
@@ -128,8 +129,8 @@ impl ByteSource for &mut Stream {
 
     fn read_uninit<'a>(&mut self, spare: &'a mut [MaybeUninit<u8>]) -> io::Result<&'a mut [u8]> {
         match self {
-            Stream::Tcp(s) => wire::receive(s.as_fd(), spare),
-            Stream::Unix(s) => wire::receive(s.as_fd(), spare),
+            Stream::Tcp(s) => blocking_socket::receive(s.as_fd(), spare),
+            Stream::Unix(s) => blocking_socket::receive(s.as_fd(), spare),
             Stream::Tls(s) => {
                 let buf = zeroed(spare);
                 let n = s.read(buf)?;
@@ -287,7 +288,7 @@ impl Connection {
             missing.filter(|bytes| *bytes >= LOW_WATER_MIN).map_or(1, |bytes| bytes.min(LOW_WATER_MAX));
         if bytes != self.low_water_mark
             && let Stream::Tcp(tcp) = &self.stream
-            && wire::set_receive_low_watermark(tcp.as_fd(), bytes).is_ok()
+            && blocking_socket::set_receive_low_watermark(tcp.as_fd(), bytes).is_ok()
         {
             return std::mem::replace(&mut self.low_water_mark, bytes) == 1;
         }

@@ -8,9 +8,10 @@
 
 use crate::config::Config;
 use crate::metrics::MetricsSnapshot;
-use crate::metrics::site::Router;
-use crate::sys::clock::Clock;
-use crate::sys::{alloc, background};
+use crate::metrics::routes::Router;
+use aikv_sys::clock::Clock;
+use aikv_sys::log;
+use aikv_sys::{alloc, background};
 use mio::net::{TcpListener, TcpStream};
 use mio::unix::pipe;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
@@ -148,7 +149,7 @@ impl HttpServer {
             if let Err(error) = self.poll.poll(&mut events, Some(wait))
                 && error.kind() != io::ErrorKind::Interrupted
             {
-                log::error!(target: "aikv", "HTTP thread for metrics-port exiting: poll failed: {error}");
+                log::error!("HTTP thread for metrics-port exiting: poll failed: {error}");
                 return;
             }
             for event in events.iter() {

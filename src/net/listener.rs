@@ -2,9 +2,10 @@
 
 use super::LISTENERS;
 use super::connection::Stream;
+use crate::client::state::ConnInfo;
 use crate::config::Config;
-use crate::session::client::ConnInfo;
-use crate::sys::process;
+use aikv_sys::log;
+use aikv_sys::process;
 use mio::net::{TcpListener, UnixListener};
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -148,7 +149,7 @@ impl Listeners {
             None => Ok(()),
         };
         if let Err(error) = result {
-            log::error!(target: "aikv", "Failed to re-arm a listener: {error}");
+            log::error!("Failed to re-arm a listener: {error}");
         }
     }
 

@@ -8,36 +8,37 @@
 //! Connections are closed at the end of an iteration. Tokens include the client ID, so an event for a closed
 //! connection never reaches a new client that reuses its index.
 
+mod blocking_conn;
+mod cluster;
 mod connection;
-mod handshakes;
 mod http;
 mod listener;
-mod names;
-mod outgoing;
-mod peers;
-mod round;
-mod send;
+mod read;
+mod resolver;
+mod tls_handshake;
+mod write;
 
+use crate::client::state::{CloseMode, ConnInfo};
 use crate::config::Config;
 use crate::server::Server;
-use crate::server::host::{NetOp, RaftStartParams};
-use crate::session::client::{CloseMode, ConnInfo};
-use crate::sys::process;
-use crate::sys::ring::UringBatch;
-use crate::sys::signals::{Signal, Signals};
-use crate::sys::wire::BlockingSocket;
-use crate::util::text::io_error_text;
+use crate::server::environment::{NetOp, RaftStartParams};
+use aikv_sys::blocking_socket::BlockingSocket;
+use aikv_sys::log;
+use aikv_sys::process;
+use aikv_sys::signals::{Signal, Signals};
+use aikv_sys::uring::UringBatch;
+use aikv_sys::util::text::io_error_text;
+use cluster::{ClusterTls, RaftThreadHandle};
 use connection::{Connection, Stream};
-use handshakes::TlsHandshakes;
 use http::MetricsHandle;
 use listener::Listeners;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
-use names::{Resolved, Resolver};
-use peers::{ClusterTls, RaftThreadHandle};
+use resolver::{Resolved, Resolver};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
+use tls_handshake::TlsHandshakes;
 
 /// Base of the token range reserved for event sources other than clients.
 const RESERVED_TOKENS: usize = usize::MAX - 64;
@@ -116,7 +117,7 @@ impl Reactor {
         let mut reactor = Reactor {
             resolver,
             uring: open_uring(&server.config),
-            batch_buffers: vec![0; round::BATCH_BUFFERS_BYTES],
+            batch_buffers: vec![0; read::BATCH_BUFFERS_BYTES],
             prefetch_batch: Vec::new(),
             metrics: None,
             handshakes: TlsHandshakes::default(),
@@ -128,7 +129,7 @@ impl Reactor {
             ready: Vec::new(),
             next_ready: Vec::new(),
             pending_write: Vec::new(),
-            shared_query_buffer: vec![0; round::READ_BUDGET],
+            shared_query_buffer: vec![0; read::READ_BUDGET],
             accept_retries: Vec::new(),
             accept_retry_at_ms: 0,
             low_water_clients: Vec::new(),
@@ -140,7 +141,7 @@ impl Reactor {
         reactor.server.env.listen_check = listener::probe;
         reactor.server.env.open_blocking_socket = Some(|fd| Box::new(BlockingSocket::new(fd)));
         reactor.server.env.shutdown_socket = process::shutdown_socket;
-        reactor.server.env.dial = outgoing::dial;
+        reactor.server.env.dial = blocking_conn::dial;
         reactor.server.set_process_title();
         reactor.start_http_server();
         Ok(reactor)
@@ -182,7 +183,7 @@ impl Reactor {
         if let Err(error) = self.poll.poll(events, Some(Duration::from_millis(timeout_ms)))
             && error.kind() != io::ErrorKind::Interrupted
         {
-            log::error!(target: "aikv", "poll failed: {error}");
+            log::error!("poll failed: {error}");
         }
         self.server.begin_iteration();
         let start_ns = self.server.time.now.mono_ns;
@@ -310,7 +311,7 @@ impl Reactor {
                 Ok(Some((stream, conn_info))) => self.admit(stream, conn_info),
                 Ok(None) => return,
                 Err(error) => {
-                    log::warn!(target: "aikv", "Accepting client connection: {error}");
+                    log::warn!("Accepting client connection: {error}");
                     // The process is probably out of file descriptors or memory. Retry shortly.
                     if !self.accept_retries.contains(&listener) {
                         self.accept_retries.push(listener);
@@ -377,7 +378,7 @@ impl Reactor {
                 self.enqueue_next(index);
             }
             Err(error) => {
-                log::warn!(target: "aikv", "Failed to register client connection: {error}");
+                log::warn!("Failed to register client connection: {error}");
                 self.server.close_client(index, CloseMode::Now);
             }
         }
@@ -445,11 +446,10 @@ impl Reactor {
         }
         match MetricsHandle::start(config, self.server.time.clock.clone(), self.poll.registry(), METRICS) {
             Ok(metrics) => {
-                log::info!(target: "aikv", "Dashboard, metrics and health at http://{}/", metrics.address);
+                log::info!("Dashboard, metrics and health at http://{}/", metrics.address);
                 self.metrics = Some(metrics);
             }
             Err(error) => log::warn!(
-                target: "aikv",
                 "Metrics disabled: cannot listen on {}:{}: {}. Change metrics-port, or set it to 0.",
                 config.metrics_host,
                 config.metrics_port,
@@ -470,10 +470,10 @@ impl Reactor {
         for signal in self.signals.take() {
             match signal {
                 Signal::Hangup => {
-                    crate::sys::log::request_reopen();
+                    aikv_sys::logging::request_reopen();
                     self.server.reload_certificates();
                 }
-                Signal::User1 => crate::sys::log::request_reopen(),
+                Signal::User1 => aikv_sys::logging::request_reopen(),
                 Signal::Interrupt | Signal::Terminate => self.server.shutdown_by_signal(signal),
             }
         }
@@ -497,7 +497,7 @@ impl Reactor {
                 NetOp::ReloadClusterTls => {
                     let tls = self.cluster_tls();
                     if let Some(raft_thread) = &self.raft_thread {
-                        raft_thread.send([peers::RaftThreadMsg::SetTls(tls)].into_iter());
+                        raft_thread.send([cluster::RaftThreadMsg::SetTls(tls)].into_iter());
                     }
                 }
                 NetOp::Connect(index, address) => {
@@ -509,7 +509,7 @@ impl Reactor {
                 NetOp::StartRaftThread(params) => self.start_raft_thread(*params),
                 NetOp::JoinCluster(joining) => {
                     if let Some(raft_thread) = &self.raft_thread {
-                        raft_thread.send([peers::RaftThreadMsg::Join(joining)].into_iter());
+                        raft_thread.send([cluster::RaftThreadMsg::Join(joining)].into_iter());
                     }
                 }
                 NetOp::LeaveCluster(hard, proposal_id) => {
@@ -534,7 +534,7 @@ impl Reactor {
                 NetOp::WatchFd(fd) => {
                     let registry = self.poll.registry();
                     if let Err(error) = registry.register(&mut SourceFd(&fd), RDB_PIPE, Interest::READABLE) {
-                        log::error!(target: "aikv", "Failed to register the RDB pipe: {error}");
+                        log::error!("Failed to register the RDB pipe: {error}");
                     }
                 }
             }
@@ -555,10 +555,10 @@ impl Reactor {
         } = params;
         let ip = self.server.config.bind.iter().find_map(|bind| bind.trim_start_matches('-').parse().ok());
         let address = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), link_port);
-        let listener = peers::listen(address, self.server.config.cluster_port == 0);
+        let listener = cluster::listen(address, self.server.config.cluster_port == 0);
         self.server.env.process.cluster_port = listener.address.port();
         let (fsync_always, cluster_tls) = (syncs_always, self.cluster_tls());
-        let setup = peers::RaftThreadParams {
+        let setup = cluster::RaftThreadParams {
             multi_raft: peer,
             identity,
             recovered: found,
@@ -593,7 +593,7 @@ impl Reactor {
     fn send_cluster_requests(&mut self) {
         let requests = self.server.cluster.as_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
         if let Some(raft_thread) = self.raft_thread.as_ref().filter(|_| !requests.is_empty()) {
-            raft_thread.send(requests.into_iter().map(peers::RaftThreadMsg::Request));
+            raft_thread.send(requests.into_iter().map(cluster::RaftThreadMsg::Request));
         }
     }
 
@@ -602,13 +602,13 @@ impl Reactor {
     fn rebind(&mut self) {
         let result = self.listen(self.server.config.clone());
         if let Err(error) = result {
-            log::error!(target: "aikv", "Failed to bind the new listening addresses: {error}");
+            log::error!("Failed to bind the new listening addresses: {error}");
             let config = &mut self.server.config;
             let process = &self.server.env.process;
             (config.port, config.tls_port) = (process.port, process.tls_port);
             config.bind = process.bind.clone();
             if let Err(error) = self.listen(self.server.config.clone()) {
-                log::error!(target: "aikv", "Failed to restore the previous listening addresses: {error}");
+                log::error!("Failed to restore the previous listening addresses: {error}");
             }
         }
         self.describe_listeners();
@@ -634,7 +634,7 @@ impl Reactor {
 /// Sets up io_uring if it is enabled and the kernel allows it.
 fn open_uring(config: &Config) -> Option<UringBatch> {
     let log_error = |error: &_| {
-        log::info!(target: "aikv", "No io_uring ({}); socket I/O is not batched", io_error_text(error));
+        log::info!("No io_uring ({}); socket I/O is not batched", io_error_text(error));
     };
     config.io_uring.then(UringBatch::new)?.inspect_err(log_error).ok()
 }

@@ -1,10 +1,10 @@
 //! The pub/sub registry: which clients are subscribed to which channels, patterns and shard channels.
 //! Subscribers are identified by client index. Delivery is in `server::notify`.
 
-use crate::collections::relocate::{defrag_vec, rebuild_set};
-use crate::sys::defrag::Defragger;
-use crate::util::glob::{self, Case};
-use crate::util::roomy::shrink_if_sparse;
+use aikv_collections::defrag::{defrag_vec, rebuild_set};
+use aikv_sys::defrag::Defragger;
+use aikv_sys::util::glob::{self, Case};
+use aikv_sys::util::shrink::shrink_if_sparse;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -289,8 +289,8 @@ impl Pubsub {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::defrag::DefragSelection;
-    use crate::util::rng::Rng;
+    use aikv_sys::defrag::DefragSelection;
+    use aikv_sys::util::rng::Rng;
 
     const KINDS: [SubscriptionKind; 3] =
         [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];

@@ -187,9 +187,9 @@ pub fn check(
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{options, random_keyspace, save};
     use super::*;
-    use crate::util::rng::Rng;
+    use crate::rdb::tests::{options, random_keyspace, save};
+    use aikv_sys::util::rng::Rng;
 
     fn report(file: &[u8]) -> (RdbCheckResult, String) {
         let mut out = Vec::new();

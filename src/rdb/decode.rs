@@ -4,15 +4,15 @@
 
 use super::format::{RdbFlavor, RdbType, container, kind as types, score};
 use super::input::{RdbInput, RdbResult, RdbString};
-use super::{RdbErrorKind, custom, legacy};
-use crate::collections::entry::NewPayload;
-use crate::collections::hash::hash_bytes;
-use crate::collections::listpack;
-use crate::util::num;
+use super::{RdbErrorKind, legacy, module_value};
 use crate::value::{
     self, EncodingLimits, Entry, ListpackValue, NewKey, Object, PackedKind, PrefetchStage, ValueType, hash,
     list, load, set, stream, string, zset,
 };
+use aikv_collections::entry::NewPayload;
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::listpack;
+use aikv_sys::util::num;
 use std::io::Read;
 
 /// The largest hash field expire time: 48 bits of Unix time in ms.
@@ -113,7 +113,7 @@ impl PartialValue {
     ) -> RdbResult<PartialValue> {
         if rdb_type.number == types::MODULE_2 {
             let id = input.length()?;
-            return Ok(PartialValue::complete(custom::read(input, id, new_key)?, rdb_type.number));
+            return Ok(PartialValue::complete(module_value::read(input, id, new_key)?, rdb_type.number));
         }
         let Some((kind, elements)) = layout_of(rdb_type) else {
             return Err(input.error(RdbErrorKind::unknown("encoding type", rdb_type.number)));

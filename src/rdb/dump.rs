@@ -7,8 +7,8 @@ use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode
 use super::input::RdbInput;
 use super::output::{Compression, RdbOutput};
 use super::{RdbError, RdbErrorKind};
-use crate::util::crc::crc64;
 use crate::value::{EncodingLimits, Entry, NewKey, is_empty};
+use aikv_sys::util::checksum::crc64;
 
 /// Size of the version and the checksum, in bytes.
 const FOOTER_BYTES: usize = 10;

@@ -5,10 +5,10 @@ use super::format::{
     VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, container, kind as types,
 };
 use super::output::RdbOutput;
-use crate::collections::entry::Payload;
-use crate::collections::listpack;
-use crate::collections::quicklist::{Quicklist, QuicklistNode};
 use crate::value::{Direction, Entry, ListpackValue, ValueType, entry_type, hash, list, set, stream, zset};
+use aikv_collections::entry::Payload;
+use aikv_collections::listpack;
+use aikv_collections::quicklist::{Quicklist, QuicklistNode};
 use std::io::Write;
 
 /// Returns the RDB type to use for an entry's value, given that readers support at least `version`.
@@ -48,7 +48,7 @@ pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_t
         ValueType::Zset => write_zset(out, zset::view(entry)),
         ValueType::Hash => write_hash(out, hash::view(entry, i64::MIN)),
         ValueType::Stream => super::stream::write_stream(out, stream::view(entry), rdb_type),
-        _ => super::custom::write_value(out, entry),
+        _ => super::module_value::write_value(out, entry),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Constants of the RDB format: versions, opcodes, value types, and the encodings of lengths and strings. The
 //! numbers come from `rdb.h` in Redis (versions 1 to 17) and Valkey (version 80) and must not change.
 
-use crate::util::num;
+use aikv_sys::util::num;
 use std::fmt;
 
 /// The oldest RDB version.

@@ -4,9 +4,9 @@
 
 use super::format::{length, special};
 use super::{RdbError, RdbErrorKind};
-use crate::collections::blob::Blob;
-use crate::util::crc::Crc64;
-use crate::util::lzf;
+use aikv_collections::blob::Blob;
+use aikv_sys::util::checksum::Crc64;
+use aikv_sys::util::lzf;
 use std::borrow::Cow;
 use std::io::{self, Read};
 
@@ -198,7 +198,7 @@ impl<R: Read> RdbInput<R> {
             Length::Special(special::LZF) => self.decompress(out)?,
             Length::Special(encoding) => {
                 if let RdbString::Integer(n) = self.special_string(encoding)? {
-                    crate::util::num::push_i64(out, n);
+                    aikv_sys::util::num::push_i64(out, n);
                 }
             }
         }

@@ -7,7 +7,7 @@
 //! - Zipmap: pair count (254 or more if unknown), the pairs, and 0xff. Each pair has the key length, the key,
 //!   the value length, a one-byte count of unused bytes, the value and the unused bytes.
 
-use crate::collections::listpack::ListpackValue;
+use aikv_collections::listpack::ListpackValue;
 
 const HEADER_BYTES: usize = 10;
 const END: u8 = 0xff;
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn random_input_never_panics() {
-        let mut rng = crate::util::rng::Rng::from_seed(3);
+        let mut rng = aikv_sys::util::rng::Rng::from_seed(3);
         for _ in 0..50_000 {
             let mut bytes = vec![0; rng.below(40) as usize];
             rng.fill(&mut bytes);

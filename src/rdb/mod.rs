@@ -9,26 +9,26 @@
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
 
 pub mod check;
-mod custom;
 mod decode;
 pub mod dump;
 mod encode;
-pub mod feed;
 pub mod format;
 mod input;
 mod legacy;
 #[cfg(test)]
-mod old_tests;
+mod legacy_tests;
+mod module_value;
 mod output;
 pub mod read;
 mod stream;
+pub mod streaming_loader;
 #[cfg(test)]
 mod tests;
 pub mod write;
 
-pub use feed::StreamingLoader;
 pub use output::Compression;
 pub use read::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor, read};
+pub use streaming_loader::StreamingLoader;
 pub use write::{
     AccessInfoKind, RdbContent, RdbPurpose, RdbWriteOptions, RdbWriteStats, SaveObserver, Unseekable,
     VersionPolicy, write,

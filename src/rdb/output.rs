@@ -3,10 +3,10 @@
 //! discarded.
 
 use super::format::{length, special};
-use crate::collections::listpack::ListpackValue;
-use crate::util::crc::Crc64;
-use crate::util::lzf::Compressor;
-use crate::util::num;
+use aikv_collections::listpack::ListpackValue;
+use aikv_sys::util::checksum::Crc64;
+use aikv_sys::util::lzf::Compressor;
+use aikv_sys::util::num;
 use std::io::{self, Write};
 
 /// The buffer is flushed when it reaches this many bytes.

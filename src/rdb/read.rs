@@ -1,12 +1,12 @@
 //! Loads a complete RDB incrementally and passes its contents to an [`RdbVisitor`], which may reject them.
 //! `RdbLoader::read_record` shows the top-level structure of the format.
 
-use super::custom::{self, module_name};
 use super::decode::PartialValue;
 use super::format::{
     HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module, opcode,
 };
 use super::input::{RdbInput, RdbResult};
+use super::module_value::{self, module_name};
 use super::{RdbError, RdbErrorKind};
 use crate::value::{EncodingLimits, Entry, NewKey, is_empty};
 use std::io::Read;
@@ -244,7 +244,7 @@ impl<R: Read> RdbLoader<R> {
             return Err(input.corrupt("Module aux data has an invalid 'when' opcode"));
         }
         input.length()?;
-        custom::skip(input)?;
+        module_value::skip(input)?;
         visitor.on_module_aux(&name).map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))
     }
 
@@ -255,13 +255,13 @@ impl<R: Read> RdbLoader<R> {
             return Err(input.error(RdbErrorKind::Rejected(text.to_string())));
         }
         let id = input.length()?;
-        if custom::find(id).is_some() {
+        if module_value::find(id).is_some() {
             let new_key = NewKey { key: &self.key, expiry: self.expiry };
-            self.partial = Some(PartialValue::complete(custom::read(input, id, new_key)?, rdb_type));
+            self.partial = Some(PartialValue::complete(module_value::read(input, id, new_key)?, rdb_type));
             return self.resume_value(visitor, u64::MAX);
         }
         let name = module_name(id);
-        custom::skip(input)?;
+        module_value::skip(input)?;
         visitor
             .on_unknown_module_value(&name, &self.key)
             .map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;

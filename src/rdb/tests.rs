@@ -3,14 +3,14 @@
 use super::format::{VERSION_DEFAULT, VERSION_FIELD_EXPIRY};
 use super::read::{ChecksumMode, RejectReason};
 use super::*;
-use crate::collections::entry::NewPayload;
 use crate::keyspace::Keyspace;
-use crate::keyspace::access::{AccessClock, AccessPolicy};
-use crate::sys::background::Background;
-use crate::util::rng::Rng;
+use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use crate::value::digest::value_digest;
 use crate::value::stream::{self, Stream};
 use crate::value::{EncodingLimits, Entry, Object, ValueType, hash, json, list, set, string, zset};
+use aikv_collections::entry::NewPayload;
+use aikv_sys::background::Background;
+use aikv_sys::util::rng::Rng;
 use std::io::Cursor;
 use std::ops::ControlFlow;
 
@@ -114,7 +114,7 @@ fn random_stream(rng: &mut Rng) -> Stream {
 const START_MS: i64 = 1_767_225_600_000;
 
 pub(super) fn keyspace() -> Keyspace {
-    crate::collections::hash::seed_hashes(7);
+    aikv_collections::hash::seed_hashes(7);
     let mut ks = Keyspace::new(4, AccessClock::new(AccessPolicy::Lru, START_MS), 1, Background::inline());
     ks.begin(START_MS);
     ks

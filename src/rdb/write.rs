@@ -5,8 +5,8 @@ use super::encode::{rdb_type_for, write_value};
 use super::format::{HEADER_BYTES, MAGIC, VERSION_DEFAULT, VERSION_MAX, kind, opcode};
 use super::output::{Compression, RdbOutput};
 use crate::keyspace::Keyspace;
-use crate::util::crc::{self, crc64};
 use crate::value::Entry;
+use aikv_sys::util::checksum::{self, crc64};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
 
@@ -153,7 +153,7 @@ pub fn write<W: Write + Seek>(
         sink.write_all(&header(version))?;
         sink.seek(SeekFrom::Start(end))?;
     }
-    let checksum = crc::crc64_combine(crc64(&header(version)), body_checksum.value(), body);
+    let checksum = checksum::crc64_combine(crc64(&header(version)), body_checksum.value(), body);
     sink.write_all(&if options.checksum { checksum } else { 0 }.to_le_bytes())?;
     Ok((sink, RdbWriteStats { version, bytes: HEADER_BYTES as u64 + body + 8, keys }))
 }

@@ -9,15 +9,15 @@
 //! - `failover`: the `FAILOVER` command.
 
 pub mod failover;
-pub mod incoming;
-pub mod link;
-pub mod outgoing;
+pub mod primary_link;
+pub mod rdb_pipe;
+pub mod rdb_receiver;
 pub mod replicas;
 
-use crate::effects::ReplOffset;
+use crate::propagation::ReplOffset;
 pub use failover::Failover;
-pub use link::PrimaryLink;
-use outgoing::RdbPipe;
+pub use primary_link::PrimaryLink;
+use rdb_pipe::RdbPipe;
 use replicas::Replicas;
 use std::collections::BTreeSet;
 

@@ -9,8 +9,8 @@
 //! From `WaitBgsaveEnd` on, a replica is a sink of the [`ReplStream`], which retains its unread bytes and
 //! stores its acknowledged offsets. During AOF catch-up, the replica has no sink.
 
-use crate::aof::reread::AofCatchUp;
-use crate::effects::{ReplOffset, ReplStream, SinkId};
+use crate::aof::catch_up::AofCatchUp;
+use crate::propagation::{ReplOffset, ReplStream, SinkId};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 

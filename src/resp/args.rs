@@ -1,7 +1,7 @@
 //! The arguments of a request, stored as ranges into the query buffer. Parsing needs no allocation or
 //! reference count per argument.
 
-use crate::collections::blob::Blob;
+use aikv_collections::blob::Blob;
 use std::ops::Range;
 
 /// The location of one argument: a range of the query buffer or, if `start` is [`Arg::BIG`], an index into

@@ -1,7 +1,7 @@
 //! Encodes commands as RESP arrays, for the AOF, replicas and other servers. `resp::request` is the matching
 //! parser.
 
-use crate::util::num;
+use aikv_sys::util::num;
 
 /// Appends a command as an array of bulk strings.
 pub fn push_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator<Item = &'a [u8]>) {

@@ -2,8 +2,8 @@
 //! not copied: they are kept in a separate list, each with the buffer offset at which it is to be sent.
 
 use super::encode::{push_arg, push_line};
-use crate::sys::cache::{LINE, prefetch};
-use crate::util::num;
+use aikv_sys::prefetch::{LINE, prefetch};
+use aikv_sys::util::num;
 use bytes::Bytes;
 use std::collections::VecDeque;
 

@@ -2,9 +2,9 @@
 //! Redis.
 
 use super::Server;
-use super::life::{Pause, PauseReason};
-use crate::persist::Persistence;
-use crate::session::client::{BlockReason, Client, CloseMode};
+use super::lifecycle::{Pause, PauseReason};
+use crate::client::state::{BlockReason, Client, CloseMode};
+use crate::persistence::Persistence;
 
 /// A period in milliseconds and the function to run.
 type CronJob = (u64, fn(&mut Server));

@@ -2,7 +2,7 @@
 //! computes memory overhead.
 
 use super::Server;
-use crate::upkeep::defrag::{DefragConditions, DefragCtx, DefragState};
+use crate::memory::defrag::{DefragConditions, DefragCtx, DefragState};
 use std::sync::atomic::Ordering;
 
 impl Server {

@@ -2,9 +2,9 @@
 //! dashboard is open, the commands of a fraction of the event-loop iterations are sampled. Both use the slow
 //! log's hook, so they cost nothing when off.
 
-use super::heaviest::{TopK, WeightedKey};
-use crate::util::crc::key_slot;
-use crate::util::rng::Rng;
+use super::top_k::{TopK, WeightedKey};
+use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::rng::Rng;
 
 /// Sketch counters per reported key.
 const COUNTERS_PER_KEY: usize = 8;

@@ -1,7 +1,7 @@
 //! The latency monitor, which keeps the recent spikes of each event that reached `latency-monitor-threshold`.
 
 use crate::config::Config;
-use crate::sys::clock::Now;
+use aikv_sys::clock::Now;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of samples kept per event.

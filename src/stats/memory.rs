@@ -1,6 +1,6 @@
 //! Process memory statistics for INFO and MEMORY STATS. They are sampled, because reading them is slow.
 
-use crate::sys::{alloc, process};
+use aikv_sys::{alloc, process};
 
 /// The last sample of the process's memory usage, in bytes.
 #[derive(Clone, Debug, Default)]

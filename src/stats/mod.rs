@@ -3,7 +3,6 @@
 
 pub mod commands;
 pub mod errors;
-pub mod heaviest;
 pub mod histogram;
 pub mod hotkeys;
 pub mod latency;
@@ -11,6 +10,7 @@ pub mod memory;
 pub mod rates;
 pub mod slots;
 pub mod slowlog;
+pub mod top_k;
 
 pub use commands::CommandStats;
 pub use errors::ErrorStats;
@@ -22,6 +22,7 @@ pub use slots::SlotStats;
 pub use slowlog::SlowLog;
 
 use crate::config::Config;
+use aikv_sys::log;
 
 /// Server-wide counters since startup or CONFIG RESETSTAT.
 #[derive(Clone, Debug, Default)]
@@ -113,11 +114,10 @@ impl Stats {
         if let Some(codes) = self.errors.count(code) {
             let names: Vec<_> = codes.keys().map(|code| String::from_utf8_lossy(code)).collect();
             log::warn!(
-                target: "aikv",
                 "Errorstats stopped adding new errors: there are too many codes. Run CONFIG RESETSTAT to \
                  enable it again."
             );
-            log::warn!(target: "aikv", "Current errors code list ({}): {}", names.len(), names.join(", "));
+            log::warn!("Current errors code list ({}): {}", names.len(), names.join(", "));
         }
     }
 

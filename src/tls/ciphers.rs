@@ -2,6 +2,7 @@
 //! into rustls settings. Unsupported entries in `tls-ciphers` are skipped with a warning as long as one
 //! cipher remains. Anything else that is unsupported is an error.
 
+use aikv_sys::log;
 use rustls::crypto::ring::{self, cipher_suite as suite, kx_group};
 use rustls::crypto::{CipherSuiteCommon, CryptoProvider};
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion, Tls12CipherSuite, version};
@@ -162,7 +163,7 @@ fn select_tls12_suites(list: &str) -> Result<Vec<SupportedCipherSuite>, String> 
         ));
     }
     if !unsupported.is_empty() {
-        log::warn!(target: "aikv", "tls-ciphers: ignoring unsupported ciphers: {}", names());
+        log::warn!("tls-ciphers: ignoring unsupported ciphers: {}", names());
     }
     Ok(chosen.into_iter().map(|i| TLS12[i].2).collect())
 }

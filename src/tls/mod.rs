@@ -2,7 +2,7 @@
 //! and [`TlsStream`] encrypts any byte stream. Nothing is loaded or allocated unless an option enables TLS.
 
 mod ciphers;
-mod files;
+mod pem;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -11,7 +11,8 @@ mod verify;
 mod x509;
 
 use crate::config::{Config, TlsAuthClients};
-use files::PemFile;
+use aikv_sys::log;
+use pem::PemFile;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
@@ -145,8 +146,8 @@ fn load_identity(
         let reason = format!("key does not match the certificate in {}", certificate.path);
         return Err(key.error(&reason, "use a matching certificate and key"));
     }
-    if leaf.validity.compare(crate::sys::clock::wall_seconds().unsigned_abs()).is_gt() {
-        log::warn!(target: "aikv", "{}", certificate.error("certificate has expired", "renew it"));
+    if leaf.validity.compare(aikv_sys::clock::wall_seconds().unsigned_abs()).is_gt() {
+        log::warn!("{}", certificate.error("certificate has expired", "renew it"));
     }
     Ok(Arc::new(CertifiedKey::new(chain, private)))
 }
@@ -159,7 +160,7 @@ fn load_trust_store(config: &Config, provider: &CryptoProvider) -> Result<Option
         certificates.extend(file.certificates()?);
     }
     if !config.tls_ca_cert_dir.is_empty() {
-        certificates.extend(files::load_directory("tls-ca-cert-dir", &config.tls_ca_cert_dir)?);
+        certificates.extend(pem::load_directory("tls-ca-cert-dir", &config.tls_ca_cert_dir)?);
     }
     let needed = [
         ("tls-auth-clients", config.tls_port > 0 && config.tls_auth_clients != TlsAuthClients::No),

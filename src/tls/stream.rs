@@ -8,7 +8,7 @@
 
 use super::TlsContext;
 use super::x509::Certificate;
-use crate::util::text::io_error_text;
+use aikv_sys::util::text::io_error_text;
 use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::ServerName;
 use rustls::server::UnbufferedServerConnection;

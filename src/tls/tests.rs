@@ -2,7 +2,7 @@
 //! presents the trusted CA certificate itself, and the client presents an X.509 version 1 certificate.
 
 use super::*;
-use crate::util::rng::Rng;
+use aikv_sys::util::rng::Rng;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};

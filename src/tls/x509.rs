@@ -3,7 +3,7 @@
 //! x509 -req` produces those, and many Redis deployments use them. All input is untrusted, and trust
 //! decisions are made in `tls::verify`.
 
-use crate::util::text::UtcTime;
+use aikv_sys::util::text::UtcTime;
 use rustls::pki_types::SignatureVerificationAlgorithm;
 
 const BOOLEAN: u8 = 0x01;

@@ -4,8 +4,8 @@
 //! that may have cached it. A change removes the key from the table. In BCAST mode, clients register prefixes
 //! instead, and changed keys are collected until the end of the event-loop iteration.
 
-use crate::util::rng::Rng;
-use crate::util::roomy::shrink_if_sparse;
+use aikv_sys::util::rng::Rng;
+use aikv_sys::util::shrink::shrink_if_sparse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;

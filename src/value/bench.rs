@@ -2,9 +2,9 @@
 //! bench_values`.
 
 use super::*;
-use crate::collections::testing::Random;
-use crate::sys::alloc;
-use crate::sys::clock::Moment;
+use aikv_collections::testing::Random;
+use aikv_sys::alloc;
+use aikv_sys::clock::Moment;
 use std::hint::black_box;
 
 const COUNT: u64 = 1_000_000;

@@ -4,10 +4,10 @@
 
 use super::stream::{Stream, StreamId};
 use super::string::{self, Digits};
-use super::{Direction, Entry, ValueType, custom, entry_type, hash, list, set, stream, zset};
-use crate::collections::listpack;
-use crate::util::crc::sha1;
-use crate::util::num::push_f64;
+use super::{Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, zset};
+use aikv_collections::listpack;
+use aikv_sys::util::checksum::sha1;
+use aikv_sys::util::num::push_f64;
 
 /// A SHA-1 digest.
 pub type Digest = [u8; 20];
@@ -87,7 +87,7 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
         }),
         ValueType::Stream => mix_stream(mix, stream::view(entry)),
         // Redis omits the contents if the module has no digest callback. AiKv always includes them.
-        _ => custom::module_value(entry)
+        _ => module_type::module_value(entry)
             .into_iter()
             .for_each(|value| value.rewrite_command(b"").iter().for_each(|part| mix.add_ordered(part))),
     }
@@ -133,7 +133,7 @@ pub fn add_database<E: std::ops::Deref<Target = Entry>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::collections::entry::NewPayload;
+    use aikv_collections::entry::NewPayload;
 
     #[test]
     fn digest_depends_on_contents_but_not_encoding() {
@@ -152,8 +152,11 @@ mod tests {
         // From redis-server 7.0: DEBUG DIGEST-VALUE of `SET k 12`, and the same with an expiry.
         let digest =
             |expiry| value_digest(&Entry::new(b"k", ValueType::String as u8, NewPayload::Int(12), expiry));
-        assert_eq!(crate::util::crc::hex(&digest(None)), "655ac46b180ad2f61a3cee25f0b1780fa2ec879a");
-        assert_eq!(crate::util::crc::hex(&digest(Some(5))), "83df3a94c43338a2db2a05ddb5dbb794b842c619");
+        assert_eq!(aikv_sys::util::checksum::hex(&digest(None)), "655ac46b180ad2f61a3cee25f0b1780fa2ec879a");
+        assert_eq!(
+            aikv_sys::util::checksum::hex(&digest(Some(5))),
+            "83df3a94c43338a2db2a05ddb5dbb794b842c619"
+        );
         assert_eq!(digest(Some(5)), digest(Some(6)));
     }
 

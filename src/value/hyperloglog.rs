@@ -426,7 +426,7 @@ fn tau(mut x: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::rng::Rng;
+    use aikv_sys::util::rng::Rng;
 
     #[test]
     fn murmur_hash_is_deterministic() {

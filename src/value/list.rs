@@ -4,10 +4,10 @@
 
 use super::packed::{self, PackedBuffer};
 use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, ValueType};
-use crate::collections::buffer::Buffer;
-use crate::collections::entry::{NewPayload, Payload, PayloadMut};
-use crate::collections::listpack;
-pub use crate::collections::quicklist::{ListEnd, Quicklist, QuicklistLimits};
+use aikv_collections::buffer::Buffer;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::listpack;
+pub use aikv_collections::quicklist::{ListEnd, Quicklist, QuicklistLimits};
 
 /// A read-only view of a list in either encoding.
 #[derive(Clone, Copy, Debug)]

@@ -4,14 +4,14 @@
 
 #[cfg(test)]
 mod bench;
-pub mod custom;
+pub mod defrag;
 pub mod digest;
 pub mod hash;
 pub mod hyperloglog;
 pub mod json;
 pub mod list;
+pub mod module_type;
 mod packed;
-pub mod relocate;
 pub mod set;
 pub mod stream;
 pub mod string;
@@ -19,19 +19,19 @@ pub mod string;
 mod tests;
 pub mod zset;
 
-pub use crate::collections::listpack::{DigitBuffer, ListpackValue};
-pub use crate::collections::sorted::Direction;
+pub use aikv_collections::listpack::{DigitBuffer, ListpackValue};
+pub use aikv_collections::sorted_set::Direction;
 
-use custom::{ModuleType, ModuleValue};
+use module_type::{ModuleType, ModuleValue};
 
-use crate::collections::blob::Blob;
-use crate::collections::dict::{Dict, DictElement};
-use crate::collections::element::HashField;
-use crate::collections::entry::{NewPayload, Payload, PayloadMut};
-use crate::collections::{listpack, prefetch, prefetch_bytes, size_class, sorted};
 use crate::config::Config;
 use crate::resp::Reply;
-use crate::util::rng::Rng;
+use aikv_collections::blob::Blob;
+use aikv_collections::dict::{Dict, DictElement};
+use aikv_collections::element::HashField;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::{listpack, prefetch, prefetch_bytes, size_class, sorted_set};
+use aikv_sys::util::rng::Rng;
 use std::fmt;
 
 /// A data type, as reported by `TYPE`. The discriminant is the tag stored in each entry.
@@ -134,7 +134,7 @@ impl fmt::Debug for Object {
 }
 
 /// A key with its value, expire time and LRU/LFU clock.
-pub type Entry = crate::collections::entry::Entry<Object>;
+pub type Entry = aikv_collections::entry::Entry<Object>;
 
 /// Returns the type of an entry's value.
 #[inline]
@@ -192,7 +192,7 @@ pub enum MemberTable<'a> {
     Blob(ValueType, &'a Blob),
     Set(&'a set::SetTable),
     Hash(&'a Dict<HashField>),
-    Zset(&'a Dict<sorted::ScoredMember>),
+    Zset(&'a Dict<sorted_set::ScoredMember>),
 }
 
 impl MemberTable<'_> {

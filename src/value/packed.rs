@@ -3,11 +3,11 @@
 //! presents both as a [`Buffer`].
 
 use super::{Entry, ListpackValue, Object};
-use crate::collections::blob::Blob;
-use crate::collections::buffer::Buffer;
-use crate::collections::entry::{NewPayload, OwnedPayload, Payload, PayloadMut};
-use crate::collections::hash::hash_bytes;
-use crate::collections::prefetch_bytes;
+use aikv_collections::blob::Blob;
+use aikv_collections::buffer::Buffer;
+use aikv_collections::entry::{NewPayload, OwnedPayload, Payload, PayloadMut};
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::prefetch_bytes;
 use std::collections::HashSet;
 
 /// Maximum size of a collection stored inline, in bytes.
@@ -203,7 +203,7 @@ mod tests {
         let mut packed = PackedBuffer(&mut entry);
         packed.splice(1, 1, INLINE_MAX)[1..=INLINE_MAX].fill(b'x');
         assert!(matches!(entry.payload(), Payload::Blob(_)));
-        let copy = super::super::duplicate(&entry, b"copy");
+        let copy = crate::value::duplicate(&entry, b"copy");
         let mut packed = PackedBuffer(&mut entry);
         packed.splice(1, 100, 0);
         assert!(matches!(packed.0.payload(), Payload::Blob(_)));

@@ -4,13 +4,13 @@
 
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
-use crate::collections::dict::Dict;
-use crate::collections::element::SetMember;
-use crate::collections::entry::{NewPayload, Payload, PayloadMut};
-use crate::collections::hash::hash_bytes;
-use crate::collections::listpack::{self, DigitBuffer};
-use crate::collections::{dict, intset};
-use crate::util::rng::Rng;
+use aikv_collections::dict::Dict;
+use aikv_collections::element::SetMember;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::listpack::{self, DigitBuffer};
+use aikv_collections::{dict, intset};
+use aikv_sys::util::rng::Rng;
 use std::cell::OnceCell;
 use std::collections::HashSet;
 

@@ -2,11 +2,11 @@
 //! The encoding names match `OBJECT ENCODING` in Redis: `int`, `embstr` (up to 44 bytes) and `raw`.
 
 use super::{Entry, ValueType};
-use crate::collections::blob::Blob;
-use crate::collections::entry::{EntryFlag, NewPayload, Payload, PayloadMut};
 use crate::resp::Reply;
 use crate::resp::reply::SHARED_BYTES_MIN;
-use crate::util::num;
+use aikv_collections::blob::Blob;
+use aikv_collections::entry::{EntryFlag, NewPayload, Payload, PayloadMut};
+use aikv_sys::util::num;
 
 /// Maximum length of a string stored inline in its entry. Inline storage saves an allocation, and a cache
 /// miss per access.

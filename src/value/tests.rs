@@ -2,9 +2,9 @@
 //! that apply to all types.
 
 use super::*;
-use crate::collections::buffer::Buffer;
-use crate::collections::testing::Random;
-use crate::sys::defrag::{DefragSelection, Defragger};
+use aikv_collections::buffer::Buffer;
+use aikv_collections::testing::Random;
+use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
 pub(super) fn tight_limits(random: &mut Random) -> EncodingLimits {
@@ -37,8 +37,8 @@ pub(super) fn random_member(random: &mut Random) -> Vec<u8> {
 pub(super) fn maybe_defrag(entry: &mut Entry, random: &mut Random) {
     let mut defragger = Defragger::new(DefragSelection::All);
     match random.below(4) {
-        0 => relocate::defrag_all(entry, &mut defragger),
-        1 => drop(relocate::defrag_step(entry, relocate::ValueDefragCursor::Start, &mut defragger)),
+        0 => defrag::defrag_all(entry, &mut defragger),
+        1 => drop(defrag::defrag_step(entry, defrag::ValueDefragCursor::Start, &mut defragger)),
         _ => {}
     }
 }
@@ -263,8 +263,8 @@ fn load_validates_packed_values() {
     let triples = lp(&["a", "1", "500", "b", "2", "0"]);
     assert_eq!(try_load(PackedKind::HashWithExpiry, &triples), Ok((ValueType::Hash, "listpackex", 2)));
     assert_eq!(try_load(PackedKind::HashWithExpiry, &lp(&["a", "1", "0", "b", "2", "5"])), Err(CorruptValue));
-    let mut ints = crate::collections::intset::EMPTY.to_vec();
-    crate::collections::intset::insert(&mut ints, 7);
+    let mut ints = aikv_collections::intset::EMPTY.to_vec();
+    aikv_collections::intset::insert(&mut ints, 7);
     assert_eq!(try_load(PackedKind::Intset, &ints), Ok((ValueType::Set, "intset", 1)));
     ints.bytes_mut()[4] = 9;
     assert_eq!(try_load(PackedKind::Intset, &ints), Err(CorruptValue));

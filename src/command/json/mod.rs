@@ -1,14 +1,15 @@
 //! The RedisJSON commands, with both JSONPath and legacy path syntax. Replies, errors and keyspace events
 //! match RedisJSON 2.8, the version that ships with Redis 7.4.
 
-mod change;
-mod document;
+mod common;
+mod modify;
 mod read;
 mod write;
 
 use super::DataFn;
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key, keyword, range};
 use super::string::READS_KEY;
+use crate::value::json::{JsonObjectExt, NodeExt};
 
 const JSON: Spec = Spec {
     flags: Flags::MODULE,
@@ -117,7 +118,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key [path]",
             ..WRITES
         },
-        change::clear,
+        modify::clear,
     ),
     (
         Spec {
@@ -137,7 +138,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key path value",
             ..WRITES
         },
-        |ctx| change::number(ctx, &change::ADD),
+        |ctx| modify::number(ctx, &modify::ADD),
     ),
     (
         Spec {
@@ -147,7 +148,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key path value",
             ..WRITES
         },
-        |ctx| change::number(ctx, &change::MULTIPLY),
+        |ctx| modify::number(ctx, &modify::MULTIPLY),
     ),
     (
         Spec {
@@ -157,7 +158,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key path value",
             ..WRITES
         },
-        |ctx| change::number(ctx, &change::POWER),
+        |ctx| modify::number(ctx, &modify::POWER),
     ),
     (
         Spec {
@@ -168,7 +169,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key path",
             ..WRITES
         },
-        change::toggle,
+        modify::toggle,
     ),
     (
         Spec {
@@ -178,7 +179,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key [path] value",
             ..WRITES_DENYOOM
         },
-        change::strappend,
+        modify::strappend,
     ),
     (
         Spec {
@@ -198,7 +199,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key [path] value [value ...]",
             ..WRITES_DENYOOM
         },
-        change::arrappend,
+        modify::arrappend,
     ),
     (
         Spec {
@@ -218,7 +219,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key path index value [value ...]",
             ..WRITES_DENYOOM
         },
-        change::arrinsert,
+        modify::arrinsert,
     ),
     (
         Spec {
@@ -238,7 +239,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key [path [index]]",
             ..WRITES
         },
-        change::arrpop,
+        modify::arrpop,
     ),
     (
         Spec {
@@ -248,7 +249,7 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
             usage: "key path start stop",
             ..WRITES
         },
-        change::arrtrim,
+        modify::arrtrim,
     ),
     (
         Spec {

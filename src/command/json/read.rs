@@ -1,6 +1,6 @@
 //! Read-only JSON commands.
 
-use super::document::{
+use super::common::{
     self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, WRONG_FORMAT, check_bytes, expected, missing,
     missing_or, text, with_code,
 };
@@ -9,9 +9,10 @@ use crate::command::error::{CmdError, CmdResult, wrong_arity};
 use crate::command::{Ctx, Outcome};
 use crate::keyspace::HashedKey;
 use crate::resp::{Proto, Reply};
-use crate::value::custom::ModuleValue;
 use crate::value::json::print::{print_key, print_list, to_json_text};
+use crate::value::json::{JsonObjectExt, NodeExt};
 use crate::value::json::{JsonPath, JsonView, Node, PrintOptions, parse, print};
+use crate::value::module_type::ModuleValue;
 use std::collections::HashSet;
 
 /// Calls the closure with the document at `key` (`None` if the key is missing) and the reply.
@@ -21,7 +22,7 @@ fn with_document<T>(
     f: impl FnOnce(Option<&Node>, &mut Reply) -> Result<T, CmdError>,
 ) -> Result<T, CmdError> {
     let entry = ctx.ks.read(ctx.db, key);
-    let document = entry.as_deref().map(document::of).transpose()?;
+    let document = entry.as_deref().map(common::of).transpose()?;
     f(document, ctx.reply)
 }
 
@@ -174,7 +175,7 @@ pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.reply.array(last - 1);
     for at in 1..last {
         let entry = ctx.ks.read(ctx.db, ctx.key(at));
-        let document = entry.as_deref().and_then(|entry| document::of(entry).ok());
+        let document = entry.as_deref().and_then(|entry| common::of(entry).ok());
         let found = match (&path, document) {
             (Ok(path), Some(document)) => Some(path.select(document)?),
             _ => None,
@@ -338,7 +339,7 @@ pub(super) fn objkeys(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// Parses an array index argument.
 pub(super) fn parse_index(bytes: &[u8]) -> Result<i64, CmdError> {
-    crate::util::num::parse_i64(bytes).ok_or(CmdError::new("Couldn't parse as integer"))
+    aikv_sys::util::num::parse_i64(bytes).ok_or(CmdError::new("Couldn't parse as integer"))
 }
 
 /// Returns the index of `value` within the range, -1 if it is not found, or `None` if `node` is not an array.

@@ -1,14 +1,15 @@
 //! JSON commands that add, replace and delete values: SET, MSET, MERGE and DEL.
 
-use super::document::{self, PathArg, check_format, check_insert_limits, event, value};
-use crate::collections::entry::NewPayload;
+use super::common::{self, PathArg, check_format, check_insert_limits, event, value};
 use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult, wrong_arity};
 use crate::command::{Ctx, Outcome};
-use crate::keyspace::change::KeyspaceEvent;
+use crate::keyspace::change_log::KeyspaceEvent;
 use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
+use crate::value::json::{JsonObjectExt, NodeExt};
 use crate::value::json::{JsonPath, JsonString, Node, NodeLocation, PathSegment};
 use crate::value::{Object, ValueType};
+use aikv_collections::entry::NewPayload;
 use std::cmp::Ordering;
 
 const SET: KeyspaceEvent = event("json.set");
@@ -57,7 +58,7 @@ fn target(
     condition: SetCondition,
 ) -> Result<Target, CmdError> {
     let entry = ctx.ks.write(ctx.db, key);
-    let document = entry.as_deref().map(document::of).transpose()?;
+    let document = entry.as_deref().map(common::of).transpose()?;
     match document {
         None if condition == SetCondition::IfExists => Ok(Target::Existing(vec![])),
         Some(_) if path_arg.is_root() && condition == SetCondition::IfMissing => Ok(Target::Existing(vec![])),
@@ -110,7 +111,7 @@ fn apply(
         return Ok(true);
     }
     let Some(mut entry) = ctx.ks.write(ctx.db, key) else { return Ok(false) };
-    let document = document::of_mut(&mut entry)?;
+    let document = common::of_mut(&mut entry)?;
     let join = |old: &mut Node, new: Node| match mode {
         WriteMode::Replace => *old = new,
         WriteMode::Merge => old.merge(&new),
@@ -163,7 +164,7 @@ fn store(
 ) -> CmdResult {
     let key = ctx.key(1);
     let entry = ctx.ks.write(ctx.db, key);
-    entry.as_deref().map(document::of).transpose()?;
+    entry.as_deref().map(common::of).transpose()?;
     drop(entry);
     let value = value(ctx.args.get(3))?;
     let target = target(ctx, key, path_arg, condition)?;
@@ -315,7 +316,7 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
     let mut entry = ctx.ks.write(ctx.db, key);
-    let count = match entry.as_deref_mut().map(document::of_mut).transpose()? {
+    let count = match entry.as_deref_mut().map(common::of_mut).transpose()? {
         None => 0,
         Some(_) if path_arg.is_root() => 1,
         Some(document) => {

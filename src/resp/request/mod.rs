@@ -6,8 +6,8 @@
 mod tests;
 
 use super::args::{Arg, Args};
-use crate::collections::blob::{Blob, zeroed};
-use crate::util::{num, quote};
+use aikv_collections::blob::{Blob, zeroed};
+use aikv_sys::util::{num, quote};
 use std::borrow::Cow;
 use std::mem::MaybeUninit;
 

@@ -2,7 +2,7 @@
 //! copied.
 
 use super::*;
-use crate::util::rng::Rng;
+use aikv_sys::util::rng::Rng;
 
 const AUTHENTICATED: RequestLimits = RequestLimits { bulk_bytes_max: 512 << 20, unauthenticated: false };
 const UNAUTHENTICATED: RequestLimits = RequestLimits { unauthenticated: true, ..AUTHENTICATED };

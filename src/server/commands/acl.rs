@@ -7,8 +7,9 @@ use crate::command::args::{int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult, wrong_arity};
 use crate::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Spec};
 use crate::resp::Reply;
-use crate::server::access::{DenialDetail, denial_message};
+use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_sys::log;
 
 const NON_ADMIN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE);
 const ADMIN: Flags = NON_ADMIN.with(Flags::ADMIN);
@@ -309,8 +310,8 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let mut text = ctx.server.acl.lines().join(&b'\n');
     text.push(b'\n');
-    if let Err(error) = crate::sys::file::write_atomically(std::path::Path::new(file), &text) {
-        log::warn!(target: "aikv", "Failed to write the ACL file {file}: {error}");
+    if let Err(error) = aikv_sys::file::write_atomically(std::path::Path::new(file), &text) {
+        log::warn!("Failed to write the ACL file {file}: {error}");
         return Err(SAVE_FAILED);
     }
     ctx.client.reply.ok();
@@ -376,8 +377,8 @@ fn genpass(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let digits = (bits as usize).div_ceil(4);
     let mut random = vec![0; digits.div_ceil(2)];
-    crate::sys::process::os_random(&mut random);
-    ctx.client.reply.bulk(&crate::util::crc::hex(&random).as_bytes()[..digits]);
+    aikv_sys::process::os_random(&mut random);
+    ctx.client.reply.bulk(&aikv_sys::util::checksum::hex(&random).as_bytes()[..digits]);
     Ok(Outcome::Done)
 }
 

@@ -4,7 +4,7 @@
 use crate::command::Outcome;
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
-use crate::command::keys::{find_keys, legacy_range};
+use crate::command::key_specs::{find_keys, legacy_range};
 use crate::command::spec::{
     ACL_NAMES, Acl, BeginSearch, FLAG_NAMES, FindKeys, Flags, KeySpec, SPEC, Spec, access,
 };
@@ -12,8 +12,8 @@ use crate::command::table::{Command, CommandTable, subcommand};
 use crate::command::usage::{self, ArgKind, UsageArg};
 use crate::resp::Reply;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::util::glob;
 use crate::value::MODULE_TYPES;
+use aikv_sys::util::glob;
 
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 const LOOKUP: &str = "O(N) where N is the number of commands to look up";

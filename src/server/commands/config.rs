@@ -5,12 +5,13 @@ use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::config::{ApplyHook, ConfigCaller, ConfigSyntax, Engine, PendingApply, RewriteScope, SetError};
 use crate::keyspace::LazyFreeOptions;
-use crate::keyspace::access::AccessPolicy;
-use crate::persist::Persistence;
-use crate::server::host::NetOp;
+use crate::keyspace::lru_lfu::AccessPolicy;
+use crate::persistence::Persistence;
+use crate::server::environment::NetOp;
 use crate::server::{Server, ServerCtx, ServerHandler};
-use crate::sys::process;
 use crate::tls::{self, TlsContext};
+use aikv_sys::log;
+use aikv_sys::process;
 use std::path::Path;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
@@ -135,7 +136,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
             // Rerun the completed hooks with the old values.
             for done in &pending[..i] {
                 if let Err(error) = ctx.server.apply_fallible(done.apply) {
-                    log::error!(target: "aikv", "CONFIG SET failed to roll back {}: {error}", done.option);
+                    log::error!("CONFIG SET failed to roll back {}: {error}", done.option);
                 }
             }
             // A hook may have cached the new values of other options as well.
@@ -194,8 +195,8 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
     let old = String::from_utf8_lossy(&old);
     ctx.server.config.users = ctx.server.user_lines();
     let new = ctx.server.config.rewrite(&old, syntax, scope).map_err(|e| failed(e.to_string()))?;
-    crate::sys::file::write_atomically(path, new.as_bytes()).map_err(|e| failed(e.to_string()))?;
-    log::info!(target: "aikv", "CONFIG REWRITE executed with success.");
+    aikv_sys::file::write_atomically(path, new.as_bytes()).map_err(|e| failed(e.to_string()))?;
+    log::info!("CONFIG REWRITE executed with success.");
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -221,7 +222,7 @@ fn config_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 impl Server {
     /// Refreshes the settings that subsystems cache from the configuration. Runs at startup and after CONFIG
     /// SET.
-    pub(in crate::server) fn apply_all(&mut self) {
+    pub(crate) fn apply_all(&mut self) {
         self.keyspace.access.policy = AccessPolicy::from_config(&self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
         self.refresh_derived_state();
@@ -244,14 +245,14 @@ impl Server {
             ApplyHook::SocketGroup if self.config.unixsocket.is_empty() => Ok(()),
             ApplyHook::SocketGroup => {
                 let (path, group) = (Path::new(&self.config.unixsocket), &self.config.unixsocketgroup);
-                process::set_file_group(path, group).map_err(|e| crate::util::text::io_error_text(&e))
+                process::set_file_group(path, group).map_err(|e| aikv_sys::util::text::io_error_text(&e))
             }
-            ApplyHook::Locale => match crate::sys::locale::Collation::named(&self.config.locale_collate) {
+            ApplyHook::Locale => match aikv_sys::locale::Collation::named(&self.config.locale_collate) {
                 Some(_) => Ok(()),
                 None => Err("Invalid locale name".into()),
             },
             ApplyHook::Log => {
-                crate::sys::log::reconfigure(self.config.log_options()).map_err(|e| e.to_string())
+                aikv_sys::logging::reconfigure(self.config.log_options()).map_err(|e| e.to_string())
             }
             ApplyHook::Appendonly => self.with_persistence(Persistence::apply_appendonly),
             ApplyHook::Dir => self.apply_dir(),
@@ -298,9 +299,9 @@ impl Server {
     pub fn reload_certificates(&mut self) {
         match self.load_tls() {
             Ok(()) if self.env.tls.is_none() => {}
-            Ok(()) => log::info!(target: "aikv", "Reloaded TLS certificates and keys"),
+            Ok(()) => log::info!("Reloaded TLS certificates and keys"),
             Err(error) => {
-                log::error!(target: "aikv", "Failed to reload TLS certificates, keeping the old ones: {error}");
+                log::error!("Failed to reload TLS certificates, keeping the old ones: {error}");
             }
         }
     }
@@ -321,14 +322,14 @@ impl Server {
         if self.config.storage_engine == Engine::Aidb && !same {
             return Err("the data directory of engine aidb cannot be changed at runtime".to_owned());
         }
-        process::chdir(&self.config.dir).map_err(|e| crate::util::text::io_error_text(&e))
+        process::chdir(&self.config.dir).map_err(|e| aikv_sys::util::text::io_error_text(&e))
     }
 
     /// Checks that the configured addresses can be bound and requests a rebind from the network layer.
     /// Returns `failure` otherwise.
     fn apply_listeners(&mut self, failure: &str) -> Result<(), String> {
         if let Err(error) = (self.env.listen_check)(&self.config, &self.env.process.addresses) {
-            log::warn!(target: "aikv", "Could not listen: {error}");
+            log::warn!("Could not listen: {error}");
             return Err(failure.to_owned());
         }
         self.env.request(NetOp::Rebind);

@@ -1,13 +1,13 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
+use crate::client::admission_flags;
+use crate::client::state::{ClientRole, CloseMode, ReplyMode};
 use crate::command::args::{ArgCursor, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 use crate::command::{Outcome, error::wrong_arity};
 use crate::resp::Proto;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::session::client::{ClientRole, CloseMode, ReplyMode};
-use crate::session::gates;
 
 const CONNECTION: Flags =
     Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST).with(Flags::PAUSE_OK);
@@ -148,7 +148,7 @@ fn parse_hello<'a>(ctx: &ServerCtx<'a>) -> Result<HelloArgs<'a>, CmdError> {
     let mut hello = HelloArgs { proto: None, auth: None, name: None };
     let mut cursor = ArgCursor::new(ctx.args, 1);
     if let Some(version) = cursor.peek() {
-        let version = crate::util::num::parse_i64(version)
+        let version = aikv_sys::util::num::parse_i64(version)
             .ok_or(CmdError::new("ERR Protocol version is not an integer or out of range"))?;
         hello.proto = Some(match version {
             2 => Proto::Resp2,
@@ -264,7 +264,7 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     client.end_multi();
     client.fieldsets = None;
     client.is_import_source = false;
-    client.set_check(gates::REDIRECT, false);
+    client.set_check(admission_flags::REDIRECT, false);
     server.blocked.unwatch(client.id);
     server.end_monitoring(client);
     server.end_subscriptions(client);

@@ -2,35 +2,24 @@
 //! constant table of command specs followed by their handlers.
 
 pub mod acl;
-pub mod admin;
-pub mod aof;
-pub mod backup;
 pub mod client;
-mod client_filter;
 pub mod cluster;
 pub mod command;
 pub mod config;
 pub mod connection;
 pub mod debug;
-mod debug_data;
-mod debug_look;
-pub mod fieldset;
-pub mod function;
-pub mod hotkeys;
-pub mod info;
-pub mod latency;
-pub mod memory;
+pub mod diagnostics;
+pub mod dump_restore;
+pub mod himport;
 pub mod migrate;
+pub mod misc;
 pub mod module;
-pub mod monitor;
+pub mod persistence;
 pub mod pubsub;
+pub mod registry;
 pub mod replication;
-pub mod restore;
-pub mod save;
-pub mod script;
+pub mod scripting;
 pub mod shutdown;
-pub mod slowlog;
-pub mod tracking;
 pub mod transaction;
 
 use super::ServerHandler;
@@ -42,30 +31,30 @@ use crate::config::{ConfigCaller, YesNoLocal};
 pub const GROUPS: &[&[(Spec, ServerHandler)]] = &[
     connection::COMMANDS,
     transaction::COMMANDS,
-    script::COMMANDS,
-    function::COMMANDS,
+    self::scripting::eval::COMMANDS,
+    self::scripting::function::COMMANDS,
     config::COMMANDS,
     shutdown::COMMANDS,
-    admin::COMMANDS,
-    aof::COMMANDS,
-    backup::COMMANDS,
+    misc::COMMANDS,
+    self::persistence::aof::COMMANDS,
+    self::persistence::backup::COMMANDS,
     debug::COMMANDS,
-    info::COMMANDS,
-    memory::COMMANDS,
-    slowlog::COMMANDS,
-    hotkeys::COMMANDS,
-    latency::COMMANDS,
+    self::diagnostics::info::COMMANDS,
+    self::diagnostics::memory::COMMANDS,
+    self::diagnostics::slowlog::COMMANDS,
+    self::diagnostics::hotkeys::COMMANDS,
+    self::diagnostics::latency::COMMANDS,
     acl::COMMANDS,
     client::COMMANDS,
-    tracking::COMMANDS,
-    monitor::COMMANDS,
-    restore::COMMANDS,
-    fieldset::COMMANDS,
+    client::tracking::COMMANDS,
+    self::diagnostics::monitor::COMMANDS,
+    dump_restore::COMMANDS,
+    himport::COMMANDS,
     migrate::COMMANDS,
     replication::COMMANDS,
     cluster::COMMANDS,
     module::COMMANDS,
-    save::COMMANDS,
+    self::persistence::save::COMMANDS,
     pubsub::COMMANDS,
     command::COMMANDS,
 ];

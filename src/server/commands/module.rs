@@ -7,7 +7,7 @@ use crate::command::spec::{Flags, SPEC, Spec};
 use crate::resp::Reply;
 use crate::server::{ServerCtx, ServerHandler};
 use crate::value::MODULE_TYPES;
-use crate::value::custom::ModuleType;
+use crate::value::module_type::ModuleType;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 const LOADING: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::PROTECTED);
@@ -143,15 +143,15 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 #[cfg(test)]
 mod tests {
+    use crate::client::state::ConnInfo;
     use crate::config::{Config, YesNoLocal};
     use crate::server::Server;
-    use crate::session::client::ConnInfo;
-    use crate::sys::background::Background;
-    use crate::sys::clock::Clock;
+    use aikv_sys::background::Background;
+    use aikv_sys::clock::Clock;
 
     /// Returns the reply to a request under the given `enable-module-command` setting.
     fn reply(allowed: YesNoLocal, is_local: bool, request: &str) -> String {
-        crate::collections::hash::seed_hashes(7);
+        aikv_collections::hash::seed_hashes(7);
         let config = Config { enable_module_command: allowed, protected_mode: false, ..Config::default() };
         let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();
         let index = server.accept(ConnInfo { is_local, ..ConnInfo::default() }).unwrap();

@@ -1,20 +1,22 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
+use crate::client::state::{AckWait, AckWaitKind, ClientRole};
 use crate::command::args::{self, ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 use crate::command::{Outcome, Propagate};
 use crate::config::PrimaryAddress;
-use crate::effects::ReplOffset;
-use crate::replication::link::PrimaryLink;
+use crate::propagation::ReplOffset;
+use crate::replication::primary_link::PrimaryLink;
 use crate::replication::replicas::SyncFilter;
-use crate::server::followers::ShardReplica;
-use crate::server::replicas::PENDING_OUTPUT;
-use crate::server::wait::deadline_ms;
-use crate::server::{ServerCtx, ServerHandler, failover};
-use crate::session::client::{AckWait, AckWaitKind, ClientRole};
-use crate::util::{num, quote};
+use crate::server::cluster::shard_replicas::ShardReplica;
+use crate::server::exec::blocking::deadline_ms;
+use crate::server::replication::failover;
+use crate::server::replication::primary::PENDING_OUTPUT;
+use crate::server::{ServerCtx, ServerHandler};
+use aikv_sys::log;
+use aikv_sys::util::{num, quote};
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 const REPLICAOF_FLAGS: Flags = ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
@@ -135,7 +137,7 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if is_keyword(host, "no") && is_keyword(port, "one") {
         if ctx.server.lifecycle.is_replica() {
             ctx.server.promote_to_primary();
-            log::info!(target: "aikv", "MASTER MODE enabled (user request from '{from}')");
+            log::info!("MASTER MODE enabled (user request from '{from}')");
         }
         ctx.client.reply.ok();
         return Ok(Outcome::Done);
@@ -149,18 +151,13 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let is_same = |old: &PrimaryAddress| old.host.eq_ignore_ascii_case(&primary.host) && old.port == port;
     if ctx.server.config.replicaof.as_ref().is_some_and(is_same) {
         log::info!(
-            target: "aikv",
             "REPLICAOF would result into synchronization with the master we are already connected with. No \
              operation performed."
         );
         ctx.client.reply.simple("OK Already connected to specified master");
         return Ok(Outcome::Done);
     }
-    log::info!(
-        target: "aikv",
-        "REPLICAOF {}:{port} enabled (user request from '{from}')",
-        primary.host
-    );
+    log::info!("REPLICAOF {}:{port} enabled (user request from '{from}')", primary.host);
     ctx.server.set_primary(primary);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -288,7 +285,7 @@ fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
     check_can_sync(ctx)?;
     let Some(offset) = num::parse_i64(ctx.args.get(2)) else {
         let name = ctx.server.replica_name(ctx.client);
-        log::warn!(target: "aikv", "Replica {name} asks for synchronization but with a wrong offset");
+        log::warn!("Replica {name} asks for synchronization but with a wrong offset");
         return Err(error::NOT_INTEGER);
     };
     ctx.server.attach_replica(ctx.client, Some((id, offset)));

@@ -1,17 +1,18 @@
 //! SHUTDOWN, and graceful shutdown on SIGTERM or SIGINT.
 
+use crate::client::state::{BlockReason, Client, ClientId};
 use crate::command::Outcome;
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};
 use crate::config::ShutdownFlags;
-use crate::persist::child::ChildKind;
-use crate::persist::{AofFailure, AofState, Persistence};
-use crate::server::host::NetOp;
-use crate::server::life::{Pause, PauseReason, PendingShutdown};
+use crate::persistence::child::ChildKind;
+use crate::persistence::{AofFailure, AofState, Persistence};
+use crate::server::environment::NetOp;
+use crate::server::lifecycle::{Pause, PauseReason, PendingShutdown};
 use crate::server::{Server, ServerCtx, ServerHandler};
-use crate::session::client::{BlockReason, Client, ClientId};
-use crate::sys::signals::{self, Signal, SignalMode};
+use aikv_sys::log;
+use aikv_sys::signals::{self, Signal, SignalMode};
 
 pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
@@ -91,7 +92,7 @@ fn abort_shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.server.cancel_shutdown() && !had_signal {
         return Err(NO_SHUTDOWN);
     }
-    log::warn!(target: "aikv", "Shutdown manually aborted.");
+    log::warn!("Shutdown manually aborted.");
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -99,12 +100,12 @@ fn abort_shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
 impl Server {
     /// Records a shutdown signal. The next cron run acts on it.
     pub fn shutdown_by_signal(&mut self, signal: Signal) {
-        log::warn!(target: "aikv", "Received {} scheduling shutdown...", signal_name(signal));
+        log::warn!("Received {} scheduling shutdown...", signal_name(signal));
         self.lifecycle.request_shutdown(signal);
     }
 
     /// Starts the shutdown that a signal requested, or continues one that is waiting for replicas.
-    pub(in crate::server) fn shutdown_cron(&mut self) {
+    pub(crate) fn shutdown_cron(&mut self) {
         if self.lifecycle.pending_shutdown.is_some() {
             return self.continue_shutdown();
         }
@@ -116,7 +117,6 @@ impl Server {
         if self.begin_shutdown(flags) == ShutdownResult::Failed {
             let name = signal_name(signal);
             log::warn!(
-                target: "aikv",
                 "{name} received but errors trying to shut down the server, check the logs for more \
                  information"
             );
@@ -129,7 +129,7 @@ impl Server {
         if self.lifecycle.pending_shutdown.is_some() {
             return ShutdownResult::Waiting;
         }
-        log::warn!(target: "aikv", "User requested shutdown...");
+        log::warn!("User requested shutdown...");
         let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
         if flags.contains(ShutdownFlags::NOW) || wait_ms == 0 || self.lagging_replicas() == 0 {
             return if self.finish_shutdown(flags) {
@@ -142,7 +142,7 @@ impl Server {
         let until_ms = self.time.now.mono_ms() + wait_ms;
         self.lifecycle.pending_shutdown = Some(PendingShutdown { flags, until_ms });
         self.begin_pause(PauseReason::Shutdown, Pause { all: false, until_ms: u64::MAX });
-        log::info!(target: "aikv", "Waiting for replicas before shutting down.");
+        log::info!("Waiting for replicas before shutting down.");
         ShutdownResult::Waiting
     }
 
@@ -153,8 +153,10 @@ impl Server {
             return;
         }
         if !self.finish_shutdown(pending.flags) {
-            log::warn!(target: "aikv", "Errors trying to shut down the server. Check the logs for more \
-            information.");
+            log::warn!(
+                "Errors trying to shut down the server. Check the logs for more \
+            information."
+            );
             self.cancel_shutdown();
         }
     }
@@ -183,7 +185,7 @@ impl Server {
         signals::set_mode(SignalMode::ShuttingDown);
         self.log_replica_lag_at_shutdown();
         if self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
-            log::warn!(target: "aikv", "There is a child saving an .rdb. Killing it!");
+            log::warn!("There is a child saving an .rdb. Killing it!");
         }
         if !self.can_abort_rewrite(flags) {
             signals::set_mode(SignalMode::Normal);
@@ -211,11 +213,11 @@ impl Server {
             false => (saved, "save the DB"),
         };
         if !persisted && !flags.contains(ShutdownFlags::FORCE) {
-            log::error!(target: "aikv", "Error trying to {action}, can't exit.");
+            log::error!("Error trying to {action}, can't exit.");
             signals::set_mode(SignalMode::Normal);
             return false;
         }
-        log::warn!(target: "aikv", "AiKv is now ready to exit, bye bye...");
+        log::warn!("AiKv is now ready to exit, bye bye...");
         // Commands later in this iteration would be acknowledged but not persisted.
         self.begin_pause(PauseReason::Shutdown, Pause { all: true, until_ms: u64::MAX });
         self.lifecycle.is_exiting = true;
@@ -230,7 +232,7 @@ impl Server {
     /// flush had been postponed.
     fn final_aof_flush(&mut self) -> bool {
         if self.persistence.aof.is_open() {
-            log::info!(target: "aikv", "Calling fsync() on the AOF file.");
+            log::info!("Calling fsync() on the AOF file.");
         }
         let is_complete = self.with_persistence(Persistence::flush_aof_blocking);
         let aof = &self.persistence.aof;
@@ -240,10 +242,10 @@ impl Server {
     }
 
     fn final_rdb_save(&mut self) -> bool {
-        log::info!(target: "aikv", "Saving the final RDB snapshot before exiting.");
+        log::info!("Saving the final RDB snapshot before exiting.");
         let saved = self.with_persistence(Persistence::save_blocking).is_ok();
         if !saved {
-            log::error!(target: "aikv", "Error trying to save the DB.");
+            log::error!("Error trying to save the DB.");
         }
         saved
     }
@@ -261,7 +263,7 @@ impl Server {
         let no_fallback = flags.contains(ShutdownFlags::NOSAVE) || (is_first && is_rewriting);
         if !is_needed || self.lifecycle.is_replica() || !no_fallback {
             if is_rewriting {
-                log::warn!(target: "aikv", "There is a child rewriting the AOF. Killing it!");
+                log::warn!("There is a child rewriting the AOF. Killing it!");
             }
             return true;
         }
@@ -269,7 +271,7 @@ impl Server {
         let outcome = if force { "Exit anyway." } else { "can't exit." };
         let problem =
             if is_first { "Writing initial AOF" } else { "The AOF is incomplete until it is rewritten" };
-        log::warn!(target: "aikv", "{problem}, {outcome}");
+        log::warn!("{problem}, {outcome}");
         force
     }
 }

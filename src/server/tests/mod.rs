@@ -7,10 +7,11 @@
 //! - `primary` and `replica`: the two sides of replication.
 //! - `routing`: request routing in cluster mode.
 
-mod copies;
-mod late;
-mod log;
-mod mishap;
+mod aof;
+mod aof_expiry;
+mod aof_faults;
+mod defrag;
 mod options;
-mod replicas;
-mod route;
+mod primary;
+mod replica;
+mod routing;

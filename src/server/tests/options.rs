@@ -1,6 +1,8 @@
 //! Tests of CONFIG SET on a running server.
 
-use super::log::{TestEnv, query};
+use super::aof::{TestEnv, query};
+use crate::config::Config;
+use aikv_cluster::topology::{NodeAddress, TopologyChange};
 use std::io::ErrorKind;
 
 #[test]
@@ -20,4 +22,21 @@ fn rejected_config_set_has_no_side_effects() {
     world.server.env.listen_check = |_, _| Ok(());
     assert_eq!(query(&mut world.server, "CONFIG SET slowlog-max-len 0 port 7201"), "+OK\r\n");
     assert_eq!(query(&mut world.server, "SLOWLOG LEN"), ":0\r\n");
+}
+
+/// If the address did not round-trip, the node would propose it again forever.
+#[test]
+fn every_accepted_announce_address_round_trips() {
+    for name in ["", "-", "--", ".", "a.b"] {
+        for option in ["cluster-announce-ip", "cluster-announce-hostname"] {
+            let mut config = Config::default();
+            let _result = config.set(&[(option.as_bytes(), name.as_bytes())]);
+            let (host, hostname) = (config.cluster_announce_ip, config.cluster_announce_hostname);
+            let change = TopologyChange::SetAddress(
+                "a".to_owned(),
+                NodeAddress { host, hostname, ..NodeAddress::default() },
+            );
+            assert_eq!(TopologyChange::decode(&change.encode()), Some(change), "{option} {name}");
+        }
+    }
 }

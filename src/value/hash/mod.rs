@@ -10,25 +10,25 @@
 //! - `shape`: shared lists of field names. `shaped`: the encoding that uses them, which is reported and saved
 //!   as a listpack.
 
+mod listpack_ex;
 mod shape;
 mod shaped;
 mod table;
 #[cfg(test)]
 mod tests;
-mod triples;
 
 pub use shaped::ShapedHash;
 pub use table::FieldTable;
 
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
-use crate::collections::dict;
-use crate::collections::element::HashField;
-use crate::collections::entry::{NewPayload, Payload, PayloadMut};
-use crate::collections::hash::hash_bytes;
-use crate::collections::listpack::{self, DigitBuffer, bare};
 use crate::resp::Args;
-use crate::util::rng::Rng;
+use aikv_collections::dict;
+use aikv_collections::element::HashField;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::listpack::{self, DigitBuffer, headerless};
+use aikv_sys::util::rng::Rng;
 use shape::Shape;
 use shaped::ShapedBuilder;
 use std::collections::HashSet;
@@ -107,7 +107,7 @@ pub fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
 /// An iterator over all fields, including expired ones.
 enum FieldIter<'a> {
     Listpack(listpack::ListpackIter<'a>),
-    Shaped(bare::HeaderlessIter<'a>, bare::HeaderlessIter<'a>),
+    Shaped(headerless::HeaderlessIter<'a>, headerless::HeaderlessIter<'a>),
     ListpackEx(listpack::ListpackIter<'a>),
     Table(dict::DictIter<'a, HashField>),
 }
@@ -129,7 +129,7 @@ impl<'a> Iterator for FieldIter<'a> {
             FieldIter::ListpackEx(values) => {
                 let field = values.next()?;
                 let value = values.next()?;
-                Some(FieldEntry { field, value, expiry: triples::decode_expiry(values.next()?) })
+                Some(FieldEntry { field, value, expiry: listpack_ex::decode_expiry(values.next()?) })
             }
             FieldIter::Table(fields) => {
                 let field = fields.next()?;
@@ -186,7 +186,7 @@ impl<'a> HashView<'a> {
     pub fn next_expiry(self) -> Option<i64> {
         match self.repr {
             HashRepr::Listpack(_) | HashRepr::Shaped(_) => None,
-            HashRepr::ListpackEx(bytes) => triples::next_expiry(bytes),
+            HashRepr::ListpackEx(bytes) => listpack_ex::next_expiry(bytes),
             HashRepr::Table(table) => table.next_expiry(),
         }
     }
@@ -218,7 +218,7 @@ impl<'a> HashView<'a> {
                 let field_index = shaped.position(field)?;
                 FieldEntry { field: shaped.name(field_index), value: shaped.value(field_index), expiry: None }
             }
-            HashRepr::ListpackEx(bytes) => triples::item(bytes, find(bytes, field, 3)?),
+            HashRepr::ListpackEx(bytes) => listpack_ex::item(bytes, find(bytes, field, 3)?),
             HashRepr::Table(table) => {
                 let found = table.fields().get(hash_bytes(field), field)?;
                 let (expiry, (name, value)) = (found.expiry(), found.into_pair());
@@ -459,7 +459,7 @@ pub fn set(entry: &mut Entry, limits: &HashLimits, field: &[u8], value: &[u8], t
         },
         HashRepr::ListpackEx(bytes) => {
             let at = find(bytes, field, 3);
-            triples::set(listpack_ex_mut(entry), at, field, value, ttl);
+            listpack_ex::set(listpack_ex_mut(entry), at, field, value, ttl);
             at.is_none()
         }
         HashRepr::Table(_) => {
@@ -512,7 +512,7 @@ pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool 
         HashRepr::Shaped(shaped) => shaped.position(field).is_some(),
         HashRepr::ListpackEx(bytes) => {
             let found = find(bytes, field, 3);
-            found.inspect(|at| triples::set_expiry(listpack_ex_mut(entry), *at, expiry)).is_some()
+            found.inspect(|at| listpack_ex::set_expiry(listpack_ex_mut(entry), *at, expiry)).is_some()
         }
         HashRepr::Table(_) => make_table(entry).set_expiry(field, expiry),
     }
@@ -523,7 +523,7 @@ pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool 
 pub fn remove_expired(entry: &mut Entry, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => {
-            triples::remove_expired(bytes, now_ms, max, each)
+            listpack_ex::remove_expired(bytes, now_ms, max, each)
         }
         PayloadMut::Object(Object::Hash(HashObject::Table(table))) => table.remove_expired(now_ms, max, each),
         _ => 0,
@@ -569,7 +569,7 @@ pub(super) fn load(
             new_key.entry(ValueType::Hash, packed::payload(shaped.as_deref().unwrap_or(&lp)))
         }
         _ => {
-            triples::validate(&lp)?;
+            listpack_ex::validate(&lp)?;
             let large = HashObject::ListpackEx(lp.into_owned().into_boxed_slice());
             new_key.entry(ValueType::Hash, NewPayload::Object(Box::new(Object::Hash(large))))
         }
@@ -591,7 +591,7 @@ fn listpack_ex_mut(entry: &mut Entry) -> &mut Box<[u8]> {
 fn make_listpack_ex(entry: &mut Entry) {
     shaped::make_listpack(entry);
     if let HashRepr::Listpack(bytes) = view(entry, i64::MIN).repr {
-        let large = HashObject::ListpackEx(triples::from_pairs(bytes));
+        let large = HashObject::ListpackEx(listpack_ex::from_pairs(bytes));
         entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
     }
 }

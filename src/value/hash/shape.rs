@@ -6,8 +6,8 @@
 //! requested several times in quick succession, and the number and size of shapes are limited. A hash without
 //! a shape stays a listpack.
 
-use super::super::packed::hash_value;
-use crate::collections::listpack::{ListpackValue, bare};
+use crate::value::packed::hash_value;
+use aikv_collections::listpack::{ListpackValue, headerless};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize, Ordering::Relaxed};
 
@@ -67,7 +67,7 @@ impl Shape {
         let mut at = 0;
         while at < names.len() {
             starts.push(at as u16);
-            at = bare::after(&names, at);
+            at = headerless::after(&names, at);
         }
         if !(1..=NAMES_MAX).contains(&starts.len()) {
             return None;
@@ -106,7 +106,7 @@ impl Shape {
 
     #[inline]
     pub(super) fn name(&self, field_index: usize) -> ListpackValue<'_> {
-        bare::get(&self.names, usize::from(self.starts[field_index]))
+        headerless::get(&self.names, usize::from(self.starts[field_index]))
     }
 
     /// Returns the position of `name` in the shape.
@@ -139,9 +139,9 @@ impl Shape {
 
     /// Returns true if this shape consists of the encoded names `other` followed by `name`.
     fn is_extension_of(&self, other: &[u8], name: ListpackValue<'_>) -> bool {
-        self.names.len() == other.len() + bare::size(name)
+        self.names.len() == other.len() + headerless::size(name)
             && self.names.starts_with(other)
-            && bare::get(&self.names, other.len()) == name
+            && headerless::get(&self.names, other.len()) == name
     }
 
     fn memory_bytes(&self) -> usize {
@@ -222,7 +222,7 @@ impl ShapeRegistry {
     fn for_names<'n>(&self, names: impl Iterator<Item = ListpackValue<'n>> + Clone) -> Option<&Shape> {
         let hash = names.clone().fold(0, chain_hash);
         self.find(hash, |shape| shape.has_names(names.clone())).or_else(|| {
-            let list = || bare::pack(names.clone());
+            let list = || headerless::pack(names.clone());
             self.should_create(hash).then(list).and_then(|list| self.create(hash, list))
         })
     }
@@ -232,7 +232,7 @@ impl ShapeRegistry {
         let (hash, names) = shape.map_or((0, &[][..]), |shape| (shape.hash, shape.names()));
         let hash = chain_hash(hash, name);
         self.find(hash, |other| other.is_extension_of(names, name)).or_else(|| {
-            let list = || [names, &bare::pack([name].into_iter())].concat();
+            let list = || [names, &headerless::pack([name].into_iter())].concat();
             self.should_create(hash).then(list).and_then(|list| self.create(hash, list))
         })
     }

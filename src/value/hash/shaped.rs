@@ -5,12 +5,12 @@
 //! 3. The shape ID as a little-endian `u16`. Its last byte is never 0xff, which distinguishes this encoding
 //!    from a listpack.
 
-use super::super::packed::{self, PackedBuffer};
-use super::super::{Entry, ValueType};
 use super::shape::{self, Shape};
-use crate::collections::buffer::Buffer;
-use crate::collections::listpack::{self, ListpackValue, bare};
-use crate::collections::prefetch_bytes;
+use crate::value::packed::{self, PackedBuffer};
+use crate::value::{Entry, ValueType};
+use aikv_collections::buffer::Buffer;
+use aikv_collections::listpack::{self, ListpackValue, headerless};
+use aikv_collections::prefetch_bytes;
 
 /// Size of the shape ID and of each mark, in bytes.
 const WORD: usize = size_of::<u16>();
@@ -81,7 +81,7 @@ impl<'a> ShapedHash<'a> {
                 usize::from(u16::from_le_bytes([self.marks[at], self.marks[at + 1]]))
             }
         };
-        (0..field_index % VALUES_PER_MARK).fold(marked, |at, _| bare::after(self.values, at))
+        (0..field_index % VALUES_PER_MARK).fold(marked, |at, _| headerless::after(self.values, at))
     }
 
     /// Returns true if a value of `extra_bytes` bytes can be added.
@@ -92,7 +92,7 @@ impl<'a> ShapedHash<'a> {
     }
 
     /// Prefetches a field's value.
-    pub(in super::super) fn prefetch(self, field: &[u8]) {
+    pub(crate) fn prefetch(self, field: &[u8]) {
         if let Some(field_index) = self.position(field) {
             let (values, mark) =
                 (self.values.len(), self.value_offset(field_index - field_index % VALUES_PER_MARK));
@@ -102,12 +102,12 @@ impl<'a> ShapedHash<'a> {
 
     #[inline]
     pub(super) fn value(self, field_index: usize) -> ListpackValue<'a> {
-        bare::get(self.values, self.value_offset(field_index))
+        headerless::get(self.values, self.value_offset(field_index))
     }
 
     /// Returns iterators over the field names and the values.
-    pub(super) fn names_and_values(self) -> (bare::HeaderlessIter<'a>, bare::HeaderlessIter<'a>) {
-        (bare::iter(self.shape.names()), bare::iter(self.values))
+    pub(super) fn names_and_values(self) -> (headerless::HeaderlessIter<'a>, headerless::HeaderlessIter<'a>) {
+        (headerless::iter(self.shape.names()), headerless::iter(self.values))
     }
 
     /// Converts the hash to a listpack, for serialization.
@@ -128,7 +128,7 @@ fn set_shape(bytes: &mut [u8], shape: &Shape) {
 
 /// Encodes a hash from its shape and values. Returns `None` if the values are too large.
 pub(super) fn pack<'v>(shape: &Shape, values: impl Iterator<Item = ListpackValue<'v>>) -> Option<Vec<u8>> {
-    append_trailer(shape, bare::pack(values))
+    append_trailer(shape, headerless::pack(values))
 }
 
 /// Appends the marks and the shape ID to the encoded values. Returns `None` if the values are too large.
@@ -138,7 +138,7 @@ fn append_trailer(shape: &Shape, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
     }
     let mut at = 0;
     for _ in 0..mark_count(shape.len()) {
-        at = (0..VALUES_PER_MARK).fold(at, |at, _| bare::after(&bytes, at));
+        at = (0..VALUES_PER_MARK).fold(at, |at, _| headerless::after(&bytes, at));
         bytes.extend_from_slice(&(at as u16).to_le_bytes());
     }
     bytes.extend_from_slice(&shape.id().to_le_bytes());
@@ -172,7 +172,7 @@ impl ShapedBuilder {
     /// Appends the value of the last matched field.
     #[inline]
     pub(super) fn push_value(&mut self, push_value: ListpackValue<'_>) {
-        bare::push(&mut self.values, push_value);
+        headerless::push(&mut self.values, push_value);
     }
 
     /// Returns the field names matched so far.
@@ -191,14 +191,14 @@ impl ShapedBuilder {
 pub(super) fn replace(entry: &mut Entry, field_index: usize, value: ListpackValue<'_>) {
     let shaped = view(entry);
     let (at, end) = (shaped.value_offset(field_index), shaped.values.len());
-    let (old, new) = (bare::after(shaped.values, at) - at, bare::size(value));
+    let (old, new) = (headerless::after(shaped.values, at) - at, headerless::size(value));
     let mut packed = PackedBuffer(entry);
     if old == new {
-        bare::put(packed.bytes_mut(), at, value);
+        headerless::put(packed.bytes_mut(), at, value);
         return;
     }
     let bytes = packed.splice(at, old, new);
-    bare::put(bytes, at, value);
+    headerless::put(bytes, at, value);
     let (first, last) = (end + new - old + WORD * (field_index / VALUES_PER_MARK), bytes.len() - WORD);
     for mark in bytes[first..last].chunks_exact_mut(WORD) {
         let moved = usize::from(u16::from_le_bytes([mark[0], mark[1]])) + new - old;
@@ -211,7 +211,7 @@ pub(super) fn replace(entry: &mut Entry, field_index: usize, value: ListpackValu
 pub(super) fn push(entry: &mut Entry, shape: &Shape, value: ListpackValue<'_>) {
     let shaped = view(entry);
     let (at, old_marks) = (shaped.values.len(), shaped.marks.len());
-    let (size, more) = (bare::size(value), WORD * mark_count(shape.len()) - old_marks);
+    let (size, more) = (headerless::size(value), WORD * mark_count(shape.len()) - old_marks);
     let mut packed = PackedBuffer(entry);
     let bytes = packed.splice(at, 0, size + more);
     if more > 0 {
@@ -221,7 +221,7 @@ pub(super) fn push(entry: &mut Entry, shape: &Shape, value: ListpackValue<'_>) {
         let mark = at + size + old_marks;
         bytes[mark..mark + WORD].copy_from_slice(&(at as u16).to_le_bytes());
     }
-    bare::put(bytes, at, value);
+    headerless::put(bytes, at, value);
     set_shape(bytes, shape);
 }
 

@@ -1,10 +1,10 @@
 //! The hash table encoding of a hash, with an ordered index of field expire times.
 
-use crate::collections::dict::Dict;
-use crate::collections::element::HashField;
-use crate::collections::hash::hash_bytes;
-use crate::collections::relocate::rebuild_set;
-use crate::sys::defrag::Defragger;
+use aikv_collections::defrag::rebuild_set;
+use aikv_collections::dict::Dict;
+use aikv_collections::element::HashField;
+use aikv_collections::hash::hash_bytes;
+use aikv_sys::defrag::Defragger;
 use std::collections::BTreeSet;
 
 /// The fields of a large hash, and an index of those with a TTL.

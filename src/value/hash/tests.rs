@@ -1,10 +1,10 @@
 //! Model tests for hashes in all encodings, with and without field TTLs.
 
-use super::super::tests::{maybe_defrag, random_member, rounds, tight_limits};
-use super::super::{empty_entry, encoding};
 use super::*;
-use crate::collections::testing::Random;
 use crate::resp::OwnedArgs;
+use crate::value::tests::{maybe_defrag, random_member, rounds, tight_limits};
+use crate::value::{empty_entry, encoding};
+use aikv_collections::testing::Random;
 use std::collections::BTreeMap;
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, Option<i64>)>;
@@ -102,7 +102,7 @@ fn hash_matches_btreemap_model() {
             step(&mut entry, &limits, &mut model, now_ms, &mut random);
             check(&entry, &model, now_ms, &mut random, &mut rng);
         }
-        assert_eq!(visible_fields(&super::super::duplicate(&entry, b"copy"), i64::MIN), model);
+        assert_eq!(visible_fields(&crate::value::duplicate(&entry, b"copy"), i64::MIN), model);
     }
 }
 
@@ -118,7 +118,7 @@ fn hash_encodings_match_redis() {
     assert_eq!(encoding(&entry), "listpackex");
     set_expiry(&mut entry, b"b", None);
     assert_eq!(encoding(&entry), "the encoding never converts back", "never back");
-    let mut copy = super::super::duplicate(&entry, b"copy");
+    let mut copy = crate::value::duplicate(&entry, b"copy");
     set(&mut copy, &limits, b"d", b"1", FieldTtl::Clear);
     assert_eq!(encoding(&copy), "hashtable");
     set(&mut entry, &limits, b"a", b"123456", FieldTtl::Clear);
@@ -252,7 +252,7 @@ fn shaped_hashes_match_model() {
             }
         }
         if view(&entry, 0).next_expiry().is_none() && !model.is_empty() {
-            check_shaped(&super::super::duplicate(&entry, b"copy"), &model);
+            check_shaped(&crate::value::duplicate(&entry, b"copy"), &model);
             let flat =
                 model.iter().flat_map(|(name, value)| [ListpackValue::new(name), ListpackValue::new(value)]);
             let limits = HashLimits { max_listpack_entries: 20, max_listpack_value: 512 };

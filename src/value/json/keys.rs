@@ -4,8 +4,9 @@
 //! are modified in place.
 
 use super::text::JsonString;
-use crate::collections::hash::hash_bytes;
-use crate::collections::size_class;
+use super::{JsonObjectExt, NodeExt};
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::size_class;
 use hashbrown::HashTable;
 use std::cell::RefCell;
 use std::sync::Arc;

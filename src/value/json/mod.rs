@@ -9,25 +9,25 @@
 //! - `module_type`: RDB encoding, memory usage, copying and defragmentation. `rdb_formats`: other RDB
 //!   encoding versions.
 
-mod file;
-mod formats;
 pub mod keys;
+mod module_type;
 pub mod parse;
 pub mod path;
+mod path_parser;
 pub mod print;
-mod syntax;
+mod rdb_formats;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod text;
 
-pub use file::TYPE;
+pub use module_type::TYPE;
 pub use parse::parse;
 pub use path::{JsonPath, NodeLocation, PathSegment};
 pub use print::{PrintOptions, print};
 pub use text::JsonString;
 
-use crate::collections::thin::ThinVec;
-use crate::collections::tree;
+use aikv_collections::json_node;
+use aikv_collections::thin_vec::ThinVec;
 use keys::ObjectKeys;
 use std::borrow::Cow;
 use std::fmt;
@@ -48,46 +48,101 @@ impl JsonError {
 }
 
 /// A JSON value in a document.
-pub type Node = tree::JsonNode<Arc<ObjectKeys>>;
+pub type Node = json_node::JsonNode<Arc<ObjectKeys>>;
 /// A borrowed view of a JSON value, for matching on its type.
-pub type JsonView<'a> = tree::JsonNodeView<'a, Arc<ObjectKeys>>;
+pub type JsonView<'a> = json_node::JsonNodeView<'a, Arc<ObjectKeys>>;
 /// A borrowed view of a JSON object, with its values in key order.
-pub type JsonObject<'a> = tree::JsonObjectView<'a, Arc<ObjectKeys>>;
+pub type JsonObject<'a> = json_node::JsonObjectView<'a, Arc<ObjectKeys>>;
 
-impl<'a> JsonObject<'a> {
-    pub fn len(self) -> usize {
+/// Access to the members of a JSON object by key.
+pub trait JsonObjectExt<'a> {
+    fn len(self) -> usize;
+
+    fn is_empty(self) -> bool;
+
+    fn keys(self) -> &'a [JsonString];
+
+    /// Iterates over the keys and values.
+    fn members(self) -> impl ExactSizeIterator<Item = (&'a JsonString, &'a Node)>;
+
+    fn get(self, key: &[u8]) -> Option<&'a Node>;
+}
+
+impl<'a> JsonObjectExt<'a> for JsonObject<'a> {
+    fn len(self) -> usize {
         self.values.len()
     }
 
-    pub fn is_empty(self) -> bool {
+    fn is_empty(self) -> bool {
         self.values.is_empty()
     }
 
-    pub fn keys(self) -> &'a [JsonString] {
+    fn keys(self) -> &'a [JsonString] {
         self.extra.names()
     }
 
-    /// Iterates over the keys and values.
-    pub fn members(self) -> impl ExactSizeIterator<Item = (&'a JsonString, &'a Node)> {
+    fn members(self) -> impl ExactSizeIterator<Item = (&'a JsonString, &'a Node)> {
         self.keys().iter().zip(self.values)
     }
 
-    pub fn get(self, key: &[u8]) -> Option<&'a Node> {
+    fn get(self, key: &[u8]) -> Option<&'a Node> {
         self.extra.position(key).map(|at| &self.values[at])
     }
 }
 
-impl Node {
-    pub fn empty_array() -> Node {
+/// JSON operations on a node. `aikv-collections` defines only the memory layout.
+pub trait NodeExt {
+    fn empty_array() -> Node;
+
+    fn empty_object() -> Node;
+
+    /// Returns the name that `JSON.TYPE` reports.
+    fn type_name(&self) -> &'static str;
+
+    /// Returns true for an array or an object.
+    fn is_container(&self) -> bool;
+
+    fn is_array(&self) -> bool;
+
+    /// Returns the result of `JSON.CLEAR`: an empty container for containers, zero for numbers, and a copy
+    /// otherwise.
+    fn cleared(&self) -> Node;
+
+    /// Returns the value as a double, or `None` if it is not a number.
+    fn as_f64(&self) -> Option<f64>;
+
+    /// Returns the nesting depth, which is 0 for a scalar.
+    fn depth(&self) -> usize;
+
+    /// Returns the value of `key`, or `None` if the key is missing or this is not an object.
+    fn member_mut(&mut self, key: &[u8]) -> Option<&mut Node>;
+
+    /// Inserts or replaces an object member. Returns false if this is not an object.
+    fn insert(&mut self, key: &[u8], value: Node) -> bool;
+
+    /// Removes an object member. As in RedisJSON, the last member takes its position, so no members are
+    /// shifted.
+    fn remove(&mut self, key: &[u8]) -> Option<Node>;
+
+    /// Applies a merge patch (RFC 7396): null deletes a member, objects are merged recursively, and other
+    /// values replace the target.
+    fn merge(&mut self, patch: &Node);
+
+    /// Compares two values. Numbers are compared by value regardless of representation, and member order is
+    /// ignored. The work is subtracted from `budget`; if it reaches zero, the result is meaningless.
+    fn equals_within_budget(&self, other: &Node, budget: &mut usize) -> bool;
+}
+
+impl NodeExt for Node {
+    fn empty_array() -> Node {
         Node::array(ThinVec::with_capacity((), 0))
     }
 
-    pub fn empty_object() -> Node {
+    fn empty_object() -> Node {
         Node::object(ThinVec::with_capacity(Arc::default(), 0))
     }
 
-    /// Returns the name that `JSON.TYPE` reports.
-    pub fn type_name(&self) -> &'static str {
+    fn type_name(&self) -> &'static str {
         match self.view() {
             JsonView::Null => "null",
             JsonView::Bool(_) => "boolean",
@@ -99,18 +154,15 @@ impl Node {
         }
     }
 
-    /// Returns true for an array or an object.
-    pub fn is_container(&self) -> bool {
+    fn is_container(&self) -> bool {
         matches!(self.view(), JsonView::Array(_) | JsonView::JsonObjectView(_))
     }
 
-    pub fn is_array(&self) -> bool {
+    fn is_array(&self) -> bool {
         matches!(self.view(), JsonView::Array(_))
     }
 
-    /// Returns the result of `JSON.CLEAR`: an empty container for containers, zero for numbers, and a copy
-    /// otherwise.
-    pub fn cleared(&self) -> Node {
+    fn cleared(&self) -> Node {
         match self.view() {
             JsonView::Array(_) => Node::empty_array(),
             JsonView::JsonObjectView(_) => Node::empty_object(),
@@ -119,8 +171,7 @@ impl Node {
         }
     }
 
-    /// Returns the value as a double, or `None` if it is not a number.
-    pub fn as_f64(&self) -> Option<f64> {
+    fn as_f64(&self) -> Option<f64> {
         match self.view() {
             JsonView::Int(n) => Some(n as f64),
             JsonView::UInt(n) => Some(n as f64),
@@ -129,21 +180,18 @@ impl Node {
         }
     }
 
-    /// Returns the nesting depth, which is 0 for a scalar.
-    pub fn depth(&self) -> usize {
+    fn depth(&self) -> usize {
         let below = self.children().iter().filter(|child| child.is_container()).map(Node::depth).max();
         usize::from(self.is_container()) + below.unwrap_or(0)
     }
 
-    /// Returns the value of `key`, or `None` if the key is missing or this is not an object.
-    pub fn member_mut(&mut self, key: &[u8]) -> Option<&mut Node> {
+    fn member_mut(&mut self, key: &[u8]) -> Option<&mut Node> {
         let JsonView::JsonObjectView(object) = self.view() else { return None };
         let at = object.extra.position(key)?;
         self.children_mut().get_mut(at)
     }
 
-    /// Inserts or replaces an object member. Returns false if this is not an object.
-    pub fn insert(&mut self, key: &[u8], value: Node) -> bool {
+    fn insert(&mut self, key: &[u8], value: Node) -> bool {
         if let Some(old) = self.member_mut(key) {
             *old = value;
             return true;
@@ -154,18 +202,14 @@ impl Node {
         true
     }
 
-    /// Removes an object member. As in RedisJSON, the last member takes its position, so no members are
-    /// shifted.
-    pub fn remove(&mut self, key: &[u8]) -> Option<Node> {
+    fn remove(&mut self, key: &[u8]) -> Option<Node> {
         let mut members = self.members_mut()?;
         let at = members.extra().position(key)?;
         keys::change(members.extra_mut(), |keys| keys.swap_remove(at));
         members.swap_remove(at)
     }
 
-    /// Applies a merge patch (RFC 7396): null deletes a member, objects are merged recursively, and other
-    /// values replace the target.
-    pub fn merge(&mut self, patch: &Node) {
+    fn merge(&mut self, patch: &Node) {
         let JsonView::JsonObjectView(patch) = patch.view() else {
             *self = patch.clone();
             return;
@@ -186,9 +230,7 @@ impl Node {
         }
     }
 
-    /// Compares two values. Numbers are compared by value regardless of representation, and member order is
-    /// ignored. The work is subtracted from `budget`; if it reaches zero, the result is meaningless.
-    pub fn equals_within_budget(&self, other: &Node, budget: &mut usize) -> bool {
+    fn equals_within_budget(&self, other: &Node, budget: &mut usize) -> bool {
         *budget = budget.saturating_sub(self.children().len());
         match (self.view(), other.view()) {
             (JsonView::Null, JsonView::Null) => true,
@@ -215,14 +257,13 @@ impl Node {
     }
 }
 
-impl PartialEq for Node {
-    fn eq(&self, other: &Node) -> bool {
-        self.equals_within_budget(other, &mut usize::MAX.clone())
+impl json_node::KeySet for ObjectKeys {
+    fn nodes_equal(a: &Node, b: &Node) -> bool {
+        let mut budget = usize::MAX;
+        a.equals_within_budget(b, &mut budget)
     }
-}
 
-impl fmt::Debug for Node {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&String::from_utf8_lossy(&print::to_json_text(self)))
+    fn fmt_node(node: &Node, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&String::from_utf8_lossy(&print::to_json_text(node)))
     }
 }

@@ -2,7 +2,8 @@
 //! document many times fails instead of blocking the server.
 
 use super::text::JsonString;
-use super::{JsonError, JsonView, Node, syntax};
+use super::{JsonError, JsonView, Node, path_parser};
+use super::{JsonObjectExt, NodeExt};
 use regex::bytes::{Regex, RegexBuilder};
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -151,7 +152,7 @@ impl NodeLocation {
 impl JsonPath {
     /// Parses a path that starts with `$`.
     pub fn parse(text: &str) -> Result<JsonPath, JsonError> {
-        syntax::parse(text)
+        path_parser::parse(text)
     }
 
     /// Returns the matching nodes.

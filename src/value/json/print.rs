@@ -1,7 +1,8 @@
 //! Serializes documents to JSON text in the same format as `serde_json`.
 
+use super::{JsonObjectExt, NodeExt};
 use super::{JsonView, Node};
-use crate::util::num;
+use aikv_sys::util::num;
 
 /// The `INDENT`, `NEWLINE` and `SPACE` options of `JSON.GET`, and an output size limit. The default is
 /// compact and unlimited.

@@ -3,9 +3,10 @@
 
 use super::print::to_json_text;
 use super::*;
-use crate::sys::defrag::{DefragSelection, Defragger};
-use crate::util::rng::{Rng, test_seed};
-use crate::value::custom::ModuleValue;
+use super::{JsonObjectExt, NodeExt};
+use crate::value::module_type::ModuleValue;
+use aikv_sys::defrag::{DefragSelection, Defragger};
+use aikv_sys::util::rng::{Rng, test_seed};
 use serde_json::{Value, json};
 
 fn rng() -> Rng {

@@ -1,8 +1,9 @@
 //! A compact string for JSON object keys. It takes 16 bytes and stores up to 14 bytes inline. The contents
 //! are always UTF-8, validated on input.
 
-use crate::collections::element::SetMember;
-use crate::sys::defrag::Defragger;
+use super::{JsonObjectExt, NodeExt};
+use aikv_collections::element::SetMember;
+use aikv_sys::defrag::Defragger;
 use std::fmt;
 
 /// Maximum length stored without a separate allocation.

@@ -5,9 +5,9 @@
 //! Pending entries refer to their owner by [`ConsumerId`].
 
 use super::id::StreamId;
-use crate::collections::relocate::{defrag_slice, defrag_vec, rebuild_map, rebuild_set};
-use crate::sys::defrag::Defragger;
 use crate::value::CorruptValue;
+use aikv_collections::defrag::{defrag_slice, defrag_vec, rebuild_map, rebuild_set};
+use aikv_sys::defrag::Defragger;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 

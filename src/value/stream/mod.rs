@@ -25,11 +25,11 @@ pub use nodes::EntryRange;
 pub use refs::{RefPolicy, RemovedIds};
 
 use super::{CorruptValue, Direction, Entry, Object};
-use crate::collections::entry::{NewPayload, Payload, PayloadMut};
-use crate::collections::listpack;
-use crate::collections::relocate::defrag_vec;
 use crate::config::Config;
-use crate::sys::defrag::Defragger;
+use aikv_collections::defrag::defrag_vec;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::listpack;
+use aikv_sys::defrag::Defragger;
 use nodes::NodeTree;
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -9,8 +9,8 @@
 //! - A deleted entry stays in place with a flag set.
 
 use super::id::StreamId;
-use crate::collections::buffer::Buffer;
-use crate::collections::listpack::{self, Appender, ListpackValue};
+use aikv_collections::buffer::Buffer;
+use aikv_collections::listpack::{self, Appender, ListpackValue};
 
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;

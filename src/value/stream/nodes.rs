@@ -4,9 +4,9 @@
 
 use super::id::StreamId;
 use super::node::{self, NodeCursor, StreamEntry};
-use crate::collections::relocate::{defrag_slice, defrag_vec, rebuild_map};
-use crate::sys::defrag::Defragger;
 use crate::value::Direction;
+use aikv_collections::defrag::{defrag_slice, defrag_vec, rebuild_map};
+use aikv_sys::defrag::Defragger;
 use std::collections::{BTreeMap, btree_map};
 
 /// Maximum capacity preallocated for a new node, in bytes. Full nodes are rarely larger.

@@ -1,8 +1,8 @@
 //! Model tests for streams, and a comparison with node bytes written by Redis.
 
 use super::*;
-use crate::collections::testing::Random;
-use crate::sys::defrag::{DefragSelection, Defragger};
+use aikv_collections::testing::Random;
+use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::BTreeMap;
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;

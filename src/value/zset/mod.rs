@@ -10,15 +10,15 @@ mod pairs;
 #[cfg(test)]
 mod tests;
 
-pub use crate::collections::sorted::{BoundSide, SortedBound, SortedSet};
+pub use aikv_collections::sorted_set::{BoundSide, SortedBound, SortedSet};
 
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, ValueType};
-use crate::collections::entry::{NewPayload, Payload, PayloadMut};
-use crate::collections::hash::hash_bytes;
-use crate::collections::listpack::{self, DigitBuffer};
-use crate::collections::sorted;
-use crate::util::rng::Rng;
+use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::hash::hash_bytes;
+use aikv_collections::listpack::{self, DigitBuffer};
+use aikv_collections::sorted_set;
+use aikv_sys::util::rng::Rng;
 use std::collections::HashSet;
 use std::ops::Range;
 
@@ -51,7 +51,7 @@ pub fn view(entry: &Entry) -> ZsetView<'_> {
 /// An iterator over members and scores in rank order.
 pub enum Iter<'a> {
     Listpack(listpack::ListpackIter<'a>, Direction),
-    Skiplist(sorted::SortedSetIter<'a>),
+    Skiplist(sorted_set::SortedSetIter<'a>),
 }
 
 impl<'a> Iterator for Iter<'a> {

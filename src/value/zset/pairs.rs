@@ -1,11 +1,11 @@
 //! The listpack encoding of a sorted set: alternating members and scores, ordered by score and then by
 //! member. As in Redis, integral scores are stored as integers and other scores in their shortest text form.
 
-use super::super::ListpackValue;
 use super::{BoundSide, SortedBound};
-use crate::collections::buffer::Buffer;
-use crate::collections::listpack::{self, DigitBuffer};
-use crate::util::num;
+use crate::value::ListpackValue;
+use aikv_collections::buffer::Buffer;
+use aikv_collections::listpack::{self, DigitBuffer};
+use aikv_sys::util::num;
 use std::cmp::Ordering;
 
 const STRIDE: usize = 2;

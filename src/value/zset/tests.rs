@@ -1,9 +1,9 @@
 //! Model tests for sorted sets in both encodings.
 
-use super::super::tests::{maybe_defrag, random_member, rounds, tight_limits};
-use super::super::{empty_entry, encoding};
 use super::*;
-use crate::collections::testing::Random;
+use crate::value::tests::{maybe_defrag, random_member, rounds, tight_limits};
+use crate::value::{empty_entry, encoding};
+use aikv_collections::testing::Random;
 
 type Model = Vec<(f64, Vec<u8>)>;
 
@@ -98,7 +98,7 @@ fn zset_matches_sorted_vec_model() {
             }
             check(&entry, &model, &mut random, &mut rng);
         }
-        let copy = super::super::duplicate(&entry, b"copy");
+        let copy = crate::value::duplicate(&entry, b"copy");
         assert_eq!(collect(view(&copy).iter()), model);
         let mut tree = copy;
         make_tree(&mut tree);

@@ -7,19 +7,19 @@
 //! - `migration`: atomic slot migration.
 //! - `slot_stats`: CLUSTER SLOT-STATS.
 
-mod change;
-mod show;
+mod admin;
+mod info;
+mod migration;
 mod slot_stats;
-mod transfer;
 
-pub use show::{info_text, parse_slot};
+pub use info::{info_text, parse_slot};
 
-use crate::cluster::seat::ClusterState;
+use crate::client::admission_flags;
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
+use crate::server::cluster::state::ClusterState;
 use crate::server::{ServerCtx, ServerFn, ServerHandler};
-use crate::session::gates;
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
 const TOPOLOGY_READ: Flags = Flags::STALE;
@@ -119,7 +119,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
             TOPOLOGY_WRITE,
             "slot [slot ...]",
             "Assigns hash slots to this node.",
-            change::add_slots,
+            admin::add_slots,
         ),
     ),
     with_complexity(
@@ -132,7 +132,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_WRITE,
                 "start-slot end-slot [start-slot end-slot ...]",
                 "Assigns ranges of hash slots to this node.",
-                change::add_ranges,
+                admin::add_ranges,
             ),
         ),
     ),
@@ -144,7 +144,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
             TOPOLOGY_WRITE,
             "",
             "Returns the config epoch unchanged.",
-            change::bump_epoch,
+            admin::bump_epoch,
         ),
     ),
     since(
@@ -155,7 +155,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
             TOPOLOGY_WRITE,
             "",
             "Cancels the atomic slot migrations from this shard.",
-            transfer::cancel_migrations,
+            migration::cancel_migrations,
         ),
     ),
     with_complexity(
@@ -168,7 +168,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 ADMIN,
                 "node-id",
                 "Returns 1 if a node is marked as failed, and 0 otherwise.",
-                show::failure_reports,
+                info::failure_reports,
             ),
         ),
     ),
@@ -178,7 +178,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_READ,
         "slot",
         "Counts the keys in a slot.",
-        show::count_keys_in_slot,
+        info::count_keys_in_slot,
     ),
     with_complexity(
         O_SLOTS,
@@ -188,7 +188,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
             TOPOLOGY_WRITE,
             "slot [slot ...]",
             "Unassigns hash slots.",
-            change::remove_slots,
+            admin::remove_slots,
         ),
     ),
     with_complexity(
@@ -201,7 +201,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_WRITE,
                 "start-slot end-slot [start-slot end-slot ...]",
                 "Unassigns ranges of hash slots.",
-                change::remove_ranges,
+                admin::remove_ranges,
             ),
         ),
     ),
@@ -211,7 +211,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "[FORCE | TAKEOVER]",
         "Promotes a replica to primary of its shard.",
-        change::failover,
+        admin::failover,
     ),
     command_spec(
         "cluster|flushslots",
@@ -219,7 +219,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "",
         "Unassigns all slots of this node.",
-        change::flush_slots,
+        admin::flush_slots,
     ),
     command_spec(
         "cluster|forget",
@@ -227,7 +227,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "node-id",
         "Removes a node from the cluster.",
-        change::forget,
+        admin::forget,
     ),
     with_complexity(
         "O(N) where N is the number of keys requested.",
@@ -239,7 +239,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_READ,
                 "slot count",
                 "Returns the names of keys in a hash slot.",
-                show::get_keys_in_slot,
+                info::get_keys_in_slot,
             ),
         ),
     ),
@@ -253,22 +253,22 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_READ,
                 "",
                 "Lists the atomic slot migrations to and from this shard.",
-                transfer::get_migrations,
+                migration::get_migrations,
             ),
         ),
     ),
-    since("5.0.0", command_spec("cluster|help", 2, LOADING, "", "Describes the subcommands.", show::help)),
+    since("5.0.0", command_spec("cluster|help", 2, LOADING, "", "Describes the subcommands.", info::help)),
     command_spec(
         "cluster|invite",
         -5,
         TOPOLOGY_WRITE.with(Flags::SENSITIVE),
         "node key nodes [map]",
         "Internal command that nodes send to each other during CLUSTER MEET.",
-        change::invite,
+        admin::invite,
     ),
     with_tips(
         NONDETERMINISTIC,
-        command_spec("cluster|info", 2, TOPOLOGY_READ, "", "Returns the state of the cluster.", show::info),
+        command_spec("cluster|info", 2, TOPOLOGY_READ, "", "Returns the state of the cluster.", info::info),
     ),
     with_complexity(
         "O(N) where N is the length of the key.",
@@ -278,7 +278,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
             TOPOLOGY_READ,
             "key",
             "Returns the hash slot of a key.",
-            show::key_slot,
+            info::key_slot,
         ),
     ),
     with_complexity(
@@ -293,7 +293,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                     TOPOLOGY_READ,
                     "",
                     "Lists the links to other nodes.",
-                    show::links,
+                    info::links,
                 ),
             ),
         ),
@@ -304,7 +304,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "ip port [cluster-bus-port]",
         "Joins this node and another node into one cluster.",
-        change::meet,
+        admin::meet,
     ),
     with_complexity(
         O_SLOTS,
@@ -316,7 +316,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_WRITE,
                 "SLOTSRANGE start-slot end-slot [start-slot end-slot ...] NODE node-id",
                 "Atomically migrates hash slots to another shard.",
-                transfer::migrate_slots,
+                migration::migrate_slots,
             ),
         ),
     ),
@@ -331,11 +331,11 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 "<IMPORT start-slot end-slot [start-slot end-slot ...] | CANCEL <ID task-id | ALL> | \
                  STATUS <ID task-id | ALL>>",
                 "Starts, cancels or lists atomic slot migrations.",
-                transfer::migration_command,
+                migration::migration_command,
             ),
         ),
     ),
-    command_spec("cluster|myid", 2, TOPOLOGY_READ, "", "Returns the ID of this node.", show::my_id),
+    command_spec("cluster|myid", 2, TOPOLOGY_READ, "", "Returns the ID of this node.", info::my_id),
     since(
         "7.2.0",
         with_tips(
@@ -346,7 +346,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_READ,
                 "",
                 "Returns this node's shard ID.",
-                show::my_shard_id,
+                info::my_shard_id,
             ),
         ),
     ),
@@ -360,7 +360,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_READ,
                 "",
                 "Lists all nodes and their slots.",
-                show::nodes,
+                info::nodes,
             ),
         ),
     ),
@@ -376,7 +376,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                     ADMIN,
                     "node-id",
                     "Lists the replicas of a primary.",
-                    show::replicas,
+                    info::replicas,
                 ),
             ),
         ),
@@ -387,7 +387,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "node-id",
         "Makes this node a replica of a primary.",
-        change::replicate,
+        admin::replicate,
     ),
     with_complexity(
         O_NODES,
@@ -397,7 +397,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
             Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE),
             "[HARD | SOFT]",
             "Resets this node to an empty single-node cluster.",
-            change::reset,
+            admin::reset,
         ),
     ),
     command_spec(
@@ -406,7 +406,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "",
         "Does nothing, because the cluster state is always on disk.",
-        change::save_config,
+        admin::save_config,
     ),
     command_spec(
         "cluster|set-config-epoch",
@@ -414,7 +414,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "config-epoch",
         "Accepted on a new node for compatibility; has no effect.",
-        change::set_epoch,
+        admin::set_epoch,
     ),
     command_spec(
         "cluster|setslot",
@@ -422,7 +422,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         TOPOLOGY_WRITE,
         "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>",
         "Sets the state or the owner of a slot.",
-        change::set_slot,
+        admin::set_slot,
     ),
     with_complexity(
         O_NODES,
@@ -436,7 +436,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                     LOADING,
                     "",
                     "Lists the shards and their nodes.",
-                    show::shards,
+                    info::shards,
                 ),
             ),
         ),
@@ -454,7 +454,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                     ADMIN,
                     "node-id",
                     "Lists the replicas of a primary (deprecated name).",
-                    show::replicas,
+                    info::replicas,
                 ),
             ),
         ),
@@ -489,7 +489,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                     LOADING,
                     "",
                     "Lists the slots and their nodes.",
-                    show::slots,
+                    info::slots,
                 ),
             ),
         ),
@@ -504,7 +504,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
                 TOPOLOGY_WRITE.with(Flags::WRITE),
                 "RANGES numranges start-slot end-slot [start-slot end-slot ...]",
                 "Deletes the keys in hash slots that this node does not serve.",
-                transfer::trim_slots,
+                migration::trim_slots,
             ),
         ),
     ),
@@ -537,7 +537,7 @@ fn readwrite(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
     // In standalone mode, the setting applies to clients that have enabled redirects from replicas to the
     // primary.
-    if ctx.client.active_checks & gates::REDIRECT == 0 {
+    if ctx.client.active_checks & admission_flags::REDIRECT == 0 {
         cluster_state(ctx)?;
     }
     ctx.client.readonly = enabled;

@@ -1,14 +1,14 @@
 //! CLUSTER SLOT-STATS: key count, CPU time and network traffic for each slot of this node's shard.
 
 use super::cluster_state;
-use super::show::parse_slot;
+use super::info::parse_slot;
 use crate::command::Outcome;
 use crate::command::args::{ArgCursor, int_in, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::resp::Args;
 use crate::server::ServerCtx;
 use crate::stats::slots::SlotUsage;
-use crate::util::crc::SLOTS;
+use aikv_sys::util::checksum::SLOTS;
 
 const NO_METRIC: CmdError = CmdError::new("ERR Unrecognized sort metric for ORDERBY.");
 const BAD_LIMIT: CmdError =

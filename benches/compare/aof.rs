@@ -1,0 +1,152 @@
+//! AOF benchmarks under `appendfsync always`: write throughput with group commit, and the cost to reads of
+//! other keys. Each connection sends its next request once it has the previous reply. The write throughput
+//! benchmark drives all connections from one thread, because 50 threads would cost more CPU time than any of
+//! the servers.
+
+use crate::client::{Client, encode};
+use crate::probes::{all_servers, bench_result};
+use crate::server::ServerKind;
+use crate::{BenchResult, Goal, median, start};
+use mio::net::TcpStream;
+use mio::{Events, Interest, Poll, Token};
+use std::io::{ErrorKind, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// How long one server is driven in one round.
+const ROUND: Duration = Duration::from_secs(2);
+/// Number of rounds. The servers take turns in each.
+const ROUNDS: usize = 5;
+
+/// Connections that send the same kind of request.
+struct ClientGroup {
+    connections: usize,
+    make: fn(&mut Vec<u8>, u64),
+}
+
+const SETS: fn(&mut Vec<u8>, u64) = |out, n| encode(out, &[b"SET", key("w", n).as_bytes(), &[b'v'; 64]]);
+const GETS: fn(&mut Vec<u8>, u64) = |out, n| encode(out, &[b"GET", key("r", n).as_bytes()]);
+
+fn key(kind: &str, n: u64) -> String {
+    format!("{kind}:{:06}", n % 100_000)
+}
+
+/// Drives a server with one thread per connection. Returns the requests per second of each group.
+fn drive(port: u16, groups: &[ClientGroup]) -> Vec<f64> {
+    let stop = Arc::new(AtomicBool::new(false));
+    let counts: Vec<Arc<AtomicU64>> = groups.iter().map(|_| Arc::default()).collect();
+    let mut threads = Vec::new();
+    for (group, count) in groups.iter().zip(&counts) {
+        for connection in 0..group.connections {
+            let (stop, count, make) = (Arc::clone(&stop), Arc::clone(count), group.make);
+            let mut client = Client::connect(port);
+            threads.push(std::thread::spawn(move || {
+                let (mut request, mut n) = (Vec::new(), connection as u64);
+                while !stop.load(Ordering::Relaxed) {
+                    n = n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                    request.clear();
+                    make(&mut request, n >> 33);
+                    client.send_all(&request, 1);
+                    count.fetch_add(1, Ordering::Relaxed);
+                }
+            }));
+        }
+    }
+    let start = Instant::now();
+    std::thread::sleep(ROUND);
+    let rates = counts.iter().map(|count| count.load(Ordering::Relaxed) as f64);
+    let seconds = start.elapsed().as_secs_f64();
+    let rates = rates.map(|count| count / seconds).collect();
+    stop.store(true, Ordering::Relaxed);
+    threads.into_iter().for_each(|thread| thread.join().expect("client thread panicked"));
+    rates
+}
+
+/// Sends SETs on 50 connections from one thread, with `pipeline` requests in flight on each. Returns the
+/// requests per second.
+fn drive_sets(port: u16, pipeline: usize) -> f64 {
+    const REPLY: &[u8] = b"+OK\r\n";
+    let address = format!("127.0.0.1:{port}").parse().expect("valid address");
+    let mut poll = Poll::new().expect("create epoll instance");
+    let connect = |i| {
+        let mut stream = TcpStream::connect(address).expect("connect to server");
+        poll.registry().register(&mut stream, Token(i), Interest::READABLE).expect("register with epoll");
+        // The second value is the number of reply bytes still expected.
+        (stream, 0)
+    };
+    let mut connections: Vec<(TcpStream, usize)> = (0..50).map(connect).collect();
+    std::thread::sleep(Duration::from_millis(50));
+    let (mut n, mut count, mut request) = (1u64, 0, Vec::new());
+    let mut send = |(stream, missing): &mut (TcpStream, usize)| {
+        request.clear();
+        for _ in 0..pipeline {
+            n = n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            SETS(&mut request, n >> 33);
+        }
+        *missing = pipeline * REPLY.len();
+        stream.write_all(&request).expect("a few requests fit in the socket buffer");
+    };
+    connections.iter_mut().for_each(&mut send);
+    let (start, mut events, mut chunk) = (Instant::now(), Events::with_capacity(128), [0; 4096]);
+    while start.elapsed() < ROUND {
+        poll.poll(&mut events, Some(ROUND)).expect("wait for events");
+        for event in &events {
+            let connection = &mut connections[event.token().0];
+            match connection.0.read(&mut chunk) {
+                Ok(read) => {
+                    assert!(read > 0 && !chunk[..read].contains(&b'-'), "request failed");
+                    connection.1 -= read;
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
+                Err(error) => panic!("{error}"),
+            }
+            if connection.1 == 0 {
+                count += pipeline;
+                send(connection);
+            }
+        }
+    }
+    count as f64 / start.elapsed().as_secs_f64()
+}
+
+const OPTIONS: &[&str] = &["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--appendfsync"];
+
+/// Measures SET throughput of 50 connections under `always`. The run under `no` shows the limit that the
+/// network and the client impose.
+pub fn sets_under_always(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let measure = |policy, pipeline, goal| {
+        let options = [OPTIONS, &[policy]].concat();
+        let servers: Vec<_> = all_servers(baselines).map(|kind| start(kind, &options)).collect();
+        let mut rates = vec![Vec::new(); servers.len()];
+        for _ in 0..ROUNDS {
+            for (server, rates) in servers.iter().zip(&mut rates) {
+                rates.push(drive_sets(server.port, pipeline));
+            }
+        }
+        let rates = rates.into_iter().map(median).collect();
+        let name = format!("SET, fsync {policy}, 50 clients, pipeline {pipeline}");
+        bench_result(&name, rates, "requests/s", goal)
+    };
+    vec![
+        measure("always", 1, Goal::RatioAtLeast(2.0)),
+        measure("no", 1, Goal::None),
+        measure("always", 16, Goal::RatioAtLeast(2.0)),
+    ]
+}
+
+/// Measures how much GET throughput 50 connections lose under `always` compared with `no` while 8 others send
+/// SETs.
+pub fn gets_during_sets(_: &[ServerKind]) -> Vec<BenchResult> {
+    let servers = ["always", "no"].map(|policy| start(ServerKind::Aikv, &[OPTIONS, &[policy]].concat()));
+    let mut rates = [Vec::new(), Vec::new()];
+    let mix = [ClientGroup { connections: 50, make: GETS }, ClientGroup { connections: 8, make: SETS }];
+    for _ in 0..ROUNDS {
+        for (server, rates) in servers.iter().zip(&mut rates) {
+            rates.push(drive(server.port, &mix)[0]);
+        }
+    }
+    let [always, no] = rates.map(median);
+    let lost = (1.0 - always / no) * 100.0;
+    vec![bench_result("GET throughput lost to 8 writers, fsync always", vec![lost], "%", Goal::AtMost(20.0))]
+}

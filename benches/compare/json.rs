@@ -1,0 +1,88 @@
+//! JSON benchmarks against RedisJSON. `AIKV_REJSON=PROGRAM:MODULE` names the server binary and the module.
+
+use crate::client::{Client, LoadGenerator, encode};
+use crate::load::Benchmark;
+use crate::probes::{all_servers, bench_result};
+use crate::server::ServerKind;
+use crate::{BenchResult, Goal, start};
+
+/// Size of a document in bytes.
+const SIZE: usize = 1024;
+/// Maximum ratio to the CPU time of RedisJSON.
+const MAX_RATIO: f64 = 0.6;
+/// Reply length. The counter keeps its number of digits during a run.
+const REPLY_LEN: usize = "$9\r\n[1000000]\r\n".len();
+
+pub const BENCHMARKS: &[Benchmark] = &[
+    Benchmark {
+        name: "JSON.GET of a path in 1 KiB, pipeline 16",
+        pipeline: 16,
+        prepare: create_document,
+        make: |out, _| encode(out, &[b"JSON.GET", b"doc", PATH]),
+        reply_len: REPLY_LEN,
+        max_ratio: MAX_RATIO,
+    },
+    Benchmark {
+        name: "JSON.NUMINCRBY of a path in 1 KiB, pipeline 16",
+        pipeline: 16,
+        prepare: create_document,
+        make: |out, _| encode(out, &[b"JSON.NUMINCRBY", b"doc", PATH, b"1"]),
+        reply_len: REPLY_LEN,
+        max_ratio: MAX_RATIO,
+    },
+];
+
+const PATH: &[u8] = b"$.counters.visits";
+
+/// Builds a typical application document with nested objects, numbers, and short and long strings.
+fn document(id: u64) -> String {
+    let logins: Vec<String> = (0..8)
+        .map(|n| format!(r#"{{"at":{},"what":"login","from":"10.0.0.{n}"}}"#, 1_700_000_000 + n))
+        .collect();
+    let mut text = format!(
+        r#"{{"id":{id},"name":"user number {id:06}","active":true,"score":12.5,"tags":["alpha","beta","gamma"],
+        "address":{{"street":"Long Street 12","city":"Springfield","geo":{{"lat":52.52,"lon":13.4}}}},
+        "counters":{{"visits":1000000,"likes":20,"posts":7}},"history":[{}],"notes":""#,
+        logins.join(",")
+    );
+    text.retain(|c| c != '\n');
+    let padding = (SIZE - 2).saturating_sub(text.len());
+    text + &"x".repeat(padding) + "\"}"
+}
+
+fn create_document(client: &mut Client, _: u16) {
+    client.request(&[b"JSON.SET", b"doc", b"$", document(0).as_bytes()]);
+}
+
+/// Measures `used_memory` per document for 100,000 documents.
+pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    const DOCUMENTS: u64 = 100_000;
+    if !ServerKind::RedisJson.is_installed() {
+        return Vec::new();
+    }
+    let measure = |kind| {
+        let server = start(kind, &[]);
+        let (mut client, mut generator) =
+            (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
+        let before = client.info("memory", "used_memory");
+        let mut next = 0;
+        while next < DOCUMENTS {
+            generator.round(100, "+OK\r\n".len(), &mut |out| {
+                let (key, text) = (format!("doc:{next:06}"), document(next));
+                encode(out, &[b"JSON.SET", key.as_bytes(), b"$", text.as_bytes()]);
+                next += 1;
+            });
+        }
+        (client.info("memory", "used_memory") - before) / DOCUMENTS as f64
+    };
+    let values = all_servers(&[ServerKind::RedisJson]).map(measure).collect();
+    let result =
+        bench_result("JSON document of 1 KiB, 100k documents", values, "bytes", Goal::RatioAtMost(0.7));
+    vec![in_json_column(result, baselines)]
+}
+
+/// Moves the RedisJSON value to its own column by inserting empty cells for the other baselines.
+pub fn in_json_column(mut result: BenchResult, baselines: &[ServerKind]) -> BenchResult {
+    result.baselines.splice(..0, baselines.iter().map(|_| f64::NAN));
+    result
+}

@@ -1,0 +1,187 @@
+//! RDB benchmarks: CPU time per key for saving and loading, and the effect of BGSAVE on clients.
+
+use crate::client::{Client, LoadGenerator, encode};
+use crate::probes::{all_servers, bench_result};
+use crate::server::{ServerKind, ServerProcess};
+use crate::{BenchResult, Goal, median};
+use std::time::{Duration, Instant};
+
+/// A data set to save and load.
+struct Dataset {
+    name: &'static str,
+    keys: u64,
+    /// Encodes the command that creates key `n`.
+    make: fn(&mut Vec<u8>, u64),
+}
+
+const DATASETS: &[Dataset] = &[
+    Dataset { name: "1M strings of 64 B", keys: 1_000_000, make: string },
+    Dataset { name: "100k hashes of 10 fields", keys: 100_000, make: hash },
+    Dataset { name: "100k lists of 30 elements", keys: 100_000, make: list },
+    Dataset { name: "2k sorted sets of 200 members", keys: 2_000, make: zset },
+    Dataset { name: "2k sets of 200 members", keys: 2_000, make: set },
+];
+
+/// Goals: at least 1.3 times the save rate and 1.5 times the load rate of the best baseline.
+const SAVE_LIMIT: f64 = 1.0 / 1.3;
+const LOAD_LIMIT: f64 = 1.0 / 1.5;
+/// Number of rounds of saving and loading. The servers take turns in each.
+const ROUNDS: usize = 5;
+
+fn string(out: &mut Vec<u8>, n: u64) {
+    let mixed = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let value = format!("{mixed:016x}{:016x}{:032}", mixed.rotate_left(17), n);
+    encode(out, &[b"SET", format!("key:{n:012}").as_bytes(), value.as_bytes()]);
+}
+
+/// Encodes a command on key `n` with `count` elements, whose arguments `push` appends.
+fn collection_command(
+    out: &mut Vec<u8>,
+    command: &str,
+    n: u64,
+    count: u64,
+    push: impl Fn(u64, &mut Vec<Vec<u8>>),
+) {
+    let mut args = vec![command.as_bytes().to_vec(), format!("key:{n:012}").into_bytes()];
+    (0..count).for_each(|i| push(i, &mut args));
+    encode(out, &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+}
+
+fn hash(out: &mut Vec<u8>, n: u64) {
+    collection_command(out, "HSET", n, 10, |i, args| {
+        args.extend([format!("field:{i}").into_bytes(), format!("value:{}", n * 31 + i).into_bytes()]);
+    });
+}
+
+fn list(out: &mut Vec<u8>, n: u64) {
+    collection_command(out, "RPUSH", n, 30, |i, args| {
+        args.push(format!("element:{}", n * 17 + i).into_bytes())
+    });
+}
+
+fn zset(out: &mut Vec<u8>, n: u64) {
+    collection_command(out, "ZADD", n, 200, |i, args| {
+        args.extend([format!("{}", i * 7 % 200).into_bytes(), format!("member:{i:08}").into_bytes()]);
+    });
+}
+
+fn set(out: &mut Vec<u8>, n: u64) {
+    collection_command(out, "SADD", n, 200, |i, args| args.push(format!("member:{i:08}").into_bytes()));
+}
+
+fn fill(port: u16, data: &Dataset) {
+    let mut client = Client::connect(port);
+    let mut next = 0;
+    while next < data.keys {
+        let mut out = Vec::new();
+        let batch = 100.min(data.keys - next);
+        (next..next + batch).for_each(|n| (data.make)(&mut out, n));
+        client.send_all(&out, batch as usize);
+        next += batch;
+    }
+}
+
+/// Measures the CPU time per key, in microseconds, of SAVE and of a restart that loads the RDB file.
+pub fn rates(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let mut results = Vec::new();
+    for data in DATASETS {
+        let [saves, loads] = measure(baselines, data);
+        let save = format!("SAVE, {}", data.name);
+        results.push(bench_result(&save, saves, "µs CPU/key", Goal::RatioAtMost(SAVE_LIMIT)));
+        let load = format!("load, {}", data.name);
+        results.push(bench_result(&load, loads, "µs CPU/key", Goal::RatioAtMost(LOAD_LIMIT)));
+    }
+    results
+}
+
+/// Returns the save results and the load results of all servers.
+fn measure(baselines: &[ServerKind], data: &Dataset) -> [Vec<f64>; 2] {
+    let mut servers: Vec<ServerProcess> =
+        all_servers(baselines).map(|kind| crate::start(kind, &[])).collect();
+    servers.iter().for_each(|server| fill(server.port, data));
+    let per_key = |ns: u64| ns as f64 / 1000.0 / data.keys as f64;
+    let [mut saves, mut loads] = [(); 2].map(|()| vec![Vec::new(); servers.len()]);
+    for _ in 0..ROUNDS {
+        for (server, saves) in servers.iter().zip(&mut saves) {
+            let before = server.cpu_ns();
+            assert_eq!(Client::connect(server.port).line("SAVE").trim(), "+OK");
+            saves.push(per_key(server.cpu_ns() - before));
+        }
+    }
+    for _ in 0..ROUNDS {
+        let load = |(server, loads): (ServerProcess, &mut Vec<f64>)| {
+            let server = server.restart(&[]);
+            let mut client = Client::connect(server.port);
+            while client.info("persistence", "loading") != 0.0 {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            loads.push(per_key(server.cpu_ns()));
+            assert_eq!(client.line("DBSIZE").trim(), format!(":{}", data.keys), "all keys must be loaded");
+            server
+        };
+        servers = servers.into_iter().zip(&mut loads).map(load).collect();
+    }
+    [saves, loads].map(|samples| samples.into_iter().map(median).collect())
+}
+
+/// Measures the maximum write latency and the copy-on-write memory during a BGSAVE of three million keys.
+pub fn in_background(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    const KEYS: u64 = 3_000_000;
+    let (mut latencies, mut quiet, mut memory) = (Vec::new(), Vec::new(), Vec::new());
+    for kind in all_servers(baselines) {
+        let server = crate::start(kind, &[]);
+        let mut generator = LoadGenerator::connect(server.port, 10);
+        let mut next = 0;
+        while next < KEYS {
+            generator.round(100, 5, &mut |out| {
+                string(out, next);
+                next += 1;
+            });
+        }
+        let (mut writer, mut client) = (Client::connect(server.port), Client::connect(server.port));
+        let idle = || false;
+        quiet.push(max_latency_ms(&mut writer, KEYS, Duration::from_secs(2), idle));
+        client.line("BGSAVE");
+        let running = || client.info("persistence", "rdb_bgsave_in_progress") != 0.0;
+        latencies.push(max_latency_ms(&mut writer, KEYS, Duration::from_secs(120), running));
+        memory.push(client.info("persistence", "rdb_last_cow_size") / KEYS as f64);
+    }
+    vec![
+        bench_result("max SET latency without BGSAVE, 3M keys", quiet, "ms", Goal::None),
+        bench_result("max SET latency during BGSAVE, 3M keys", latencies, "ms", Goal::None),
+        bench_result(
+            "BGSAVE copy-on-write memory under SETs, 3M keys",
+            memory,
+            "bytes/key",
+            Goal::RatioAtMost(1.1),
+        ),
+    ]
+}
+
+/// Overwrites random keys one at a time for `max_duration` and returns the maximum latency in ms. If the
+/// duration exceeds ten seconds, also polls `running` every 100 ms and stops when it returns false.
+fn max_latency_ms(
+    writer: &mut Client,
+    keys: u64,
+    max_duration: Duration,
+    mut running: impl FnMut() -> bool,
+) -> f64 {
+    let (start, mut longest, mut seed) = (Instant::now(), Duration::ZERO, 1u64);
+    let should_poll = max_duration > Duration::from_secs(10);
+    let mut last_poll = Instant::now();
+    while start.elapsed() < max_duration {
+        seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+        let mut out = Vec::new();
+        string(&mut out, (seed >> 20) % keys);
+        let sent = Instant::now();
+        writer.send_all(&out, 1);
+        longest = longest.max(sent.elapsed());
+        if should_poll && last_poll.elapsed() > Duration::from_millis(100) {
+            last_poll = Instant::now();
+            if !running() {
+                break;
+            }
+        }
+    }
+    longest.as_secs_f64() * 1000.0
+}

@@ -1,0 +1,23 @@
+//! Cluster consensus: the Raft groups of a node and the cluster topology that they replicate.
+//!
+//! Apart from the WAL and the node file, this code is a set of deterministic state machines without I/O,
+//! threads or clocks. The server's Raft thread drives them and carries their messages, the WAL thread
+//! persists their logs, and the main thread executes commands. See `docs/design/cluster.md`.
+//!
+//! - `topology`: nodes, shards and slot owners, with slot migration, cluster merge and the text encoding.
+//! - `raft_group`: this node's member of one Raft group.
+//! - `multi_raft`: all Raft groups of this node, reconciled with the topology.
+//! - `message`: the node-to-node wire format.
+//! - `wal`, `node_file`: the persistent state.
+//! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
+#![forbid(unsafe_code)]
+
+#[cfg(any(test, feature = "test-util"))]
+pub mod linearizability;
+pub mod message;
+pub mod multi_raft;
+pub mod raft_group;
+#[cfg(test)]
+mod sim;
+pub mod topology;
+pub mod wal;

@@ -1,0 +1,419 @@
+//! Wire format of node-to-node messages. The transport authenticates the sender and frames each message.
+//! Decoding still treats the bytes as untrusted and rejects malformed input.
+
+use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
+use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
+use crate::topology::slot_migration::{Cutover, MigrationChunk};
+use bytes::Bytes;
+use protobuf::wire_format::WireTypeLengthDelimited;
+use protobuf::{CodedOutputStream, Message as _};
+use raft::eraftpb::Message;
+
+/// Maximum size of an encoded message. One Raft entry holds at least one complete execution unit.
+pub const MAX_MESSAGE_BYTES: usize = MAX_ENTRY_BYTES + (1 << 20);
+/// Payloads of at least this many bytes are shared instead of copied when encoded or decoded.
+pub const ZERO_COPY_MIN_BYTES: usize = 64 * 1024;
+/// Protobuf field numbers of `Message::entries` and `Entry::data` in the `raft` crate.
+const ENTRIES_FIELD: u32 = 7;
+const DATA_FIELD: u32 = 4;
+
+/// Group ID of a new cluster's metadata group. A forced takeover creates a metadata group with a higher even
+/// ID. Shard groups have odd IDs.
+pub const INITIAL_META_GROUP: u64 = 0;
+
+/// Returns the ID for a metadata group that replaces `group`. The high 32 bits count takeovers. The random
+/// low bits break the tie between two concurrent takeovers.
+pub const fn next_meta_group_id(group: u64, random: u64) -> u64 {
+    (((group >> 32) + 1) << 32) | (random & 0xffff_fffe)
+}
+
+/// Returns true if the group ID is that of a metadata group.
+pub const fn is_meta_group(group: u64) -> bool {
+    group.is_multiple_of(2)
+}
+
+/// A message from one cluster node to another.
+#[derive(Clone, Debug)]
+pub enum ClusterMessage {
+    /// `(group_id, message)`: a message for a member of a Raft group.
+    Raft(u64, RaftMessage),
+    /// A topology proposal, forwarded to the metadata leader. The text is `<node ID> <sequence number>
+    /// <encoded change>` and becomes the log entry.
+    Propose(String),
+    /// `(node_id, proposal)`: a liveness signal from `node_id`, which other nodes relay to the metadata
+    /// leader. `proposal` is the node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.
+    LeaderProbe(String, String),
+    /// `(shard_id, member_id)`. Sent to a shard's leader, requests a leadership transfer to the member. Sent
+    /// to the member itself, invites it to take over; if it is ready, it sends the same message back.
+    TransferLeadership(u64, u64),
+    /// The sender is about to force a takeover. A receiver with the same plan and a higher node ID postpones
+    /// its own takeover.
+    TakeoverIntent,
+    /// The host at which the sender reached the receiver, which differs from the one in the topology.
+    ObservedAddress(String),
+    /// `(channel, message, is_sharded)`: a Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
+    Publish(Vec<u8>, Bytes, bool),
+    /// Data of an atomic slot migration, from the source primary to the target primary.
+    MigrationChunk(MigrationChunk),
+    /// `(migration_id, stream_id, offset)`: acknowledges migration data up to `offset`, which may instead be
+    /// `ACK_RESTART` or `ACK_REJECTED`.
+    MigrationAck(u64, u64, u64),
+}
+
+/// Identifies the entries of an append message: group ID, receiving member, leader term, first index and last
+/// index.
+pub type EntrySpan = (u64, u64, u64, u64, u64);
+
+impl ClusterMessage {
+    /// Returns the range of log entries in this message, or `None` if it has no entries.
+    pub fn entry_span(&self) -> Option<EntrySpan> {
+        let ClusterMessage::Raft(group, RaftMessage { to, body: MessageBody::Raft(message), .. }) = self
+        else {
+            return None;
+        };
+        let (first, last) = (message.entries.first()?.index, message.entries.last()?.index);
+        Some((*group, *to, message.term, first, last))
+    }
+
+    /// Returns true if the message may be large. Bulk messages stay in order among themselves and use their
+    /// own connection, so that they do not delay heartbeats.
+    pub fn is_bulk(&self) -> bool {
+        match self {
+            ClusterMessage::Raft(_, envelope) => envelope.has_log_data(),
+            ClusterMessage::Publish(..) | ClusterMessage::MigrationChunk(_) => true,
+            ClusterMessage::Propose(_)
+            | ClusterMessage::LeaderProbe(..)
+            | ClusterMessage::TransferLeadership(..) => false,
+            ClusterMessage::TakeoverIntent
+            | ClusterMessage::ObservedAddress(_)
+            | ClusterMessage::MigrationAck(..) => false,
+        }
+    }
+}
+
+/// An encoded [`ClusterMessage`] without its length prefix. Large payloads are referenced instead of copied.
+#[derive(Debug, Default)]
+pub struct EncodedMessage {
+    /// Everything except the large payloads.
+    pub bytes: Vec<u8>,
+    /// Large payloads, each with the offset in `bytes` at which it belongs.
+    pub large_payloads: Vec<(usize, Bytes)>,
+}
+
+impl EncodedMessage {
+    /// Copies the message into one contiguous buffer.
+    pub fn to_vec(&self) -> Vec<u8> {
+        let (mut out, mut copied) = (Vec::new(), 0);
+        for (offset, value) in &self.large_payloads {
+            out.extend_from_slice(&self.bytes[copied..*offset]);
+            out.extend_from_slice(value);
+            copied = *offset;
+        }
+        out.extend_from_slice(&self.bytes[copied..]);
+        out
+    }
+
+    fn push_payload(&mut self, value: &Bytes) {
+        match value.len() >= ZERO_COPY_MIN_BYTES {
+            true => self.large_payloads.push((self.bytes.len(), value.clone())),
+            false => self.bytes.extend_from_slice(value),
+        }
+    }
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn read_u8(&mut self) -> Option<u8> {
+        let (first, rest) = self.0.split_first()?;
+        self.0 = rest;
+        Some(*first)
+    }
+
+    fn read_u64(&mut self) -> Option<u64> {
+        let (bytes, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(u64::from_le_bytes(*bytes))
+    }
+
+    fn read_bytes(&mut self) -> Option<&'a [u8]> {
+        let length = usize::try_from(self.read_u64()?).ok()?;
+        let (bytes, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        Some(bytes)
+    }
+}
+
+fn to_utf8(bytes: &[u8]) -> Option<String> {
+    String::from_utf8(bytes.to_vec()).ok()
+}
+
+fn push_u64s(bytes: &mut Vec<u8>, numbers: &[u64]) {
+    numbers.iter().for_each(|number| bytes.extend(number.to_le_bytes()));
+}
+
+fn push_bytes(bytes: &mut Vec<u8>, value: &[u8]) {
+    push_u64s(bytes, &[value.len() as u64]);
+    bytes.extend_from_slice(value);
+}
+
+impl ClusterMessage {
+    pub fn encode(&self) -> EncodedMessage {
+        let mut encoded = EncodedMessage::default();
+        let bytes = &mut encoded.bytes;
+        match self {
+            ClusterMessage::Raft(group, envelope) => {
+                bytes.push(b'l');
+                push_u64s(bytes, &[*group]);
+                encode_envelope(envelope, &mut encoded);
+            }
+            ClusterMessage::Propose(text) => {
+                bytes.push(b'a');
+                bytes.extend_from_slice(text.as_bytes());
+            }
+            ClusterMessage::LeaderProbe(node_id, proposal) => {
+                bytes.push(b'h');
+                push_bytes(bytes, node_id.as_bytes());
+                push_bytes(bytes, proposal.as_bytes());
+            }
+            ClusterMessage::TransferLeadership(shard, member) => {
+                bytes.push(b't');
+                push_u64s(bytes, &[*shard, *member]);
+            }
+            ClusterMessage::TakeoverIntent => bytes.push(b'o'),
+            ClusterMessage::ObservedAddress(host) => {
+                bytes.push(b'w');
+                bytes.extend_from_slice(host.as_bytes());
+            }
+            ClusterMessage::Publish(channel, message, is_sharded) => {
+                bytes.extend([b'p', u8::from(*is_sharded)]);
+                push_bytes(bytes, channel);
+                push_u64s(bytes, &[message.len() as u64]);
+                encoded.push_payload(message);
+            }
+            ClusterMessage::MigrationChunk(MigrationChunk {
+                migration_id,
+                stream_id,
+                offset,
+                bytes: commands,
+                cutover,
+            }) => {
+                bytes.extend([b'c', u8::from(cutover.is_some())]);
+                let Cutover { attempt, member, term } = cutover.unwrap_or_default();
+                push_u64s(bytes, &[*migration_id, *stream_id, *offset, attempt, member, term]);
+                push_bytes(bytes, commands);
+            }
+            ClusterMessage::MigrationAck(migration_id, stream_id, offset) => {
+                bytes.push(b'd');
+                push_u64s(bytes, &[*migration_id, *stream_id, *offset]);
+            }
+        }
+        encoded
+    }
+
+    /// Decodes a message. Returns `None` if it is malformed or of an unknown type.
+    pub fn decode(bytes: &Bytes) -> Option<ClusterMessage> {
+        let mut reader = Reader(bytes);
+        let message = match reader.read_u8()? {
+            b'l' => ClusterMessage::Raft(reader.read_u64()?, decode_envelope(&mut reader, bytes)?),
+            b'a' => ClusterMessage::Propose(to_utf8(reader.0)?),
+            b'h' => {
+                ClusterMessage::LeaderProbe(to_utf8(reader.read_bytes()?)?, to_utf8(reader.read_bytes()?)?)
+            }
+            b't' => ClusterMessage::TransferLeadership(reader.read_u64()?, reader.read_u64()?),
+            b'o' => ClusterMessage::TakeoverIntent,
+            b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
+            b'p' => {
+                let is_sharded = reader.read_u8()? != 0;
+                ClusterMessage::Publish(
+                    reader.read_bytes()?.to_vec(),
+                    bytes.slice_ref(reader.read_bytes()?),
+                    is_sharded,
+                )
+            }
+            b'c' => {
+                let is_last = reader.read_u8()? != 0;
+                let (migration_id, stream_id, offset) =
+                    (reader.read_u64()?, reader.read_u64()?, reader.read_u64()?);
+                let params = Cutover {
+                    attempt: reader.read_u64()?,
+                    member: reader.read_u64()?,
+                    term: reader.read_u64()?,
+                };
+                let cutover = is_last.then_some(params);
+                ClusterMessage::MigrationChunk(MigrationChunk {
+                    migration_id,
+                    stream_id,
+                    offset,
+                    bytes: reader.read_bytes()?.to_vec(),
+                    cutover,
+                })
+            }
+            b'd' => ClusterMessage::MigrationAck(reader.read_u64()?, reader.read_u64()?, reader.read_u64()?),
+            _ => return None,
+        };
+        Some(message)
+    }
+}
+
+fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
+    let bytes = &mut encoded.bytes;
+    let RaftMessage { from, to, status, body } = envelope;
+    let SenderStatus { last_id, lost_tail, conf_index, snapshot_index, min_snapshot_index } = *status;
+    let lost_tail = u64::from(lost_tail);
+    push_u64s(
+        bytes,
+        &[*from, *to, last_id.term, last_id.index, lost_tail, conf_index, snapshot_index, min_snapshot_index],
+    );
+    match body {
+        MessageBody::Raft(message) => {
+            bytes.push(b'r');
+            encode_message(message, encoded).expect("a raft message is always encodable");
+        }
+        MessageBody::RecoveryRequest(request_id) => {
+            bytes.push(b'h');
+            push_u64s(bytes, &[*request_id]);
+        }
+        MessageBody::RecoveryResponse { request_id, term, last_index } => {
+            bytes.push(b'w');
+            push_u64s(bytes, &[*request_id, *term, *last_index]);
+        }
+        MessageBody::MemberRemoved => bytes.push(b'f'),
+    }
+}
+
+/// Encodes a `raft` message without copying large entry payloads. Protobuf allows fields in any order, so the
+/// entries are written last, each with its payload as the last field.
+fn encode_message(message: &Message, encoded: &mut EncodedMessage) -> protobuf::ProtobufResult<()> {
+    if message.entries.iter().all(|entry| entry.data.len() < ZERO_COPY_MIN_BYTES) {
+        return message.write_to_vec(&mut encoded.bytes);
+    }
+    let mut message = message.clone();
+    let entries = message.take_entries();
+    message.write_to_vec(&mut encoded.bytes)?;
+    for mut entry in entries {
+        let data = std::mem::take(&mut entry.data);
+        let mut head = entry.write_to_bytes()?;
+        push_field_header(&mut head, DATA_FIELD, data.len())?;
+        push_field_header(&mut encoded.bytes, ENTRIES_FIELD, head.len() + data.len())?;
+        encoded.bytes.append(&mut head);
+        encoded.push_payload(&data);
+    }
+    Ok(())
+}
+
+/// Writes the tag and the length of a length-delimited protobuf field.
+fn push_field_header(bytes: &mut Vec<u8>, number: u32, length: usize) -> protobuf::ProtobufResult<()> {
+    let mut stream = CodedOutputStream::vec(bytes);
+    stream.write_tag(number, WireTypeLengthDelimited)?;
+    stream.write_raw_varint64(length as u64)?;
+    stream.flush()
+}
+
+fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessage> {
+    let (from, to) = (reader.read_u64()?, reader.read_u64()?);
+    let last = LogId { term: reader.read_u64()?, index: reader.read_u64()? };
+    let lost_tail = reader.read_u64()? != 0;
+    let (conf_index, snapshot_index, min_snapshot_index) =
+        (reader.read_u64()?, reader.read_u64()?, reader.read_u64()?);
+    let status = SenderStatus { last_id: last, lost_tail, conf_index, snapshot_index, min_snapshot_index };
+    let body = match reader.read_u8()? {
+        b'r' => {
+            let message = match reader.0.len() >= ZERO_COPY_MIN_BYTES {
+                // The entry payloads share the receive buffer.
+                true => Message::parse_from_carllerche_bytes(&buffer.slice_ref(reader.0)),
+                false => Message::parse_from_bytes(reader.0),
+            };
+            let message = message.ok()?;
+            // The `raft` crate trusts these IDs, so they must match the envelope.
+            if (message.from, message.to) != (from, to) {
+                return None;
+            }
+            MessageBody::Raft(Box::new(message))
+        }
+        b'h' => MessageBody::RecoveryRequest(reader.read_u64()?),
+        b'w' => MessageBody::RecoveryResponse {
+            request_id: reader.read_u64()?,
+            term: reader.read_u64()?,
+            last_index: reader.read_u64()?,
+        },
+        b'f' => MessageBody::MemberRemoved,
+        _ => return None,
+    };
+    Some(RaftMessage { from, to, status, body })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft::eraftpb::{Entry, MessageType};
+
+    #[test]
+    fn messages_round_trip_and_truncated_input_does_not_panic() {
+        let status = SenderStatus {
+            last_id: LogId { term: 4, index: 5 },
+            lost_tail: true,
+            conf_index: 6,
+            snapshot_index: 7,
+            min_snapshot_index: 8,
+        };
+        let mut message = Message { from: 1, to: 2, term: 9, ..Message::default() };
+        message.set_msg_type(MessageType::MsgAppend);
+        message.set_entries(
+            vec![Entry { index: 6, term: 9, data: b"SET".as_slice().into(), ..Entry::default() }].into(),
+        );
+        let mut large = message.clone();
+        large.entries.push(Entry {
+            index: 7,
+            term: 9,
+            data: vec![b'x'; ZERO_COPY_MIN_BYTES].into(),
+            ..Entry::default()
+        });
+        let bodies = [
+            MessageBody::Raft(Box::new(message)),
+            MessageBody::Raft(Box::new(large)),
+            MessageBody::RecoveryRequest(5),
+            MessageBody::RecoveryResponse { request_id: 1, term: 2, last_index: 3 },
+            MessageBody::MemberRemoved,
+        ];
+        let raft_messages =
+            bodies.map(|body| ClusterMessage::Raft(77, RaftMessage { from: 1, to: 2, status, body }));
+        let others = [
+            ClusterMessage::Propose("a 1 forget b".to_owned()),
+            ClusterMessage::LeaderProbe("a".to_owned(), "a 1 forget b".to_owned()),
+            ClusterMessage::TransferLeadership(1, 2),
+            ClusterMessage::TakeoverIntent,
+            ClusterMessage::Publish(b"c".to_vec(), b"text".as_slice().into(), true),
+            ClusterMessage::Publish(b"c".to_vec(), vec![b'x'; ZERO_COPY_MIN_BYTES].into(), true),
+            ClusterMessage::MigrationChunk(MigrationChunk {
+                migration_id: 1,
+                stream_id: 2,
+                offset: 3,
+                bytes: b"DEL".to_vec(),
+                cutover: None,
+            }),
+            ClusterMessage::MigrationAck(1, 2, 3),
+        ];
+        for original in raft_messages.into_iter().chain(others) {
+            let encoded = original.encode();
+            let bytes = Bytes::from(encoded.to_vec());
+            assert_eq!(
+                encoded.large_payloads.is_empty(),
+                bytes.len() < ZERO_COPY_MIN_BYTES,
+                "large payloads must not be copied"
+            );
+            let decoded = ClusterMessage::decode(&bytes).expect("decode");
+            assert_eq!(format!("{decoded:?}"), format!("{original:?}"));
+            assert_eq!(decoded.encode().to_vec(), bytes);
+            for length in 0..bytes.len().min(1000) {
+                // A prefix may decode as a shorter message, but it must not cause a panic.
+                let _shorter = ClusterMessage::decode(&bytes.slice(..length));
+            }
+        }
+        assert!(
+            [&b"x"[..], b""]
+                .iter()
+                .all(|invalid| ClusterMessage::decode(&Bytes::from_static(invalid)).is_none())
+        );
+    }
+}

@@ -1,0 +1,44 @@
+//! Garbage collection of RDB snapshot files that the main thread wrote or a leader sent.
+//!
+//! A file is tracked here until a member's log adopts it, and is deleted if no log does. After adoption, the
+//! WAL deletes the file together with the snapshot that refers to it.
+
+use super::{ClusterRequest, MultiRaft, MultiRaftReady};
+use crate::message::{ClusterMessage, is_meta_group};
+use crate::raft_group::{ApplyResult, RaftGroup};
+use bytes::Bytes;
+
+impl MultiRaft {
+    pub(super) fn track_snapshot_file(&mut self, path: &Bytes) {
+        if !path.is_empty() {
+            self.unclaimed_files.push(path.clone());
+        }
+    }
+
+    pub(super) fn track_file_in_request(&mut self, request: &ClusterRequest) {
+        if let ClusterRequest::ApplyResult(_, ApplyResult::SnapshotFinished(_, Some(path))) = request {
+            self.track_snapshot_file(path);
+        }
+    }
+
+    pub(super) fn track_file_in_message(&mut self, message: &ClusterMessage) {
+        if let ClusterMessage::Raft(group, envelope) = message
+            && !is_meta_group(*group)
+            && let Some(path) = envelope.snapshot_data()
+        {
+            self.track_snapshot_file(&path.clone());
+        }
+    }
+
+    pub(super) fn collect_obsolete_files(&mut self, ready: &mut MultiRaftReady) {
+        for path in std::mem::take(&mut self.unclaimed_files) {
+            let mut members = self.other_groups.iter().map(|(_, group)| group).chain([&self.data_group.1]);
+            let is_adopted = |group: &RaftGroup| group.log().snapshot.data == path;
+            if members.clone().any(|group| group.is_snapshot_pending(&path)) {
+                self.unclaimed_files.push(path);
+            } else if !members.any(is_adopted) {
+                ready.obsolete_files.push(path);
+            }
+        }
+    }
+}

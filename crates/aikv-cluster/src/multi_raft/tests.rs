@@ -1,0 +1,251 @@
+//! Tests of a single-node [`MultiRaft`]. The tests play the main thread and the disk.
+
+use super::*;
+use crate::raft_group::storage::MAX_ENTRY_BYTES;
+use crate::topology::JoiningNode;
+use raft::eraftpb::Entry;
+
+struct TestNode {
+    raft: MultiRaft,
+    now_us: u64,
+    ready: MultiRaftReady,
+    /// Sequence numbers of the requested snapshots.
+    snapshot_requests: Vec<u64>,
+    /// `(member_id, ready_number)` of the batches that are not written yet.
+    unwritten: Vec<(u64, u64)>,
+    disk_stalled: bool,
+    /// `(group_id, member_id)` of the dropped members.
+    dropped: Vec<(u64, u64)>,
+    /// The write stall events received so far.
+    write_stalls: Vec<bool>,
+}
+
+impl TestNode {
+    /// Creates a node that serves as primary of its shard.
+    fn new() -> TestNode {
+        let mut node = TestNode::recover(bootstrap_members("a", &TestNode::topology()));
+        node.run();
+        assert!(node.raft.data_group.1.is_serving());
+        node
+    }
+
+    fn topology() -> Topology {
+        Topology::single_node(JoiningNode { shard: (11, 13), ..JoiningNode::example("a", 1, vec![(0, 100)]) })
+    }
+
+    /// Starts a node from the given on-disk members.
+    fn recover(members: Vec<RecoveredMember>) -> TestNode {
+        let raft = MultiRaft::new(MultiRaftParams {
+            node_id: "a".to_owned(),
+            incarnation: 1,
+            members,
+            config: RaftConfig {
+                snapshot_threshold_bytes: 10,
+                max_pending_bytes: 10_000,
+                ..RaftConfig::default()
+            },
+            node_timeout_us: 1_000_000,
+            rules: SafetyRules::default(),
+            seed: 1,
+            now_us: 0,
+        });
+        TestNode {
+            raft,
+            now_us: 0,
+            ready: MultiRaftReady::default(),
+            snapshot_requests: Vec::new(),
+            unwritten: Vec::new(),
+            disk_stalled: false,
+            dropped: Vec::new(),
+            write_stalls: Vec::new(),
+        }
+    }
+
+    fn report(&mut self, result: ApplyResult) {
+        self.raft
+            .handle_request(ClusterRequest::ApplyResult(self.raft.data_member_id(), result), &mut self.ready);
+    }
+
+    fn execute(&mut self, commands: Bytes) {
+        let (term, end_offset) = (self.raft.data_group.1.term(), commands.len() as u64);
+        self.report(ApplyResult::Executed { term, commands, end_offset });
+    }
+
+    /// Runs for half a second and returns the files that became obsolete.
+    fn run(&mut self) -> Vec<Bytes> {
+        let mut obsolete = Vec::new();
+        for _ in 0..50 {
+            let ready = self.tick();
+            obsolete.extend(ready.obsolete_files);
+            self.dropped.extend(ready.dropped_members);
+            for event in ready.events {
+                self.handle_event(event);
+            }
+        }
+        obsolete
+    }
+
+    /// Runs one tick of 10 ms.
+    fn tick(&mut self) -> MultiRaftReady {
+        self.now_us += 10_000;
+        self.raft.tick(self.now_us, &mut self.ready);
+        self.raft.handle_ready(&mut self.ready);
+        self.raft.publish_status(&SharedRaftStatus::default(), &mut self.ready);
+        let ready = std::mem::take(&mut self.ready);
+        self.unwritten
+            .extend(ready.wal_batches.iter().map(|(_, member, _, batch)| (*member, batch.ready_number)));
+        for (member, ready_number) in self.unwritten.extract_if(.., |_| !self.disk_stalled) {
+            self.raft.on_persisted(member, ready_number, &mut self.ready);
+        }
+        ready
+    }
+
+    fn handle_event(&mut self, event: ClusterEvent) {
+        match event {
+            ClusterEvent::ApplyTask(_, ApplyTask::LoadSnapshot(_)) => {
+                self.report(ApplyResult::SnapshotLoaded)
+            }
+            ClusterEvent::ApplyTask(_, ApplyTask::BecomePrimary(term)) => {
+                self.report(ApplyResult::BecamePrimary(term))
+            }
+            ClusterEvent::ApplyTask(_, ApplyTask::StepDown(term)) => {
+                self.report(ApplyResult::SteppedDown(term))
+            }
+            ClusterEvent::ApplyTask(_, ApplyTask::SaveSnapshot(seq)) => {
+                self.snapshot_requests.push(seq);
+                self.report(ApplyResult::SnapshotStarted(
+                    seq,
+                    SnapshotSource::Primary(self.raft.data_group.1.term()),
+                ));
+            }
+            ClusterEvent::WriteStall(stall) => self.write_stalls.push(stall),
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn unadopted_snapshot_file_is_deleted() {
+    let mut node = TestNode::new();
+    node.execute(Bytes::from_static(b"SET a 1, SET b 2"));
+    assert!(node.run().is_empty());
+    assert_eq!(node.snapshot_requests, [1]);
+    node.report(ApplyResult::SnapshotFinished(1, Some(Bytes::from_static(b"first"))));
+    assert!(node.run().is_empty());
+    node.report(ApplyResult::SnapshotFinished(1, Some(Bytes::from_static(b"second"))));
+    assert_eq!(node.run(), ["second"]);
+}
+
+/// The last topology change is in the WAL, but its commit index is not.
+#[test]
+fn restart_with_outdated_topology_keeps_newer_data_member() {
+    let mut members = bootstrap_members("a", &TestNode::topology());
+    let takeover = TopologyChange::ForceNewShard("a".to_owned(), 11, (31, 33));
+    let data = format!("a 5 {}", takeover.encode()).into();
+    members[0].log.append(&[Entry { term: 1, index: 2, data, ..Entry::default() }]);
+    members.push(RecoveredMember {
+        group_id: 31,
+        member_id: 33,
+        kind: MemberKind::Data,
+        log: MemberLog::bootstrap(&[33]),
+    });
+    let mut node = TestNode::recover(members);
+    node.run();
+    assert_eq!((node.raft.data_member_id(), &node.dropped[..]), (33, &[(11, 13)][..]));
+}
+
+#[test]
+fn oversized_entry_causes_step_down_and_is_undone() {
+    let mut node = TestNode::new();
+    let (term, last) = (node.raft.data_group.1.term(), node.raft.data_group.1.log().last_id());
+    node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
+    node.raft.handle_ready(&mut node.ready);
+    assert!(!node.raft.data_group.1.is_leader());
+    node.run();
+    let group = &node.raft.data_group.1;
+    assert!(group.is_serving() && group.term() > term && group.log().last_id().index <= last.index + 2);
+}
+
+#[test]
+fn sole_voter_is_reelected_only_after_log_is_persisted() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
+    node.execute(Bytes::from_static(b"SET a 1"));
+    node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
+    (0..4).for_each(|_| drop(node.run()));
+    node.raft.start_failover(FailoverMode::Force, &mut MultiRaftReady::default());
+    assert!(!node.raft.data_group.1.is_leader());
+    node.disk_stalled = false;
+    (0..2).for_each(|_| drop(node.run()));
+    assert!(node.raft.data_group.1.is_serving());
+}
+
+/// Otherwise the main thread would repeat the proposal immediately, forever.
+#[test]
+fn rejected_proposal_publishes_no_topology() {
+    let mut node = TestNode::new();
+    let mut propose = |change| {
+        node.raft.handle_request(ClusterRequest::Propose(1, change), &mut node.ready);
+        let (mut succeeded, mut topologies) = (None, 0);
+        while succeeded.is_none() {
+            for event in node.tick().events {
+                match event {
+                    ClusterEvent::Topology(_) => topologies += 1,
+                    ClusterEvent::ProposalResult(1, result) => succeeded = Some(result.is_ok()),
+                    _ => {}
+                }
+            }
+        }
+        (succeeded, topologies)
+    };
+    assert_eq!(propose(TopologyChange::BeginImport(7)), (Some(false), 0));
+    assert_eq!(propose(TopologyChange::AddSlots(11, vec![(200, 200)])), (Some(true), 1));
+}
+
+#[test]
+fn stalled_disk_accumulates_no_batches() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
+    node.execute(Bytes::from_static(b"SET a 1"));
+    (0..10).for_each(|_| drop(node.run()));
+    let waiting = node.unwritten.len();
+    (0..100).for_each(|_| drop(node.run()));
+    assert_eq!(node.unwritten.len(), waiting);
+    assert!(node.raft.data_group.1.is_serving());
+}
+
+/// One WAL thread writes for all groups in turn.
+#[test]
+fn progress_in_one_group_resets_stall_timer_of_all() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
+    let data_member = node.raft.data_member_id();
+    let stalled =
+        |node: &TestNode| [&node.raft.data_group.1, &node.raft.meta.group].map(RaftGroup::is_disk_stalled);
+    for _ in 0..30 {
+        node.execute(Bytes::from_static(b"SET a 1"));
+        node.run();
+        assert_eq!(stalled(&node), [false; 2]);
+        let first =
+            node.unwritten.iter().position(|(member, _)| *member == data_member).expect("a batch is pending");
+        let (member, ready_number) = node.unwritten.remove(first);
+        node.raft.on_persisted(member, ready_number, &mut node.ready);
+    }
+    (0..10).for_each(|_| drop(node.run()));
+    assert_eq!(stalled(&node), [true; 2]);
+}
+
+#[test]
+fn writes_stall_while_too_much_is_unpersisted() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
+    node.execute(vec![0; 9_000].into());
+    node.run();
+    assert!(node.write_stalls.is_empty());
+    node.execute(vec![0; 9_000].into());
+    node.run();
+    assert_eq!(node.write_stalls, [true]);
+    node.disk_stalled = false;
+    node.run();
+    assert_eq!(node.write_stalls, [true, false]);
+}

@@ -1,0 +1,509 @@
+//! Keeps a member's state machine consistent with its Raft log.
+//!
+//! A shard's state machine is the keyspace on the main thread. It processes [`ApplyTask`]s in order and
+//! reports [`ApplyResult`]s. Unlike in standard Raft, a primary executes commands *before* they are
+//! committed, so after stepping down it may have an uncommitted tail. This module compares that tail with the
+//! entries that are later committed, and reloads the state machine from the last snapshot if they differ.
+//!
+//! ```text
+//! Loading --SnapshotLoaded--> Following --elected, earlier terms applied--> Leading
+//!    ^                          |   ^                                          | leadership lost
+//!    +---- tail conflicts ------+   +------------ SteppedDown ----------- Stopping
+//! ```
+
+use super::safety_rules::SafetyRule;
+use super::storage::{GroupSnapshot, LogId, MAX_ENTRY_BYTES, MemberLog};
+use super::{GroupReady, MemberKind, RaftGroup};
+use bytes::Bytes;
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// An [`ApplyTask::Apply`] batch ends once it reaches this many payload bytes.
+const MAX_APPLY_BATCH_BYTES: usize = 1 << 20;
+
+/// Delay before retrying a failed snapshot. Each attempt forks a child process.
+const SNAPSHOT_RETRY_TICKS: u64 = 100;
+/// Number of recent entries whose replication offset the primary remembers. A replica that lags further is
+/// reported at offset 0.
+const MAX_TRACKED_OFFSETS: usize = 4096;
+
+/// An instruction from the Raft thread to the state machine. Tasks must be processed in order.
+#[derive(Clone, Debug)]
+pub enum ApplyTask {
+    /// `(payloads, last_index)`: apply these committed entries, the last of which has index `last_index`.
+    Apply(Vec<Bytes>, u64),
+    /// `(offset)`: the primary's writes up to this replication offset are committed, so their replies can be
+    /// sent.
+    Committed(u64),
+    /// `(term)`: serve as primary. Report [`ApplyResult::BecamePrimary`] before any write.
+    BecomePrimary(u64),
+    /// `(term)`: pause execution for a leadership transfer. Report all executed writes, then
+    /// [`ApplyResult::Paused`].
+    Pause(u64),
+    /// `(term)`: stop serving as primary. Report all executed writes, then [`ApplyResult::SteppedDown`].
+    StepDown(u64),
+    /// Replace all data with this snapshot and report [`ApplyResult::SnapshotLoaded`]. The entries after the
+    /// snapshot follow as separate tasks.
+    LoadSnapshot(Arc<GroupSnapshot>),
+    /// `(snapshot_seq)`: take a snapshot. Report [`ApplyResult::SnapshotStarted`] at the point in time that
+    /// it captures, and [`ApplyResult::SnapshotFinished`] when it is complete.
+    SaveSnapshot(u64),
+}
+
+/// A report from the state machine to the Raft thread.
+#[derive(Clone, Debug)]
+pub enum ApplyResult {
+    /// The primary executed writes that must now be appended to the log.
+    Executed {
+        /// The term from [`ApplyTask::BecomePrimary`].
+        term: u64,
+        /// The propagated commands, which become the payload of one entry.
+        commands: Bytes,
+        /// The replication offset after these commands.
+        end_offset: u64,
+    },
+    /// `(term)`: the state machine is serving as primary.
+    BecamePrimary(u64),
+    /// `(term)`: execution is paused, and all writes were reported.
+    Paused(u64),
+    /// `(term)`: the state machine is no longer primary, and all writes were reported.
+    SteppedDown(u64),
+    /// [`ApplyTask::LoadSnapshot`] has completed.
+    SnapshotLoaded,
+    /// `(snapshot_seq, source)`: the snapshot captures the state at this point in the sequence of results.
+    SnapshotStarted(u64, SnapshotSource),
+    /// `(snapshot_seq, data)`: the snapshot is complete. `data` is `None` if it failed.
+    SnapshotFinished(u64, Option<Bytes>),
+}
+
+/// Identifies the log position that a new snapshot captures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotSource {
+    /// `(term)`: all writes that the primary of this term has reported so far, committed or not.
+    Primary(u64),
+    /// `(index)`: the log up to the last applied entry. A former primary that has applied nothing since it
+    /// stepped down does not know its position and cannot take a snapshot.
+    Applied(u64),
+}
+
+/// The role of the state machine, as the Raft thread tracks it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ApplyPhase {
+    /// The newest snapshot must be loaded. `wait_for_ready` is the WAL batch that must be written first,
+    /// or 0. `task_sent` is true once [`ApplyTask::LoadSnapshot`] was issued.
+    Loading { wait_for_ready: u64, task_sent: bool },
+    /// Applies committed entries.
+    Following,
+    /// Executes commands as primary of `term`. `confirmed` is true once [`ApplyResult::BecamePrimary`]
+    /// arrived.
+    Leading { term: u64, confirmed: bool },
+    /// `(term)`: waiting for [`ApplyResult::SteppedDown`].
+    Stopping(u64),
+}
+
+/// Tracks which part of the Raft log the state machine reflects, including any uncommitted tail.
+pub struct ApplyState {
+    kind: MemberKind,
+    phase: ApplyPhase,
+    /// Last index that the state machine has executed or has been sent.
+    applied_index: u64,
+    /// Last index up to which the state machine is known to match the committed log.
+    verified_index: u64,
+    /// Term of the former primary's unverified entries after `verified_index`, or 0 if there are none.
+    tail_term: u64,
+    /// The state machine executed writes that never became a log entry, so it must be reloaded.
+    diverged: bool,
+    /// `(index, end_offset)` of this primary's uncommitted entries.
+    uncommitted: VecDeque<(u64, u64)>,
+    /// `(index, end_offset)` of this primary's most recent entries, committed or not.
+    recent_offsets: VecDeque<(u64, u64)>,
+    /// The log ID of a snapshot that is being written or is waiting to be committed, and its data once
+    /// written.
+    pending_snapshot: Option<(LogId, Option<Bytes>)>,
+    /// Sequence number of the latest [`ApplyTask::SaveSnapshot`].
+    snapshot_seq: u64,
+    /// The result of that task is still expected.
+    snapshot_requested: bool,
+    /// No snapshot is requested before this tick, because the last one failed.
+    snapshot_retry_tick: u64,
+    /// Payload bytes since the newest snapshot.
+    bytes_since_snapshot: u64,
+}
+
+impl ApplyState {
+    pub fn new(kind: MemberKind, snapshot_index: u64) -> ApplyState {
+        let phase = match kind {
+            MemberKind::Data | MemberKind::Meta => {
+                ApplyPhase::Loading { wait_for_ready: 0, task_sent: false }
+            }
+            MemberKind::Witness => ApplyPhase::Following,
+        };
+        let (uncommitted, recent_offsets, pending_snapshot) = (VecDeque::new(), VecDeque::new(), None);
+        let (applied_index, verified_index, tail_term, bytes_since_snapshot) =
+            (snapshot_index, snapshot_index, 0, 0);
+        ApplyState {
+            kind,
+            phase,
+            applied_index,
+            verified_index,
+            tail_term,
+            diverged: false,
+            uncommitted,
+            recent_offsets,
+            pending_snapshot,
+            snapshot_seq: 0,
+            snapshot_requested: false,
+            snapshot_retry_tick: 0,
+            bytes_since_snapshot,
+        }
+    }
+
+    pub fn describe(&self) -> String {
+        format!("{:?} at {}, verified to {}", self.phase, self.applied_index, self.verified_index)
+    }
+
+    /// Returns true if the state machine has confirmed that it is serving as primary.
+    pub fn is_primary(&self) -> bool {
+        matches!(self.phase, ApplyPhase::Leading { confirmed: true, .. })
+    }
+
+    /// Returns true if the state machine matches the committed log up to `index`.
+    pub fn has_applied(&self, index: u64) -> bool {
+        self.verified_index >= index
+    }
+
+    /// Returns the replication offset after this primary's writes up to `index`. Returns 0 if `index`
+    /// precedes all remembered entries, and `None` if this primary has not written anything.
+    pub fn offset_at(&self, index: u64) -> Option<u64> {
+        let count = self.recent_offsets.partition_point(|(entry_index, _)| *entry_index <= index);
+        match count.checked_sub(1) {
+            Some(last) => Some(self.recent_offsets[last].1),
+            None => self.recent_offsets.front().map(|_| 0),
+        }
+    }
+
+    pub fn demote_to_witness(&mut self) {
+        (self.kind, self.phase) = (MemberKind::Witness, ApplyPhase::Following);
+    }
+
+    /// Returns true if the state machine cannot serve now: it is loading, or the main thread has not yet
+    /// processed the end of its last term.
+    pub fn is_busy(&self) -> bool {
+        matches!(self.phase, ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_))
+    }
+
+    pub fn step_down(&mut self, out: &mut GroupReady) {
+        if let ApplyPhase::Leading { term, .. } = self.phase {
+            self.phase = ApplyPhase::Stopping(term);
+            self.tail_term = term;
+            out.apply_tasks.push(ApplyTask::StepDown(term));
+        }
+        self.uncommitted.clear();
+        self.pending_snapshot = None;
+        self.snapshot_requested = false;
+    }
+
+    /// Requests that the primary pause execution. Returns false if the state machine is not serving.
+    pub fn pause(&mut self, out: &mut GroupReady) -> bool {
+        let ApplyPhase::Leading { term, confirmed: true } = self.phase else { return false };
+        out.apply_tasks.push(ApplyTask::Pause(term));
+        true
+    }
+
+    /// Resumes execution after [`ApplyState::pause`].
+    pub fn resume(&mut self, out: &mut GroupReady) {
+        if let ApplyPhase::Leading { term, .. } = self.phase {
+            out.apply_tasks.push(ApplyTask::BecomePrimary(term));
+        }
+    }
+
+    /// Schedules loading the leader's snapshot at `index` once the batch `wait_for_ready` is written.
+    pub fn install_snapshot(&mut self, index: u64, wait_for_ready: u64) {
+        (self.pending_snapshot, self.snapshot_requested, self.bytes_since_snapshot) = (None, false, 0);
+        match self.kind {
+            MemberKind::Data | MemberKind::Meta => self.schedule_load(wait_for_ready),
+            MemberKind::Witness => (self.applied_index, self.verified_index) = (index, index),
+        }
+    }
+
+    fn schedule_load(&mut self, wait_for_ready: u64) {
+        // If this interrupts `Stopping`, the `SteppedDown` result still arrives and is ignored.
+        self.phase = ApplyPhase::Loading { wait_for_ready, task_sent: false };
+        (self.tail_term, self.diverged) = (0, false);
+    }
+
+    /// Unblocks a pending snapshot load once its WAL batch is written.
+    pub fn on_persisted(&mut self, ready_number: u64) {
+        if let ApplyPhase::Loading { wait_for_ready, .. } = &mut self.phase
+            && ready_number >= *wait_for_ready
+        {
+            *wait_for_ready = 0;
+        }
+    }
+
+    fn maybe_send_load_task(&mut self, snapshot: &Arc<GroupSnapshot>, out: &mut GroupReady) {
+        if let ApplyPhase::Loading { wait_for_ready: 0, task_sent } = &mut self.phase
+            && !*task_sent
+        {
+            *task_sent = true;
+            (self.applied_index, self.verified_index) =
+                (snapshot.last_included.index, snapshot.last_included.index);
+            out.apply_tasks.push(ApplyTask::LoadSnapshot(Arc::clone(snapshot)));
+        }
+    }
+
+    /// Checks a former primary's tail against newly committed entries. Returns false on a conflict. Comparing
+    /// terms is enough, by the Log Matching Property (Raft paper, section 5.3).
+    fn verify_tail(&mut self, log: &MemberLog, commit_index: u64) -> bool {
+        while self.verified_index < commit_index.min(self.applied_index) {
+            let next = self.verified_index + 1;
+            if self.tail_term > 0 && log.term_of(next) != Some(self.tail_term) {
+                return false;
+            }
+            self.verified_index = next;
+        }
+        if self.verified_index == self.applied_index {
+            self.tail_term = 0;
+        }
+        true
+    }
+
+    /// Sends the committed entries after `applied_index` to the state machine.
+    fn send_committed(&mut self, log: &MemberLog, commit_index: u64, out: &mut GroupReady) {
+        let (mut payloads, mut bytes) = (Vec::new(), 0);
+        while self.applied_index < commit_index {
+            let entry = log.entry(self.applied_index + 1).expect("unapplied entries are never compacted");
+            self.applied_index += 1;
+            if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+                bytes += entry.data.len();
+                payloads.push(entry.data.clone());
+            }
+            if bytes >= MAX_APPLY_BATCH_BYTES || self.applied_index == commit_index {
+                self.bytes_since_snapshot += bytes as u64;
+                out.apply_tasks.push(ApplyTask::Apply(std::mem::take(&mut payloads), self.applied_index));
+                bytes = 0;
+            }
+        }
+        self.verified_index = self.applied_index;
+    }
+}
+
+impl RaftGroup {
+    /// Handles a report from the state machine.
+    pub fn on_apply_result(&mut self, result: ApplyResult, out: &mut GroupReady) {
+        match result {
+            ApplyResult::Executed { term, commands, end_offset } => {
+                self.propose_executed(term, commands, end_offset, out)
+            }
+            ApplyResult::BecamePrimary(result_term) => {
+                if let ApplyPhase::Leading { term, confirmed } = &mut self.apply_state.phase
+                    && *term == result_term
+                {
+                    *confirmed = true;
+                }
+            }
+            ApplyResult::Paused(term) => self.on_paused(term),
+            ApplyResult::SteppedDown(term) => {
+                if self.apply_state.phase == ApplyPhase::Stopping(term) {
+                    self.apply_state.phase = ApplyPhase::Following;
+                    if std::mem::take(&mut self.apply_state.diverged)
+                        && self.rules.is_enabled(SafetyRule::UndoUncommitted)
+                    {
+                        self.apply_state.schedule_load(0);
+                    }
+                }
+            }
+            ApplyResult::SnapshotLoaded => {
+                if matches!(self.apply_state.phase, ApplyPhase::Loading { task_sent: true, .. }) {
+                    self.apply_state.phase = ApplyPhase::Following;
+                }
+            }
+            ApplyResult::SnapshotStarted(seq, source) => {
+                if seq == self.apply_state.snapshot_seq && self.apply_state.snapshot_requested {
+                    self.on_snapshot_started(source);
+                }
+            }
+            ApplyResult::SnapshotFinished(seq, data) => {
+                if seq != self.apply_state.snapshot_seq
+                    || !std::mem::take(&mut self.apply_state.snapshot_requested)
+                {
+                    return;
+                }
+                if data.is_none() {
+                    self.apply_state.pending_snapshot = None;
+                    self.apply_state.snapshot_retry_tick = self.ticks + SNAPSHOT_RETRY_TICKS;
+                } else if let Some((_, saved)) = &mut self.apply_state.pending_snapshot {
+                    *saved = data;
+                }
+            }
+        }
+    }
+
+    /// Returns true if a snapshot with this `data` is about to be adopted: it is waiting for its index to be
+    /// committed, or it has just arrived from the leader.
+    pub fn is_snapshot_pending(&self, data: &Bytes) -> bool {
+        let saved = self.apply_state.pending_snapshot.as_ref().and_then(|(_, saved)| saved.as_ref());
+        let received = self.raft.raft.raft_log.unstable.snapshot.as_ref().map(|snapshot| &snapshot.data);
+        [saved, received].contains(&Some(data))
+    }
+
+    /// Forces the state machine to reload the newest snapshot.
+    pub fn reload_state_machine(&mut self) {
+        self.apply_state.schedule_load(0);
+    }
+
+    /// Proposes an entry in the metadata group, where entries take effect only after commit. Returns false if
+    /// this member is not the leader or `raft` dropped the proposal.
+    pub fn propose(&mut self, payload: &[u8]) -> bool {
+        self.kind == MemberKind::Meta
+            && self.is_leader()
+            && self.raft.propose(Vec::new(), payload.to_vec()).is_ok()
+    }
+
+    /// Appends writes that the primary has already executed to the log. If that is impossible, marks the
+    /// state machine as diverged.
+    fn propose_executed(&mut self, term: u64, commands: Bytes, end_offset: u64, out: &mut GroupReady) {
+        let is_primary = matches!(self.apply_state.phase, ApplyPhase::Leading { term: current_term, .. } if current_term == term);
+        if !is_primary || !self.is_leader() || self.raft.raft.term != term {
+            self.apply_state.diverged = true;
+            return;
+        }
+        let length = commands.len();
+        let mut message = Message { from: self.id, ..Message::default() };
+        message.set_msg_type(MessageType::MsgPropose);
+        message.entries.push(Entry { data: commands, ..Entry::default() });
+        if length > MAX_ENTRY_BYTES || self.raft.raft.step(message).is_err() {
+            // The writes were executed but have no entry. Step down, which reloads the state machine.
+            self.apply_state.diverged = true;
+            return self.step_down(out);
+        }
+        let index = self.raft.raft.raft_log.last_index();
+        self.apply_state.applied_index = index;
+        self.apply_state.uncommitted.push_back((index, end_offset));
+        if self.apply_state.recent_offsets.len() == MAX_TRACKED_OFFSETS {
+            self.apply_state.recent_offsets.pop_front();
+        }
+        self.apply_state.recent_offsets.push_back((index, end_offset));
+        self.apply_state.bytes_since_snapshot += length as u64;
+    }
+
+    /// Issues the tasks that bring the state machine up to date with the log.
+    pub(super) fn drive_state_machine(&mut self, out: &mut GroupReady) {
+        if self.kind == MemberKind::Witness {
+            return;
+        }
+        let commit_index = self.commit_index();
+        match self.apply_state.phase {
+            ApplyPhase::Leading { .. } => {
+                // A primary executes every entry before appending it.
+                self.apply_state.applied_index = self.raft.raft.raft_log.last_index();
+                self.apply_state.verified_index = commit_index;
+                let mut end_offset = None;
+                while self.apply_state.uncommitted.front().is_some_and(|(index, _)| *index <= commit_index) {
+                    end_offset = self.apply_state.uncommitted.pop_front().map(|(_, end_offset)| end_offset);
+                }
+                out.apply_tasks.extend(end_offset.map(ApplyTask::Committed));
+            }
+            ApplyPhase::Following => {
+                let tail_matches = self.apply_state.verify_tail(&self.raft.store().log, commit_index);
+                if !tail_matches && self.rules.is_enabled(SafetyRule::UndoUncommitted) {
+                    self.apply_state.schedule_load(0);
+                } else if self.apply_state.applied_index < commit_index {
+                    self.apply_state.send_committed(&self.raft.store().log, commit_index, out);
+                }
+                self.maybe_become_primary(out);
+            }
+            ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_) => {}
+        }
+        self.apply_state.maybe_send_load_task(&self.raft.store().log.snapshot, out);
+    }
+
+    /// Promotes a new leader to primary once its first entry is committed and all earlier entries are applied
+    /// (Raft paper, section 8).
+    fn maybe_become_primary(&mut self, out: &mut GroupReady) {
+        let Some(leader_state) = &self.leader_state else { return };
+        let up_to_date = self.commit_index() >= leader_state.first_index
+            && self.apply_state.applied_index >= leader_state.first_index
+            && self.apply_state.tail_term == 0;
+        if self.kind == MemberKind::Data
+            && self.apply_state.phase == ApplyPhase::Following
+            && (up_to_date || !self.rules.is_enabled(SafetyRule::ApplyBeforeServing))
+        {
+            self.apply_state.phase = ApplyPhase::Leading { term: leader_state.term, confirmed: false };
+            self.apply_state.uncommitted.clear();
+            self.apply_state.recent_offsets.clear();
+            out.apply_tasks.push(ApplyTask::BecomePrimary(leader_state.term));
+        }
+    }
+
+    // ---- snapshots ----
+
+    /// Requests a snapshot if a follower needs one or the log has grown past the threshold (Raft paper,
+    /// section 7).
+    pub(super) fn maybe_snapshot(&mut self, out: &mut GroupReady) {
+        self.maybe_adopt_snapshot(out);
+        let needed = self.raft.store().snapshot_needed.get()
+            || self.apply_state.bytes_since_snapshot >= self.config.snapshot_threshold_bytes;
+        // Do not start another snapshot while one awaits commit. Without a quorum, the new one would wait
+        // too.
+        let can_start = matches!(self.apply_state.phase, ApplyPhase::Following | ApplyPhase::Leading { .. })
+            && self.apply_state.pending_snapshot.is_none();
+        let can_start = can_start && self.ticks >= self.apply_state.snapshot_retry_tick;
+        if needed
+            && can_start
+            && !self.apply_state.snapshot_requested
+            && self.kind != MemberKind::Witness
+            && self.apply_state.tail_term == 0
+        {
+            self.apply_state.snapshot_requested = true;
+            self.raft.store().snapshot_needed.set(false);
+            self.apply_state.snapshot_seq += 1;
+            out.apply_tasks.push(ApplyTask::SaveSnapshot(self.apply_state.snapshot_seq));
+        }
+    }
+
+    fn on_snapshot_started(&mut self, source: SnapshotSource) {
+        let index = match source {
+            SnapshotSource::Applied(index) => Some(index),
+            SnapshotSource::Primary(term) => match self.apply_state.phase {
+                ApplyPhase::Leading { term: current_term, .. } if current_term == term => {
+                    Some(self.raft.raft.raft_log.last_index())
+                }
+                _ => None,
+            },
+        };
+        let log_id = index.and_then(|index| Some(LogId { term: self.log_term(index)?, index }));
+        self.apply_state.pending_snapshot = log_id.map(|log_id| (log_id, None));
+    }
+
+    fn log_term(&self, index: u64) -> Option<u64> {
+        self.raft.raft.raft_log.term(index).ok().filter(|term| *term > 0)
+    }
+
+    /// Adopts a finished snapshot and compacts the log. A primary's snapshot may contain uncommitted writes,
+    /// so this waits until its index is committed.
+    fn maybe_adopt_snapshot(&mut self, out: &mut GroupReady) {
+        let commit_index = self.commit_index().min(self.applied_index);
+        let skip_commit_check = !self.rules.is_enabled(SafetyRule::SnapshotAfterCommit);
+        let Some((last_included, Some(_))) = &self.apply_state.pending_snapshot else { return };
+        if last_included.index > commit_index && !skip_commit_check {
+            return;
+        }
+        let Some((last_included, Some(data))) = self.apply_state.pending_snapshot.take() else { return };
+        if last_included.index <= self.log().snapshot.last_included.index {
+            return;
+        }
+        let conf_state = match self.rules.is_enabled(SafetyRule::SnapshotMembership) {
+            true => self.membership.at_index(last_included.index),
+            false => self.membership.current(),
+        };
+        let snapshot = Arc::new(GroupSnapshot { last_included, conf_state: conf_state.clone(), data });
+        self.apply_state.bytes_since_snapshot = 0;
+        // This snapshot may satisfy requests made while it was being written. If not, `raft` will request
+        // again.
+        self.raft.store().snapshot_needed.set(false);
+        let compact_index = self.first_retained_index(last_included.index) - 1;
+        self.compact(compact_index.min(self.apply_state.verified_index), snapshot, out);
+    }
+}

@@ -1,0 +1,322 @@
+//! Leader duties: checking for a quorum, maintaining the read lease and transferring leadership.
+
+use super::backpressure::FailoverCandidate;
+use super::safety_rules::SafetyRule;
+use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+
+/// Interval at which the leader reconciles the membership.
+const MEMBERSHIP_CHECK_TICKS: u64 = 5;
+
+/// State that exists only while this member is the leader of one term.
+pub struct LeaderState {
+    pub term: u64,
+    /// Index of the no-op entry that this leader appended on election. All earlier entries are from older
+    /// terms.
+    pub first_index: u64,
+    /// The tick at which this member was elected.
+    elected_tick: u64,
+    /// Send time of the newest heartbeat round that a quorum acknowledged, or 0 if there is none.
+    lease_start_us: u64,
+    /// Send time of the newest heartbeat round.
+    round_sent_us: u64,
+    /// The commit index that was last broadcast on a tick.
+    broadcast_commit: u64,
+    /// The commit index at the previous and at the latest heartbeat. 0 until an entry of this term is
+    /// committed.
+    pub recent_commits: (u64, u64),
+    /// The leadership transfer in progress.
+    pub transfer: Option<LeaderTransfer>,
+    /// Number of automatic transfers attempted, used to rotate through the candidates.
+    transfer_attempts: usize,
+    /// The replicas whose lag can stall writes.
+    pub failover_candidates: Vec<FailoverCandidate>,
+}
+
+/// A leadership transfer in progress (Raft dissertation, section 3.10).
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderTransfer {
+    pub to: u64,
+    /// The tick at which the transfer times out.
+    pub deadline_tick: u64,
+    /// The state machine is paused, and all of its writes are in the log.
+    pub paused: bool,
+}
+
+impl RaftGroup {
+    /// Detects that leadership was won or lost. Must run after every `step` and `tick` of `raft`, so that no
+    /// role change is missed.
+    pub(super) fn check_role_change(&mut self, out: &mut GroupReady) {
+        let (is_leader, term) = (self.raft.raft.state == StateRole::Leader, self.raft.raft.term);
+        if let Some(leader_state) = &self.leader_state
+            && (!is_leader || leader_state.term != term)
+        {
+            let term = leader_state.term;
+            self.leader_state = None;
+            out.events.push(GroupEvent::SteppedDown { term });
+            self.apply_state.step_down(out);
+        }
+        if is_leader && self.leader_state.is_none() {
+            let first_index = self.raft.raft.raft_log.last_index();
+            let (elected_tick, recent_commits, transfer, failover_candidates) =
+                (self.ticks, (0, 0), None, Vec::new());
+            let (lease_start_us, round_sent_us, broadcast_commit, transfer_attempts) = (0, 0, 0, 0);
+            let leader_state = LeaderState {
+                term,
+                first_index,
+                elected_tick,
+                lease_start_us,
+                round_sent_us,
+                broadcast_commit,
+                recent_commits,
+                transfer,
+                transfer_attempts,
+                failover_candidates,
+            };
+            self.leader_state = Some(leader_state);
+            let event = self.on_elected();
+            out.events.push(event);
+        }
+    }
+
+    /// Becomes a follower in the current term.
+    pub(super) fn step_down(&mut self, out: &mut GroupReady) {
+        let term = self.raft.raft.term;
+        self.raft.raft.become_follower(term, 0);
+        self.check_role_change(out);
+    }
+
+    /// Runs the leader's periodic work.
+    pub(super) fn tick_leader(&mut self, now_us: u64, out: &mut GroupReady) {
+        if !self.has_quorum() {
+            return self.step_down_without_quorum(out);
+        }
+        let committed = self.commit_index();
+        let Some(leader_state) = &mut self.leader_state else { return };
+        if committed > std::mem::replace(&mut leader_state.broadcast_commit, committed) {
+            self.raft.ping();
+        }
+        if self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
+            leader_state.recent_commits = (
+                leader_state.recent_commits.1,
+                if committed >= leader_state.first_index { committed } else { 0 },
+            );
+            // Start a lease round. The send time is the ReadIndex context, so it must be unique.
+            leader_state.round_sent_us = now_us.max(leader_state.round_sent_us + 1);
+            let mut context = leader_state.round_sent_us.to_le_bytes().to_vec();
+            context.extend(leader_state.term.to_le_bytes());
+            self.raft.read_index(context);
+            self.min_snapshot_index = self
+                .min_snapshot_index
+                .max(self.membership.min_snapshot_index((self.id, self.durable_snapshot_index)));
+            self.update_failover_candidates();
+        }
+        if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
+            return self.transfer_to_data_member();
+        }
+        self.check_transfer_timeout(out);
+        if self.ticks.is_multiple_of(MEMBERSHIP_CHECK_TICKS) {
+            self.reconcile_membership(out);
+        }
+    }
+
+    /// Returns true if a quorum responded within the election timeout (Raft dissertation, section 6.2).
+    fn has_quorum(&self) -> bool {
+        self.is_quorum_reachable(true)
+    }
+
+    /// Returns true if the other reachable voters could elect a leader without this member's vote.
+    pub(super) fn has_quorum_without_self(&self) -> bool {
+        self.is_quorum_reachable(false)
+    }
+
+    /// Returns true if the voters seen within the election timeout form a quorum. During joint consensus,
+    /// both configurations must have one.
+    fn is_quorum_reachable(&self, include_self: bool) -> bool {
+        let Some(leader_state) = &self.leader_state else { return false };
+        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
+        let seen_recently =
+            |id: u64| self.membership.last_seen_tick(id).max(leader_state.elected_tick) >= since;
+        let is_reachable = |id: &&u64| if **id == self.id { include_self } else { seen_recently(**id) };
+        let conf_state = self.membership.current();
+        let configs = [&conf_state.voters, &conf_state.voters_outgoing];
+        configs.iter().all(|ids| ids.is_empty() || ids.iter().filter(is_reachable).count() > ids.len() / 2)
+    }
+
+    /// Steps down after losing contact with the quorum. The partition may be one-way, with this leader's
+    /// heartbeats still suppressing elections, so it also sends `MsgTimeoutNow` to the best successor.
+    fn step_down_without_quorum(&mut self, out: &mut GroupReady) {
+        if let Some((_, to)) = self.successors().first() {
+            let (msg_type, term) = (MessageType::MsgTimeoutNow, self.term());
+            let message = Message { msg_type, to: *to, from: self.id, term, ..Message::default() };
+            out.messages.push(self.envelope(message));
+        }
+        self.step_down(out);
+    }
+
+    /// Returns `(match_index, member_id)` of the other voters that may become primary, most up to date first.
+    pub(super) fn successors(&self) -> Vec<(u64, u64)> {
+        let voters = &self.membership.current().voters;
+        let may_be_primary = |id: u64| !self.membership.is_witness(id) && !self.membership.is_no_failover(id);
+        let is_eligible = |id: &u64| *id != self.id && voters.contains(id) && may_be_primary(*id);
+        let candidates = self.raft.raft.prs().iter().filter(|(id, _)| is_eligible(id));
+        let mut candidates: Vec<(u64, u64)> =
+            candidates.map(|(id, progress)| (progress.matched, *id)).collect();
+        candidates.sort_unstable_by(|a, b| b.cmp(a));
+        candidates
+    }
+
+    // ---- lease ----
+
+    /// Extends the lease after a quorum has acknowledged a heartbeat round. Those members will not vote for
+    /// another candidate until their election timeout has passed. `context` holds the round's send time and
+    /// term.
+    pub(super) fn on_heartbeat_quorum(&mut self, context: &[u8], now_us: u64) {
+        let read_u64 = |offset: usize| {
+            let bytes = context.get(offset..offset + 8)?;
+            Some(u64::from_le_bytes(bytes.try_into().ok()?))
+        };
+        if let (Some(round_sent_us), Some(term), Some(leader_state)) =
+            (read_u64(0), read_u64(8), &mut self.leader_state)
+            && term == leader_state.term
+        {
+            let start_us =
+                if self.rules.is_enabled(SafetyRule::LeaseFromSendTime) { round_sent_us } else { now_us };
+            leader_state.lease_start_us = leader_state.lease_start_us.max(start_us);
+        }
+    }
+
+    /// Returns when the leader lease expires, in microseconds on the clock passed to `tick`. Until then,
+    /// reads need no quorum.
+    ///
+    /// The lease starts when the last quorum-acknowledged heartbeat was sent and lasts one tick less than the
+    /// election timeout, minus 6% for clock drift (Raft dissertation, section 6.4.1). Returns 0 if this
+    /// member is not serving as primary, has no such heartbeat, or tried a leadership transfer in this term.
+    pub fn lease_expiry_us(&self) -> u64 {
+        let lease_us = (self.config.election_ticks as u64 - 1) * self.config.tick_us * 94 / 100;
+        match &self.leader_state {
+            Some(leader_state)
+                if self.apply_state.is_primary()
+                    && leader_state.lease_start_us > 0
+                    && leader_state.term != self.no_lease_term =>
+            {
+                leader_state.lease_start_us + lease_us
+            }
+            _ => 0,
+        }
+    }
+
+    // ---- leadership transfer ----
+
+    /// Starts transferring leadership to the voter `to`. A primary first pauses execution, so that all of its
+    /// writes are in the log.
+    ///
+    /// Does nothing if this member is not the leader, a transfer is in progress, or the election would need a
+    /// vote that this member's stalled disk cannot persist.
+    pub fn transfer_leadership(&mut self, to: u64, out: &mut GroupReady) {
+        if self.is_disk_stalled() && !self.has_quorum_without_self() {
+            return;
+        }
+        let deadline_tick = self.ticks + self.config.election_ticks as u64;
+        let (id, is_voter) = (self.id, self.membership.current().voters.contains(&to));
+        if let Some(leader_state) = &mut self.leader_state
+            && leader_state.transfer.is_none()
+            && is_voter
+            && to != id
+        {
+            if self.kind == MemberKind::Meta {
+                return self.raft.transfer_leader(to);
+            }
+            if !self.apply_state.is_primary() {
+                return self.transfer_without_pause(to);
+            }
+            if self.apply_state.pause(out) {
+                leader_state.transfer = Some(LeaderTransfer { to, deadline_tick, paused: false });
+            }
+        }
+    }
+
+    /// Transfers leadership without pausing the state machine, because this leader is not serving.
+    fn transfer_without_pause(&mut self, to: u64) {
+        let deadline_tick = self.ticks + self.config.election_ticks as u64;
+        if let Some(leader_state) = self.leader_state.as_mut().filter(|_| self.kind == MemberKind::Data) {
+            // This leader may start serving before the transfer completes, and must not use a lease then.
+            self.no_lease_term = leader_state.term;
+            leader_state.transfer = Some(LeaderTransfer { to, deadline_tick, paused: true });
+        }
+        self.raft.transfer_leader(to);
+    }
+
+    /// Starts the Raft leadership transfer, now that the state machine is paused and all its writes are in
+    /// the log.
+    pub(super) fn on_paused(&mut self, term: u64) {
+        let Some(leader_state) = self.leader_state.as_mut().filter(|leader_state| leader_state.term == term)
+        else {
+            return;
+        };
+        if let Some(transfer) = &mut leader_state.transfer {
+            transfer.paused = true;
+            if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
+                self.no_lease_term = term;
+            }
+            self.raft.transfer_leader(transfer.to);
+        }
+    }
+
+    fn check_transfer_timeout(&mut self, out: &mut GroupReady) {
+        let is_expired = |transfer: LeaderTransfer| self.ticks >= transfer.deadline_tick;
+        if self.leader_state.as_ref().and_then(|leader_state| leader_state.transfer).is_some_and(is_expired) {
+            // A delayed `MsgTimeoutNow` could still start an election at any time, so no lease is safe in
+            // this term. Step down to get a new term.
+            match self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
+                true => self.step_down(out),
+                false => {
+                    self.leader_state.as_mut().expect("this member is the leader").transfer = None;
+                    self.apply_state.resume(out);
+                }
+            }
+        }
+    }
+
+    /// Transfers leadership away from a leader that cannot serve. Tries the most up-to-date reachable member
+    /// first, then the others in turn.
+    fn transfer_to_data_member(&mut self) {
+        let is_new = |leader_state: &LeaderState| {
+            self.ticks < leader_state.elected_tick + self.config.election_ticks as u64
+        };
+        if self.raft.raft.lead_transferee.is_some()
+            || (self.kind != MemberKind::Witness && self.leader_state.as_ref().is_some_and(is_new))
+        {
+            // Wait for the current transfer. A new leader that is still loading also waits one election
+            // timeout, because the others may be loading too and would transfer leadership right back.
+            return;
+        }
+        let mut candidates = self.successors();
+        candidates
+            .retain(|(_, id)| self.raft.raft.prs().get(*id).is_some_and(|progress| progress.recent_active));
+        if let Some(leader_state) = &mut self.leader_state
+            && !candidates.is_empty()
+        {
+            let (_, to) = candidates[leader_state.transfer_attempts % candidates.len()];
+            leader_state.transfer_attempts += 1;
+            self.transfer_without_pause(to);
+        }
+    }
+
+    /// Turns a data member into a witness, after its node has moved to another shard. The member keeps voting
+    /// and storing the log until the group removes it.
+    pub fn demote_to_witness(&mut self) {
+        self.kind = MemberKind::Witness;
+        self.apply_state.demote_to_witness();
+    }
+
+    /// Starts an election now, if this member is a voter and is able to.
+    pub fn campaign(&mut self) {
+        // `raft` would let a member with an empty configuration win without any votes.
+        if self.membership.current().voters.contains(&self.id) && !self.is_unpersisted_sole_voter() {
+            // If `raft` rejects the campaign, there is nothing else to do.
+            let _ignored = self.raft.campaign();
+        }
+    }
+}

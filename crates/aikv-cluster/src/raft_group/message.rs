@@ -1,0 +1,77 @@
+//! Messages between members of a Raft group. [`RaftMessage`] wraps a `raft` message, or one of our recovery
+//! messages, and adds the sender's log and snapshot indexes.
+
+use super::storage::LogId;
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+
+/// The sender's log state, attached to every [`RaftMessage`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SenderStatus {
+    /// The last entry of the sender's log.
+    pub last_id: LogId,
+    /// The sender may be missing entries that it acknowledged.
+    pub lost_tail: bool,
+    /// Index of the newest configuration change that the sender has applied and durably committed.
+    pub conf_index: u64,
+    /// Index of the sender's newest durable snapshot.
+    pub snapshot_index: u64,
+    /// From a leader, the lowest snapshot index among the data members. Otherwise 0.
+    pub min_snapshot_index: u64,
+}
+
+/// The content of a [`RaftMessage`].
+#[derive(Clone, Debug)]
+pub enum MessageBody {
+    /// A message of the `raft` crate.
+    Raft(Box<Message>),
+    /// `(request_id)`: a recovering member requests the leader's last index. A removed member sends ID 0 to
+    /// learn whether it may shut down.
+    RecoveryRequest(u64),
+    /// The leader's response, sent after it has reset the member's replication progress.
+    RecoveryResponse {
+        request_id: u64,
+        /// The leader's term.
+        term: u64,
+        /// The leader's last index. Recovery ends when the member has acknowledged it.
+        last_index: u64,
+    },
+    /// The receiver was removed from the group and may delete its log.
+    MemberRemoved,
+}
+
+impl RaftMessage {
+    /// Returns true if the message is an append or a snapshot.
+    pub fn has_log_data(&self) -> bool {
+        matches!(&self.body, MessageBody::Raft(message)
+            if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgSnapshot))
+    }
+
+    /// Returns the `data` field of the snapshot in this message, if it is a snapshot message.
+    pub fn snapshot_data(&self) -> Option<&Bytes> {
+        match &self.body {
+            MessageBody::Raft(message) if message.get_msg_type() == MessageType::MsgSnapshot => {
+                Some(&message.get_snapshot().data)
+            }
+            _ => None,
+        }
+    }
+
+    /// Replaces the `data` field of the snapshot. Call this only on a snapshot message.
+    pub fn set_snapshot_data(&mut self, data: Bytes) {
+        if let MessageBody::Raft(message) = &mut self.body {
+            message.mut_snapshot().data = data;
+        }
+    }
+}
+
+/// A message from one member of a Raft group to another.
+#[derive(Clone, Debug)]
+pub struct RaftMessage {
+    /// Member ID of the sender.
+    pub from: u64,
+    /// Member ID of the receiver.
+    pub to: u64,
+    pub status: SenderStatus,
+    pub body: MessageBody,
+}

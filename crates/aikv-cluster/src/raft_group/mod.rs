@@ -1,0 +1,752 @@
+//! This node's member of one Raft group, which is either a shard or the metadata group.
+//!
+//! The `raft` crate implements the consensus algorithm. [`RaftGroup`] adds what that crate leaves to the
+//! application: leader leases, recovery after losing an unsynced WAL tail, witnesses, snapshots and
+//! membership changes. A `RaftGroup` has no I/O, threads or clock. The caller passes in messages, completions
+//! and ticks, calls [`RaftGroup::handle_ready`], and acts on the resulting [`GroupReady`].
+//!
+//! - `storage`: the in-memory log and the batches that persist it.
+//! - `message`: messages between members.
+//! - `apply`: keeps the state machine, which runs on another thread, consistent with the log.
+//! - `leader`, `lease`: leader duties, leadership transfer and the read lease.
+//! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
+//! - `membership`: configuration changes.
+//! - `backpressure`: slow or stalled disks and lagging replicas.
+//! - `safety_rules`: mechanisms that the simulator can disable one at a time.
+
+mod apply;
+mod backpressure;
+mod election;
+mod leader;
+mod membership;
+pub mod message;
+pub mod safety_rules;
+pub mod storage;
+
+use aikv_sys::util::rng::Rng;
+use apply::ApplyState;
+pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
+use backpressure::StalenessProbe;
+use election::{RecoveryState, VoteTally};
+use leader::LeaderState;
+use membership::Membership;
+pub use membership::{DesiredMembership, Follower};
+pub use message::{MessageBody, RaftMessage, SenderStatus};
+use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType};
+use raft::{Config, Progress, ProgressState, RawNode, StateRole};
+use safety_rules::{SafetyRule, SafetyRules};
+use std::sync::Arc;
+pub use storage::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
+
+/// Timing and size limits of a Raft group. All members must use the same timing, because the lease depends on
+/// it.
+#[derive(Clone, Copy, Debug)]
+pub struct RaftConfig {
+    /// Duration of one tick.
+    pub tick_us: u64,
+    /// Heartbeat interval.
+    pub heartbeat_ticks: usize,
+    /// Minimum election timeout.
+    pub election_ticks: usize,
+    /// Upper bound of the election timeout for a member that is able to serve. Other members wait longer.
+    pub max_election_ticks: usize,
+    /// Maximum size of the entries in one append message.
+    pub max_message_bytes: u64,
+    /// Maximum number of unacknowledged append messages per follower.
+    pub max_inflight_messages: usize,
+    /// Entries to keep before a snapshot's index, so that slightly lagging members need no snapshot. Also
+    /// limited to half of `snapshot_threshold_bytes`.
+    pub retained_entries: u64,
+    /// Entry bytes since the last snapshot that trigger a new snapshot.
+    pub snapshot_threshold_bytes: u64,
+    /// Maximum log size that a witness retains for a lagging or absent data member. A member that lags
+    /// further can catch up only from another data member.
+    pub max_witness_log_bytes: u64,
+    /// Maximum bytes that may be unpersisted or uncommitted before the primary stalls writes.
+    pub max_pending_bytes: u64,
+}
+
+impl Default for RaftConfig {
+    /// Fails over in about 500 ms, and tolerates a process pause of 250 ms without an election.
+    fn default() -> RaftConfig {
+        RaftConfig {
+            tick_us: 10_000,
+            heartbeat_ticks: 5,
+            election_ticks: 40,
+            max_election_ticks: 61,
+            max_message_bytes: 1 << 20,
+            max_inflight_messages: 128,
+            retained_entries: 10_000,
+            snapshot_threshold_bytes: 64 << 20,
+            max_witness_log_bytes: 256 << 20,
+            max_pending_bytes: 256 << 20,
+        }
+    }
+}
+
+/// Returns the base for the request IDs of one incarnation, so that they exceed the IDs of earlier ones.
+/// Incarnations grow with the Unix time in milliseconds, which leaves about a million IDs per millisecond of
+/// uptime.
+pub const fn request_id_base(incarnation: u64) -> u64 {
+    incarnation << 20
+}
+
+/// Parameters for [`RaftGroup::new`].
+pub struct GroupParams {
+    /// The member ID. IDs are never reused, even after a member is removed.
+    pub id: u64,
+    pub kind: MemberKind,
+    /// The log as recovered from disk.
+    pub log: MemberLog,
+    /// The node's incarnation, which is 1 on its first start. See [`request_id_base`].
+    pub incarnation: u64,
+    pub config: RaftConfig,
+    pub rules: SafetyRules,
+    /// Random seed, which makes election timeouts reproducible.
+    pub seed: u64,
+}
+
+/// The work that a [`RaftGroup`] produced, like `raft::Ready`. Each list must be processed in order.
+#[derive(Debug, Default)]
+pub struct GroupReady {
+    /// Messages to send immediately. Those that must wait for the disk are in [`WalBatch::messages`].
+    pub messages: Vec<RaftMessage>,
+    /// Batches to persist. Report each completion to [`RaftGroup::on_persisted`].
+    pub wal_batches: Vec<WalBatch>,
+    /// Tasks for the state machine.
+    pub apply_tasks: Vec<ApplyTask>,
+    pub events: Vec<GroupEvent>,
+}
+
+/// A change in a member's role or membership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupEvent {
+    /// This member won an election.
+    Elected {
+        term: u64,
+        /// A majority of the voters had lost their unsynced WAL tails, so acknowledged writes may be missing.
+        may_have_lost_writes: bool,
+    },
+    /// This member is no longer the leader.
+    SteppedDown {
+        /// The term in which it was the leader.
+        term: u64,
+    },
+    /// This member was removed, and all remaining voters have persisted the removal. Its files can be
+    /// deleted.
+    Removed,
+}
+
+/// This node's member of one Raft group: a `raft::RawNode` plus the extensions listed in the module
+/// documentation.
+pub struct RaftGroup {
+    id: u64,
+    kind: MemberKind,
+    raft: RawNode<storage::RaftStorage>,
+    config: RaftConfig,
+    rules: SafetyRules,
+    rng: Rng,
+    membership: Membership,
+    apply_state: ApplyState,
+    /// Index of the last committed entry taken from `raft`. The state machine may lag; see [`ApplyState`].
+    applied_index: u64,
+    /// `Some` while this member is the leader.
+    leader_state: Option<LeaderState>,
+    /// The last term in which a leadership transfer was attempted. No lease is valid in that term.
+    no_lease_term: u64,
+    /// Remaining ticks during which vote requests are ignored, to honor a lease granted before a restart.
+    vote_blackout_ticks: usize,
+    /// `Some` while this member may be missing entries that it acknowledged.
+    recovery: Option<RecoveryState>,
+    /// The leader's log conflicts with an entry committed here. Possible only after a majority lost power.
+    log_conflict: bool,
+    /// ID of the latest recovery request.
+    recovery_request_id: u64,
+    tally: VoteTally,
+    /// The term and role for which the election timeout was drawn, and that timeout in ticks, without the
+    /// extra delay for a member that cannot serve.
+    election_timeout: (u64, StateRole, usize),
+    /// The lowest snapshot index among the data members, as computed by the leader. A witness may compact its
+    /// log up to this index.
+    min_snapshot_index: u64,
+    /// Index of the newest snapshot that is known to be durable.
+    durable_snapshot_index: u64,
+    /// The WAL batch being waited for. While this is `Some`, the disk stall timer runs.
+    pending_write: Option<PendingWrite>,
+    /// The tick at which the disk counts as stalled unless it completes a write.
+    disk_stall_tick: u64,
+    staleness: StalenessProbe,
+    /// Size of the newest snapshot's data, or 0 if unknown.
+    snapshot_bytes: u64,
+    ticks: u64,
+}
+
+/// Once the batch `ready_number` is persisted, the snapshot at `snapshot_index` is durable too, because the
+/// WAL writes batches in order.
+struct PendingWrite {
+    ready_number: u64,
+    snapshot_index: u64,
+}
+
+impl RaftGroup {
+    /// Creates a member from its recovered log.
+    pub fn new(params: GroupParams) -> RaftGroup {
+        let GroupParams { id, kind, mut log, incarnation, config: settings, rules, seed } = params;
+        log.recover(kind);
+        let snapshot = Arc::clone(&log.snapshot);
+        let lost_tail = log.lost_tail && rules.is_enabled(SafetyRule::RecoverLostTail);
+        let spread = settings.max_election_ticks - settings.election_ticks;
+        let raft_config = Config {
+            id,
+            election_tick: settings.election_ticks,
+            heartbeat_tick: settings.heartbeat_ticks,
+            min_election_tick: settings.election_ticks,
+            max_election_tick: settings.max_election_ticks + spread,
+            applied: snapshot.last_included.index,
+            max_size_per_msg: settings.max_message_bytes,
+            max_inflight_msgs: settings.max_inflight_messages,
+            check_quorum: true,
+            pre_vote: true,
+            // In a shard, the next append or heartbeat carries the commit index. Topology changes should take
+            // effect on all nodes immediately.
+            skip_bcast_commit: kind != MemberKind::Meta,
+            ..Config::default()
+        };
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raft = RawNode::new(&raft_config, storage::RaftStorage::new(log, kind), &logger)
+            .expect("the Raft configuration is valid");
+        // Start above the request IDs of earlier incarnations, so that a delayed response cannot match.
+        let recovery_request_id = request_id_base(incarnation);
+        let blackout = incarnation > 1 && rules.is_enabled(SafetyRule::VoteBlackout);
+        RaftGroup {
+            id,
+            kind,
+            raft,
+            config: settings,
+            rules,
+            rng: Rng::from_seed(seed),
+            membership: Membership::new(snapshot.last_included.index, snapshot.conf_state.clone()),
+            apply_state: ApplyState::new(kind, snapshot.last_included.index),
+            applied_index: snapshot.last_included.index,
+            leader_state: None,
+            no_lease_term: 0,
+            vote_blackout_ticks: if blackout { settings.election_ticks + 1 } else { 0 },
+            log_conflict: false,
+            recovery: lost_tail.then(|| RecoveryState::new(recovery_request_id)),
+            recovery_request_id,
+            tally: VoteTally::default(),
+            election_timeout: (0, StateRole::Leader, settings.election_ticks),
+            min_snapshot_index: 0,
+            durable_snapshot_index: snapshot.last_included.index,
+            pending_write: None,
+            disk_stall_tick: 0,
+            staleness: StalenessProbe::default(),
+            snapshot_bytes: 0,
+            ticks: 0,
+        }
+    }
+
+    // ---- status ----
+
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub fn kind(&self) -> MemberKind {
+        self.kind
+    }
+
+    pub fn term(&self) -> u64 {
+        self.raft.raft.term
+    }
+
+    /// Returns the member ID of the last known leader, or 0 if there is none.
+    pub fn leader_id(&self) -> u64 {
+        self.raft.raft.leader_id
+    }
+
+    /// Returns true if this member is the leader or has had contact with one within the election timeout. The
+    /// time check is needed because a learner never campaigns, so it never clears its leader ID.
+    pub fn has_leader(&self) -> bool {
+        let raft = &self.raft.raft;
+        let in_contact = raft.leader_id != 0 && raft.election_elapsed <= self.config.max_election_ticks;
+        self.is_leader() || in_contact
+    }
+
+    /// Returns the leader's member ID if the leader is in contact, and 0 otherwise.
+    pub fn live_leader_id(&self) -> u64 {
+        if self.has_leader() { self.leader_id() } else { 0 }
+    }
+
+    /// Returns true if this member is the Raft leader. A leader may not be serving yet; see
+    /// [`RaftGroup::is_serving`].
+    pub fn is_leader(&self) -> bool {
+        self.leader_state.is_some()
+    }
+
+    /// Returns true if this member is the leader and its state machine has applied all earlier terms. In a
+    /// shard, this means that the node is the primary.
+    pub fn is_serving(&self) -> bool {
+        match (&self.leader_state, self.kind) {
+            (Some(leader_state), MemberKind::Meta) => self.apply_state.has_applied(leader_state.first_index),
+            (leader_state, _) => leader_state.is_some() && self.apply_state.is_primary(),
+        }
+    }
+
+    /// Returns a one-line status for debugging.
+    pub fn describe(&self) -> String {
+        let (raft, members) = (&self.raft.raft, self.membership.current());
+        let (last, committed, base) =
+            (raft.raft_log.last_index(), self.commit_index(), self.log().base.index);
+        format!(
+            "member {} {:?} {:?} term {} leader {} log {base}..{last} committed {committed} recovering {} \
+             voters {:?} \
+             learners {:?} data {}",
+            self.id,
+            self.kind,
+            raft.state,
+            raft.term,
+            raft.leader_id,
+            self.recovery.is_some(),
+            members.voters,
+            members.learners,
+            self.apply_state.describe(),
+        )
+    }
+
+    /// Returns the in-memory log.
+    pub fn log(&self) -> &MemberLog {
+        &self.raft.store().log
+    }
+
+    /// Returns the membership as of the last applied configuration change.
+    pub fn conf_state(&self) -> &raft::eraftpb::ConfState {
+        self.membership.current()
+    }
+
+    /// Returns the index at which [`RaftGroup::conf_state`] is valid.
+    #[cfg(test)]
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index
+    }
+
+    /// Returns true if the leader's log conflicts with an entry committed here. The member cannot recover
+    /// from this and must be replaced under a new member ID.
+    pub fn has_log_conflict(&self) -> bool {
+        self.log_conflict
+    }
+
+    pub fn commit_index(&self) -> u64 {
+        self.raft.raft.raft_log.committed
+    }
+
+    // ---- inputs ----
+
+    /// Advances the logical clock by one tick. `now_us` must come from the clock against which the lease is
+    /// checked.
+    pub fn tick(&mut self, now_us: u64, out: &mut GroupReady) {
+        self.ticks += 1;
+        self.send_recovery_requests(out);
+        self.randomize_election_timeout();
+        self.vote_blackout_ticks = self.vote_blackout_ticks.saturating_sub(1);
+        if self.ticks == 1 && self.membership.current().voters == [self.id] {
+            // A sole voter need not wait for an election timeout.
+            self.campaign();
+        }
+        self.suppress_campaign();
+        self.raft.tick();
+        if self.raft.raft.state == StateRole::PreCandidate && self.raft.raft.election_elapsed == 0 {
+            self.tally.pre_vote_rounds += 1;
+        }
+        self.check_role_change(out);
+        if self.is_leader() {
+            self.tick_leader(now_us, out);
+        }
+    }
+
+    /// Draws a new election timeout when the term or role has changed (Raft paper, section 5.2).
+    ///
+    /// To avoid split votes, each voter draws from the third of the range that its rank selects. Members that
+    /// cannot serve, such as witnesses, time out after all others.
+    fn randomize_election_timeout(&mut self) {
+        let (term, state) = (self.raft.raft.term, self.raft.raft.state);
+        if (self.election_timeout.0, self.election_timeout.1) != (term, state) {
+            let spread = self.config.max_election_ticks - self.config.election_ticks;
+            let third = (spread / 3).max(1);
+            let rank = self.membership.current().voters.iter().filter(|id| **id < self.id).count() % 3;
+            let offset = rank * third + self.rng.below(third as u64) as usize;
+            self.election_timeout = (term, state, self.config.election_ticks + offset.min(spread - 1));
+        }
+        self.raft.raft.set_randomized_election_timeout(self.election_timeout_ticks());
+    }
+
+    fn election_timeout_ticks(&self) -> usize {
+        let spread = self.config.max_election_ticks - self.config.election_ticks;
+        self.election_timeout.2 + if self.cannot_serve() { spread } else { 0 }
+    }
+
+    /// Keeps a follower's election timer from firing if the member has `no_failover` set, cannot campaign
+    /// yet, or could not persist its vote because its disk is stalled. The leader ID is still cleared, so
+    /// that the member can vote for others.
+    fn suppress_campaign(&mut self) {
+        let suppress = self.membership.is_no_failover(self.id)
+            || self.is_unpersisted_sole_voter()
+            || self.is_disk_stalled();
+        let (last_tick, raft) = (self.election_timeout_ticks().saturating_sub(1), &mut self.raft.raft);
+        if suppress && raft.state == StateRole::Follower && raft.election_elapsed >= last_tick {
+            (raft.election_elapsed, raft.leader_id) = (last_tick.saturating_sub(1), 0);
+        }
+    }
+
+    /// Returns true if this member is the sole voter and has unpersisted entries. Campaigning would make it
+    /// leader at once, and `raft` asserts that a new leader's log is fully persisted.
+    fn is_unpersisted_sole_voter(&self) -> bool {
+        let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
+        let is_sole_voter = members.voters == [self.id] && members.voters_outgoing.is_empty();
+        is_sole_voter && log.persisted < log.last_index()
+    }
+
+    /// Returns true if this follower could serve immediately after a leadership transfer.
+    pub fn is_ready_to_lead(&self) -> bool {
+        !self.is_leader() && !self.cannot_serve() && self.recovery.is_none() && !self.is_disk_stalled()
+    }
+
+    /// Returns true if this member could win an election but not serve: it is a witness, or its state machine
+    /// is not ready.
+    fn cannot_serve(&self) -> bool {
+        self.kind == MemberKind::Witness || self.apply_state.is_busy()
+    }
+
+    /// Handles a message from another member.
+    pub fn step(&mut self, envelope: RaftMessage, out: &mut GroupReady) {
+        let RaftMessage { from, status, body, .. } = envelope;
+        match body {
+            MessageBody::Raft(message) => self.handle_raft_message(*message, status, out),
+            MessageBody::RecoveryRequest(request_id) => self.on_recovery_request(from, request_id, out),
+            MessageBody::RecoveryResponse { request_id, term, last_index } => {
+                self.on_recovery_response(from, request_id, term, last_index)
+            }
+            MessageBody::MemberRemoved => out.events.push(GroupEvent::Removed),
+        }
+    }
+
+    fn handle_raft_message(&mut self, mut message: Message, status: SenderStatus, out: &mut GroupReady) {
+        use MessageType::{MsgPropose, MsgRequestPreVote, MsgRequestPreVoteResponse};
+        use MessageType::{MsgRequestVote, MsgRequestVoteResponse};
+        let msg_type = message.get_msg_type();
+        let is_vote_request = matches!(msg_type, MsgRequestVote | MsgRequestPreVote);
+        if (is_vote_request && self.vote_blackout_ticks > 0) || msg_type == MsgPropose {
+            return;
+        }
+        if is_vote_request && self.is_leader() && !self.membership.contains(message.from) {
+            return self.maybe_notify_removed(message.from, out);
+        }
+        if !self.should_accept(&mut message) {
+            return;
+        }
+        if self.conflicts_with_committed(&message) {
+            // Drop the message. `raft` assumes that committed entries match the leader's and would
+            // acknowledge it.
+            self.log_conflict = true;
+            return;
+        }
+        self.min_snapshot_index = self.min_snapshot_index.max(status.min_snapshot_index);
+        if self.is_leader() {
+            self.membership.record_status(message.from, status, self.ticks);
+        }
+        if msg_type == MessageType::MsgHeartbeat && message.term >= self.term() {
+            // Sample only heartbeats. Appends use the bulk connection and may be arbitrarily old.
+            self.sample_leader_index(message.term, status.last_id.index);
+        }
+        if msg_type == MessageType::MsgAppend && self.is_wal_backlog_full() {
+            // Drop the append to bound memory use. The leader will resend it.
+            return;
+        }
+        if matches!(msg_type, MsgRequestVoteResponse | MsgRequestPreVoteResponse) {
+            self.on_vote_response(message, status);
+        } else {
+            self.step_raft(message);
+        }
+        self.restart_recovery_on_new_term();
+        self.check_role_change(out);
+    }
+
+    /// Returns true if a message from a current leader conflicts with an entry committed here. This is
+    /// impossible in standard Raft, and happens here only after an election that lost committed entries.
+    fn conflicts_with_committed(&self, message: &Message) -> bool {
+        let (index, term) = match message.get_msg_type() {
+            MessageType::MsgAppend => (message.index, message.log_term),
+            MessageType::MsgSnapshot => {
+                let metadata = message.get_snapshot().get_metadata();
+                (metadata.index, metadata.term)
+            }
+            _ => return false,
+        };
+        let differs = |(index, term): (u64, u64)| {
+            index <= self.commit_index()
+                && self.log().term_of(index).is_some_and(|local_term| local_term != term)
+        };
+        let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
+        message.term >= self.term() && entries.chain([(index, term)]).any(differs)
+    }
+
+    fn step_raft(&mut self, message: Message) {
+        // `raft` rejects only messages that are obsolete, such as a response from a removed member.
+        let _ignored = self.raft.step(message);
+    }
+
+    /// Reports that the [`WalBatch`] with this ready number was written. 0 is a batch that no `raft::Ready`
+    /// produced.
+    pub fn on_persisted(&mut self, ready_number: u64, out: &mut GroupReady) {
+        if ready_number > 0 {
+            self.raft.on_persist_ready(ready_number);
+            self.membership.on_persisted(ready_number);
+            if let Some(pending_write) =
+                self.pending_write.take_if(|pending_write| pending_write.ready_number <= ready_number)
+            {
+                self.durable_snapshot_index = pending_write.snapshot_index;
+            }
+            self.advance_applied();
+            self.check_role_change(out);
+        }
+        self.reset_disk_stall_timer();
+        self.apply_state.on_persisted(ready_number);
+    }
+
+    /// Replaces entry payloads on the heap with their memory-mapped copies in the WAL.
+    pub fn offload(&mut self, payloads: Vec<(LogId, bytes::Bytes)>) {
+        self.raft.mut_store().log.offload(payloads);
+    }
+
+    /// Records the size of the newest snapshot, which bounds the log retained for a member that is catching
+    /// up.
+    pub fn set_snapshot_bytes(&mut self, bytes: u64) {
+        self.snapshot_bytes = bytes;
+    }
+
+    /// Reports whether a snapshot transfer succeeded. Must be called for every transfer, because the leader
+    /// sends that member no entries until then.
+    pub fn report_snapshot(&mut self, to: u64, succeeded: bool) {
+        use raft::SnapshotStatus::{Failure, Finish};
+        self.raft.report_snapshot(to, if succeeded { Finish } else { Failure });
+    }
+
+    // ---- outputs ----
+
+    /// Collects all pending work into `out`. Call this after each batch of inputs.
+    pub fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+        if self.is_disk_stalled() {
+            self.drain_without_disk(now_us, out);
+        }
+        while self.raft.has_ready() {
+            self.process_one_ready(now_us, out);
+        }
+        self.compact_witness_log(out);
+        self.maybe_finish_leader_recovery(out);
+        self.drive_state_machine(out);
+        self.maybe_snapshot(out);
+        if self.is_leader() && !self.membership.contains(self.id) {
+            self.step_down(out);
+        }
+    }
+
+    fn process_one_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+        let mut ready = self.raft.ready();
+        let ready_number = ready.number();
+        let mut batch = WalBatch { ready_number, ..WalBatch::default() };
+        for message in ready.take_messages() {
+            out.messages.push(self.envelope(message));
+        }
+        if !ready.snapshot().is_empty() {
+            batch.install_snapshot = Some(self.install_snapshot(ready.snapshot(), ready_number));
+        }
+        if !ready.entries().is_empty() {
+            batch.entries = ready.take_entries();
+            self.raft.mut_store().log.append(&batch.entries);
+        }
+        if let Some(state) = ready.hs() {
+            batch.hard_state = Some(state.clone());
+            self.raft.mut_store().log.hard_state = state.clone();
+        }
+        for state in ready.take_read_states() {
+            self.on_heartbeat_quorum(&state.request_ctx, now_us);
+        }
+        for entry in ready.take_committed_entries() {
+            if self.apply_conf_change(&entry) {
+                // Fsync the commit index. A removed member may be deleted only when no power loss can undo
+                // its removal here.
+                self.membership.mark_durable_after(ready_number);
+                (batch.hard_state, batch.must_sync) = (Some(self.raft.raft.hard_state()), true);
+            }
+        }
+        let is_conf_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
+        batch.must_sync |=
+            self.rules.is_enabled(SafetyRule::SyncConfChanges) && batch.entries.iter().any(is_conf_change);
+        // Always fsync topology changes: they are rare, and their effects on other disks cannot be undone.
+        batch.must_sync |= self.kind == MemberKind::Meta && !batch.entries.is_empty();
+        let messages = ready.take_persisted_messages();
+        self.maybe_finish_recovery(&messages, &mut batch);
+        for message in messages {
+            // A heartbeat response proves liveness, not persistence, so it does not wait for the disk.
+            let is_heartbeat_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+            let queue = if is_heartbeat_response { &mut out.messages } else { &mut batch.messages };
+            queue.push(self.envelope(message));
+        }
+        if self.pending_write.is_none() {
+            self.pending_write = Some(PendingWrite {
+                ready_number: ready_number,
+                snapshot_index: self.log().snapshot.last_included.index,
+            });
+            self.reset_disk_stall_timer();
+        }
+        let installs_snapshot = batch.install_snapshot.is_some();
+        self.raft.advance_append_async(ready);
+        if installs_snapshot {
+            // `raft` requires a snapshot to be reported as persisted before the next tick.
+            self.raft.on_persist_ready(ready_number);
+        }
+        out.wal_batches.push(batch);
+        self.advance_applied();
+    }
+
+    /// Advances the applied index of `raft`, which must not exceed the committed or the persisted index.
+    fn advance_applied(&mut self) {
+        let log = &self.raft.raft.raft_log;
+        let index = self.applied_index.min(log.persisted).min(log.committed);
+        if index > log.applied {
+            self.raft.advance_apply_to(index);
+        }
+    }
+
+    fn envelope(&self, message: Message) -> RaftMessage {
+        self.envelope_to(message.to, MessageBody::Raft(Box::new(message)))
+    }
+
+    fn envelope_to(&self, to: u64, body: MessageBody) -> RaftMessage {
+        let log = &self.raft.raft.raft_log;
+        let status = SenderStatus {
+            last_id: LogId { term: log.last_term(), index: log.last_index() },
+            lost_tail: self.log().lost_tail,
+            conf_index: self.membership.durable_conf_index,
+            // A witness has no data. It reports the index up to which it may be unable to supply entries.
+            snapshot_index: if self.kind == MemberKind::Witness {
+                self.log().snapshot.last_included.index
+            } else {
+                self.durable_snapshot_index
+            },
+            min_snapshot_index: if self.is_leader() { self.min_snapshot_index } else { 0 },
+        };
+        RaftMessage { from: self.id, to, status, body }
+    }
+
+    /// Replaces the log with a snapshot from the leader. The state machine loads it after the batch
+    /// `ready_number` is written.
+    fn install_snapshot(
+        &mut self,
+        received: &raft::eraftpb::Snapshot,
+        ready_number: u64,
+    ) -> Arc<GroupSnapshot> {
+        let metadata = received.get_metadata();
+        let last_included = LogId { term: metadata.term, index: metadata.index };
+        let conf_state = metadata.get_conf_state().clone();
+        self.membership.reset(last_included.index, conf_state.clone());
+        let snapshot = Arc::new(GroupSnapshot { last_included, conf_state, data: received.data.clone() });
+        self.raft.mut_store().log.install_snapshot(Arc::clone(&snapshot));
+        self.applied_index = last_included.index;
+        self.apply_state.install_snapshot(last_included.index, ready_number);
+        snapshot
+    }
+
+    /// Applies a committed entry if it is a configuration change, and returns true in that case. Normal
+    /// entries reach the state machine through `ApplyState`.
+    fn apply_conf_change(&mut self, entry: &Entry) -> bool {
+        let changed = match entry.get_entry_type() {
+            EntryType::EntryNormal => None,
+            EntryType::EntryConfChange => {
+                parse::<ConfChange>(&entry.data).map(|c| self.raft.apply_conf_change(&c))
+            }
+            EntryType::EntryConfChangeV2 => {
+                parse::<ConfChangeV2>(&entry.data).map(|change| self.raft.apply_conf_change(&change))
+            }
+        };
+        self.applied_index = entry.index;
+        let Some(Ok(members)) = changed else { return false };
+        self.membership.push_change(entry.index, members);
+        true
+    }
+
+    /// Makes `snapshot` the current snapshot and compacts the log up to `index`, but not past the applied
+    /// index.
+    fn compact(&mut self, index: u64, snapshot: Arc<GroupSnapshot>, out: &mut GroupReady) {
+        let compact_index = index.min(self.raft.raft.raft_log.applied);
+        let log = &mut self.raft.mut_store().log;
+        log.snapshot = Arc::clone(&snapshot);
+        log.compact(compact_index);
+        self.membership.compact(snapshot.last_included.index);
+        out.wal_batches.push(WalBatch { snapshot: Some(snapshot), compact_index, ..WalBatch::default() });
+    }
+
+    /// Returns the first index to retain when a snapshot covers the log up to `index`.
+    ///
+    /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
+    /// reachable members still need, in particular those after a snapshot in transfer, which would otherwise
+    /// be obsolete on arrival. That extra log is limited to the size of a snapshot or
+    /// `max_witness_log_bytes`, whichever is larger.
+    fn first_retained_index(&self, index: u64) -> u64 {
+        let baseline = index.saturating_sub(self.config.retained_entries) + 1;
+        let baseline =
+            baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
+        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
+        let next_needed = |(id, progress): (&u64, &Progress)| {
+            let is_reachable = *id != self.id && self.membership.last_seen_tick(*id) >= since;
+            let next = match progress.state {
+                ProgressState::Snapshot => progress.pending_snapshot + 1,
+                ProgressState::Probe => progress.next_idx,
+                ProgressState::Replicate => progress.matched + 1,
+            };
+            is_reachable.then_some(next)
+        };
+        let min_needed = self.raft.raft.prs().iter().filter_map(next_needed).min();
+        let limit =
+            self.log().first_index_within(index, self.config.max_witness_log_bytes.max(self.snapshot_bytes));
+        min_needed.filter(|_| self.is_leader()).map_or(baseline, |first| baseline.min(first.max(limit)))
+    }
+
+    /// Compacts a witness's log up to the index that every data member has in a snapshot, or further if the
+    /// log exceeds `max_witness_log_bytes`. A witness's snapshot holds only a log ID and the membership.
+    fn compact_witness_log(&mut self, out: &mut GroupReady) {
+        const MIN_COMPACTION_ENTRIES: u64 = 16;
+        if self.kind != MemberKind::Witness {
+            return;
+        }
+        let applied = self.raft.raft.raft_log.applied;
+        let index = match self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
+            true => {
+                // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
+                let max_bytes = self.config.max_witness_log_bytes;
+                let keep_bytes =
+                    if self.log().bytes_after(0) > max_bytes { max_bytes - max_bytes / 8 } else { max_bytes };
+                // Keep the last entries even if one of them alone exceeds the limit.
+                let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
+                (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)
+            }
+            false => applied,
+        };
+        if index <= self.log().base.index + MIN_COMPACTION_ENTRIES || applied != self.applied_index {
+            return;
+        }
+        let Some(term) = self.log().term_of(applied) else { return };
+        let last_included = LogId { term, index: applied };
+        let snapshot = GroupSnapshot {
+            last_included,
+            conf_state: self.membership.current().clone(),
+            data: bytes::Bytes::new(),
+        };
+        self.compact(index, Arc::new(snapshot), out);
+    }
+}
+
+fn parse<M: protobuf::Message>(bytes: &[u8]) -> Option<M> {
+    let mut message = M::new();
+    message.merge_from_bytes(bytes).ok().map(|()| message)
+}

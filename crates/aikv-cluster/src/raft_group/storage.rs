@@ -1,0 +1,399 @@
+//! A member's in-memory Raft log, with its snapshot and hard state. The `raft` crate reads the log through
+//! [`RaftStorage`]. Each change is described by a [`WalBatch`], which the WAL persists.
+
+use super::message::RaftMessage;
+use bytes::Bytes;
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot as RaftSnapshot};
+use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Maximum payload of one entry, just under the maximum size of a node-to-node message.
+pub const MAX_ENTRY_BYTES: usize = (1 << 30) - (1 << 20);
+
+/// The term and index of a log entry. The derived order is Raft's "more up to date" comparison (Raft paper,
+/// section 5.4.1), so the order of the fields matters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogId {
+    pub term: u64,
+    pub index: u64,
+}
+
+/// A Raft snapshot, which replaces the log up to and including `last_included` (Raft paper, section 7).
+#[derive(Clone, Debug, Default)]
+pub struct GroupSnapshot {
+    pub last_included: LogId,
+    /// The membership as of `last_included`.
+    pub conf_state: ConfState,
+    /// Opaque to Raft: the encoded topology in the metadata group, or the path of an RDB file in a shard.
+    /// Empty for a witness and for a new shard.
+    pub data: Bytes,
+}
+
+/// The Raft state of one member: hard state, newest snapshot and the entries that have not been compacted.
+#[derive(Clone, Debug, Default)]
+pub struct MemberLog {
+    /// Term, vote and commit index.
+    pub hard_state: HardState,
+    /// The last compacted entry. May be older than the snapshot.
+    pub base: LogId,
+    /// The entries after `base`.
+    entries: VecDeque<Entry>,
+    /// For each entry, the running total of entry sizes up to and including it.
+    cumulative_bytes: VecDeque<u64>,
+    /// The running total at `base`.
+    base_bytes: u64,
+    /// Payloads up to this index are memory-mapped from the WAL and use no heap memory.
+    mapped_index: u64,
+    pub snapshot: Arc<GroupSnapshot>,
+    /// Entries that this member acknowledged may be missing from the end of the log.
+    pub lost_tail: bool,
+}
+
+/// One update of a member's persistent state. Batches must be written in the order in which they are
+/// produced.
+#[derive(Clone, Debug, Default)]
+pub struct WalBatch {
+    /// The number to report on completion, from `raft::Ready::number`. 0 if no `Ready` produced this batch.
+    pub ready_number: u64,
+    /// Term and vote must be durable before `messages` are sent. The commit index may be persisted later.
+    pub hard_state: Option<HardState>,
+    /// Entries to append. They overwrite any existing entries from the first one's index on.
+    pub entries: Vec<Entry>,
+    /// A snapshot from the leader that replaces the whole log.
+    pub install_snapshot: Option<Arc<GroupSnapshot>>,
+    /// A new local snapshot. Must be durable before the log is compacted.
+    pub snapshot: Option<Arc<GroupSnapshot>>,
+    /// Entries up to this index may be deleted.
+    pub compact_index: u64,
+    /// A new value for the lost-tail flag, persisted immediately. The log must be fsynced before the flag is
+    /// cleared.
+    pub lost_tail: Option<bool>,
+    /// The log and the commit index must be fsynced before the batch counts as written.
+    pub must_sync: bool,
+    /// Messages to send after the batch is written.
+    pub messages: Vec<RaftMessage>,
+}
+
+impl MemberLog {
+    /// Creates the initial log of a new group with these voters: an empty snapshot at term 1, index 1.
+    pub fn bootstrap(voters: &[u64]) -> MemberLog {
+        let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
+        let last_included = LogId { term: 1, index: 1 };
+        let mut log = MemberLog::default();
+        log.install_snapshot(Arc::new(GroupSnapshot { last_included, conf_state, data: Bytes::new() }));
+        (log.hard_state.term, log.hard_state.commit) = (last_included.term, last_included.index);
+        log
+    }
+
+    /// Copies this log for a forced takeover, with `member` as the only voter. Configuration changes become
+    /// no-ops, and all entries count as committed, even those that the old group never committed.
+    pub fn fork_for_takeover(&self, member: u64) -> MemberLog {
+        let (old, conf_state) = (&self.snapshot, ConfState { voters: vec![member], ..ConfState::default() });
+        let mut log = MemberLog::default();
+        log.install_snapshot(Arc::new(GroupSnapshot {
+            last_included: old.last_included,
+            conf_state,
+            data: old.data.clone(),
+        }));
+        let strip_conf_change = |entry: &Entry| match entry.get_entry_type() {
+            EntryType::EntryNormal => entry.clone(),
+            _ => Entry { index: entry.index, term: entry.term, ..Entry::default() },
+        };
+        let later = self.entries.iter().filter(|entry| entry.index > old.last_included.index);
+        log.append(&later.map(strip_conf_change).collect::<Vec<_>>());
+        (log.hard_state.term, log.hard_state.commit) = (self.hard_state.term, log.last_id().index);
+        log
+    }
+
+    /// Returns a batch that replaces a member's persistent state with this log.
+    pub fn to_wal_batch(&self) -> WalBatch {
+        WalBatch {
+            hard_state: Some(self.hard_state.clone()),
+            entries: self.entries.iter().cloned().collect(),
+            install_snapshot: Some(Arc::clone(&self.snapshot)),
+            must_sync: true,
+            ..WalBatch::default()
+        }
+    }
+
+    /// Returns the heap memory used by the entries, excluding offloaded payloads.
+    pub fn heap_bytes(&self) -> u64 {
+        let mapped_count = self.mapped_index.saturating_sub(self.base.index).min(self.entries.len() as u64);
+        self.bytes_after(self.mapped_index) + mapped_count * size_of::<Entry>() as u64
+    }
+
+    /// Replaces heap payloads with memory-mapped ones. Skips entries that were compacted or overwritten since
+    /// they were written.
+    pub fn offload(&mut self, payloads: Vec<(LogId, Bytes)>) {
+        for (log_id, data) in payloads {
+            let pos = log_id.index.checked_sub(self.base.index + 1).map(|pos| pos as usize);
+            if let Some(entry) = pos.and_then(|pos| self.entries.get_mut(pos))
+                && (entry.term, entry.data.len()) == (log_id.term, data.len())
+            {
+                entry.data = data;
+                self.mapped_index = log_id.index;
+            }
+        }
+    }
+
+    /// Returns the total size of the entries after `index`, including offloaded payloads.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        let count = index.clamp(self.base.index, self.last_id().index) - self.base.index;
+        self.cumulative_bytes_at(self.entries.len()) - self.cumulative_bytes_at(count as usize)
+    }
+
+    /// Returns the running total of entry sizes after the first `entries` entries.
+    fn cumulative_bytes_at(&self, entries: usize) -> u64 {
+        entries.checked_sub(1).map_or(self.base_bytes, |last| self.cumulative_bytes[last])
+    }
+
+    /// Returns the lowest index such that the entries from there through `last` fit in `max_bytes`.
+    pub fn first_index_within(&self, last: u64, max_bytes: u64) -> u64 {
+        let count = last.clamp(self.base.index, self.last_id().index) - self.base.index;
+        let end = self.cumulative_bytes_at(count as usize);
+        let is_too_far = |sum: &u64| sum.saturating_add(max_bytes) < end;
+        let before =
+            usize::from(is_too_far(&self.base_bytes)) + self.cumulative_bytes.partition_point(is_too_far);
+        self.base.index + before as u64 + 1
+    }
+
+    /// Returns the ID of the last entry, or `base` if there are no entries.
+    pub fn last_id(&self) -> LogId {
+        let index = self.base.index + self.entries.len() as u64;
+        LogId { term: self.entries.back().map_or(self.base.term, |entry| entry.term), index }
+    }
+
+    /// Returns the term at `index`, or `None` if the index is before `base` or after the last entry.
+    pub fn term_of(&self, index: u64) -> Option<u64> {
+        if index == self.base.index {
+            return Some(self.base.term);
+        }
+        self.entry(index).map(|entry| entry.term)
+    }
+
+    /// Returns the entry at `index`, or `None` if it was compacted or does not exist.
+    pub fn entry(&self, index: u64) -> Option<&Entry> {
+        let pos = index.checked_sub(self.base.index + 1)?;
+        self.entries.get(usize::try_from(pos).ok()?)
+    }
+
+    /// Appends entries, first truncating the log at the first one's index. Ignores a batch that starts in the
+    /// compacted part.
+    ///
+    /// # Panics
+    /// Panics if the entries would leave a gap.
+    pub fn append(&mut self, entries: &[Entry]) {
+        let Some(first) = entries.first() else { return };
+        if first.index <= self.base.index {
+            return;
+        }
+        assert!(first.index <= self.last_id().index + 1, "appended entries must not leave a gap");
+        let kept = (first.index - self.base.index - 1) as usize;
+        self.mapped_index = self.mapped_index.min(first.index - 1);
+        self.entries.truncate(kept);
+        self.cumulative_bytes.truncate(kept);
+        for entry in entries {
+            self.cumulative_bytes.push_back(self.cumulative_bytes_at(self.entries.len()) + entry_size(entry));
+            self.entries.push_back(entry.clone());
+        }
+    }
+
+    /// Replaces the whole log with a snapshot.
+    pub fn install_snapshot(&mut self, snapshot: Arc<GroupSnapshot>) {
+        self.base = snapshot.last_included;
+        (self.entries, self.cumulative_bytes, self.base_bytes, self.mapped_index) =
+            (VecDeque::new(), VecDeque::new(), 0, 0);
+        self.snapshot = snapshot;
+    }
+
+    /// Discards the entries up to `index`, which becomes the new `base`.
+    pub fn compact(&mut self, index: u64) {
+        if index <= self.base.index || index > self.last_id().index {
+            return;
+        }
+        let term = self.term_of(index).expect("the index is within the log");
+        let count = (index - self.base.index) as usize;
+        self.base_bytes = self.cumulative_bytes_at(count);
+        self.entries.drain(..count);
+        self.cumulative_bytes.drain(..count);
+        self.base = LogId { term, index: index };
+    }
+
+    /// Applies a batch to this log, with the same result as writing it to the WAL and replaying that.
+    pub fn apply_batch(&mut self, batch: &WalBatch) {
+        if let Some(snapshot) = &batch.install_snapshot {
+            self.install_snapshot(Arc::clone(snapshot));
+        }
+        self.append(&batch.entries);
+        self.lost_tail = batch.lost_tail.unwrap_or(self.lost_tail);
+        if let Some(hard_state) = &batch.hard_state {
+            self.hard_state = hard_state.clone();
+        }
+        if let Some(snapshot) =
+            batch.snapshot.as_ref().filter(|s| s.last_included.index >= self.snapshot.last_included.index)
+        {
+            self.snapshot = Arc::clone(snapshot);
+        }
+        self.compact(batch.compact_index.min(self.snapshot.last_included.index));
+    }
+
+    /// Restores the log's invariants after a restart. Discards the entries if they end before the snapshot
+    /// or, except on a witness, conflict with it. Clamps the commit index to the log.
+    pub fn recover(&mut self, kind: MemberKind) {
+        let snapshot = Arc::clone(&self.snapshot);
+        let matches_snapshot =
+            self.term_of(snapshot.last_included.index).is_none_or(|term| term == snapshot.last_included.term);
+        if self.last_id().index < snapshot.last_included.index
+            || (kind != MemberKind::Witness && !matches_snapshot)
+        {
+            self.install_snapshot(snapshot);
+        }
+        let min_commit = self.snapshot.last_included.index.max(self.base.index);
+        self.hard_state.commit = self.hard_state.commit.max(min_commit).min(self.last_id().index);
+    }
+}
+
+fn entry_size(entry: &Entry) -> u64 {
+    (entry.data.len() + size_of::<Entry>()) as u64
+}
+
+/// The role that a member's state machine has in its Raft group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MemberKind {
+    /// A shard member that holds the data. As primary, it executes commands before they are committed.
+    #[default]
+    Data,
+    /// A member of the metadata group. Applies only committed entries, even as leader, as in standard Raft.
+    Meta,
+    /// A shard member that votes and stores the log but has no data. Lets a shard with two data members
+    /// survive the loss of one (compare Raft dissertation, section 11.7.2).
+    Witness,
+}
+
+/// Implements `raft::Storage` on top of a [`MemberLog`].
+pub struct RaftStorage {
+    pub log: MemberLog,
+    kind: MemberKind,
+    /// A follower needs a snapshot, and the current one cannot be used for it.
+    pub snapshot_needed: Cell<bool>,
+}
+
+impl RaftStorage {
+    pub fn new(log: MemberLog, kind: MemberKind) -> RaftStorage {
+        RaftStorage { log, kind, snapshot_needed: Cell::new(false) }
+    }
+}
+
+impl Storage for RaftStorage {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        Ok(RaftState::new(self.log.hard_state.clone(), self.log.snapshot.conf_state.clone()))
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        _context: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        let base = self.log.base.index;
+        if low <= base {
+            return Err(StorageError::Compacted.into());
+        }
+        assert!(high <= self.log.last_id().index + 1, "requested entries must exist");
+        let range = (low - base - 1) as usize..(high - base - 1) as usize;
+        let mut entries: Vec<Entry> = self.log.entries.range(range).cloned().collect();
+        raft::util::limit_size(&mut entries, max_size.into());
+        Ok(entries)
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        if index < self.log.base.index {
+            return Err(StorageError::Compacted.into());
+        }
+        self.log.term_of(index).ok_or_else(|| StorageError::Unavailable.into())
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.log.base.index + 1)
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.log.last_id().index)
+    }
+
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<RaftSnapshot> {
+        let snapshot = &self.log.snapshot;
+        let (conf_state, index) = (&snapshot.conf_state, snapshot.last_included.index);
+        // `raft` ignores a snapshot whose membership does not include the receiver.
+        let id_lists = [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing];
+        let includes_receiver = id_lists.iter().any(|ids| ids.contains(&to));
+        let is_old = index < request_index || index < self.log.base.index;
+        // A data member that was demoted to witness may have a snapshot without data, even after a restart.
+        let is_empty = self.kind == MemberKind::Witness || (snapshot.data.is_empty() && index > 1);
+        if is_empty || is_old || !includes_receiver {
+            self.snapshot_needed.set(true);
+            return Err(StorageError::SnapshotTemporarilyUnavailable.into());
+        }
+        let mut raft_snapshot = RaftSnapshot { data: snapshot.data.clone(), ..RaftSnapshot::default() };
+        let metadata = raft_snapshot.mut_metadata();
+        (metadata.index, metadata.term) = (index, snapshot.last_included.term);
+        metadata.set_conf_state(conf_state.clone());
+        Ok(raft_snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_without_data_is_not_sent_to_followers() {
+        let mut log = MemberLog::bootstrap(&[1, 2]);
+        let can_send =
+            |log: &MemberLog| RaftStorage::new(log.clone(), MemberKind::Data).snapshot(0, 2).is_ok();
+        assert!(can_send(&log), "the initial snapshot is legitimately empty");
+        let conf_state = log.snapshot.conf_state.clone();
+        for data in ["", "saved-1.rdb"] {
+            let last_included = LogId { term: 1, index: 9 };
+            log.install_snapshot(Arc::new(GroupSnapshot {
+                last_included,
+                conf_state: conf_state.clone(),
+                data: data.into(),
+            }));
+            assert_eq!(can_send(&log), !data.is_empty());
+        }
+    }
+
+    #[test]
+    fn first_index_within_respects_byte_limit() {
+        let mut log = MemberLog::bootstrap(&[1]);
+        let entry = |index: u64, bytes: u64| Entry {
+            index,
+            data: vec![0; bytes as usize].into(),
+            ..Entry::default()
+        };
+        let size_at = |log: &MemberLog, index: u64| log.entry(index).map_or(0, entry_size);
+        let (mut next, mut compacted) = (2, 1);
+        for round in 0..200 {
+            // Overwrite some of the last entries, and occasionally compact.
+            next = (next - round % 4).max(compacted + 1);
+            log.append(&[entry(next, 37 * round % 500), entry(next + 1, 0)]);
+            next += 2;
+            if round % 9 == 0 {
+                compacted = (next - 4).max(compacted);
+                log.compact(compacted);
+            }
+            let all = compacted + 1..next;
+            assert_eq!(log.heap_bytes(), all.clone().map(|index| size_at(&log, index)).sum::<u64>());
+            for (last, limit) in [(next - 1, 0), (next - 1, 700), (next - 3, 300), (next + 9, u64::MAX)] {
+                let first = log.first_index_within(last, limit);
+                let last = last.min(next - 1);
+                let sum = |from: u64| (from..=last).map(|index| size_at(&log, index)).sum::<u64>();
+                assert!(sum(first) <= limit && (first == compacted + 1 || sum(first - 1) > limit));
+            }
+        }
+    }
+}

@@ -1,0 +1,800 @@
+//! Deterministic simulator for one Raft group. Members run on simulated machines with their own clocks, disks
+//! and network, in one process and driven by a seed.
+//!
+//! Clients append numbers to lists and read them while random faults are injected. At the end, the history
+//! must be linearizable and all data members must be equal. `tests/cluster_sim` does the same with whole
+//! servers.
+//!
+//! - `state_machine`: the replicated data.
+//! - `faults`: fault injection.
+//! - `linearizability`, `check`: the final checks.
+//! - `tests`: the scenarios.
+
+mod check;
+mod faults;
+mod state_machine;
+mod tests;
+
+use crate::linearizability::{Op, Reply};
+use crate::raft_group::ApplyResult;
+use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
+use crate::raft_group::{
+    ApplyTask, DesiredMembership, GroupEvent, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody,
+    RaftConfig, RaftGroup, RaftMessage, WalBatch,
+};
+use aikv_sys::util::rng::Rng;
+use faults::FaultProfile;
+use raft::eraftpb::{ConfState, MessageType};
+use state_machine::{Request, StepOutput, TestStateMachine};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
+
+const KEYS: u64 = 4;
+const CLIENTS: usize = 4;
+/// With `FaultProfile::SplitBrain`, this many clients only read, and stay with a machine while it responds.
+const READERS: usize = 2;
+/// Time after which a client abandons a request.
+const CLIENT_TIMEOUT_US: u64 = 700_000;
+
+/// Parameters of one simulation run.
+#[derive(Clone, Copy, Debug)]
+pub struct SimConfig {
+    /// Number of data members.
+    pub data_members: usize,
+    /// Number of witnesses.
+    pub witnesses: usize,
+    pub faults: FaultProfile,
+    /// Logs are fsynced periodically instead of before each acknowledgment.
+    pub everysec: bool,
+    pub rules: SafetyRules,
+    pub raft_config: RaftConfig,
+    /// Duration of the fault injection phase.
+    pub fault_duration_us: u64,
+}
+
+/// A scheduled event. A leading `(usize, u64)` is a machine index and its incarnation; the event is ignored
+/// if that process has ended.
+enum SimEvent {
+    /// Runs one iteration of the Raft thread.
+    RaftThread(usize, u64),
+    /// Runs one iteration of the main thread.
+    MainThread(usize, u64),
+    Tick(usize, u64),
+    DiskDone(usize, u64),
+    Fsync(usize, u64),
+    /// A snapshot is complete. The last field is its sequence number and its data, or `None` on failure.
+    SnapshotFinished(usize, u64, (u64, Option<bytes::Bytes>)),
+    /// A snapshot transfer ended. The last fields are the receiving member and whether it succeeded.
+    SnapshotSent(usize, u64, u64, bool),
+    Deliver(RaftMessage),
+    /// `(machine, request)`: a client request arrives.
+    ClientRequest(usize, Request),
+    /// `(op_id, reply)`: a reply arrives at the client.
+    ClientReply(usize, Reply),
+    /// `(op_id)`: the client's timeout for an operation expires.
+    ClientTimeout(usize),
+    /// `(client)`: the client sends its next request.
+    NextRequest(usize),
+    Fault,
+    /// `(machine)`: starts the machine's process.
+    Boot(usize),
+    Heal,
+}
+
+struct Disk {
+    written: MemberLog,
+    synced: MemberLog,
+    queue: VecDeque<WalBatch>,
+    free_at: u64,
+    slow_until: u64,
+}
+
+struct Machine {
+    /// ID of the member on this machine, or 0 if the machine is unused.
+    id: u64,
+    kind: MemberKind,
+    disk: Disk,
+    incarnation: u64,
+    group: Option<RaftGroup>,
+    state_machine: TestStateMachine,
+    inbox: Vec<RaftMessage>,
+    apply_results: VecDeque<ApplyResult>,
+    persisted: Vec<u64>,
+    snapshot_reports: Vec<(u64, bool)>,
+    tick_due: bool,
+    apply_tasks: Vec<ApplyTask>,
+    requests: Vec<Request>,
+    lease_expiry_us: u64,
+    /// The primary is rejecting writes because of backpressure.
+    writes_stalled: bool,
+    raft_scheduled: bool,
+    main_scheduled: bool,
+    /// The whole process is paused until this time.
+    paused_until: u64,
+    /// The main thread runs a slow command until this time.
+    busy_until: u64,
+    /// Clock speed in thousandths of real time.
+    clock_rate: u64,
+}
+
+struct ClientOp {
+    client: usize,
+    op: Op,
+}
+
+/// The current network faults.
+#[derive(Default)]
+pub struct Network {
+    /// Directed links `(from, to)` that drop all messages.
+    cut_links: BTreeSet<(usize, usize)>,
+    /// Loss rate. This and the next two rates are per thousand messages.
+    loss_rate: u64,
+    duplicate_rate: u64,
+    delay_rate: u64,
+    timeout_now_delay_us: u64,
+    snapshot_delay_us: u64,
+    /// A machine, and the extra delay in microseconds of all messages to it.
+    slow_receiver: Option<(usize, u64)>,
+    /// A machine that receives no appends or snapshots.
+    no_log_to: Option<usize>,
+}
+
+/// Counters of one simulation run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SimStats {
+    pub elections: u64,
+    pub lossy_elections: u64,
+    pub loads: u64,
+    pub succeeded: u64,
+    pub unknown: u64,
+    pub snapshots: u64,
+    /// Snapshots requested, whether or not they were adopted.
+    pub snapshot_requests: u64,
+}
+
+/// One simulation run. All times are in microseconds.
+pub struct Sim {
+    now: u64,
+    event_seq: u64,
+    queue: BinaryHeap<Reverse<(u64, u64)>>,
+    events: HashMap<u64, SimEvent>,
+    rng: Rng,
+    config: SimConfig,
+    machines: Vec<Machine>,
+    network: Network,
+    ops: Vec<ClientOp>,
+    /// The operation that each client is waiting for. The last client performs the final check.
+    pending_ops: Vec<Option<usize>>,
+    /// The machine that each client believes to be the primary.
+    primary_guesses: Vec<usize>,
+    last_value: u32,
+    desired: DesiredMembership,
+    next_id: u64,
+    /// The leader of each term.
+    leaders: BTreeMap<u64, u64>,
+    /// The time of each power loss, and whether it left a majority without its log tail.
+    power_losses: Vec<(u64, bool)>,
+    healed: bool,
+    final_check_step: u64,
+    split_brain_step: u64,
+    /// A partitioned leader, if any. Writes are directed away from it, but reads are not.
+    isolated_leader: Option<usize>,
+    /// A machine that never restarts.
+    dead: Option<usize>,
+    /// The membership at each log index, as reported by the first member that applied it.
+    membership: BTreeMap<u64, Vec<BTreeSet<u64>>>,
+    pub stats: SimStats,
+    pub trace: bool,
+}
+
+impl Sim {
+    pub fn new(seed: u64, config: SimConfig) -> Sim {
+        let size = config.data_members + config.witnesses;
+        let mut sim = Sim {
+            now: 1_000_000,
+            event_seq: 0,
+            queue: BinaryHeap::new(),
+            events: HashMap::new(),
+            rng: Rng::from_seed(seed),
+            config,
+            machines: Vec::new(),
+            network: Network::default(),
+            ops: Vec::new(),
+            pending_ops: vec![None; CLIENTS + 1],
+            primary_guesses: vec![0; CLIENTS + 1],
+            last_value: 0,
+            desired: DesiredMembership::default(),
+            next_id: size as u64 + 1,
+            leaders: BTreeMap::new(),
+            power_losses: Vec::new(),
+            healed: false,
+            final_check_step: 0,
+            split_brain_step: 0,
+            isolated_leader: None,
+            dead: None,
+            membership: BTreeMap::new(),
+            stats: SimStats::default(),
+            trace: false,
+        };
+        let voters: Vec<u64> = (1..=size as u64).collect();
+        for id in &voters {
+            let is_witness = *id as usize > config.data_members;
+            let list = if is_witness { &mut sim.desired.witnesses } else { &mut sim.desired.data_voters };
+            list.insert(*id);
+        }
+        for idx in 0..size + 3 {
+            let (id, log) = if idx < size {
+                (idx as u64 + 1, MemberLog::bootstrap(&voters))
+            } else {
+                (0, MemberLog::default())
+            };
+            let kind =
+                if idx >= config.data_members && idx < size { MemberKind::Witness } else { MemberKind::Data };
+            let clock_rate = 980 + sim.rng.below(41);
+            sim.machines.push(Machine::new(id, kind, log, clock_rate));
+            sim.boot(idx);
+        }
+        for client in 0..CLIENTS {
+            let after = sim.rng.below(50_000);
+            sim.schedule(after, SimEvent::NextRequest(client));
+        }
+        sim.schedule(300_000, SimEvent::Fault);
+        sim.schedule(config.fault_duration_us, SimEvent::Heal);
+        sim
+    }
+
+    fn schedule(&mut self, after_us: u64, event: SimEvent) {
+        self.event_seq += 1;
+        self.queue.push(Reverse((self.now + after_us, self.event_seq)));
+        self.events.insert(self.event_seq, event);
+    }
+
+    fn log_trace(&self, line: impl FnOnce() -> String) {
+        if self.trace {
+            println!("{:>9} {}", self.now, line());
+        }
+    }
+
+    /// Prints the status of all members if tracing is enabled.
+    fn describe(&self) {
+        for (idx, machine) in self.machines.iter().enumerate() {
+            self.log_trace(|| match &machine.group {
+                Some(group) => format!("{idx}: {}", group.describe()),
+                None => format!("{idx}: member {} is down", machine.id),
+            });
+        }
+    }
+
+    fn local_time_us(&self, idx: usize) -> u64 {
+        self.now * self.machines[idx].clock_rate / 1000
+    }
+
+    fn machine_of(&self, id: u64) -> Option<usize> {
+        self.machines.iter().position(|machine| machine.id == id && id > 0)
+    }
+
+    // ---- starting and stopping machines ----
+
+    fn boot(&mut self, idx: usize) {
+        let (seed, config) = (self.rng.next_u64(), self.config);
+        let machine = &mut self.machines[idx];
+        if machine.group.is_some() || machine.id == 0 || self.dead == Some(idx) {
+            return;
+        }
+        machine.incarnation += 1;
+        machine.disk.written.recover(machine.kind);
+        // Like `Wal::open`, fsync the recovered log before sending anything.
+        machine.disk.synced = machine.disk.written.clone();
+        let (log, incarnation) = (machine.disk.written.clone(), machine.incarnation);
+        let (raft_config, rules) = (config.raft_config, config.rules);
+        let params = GroupParams {
+            id: machine.id,
+            kind: machine.kind,
+            log,
+            incarnation,
+            config: raft_config,
+            rules,
+            seed,
+        };
+        let mut group = RaftGroup::new(params);
+        group.set_desired_membership(self.desired.clone());
+        machine.reset(group, rules);
+        self.schedule(1000, SimEvent::Tick(idx, incarnation));
+        if config.everysec {
+            self.schedule(50_000, SimEvent::Fsync(idx, incarnation));
+        }
+    }
+
+    /// Kills a machine's process. A random prefix of its pending batches still reaches the disk.
+    fn kill(&mut self, idx: usize) {
+        let queued = self.machines[idx].disk.queue.len() as u64;
+        let written_count = self.rng.below(queued + 1);
+        let everysec = self.config.everysec;
+        let machine = &mut self.machines[idx];
+        if machine.group.take().is_none() {
+            return;
+        }
+        for _ in 0..written_count {
+            let batch = machine.disk.queue.pop_front().expect("the batch is queued");
+            machine.disk.persist(&batch, everysec);
+        }
+        machine.disk.queue.clear();
+    }
+
+    /// Simulates a power loss: kills the process and discards everything that was not fsynced.
+    fn cut_power(&mut self, idx: usize) {
+        self.kill(idx);
+        let (everysec, rules) = (self.config.everysec, self.config.rules);
+        let disk = &mut self.machines[idx].disk;
+        if !everysec {
+            disk.synced = disk.written.clone();
+            return;
+        }
+        let state = &disk.written.hard_state;
+        (disk.synced.hard_state.term, disk.synced.hard_state.vote) = (state.term, state.vote);
+        if !rules.is_enabled(SafetyRule::CommitIndexWithLog) {
+            disk.synced.hard_state.commit = state.commit;
+        }
+        disk.synced.lost_tail = true;
+        disk.written = disk.synced.clone();
+    }
+
+    // ---- thread iterations ----
+
+    fn wake_raft_thread(&mut self, idx: usize, after_us: u64) {
+        let machine = &mut self.machines[idx];
+        if machine.group.is_some() && !std::mem::replace(&mut machine.raft_scheduled, true) {
+            let (incarnation, wait) = (machine.incarnation, machine.paused_until.saturating_sub(self.now));
+            self.schedule(after_us.max(wait), SimEvent::RaftThread(idx, incarnation));
+        }
+    }
+
+    fn wake_main_thread(&mut self, idx: usize, after_us: u64) {
+        let machine = &mut self.machines[idx];
+        if machine.group.is_some() && !std::mem::replace(&mut machine.main_scheduled, true) {
+            let until = machine.paused_until.max(machine.busy_until);
+            let (incarnation, wait) = (machine.incarnation, until.saturating_sub(self.now));
+            self.schedule(after_us.max(wait), SimEvent::MainThread(idx, incarnation));
+        }
+    }
+
+    fn run_raft_thread(&mut self, idx: usize) -> Result<(), String> {
+        let now_us = self.local_time_us(idx);
+        let machine = &mut self.machines[idx];
+        machine.raft_scheduled = false;
+        let Some(mut group) = machine.group.take() else { return Ok(()) };
+        let mut out = GroupReady::default();
+        for message in std::mem::take(&mut machine.inbox) {
+            group.step(message, &mut out);
+        }
+        for ready_number in std::mem::take(&mut machine.persisted) {
+            group.on_persisted(ready_number, &mut out);
+        }
+        for result in std::mem::take(&mut machine.apply_results) {
+            group.on_apply_result(result, &mut out);
+        }
+        for (to, succeeded) in std::mem::take(&mut machine.snapshot_reports) {
+            group.report_snapshot(to, succeeded);
+        }
+        if std::mem::take(&mut machine.tick_due) {
+            group.tick(now_us, &mut out);
+        }
+        group.handle_ready(now_us, &mut out);
+        machine.lease_expiry_us = group.lease_expiry_us();
+        machine.writes_stalled = group.should_stall_writes(machine.writes_stalled);
+        let has_log_conflict = group.has_log_conflict();
+        let (applied, members) = (group.applied_index(), group.conf_state().clone());
+        machine.group = Some(group);
+        self.check_membership(idx, applied, members)?;
+        self.dispatch_output(idx, out)?;
+        if has_log_conflict && self.desired.voters().contains(&self.machines[idx].id) {
+            self.replace_member(idx);
+        }
+        Ok(())
+    }
+
+    /// Checks that all members agree on the membership at each index, unless an election has lost entries.
+    fn check_membership(&mut self, idx: usize, applied: u64, members: ConfState) -> Result<(), String> {
+        let lists = [members.voters, members.learners, members.voters_outgoing, members.learners_next];
+        let members: Vec<BTreeSet<u64>> = lists.into_iter().map(|list| list.into_iter().collect()).collect();
+        match self.membership.entry(applied).or_insert_with(|| members.clone()) {
+            known if *known == members || applied == 0 || self.stats.lossy_elections > 0 => Ok(()),
+            known => Err(format!(
+                "at index {applied}, machine {idx} has membership {members:?}, others have {known:?}"
+            )),
+        }
+    }
+
+    fn dispatch_output(&mut self, idx: usize, out: GroupReady) -> Result<(), String> {
+        let id = self.machines[idx].id;
+        for event in out.events {
+            self.log_trace(|| format!("{idx} {event:?}"));
+            match event {
+                GroupEvent::Elected { term, may_have_lost_writes: lossy } => {
+                    self.stats.elections += 1;
+                    self.stats.lossy_elections += u64::from(lossy);
+                    if *self.leaders.entry(term).or_insert(id) != id {
+                        return Err(format!("two leaders in term {term}"));
+                    }
+                    if lossy && !self.power_losses.iter().any(|(_, majority)| *majority) {
+                        return Err(format!("lossy election in term {term} without a majority power loss"));
+                    }
+                }
+                GroupEvent::SteppedDown { .. } => {}
+                GroupEvent::Removed => {
+                    self.machines[idx].group = None;
+                    self.machines[idx].id = 0;
+                    self.maybe_kill_leader_permanently();
+                    return Ok(());
+                }
+            }
+        }
+        out.messages.into_iter().for_each(|message| self.send(idx, message));
+        if !out.apply_tasks.is_empty() {
+            self.machines[idx].apply_tasks.extend(out.apply_tasks);
+            let after = self.rng.below(200);
+            self.wake_main_thread(idx, after);
+        }
+        for batch in out.wal_batches {
+            self.stats.snapshots += u64::from(batch.snapshot.is_some());
+            let slow = self.machines[idx].disk.slow_until > self.now && !batch.entries.is_empty();
+            let changes_term = batch
+                .hard_state
+                .as_ref()
+                .is_some_and(|s| s.term != self.machines[idx].disk.written.hard_state.term);
+            let quick = self.config.everysec && !changes_term;
+            let latency = if quick { 0 } else { 60 + self.rng.below(300) };
+            let latency = latency + if slow { self.rng.below(200_000) } else { 0 };
+            let disk = &mut self.machines[idx].disk;
+            disk.free_at = disk.free_at.max(self.now + latency);
+            disk.queue.push_back(batch);
+            let (after, incarnation) = (disk.free_at - self.now, self.machines[idx].incarnation);
+            self.schedule(after, SimEvent::DiskDone(idx, incarnation));
+        }
+        Ok(())
+    }
+
+    fn run_main_thread(&mut self, idx: usize) {
+        let now_us = self.local_time_us(idx);
+        let machine = &mut self.machines[idx];
+        machine.main_scheduled = false;
+        if machine.group.is_none() {
+            return;
+        }
+        let mut output = StepOutput::default();
+        for task in std::mem::take(&mut machine.apply_tasks) {
+            self.stats.loads += u64::from(matches!(task, ApplyTask::LoadSnapshot(_)));
+            self.stats.snapshot_requests += u64::from(matches!(task, ApplyTask::SaveSnapshot(_)));
+            machine.state_machine.apply_task(task, &machine.disk.written, &mut output);
+        }
+        for request in std::mem::take(&mut machine.requests) {
+            machine.state_machine.execute(request, &mut output);
+        }
+        machine.state_machine.end_iteration(now_us, machine.lease_expiry_us, &mut output);
+        machine.apply_results.extend(output.results);
+        let (saved, incarnation) = (machine.state_machine.finished_snapshot.take(), machine.incarnation);
+        if let Some((seq, data)) = saved {
+            let latency = 1000 + self.rng.below(100_000);
+            let fails = self.rng.below(20) == 0 && !self.healed;
+            if fails {
+                self.log_trace(|| format!("{idx} fails to write a snapshot"));
+            }
+            let data = if fails { None } else { data };
+            self.schedule(latency, SimEvent::SnapshotFinished(idx, incarnation, (seq, data)));
+        }
+        for (op_id, reply) in output.replies {
+            let after = 50 + self.rng.below(200);
+            self.schedule(after, SimEvent::ClientReply(op_id, reply));
+        }
+        let after = self.rng.below(100);
+        self.wake_raft_thread(idx, after);
+    }
+
+    // ---- network ----
+
+    fn send(&mut self, idx: usize, envelope: RaftMessage) {
+        let to = self.machine_of(envelope.to);
+        let msg_type =
+            if let MessageBody::Raft(message) = &envelope.body { Some(message.get_msg_type()) } else { None };
+        let is_starved = envelope.has_log_data() && self.network.no_log_to == to;
+        let cut = is_starved || to.is_none_or(|to| self.network.cut_links.contains(&(idx, to)));
+        let lost = cut || self.rng.below(1000) < self.network.loss_rate;
+        if msg_type == Some(MessageType::MsgSnapshot) {
+            let (after, incarnation) = (2000 + self.rng.below(3000), self.machines[idx].incarnation);
+            let after = after + self.network.snapshot_delay_us;
+            self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, envelope.to, !lost));
+        }
+        if lost {
+            return;
+        }
+        let copies = if self.rng.below(1000) < self.network.duplicate_rate { 2 } else { 1 };
+        for _ in 0..copies {
+            let mut after = 80 + self.rng.below(150);
+            if self.rng.below(1000) < self.network.delay_rate {
+                let max_delay = [3_000, 40_000, 400_000, 1_500_000][self.rng.below(4) as usize];
+                after += self.rng.below(max_delay);
+            }
+            if msg_type == Some(MessageType::MsgTimeoutNow) {
+                after += self.network.timeout_now_delay_us;
+            }
+            if msg_type == Some(MessageType::MsgSnapshot) {
+                after += self.network.snapshot_delay_us;
+            }
+            after += self.network.slow_receiver.filter(|(slow, _)| Some(*slow) == to).map_or(0, |(_, us)| us);
+            self.schedule(after, SimEvent::Deliver(envelope.clone()));
+        }
+    }
+
+    // ---- clients ----
+
+    fn send_request(&mut self, client: usize, key: u8, append: Option<u32>) {
+        let op_id = self.ops.len();
+        let request = Request { op_id, key, append };
+        let op = Op { key, append, began: self.now, ended: u64::MAX, reply: None };
+        self.ops.push(ClientOp { client, op });
+        self.pending_ops[client] = Some(op_id);
+        let after = 50 + self.rng.below(200);
+        self.schedule(after, SimEvent::ClientRequest(self.primary_guesses[client], request));
+        self.schedule(CLIENT_TIMEOUT_US, SimEvent::ClientTimeout(op_id));
+    }
+
+    fn next_value(&mut self) -> u32 {
+        self.last_value += 1;
+        self.last_value
+    }
+
+    fn on_reply(&mut self, op_id: usize, reply: Reply) {
+        let ClientOp { client, op } = &mut self.ops[op_id];
+        if op.ended != u64::MAX {
+            return;
+        }
+        let (client, ok) = (*client, matches!(reply, Reply::Done | Reply::Value(_)));
+        self.stats.succeeded += u64::from(ok);
+        self.stats.unknown += u64::from(reply == Reply::Unknown);
+        (op.ended, op.reply) = (self.now, Some(reply));
+        if self.pending_ops[client] == Some(op_id) {
+            self.continue_client(client, ok);
+        }
+    }
+
+    fn continue_client(&mut self, client: usize, ok: bool) {
+        self.pending_ops[client] = None;
+        if client == CLIENTS {
+            return self.advance_final_check(ok);
+        }
+        let sticky = self.config.faults == FaultProfile::SplitBrain && client < READERS;
+        if !ok || (!sticky && self.rng.below(8) == 0) {
+            self.primary_guesses[client] = self.rng.below(self.machines.len() as u64) as usize;
+        }
+        if !self.healed {
+            let pause = if ok { 12_000 } else { 3_000 };
+            let after = pause / 4 + self.rng.below(pause);
+            self.schedule(after, SimEvent::NextRequest(client));
+        }
+    }
+
+    /// Runs the next step of the final check: one append to every key, then one read of every key.
+    fn advance_final_check(&mut self, ok: bool) {
+        if ok {
+            self.final_check_step += 1;
+        } else {
+            self.primary_guesses[CLIENTS] = (self.primary_guesses[CLIENTS] + 1) % self.machines.len();
+        }
+        if self.final_check_step < 2 * KEYS {
+            let append = if self.final_check_step < KEYS { Some(self.next_value()) } else { None };
+            self.send_request(CLIENTS, (self.final_check_step % KEYS) as u8, append);
+        }
+    }
+
+    // ---- running ----
+
+    /// Runs the simulation to the end. The error describes the violated property.
+    pub fn run(&mut self) -> Result<(), String> {
+        let limit = self.now + self.config.fault_duration_us + 15_000_000;
+        while self.final_check_step < 2 * KEYS {
+            if self.now > limit {
+                self.describe();
+                return Err("no progress after all faults have ended".to_owned());
+            }
+            self.step()?;
+        }
+        let quiet = self.now + 3_000_000;
+        while self.now < quiet {
+            self.step()?;
+        }
+        self.describe();
+        self.check()
+    }
+
+    /// Runs for `us` microseconds. Panics if an invariant is violated.
+    fn run_for(&mut self, us: u64) {
+        let until = self.now + us;
+        while self.now < until {
+            self.step().expect("no invariant is violated");
+        }
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let Some(Reverse((time, event_seq))) = self.queue.pop() else {
+            return Err("the event queue is empty".to_owned());
+        };
+        self.now = time;
+        let event = self.events.remove(&event_seq).expect("the event was scheduled");
+        let is_running = |sim: &Sim, idx: usize, incarnation: u64| {
+            sim.machines[idx].incarnation == incarnation && sim.machines[idx].group.is_some()
+        };
+        match event {
+            SimEvent::RaftThread(idx, incarnation) if is_running(self, idx, incarnation) => {
+                if self.machines[idx].paused_until > self.now {
+                    self.machines[idx].raft_scheduled = false;
+                    self.wake_raft_thread(idx, 0);
+                    return Ok(());
+                }
+                return self.run_raft_thread(idx);
+            }
+            SimEvent::MainThread(idx, incarnation) if is_running(self, idx, incarnation) => {
+                let machine = &mut self.machines[idx];
+                if machine.paused_until.max(machine.busy_until) > self.now {
+                    machine.main_scheduled = false;
+                    self.wake_main_thread(idx, 0);
+                } else {
+                    self.run_main_thread(idx);
+                }
+            }
+            SimEvent::Tick(idx, incarnation) if is_running(self, idx, incarnation) => {
+                self.machines[idx].tick_due = true;
+                self.wake_raft_thread(idx, 0);
+                let after = self.config.raft_config.tick_us * 1000 / self.machines[idx].clock_rate;
+                self.schedule(after, SimEvent::Tick(idx, incarnation));
+            }
+            SimEvent::DiskDone(idx, incarnation) if is_running(self, idx, incarnation) => self.disk_done(idx),
+            SimEvent::Fsync(idx, incarnation) if is_running(self, idx, incarnation) => {
+                let disk = &mut self.machines[idx].disk;
+                disk.synced = disk.written.clone();
+                self.schedule(400_000, SimEvent::Fsync(idx, incarnation));
+            }
+            SimEvent::SnapshotFinished(idx, incarnation, (seq, data))
+                if is_running(self, idx, incarnation) =>
+            {
+                self.machines[idx].apply_results.push_back(ApplyResult::SnapshotFinished(seq, data));
+                self.wake_raft_thread(idx, 0);
+            }
+            SimEvent::SnapshotSent(idx, incarnation, to, succeeded) if is_running(self, idx, incarnation) => {
+                self.machines[idx].snapshot_reports.push((to, succeeded));
+                self.wake_raft_thread(idx, 0);
+            }
+            SimEvent::Deliver(message) => {
+                if let Some(idx) =
+                    self.machine_of(message.to).filter(|idx| self.machines[*idx].group.is_some())
+                {
+                    self.machines[idx].inbox.push(message);
+                    let after = self.rng.below(60);
+                    self.wake_raft_thread(idx, after);
+                }
+            }
+            SimEvent::ClientRequest(idx, request) => {
+                let rejects_writes = self.isolated_leader == Some(idx) || self.machines[idx].writes_stalled;
+                let rejected = rejects_writes && request.append.is_some();
+                if self.machines[idx].group.is_some() && !rejected {
+                    self.machines[idx].requests.push(request);
+                    let after = self.rng.below(100);
+                    self.wake_main_thread(idx, after);
+                } else {
+                    self.schedule(100, SimEvent::ClientReply(request.op_id, Reply::Rejected));
+                }
+            }
+            other => self.handle_global_event(other),
+        }
+        Ok(())
+    }
+
+    /// Handles the events that do not belong to one machine's process.
+    fn handle_global_event(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::ClientReply(op_id, reply) => self.on_reply(op_id, reply),
+            SimEvent::ClientTimeout(op_id) => {
+                let client = self.ops[op_id].client;
+                if self.pending_ops[client] == Some(op_id) {
+                    self.continue_client(client, false);
+                }
+            }
+            SimEvent::NextRequest(client) if !self.healed => {
+                let writes = match self.config.faults {
+                    FaultProfile::SplitBrain => client >= READERS,
+                    _ => self.rng.below(2) == 0,
+                };
+                let append = writes.then(|| self.next_value());
+                let key = self.rng.below(KEYS) as u8;
+                self.send_request(client, key, append);
+            }
+            SimEvent::Fault if !self.healed => self.inject_fault(),
+            SimEvent::Boot(idx) => self.boot(idx),
+            SimEvent::Heal => self.heal(),
+            _ => {}
+        }
+    }
+
+    fn disk_done(&mut self, idx: usize) {
+        let everysec = self.config.everysec;
+        let machine = &mut self.machines[idx];
+        let Some(batch) = machine.disk.queue.pop_front() else { return };
+        machine.disk.persist(&batch, everysec);
+        if batch.ready_number > 0 {
+            machine.persisted.push(batch.ready_number);
+        }
+        batch.messages.into_iter().for_each(|message| self.send(idx, message));
+        self.wake_raft_thread(idx, 0);
+    }
+}
+
+impl Disk {
+    /// Writes a batch. As in `Wal::write`, term, vote, configuration changes and snapshots are fsynced
+    /// immediately.
+    fn persist(&mut self, batch: &WalBatch, everysec: bool) {
+        self.written.apply_batch(batch);
+        if !everysec {
+            return;
+        }
+        if batch.must_sync
+            || batch.snapshot.is_some()
+            || batch.install_snapshot.is_some()
+            || batch.lost_tail == Some(false)
+        {
+            self.synced = self.written.clone();
+        } else {
+            let state = &self.written.hard_state;
+            (self.synced.hard_state.term, self.synced.hard_state.vote) = (state.term, state.vote);
+            self.synced.lost_tail = self.written.lost_tail;
+        }
+    }
+}
+
+impl Machine {
+    fn new(id: u64, kind: MemberKind, log: MemberLog, clock_rate: u64) -> Machine {
+        let (written, synced) = (log.clone(), log);
+        Machine {
+            id,
+            kind,
+            disk: Disk { written, synced, queue: VecDeque::new(), free_at: 0, slow_until: 0 },
+            incarnation: 0,
+            group: None,
+            state_machine: TestStateMachine::default(),
+            inbox: Vec::new(),
+            apply_results: VecDeque::new(),
+            persisted: Vec::new(),
+            snapshot_reports: Vec::new(),
+            tick_due: false,
+            apply_tasks: Vec::new(),
+            requests: Vec::new(),
+            lease_expiry_us: 0,
+            writes_stalled: false,
+            raft_scheduled: false,
+            main_scheduled: false,
+            paused_until: 0,
+            busy_until: 0,
+            clock_rate,
+        }
+    }
+
+    /// Starts a new process on this machine, keeping only the disk contents.
+    fn reset(&mut self, group: RaftGroup, rules: SafetyRules) {
+        let disk = Disk {
+            written: std::mem::take(&mut self.disk.written),
+            synced: std::mem::take(&mut self.disk.synced),
+            queue: VecDeque::new(),
+            free_at: 0,
+            slow_until: 0,
+        };
+        let incarnation = self.incarnation;
+        *self = Machine::new(self.id, self.kind, MemberLog::default(), self.clock_rate);
+        (self.disk, self.incarnation, self.group) = (disk, incarnation, Some(group));
+        self.state_machine.rules = rules;
+    }
+
+    /// Wipes this machine for a new member.
+    fn replace(&mut self, id: u64, kind: MemberKind) {
+        let incarnation = self.incarnation;
+        *self = Machine::new(id, kind, MemberLog::default(), self.clock_rate);
+        self.incarnation = incarnation;
+    }
+}

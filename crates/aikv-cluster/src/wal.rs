@@ -1,0 +1,1065 @@
+//! Persistent state of a cluster node: the node file and, for each Raft member, a write-ahead log (WAL). At
+//! run time only the WAL thread calls [`Wal`], so the Raft thread and the main thread never wait for its I/O.
+//!
+//! ```text
+//! cluster/<group>-<member>/state                   member kind, term, vote, lost-tail flag
+//!                         /snapshot                log ID, membership, and the data or its RDB path
+//!                         /log.<n>.<index>.<term>  WAL segment n, which follows that log ID
+//! ```
+//!
+//! Segments are append-only. When a leader overwrites entries, the new entries are appended, and the later
+//! record for an index wins on replay. A segment is deleted once a snapshot covers all of its entries. Each
+//! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
+//! commands, so AOF tools can read a shard's segments.
+
+use crate::multi_raft::RecoveredMember;
+use crate::raft_group::storage::LogId;
+use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
+use aikv_sys::log;
+use aikv_sys::util::checksum::crc64;
+use aikv_sys::{file, mmap};
+use bytes::Bytes;
+use raft::eraftpb::{ConfState, Entry, EntryType};
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::{self, IoSlice, Write as _};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Default node directory, relative to the data directory.
+const DEFAULT_DIR: &str = "cluster";
+/// Lock file that keeps other processes out of the node directory.
+const LOCK_FILE: &str = "lock";
+/// Stored instead of the boot ID until every member has persisted that its unsynced WAL tail may be lost.
+const LOST_MARKER: &str = "lost";
+/// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
+const COPIED_MARKER: &str = "copied";
+/// File in the default directory that holds the client port of the server that owns it.
+const PORT_FILE: &str = "port";
+/// File that holds the cluster port on which the node last listened.
+const CLUSTER_PORT_FILE: &str = "link-port";
+
+/// Returns the port-specific node directory, used when the server cannot or may not use the default one.
+fn dir_for_port(port: u16) -> PathBuf {
+    PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
+}
+
+/// Returns true if the port-specific directory has a node file. This is how a server that became a cluster
+/// node at run time, without `cluster-enabled yes`, detects that after a restart.
+pub fn has_node_file(port: u16) -> bool {
+    dir_for_port(port).join("node").exists()
+}
+
+/// Removes the node file after a failed attempt to become a cluster node, so that the next start is
+/// standalone.
+pub fn remove_node_file(dir: &Path) {
+    file::remove_if_exists(&dir.join("node"));
+}
+
+/// Chooses a node directory, locks it for the life of the process and returns its path.
+///
+/// Several servers may share one data directory. A server with `cluster_enabled` uses the default directory
+/// unless that belongs to another server. In all other cases the server uses the port-specific directory.
+///
+/// # Errors
+/// Fails if another process has locked the port-specific directory.
+pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
+    let try_lock = |dir: &Path| {
+        fs::create_dir_all(dir)?;
+        file::lock_until_exit(&dir.join(LOCK_FILE))
+    };
+    let (port_dir, default_dir) = (dir_for_port(port), Path::new(DEFAULT_DIR));
+    if cluster_enabled
+        && !port_dir.exists()
+        && can_use_default_dir(default_dir, port)?
+        && try_lock(default_dir)?
+    {
+        fs::write(default_dir.join(PORT_FILE), port.to_string())?;
+        return Ok(default_dir.to_owned());
+    }
+    match try_lock(&port_dir)? {
+        true => Ok(port_dir),
+        false => Err(io::Error::other(format!("{} is in use by another server", port_dir.display()))),
+    }
+}
+
+/// Returns true if the server on `port` may use the default directory: it has no recorded owner, this port
+/// owns it, or no port-specific directory exists. In the last case the only server is assumed to have changed
+/// its port.
+fn can_use_default_dir(default_dir: &Path, port: u16) -> io::Result<bool> {
+    let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
+    if last_port.is_empty() || last_port == port.to_string() {
+        return Ok(true);
+    }
+    let prefix = format!("{DEFAULT_DIR}-");
+    let is_other = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
+    Ok(!fs::read_dir(".")?.flatten().any(is_other))
+}
+
+/// Returns the cluster port on which this node last listened, or `None` if none is recorded.
+pub fn last_cluster_port(dir: &Path) -> Option<u16> {
+    fs::read_to_string(dir.join(CLUSTER_PORT_FILE)).ok()?.parse().ok()
+}
+
+/// Records the cluster port on which this node now listens.
+pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
+    if last_cluster_port(dir) == Some(port) {
+        return Ok(());
+    }
+    file::write_atomically(&dir.join(CLUSTER_PORT_FILE), port.to_string().as_bytes())
+}
+
+/// The persistent identity of this node, stored in the node file `cluster/node`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeIdentity {
+    /// 40 hexadecimal digits.
+    pub node_id: String,
+    /// Secret shared by all nodes of the cluster. It authenticates node-to-node connections.
+    pub cluster_secret: String,
+    /// 1 on the first start. Strictly increases with every later start.
+    pub incarnation: u64,
+    /// The kernel's boot ID while the node runs. Empty after a clean shutdown that synced everything.
+    pub boot_id: String,
+}
+
+/// How much of the node's acknowledged state the node directory is known to contain at startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskIntegrity {
+    /// Everything: the node shut down cleanly, or the page cache survived because the host did not reboot.
+    Intact,
+    /// Only fsynced data: the host rebooted without a clean shutdown, or an fsync failed.
+    PowerLoss,
+    /// No guarantee: the directory is a copy or a restored backup of unknown age.
+    Copied,
+}
+
+impl NodeIdentity {
+    /// Reads the node file and advances the incarnation. If the file is missing, creates it with the node ID
+    /// and cluster secret that `generate_ids` returns. `wall_ms` is the Unix time in milliseconds.
+    pub fn open(
+        dir: &Path,
+        wall_ms: i64,
+        generate_ids: impl FnOnce() -> (String, String),
+    ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
+        fs::create_dir_all(dir)?;
+        let path = dir.join("node");
+        let boot_id =
+            fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let (node_id, cluster_secret) = generate_ids();
+                let identity = NodeIdentity { node_id, cluster_secret, incarnation: 1, boot_id };
+                identity.write(dir)?;
+                return Ok((identity, DiskIntegrity::Intact));
+            }
+            text => text?,
+        };
+        let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
+        // Older versions did not record the birth time.
+        let [node_id, cluster_secret, incarnation, last_boot_id, inode, ref birth @ ..] = fields[..] else {
+            return Err(corruption_error(
+                &path,
+                "invalid node file: fields are missing; restore it from a backup",
+            ));
+        };
+        let (Ok(incarnation), Ok(inode)) = (incarnation.parse::<u64>(), inode.parse::<u64>()) else {
+            return Err(corruption_error(&path, "invalid node file: bad number; restore it from a backup"));
+        };
+        let actual_birth = file::creation_time_ns(&File::open(&path)?)?.to_string();
+        let integrity = match last_boot_id {
+            _ if inode != inode_of(dir)? || birth.first().is_some_and(|birth| *birth != actual_birth) => {
+                DiskIntegrity::Copied
+            }
+            COPIED_MARKER => DiskIntegrity::Copied,
+            "" => DiskIntegrity::Intact,
+            old if old == boot_id => DiskIntegrity::Intact,
+            _ => DiskIntegrity::PowerLoss,
+        };
+        // A restored backup has an old counter. The wall clock keeps the incarnation above those in use
+        // since.
+        let incarnation = (incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
+        let mut identity = NodeIdentity {
+            node_id: node_id.to_owned(),
+            cluster_secret: cluster_secret.to_owned(),
+            incarnation,
+            boot_id,
+        };
+        // Keep the marker on disk until every member has persisted its lost-tail flag. `NodeIdentity::write`
+        // then replaces it with the boot ID.
+        let marker = match integrity {
+            DiskIntegrity::Intact => identity.boot_id.clone(),
+            DiskIntegrity::PowerLoss => LOST_MARKER.to_owned(),
+            DiskIntegrity::Copied => COPIED_MARKER.to_owned(),
+        };
+        let current_boot_id = std::mem::replace(&mut identity.boot_id, marker);
+        identity.write(dir)?;
+        identity.boot_id = current_boot_id;
+        Ok((identity, integrity))
+    }
+
+    /// Writes the node file. At startup, call this only after the WALs of all members are open, because it
+    /// clears the marker that [`NodeIdentity::open`] may have left.
+    pub fn write(&self, dir: &Path) -> io::Result<()> {
+        let NodeIdentity { node_id, cluster_secret, incarnation, boot_id, .. } = self;
+        write_node_file(dir, [node_id, cluster_secret, &incarnation.to_string(), boot_id])
+    }
+
+    /// Marks a clean shutdown, to be persisted by [`NodeIdentity::write`]. All WALs must already be synced.
+    pub fn mark_clean_shutdown(&mut self) {
+        self.boot_id.clear();
+    }
+}
+
+/// Returns the inode number of a directory. A copy usually has a different one, but file systems reuse inode
+/// numbers, so the birth time of the node file is checked as well.
+fn inode_of(dir: &Path) -> io::Result<u64> {
+    use std::os::unix::fs::MetadataExt;
+    Ok(fs::metadata(dir)?.ino())
+}
+
+/// Record types in WAL header lines: a normal entry, a configuration change and a commit index update.
+const RECORD_NORMAL: &str = "did";
+const RECORD_CONF_CHANGE: &str = "members";
+const RECORD_COMMIT: &str = "commit";
+
+/// Minimum number of WAL bytes to map at once when offloading entries. Each batch uses one memory mapping,
+/// and the kernel limits their number per process.
+const OFFLOAD_BATCH_BYTES: u64 = 8 << 20;
+
+/// One WAL file. `prev` is the last log ID at the time the segment was created.
+struct Segment {
+    seq: u64,
+    prev: LogId,
+    path: PathBuf,
+}
+
+/// The write-ahead log of one Raft member, together with its state and snapshot files.
+pub struct Wal {
+    member_dir: PathBuf,
+    kind: MemberKind,
+    segments: Vec<Segment>,
+    /// The active segment.
+    file: Arc<File>,
+    /// Valid bytes in the active segment.
+    size: u64,
+    /// A failed write left bytes beyond `size`.
+    has_torn_write: bool,
+    last: LogId,
+    commit: u64,
+    /// The commit index last recorded in the active segment.
+    written_commit: u64,
+    /// Contents of the state file: term, vote and lost-tail flag.
+    state: (u64, u64, bool),
+    /// The state file exists. A member directory without one is ignored at startup.
+    has_state_file: bool,
+    unsynced: bool,
+    /// Data was written since the segment was last submitted for a background fsync.
+    needs_background_sync: bool,
+    /// Written entries whose payloads are still on the heap: log ID, payload offset in the segment, and
+    /// length.
+    pending_offload: Vec<(LogId, u64, usize)>,
+    /// Payloads that are backed by a mapping of the segment and can replace their heap copies.
+    offloaded: Vec<(LogId, Bytes)>,
+}
+
+fn member_dir_path(dir: &Path, group: u64, member: u64) -> PathBuf {
+    dir.join(format!("{group:x}-{member:x}"))
+}
+
+fn corruption_error(path: &Path, reason: &str) -> io::Error {
+    io::Error::other(format!("{}: {reason}", path.display()))
+}
+
+fn kind_name(kind: MemberKind) -> &'static str {
+    match kind {
+        MemberKind::Data => "data",
+        MemberKind::Meta => "map",
+        MemberKind::Witness => "witness",
+    }
+}
+
+/// Loads all Raft members that are stored in the node directory.
+pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<RecoveredMember>> {
+    let mut members = Vec::new();
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(members),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let number = |text: &str| u64::from_str_radix(text, 16).ok();
+        let Some((group, member)) = name.split_once('-').and_then(|(g, m)| Some((number(g)?, number(m)?)))
+        else {
+            continue;
+        };
+        if entry.path().join("state").exists() {
+            let (kind, log) = read_member(&entry.path(), integrity)?;
+            members.push(RecoveredMember { group_id: group, member_id: member, kind, log });
+        }
+    }
+    Ok(members)
+}
+
+/// Removes RDB files that no member's snapshot refers to. A crash can leave such files.
+pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
+    let is_needed = |path: &Path| {
+        let name = path.as_os_str().as_encoded_bytes();
+        members.iter().any(|member| member.log.snapshot.data[..] == *name)
+    };
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if is_rdb_file(&path) && !is_needed(&path) {
+            fs::remove_file(&path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the cluster state (`CLUSTER RESET`). With `hard`, also deletes the node file and thus the node ID.
+pub fn reset_cluster_state(dir: &Path, hard: bool) -> io::Result<()> {
+    // Remove the members first. After a crash, what remains is not a valid node, and the next start finishes
+    // the reset.
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            remove_member_dir(&path)?;
+        }
+    }
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let keep =
+            path.ends_with(LOCK_FILE) || path.ends_with(PORT_FILE) || (path.ends_with("node") && !hard);
+        if !keep {
+            fs::remove_file(&path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes a member's directory, and its RDB file unless another member refers to it.
+pub fn remove_member_files(dir: &Path, group: u64, member: u64) -> io::Result<()> {
+    let member_dir = member_dir_path(dir, group, member);
+    let data = rdb_path_of(&member_dir);
+    remove_member_dir(&member_dir)?;
+    // After a forced takeover, the new member starts from the same RDB file.
+    let mut others = fs::read_dir(dir)?.flatten().map(|entry| rdb_path_of(&entry.path()));
+    if data.is_some() && !others.any(|other| other == data) {
+        data.iter().for_each(|data| remove_rdb_file(data));
+    }
+    Ok(())
+}
+
+/// Returns the path of the RDB file that a member's snapshot refers to, if any.
+fn rdb_path_of(member_dir: &Path) -> Option<PathBuf> {
+    let snapshot = read_snapshot(&member_dir.join("snapshot")).ok()?;
+    Some(resolve_rdb_path(member_dir, &snapshot.data)).filter(|path| is_rdb_file(path))
+}
+
+fn is_rdb_file(path: &Path) -> bool {
+    path.extension().is_some_and(|end| end == "rdb")
+}
+
+/// Removes an RDB file that is no longer referenced. A failure is only logged.
+pub fn remove_rdb_file(path: &Path) {
+    if let Err(error) = file::remove(path) {
+        log::warn!("Failed to remove snapshot file {}: {error}", path.display());
+    }
+}
+
+/// Converts the `data` field of a shard snapshot to the path of its RDB file.
+pub fn snapshot_data_path(data: &[u8]) -> PathBuf {
+    PathBuf::from(OsStr::from_bytes(data))
+}
+
+/// Removes the state file first, so that a crash cannot leave a partial member that would still be loaded.
+fn remove_member_dir(member_dir: &Path) -> io::Result<()> {
+    for removed in [fs::remove_file(member_dir.join("state")), fs::remove_dir_all(member_dir)] {
+        removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+    }
+    Ok(())
+}
+
+// ---- reading ----
+
+fn read_member(member_dir: &Path, integrity: DiskIntegrity) -> io::Result<(MemberKind, MemberLog)> {
+    let path = member_dir.join("state");
+    let text = fs::read_to_string(&path)?;
+    let fields: Vec<&str> = text.split_whitespace().collect();
+    let number = |pos: usize| fields.get(pos).and_then(|field| field.parse::<u64>().ok());
+    let kind = match fields.first() {
+        Some(&"data") => MemberKind::Data,
+        Some(&"map") => MemberKind::Meta,
+        Some(&"witness") => MemberKind::Witness,
+        _ => return Err(corruption_error(&path, "invalid state file: unknown member kind")),
+    };
+    let (Some(term), Some(vote), Some(lost_tail)) = (number(1), number(2), number(3)) else {
+        return Err(corruption_error(&path, "invalid state file: term or vote is missing"));
+    };
+    let mut log = MemberLog::default();
+    // The metadata group fsyncs entries before it acknowledges them, so a power loss cannot lose any.
+    let always_syncs = kind == MemberKind::Meta;
+    log.lost_tail = lost_tail != 0
+        || integrity == DiskIntegrity::Copied
+        || (integrity == DiskIntegrity::PowerLoss && !always_syncs);
+    (log.hard_state.term, log.hard_state.vote) = (term, vote);
+    let mut snapshot = read_snapshot(&member_dir.join("snapshot"))?;
+    if kind == MemberKind::Data && !snapshot.data.is_empty() {
+        // The node directory may have been renamed since the snapshot was written.
+        snapshot.data =
+            resolve_rdb_path(member_dir, &snapshot.data).into_os_string().into_encoded_bytes().into();
+    }
+    log.snapshot = Arc::new(snapshot);
+    let segments = list_segments(member_dir)?;
+    log.base = segments.first().map_or(log.snapshot.last_included, |segment| segment.prev);
+    for segment in &segments {
+        if segment.prev.index > log.last_id().index.max(log.snapshot.last_included.index) {
+            log::error!(
+                "Raft WAL has a gap before {}; discarding that segment and all later ones",
+                segment.path.display()
+            );
+            log.lost_tail = true;
+            store_state(member_dir, kind, (term, vote, true))?;
+            // Entries after a gap are unusable.
+            for later in segments.iter().filter(|later| later.seq >= segment.seq) {
+                file::remove(&later.path)?;
+            }
+            break;
+        }
+        if segment.prev.index > log.last_id().index {
+            // An installed snapshot replaced the earlier segments, and a crash prevented their removal.
+            log.install_snapshot(Arc::clone(&log.snapshot));
+            log.base = segment.prev;
+        }
+        let is_complete = replay_segment(&segment.path, &mut log)?;
+        // Only a truncated last segment is news. Every start opens a new segment, after it has persisted the
+        // lost-tail flag for any earlier truncation.
+        log.lost_tail |=
+            !is_complete && !always_syncs && segment.seq == segments.last().map_or(0, |last| last.seq);
+    }
+    log.recover(kind);
+    Ok((kind, log))
+}
+
+/// Returns the current path of a snapshot's RDB file: the recorded file name, in the node directory.
+fn resolve_rdb_path(member_dir: &Path, data: &[u8]) -> PathBuf {
+    let path = snapshot_data_path(data);
+    match (member_dir.parent(), path.file_name()) {
+        (Some(dir), Some(name)) => dir.join(name),
+        _ => path,
+    }
+}
+
+fn list_segments(member_dir: &Path) -> io::Result<Vec<Segment>> {
+    let mut segments = Vec::new();
+    for entry in fs::read_dir(member_dir)? {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let numbers =
+            name.strip_prefix("log.").map(|rest| rest.split('.').map_while(|n| n.parse().ok()).collect());
+        if let Some([seq, index, term]) = numbers.as_ref().map(|numbers: &Vec<u64>| &numbers[..]) {
+            segments.push(Segment { seq: *seq, prev: LogId { term: *term, index: *index }, path });
+        }
+    }
+    segments.sort_by_key(|segment| segment.seq);
+    Ok(segments)
+}
+
+fn read_snapshot(path: &Path) -> io::Result<GroupSnapshot> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(GroupSnapshot::default()),
+        bytes => bytes?,
+    };
+    let end = bytes
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .ok_or_else(|| corruption_error(path, "snapshot file is truncated"))?;
+    let (line, data) = (String::from_utf8_lossy(&bytes[..end]).into_owned(), &bytes[end + 1..]);
+    let fields: Vec<&str> = line.split(' ').collect();
+    let ids = |field: &str| field.split(',').filter_map(|id| id.parse().ok()).collect::<Vec<u64>>();
+    let [index, term, voters, learners, outgoing, next, auto, crc] = fields[..] else {
+        return Err(corruption_error(path, "invalid snapshot header"));
+    };
+    if crc.parse() != Ok(crc64(data)) {
+        return Err(corruption_error(path, "snapshot checksum mismatch"));
+    }
+    let last_included = LogId { term: term.parse().unwrap_or(0), index: index.parse().unwrap_or(0) };
+    let conf_state = ConfState {
+        voters: ids(voters),
+        learners: ids(learners),
+        voters_outgoing: ids(outgoing),
+        learners_next: ids(next),
+        auto_leave: auto == "1",
+        ..ConfState::default()
+    };
+    Ok(GroupSnapshot { last_included, conf_state, data: data.to_vec().into() })
+}
+
+/// Returns the contents of a segment, and true if the segment was large enough to be memory-mapped.
+fn load_segment_bytes(path: &Path) -> io::Result<(Bytes, bool)> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    if length >= OFFLOAD_BATCH_BYTES
+        && let Ok(mapping) = mmap::map_range(&file, 0, length)
+    {
+        return Ok((mapping, true));
+    }
+    Ok((fs::read(path)?.into(), false))
+}
+
+/// Replays a segment into `log`. Returns false if replay stopped early at a truncated or corrupt record.
+fn replay_segment(path: &Path, log: &mut MemberLog) -> io::Result<bool> {
+    let (bytes, is_mapped) = load_segment_bytes(path)?;
+    let mut rest = &bytes[..];
+    while let Some((line, body)) = rest.iter().position(|b| *b == b'\n').map(|end| rest.split_at(end + 1)) {
+        let line = String::from_utf8_lossy(line);
+        let fields: Vec<&str> = line.trim_end().trim_start_matches("#RAFT:").split(' ').collect();
+        let number = |pos: usize| fields.get(pos).and_then(|field| field.parse::<u64>().ok());
+        let (Some(commit), Some(index), Some(term), Some(length), Some(crc)) =
+            (number(1), number(2), number(3), number(4), number(5))
+        else {
+            break;
+        };
+        let Some((data, after)) =
+            body.split_at_checked(length as usize).filter(|(data, _)| crc64(data) == crc)
+        else {
+            break;
+        };
+        log.hard_state.commit = log.hard_state.commit.max(commit);
+        if fields[0] != RECORD_COMMIT {
+            let data: Bytes = if is_mapped { bytes.slice_ref(data) } else { data.to_vec().into() };
+            let mut entry = Entry { index, term, data: data.clone(), ..Entry::default() };
+            if fields[0] == RECORD_CONF_CHANGE {
+                entry.set_entry_type(EntryType::EntryConfChangeV2);
+            }
+            if index > log.last_id().index + 1 {
+                return Err(corruption_error(
+                    path,
+                    &format!("WAL entry {index} does not follow entry {}", log.last_id().index),
+                ));
+            }
+            if index == log.base.index {
+                // This record overwrites the entry that the segment's file name refers to.
+                log.base.term = term;
+            }
+            log.append(&[entry]);
+            if is_mapped {
+                log.offload(vec![(LogId { term, index }, data)]);
+            }
+        }
+        rest = after;
+    }
+    if !rest.is_empty() {
+        log::warn!(
+            "Raft WAL segment {}: ignoring {} truncated or corrupt bytes at the end",
+            path.display(),
+            rest.len()
+        );
+    }
+    Ok(rest.is_empty())
+}
+
+// ---- writing ----
+
+impl Wal {
+    /// Opens or creates the WAL of a member and starts a new segment. Existing segments are fsynced first, so
+    /// that the member never acknowledges recovered entries that are only in the page cache.
+    pub fn open(dir: &Path, group: u64, member: u64, kind: MemberKind, log: &MemberLog) -> io::Result<Wal> {
+        let member_dir = member_dir_path(dir, group, member);
+        fs::create_dir_all(&member_dir)?;
+        // A member exists once its first batch has written the state file. Discard any partial earlier
+        // attempt.
+        let has_state_file = member_dir.join("state").exists();
+        if !has_state_file {
+            fs::remove_dir_all(&member_dir)?;
+            fs::create_dir(&member_dir)?;
+        }
+        let segments = list_segments(&member_dir)?;
+        for segment in &segments {
+            file::fsync(&File::open(&segment.path)?)?;
+        }
+        let last = log.last_id();
+        let (state, commit) =
+            ((log.hard_state.term, log.hard_state.vote, log.lost_tail), log.hard_state.commit);
+        if has_state_file {
+            // Persist the lost-tail flag first: once a newer segment exists, replay no longer reports a
+            // truncation in the previous one.
+            store_state(&member_dir, kind, state)?;
+        }
+        let (file, segment) = create_segment(&member_dir, &segments, last)?;
+        let mut wal = Wal {
+            member_dir,
+            kind,
+            segments,
+            file: Arc::new(file),
+            size: 0,
+            last,
+            commit,
+            written_commit: 0,
+            state,
+            has_state_file,
+            unsynced: false,
+            needs_background_sync: false,
+            pending_offload: Vec::new(),
+            offloaded: Vec::new(),
+            has_torn_write: false,
+        };
+        wal.segments.push(segment);
+        if log.snapshot.last_included.index > 0 && !wal.member_dir.join("snapshot").exists() {
+            wal.write_snapshot(&log.snapshot)?;
+        }
+        file::fsync_dir(&wal.member_dir)?;
+        if log.base == last && log.snapshot.last_included == last {
+            // Finish a snapshot installation that a crash may have interrupted.
+            wal.remove_old_segments()?;
+        }
+        Ok(wal)
+    }
+
+    /// Writes a batch. Term, vote and snapshots are durable on return. Entries are durable on return if the
+    /// batch sets `must_sync`, and otherwise after the next [`Wal::sync`].
+    pub fn write(&mut self, batch: &WalBatch) -> io::Result<()> {
+        if let Some(snapshot) = &batch.install_snapshot {
+            self.write_snapshot(snapshot)?;
+            self.start_segment(snapshot.last_included)?;
+            self.remove_old_segments()?;
+        }
+        if let Some(state) = &batch.hard_state {
+            self.commit = state.commit;
+        }
+        self.append(batch)?;
+        if batch.must_sync {
+            self.sync();
+        }
+        let (term, vote) =
+            batch.hard_state.as_ref().map_or((self.state.0, self.state.1), |s| (s.term, s.vote));
+        let state = (term, vote, batch.lost_tail.unwrap_or(self.state.2));
+        if state != self.state || !self.has_state_file {
+            if (self.state.2 && !state.2) || !self.has_state_file {
+                self.sync();
+            }
+            self.write_state(state)?;
+            (self.state, self.has_state_file) = (state, true);
+        }
+        if let Some(snapshot) = &batch.snapshot {
+            self.sync();
+            self.write_snapshot(snapshot)?;
+            self.start_segment(self.last)?;
+            self.remove_compacted_segments(batch.compact_index)?;
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, batch: &WalBatch) -> io::Result<()> {
+        let (mut lines, commit) = (Vec::new(), self.commit);
+        let mut line = |kind: &str, index: u64, term: u64, data| {
+            let (length, crc) = (<[u8]>::len(data), crc64(data));
+            lines.push((format!("#RAFT:{kind} {commit} {index} {term} {length} {crc}\r\n"), data));
+        };
+        for entry in &batch.entries {
+            let is_normal = entry.get_entry_type() == EntryType::EntryNormal;
+            line(
+                if is_normal { RECORD_NORMAL } else { RECORD_CONF_CHANGE },
+                entry.index,
+                entry.term,
+                &entry.data,
+            );
+        }
+        if batch.entries.is_empty() && batch.must_sync && commit > self.written_commit {
+            line(RECORD_COMMIT, commit, 0, &[]);
+        }
+        if lines.is_empty() {
+            return Ok(());
+        }
+        self.truncate_torn_write()?;
+        let parts = lines.iter().flat_map(|(head, data)| [head.as_bytes(), data]);
+        let mut slices: Vec<IoSlice<'_>> = parts.map(IoSlice::new).collect();
+        let (written, result) = file::append_vectored(&self.file, self.size, &mut slices);
+        if let Err(error) = result {
+            self.has_torn_write |= written > 0;
+            self.truncate_torn_write()?;
+            return Err(error);
+        }
+        let mut offset = self.size;
+        for ((head, data), entry) in lines.iter().zip(&batch.entries) {
+            offset += head.len() as u64;
+            self.pending_offload.push((LogId { term: entry.term, index: entry.index }, offset, data.len()));
+            offset += data.len() as u64;
+        }
+        self.size += written as u64;
+        (self.written_commit, self.unsynced, self.needs_background_sync) = (commit, true, true);
+        if let Some(entry) = batch.entries.last() {
+            self.last = LogId { term: entry.term, index: entry.index };
+        }
+        Ok(())
+    }
+
+    /// Truncates the bytes that a failed write left. Replay would stop at them, and the recorded offsets of
+    /// later entries would be wrong.
+    fn truncate_torn_write(&mut self) -> io::Result<()> {
+        if self.has_torn_write {
+            file::truncate(&self.file, self.size)?;
+            self.has_torn_write = false;
+        }
+        Ok(())
+    }
+
+    /// Returns memory-mapped payloads of written entries, for `MemberLog::offload`. The result is empty until
+    /// enough bytes have accumulated.
+    pub fn take_offloaded(&mut self) -> Vec<(LogId, Bytes)> {
+        self.map_pending_payloads(OFFLOAD_BATCH_BYTES);
+        std::mem::take(&mut self.offloaded)
+    }
+
+    /// Maps the payloads in `pending_offload` if they span at least `min_bytes` of the active segment.
+    fn map_pending_payloads(&mut self, min_bytes: u64) {
+        let Some((_, from, _)) = self.pending_offload.first().copied() else { return };
+        if self.size < from + min_bytes {
+            return;
+        }
+        let pending_offload = std::mem::take(&mut self.pending_offload);
+        // If the file system does not support mmap, the payloads stay on the heap.
+        let Ok(mapping) = mmap::map_range(&self.file, from, self.size) else { return };
+        let data = |offset: u64, length: usize| {
+            mapping.slice((offset - from) as usize..(offset - from) as usize + length)
+        };
+        self.offloaded.extend(
+            pending_offload.into_iter().map(|(log_id, offset, length)| (log_id, data(offset, length))),
+        );
+    }
+
+    /// Fsyncs the active segment if it has unsynced data. Exits the process on failure; see [`sync_or_exit`].
+    pub fn sync(&mut self) {
+        if self.unsynced {
+            sync_or_exit(&self.file, self.member_dir.parent().unwrap_or(&self.member_dir));
+            (self.unsynced, self.needs_background_sync) = (false, false);
+        }
+    }
+
+    /// Returns the active segment if it needs a background fsync. [`Wal::sync`] does not rely on that fsync.
+    pub fn file_to_sync(&self) -> Option<Arc<File>> {
+        self.needs_background_sync.then(|| Arc::clone(&self.file))
+    }
+
+    /// Records that the data written so far was submitted for a background fsync.
+    pub fn mark_sync_submitted(&mut self) {
+        self.needs_background_sync = false;
+    }
+
+    fn write_state(&self, state: (u64, u64, bool)) -> io::Result<()> {
+        store_state(&self.member_dir, self.kind, state)
+    }
+
+    /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
+    fn remove_old_segments(&mut self) -> io::Result<()> {
+        let old = self.segments.len() - 1;
+        self.segments.drain(..old).try_for_each(|old| file::remove(&old.path))
+    }
+
+    fn write_snapshot(&self, snapshot: &GroupSnapshot) -> io::Result<()> {
+        let ids = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+        let GroupSnapshot { last_included, conf_state, data } = snapshot;
+        let mut bytes = Vec::new();
+        writeln!(
+            bytes,
+            "{} {} {} {} {} {} {} {}",
+            last_included.index,
+            last_included.term,
+            ids(&conf_state.voters),
+            ids(&conf_state.learners),
+            ids(&conf_state.voters_outgoing),
+            ids(&conf_state.learners_next),
+            u8::from(conf_state.auto_leave),
+            crc64(data)
+        )?;
+        bytes.extend_from_slice(data);
+        let path = self.member_dir.join("snapshot");
+        let old = read_snapshot(&path).unwrap_or_default();
+        file::write_atomically(&path, &bytes)?;
+        if self.kind == MemberKind::Data && old.data != snapshot.data && !old.data.is_empty() {
+            // The previous snapshot's RDB file is no longer referenced.
+            remove_rdb_file(&resolve_rdb_path(&self.member_dir, &old.data));
+        }
+        Ok(())
+    }
+
+    /// Starts a new segment whose first entry follows `prev`.
+    fn start_segment(&mut self, prev: LogId) -> io::Result<()> {
+        let (file, segment) = create_segment(&self.member_dir, &self.segments, prev)?;
+        file::fsync_dir(&self.member_dir)?;
+        self.map_pending_payloads(OFFLOAD_BATCH_BYTES / 8);
+        self.pending_offload.clear();
+        (self.file, self.size, self.last, self.written_commit) = (Arc::new(file), 0, prev, 0);
+        self.has_torn_write = false;
+        self.segments.push(segment);
+        Ok(())
+    }
+
+    /// Deletes the segments that contain no entry after `compact_index`.
+    fn remove_compacted_segments(&mut self, compact_index: u64) -> io::Result<()> {
+        while self.segments.len() > 1 && self.segments[1].prev.index <= compact_index {
+            file::remove(&self.segments.remove(0).path)?;
+        }
+        Ok(())
+    }
+}
+
+/// Fsyncs a WAL segment of the node in `dir`, and exits the process if that fails.
+///
+/// The kernel reports a writeback error only once and may then drop the dirty pages, so a successful retry
+/// would prove nothing. The other nodes continue, and this node recovers the missing entries from them after
+/// a restart.
+pub fn sync_or_exit(segment: &File, dir: &Path) {
+    if let Err(error) = file::fdatasync(segment) {
+        if let Err(error) = mark_possible_loss(dir) {
+            log::error!("Failed to record the fsync failure in {}: {error}", dir.join("node").display());
+        }
+        log::error!("Failed to fsync the Raft WAL: {error}. Exiting because the on-disk state is unknown");
+        std::process::exit(1);
+    }
+}
+
+/// Marks the node file so that the next start assumes that unsynced data was lost.
+fn mark_possible_loss(dir: &Path) -> io::Result<()> {
+    let path = dir.join("node");
+    let text = fs::read_to_string(&path)?;
+    let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
+    let [node_id, cluster_secret, incarnation, ..] = fields[..] else {
+        return Err(corruption_error(&path, "invalid node file"));
+    };
+    write_node_file(dir, [node_id, cluster_secret, incarnation, LOST_MARKER])
+}
+
+/// Atomically writes the node file. `fields` are the node ID, cluster secret, incarnation and boot ID. The
+/// inode of the directory and the birth time of the file are appended in order to detect copies.
+fn write_node_file(dir: &Path, fields: [&str; 4]) -> io::Result<()> {
+    let inode = inode_of(dir)?;
+    file::replace_atomically(&dir.join("node"), |node| {
+        // The file contains the cluster secret.
+        node.set_permissions(Permissions::from_mode(0o600))?;
+        let line = format!("{} {inode} {}\n", fields.join(" "), file::creation_time_ns(node)?);
+        file::append(node, 0, line.as_bytes()).1
+    })
+}
+
+/// Atomically writes a member's state file: kind, term, vote and lost-tail flag.
+fn store_state(
+    member_dir: &Path,
+    kind: MemberKind,
+    (term, vote, lost_tail): (u64, u64, bool),
+) -> io::Result<()> {
+    let text = format!("{} {term} {vote} {}\n", kind_name(kind), u8::from(lost_tail));
+    file::write_atomically(&member_dir.join("state"), text.as_bytes())
+}
+
+fn create_segment(member_dir: &Path, existing: &[Segment], prev: LogId) -> io::Result<(File, Segment)> {
+    let seq = existing.last().map_or(1, |segment| segment.seq + 1);
+    let path = member_dir.join(format!("log.{seq}.{}.{}", prev.index, prev.term));
+    Ok((file::open_append(&path)?, Segment { seq, prev, path }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn power_loss_marker_persists_until_node_file_is_rewritten() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let open =
+            || NodeIdentity::open(dir.path(), 0, || ("name".into(), "key".into())).expect("open node file");
+        let (mut identity, integrity) = open();
+        assert_eq!((integrity, open().1), (DiskIntegrity::Intact, DiskIntegrity::Intact));
+        identity.boot_id = "earlier".into();
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::PowerLoss);
+        // The previous process exited before its members had persisted the loss.
+        let (identity, integrity) = open();
+        assert_eq!(integrity, DiskIntegrity::PowerLoss);
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::Intact);
+        // Simulate a failed fsync.
+        mark_possible_loss(dir.path()).expect("mark node file");
+        assert_eq!(open().1, DiskIntegrity::PowerLoss);
+    }
+
+    /// Restoring in place keeps the directory's inode, so only the birth time reveals the copy.
+    #[test]
+    fn restored_node_file_is_detected_as_copy() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let open = |wall_ms: i64| {
+            let new = || ("name".into(), "key".into());
+            let (identity, integrity) = NodeIdentity::open(dir.path(), wall_ms, new).expect("open node file");
+            (identity.incarnation, integrity)
+        };
+        let node = dir.path().join("node");
+        assert_eq!(open(1000), (1, DiskIntegrity::Intact));
+        let backup = fs::read(&node).expect("read file");
+        assert_eq!((open(2000), open(2000)), ((2000, DiskIntegrity::Intact), (2001, DiskIntegrity::Intact)));
+        fs::write(&node, &backup).expect("restore backup");
+        // The incarnation must still increase, because other nodes have seen the earlier ones.
+        assert_eq!((open(3000), open(0)), ((3000, DiskIntegrity::Copied), (3001, DiskIntegrity::Copied)));
+        // A node file from an older version has no birth time.
+        let text = String::from_utf8(backup).expect("text");
+        let old = text.trim_end().rsplit_once(' ').expect("last field").0;
+        fs::write(&node, format!("{old}\n")).expect("write");
+        assert_eq!(open(0), (2, DiskIntegrity::Intact));
+    }
+
+    #[test]
+    fn shared_rdb_file_is_removed_with_last_member() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let file = dir.path().join("saved.rdb");
+        fs::write(&file, "data").expect("write");
+        let data = file.as_os_str().as_encoded_bytes().to_vec().into();
+        let mut log = MemberLog::bootstrap(&[1]);
+        log.snapshot = Arc::new(GroupSnapshot { data, ..(*log.snapshot).clone() });
+        for member in [1, 2] {
+            Wal::open(dir.path(), 7, member, MemberKind::Data, &log).expect("open WAL");
+        }
+        let exists_after_removing = |member| {
+            remove_member_files(dir.path(), 7, member).expect("remove member");
+            file.exists()
+        };
+        assert_eq!((exists_after_removing(1), exists_after_removing(2)), (true, false));
+    }
+
+    fn entries(range: std::ops::Range<u64>) -> WalBatch {
+        let entries = range.map(|index| Entry { index, term: 1, ..Entry::default() }).collect();
+        WalBatch { entries, ..WalBatch::default() }
+    }
+
+    #[test]
+    fn replay_skips_superseded_segment_and_flags_truncated_tail() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut wal =
+            Wal::open(dir.path(), 1, 1, MemberKind::Witness, &MemberLog::bootstrap(&[1])).expect("open WAL");
+        wal.write(&entries(2..50)).expect("write");
+        let old = wal.segments.last().expect("active segment").path.clone();
+        let bytes = fs::read(&old).expect("read file");
+        let last_included = LogId { term: 1, index: 1000 };
+        let snapshot =
+            Some(Arc::new(GroupSnapshot { last_included, ..(*MemberLog::bootstrap(&[1]).snapshot).clone() }));
+        wal.write(&WalBatch { install_snapshot: snapshot, ..WalBatch::default() }).expect("write");
+        fs::write(&old, bytes).expect("restore old segment");
+        wal.write(&entries(1001..1003)).expect("write");
+        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((log.base, log.last_id().index, log.lost_tail), (last_included, 1002, false));
+        // The truncated record may have been acknowledged.
+        let last = wal.segments.last().expect("active segment").path.clone();
+        let bytes = fs::read(&last).expect("read file");
+        fs::write(&last, &bytes[..bytes.len() - 3]).expect("truncate segment");
+        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((log.last_id().index, log.lost_tail), (1001, true));
+        // Once the member has recovered, the old truncation must not set the flag again.
+        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Witness, &log).expect("open WAL");
+        wal.write(&entries(1002..1003)).expect("write");
+        wal.write(&WalBatch { lost_tail: Some(false), ..WalBatch::default() }).expect("write");
+        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((log.last_id().index, log.lost_tail), (1002, false));
+    }
+
+    /// A new leader may truncate the log to an index before the start of the last segment.
+    #[test]
+    fn replay_restores_log_truncated_across_segments() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let reopen = |log: &MemberLog| Wal::open(dir.path(), 1, 1, MemberKind::Data, log).expect("open WAL");
+        let read = || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        reopen(&MemberLog::bootstrap(&[1])).write(&entries(2..101)).expect("write");
+        let later = |range: std::ops::Range<u64>| {
+            let entries = range.map(|index| Entry { index, term: 2, ..Entry::default() }).collect();
+            WalBatch { entries, ..WalBatch::default() }
+        };
+        reopen(&read()).write(&later(90..96)).expect("write");
+        reopen(&read()).write(&later(96..97)).expect("write");
+        let log = read();
+        assert_eq!(
+            (log.last_id(), log.term_of(89), log.term_of(90)),
+            (LogId { term: 2, index: 96 }, Some(1), Some(2))
+        );
+        // Compaction deletes the first segment, and with it the entry that the second segment follows.
+        let mut wal = reopen(&log);
+        wal.write(&later(97..151)).expect("write");
+        let last_included = LogId { term: 2, index: 150 };
+        let snapshot = Some(Arc::new(GroupSnapshot { last_included, ..(*log.snapshot).clone() }));
+        wal.write(&WalBatch { snapshot, compact_index: 120, ..WalBatch::default() }).expect("write");
+        let log = read();
+        assert_eq!((log.base.term, log.last_id()), (2, last_included));
+    }
+
+    #[test]
+    fn offloaded_entries_use_no_heap_and_stay_readable() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut log = MemberLog::bootstrap(&[1]);
+        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &log).expect("open WAL");
+        let data = |index: u64| Bytes::from(vec![index as u8; 1000]);
+        let write = |range: std::ops::Range<u64>, term: u64| {
+            let entry = |index| Entry { index, term, data: data(index), ..Entry::default() };
+            WalBatch { entries: range.map(entry).collect(), ..WalBatch::default() }
+        };
+        let mut offloaded = Vec::new();
+        for first in (2..20_002).step_by(100) {
+            let write = write(first..first + 100, 1);
+            log.apply_batch(&write);
+            wal.write(&write).expect("write");
+            offloaded.extend(wal.take_offloaded());
+        }
+        // Starting a new segment offloads the rest of the previous one.
+        wal.start_segment(log.last_id()).expect("write");
+        offloaded.extend(wal.take_offloaded());
+        assert_eq!(offloaded.last().map(|(log_id, _)| *log_id), Some(log.last_id()));
+        let all = log.heap_bytes();
+        // A new leader overwrites some of the entries before they are offloaded.
+        log.apply_batch(&write(10_000..20_002, 2));
+        log.offload(offloaded);
+        assert!(all > 20_000_000 && log.heap_bytes() < 13_000_000, "{} of {all}", log.heap_bytes());
+        let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert!(
+            reloaded.heap_bytes() < 5_000_000
+                && reloaded.entry(20_001).is_some_and(|e| e.data == data(20_001))
+        );
+        // The mappings stay readable after the files are deleted.
+        remove_member_files(dir.path(), 1, 1).expect("remove member");
+        assert!((2..20_002).all(|index| log.entry(index).is_some_and(|entry| entry.data == data(index))));
+    }
+
+    /// On a full disk, even the truncation after a failed write can fail.
+    #[test]
+    fn torn_write_is_truncated_before_next_append() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut wal =
+            Wal::open(dir.path(), 1, 1, MemberKind::Data, &MemberLog::bootstrap(&[1])).expect("open WAL");
+        let entry = |index| Entry { index, term: 1, data: vec![index as u8; 9].into(), ..Entry::default() };
+        let write = |index| WalBatch { entries: vec![entry(index)], ..WalBatch::default() };
+        wal.write(&write(2)).expect("write");
+        (&*wal.file).write_all(b"#RAFT:did").expect("write");
+        wal.has_torn_write = true;
+        wal.write(&write(3)).expect("write");
+        let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+        assert_eq!((reloaded.last_id().index, reloaded.lost_tail), (3, false));
+    }
+
+    /// The crash happens after the snapshot file is written and before the next segment is created.
+    #[test]
+    fn crash_during_snapshot_install_is_completed_on_open() {
+        // The old log either ends before the snapshot or conflicts with it.
+        for old in [50, 2000] {
+            let dir = tempfile::tempdir().expect("temp dir");
+            let first = MemberLog::bootstrap(&[1]);
+            let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &first).expect("open WAL");
+            wal.write(&entries(2..old)).expect("write");
+            let last_included = LogId { term: 2, index: 1000 };
+            wal.write_snapshot(&GroupSnapshot { last_included: last_included, ..(*first.snapshot).clone() })
+                .expect("write");
+            drop(wal);
+            let read =
+                || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
+            let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &read()).expect("open WAL");
+            let entry = Entry { index: 1001, term: 2, ..Entry::default() };
+            wal.write(&WalBatch { entries: vec![entry], ..WalBatch::default() }).expect("write");
+            let log = read();
+            assert_eq!((log.base, log.last_id()), (last_included, LogId { term: 2, index: 1001 }), "{old}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The trait for elements of a `Dict` ([`DictElement`]) and the guards through which callers access them
+//! ([`DictRef`] and [`DictMut`]).
+
+use super::segment::{slot_address, slot_window, slot_word};
+use crate::hash::hash_bytes;
+use std::marker::PhantomData;
+use std::ops::{Deref, DerefMut};
+use std::ptr::NonNull;
+
+/// A pointer-sized owning handle, such as a boxed element, that a `Dict` can store in 48 bits.
+///
+/// # Safety
+/// - The type must have the layout of `NonNull<u8>` (`repr(transparent)` around it or around a `Box`), and
+///   `into_ptr` and `from_ptr` must not change any bit. `DictRef` and `DictMut` reinterpret the stored
+///   address as `&Self`.
+/// - The address must be below 2^48, as all user-space addresses on the supported platforms are.
+/// - `key` and `hash` must return the same results for as long as the element is in a table.
+pub unsafe trait DictElement: Sized {
+    /// Releases ownership of the element and returns its address.
+    fn into_ptr(self) -> NonNull<u8>;
+
+    /// Takes ownership back.
+    ///
+    /// # Safety
+    /// `address` must come from `into_ptr` and must have no other owner.
+    unsafe fn from_ptr(address: NonNull<u8>) -> Self;
+
+    /// Returns the bytes by which the element is looked up.
+    fn key(&self) -> &[u8];
+
+    /// Returns the hash of the key.
+    #[inline(always)]
+    fn hash(&self) -> u64 {
+        hash_bytes(self.key())
+    }
+}
+
+/// Reinterprets a reference to an address as a reference to the element's handle.
+///
+/// # Safety
+/// `address` must hold the address of a live `E` that is not modified during the borrow.
+#[inline(always)]
+pub(super) unsafe fn borrow_element<E: DictElement>(address: &NonNull<u8>) -> &E {
+    const { assert!(size_of::<E>() == size_of::<NonNull<u8>>()) };
+    // SAFETY: `DictElement` requires an `E` to be bit for bit the address that it was made from.
+    unsafe { NonNull::from(address).cast::<E>().as_ref() }
+}
+
+/// A shared, copyable reference to an element in a `Dict`. Dereferences to the element.
+pub struct DictRef<'a, E: DictElement> {
+    address: NonNull<u8>,
+    table: PhantomData<&'a E>,
+}
+
+impl<E: DictElement> DictRef<'_, E> {
+    /// # Safety
+    /// `word` must be an occupied slot word of a table of `E` that is borrowed for the guard's lifetime.
+    #[inline(always)]
+    pub(super) unsafe fn new(word: u64) -> Self {
+        DictRef { address: slot_address(word), table: PhantomData }
+    }
+}
+
+impl<E: DictElement> Clone for DictRef<'_, E> {
+    #[inline(always)]
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<E: DictElement> Copy for DictRef<'_, E> {}
+
+impl<E: DictElement> Deref for DictRef<'_, E> {
+    type Target = E;
+
+    #[inline(always)]
+    fn deref(&self) -> &E {
+        // SAFETY: the element is alive and unchanged as long as the table is borrowed.
+        unsafe { borrow_element(&self.address) }
+    }
+}
+
+/// An exclusive reference to an element in a `Dict`. The element may reallocate itself while it is borrowed,
+/// and dropping the guard writes the new address to the table. The key must not change.
+///
+/// Never pass a `DictMut` to `mem::forget`: the table would keep the old address.
+pub struct DictMut<'a, E: DictElement> {
+    address: NonNull<u8>,
+    word: NonNull<u64>,
+    table: PhantomData<&'a mut E>,
+}
+
+impl<E: DictElement> DictMut<'_, E> {
+    /// # Safety
+    /// `word` must point to an occupied slot word of a table of `E` that is mutably borrowed for the guard's
+    /// lifetime.
+    #[inline(always)]
+    pub(super) unsafe fn new(word: NonNull<u64>) -> Self {
+        // SAFETY: the caller guarantees that `word` points to a live, initialized slot word.
+        let address = slot_address(unsafe { word.read() });
+        DictMut { address, word, table: PhantomData }
+    }
+}
+
+impl<E: DictElement> Deref for DictMut<'_, E> {
+    type Target = E;
+
+    #[inline(always)]
+    fn deref(&self) -> &E {
+        // SAFETY: the element is alive, and this guard is the only reference to it.
+        unsafe { borrow_element(&self.address) }
+    }
+}
+
+impl<E: DictElement> DerefMut for DictMut<'_, E> {
+    #[inline(always)]
+    fn deref_mut(&mut self) -> &mut E {
+        // SAFETY: the element is alive, and this guard is the only reference to it. `DictElement` requires an
+        // `E` to be bit for bit its address, so reallocating the element updates `self.address`.
+        unsafe { NonNull::from(&mut self.address).cast::<E>().as_mut() }
+    }
+}
+
+impl<E: DictElement> Drop for DictMut<'_, E> {
+    #[inline(always)]
+    fn drop(&mut self) {
+        // SAFETY: this guard borrows the table mutably, so the slot word is alive and not aliased.
+        let old = unsafe { self.word.read() };
+        if slot_address(old) != self.address {
+            let new = slot_word(self.address, slot_window(old));
+            // SAFETY: as above.
+            unsafe { self.word.write(new) }
+        }
+    }
+}
+
+/// The result of `Dict::get_live`.
+pub enum DictLookup<'a, E: DictElement> {
+    /// No element has this key.
+    Missing,
+    Live(DictMut<'a, E>),
+    /// The element was dead and has been removed from the table.
+    Dead(E),
+}

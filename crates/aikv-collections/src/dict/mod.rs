@@ -1,0 +1,665 @@
+//! [`Dict`], the server's hash table, which uses extendible hashing (Fagin et al., 1979).
+//!
+//! A directory indexed by the top bits of the hash points to segments of at most 63 buckets, each one cache
+//! line. There is no table-wide rehash as in Redis. A full segment grows by one size class or splits in two,
+//! and no other element moves, so no operation stalls the server. The table stores 8-byte handles and needs
+//! only the key and hash of an element.
+//!
+//! - A lookup touches one directory word, one bucket and the element.
+//! - Elements are laid out in hash order. A scan cursor is therefore a position in hash space and stays valid
+//!   when segments grow, split, merge or shrink.
+//! - Cursors reveal where elements are. Each table therefore remixes hashes with its own seed, so that
+//!   information from one table is useless against another. A client that picks elements based on cursors of
+//!   the same table can make a segment clustered, and that segment is then rehashed with a salt.
+//!
+//! Read `segment` first: it defines the bit layouts and the terms lane, slot word, window and home bucket.
+
+#[cfg(test)]
+mod bench;
+mod defrag;
+mod handle;
+mod prefetch;
+mod scan;
+mod segment;
+#[cfg(test)]
+mod tests;
+
+pub use handle::{DictElement, DictLookup, DictMut, DictRef};
+pub use prefetch::PREFETCH_BATCH_SIZE;
+pub use scan::{DictIter, DictStats};
+
+use crate::hash::next_table_seed;
+use crate::{keys_equal, prefetch};
+use aikv_sys::throttle;
+use handle::borrow_element;
+use segment::{
+    MAX_DEPTH, MAX_REGULAR_LENGTH, Segment, home, length_for, next_length, slot_address, slot_window,
+    slot_word, window,
+};
+use std::marker::PhantomData;
+use std::ptr::NonNull;
+
+/// Sibling segments merge when together they hold at most this many elements. This is about half the count at
+/// which a segment splits, so merges and splits cannot alternate.
+const MAX_MERGED_LEN: u32 = 224;
+/// `reserve` plans for at most this many elements per segment. Hashes are not spread evenly, and most
+/// segments should fit their share without splitting.
+const MAX_RESERVED_PER_SEGMENT: u32 = 410;
+/// The directory is halved when it has this many words per segment and no segment needs its full depth.
+const SPARSE_DIRECTORY: usize = 8;
+/// Prefetch distance, in buckets, when all elements of a segment are rehashed.
+const REHASH_PREFETCH_DISTANCE: u32 = 6;
+
+/// A hash table of pointer-sized owning handles `E`. The caller computes each hash and passes it in; it must
+/// equal [`DictElement::hash`] of the element.
+pub struct Dict<E: DictElement> {
+    /// 2^depth packed segments. Empty until the first insertion.
+    directory: Vec<u64>,
+    /// `63 - depth`; see `index`.
+    shift: u32,
+    len: usize,
+    segments: usize,
+    /// Number of segments whose depth equals the depth of the directory.
+    full_depth_segments: usize,
+    segment_bytes: usize,
+    /// Odd multiplier that remixes hashes for this table. 0 until the first allocation.
+    seed: u64,
+    elements: PhantomData<E>,
+}
+
+/// The position of an element found by a lookup.
+struct LanePosition {
+    segment: Segment,
+    bucket: u32,
+    lane: u32,
+}
+
+impl LanePosition {
+    #[inline(always)]
+    fn word(&self) -> u64 {
+        self.segment.bucket(self.bucket).words[self.lane as usize]
+    }
+
+    #[inline(always)]
+    fn word_ptr(&self) -> NonNull<u64> {
+        let first = self.segment.bucket_ptr(self.bucket).cast::<u64>();
+        // SAFETY: `words` is the only field of a bucket, and `lane` is an index into it.
+        unsafe { first.add(self.lane as usize) }
+    }
+}
+
+impl<E: DictElement> Default for Dict<E> {
+    fn default() -> Self {
+        Dict::new()
+    }
+}
+
+impl<E: DictElement> Dict<E> {
+    /// Creates an empty table without allocating.
+    pub const fn new() -> Self {
+        Dict {
+            directory: Vec::new(),
+            shift: 63,
+            len: 0,
+            segments: 0,
+            full_depth_segments: 0,
+            segment_bytes: 0,
+            seed: 0,
+            elements: PhantomData,
+        }
+    }
+
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns the bytes allocated for the directory and segments, excluding the elements.
+    pub fn memory_bytes(&self) -> usize {
+        self.segment_bytes + crate::size_class(self.directory.capacity() * size_of::<u64>())
+    }
+
+    #[inline]
+    pub fn get(&self, hash: u64, key: &[u8]) -> Option<DictRef<'_, E>> {
+        let found = self.find(hash, |element| keys_equal(element.key(), key))?;
+        // SAFETY: the lane is occupied, and the guard borrows the table.
+        Some(unsafe { DictRef::new(found.word()) })
+    }
+
+    #[inline]
+    pub fn get_mut(&mut self, hash: u64, key: &[u8]) -> Option<DictMut<'_, E>> {
+        let found = self.find(hash, |element| keys_equal(element.key(), key))?;
+        // SAFETY: the lane is occupied, and the guard borrows the table mutably.
+        Some(unsafe { DictMut::new(found.word_ptr()) })
+    }
+
+    #[inline]
+    pub fn contains(&self, hash: u64, key: &[u8]) -> bool {
+        self.find(hash, |element| keys_equal(element.key(), key)).is_some()
+    }
+
+    /// Returns the first element that has exactly this 64-bit hash and satisfies `pred`.
+    pub fn get_by_hash(&self, hash: u64, mut pred: impl FnMut(&E) -> bool) -> Option<DictRef<'_, E>> {
+        let found = self.find(hash, |element| element.hash() == hash && pred(element))?;
+        // SAFETY: the lane is occupied, and the guard borrows the table.
+        Some(unsafe { DictRef::new(found.word()) })
+    }
+
+    /// Mutable version of [`Dict::get_by_hash`].
+    pub fn get_mut_by_hash(&mut self, hash: u64, mut pred: impl FnMut(&E) -> bool) -> Option<DictMut<'_, E>> {
+        let found = self.find(hash, |element| element.hash() == hash && pred(element))?;
+        // SAFETY: the lane is occupied, and the guard borrows the table mutably.
+        Some(unsafe { DictMut::new(found.word_ptr()) })
+    }
+
+    /// Inserts an element whose key must not be in the table. `hash` must be the element's hash.
+    #[inline]
+    pub fn insert_new(&mut self, hash: u64, element: E) -> DictMut<'_, E> {
+        debug_assert!(element.hash() == hash, "hash does not match the element's key");
+        debug_assert!(!self.contains(hash, element.key()), "duplicate key");
+        let (mut segment, window, home) = match self.locate(hash) {
+            Some(location) if location.0.header().count < location.0.header().limit => location,
+            _ => self.grow_for(hash),
+        };
+        let word = slot_word(element.into_ptr(), window);
+        let (mut word_ptr, distance) = segment.insert(home, word);
+        segment.update_counts(1, distance);
+        self.len += 1;
+        if segment.is_clustered() {
+            word_ptr = self.rehash_and_find(self.seeded(hash), segment, word);
+        }
+        // SAFETY: the lane was just filled, and the guard borrows the table mutably.
+        unsafe { DictMut::new(word_ptr) }
+    }
+
+    /// Looks up an element for modification, but removes and returns it if `is_dead` returns true. Both use
+    /// one lookup, so lazy expiry needs no second probe.
+    #[inline(always)]
+    pub fn get_live(&mut self, hash: u64, key: &[u8], is_dead: impl FnOnce(&E) -> bool) -> DictLookup<'_, E> {
+        let Some(found) = self.find(hash, |element| keys_equal(element.key(), key)) else {
+            return DictLookup::Missing;
+        };
+        let address = slot_address(found.word());
+        // SAFETY: a found lane holds the address of a live element.
+        if is_dead(unsafe { borrow_element::<E>(&address) }) {
+            return DictLookup::Dead(self.take(hash, found));
+        }
+        // SAFETY: the pointer refers to an occupied lane of this table, which the guard borrows mutably.
+        DictLookup::Live(unsafe { DictMut::new(found.word_ptr()) })
+    }
+
+    /// Removes and returns the element with this key.
+    #[inline]
+    pub fn remove(&mut self, hash: u64, key: &[u8]) -> Option<E> {
+        let found = self.find(hash, |element| keys_equal(element.key(), key))?;
+        Some(self.take(hash, found))
+    }
+
+    /// Removes and returns the first element that has exactly this 64-bit hash and satisfies `pred`.
+    pub fn remove_by_hash(&mut self, hash: u64, mut pred: impl FnMut(&E) -> bool) -> Option<E> {
+        let found = self.find(hash, |element| element.hash() == hash && pred(element))?;
+        Some(self.take(hash, found))
+    }
+
+    /// Drops all elements. Use [`Dict::drain_some`] to do this incrementally.
+    pub fn clear(&mut self) {
+        const BATCH_SIZE: usize = 1000;
+        while !self.drain_some(BATCH_SIZE) {
+            throttle::record_work(BATCH_SIZE);
+        }
+    }
+
+    /// Drops up to `max` elements. Returns true when none are left, and the table can then be reused. Between
+    /// the first call and that point, the table may only be drained further or dropped.
+    pub fn drain_some(&mut self, max: usize) -> bool {
+        let mut remaining = max;
+        while let Some(&word) = self.directory.last() {
+            // SAFETY: every directory word refers to a live segment, and `self` is mutably borrowed.
+            let segment = unsafe { Segment::unpack(word) };
+            remaining -= self.drain_segment(segment, remaining);
+            if segment.header().count > 0 {
+                return false;
+            }
+            let words = 1 << (self.depth() - segment.depth);
+            self.directory.truncate(self.directory.len() - words);
+            self.drop_segment(segment);
+        }
+        debug_assert!(self.len == 0 && self.segments == 0);
+        self.directory = Vec::new();
+        self.shift = 63;
+        self.full_depth_segments = 0;
+        true
+    }
+
+    /// Drops up to `max` elements of one segment and returns how many were dropped.
+    fn drain_segment(&mut self, mut segment: Segment, max: usize) -> usize {
+        let mut dropped = 0;
+        for index in 0..segment.length {
+            for lane in segment.bucket(index).occupied().rev() {
+                if dropped == max {
+                    return dropped;
+                }
+                let address = slot_address(segment.bucket_mut(index).vacate(lane));
+                segment.header_mut().count -= 1;
+                self.len -= 1;
+                dropped += 1;
+                // SAFETY: the lane was occupied and has been vacated, so this is the only owner.
+                drop(unsafe { E::from_ptr(address) });
+            }
+        }
+        dropped
+    }
+
+    #[inline(always)]
+    fn depth(&self) -> u32 {
+        63 - self.shift
+    }
+
+    /// Remixes a hash with this table's seed. Parameters named `seeded` take the result.
+    #[inline(always)]
+    fn seeded(&self, hash: u64) -> u64 {
+        hash.wrapping_mul(self.seed)
+    }
+
+    /// Returns the seeded hash of the element in a slot word.
+    fn seeded_hash_of(&self, word: u64) -> u64 {
+        let address = slot_address(word);
+        // SAFETY: callers pass words of occupied lanes, which hold live elements, and the table is borrowed.
+        self.seeded(unsafe { borrow_element::<E>(&address) }.hash())
+    }
+
+    /// Returns the directory index for a hash: its top `depth` bits. Uses two shifts because `depth` can be
+    /// 0.
+    #[inline(always)]
+    fn index(&self, seeded: u64) -> usize {
+        ((seeded >> 1) >> self.shift) as usize
+    }
+
+    /// Returns the segment for a hash, or `None` if the table is unallocated.
+    #[inline(always)]
+    fn segment(&self, seeded: u64) -> Option<Segment> {
+        let word = *self.directory.get(self.index(seeded))?;
+        // SAFETY: every directory word refers to a live segment. The segment's `_mut` methods are used only
+        // where `self` is mutably borrowed.
+        Some(unsafe { Segment::unpack(word) })
+    }
+
+    /// Returns the segment, window and home bucket for a hash, or `None` if the table is unallocated.
+    #[inline(always)]
+    fn locate(&self, hash: u64) -> Option<(Segment, u64, u32)> {
+        let seeded = self.seeded(hash);
+        let word = *self.directory.get(self.index(seeded))?;
+        // SAFETY: as in `segment`.
+        Some(unsafe { Segment::locate(word, seeded) })
+    }
+
+    /// Probes linearly from the home bucket until an element matches or a bucket is not full.
+    #[inline(always)]
+    fn find(&self, hash: u64, mut is_match: impl FnMut(&E) -> bool) -> Option<LanePosition> {
+        let (segment, window, home) = self.locate(hash)?;
+        let mut index = home;
+        loop {
+            let bucket = segment.bucket(index);
+            for lane in bucket.lanes_with(window) {
+                let address = slot_address(bucket.words[lane as usize]);
+                // SAFETY: an occupied lane holds a live element, and the table is borrowed.
+                if is_match(unsafe { borrow_element(&address) }) {
+                    return Some(LanePosition { segment, bucket: index, lane });
+                }
+            }
+            if !bucket.is_full() {
+                return None;
+            }
+            index = segment.next_bucket(index);
+            if index == home {
+                return None;
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn take(&mut self, hash: u64, found: LanePosition) -> E {
+        let mut segment = found.segment;
+        let word = segment.take(found.bucket, found.lane);
+        let header = segment.header();
+        self.len -= 1;
+        // Checking the sibling segment costs a cache miss, so try to merge only at every eighth count.
+        if header.count < header.shrink_below
+            || (header.count.is_multiple_of(8) && header.count <= MAX_MERGED_LEN / 2)
+        {
+            self.shrink(self.seeded(hash), segment);
+        } else if segment.is_clustered() {
+            self.rehash_with_salt(self.seeded(hash), segment);
+        }
+        // SAFETY: the element has been removed from its lane, so this is the only owner.
+        unsafe { E::from_ptr(slot_address(word)) }
+    }
+
+    /// Pre-sizes an unallocated table for `elements` elements, so that it need not grow step by step. Does
+    /// nothing if the table is already in use.
+    pub fn reserve(&mut self, elements: usize) {
+        if !self.directory.is_empty() || elements <= MAX_RESERVED_PER_SEGMENT as usize {
+            return;
+        }
+        let depth = (elements / MAX_RESERVED_PER_SEGMENT as usize).ilog2() + 1;
+        let length = length_for((elements >> depth) as u32);
+        let segments = 1usize << depth;
+        self.init_seed();
+        self.directory.reserve_exact(segments);
+        for _ in 0..segments {
+            let segment = self.new_segment(length, depth);
+            self.directory.push(segment.pack());
+        }
+        self.shift = 63 - depth;
+        self.full_depth_segments = segments;
+    }
+
+    /// Returns the maximum segment depth. This allows a directory eight times larger than good hashes need,
+    /// and keeps crafted hashes from growing it beyond half a byte per element.
+    fn depth_limit(&self) -> u32 {
+        self.len.max(1).ilog2().saturating_sub(4).min(MAX_DEPTH)
+    }
+
+    fn init_seed(&mut self) {
+        if self.seed == 0 {
+            self.seed = next_table_seed();
+        }
+    }
+
+    /// Grows or splits segments until an element with this hash fits. Returns the same tuple as `locate`.
+    #[cold]
+    #[inline(never)]
+    fn grow_for(&mut self, hash: u64) -> (Segment, u64, u32) {
+        if self.directory.is_empty() {
+            self.init_seed();
+            let first = self.new_segment(1, 0);
+            self.directory.push(first.pack());
+            self.shift = 63;
+            self.full_depth_segments = 1;
+        }
+        assert!(
+            self.directory.len() == 1 << self.depth(),
+            "cannot insert into a table that is being drained"
+        );
+        let seeded = self.seeded(hash);
+        loop {
+            let segment = self.segment(seeded).expect("directory must cover every hash");
+            if segment.header().count < segment.header().limit {
+                let window = segment.window(seeded);
+                return (segment, window, segment.home(window));
+            }
+            if segment.length >= MAX_REGULAR_LENGTH && segment.depth < self.depth_limit() {
+                self.split(seeded, segment);
+            } else {
+                self.resize(seeded, segment, next_length(segment.length));
+            }
+        }
+    }
+
+    /// Moves all elements of a segment to a new segment of `length` buckets.
+    fn resize(&mut self, seeded: u64, segment: Segment, length: u32) {
+        let new = self.new_segment(length, segment.depth);
+        self.replace(seeded, segment, new);
+    }
+
+    /// Rehashes a clustered segment with a new salt, so that clients cannot predict the positions.
+    #[cold]
+    #[inline(never)]
+    fn rehash_with_salt(&mut self, seeded: u64, segment: Segment) {
+        let new = self.salted_segment(segment.length, segment.depth);
+        self.replace(seeded, segment, new);
+    }
+
+    /// Calls `rehash_with_salt` after an insertion and returns the new location of the inserted `word`.
+    #[cold]
+    #[inline(never)]
+    fn rehash_and_find(&mut self, seeded: u64, segment: Segment, word: u64) -> NonNull<u64> {
+        self.rehash_with_salt(seeded, segment);
+        let segment = self.segment(seeded).expect("directory must cover every hash");
+        let mut index = segment.home(segment.window(seeded));
+        loop {
+            let bucket = segment.bucket(index);
+            let is_match = |&lane: &u32| slot_address(bucket.words[lane as usize]) == slot_address(word);
+            if let Some(lane) = bucket.occupied().find(is_match) {
+                return LanePosition { segment, bucket: index, lane }.word_ptr();
+            }
+            index = segment.next_bucket(index);
+        }
+    }
+
+    /// Moves all elements of `segment` to `new`, which has the same depth and replaces it in the directory.
+    fn replace(&mut self, seeded: u64, segment: Segment, mut new: Segment) {
+        let mut distance = 0;
+        if segment.is_salted() || new.is_salted() {
+            segment.for_each(|word| distance += self.insert_rehashed(&mut new, word));
+        } else {
+            let (depth, length) = (new.depth, new.length);
+            segment.for_each(|word| {
+                distance += new.insert(home(slot_window(word), depth, length), word).1;
+            });
+        }
+        new.update_counts(segment.header().count as i32, distance);
+        self.install_segment(seeded, new);
+        self.drop_segment(segment);
+    }
+
+    /// Inserts an element from another segment, recomputing its window from the key. Returns the probe
+    /// distance.
+    #[inline(always)]
+    fn insert_rehashed(&self, new: &mut Segment, word: u64) -> i64 {
+        let window = new.window(self.seeded_hash_of(word));
+        new.insert(new.home(window), slot_word(slot_address(word), window)).1
+    }
+
+    /// Publishes a newly filled segment in the directory and deals with any clustering in it.
+    fn install_segment(&mut self, seeded: u64, mut segment: Segment) {
+        self.update_directory(seeded, segment);
+        if segment.is_clustered() {
+            if segment.is_salted() {
+                segment.raise_threshold();
+            } else {
+                self.rehash_with_salt(seeded, segment);
+            }
+        }
+    }
+
+    /// Splits a segment in two by the next hash bit after its depth. The elements themselves are read only if
+    /// the window moves, which happens at every fourth depth, or if the segment or one of its halves is
+    /// salted.
+    fn split(&mut self, seeded: u64, segment: Segment) {
+        let depth = segment.depth;
+        if depth == self.depth() {
+            self.double_directory();
+        }
+        let side_of = |table: &Self, word: u64| match segment.is_salted() {
+            true => (table.seeded_hash_of(word) >> (63 - depth) & 1) as usize,
+            false => (slot_window(word) >> (15 - (depth & 3)) & 1) as usize,
+        };
+        let mut counts = [0u32; 2];
+        segment.for_each(|word| counts[side_of(self, word)] += 1);
+        let mut halves = counts.map(|count| self.new_segment(length_for(count), depth + 1));
+        let mut distance = [0; 2];
+        let salted = segment.is_salted() || halves.iter().any(Segment::is_salted);
+        if salted || (depth + 1).is_multiple_of(4) {
+            self.split_rehashed(segment, &mut halves, &mut distance, |word| side_of(self, word));
+        } else {
+            let lengths = [halves[0].length, halves[1].length];
+            segment.for_each(|word| {
+                let side = (slot_window(word) >> (15 - (depth & 3)) & 1) as usize;
+                let home = home(slot_window(word), depth + 1, lengths[side]);
+                distance[side] += halves[side].insert(home, word).1;
+            });
+        }
+        if depth + 1 == self.depth() {
+            self.full_depth_segments += 2;
+        }
+        // This hash bit distinguishes the two halves in the directory.
+        let bit = 1u64 << (63 - depth);
+        for (side, mut half) in halves.into_iter().enumerate() {
+            half.update_counts(counts[side] as i32, distance[side]);
+            self.install_segment(if side == 0 { seeded & !bit } else { seeded | bit }, half);
+        }
+        self.drop_segment(segment);
+    }
+
+    /// Distributes the elements of a splitting segment to its halves, recomputing windows from the keys.
+    fn split_rehashed(
+        &self,
+        segment: Segment,
+        halves: &mut [Segment; 2],
+        distance: &mut [i64; 2],
+        side_of: impl Fn(u64) -> usize,
+    ) {
+        let prefetch_bucket = |index: u32| {
+            if index < segment.length {
+                let bucket = segment.bucket(index);
+                bucket
+                    .occupied()
+                    .for_each(|lane| prefetch(slot_address(bucket.words[lane as usize]).as_ptr()));
+            }
+        };
+        (0..REHASH_PREFETCH_DISTANCE).for_each(prefetch_bucket);
+        for index in 0..segment.length {
+            prefetch_bucket(index + REHASH_PREFETCH_DISTANCE);
+            let bucket = segment.bucket(index);
+            for lane in bucket.occupied() {
+                let word = bucket.words[lane as usize];
+                let side = side_of(word);
+                distance[side] += self.insert_rehashed(&mut halves[side], word);
+            }
+        }
+    }
+
+    /// Releases memory after a removal: repeatedly merges a nearly empty segment with its sibling, then
+    /// shortens it, then halves the directory if that is sparse.
+    #[cold]
+    #[inline(never)]
+    fn shrink(&mut self, seeded: u64, mut segment: Segment) {
+        while let Some(merged) = self.merge(seeded, segment) {
+            segment = merged;
+        }
+        let header = segment.header();
+        if header.count < header.shrink_below {
+            let length = length_for(header.count + header.count / 8);
+            if length < segment.length {
+                self.resize(seeded, segment, length);
+            }
+        }
+        if self.full_depth_segments == 0
+            && self.depth() > 0
+            && self.directory.len() >= SPARSE_DIRECTORY * self.segments
+        {
+            self.halve_directory();
+        }
+    }
+
+    /// Merges a segment with its sibling if both have the same depth and few enough elements. Returns the
+    /// merged segment.
+    fn merge(&mut self, seeded: u64, segment: Segment) -> Option<Segment> {
+        let depth = segment.depth;
+        if depth == 0 {
+            return None;
+        }
+        let other_seeded = seeded ^ (1 << (64 - depth));
+        let other = self.segment(other_seeded).expect("directory must cover every hash");
+        let count = segment.header().count + other.header().count;
+        if other.depth != depth || count > MAX_MERGED_LEN {
+            return None;
+        }
+        let mut merged = self.new_segment(length_for(count), depth - 1);
+        let mut distance = 0;
+        for (half, half_seeded) in [(segment, seeded), (other, other_seeded)] {
+            // If the window moves back by four bits, recover those bits from the directory index.
+            let regained =
+                if depth.is_multiple_of(4) { Some(window(half_seeded, depth - 1) & 0xf000) } else { None };
+            half.for_each(|word| {
+                let window = match regained {
+                    _ if half.is_salted() => merged.window(self.seeded_hash_of(word)),
+                    Some(bits) => bits | slot_window(word) >> 4,
+                    None => slot_window(word),
+                };
+                distance += merged.insert(merged.home(window), slot_word(slot_address(word), window)).1;
+            });
+        }
+        merged.update_counts(count as i32, distance);
+        if depth == self.depth() {
+            self.full_depth_segments -= 2;
+        }
+        self.install_segment(seeded, merged);
+        self.drop_segment(segment);
+        self.drop_segment(other);
+        self.segment(seeded)
+    }
+
+    /// Points all directory words that share the segment's hash prefix at the segment.
+    fn update_directory(&mut self, seeded: u64, segment: Segment) {
+        let words = 1usize << (self.depth() - segment.depth);
+        let first = self.index(seeded) & !(words - 1);
+        self.directory[first..first + words].fill(segment.pack());
+    }
+
+    fn double_directory(&mut self) {
+        let old = self.directory.len();
+        self.directory.reserve_exact(old);
+        self.directory.resize(old * 2, 0);
+        for i in (0..old).rev() {
+            let word = self.directory[i];
+            self.directory[2 * i..2 * i + 2].fill(word);
+        }
+        self.shift -= 1;
+        self.full_depth_segments = 0;
+    }
+
+    fn halve_directory(&mut self) {
+        let half = self.directory.len() / 2;
+        for i in 0..half {
+            self.directory[i] = self.directory[2 * i];
+        }
+        self.directory.truncate(half);
+        self.directory.shrink_to_fit();
+        self.shift += 1;
+        let depth = self.depth();
+        // SAFETY: every directory word refers to a live segment.
+        let is_deepest = |&&word: &&u64| unsafe { Segment::unpack(word) }.depth == depth;
+        // A segment at the depth of the directory has exactly one directory word.
+        self.full_depth_segments = self.directory.iter().filter(is_deepest).count();
+    }
+
+    fn new_segment(&mut self, length: u32, depth: u32) -> Segment {
+        if length > MAX_REGULAR_LENGTH {
+            return self.salted_segment(length, depth);
+        }
+        self.track_segment(Segment::alloc(length, depth, 0))
+    }
+
+    /// Allocates a segment with a new salt.
+    fn salted_segment(&mut self, length: u32, depth: u32) -> Segment {
+        self.track_segment(Segment::alloc(length, depth, next_table_seed()))
+    }
+
+    fn track_segment(&mut self, segment: Segment) -> Segment {
+        self.segments += 1;
+        self.segment_bytes += segment.bytes();
+        segment
+    }
+
+    /// Frees a segment that has been emptied and is no longer in the directory.
+    fn drop_segment(&mut self, segment: Segment) {
+        self.segments -= 1;
+        self.segment_bytes -= segment.bytes();
+        // SAFETY: callers pass the last copy, because the segment was replaced in or truncated from the
+        // directory.
+        unsafe { segment.free() }
+    }
+}
+
+impl<E: DictElement> Drop for Dict<E> {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}

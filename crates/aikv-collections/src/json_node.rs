@@ -1,0 +1,470 @@
+//! The 8-byte node of a JSON document. Small values are stored in the node itself; any other value is one
+//! allocation that the node owns. Objects carry a caller-defined `K` that holds the names of their members.
+//!
+//! The top byte is a tag. The other 56 bits hold a small integer, a short string, a decimal number (a 48-bit
+//! integer and a power of ten) or the address of the allocation.
+
+use crate::defrag::defrag_box;
+use crate::dict::DictElement;
+use crate::element::SetMember;
+use crate::size_class;
+use crate::thin_vec::ThinVec;
+use aikv_sys::defrag::Defragger;
+use std::fmt;
+use std::marker::PhantomData;
+use std::mem::ManuallyDrop;
+use std::ops::{Deref, DerefMut};
+use std::ptr::{NonNull, without_provenance_mut};
+use std::sync::Arc;
+
+/// A JSON value in 8 bytes: either an inline value or a tagged owning pointer.
+#[repr(transparent)]
+pub struct JsonNode<K> {
+    word: *mut u8,
+    owned: PhantomData<(K, Box<u8>)>,
+}
+
+/// The elements of a JSON array.
+pub type ArrayElements<K> = ThinVec<(), JsonNode<K>>;
+/// The values of a JSON object, with their names in `K`.
+pub type ObjectMembers<K> = ThinVec<K, JsonNode<K>>;
+
+/// A borrowed, decoded view of a [`JsonNode`].
+pub enum JsonNodeView<'a, K> {
+    Null,
+    Bool(bool),
+    Int(i64),
+    /// An integer above `i64::MAX`.
+    UInt(u64),
+    /// A finite number written with a fraction or an exponent.
+    Float(f64),
+    Text(&'a [u8]),
+    /// The elements of an array.
+    Array(&'a [JsonNode<K>]),
+    /// The names and values of an object.
+    JsonObjectView(JsonObjectView<'a, K>),
+}
+
+/// A borrowed view of a JSON object.
+pub struct JsonObjectView<'a, K> {
+    /// The names of the values.
+    pub extra: &'a K,
+    pub values: &'a [JsonNode<K>],
+}
+
+impl<K> Clone for JsonObjectView<'_, K> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<K> Copy for JsonObjectView<'_, K> {}
+
+// SAFETY: a node owns its block, like a box.
+unsafe impl<K: Send> Send for JsonNode<K> {}
+// SAFETY: `&JsonNode` only exposes shared references.
+unsafe impl<K: Sync> Sync for JsonNode<K> {}
+
+const TAG_SHIFT: u32 = 56;
+const ADDRESS_MASK: usize = (1 << TAG_SHIFT) - 1;
+const _: () = assert!(
+    cfg!(target_endian = "little") && size_of::<usize>() == 8,
+    "inline strings require a 64-bit little-endian target"
+);
+
+const NULL: usize = 0;
+const FALSE: usize = 1;
+const TRUE: usize = 2;
+/// A signed 56-bit integer.
+const INT: usize = 3;
+/// A signed 48-bit integer, followed in the low 8 bits by the power of ten that divides it.
+const DECIMAL: usize = 4;
+const WIDE_INT: usize = 5;
+const WIDE_UINT: usize = 6;
+const WIDE_FLOAT: usize = 7;
+const TEXT: usize = 8;
+const ARRAY: usize = 9;
+const OBJECT: usize = 10;
+/// From this value on, the tag encodes the length of an inline string.
+const INLINE_TEXT: usize = 16;
+/// Maximum length of an inline string.
+const MAX_INLINE_TEXT: usize = 7;
+
+/// Divisors of decimals. Both these and the 48-bit integers are exact as doubles, so the quotient is the
+/// double closest to the decimal, which is also the result of parsing its digits.
+const POWERS: [f64; 10] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
+
+/// Encodes `value` as an integer and a power of ten. Returns `None` if no such pair is exact.
+fn encode_decimal(value: f64) -> Option<usize> {
+    const MAX: f64 = (1u64 << 47) as f64;
+    for (power, factor) in POWERS.iter().enumerate() {
+        let digits = (value * factor).round();
+        if digits.abs() >= MAX {
+            return None;
+        }
+        let digits = digits as i64;
+        if (digits as f64 / factor).to_bits() == value.to_bits() {
+            return Some(((digits as usize) << 8 | power) & ADDRESS_MASK);
+        }
+    }
+    None
+}
+
+impl<K> JsonNode<K> {
+    pub const NULL: JsonNode<K> =
+        JsonNode { word: without_provenance_mut(NULL << TAG_SHIFT), owned: PhantomData };
+
+    fn inline(tag: usize, bits: usize) -> Self {
+        JsonNode { word: without_provenance_mut(tag << TAG_SHIFT | bits & ADDRESS_MASK), owned: PhantomData }
+    }
+
+    fn from_block(tag: usize, block: NonNull<u8>) -> Self {
+        let word = block.as_ptr().map_addr(|address| {
+            assert!(address <= ADDRESS_MASK, "address must fit in 56 bits");
+            address | tag << TAG_SHIFT
+        });
+        JsonNode { word, owned: PhantomData }
+    }
+
+    fn boxed(tag: usize, bits: u64) -> Self {
+        JsonNode::from_block(tag, NonNull::from(Box::leak(Box::new(bits))).cast())
+    }
+
+    pub fn bool(value: bool) -> Self {
+        JsonNode::inline(if value { TRUE } else { FALSE }, 0)
+    }
+
+    pub fn int(value: i64) -> Self {
+        let fits = value << 8 >> 8 == value;
+        if fits { JsonNode::inline(INT, value as usize) } else { JsonNode::boxed(WIDE_INT, value as u64) }
+    }
+
+    /// Creates a node for an unsigned integer, stored as a signed one if it fits.
+    pub fn uint(value: u64) -> Self {
+        i64::try_from(value).map_or_else(|_| JsonNode::boxed(WIDE_UINT, value), JsonNode::int)
+    }
+
+    /// Creates a node for a finite floating-point number. The node remains a float even if the value is
+    /// integral.
+    pub fn float(value: f64) -> Self {
+        match encode_decimal(value) {
+            Some(bits) => JsonNode::inline(DECIMAL, bits),
+            None => JsonNode::boxed(WIDE_FLOAT, value.to_bits()),
+        }
+    }
+
+    pub fn text(text: &[u8]) -> Self {
+        if text.len() > MAX_INLINE_TEXT {
+            return JsonNode::from_block(TEXT, SetMember::new(text).into_ptr());
+        }
+        let mut bytes = [0; 8];
+        bytes[..text.len()].copy_from_slice(text);
+        JsonNode::inline(INLINE_TEXT + text.len(), usize::from_le_bytes(bytes))
+    }
+
+    pub fn array(elements: ArrayElements<K>) -> Self {
+        JsonNode::from_block(ARRAY, elements.into_ptr())
+    }
+
+    pub fn object(members: ObjectMembers<K>) -> Self {
+        JsonNode::from_block(OBJECT, members.into_ptr())
+    }
+
+    #[inline]
+    fn tag(&self) -> usize {
+        self.word.addr() >> TAG_SHIFT
+    }
+
+    /// Returns the address of the allocation. The node must own one.
+    #[inline]
+    fn block(&self) -> NonNull<u8> {
+        let block = self.word.map_addr(|address| address & ADDRESS_MASK);
+        NonNull::new(block).expect("owning node must have a non-null pointer")
+    }
+
+    #[inline]
+    pub fn view(&self) -> JsonNodeView<'_, K> {
+        let bits = self.word.addr();
+        // SAFETY: the tag identifies what the node owns, and that stays alive and unchanged while the node is
+        // borrowed. `ManuallyDrop` keeps the temporary handles from freeing it.
+        unsafe {
+            match self.tag() {
+                NULL => JsonNodeView::Null,
+                FALSE => JsonNodeView::Bool(false),
+                TRUE => JsonNodeView::Bool(true),
+                INT => JsonNodeView::Int((bits << 8) as i64 >> 8),
+                DECIMAL => JsonNodeView::Float(((bits << 8) as i64 >> 16) as f64 / POWERS[bits & 0xff]),
+                WIDE_INT => JsonNodeView::Int(self.block().cast::<i64>().read()),
+                WIDE_UINT => JsonNodeView::UInt(self.block().cast::<u64>().read()),
+                WIDE_FLOAT => JsonNodeView::Float(self.block().cast::<f64>().read()),
+                TEXT => {
+                    let member = ManuallyDrop::new(SetMember::from_ptr(self.block()));
+                    JsonNodeView::Text(&*std::ptr::from_ref(member.bytes()))
+                }
+                ARRAY => {
+                    let elements = ManuallyDrop::new(ArrayElements::<K>::from_ptr(self.block()));
+                    JsonNodeView::Array(&*std::ptr::from_ref::<[JsonNode<K>]>(&elements))
+                }
+                OBJECT => {
+                    let members = ManuallyDrop::new(ObjectMembers::<K>::from_ptr(self.block()));
+                    JsonNodeView::JsonObjectView(JsonObjectView {
+                        extra: &*std::ptr::from_ref(members.extra()),
+                        values: &*std::ptr::from_ref::<[JsonNode<K>]>(&members),
+                    })
+                }
+                short => {
+                    let bytes = std::ptr::from_ref(&self.word).cast::<u8>();
+                    JsonNodeView::Text(std::slice::from_raw_parts(bytes, short - INLINE_TEXT))
+                }
+            }
+        }
+    }
+
+    /// Returns the elements of an array or the values of an object, or an empty slice for a scalar.
+    #[inline]
+    pub fn children(&self) -> &[JsonNode<K>] {
+        match self.view() {
+            JsonNodeView::Array(elements) => elements,
+            JsonNodeView::JsonObjectView(object) => object.values,
+            _ => &[],
+        }
+    }
+
+    /// Mutable version of [`JsonNode::children`].
+    pub fn children_mut(&mut self) -> &mut [JsonNode<K>] {
+        // SAFETY: as in `view`, and the node is mutably borrowed.
+        unsafe {
+            match self.tag() {
+                ARRAY => {
+                    let mut elements = ManuallyDrop::new(ArrayElements::<K>::from_ptr(self.block()));
+                    &mut *std::ptr::from_mut::<[JsonNode<K>]>(&mut elements)
+                }
+                OBJECT => {
+                    let mut members = ManuallyDrop::new(ObjectMembers::<K>::from_ptr(self.block()));
+                    &mut *std::ptr::from_mut::<[JsonNode<K>]>(&mut members)
+                }
+                _ => &mut [],
+            }
+        }
+    }
+
+    /// Returns a guard for adding and removing elements, or `None` if this is not an array.
+    pub fn elements_mut(&mut self) -> Option<NodeMut<'_, K, ()>> {
+        (self.tag() == ARRAY).then(|| self.borrow_vec())
+    }
+
+    /// Returns a guard for adding and removing members, or `None` if this is not an object.
+    pub fn members_mut(&mut self) -> Option<NodeMut<'_, K, K>> {
+        (self.tag() == OBJECT).then(|| self.borrow_vec())
+    }
+
+    fn borrow_vec<H>(&mut self) -> NodeMut<'_, K, H> {
+        // SAFETY: the caller has checked that the tag matches `H`. The guard is the only way to access the
+        // block until it writes the address back.
+        let thin = ManuallyDrop::new(unsafe { ThinVec::from_ptr(self.block()) });
+        NodeMut { node: self, thin }
+    }
+
+    /// Returns the size of the node's own allocation in bytes, excluding its children.
+    pub fn block_bytes(&self) -> usize {
+        // SAFETY: as in `view`.
+        unsafe {
+            match self.tag() {
+                WIDE_INT | WIDE_UINT | WIDE_FLOAT => size_class(8),
+                TEXT => ManuallyDrop::new(SetMember::from_ptr(self.block())).allocated_bytes(),
+                ARRAY => ManuallyDrop::new(ArrayElements::<K>::from_ptr(self.block())).allocated_bytes(),
+                OBJECT => ManuallyDrop::new(ObjectMembers::<K>::from_ptr(self.block())).allocated_bytes(),
+                _ => 0,
+            }
+        }
+    }
+
+    /// Moves the node's own allocation for active defragmentation.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
+        let tag = self.tag();
+        // SAFETY: as in `view`. The node is the only owner of the block and stores the new address below.
+        let block = unsafe {
+            match tag {
+                WIDE_INT | WIDE_UINT | WIDE_FLOAT => {
+                    let mut boxed = Box::from_raw(self.block().cast::<u64>().as_ptr());
+                    defrag_box(&mut boxed, defragger);
+                    NonNull::from(Box::leak(boxed)).cast()
+                }
+                TEXT => {
+                    let mut member = SetMember::from_ptr(self.block());
+                    member.defrag(defragger);
+                    member.into_ptr()
+                }
+                ARRAY => {
+                    let mut elements = ArrayElements::<K>::from_ptr(self.block());
+                    elements.defrag(defragger);
+                    elements.into_ptr()
+                }
+                OBJECT => {
+                    let mut members = ObjectMembers::<K>::from_ptr(self.block());
+                    members.defrag(defragger);
+                    members.into_ptr()
+                }
+                _ => return,
+            }
+        };
+        std::mem::forget(std::mem::replace(self, JsonNode::from_block(tag, block)));
+    }
+}
+
+impl<K> Drop for JsonNode<K> {
+    #[inline]
+    fn drop(&mut self) {
+        // SAFETY: the tag identifies what the node owns, and the only owner is being dropped.
+        unsafe {
+            match self.tag() {
+                WIDE_INT | WIDE_UINT | WIDE_FLOAT => {
+                    drop(Box::from_raw(self.block().cast::<u64>().as_ptr()));
+                }
+                TEXT => drop(SetMember::from_ptr(self.block())),
+                ARRAY => drop(ArrayElements::<K>::from_ptr(self.block())),
+                OBJECT => drop(ObjectMembers::<K>::from_ptr(self.block())),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl<K: Clone> Clone for JsonNode<K> {
+    fn clone(&self) -> Self {
+        match self.view() {
+            JsonNodeView::Text(text) => JsonNode::text(text),
+            JsonNodeView::Array(elements) => {
+                let mut copy = ThinVec::with_capacity((), elements.len());
+                elements.iter().for_each(|element| copy.push(element.clone()));
+                JsonNode::array(copy)
+            }
+            JsonNodeView::JsonObjectView(object) => {
+                let mut copy = ThinVec::with_capacity(object.extra.clone(), object.values.len());
+                object.values.iter().for_each(|value| copy.push(value.clone()));
+                JsonNode::object(copy)
+            }
+            JsonNodeView::Int(value) => JsonNode::int(value),
+            JsonNodeView::UInt(value) => JsonNode::uint(value),
+            JsonNodeView::Float(value) => JsonNode::float(value),
+            JsonNodeView::Bool(value) => JsonNode::bool(value),
+            JsonNodeView::Null => JsonNode::NULL,
+        }
+    }
+}
+
+impl<K> Default for JsonNode<K> {
+    fn default() -> Self {
+        JsonNode::NULL
+    }
+}
+
+/// Mutable access to the vector of an array or object. Dropping the guard writes the vector's address, which
+/// may have changed, back to the node.
+pub struct NodeMut<'a, K, H> {
+    node: &'a mut JsonNode<K>,
+    thin: ManuallyDrop<ThinVec<H, JsonNode<K>>>,
+}
+
+impl<K, H> Deref for NodeMut<'_, K, H> {
+    type Target = ThinVec<H, JsonNode<K>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.thin
+    }
+}
+
+impl<K, H> DerefMut for NodeMut<'_, K, H> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.thin
+    }
+}
+
+impl<K, H> Drop for NodeMut<'_, K, H> {
+    fn drop(&mut self) {
+        // SAFETY: `thin` is not used again, and ownership of the block returns to the node.
+        let thin = unsafe { ManuallyDrop::take(&mut self.thin) };
+        let new = JsonNode::from_block(self.node.tag(), thin.into_ptr());
+        std::mem::forget(std::mem::replace(self.node, new));
+    }
+}
+
+/// The shared keys of an object. Comparing and printing nodes needs the keys, so their type implements both.
+pub trait KeySet: Sized {
+    /// Returns true if both nodes represent the same JSON value.
+    fn nodes_equal(a: &JsonNode<Arc<Self>>, b: &JsonNode<Arc<Self>>) -> bool;
+
+    /// Writes `node` as JSON text.
+    fn fmt_node(node: &JsonNode<Arc<Self>>, f: &mut fmt::Formatter<'_>) -> fmt::Result;
+}
+
+impl<K: KeySet> PartialEq for JsonNode<Arc<K>> {
+    fn eq(&self, other: &Self) -> bool {
+        K::nodes_equal(self, other)
+    }
+}
+
+impl<K: KeySet> fmt::Debug for JsonNode<Arc<K>> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        K::fmt_node(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Random;
+    use aikv_sys::defrag::DefragSelection;
+
+    #[test]
+    fn numbers_and_strings_round_trip() {
+        let mut defragger = Defragger::new(DefragSelection::All);
+        let mut random = Random::from_env();
+        for _ in 0..if cfg!(miri) { 200 } else { 100_000 } {
+            let int = random.next() as i64 >> random.below(64);
+            let big = random.next() >> random.below(64);
+            let cents = (random.next() as i64 >> (20 + random.below(40))) as f64 / 100.0;
+            let any = f64::from_bits(random.next());
+            let text = vec![b'x'; random.below(30) as usize];
+            let mut nodes: [JsonNode<()>; 4] =
+                [JsonNode::int(int), JsonNode::uint(big), JsonNode::float(cents), JsonNode::text(&text)];
+            nodes.iter_mut().for_each(|node| node.defrag(&mut defragger));
+            let [a, b, c, d] = nodes.clone();
+            assert!(matches!(a.view(), JsonNodeView::Int(n) if n == int));
+            match b.view() {
+                JsonNodeView::Int(n) => assert_eq!(n as u64, big),
+                JsonNodeView::UInt(n) => assert_eq!((n, n > i64::MAX as u64), (big, true)),
+                _ => unreachable!(),
+            }
+            assert!(matches!(c.view(), JsonNodeView::Float(n) if n.to_bits() == cents.to_bits()));
+            assert!(matches!(d.view(), JsonNodeView::Text(bytes) if bytes == text));
+            if any.is_finite() {
+                let node: JsonNode<()> = JsonNode::float(any);
+                assert!(matches!(node.view(), JsonNodeView::Float(n) if n.to_bits() == any.to_bits()));
+            }
+        }
+        for (value, bytes) in [(19.95, 0), (-0.0, 8), (0.0, 0), (1e300, 8), (52.520008, 0), (0.1 + 0.2, 8)] {
+            let node: JsonNode<()> = JsonNode::float(value);
+            assert!(matches!(node.view(), JsonNodeView::Float(n) if n.to_bits() == value.to_bits()));
+            assert_eq!(node.block_bytes(), bytes, "{value}");
+        }
+    }
+
+    #[test]
+    fn containers_are_mutable_through_guard() {
+        let mut node: JsonNode<String> = JsonNode::object(ThinVec::with_capacity("names".to_owned(), 0));
+        for i in 0..50 {
+            let mut members = node.members_mut().unwrap();
+            members.push(JsonNode::array(ThinVec::with_capacity((), 0)));
+            members.extra_mut().push('x');
+            drop(members);
+            assert!(node.elements_mut().is_none());
+            node.children_mut()[i].elements_mut().unwrap().push(JsonNode::int(i as i64));
+        }
+        let copy = node.clone();
+        node.members_mut().unwrap().remove(0);
+        assert_eq!((node.children().len(), copy.children().len()), (49, 50));
+        assert!(matches!(copy.view(), JsonNodeView::JsonObjectView(object) if object.extra.len() == 55));
+        assert!(matches!(copy.children()[7].children()[0].view(), JsonNodeView::Int(7)));
+    }
+}

@@ -1,0 +1,690 @@
+//! The B+ tree that orders a large sorted set by (score, bytes). Inner nodes store the size of each subtree,
+//! so computing a rank, finding a rank and removing by rank each take one descent. The tree points to members
+//! that the hash table owns.
+//!
+//! Invariants, verified by `check`:
+//!
+//! - Leaves are linked in order, and no leaf is empty.
+//! - An inner node has at least two children, and stores the exact first member, first score and member count
+//!   of each.
+//!
+//! Insertion makes space on the way down by moving members of a full child to a sibling or splitting it, so
+//! it needs only one pass. Removal climbs back up to merge nodes.
+
+use super::member::MemberPtr;
+use super::node::{ChildEntry, INNER_CAPACITY, Inner, LEAF_CAPACITY, Leaf, NodePtr};
+use super::{BoundSide, SortedBound};
+use aikv_sys::throttle;
+use std::cmp::Ordering;
+use std::ptr::NonNull;
+
+/// A full leaf does not move members to a sibling that has more than this, because the sibling would soon be
+/// full too. Also the maximum size of a merged leaf.
+const LEAF_FILL_LIMIT: usize = LEAF_CAPACITY * 7 / 8;
+/// A node with fewer entries is merged with a sibling or takes some of the sibling's entries.
+const LEAF_MIN: usize = LEAF_CAPACITY / 3;
+const INNER_MIN: usize = INNER_CAPACITY / 3;
+/// More than any tree with fewer than 2^32 members needs.
+const MAX_HEIGHT: usize = 12;
+
+/// A B+ tree with subtree counts. Owns its nodes but not the members.
+#[derive(Default)]
+pub(super) struct BTree {
+    pub(super) root: Option<NodePtr>,
+    /// Number of levels above the leaves.
+    pub(super) height: usize,
+    pub(super) len: usize,
+    leaves: usize,
+    inners: usize,
+}
+
+// SAFETY: the tree is the only owner of its nodes, and the members belong to the table in the same
+// `SortedSet`.
+unsafe impl Send for BTree {}
+// SAFETY: a shared tree is only read.
+unsafe impl Sync for BTree {}
+
+/// A position in a leaf, with the path of (inner node, child index) pairs from the root.
+pub(super) struct TreePosition {
+    pub(super) path: [Option<(NonNull<Inner>, usize)>; MAX_HEIGHT],
+    pub(super) leaf: NonNull<Leaf>,
+    pub(super) slot: usize,
+}
+
+/// Returns true if `one` sorts before `other`.
+///
+/// # Safety
+/// Both members must be alive.
+pub(super) unsafe fn is_before(one: MemberPtr, other: MemberPtr) -> bool {
+    // SAFETY: the caller guarantees that both members are alive.
+    let (bound, score) = unsafe { (SortedBound::Member(other.score(), other.bytes()), one.score()) };
+    bound.is_after(score, one)
+}
+
+/// # Safety
+/// `node` must be a live leaf of a tree that the caller has borrowed, mutably if it writes to the leaf.
+unsafe fn leaf<'a>(node: NodePtr) -> &'a mut Leaf {
+    // SAFETY: the caller guarantees a live leaf and a suitable borrow of the tree.
+    unsafe { node.cast().as_mut() }
+}
+
+/// # Safety
+/// As for `leaf`, but `node` must be an inner node.
+unsafe fn inner<'a>(node: NodePtr) -> &'a mut Inner {
+    // SAFETY: the caller guarantees a live inner node and a suitable borrow of the tree.
+    unsafe { node.cast().as_mut() }
+}
+
+impl SortedBound<'_> {
+    /// Returns true if this bound comes after the member.
+    #[inline(always)]
+    fn is_after(&self, score: f64, link: MemberPtr) -> bool {
+        // SAFETY: links in the tree point to live members.
+        let bytes = || unsafe { link.bytes() };
+        match self {
+            SortedBound::Score(bound, BoundSide::Before) => score < *bound,
+            SortedBound::Score(bound, BoundSide::After) => score <= *bound,
+            SortedBound::Lex(bound, BoundSide::Before) => bytes() < *bound,
+            SortedBound::Lex(bound, BoundSide::After) => bytes() <= *bound,
+            SortedBound::Member(bound, member) => match score.partial_cmp(bound) {
+                Some(Ordering::Equal) => bytes() < *member,
+                order => order == Some(Ordering::Less),
+            },
+        }
+    }
+
+    /// Returns true if this bound falls within or after the child at `at`.
+    #[inline(always)]
+    fn reaches(&self, inner: &Inner, at: usize) -> bool {
+        let score = inner.entries.scores[at];
+        match self {
+            // A member belongs to the child that starts with it. The scores usually decide, which saves a
+            // cache miss.
+            SortedBound::Member(bound, member) => match score.partial_cmp(bound) {
+                // SAFETY: links in the tree point to live members.
+                Some(Ordering::Equal) => unsafe { inner.first(at).bytes() <= *member },
+                order => order == Some(Ordering::Less),
+            },
+            SortedBound::Score(bound, BoundSide::Before) => score < *bound,
+            SortedBound::Score(bound, BoundSide::After) => score <= *bound,
+            SortedBound::Lex(..) => self.is_after(score, inner.first(at)),
+        }
+    }
+
+    /// Returns the score rounded as in leaves, or `None` for a lexicographic bound.
+    #[inline(always)]
+    fn rounded_score(&self) -> Option<f32> {
+        match self {
+            SortedBound::Score(score, _) | SortedBound::Member(score, _) => Some(*score as f32),
+            SortedBound::Lex(..) => None,
+        }
+    }
+
+    /// Returns the number of members in `leaf` that come before this bound.
+    #[inline]
+    fn slot_in(&self, leaf: &Leaf) -> usize {
+        // SAFETY: links in the tree point to live members.
+        let exact = |link: MemberPtr| self.is_after(unsafe { link.score() }, link);
+        let rounded_score = self.rounded_score();
+        let (mut low, mut high) = (0, leaf.len());
+        while low < high {
+            let middle = (low + high) / 2;
+            let is_after = match rounded_score {
+                Some(key) if leaf.keys[middle] < key => true,
+                Some(key) if leaf.keys[middle] > key => false,
+                _ => exact(leaf.link(middle)),
+            };
+            if is_after {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        low
+    }
+
+    /// Returns the index of the child that contains this bound.
+    #[inline]
+    fn child_in(&self, inner: &Inner) -> usize {
+        let (mut low, mut high) = (0, inner.len() - 1);
+        while low < high {
+            let middle = (low + high).div_ceil(2);
+            if self.reaches(inner, middle) {
+                low = middle;
+            } else {
+                high = middle - 1;
+            }
+        }
+        low
+    }
+}
+
+impl BTree {
+    /// Returns the bytes allocated for the nodes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.leaves * size_of::<Leaf>() + self.inners * crate::size_class(size_of::<Inner>())
+    }
+
+    /// Returns the number of members before `bound`.
+    pub(super) fn count_before(&self, bound: &SortedBound<'_>) -> usize {
+        let Some(mut node) = self.root else { return 0 };
+        let mut before = 0;
+        for _ in 0..self.height {
+            // SAFETY: nodes above height 0 are inner nodes, and the tree is borrowed.
+            let inner = unsafe { inner(node) };
+            let at = bound.child_in(inner);
+            before += inner.entries.counts[..at].iter().map(|count| *count as usize).sum::<usize>();
+            node = inner.node(at);
+        }
+        // SAFETY: nodes at height 0 are leaves, and the tree is borrowed.
+        before + bound.slot_in(unsafe { leaf(node) })
+    }
+
+    /// Returns the position of the first member not before `bound`, within the leaf that contains the bound.
+    fn locate(&self, bound: &SortedBound<'_>) -> Option<TreePosition> {
+        let mut pos = self.descend(|inner| bound.child_in(inner))?;
+        // SAFETY: the leaf belongs to this tree, which is borrowed.
+        pos.slot = bound.slot_in(unsafe { pos.leaf.as_ref() });
+        Some(pos)
+    }
+
+    /// Returns the position of the member with this rank.
+    pub(super) fn locate_rank(&self, rank: usize) -> Option<TreePosition> {
+        if rank >= self.len {
+            return None;
+        }
+        let mut rest = rank;
+        let mut pos = self.descend(|inner| {
+            let counts = &inner.entries.counts[..inner.len()];
+            let mut at = 0;
+            while rest >= counts[at] as usize {
+                rest -= counts[at] as usize;
+                at += 1;
+            }
+            at
+        })?;
+        pos.slot = rest;
+        Some(pos)
+    }
+
+    fn descend(&self, mut choose: impl FnMut(&Inner) -> usize) -> Option<TreePosition> {
+        let mut node = self.root?;
+        let mut path = [None; MAX_HEIGHT];
+        for step in path.iter_mut().take(self.height) {
+            // SAFETY: nodes above height 0 are inner nodes, and the tree is borrowed.
+            let inner = unsafe { inner(node) };
+            let at = choose(inner);
+            *step = Some((node.cast(), at));
+            node = inner.node(at);
+        }
+        Some(TreePosition { path, leaf: node.cast(), slot: 0 })
+    }
+
+    // ---- insertion ----
+
+    /// Adds a member that is not in the tree.
+    pub(super) fn insert(&mut self, link: MemberPtr, score: f64, bytes: &[u8]) {
+        assert!(self.len < u32::MAX as usize, "sorted set length exceeds u32");
+        self.len += 1;
+        let bound = SortedBound::Member(score, bytes);
+        let mut node = self.ensure_root_capacity();
+        for height in (0..self.height).rev() {
+            // SAFETY: nodes above height 0 are inner nodes, and the tree is mutably borrowed.
+            let inner = unsafe { inner(node) };
+            let mut at = bound.child_in(inner);
+            if self.is_full(inner.node(at), height) {
+                self.make_space(inner, at, height, &bound, link);
+                at = bound.child_in(inner);
+            }
+            inner.entries.counts[at] += 1;
+            if at == 0 && !bound.reaches(inner, 0) {
+                inner.entries.scores[0] = score;
+                inner.entries.firsts[0] = Some(link);
+            }
+            node = inner.node(at);
+        }
+        // SAFETY: nodes at height 0 are leaves, and the tree is mutably borrowed.
+        let leaf = unsafe { leaf(node) };
+        leaf.insert(bound.slot_in(leaf), link, score);
+    }
+
+    pub(super) fn first(&self) -> Option<MemberPtr> {
+        // SAFETY: the leaf belongs to this tree, which is borrowed.
+        Some(unsafe { self.locate_rank(0)?.leaf.as_ref() }.link(0))
+    }
+
+    /// Adds members that sort before all existing ones. `run` holds them with their scores in descending
+    /// order.
+    pub(super) fn prepend(&mut self, mut run: &[(MemberPtr, f64)]) {
+        while let Some(&(last, score)) = run.first() {
+            let pos = self.locate_rank(0);
+            // SAFETY: this is a live leaf of the tree, which is mutably borrowed.
+            let leaf = pos.as_ref().map(|pos| unsafe { leaf(pos.leaf.cast()) });
+            let Some((pos, leaf)) = pos.zip(leaf).filter(|(_, leaf)| leaf.len() < LEAF_CAPACITY) else {
+                // SAFETY: callers pass links to live members.
+                self.insert(last, score, unsafe { last.bytes() });
+                run = &run[1..];
+                continue;
+            };
+            let (now, later) = run.split_at(run.len().min(LEAF_CAPACITY - leaf.len()));
+            leaf.prepend(now);
+            self.len += now.len();
+            let (first, score) = now[now.len() - 1];
+            for (node, _) in pos.path[..self.height].iter().flatten() {
+                // SAFETY: the path consists of live inner nodes, and the tree is mutably borrowed.
+                let entries = &mut unsafe { inner(node.cast()) }.entries;
+                entries.counts[0] += now.len() as u32;
+                (entries.scores[0], entries.firsts[0]) = (score, Some(first));
+            }
+            run = later;
+        }
+    }
+
+    fn ensure_root_capacity(&mut self) -> NodePtr {
+        let Some(root) = self.root else {
+            let first = self.new_leaf();
+            self.root = Some(first.cast());
+            return first.cast();
+        };
+        if !self.is_full(root, self.height) {
+            return root;
+        }
+        assert!(self.height < MAX_HEIGHT, "tree exceeds the maximum height");
+        let child = self.child_entry(root, self.height);
+        let above = self.new_inner();
+        // SAFETY: the inner node was just allocated and has no other references.
+        unsafe { inner(above) }.insert(0, child);
+        self.height += 1;
+        self.root = Some(above);
+        above
+    }
+
+    fn is_full(&self, node: NodePtr, height: usize) -> bool {
+        // SAFETY: callers pass a live node of this tree with its correct height.
+        unsafe {
+            if height == 0 { leaf(node).len() == LEAF_CAPACITY } else { inner(node).len() == INNER_CAPACITY }
+        }
+    }
+
+    /// Builds the parent's entry for a non-empty node.
+    fn child_entry(&self, node: NodePtr, height: usize) -> ChildEntry {
+        // SAFETY: callers pass a live node of this tree with its correct height, and its links point to live
+        // members.
+        unsafe {
+            if height == 0 {
+                let leaf = leaf(node);
+                let first = leaf.link(0);
+                ChildEntry { score: first.score(), first, count: leaf.len, node }
+            } else {
+                let inner = inner(node);
+                ChildEntry { count: inner.total() as u32, node, ..inner.child(0) }
+            }
+        }
+    }
+
+    /// Makes space for `new` in the full child at `at`. `parent` must not be full.
+    fn make_space(
+        &mut self,
+        parent: &mut Inner,
+        at: usize,
+        height: usize,
+        bound: &SortedBound<'_>,
+        new: MemberPtr,
+    ) {
+        let last = at + 1 == parent.len();
+        if height > 0 {
+            // SAFETY: a child above height 0 is an inner node, and the tree is mutably borrowed.
+            let child = unsafe { inner(parent.node(at)) };
+            let at_end = last && bound.reaches(child, child.len() - 1);
+            self.split_inner(parent, at, if at_end { INNER_CAPACITY - 2 } else { INNER_CAPACITY / 2 });
+            return;
+        }
+        // SAFETY: a child at height 0 is a leaf, and the tree is mutably borrowed.
+        let child = unsafe { leaf(parent.node(at)) };
+        let slot = bound.slot_in(child);
+        // Start a new leaf instead of splitting, so that ordered insertion produces full leaves.
+        if (last && slot == LEAF_CAPACITY) || (at == 0 && slot == 0) {
+            self.add_leaf(parent, at + usize::from(slot > 0), new);
+            return;
+        }
+        for (left, right) in [(at.checked_sub(1), Some(at)), (Some(at), Some(at + 1).filter(|_| !last))] {
+            if let (Some(left), Some(right)) = (left, right) {
+                let other = if left == at { right } else { left };
+                if parent.entries.counts[other] as usize <= LEAF_FILL_LIMIT {
+                    self.redistribute(parent, left, right, 0);
+                    return;
+                }
+            }
+        }
+        let right = self.new_leaf();
+        self.link_after(parent.node(at).cast(), right);
+        // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
+        unsafe { leaf(right.cast()).take_back_of(leaf(parent.node(at)), LEAF_CAPACITY / 2) };
+        parent.insert(at + 1, self.child_entry(right.cast(), 0));
+        parent.entries.counts[at] = (LEAF_CAPACITY - LEAF_CAPACITY / 2) as u32;
+    }
+
+    /// Adds an empty leaf at either end of `parent` for the member that is about to be inserted.
+    fn add_leaf(&mut self, parent: &mut Inner, at: usize, first: MemberPtr) {
+        let new = self.new_leaf();
+        if at > 0 {
+            self.link_after(parent.node(at - 1).cast(), new);
+        } else {
+            self.link_before(parent.node(0).cast(), new);
+        }
+        // SAFETY: the member that is about to be inserted is alive.
+        let score = unsafe { first.score() };
+        parent.insert(at, ChildEntry { score, first, count: 0, node: new.cast() });
+    }
+
+    fn split_inner(&mut self, parent: &mut Inner, at: usize, keep: usize) {
+        // SAFETY: callers pass the index of a child that is an inner node, and the tree is mutably borrowed.
+        let child = unsafe { inner(parent.node(at)) };
+        let right = self.new_inner();
+        // SAFETY: the inner node was just allocated and has no other references.
+        unsafe { inner(right) }.take_back_of(child, INNER_CAPACITY - keep);
+        let entry = self.child_entry(right, 1);
+        parent.entries.counts[at] -= entry.count;
+        parent.insert(at + 1, entry);
+    }
+
+    // ---- removal ----
+
+    /// Removes a member, which must be in the tree.
+    pub(super) fn remove(&mut self, score: f64, bytes: &[u8], link: MemberPtr) {
+        let pos = self.locate(&SortedBound::Member(score, bytes)).expect("member must be in the tree");
+        self.remove_run(pos, 1, &mut |removed| {
+            assert!(removed == link, "tree position holds a different member")
+        });
+    }
+
+    /// Removes up to `max` members from `pos` onward within one leaf. Returns how many were removed.
+    pub(super) fn remove_run(
+        &mut self,
+        pos: TreePosition,
+        max: usize,
+        each: &mut dyn FnMut(MemberPtr),
+    ) -> usize {
+        // SAFETY: the position was just located in this tree, which is mutably borrowed.
+        let node = unsafe { leaf(pos.leaf.cast()) };
+        let n = max.min(node.len() - pos.slot);
+        node.links[pos.slot..pos.slot + n].iter().flatten().for_each(|link| each(*link));
+        node.remove(pos.slot, n);
+        self.len -= n;
+        for height in 0..self.height {
+            let step = pos.path[self.height - 1 - height];
+            let (parent, at) = step.expect("path must cover every level");
+            // SAFETY: the path consists of live inner nodes, and the tree is mutably borrowed.
+            let parent = unsafe { inner(parent.cast()) };
+            parent.entries.counts[at] -= n as u32;
+            self.rebalance(parent, at, height);
+        }
+        self.collapse_root();
+        n
+    }
+
+    /// Updates `parent` after removals under its child at `at`. Merges or refills the child if it is
+    /// underfull or empty.
+    fn rebalance(&mut self, parent: &mut Inner, at: usize, height: usize) {
+        // SAFETY: `height` is the height of this live child, and the tree is mutably borrowed.
+        let len = unsafe {
+            let node = parent.node(at);
+            if height == 0 { leaf(node).len() } else { inner(node).len() }
+        };
+        if len > 0 {
+            self.refresh_first(parent, at, height);
+        }
+        let min = if height == 0 { LEAF_MIN } else { INNER_MIN };
+        if len >= min || parent.len() == 1 {
+            return;
+        }
+        let left = at.saturating_sub(1);
+        let right = left + 1;
+        if self.merge(parent, left, right, height) {
+            return;
+        }
+        self.redistribute(parent, left, right, height);
+    }
+
+    /// Updates the parent's entry if the first member of the child at `at` has changed.
+    fn refresh_first(&mut self, parent: &mut Inner, at: usize, height: usize) {
+        // SAFETY: `height` is the height of this live child, and the tree is mutably borrowed.
+        let first = unsafe {
+            let node = parent.node(at);
+            if height == 0 { leaf(node).link(0) } else { inner(node).first(0) }
+        };
+        if first != parent.first(at) {
+            // SAFETY: links in the tree point to live members.
+            parent.entries.scores[at] = unsafe { first.score() };
+            parent.entries.firsts[at] = Some(first);
+        }
+    }
+
+    /// Merges two siblings if the result has spare capacity. One of them may be empty. Returns true if they
+    /// were merged.
+    fn merge(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) -> bool {
+        let (left_node, right_node) = (parent.node(left), parent.node(right));
+        if height == 0 {
+            // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
+            let (a, b) = unsafe { (leaf(left_node), leaf(right_node)) };
+            if a.len() + b.len() > LEAF_FILL_LIMIT {
+                return false;
+            }
+            a.take_front_of(b, b.len());
+            self.drop_leaf(right_node.cast());
+        } else {
+            // SAFETY: these are two distinct live inner nodes, and the tree is mutably borrowed.
+            let (a, b) = unsafe { (inner(left_node), inner(right_node)) };
+            if a.len() + b.len() > INNER_CAPACITY * 7 / 8 {
+                return false;
+            }
+            a.take_front_of(b, b.len());
+            self.drop_inner(right_node);
+        }
+        parent.entries.counts[left] += parent.entries.counts[right];
+        parent.remove(right);
+        // The merged node is empty only if the entire tree is, and `collapse_root` handles that.
+        if parent.entries.counts[left] > 0 {
+            self.refresh_first(parent, left, height);
+        }
+        true
+    }
+
+    /// Splits the entries of two siblings evenly. Together they must have enough that neither ends up empty.
+    fn redistribute(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) {
+        let (left_node, right_node) = (parent.node(left), parent.node(right));
+        if height == 0 {
+            // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
+            let (a, b) = unsafe { (leaf(left_node), leaf(right_node)) };
+            let half = (a.len() + b.len()) / 2;
+            if a.len() > half {
+                b.take_back_of(a, a.len() - half);
+            } else {
+                a.take_front_of(b, half - a.len());
+            }
+        } else {
+            // SAFETY: these are two distinct live inner nodes, and the tree is mutably borrowed.
+            let (a, b) = unsafe { (inner(left_node), inner(right_node)) };
+            let half = (a.len() + b.len()) / 2;
+            if a.len() > half {
+                b.take_back_of(a, a.len() - half);
+            } else {
+                a.take_front_of(b, half - a.len());
+            }
+        }
+        parent.set(left, self.child_entry(left_node, height));
+        parent.set(right, self.child_entry(right_node, height));
+    }
+
+    /// Removes roots that have a single child, and the last leaf of an empty tree.
+    fn collapse_root(&mut self) {
+        while let Some(root) = self.root {
+            if self.height > 0 {
+                // SAFETY: a root above height 0 is an inner node, and the tree is mutably borrowed.
+                let top = unsafe { inner(root) };
+                if top.len() > 1 {
+                    return;
+                }
+                self.root = Some(top.node(0));
+                self.height -= 1;
+                self.drop_inner(root);
+            } else {
+                if self.len == 0 {
+                    self.root = None;
+                    self.drop_leaf(root.cast());
+                }
+                return;
+            }
+        }
+    }
+
+    /// Updates a member's score in its leaf if the member stays between its neighbors. Otherwise returns
+    /// false and changes nothing. The caller must also store the score in the member.
+    pub(super) fn rescore_in_place(&mut self, link: MemberPtr, bytes: &[u8], old: f64, new: f64) -> bool {
+        let pos = self.locate(&SortedBound::Member(old, bytes)).expect("member must be in the tree");
+        // SAFETY: the position was just located in this tree, which is mutably borrowed.
+        let leaf = unsafe { leaf(pos.leaf.cast()) };
+        assert!(leaf.link(pos.slot) == link, "tree position holds a different member");
+        // At either end of a leaf, a neighbor is in another leaf and ancestors may store the score.
+        if pos.slot == 0 || pos.slot + 1 == leaf.len() {
+            return false;
+        }
+        let bound = SortedBound::Member(new, bytes);
+        let (before, after) = (leaf.link(pos.slot - 1), leaf.link(pos.slot + 1));
+        // SAFETY: links in the tree point to live members.
+        let fits = unsafe { bound.is_after(before.score(), before) && !bound.is_after(after.score(), after) };
+        if fits {
+            leaf.keys[pos.slot] = new as f32;
+        }
+        fits
+    }
+
+    // ---- nodes ----
+
+    fn new_leaf(&mut self) -> NonNull<Leaf> {
+        self.leaves += 1;
+        NonNull::from(Box::leak(Leaf::new()))
+    }
+
+    fn new_inner(&mut self) -> NodePtr {
+        self.inners += 1;
+        NonNull::from(Box::leak(Inner::new())).cast()
+    }
+
+    /// Unlinks and frees a leaf that is being removed from its parent.
+    fn drop_leaf(&mut self, node: NonNull<Leaf>) {
+        self.leaves -= 1;
+        // SAFETY: every leaf is a leaked box, and the tree is its only owner.
+        let removed = unsafe { Box::from_raw(node.as_ptr()) };
+        // SAFETY: the neighbors are live leaves of this tree, which is mutably borrowed.
+        unsafe {
+            if let Some(mut prev) = removed.prev {
+                prev.as_mut().next = removed.next;
+            }
+            if let Some(mut next) = removed.next {
+                next.as_mut().prev = removed.prev;
+            }
+        }
+    }
+
+    fn drop_inner(&mut self, node: NodePtr) {
+        self.inners -= 1;
+        // SAFETY: every inner node is a leaked box, and the tree is its only owner.
+        drop(unsafe { Box::<Inner>::from_raw(node.cast().as_ptr()) });
+    }
+
+    fn link_after(&mut self, left: NonNull<Leaf>, new: NonNull<Leaf>) {
+        // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
+        unsafe {
+            let next = (*left.as_ptr()).next;
+            ((*new.as_ptr()).prev, (*new.as_ptr()).next) = (Some(left), next);
+            (*left.as_ptr()).next = Some(new);
+            if let Some(next) = next {
+                (*next.as_ptr()).prev = Some(new);
+            }
+        }
+    }
+
+    fn link_before(&mut self, right: NonNull<Leaf>, new: NonNull<Leaf>) {
+        // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
+        unsafe {
+            let prev = (*right.as_ptr()).prev;
+            ((*new.as_ptr()).prev, (*new.as_ptr()).next) = (prev, Some(right));
+            (*right.as_ptr()).prev = Some(new);
+            if let Some(prev) = prev {
+                (*prev.as_ptr()).next = Some(new);
+            }
+        }
+    }
+
+    fn free_subtree(&mut self, node: NodePtr, height: usize) {
+        if height == 0 {
+            // SAFETY: the tree is being dropped. Every leaf is a leaked box and is freed once.
+            drop(unsafe { Box::<Leaf>::from_raw(node.cast().as_ptr()) });
+            return;
+        }
+        // SAFETY: the tree is being dropped. Every inner node is a leaked box and is freed once.
+        let inner = unsafe { Box::<Inner>::from_raw(node.cast().as_ptr()) };
+        for at in 0..inner.len() {
+            self.free_subtree(inner.node(at), height - 1);
+        }
+        throttle::record_work(inner.len());
+    }
+
+    /// Checks all invariants.
+    #[cfg(test)]
+    pub(super) fn check(&self) {
+        let Some(root) = self.root else {
+            return assert_eq!((self.len, self.leaves, self.inners), (0, 0, 0));
+        };
+        let mut leaves = vec![];
+        let (count, inners) = self.check_subtree(root, self.height, &mut leaves);
+        assert_eq!((count, leaves.len(), inners), (self.len, self.leaves, self.inners));
+        let mut before: Option<(f64, &[u8])> = None;
+        for (i, &node) in leaves.iter().enumerate() {
+            // SAFETY: a live leaf of this tree.
+            let leaf = unsafe { leaf(node) };
+            assert_eq!(leaf.prev, i.checked_sub(1).map(|i| leaves[i].cast()));
+            assert_eq!(leaf.next, leaves.get(i + 1).map(|leaf| leaf.cast()));
+            for slot in 0..leaf.len() {
+                // SAFETY: links in the tree point to live members.
+                let (score, bytes) = unsafe { (leaf.link(slot).score(), leaf.link(slot).bytes()) };
+                assert_eq!(leaf.keys[slot], score as f32);
+                assert!(before.is_none_or(|(s, b)| s < score || (s == score && b < bytes)));
+                before = Some((score, bytes));
+            }
+        }
+    }
+
+    #[cfg(test)]
+    fn check_subtree(&self, node: NodePtr, height: usize, leaves: &mut Vec<NodePtr>) -> (usize, usize) {
+        if height == 0 {
+            leaves.push(node);
+            // SAFETY: a live leaf of this tree.
+            return (unsafe { leaf(node) }.len(), 0);
+        }
+        // SAFETY: a live inner node of this tree.
+        let inner = unsafe { inner(node) };
+        assert!(inner.len() > 1, "inner node must have at least two children");
+        let (mut total, mut inners) = (0, 1);
+        for at in 0..inner.len() {
+            let stored = inner.child(at);
+            let (count, below) = self.check_subtree(stored.node, height - 1, leaves);
+            let actual = self.child_entry(stored.node, height - 1);
+            assert_eq!((stored.count as usize, stored.first), (count, actual.first));
+            // SAFETY: links in the tree point to live members.
+            assert_eq!(stored.score, unsafe { actual.first.score() });
+            total += count;
+            inners += below;
+        }
+        (total, inners)
+    }
+}
+
+impl Drop for BTree {
+    fn drop(&mut self) {
+        if let Some(root) = self.root.take() {
+            self.free_subtree(root, self.height);
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Incremental active defragmentation of a large sorted set: first the tree nodes and members, leaf by leaf,
+//! and then the hash table.
+//!
+//! A member's address is stored in the table, in a leaf, and in every inner node entry of which it is the
+//! first member. A leaf's address is stored in its parent and its neighbors.
+
+use super::SortedSet;
+use super::btree::BTree;
+use super::hash_bytes;
+use super::member::MemberPtr;
+use aikv_sys::defrag::Defragger;
+use std::alloc::Layout;
+
+/// Cursors below this value are ranks in the tree. The others are this value plus a hash table cursor.
+const TABLE_CURSOR_BASE: u64 = 1 << 63;
+
+impl SortedSet {
+    /// Defragments one leaf with its members (up to 62), or one bucket of the table. Start with cursor 0.
+    /// Returns the next cursor, or `None` when done. The set may change between calls.
+    ///
+    /// This is safe because only the tree and the table hold the addresses of members and nodes, and every
+    /// copy is updated before the call returns. No iterator can exist while the set is mutably borrowed.
+    pub fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
+        if cursor < TABLE_CURSOR_BASE {
+            let members = &mut self.members;
+            let next = self.tree.defrag_leaf(cursor as usize, defragger, &mut |link, defragger| {
+                if !defragger.should_move(link.address()) {
+                    defragger.misses += 1;
+                    return link;
+                }
+                // SAFETY: links in the tree point to live members, and `bytes` is not used after the move.
+                let bytes = unsafe { link.bytes() };
+                let member = members.get_mut(hash_bytes(bytes), bytes);
+                let mut member = member.expect("tree member must be in the table");
+                member.defrag(defragger);
+                member.link()
+            });
+            return Some(next.map_or(TABLE_CURSOR_BASE, |rank| rank as u64));
+        }
+        // The members themselves were moved with their leaves.
+        match self.members.defrag_step(cursor - TABLE_CURSOR_BASE, defragger, &mut |_, _| ()) {
+            0 => None,
+            next => Some(TABLE_CURSOR_BASE + next),
+        }
+    }
+}
+
+impl BTree {
+    /// Moves the leaf that contains `rank` and the inner nodes whose first leaf it is, and calls `member` to
+    /// move each of its members. Returns the first rank after the leaf, if any.
+    fn defrag_leaf(
+        &mut self,
+        rank: usize,
+        defragger: &mut Defragger,
+        member: &mut dyn FnMut(MemberPtr, &mut Defragger) -> MemberPtr,
+    ) -> Option<usize> {
+        let mut pos = self.locate_rank(rank)?;
+        let first_above = pos.path[..self.height]
+            .iter()
+            .rposition(|step| step.is_some_and(|(_, at)| at > 0))
+            .map_or(0, |level| level + 1);
+        for level in first_above..self.height {
+            let (node, at) = pos.path[level].expect("path must cover every level");
+            // SAFETY: this is a live inner node of the tree, which is mutably borrowed. Only its parent (or
+            // `root`) holds its address, and that is updated below.
+            if let Some(new) =
+                unsafe { defragger.maybe_move(node.cast(), Layout::new::<super::node::Inner>()) }
+            {
+                self.replace_child(&pos, level, new);
+                pos.path[level] = Some((new.cast(), at));
+            }
+        }
+        // SAFETY: as above, for a leaf. Its neighbors also hold its address and are updated below.
+        if let Some(new) =
+            unsafe { defragger.maybe_move(pos.leaf.cast(), Layout::new::<super::node::Leaf>()) }
+        {
+            self.replace_child(&pos, self.height, new);
+            pos.leaf = new.cast();
+            // SAFETY: the moved leaf and its neighbors are live leaves of this tree, which is mutably
+            // borrowed.
+            unsafe {
+                let (prev, next) = ((*pos.leaf.as_ptr()).prev, (*pos.leaf.as_ptr()).next);
+                if let Some(prev) = prev {
+                    (*prev.as_ptr()).next = Some(pos.leaf);
+                }
+                if let Some(next) = next {
+                    (*next.as_ptr()).prev = Some(pos.leaf);
+                }
+            }
+        }
+        // SAFETY: the leaf is alive, and the tree is mutably borrowed.
+        let leaf = unsafe { pos.leaf.as_mut() };
+        for slot in 0..leaf.len() {
+            let old = leaf.link(slot);
+            let new = member(old, defragger);
+            if new != old {
+                leaf.links[slot] = Some(new);
+                if slot == 0 {
+                    self.replace_first(&pos, new);
+                }
+            }
+        }
+        let next_rank = rank - pos.slot + leaf.len();
+        (next_rank < self.len).then_some(next_rank)
+    }
+
+    /// Stores the new address of the node at `level` of the path in its parent. The leaf is at level
+    /// `height`.
+    fn replace_child(&mut self, pos: &super::btree::TreePosition, level: usize, new: super::node::NodePtr) {
+        match level.checked_sub(1).and_then(|above| pos.path[above]) {
+            None => self.root = Some(new),
+            // SAFETY: the parent is a live inner node of this tree, which is mutably borrowed.
+            Some((mut parent, at)) => unsafe { parent.as_mut() }.entries.children[at] = Some(new),
+        }
+    }
+
+    /// Stores the new address of a leaf's first member in every ancestor entry that starts with it.
+    fn replace_first(&mut self, pos: &super::btree::TreePosition, new: MemberPtr) {
+        for (mut node, at) in pos.path[..self.height].iter().rev().flatten().copied() {
+            // SAFETY: the path consists of live inner nodes of this tree, which is mutably borrowed.
+            unsafe { node.as_mut() }.entries.firsts[at] = Some(new);
+            if at > 0 {
+                return;
+            }
+        }
+    }
+}

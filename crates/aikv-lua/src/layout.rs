@@ -1,0 +1,161 @@
+//! Mirrors of the Lua 5.1 internal structures that are accessed directly instead of through the C API. They
+//! match Lua 5.1.5, which has not changed since 2012, and [`check`] verifies them at startup.
+
+use crate::state::{LuaState, VmContext, allocate};
+use mlua::ffi;
+use std::ffi::{c_int, c_void};
+
+/// `LUA_TNUMBER`.
+pub(super) const NUMBER: c_int = 3;
+/// `LUA_TSTRING`.
+pub(super) const STRING: u8 = 4;
+/// `LUA_TUSERDATA`.
+pub(super) const USERDATA: u8 = 7;
+/// `WHITEBITS`: the collector's two white colors, which alternate between cycles.
+pub(super) const WHITES: u8 = 3;
+/// `GCSsweepstring`: the collector is sweeping the string table.
+pub(super) const SWEEPING_STRINGS: u8 = 2;
+
+/// Lua's `TString` header. The string's bytes and a NUL follow it.
+#[repr(C)]
+pub(super) struct TString {
+    pub next: *mut TString,
+    pub kind: u8,
+    pub marked: u8,
+    pub reserved: u8,
+    pub hash: u32,
+    pub len: usize,
+}
+
+/// Lua's `Udata` header.
+#[repr(C)]
+pub(super) struct Udata {
+    pub next: *mut c_void,
+    pub kind: u8,
+    pub marked: u8,
+    pub metatable: *mut c_void,
+    pub env: *mut c_void,
+    pub len: usize,
+}
+
+/// A prefix of Lua's `global_State`.
+#[repr(C)]
+pub(super) struct GlobalState {
+    pub buckets: *mut *mut TString,
+    pub used: u32,
+    pub size: c_int,
+    allocate: *const c_void,
+    pub context: *mut VmContext,
+    pub white: u8,
+    pub phase: u8,
+    sweep_at: c_int,
+    gc_lists: [*mut c_void; 6],
+    buffer: [usize; 3],
+    sizes: [usize; 4],
+    gc_params: [c_int; 2],
+    panic: *const c_void,
+    registry: [usize; 2],
+    pub main: *mut ThreadState,
+}
+
+/// A prefix of `lua_State`.
+#[repr(C)]
+pub(super) struct ThreadState {
+    pub next: *mut c_void,
+    kind: u8,
+    marked: u8,
+    status: u8,
+    top: *mut TValue,
+    base: *mut TValue,
+    global: *mut GlobalState,
+}
+
+/// Lua's `TValue`. `bits` holds a number or a pointer to an object, depending on `kind`.
+#[repr(C)]
+pub(super) struct TValue {
+    bits: u64,
+    pub kind: c_int,
+}
+
+/// Lua's `Table`.
+#[repr(C)]
+struct Table {
+    next: *mut c_void,
+    kind: u8,
+    marked: u8,
+    flags: u8,
+    /// Base-2 logarithm of the size of the hash part.
+    nodes_log: u8,
+    metatable: *mut c_void,
+    array: *mut TValue,
+    /// The hash part. Each node starts with its value.
+    nodes: *mut TValue,
+    free: *mut c_void,
+    list: *mut c_void,
+    array_len: c_int,
+}
+
+/// Asserts that a new Lua state matches the layouts in this module.
+pub(super) unsafe fn check(l: LuaState) {
+    let global = global(l);
+    let is_ours = (*global).allocate == allocate as *const c_void && (*global).main == l.cast();
+    ffi::lua_createtable(l, 3, 0);
+    let is_array = is_array_on_top(l, 3);
+    ffi::lua_createtable(l, 3, 1);
+    ffi::lua_pushboolean(l, 1);
+    ffi::lua_setfield(l, -2, c"name".as_ptr());
+    let detects_hash_part = !is_array_on_top(l, 3);
+    ffi::lua_pop(l, 2);
+    let is_expected_layout = is_ours && is_array && detects_hash_part && (*global).size.count_ones() == 1;
+    assert!(is_expected_layout, "the linked Lua does not have the Lua 5.1.5 memory layout");
+}
+
+/// Returns true if the value on top of the stack is a table with no metatable, an empty hash part and an
+/// array part of exactly `len` slots.
+#[inline]
+pub(super) unsafe fn is_array_on_top(l: LuaState, len: usize) -> bool {
+    let value = (*l.cast::<ThreadState>()).top.sub(1);
+    if (*value).kind != ffi::LUA_TTABLE {
+        return false;
+    }
+    let table = (*value).bits as *const Table;
+    let is_plain = (*table).metatable.is_null() && (*table).nodes_log == 0;
+    is_plain && (*(*table).nodes).kind == ffi::LUA_TNIL && (*table).array_len as usize == len
+}
+
+#[inline]
+pub(super) unsafe fn global(l: LuaState) -> *mut GlobalState {
+    (*l.cast::<ThreadState>()).global
+}
+
+/// Returns the stack frame of the running function.
+#[inline]
+pub(super) unsafe fn values<'a>(l: LuaState) -> &'a [TValue] {
+    let thread: *mut ThreadState = l.cast();
+    std::slice::from_raw_parts((*thread).base, (*thread).top.offset_from((*thread).base) as usize)
+}
+
+/// Returns the bytes of a Lua string.
+#[inline]
+pub(super) unsafe fn bytes_of<'a>(text: *mut TString) -> &'a [u8] {
+    std::slice::from_raw_parts(text.add(1).cast(), (*text).len)
+}
+
+impl TValue {
+    #[inline]
+    pub(super) fn is_string(&self) -> bool {
+        self.kind == c_int::from(STRING)
+    }
+
+    /// Returns the value as a number. The result is meaningless for other types.
+    #[inline]
+    pub(super) fn number(&self) -> f64 {
+        f64::from_bits(self.bits)
+    }
+
+    /// Returns the bytes of the value, which must be a string.
+    #[inline]
+    pub(super) unsafe fn bytes(&self) -> &[u8] {
+        bytes_of(self.bits as *mut TString)
+    }
+}

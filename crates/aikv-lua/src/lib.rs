@@ -1,0 +1,42 @@
+//! An embedded Lua 5.1 runtime for scripts and functions. A [`Vm`] compiles code and runs it in a sandbox
+//! that provides the `redis` table and the cjson, cmsgpack, struct and bit libraries. The VM does not execute
+//! Redis commands itself: it yields a [`ScriptStep`], and the caller resumes it with the reply.
+//!
+//! A script runs on a fiber (a stackful coroutine with its own native stack), so it can be suspended inside
+//! any Lua or C frame.
+//!
+//! # Safety
+//!
+//! Lua raises errors with `longjmp`, which skips Rust frames without running destructors. Therefore **a
+//! function called by Lua must not hold a value with a destructor while it calls into Lua**. Buffers belong
+//! to the [`state::VmContext`] instead.
+//!
+//! Unless documented otherwise, every `unsafe fn` here must be called with a live Lua state, on the fiber of
+//! that state's script, and with enough free slots on the Lua stack. Lua guarantees 20 slots to each C
+//! function; loops and recursive functions reserve more.
+#![allow(unsafe_op_in_unsafe_fn)]
+#![allow(clippy::missing_safety_doc)]
+
+mod convert;
+mod debug;
+mod layout;
+mod lib_base;
+mod lib_bit;
+mod lib_cjson;
+mod lib_cmsgpack;
+mod lib_redis;
+mod lib_struct;
+mod pattern;
+mod pool;
+mod register;
+mod sandbox;
+mod state;
+mod string_table;
+#[cfg(test)]
+mod tests;
+mod vm;
+
+pub use convert::{ReplyWriter, WriteProgress};
+pub use debug::{DEBUG_LOG_BYTES_MAX, DebugLog, DebugLogLevel, StackFrame, StopInfo};
+pub use register::Registration;
+pub use vm::{CallArg, FunctionRef, ScriptError, ScriptOutcome, ScriptStep, Vm, VmRole};

@@ -1,0 +1,106 @@
+//! Free lists for Lua's small allocations. Even a short script creates hundreds of objects, and the collector
+//! frees them in bursts that overflow the global allocator's thread cache.
+
+use aikv_sys::prefetch::prefetch;
+use std::alloc::Layout;
+
+/// Largest block size that is pooled.
+const SMALL_BYTES: usize = 256;
+/// Size class granularity, and also the alignment, which suffices for Lua's doubles and pointers.
+const CLASS_BYTES: usize = 8;
+/// Maximum total size of pooled blocks.
+const POOLED_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// The start of a free block, which links to the next one.
+struct FreeBlock {
+    next: *mut FreeBlock,
+}
+
+/// The free blocks of one Lua state.
+pub(super) struct Pool {
+    /// One free list per size class.
+    lists: [*mut FreeBlock; SMALL_BYTES / CLASS_BYTES + 1],
+    pooled_bytes: usize,
+}
+
+fn layout(size: usize) -> Option<Layout> {
+    Layout::from_size_align(size, CLASS_BYTES).ok()
+}
+
+impl Pool {
+    pub(super) fn new() -> Pool {
+        Pool { lists: [std::ptr::null_mut(); SMALL_BYTES / CLASS_BYTES + 1], pooled_bytes: 0 }
+    }
+
+    /// Allocates `size` bytes, which must be nonzero. Returns null if out of memory.
+    #[inline]
+    pub(super) unsafe fn alloc(&mut self, size: usize) -> *mut u8 {
+        let class = size.div_ceil(CLASS_BYTES);
+        if size <= SMALL_BYTES && !self.lists[class].is_null() {
+            let block = self.lists[class];
+            self.lists[class] = (*block).next;
+            self.pooled_bytes -= class * CLASS_BYTES;
+            // The next free block is cold and will be needed soon. These cache misses cost 6% of a BullMQ
+            // job.
+            prefetch(self.lists[class]);
+            prefetch(self.lists[class].wrapping_byte_add(size - 1));
+            return block.cast();
+        }
+        layout(class * CLASS_BYTES).map_or(std::ptr::null_mut(), |layout| std::alloc::alloc(layout))
+    }
+
+    /// Frees a block that was allocated with this `size`.
+    #[inline]
+    pub(super) unsafe fn free(&mut self, block: *mut u8, size: usize) {
+        let class = size.div_ceil(CLASS_BYTES);
+        if size <= SMALL_BYTES && self.pooled_bytes < POOLED_BYTES_MAX {
+            let block: *mut FreeBlock = block.cast();
+            (*block).next = self.lists[class];
+            self.lists[class] = block;
+            self.pooled_bytes += class * CLASS_BYTES;
+        } else if let Some(layout) = layout(class * CLASS_BYTES) {
+            std::alloc::dealloc(block, layout);
+        }
+    }
+
+    /// Resizes a block. If out of memory, returns null and leaves the old block valid.
+    pub(super) unsafe fn realloc(&mut self, block: *mut u8, old: usize, new: usize) -> *mut u8 {
+        let (old_class, new_class) = (old.div_ceil(CLASS_BYTES), new.div_ceil(CLASS_BYTES));
+        if old_class == new_class {
+            return block;
+        }
+        if old > SMALL_BYTES && new > SMALL_BYTES {
+            return match layout(old_class * CLASS_BYTES) {
+                Some(layout) if new < isize::MAX as usize - CLASS_BYTES => {
+                    std::alloc::realloc(block, layout, new_class * CLASS_BYTES)
+                }
+                _ => std::ptr::null_mut(),
+            };
+        }
+        let moved = self.alloc(new);
+        if !moved.is_null() {
+            std::ptr::copy_nonoverlapping(block, moved, old.min(new));
+            self.free(block, old);
+        }
+        moved
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        for (class, list) in self.lists.iter().enumerate() {
+            let mut block = *list;
+            while !block.is_null() {
+                // SAFETY: The pool exclusively owns its free blocks, and each was allocated with the layout
+                // of its size class.
+                unsafe {
+                    let next = (*block).next;
+                    if let Some(layout) = layout(class * CLASS_BYTES) {
+                        std::alloc::dealloc(block.cast(), layout);
+                    }
+                    block = next;
+                }
+            }
+        }
+    }
+}

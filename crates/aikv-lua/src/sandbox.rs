@@ -1,0 +1,331 @@
+//! The script sandbox: the allowed globals and the read-only tables.
+//!
+//! Lua 5.1 has no read-only tables. A protected table is therefore an empty proxy whose metatable reads from
+//! the underlying table and rejects writes; `getmetatable` returns another proxy. Scripts never obtain an
+//! underlying table: the standard functions that bypass metatables (`rawset`, `next`, `table.insert` and
+//! others) are replaced by proxy-aware versions in `lib_base`.
+
+use crate::state::{LuaState, OriginalFn, error, push, set_field, set_function, set_string};
+use crate::vm::{VmRole, place};
+use crate::{lib_base, lib_bit, lib_cjson, lib_cmsgpack, lib_redis, lib_struct, register};
+use mlua::ffi;
+use std::ffi::{c_int, c_void};
+
+/// The address of this static is the key under which a proxy's metatable stores the underlying table.
+static TARGET_KEY: u8 = 0;
+
+/// A library name and the function that pushes its table.
+type Library = (&'static [u8], unsafe fn(LuaState));
+
+/// Members of the standard libraries that are exposed unchanged.
+const ALLOWED: &[(&[u8], &[&[u8]])] = &[
+    (b"string", &[b"byte", b"char", b"dump", b"format", b"len", b"lower", b"reverse", b"sub", b"upper"]),
+    (b"table", &[b"foreachi", b"getn", b"setn"]),
+    (b"os", &[b"clock"]),
+    (b"coroutine", &[b"create", b"resume", b"running", b"status", b"wrap", b"yield"]),
+    (
+        b"math",
+        &[
+            b"abs", b"acos", b"asin", b"atan", b"atan2", b"ceil", b"cos", b"cosh", b"deg", b"exp", b"floor",
+            b"fmod", b"frexp", b"huge", b"ldexp", b"log", b"log10", b"max", b"min", b"mod", b"modf", b"pi",
+            b"pow", b"rad", b"sin", b"sinh", b"sqrt", b"tan", b"tanh",
+        ],
+    ),
+];
+
+/// Members of the base library that are exposed unchanged.
+const ALLOWED_BASE: &[&[u8]] = &[
+    b"_VERSION",
+    b"assert",
+    b"error",
+    b"gcinfo",
+    b"getfenv",
+    b"getmetatable",
+    b"ipairs",
+    b"rawequal",
+    b"select",
+    b"tonumber",
+    b"tostring",
+    b"type",
+    b"xpcall",
+];
+
+fn target_key() -> *mut c_void {
+    (&raw const TARGET_KEY).cast_mut().cast()
+}
+
+/// Builds the sandbox in a new Lua state.
+pub(super) unsafe fn set_up(l: LuaState, role: VmRole) {
+    ffi::lua_checkstack(l, 60);
+    for open in
+        [ffi::luaopen_base, ffi::luaopen_table, ffi::luaopen_string, ffi::luaopen_math, ffi::luaopen_os]
+    {
+        ffi::lua_pushcclosure(l, open, 0);
+        push(l, b"");
+        ffi::lua_call(l, 1, 0);
+    }
+    lib_base::save_originals(l);
+    ffi::lua_settop(l, 0);
+    ffi::lua_pushvalue(l, ffi::LUA_GLOBALSINDEX);
+    let original = ffi::luaL_ref(l, ffi::LUA_REGISTRYINDEX);
+    ffi::lua_pushcclosure(l, lib_redis::on_error, 0);
+    push_globals(l, role);
+    push_scripts_globals(l);
+    push_load_globals(l, role);
+    push(l, b"KEYS");
+    push(l, b"ARGV");
+    for name in place::NAMES {
+        push(l, name);
+    }
+    debug_assert_eq!(ffi::lua_gettop(l), place::TOP, "the stack base matches the `place` constants");
+    release_standard_libraries(l, original);
+    protect_strings(l);
+    ffi::lua_gc(l, ffi::LUA_GCCOLLECT, 0);
+}
+
+/// Drops the references to the original standard libraries so that their unused parts can be collected. They
+/// are reachable from `_LOADED` and from the original globals table, which is the environment of every
+/// standard function.
+unsafe fn release_standard_libraries(l: LuaState, globals: c_int) {
+    ffi::lua_pushnil(l);
+    ffi::lua_setfield(l, ffi::LUA_REGISTRYINDEX, c"_LOADED".as_ptr());
+    ffi::lua_rawgeti_(l, ffi::LUA_REGISTRYINDEX, globals);
+    ffi::lua_pushnil(l);
+    while ffi::lua_next(l, -2) != 0 {
+        ffi::lua_pop(l, 1);
+        ffi::lua_pushvalue(l, -1);
+        ffi::lua_pushnil(l);
+        ffi::lua_rawset(l, -4);
+    }
+    ffi::lua_pop(l, 1);
+    ffi::luaL_unref(l, ffi::LUA_REGISTRYINDEX, globals);
+}
+
+/// Pushes the underlying globals table, with the allowed standard functions and AiKv's libraries.
+unsafe fn push_globals(l: LuaState, role: VmRole) {
+    ffi::lua_createtable(l, 0, 64);
+    for name in ALLOWED_BASE {
+        push(l, name);
+        push(l, name);
+        ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
+        ffi::lua_rawset(l, -3);
+    }
+    lib_base::add_base(l);
+    for (library, names) in ALLOWED {
+        ffi::lua_createtable(l, 0, names.len() as c_int + 8);
+        push(l, library);
+        ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
+        for name in *names {
+            push(l, name);
+            push(l, name);
+            ffi::lua_rawget_(l, -3);
+            ffi::lua_rawset(l, -4);
+        }
+        ffi::lua_pop(l, 1);
+        lib_base::add_to(l, library);
+        protect(l);
+        set_field(l, library);
+    }
+    let ours: [Library; 4] = [
+        (b"cjson", lib_cjson::push_main),
+        (b"cmsgpack", lib_cmsgpack::push_table),
+        (b"struct", lib_struct::push_table),
+        (b"bit", lib_bit::push_table),
+    ];
+    for (name, push_table) in ours {
+        push_table(l);
+        protect(l);
+        set_field(l, name);
+    }
+    lib_redis::push_table(l, role);
+    protect(l);
+    set_field(l, b"redis");
+    add_server_alias(l);
+    if role == VmRole::Scripts {
+        ffi::lua_pushcclosure(l, lib_redis::on_error, 0);
+        set_field(l, b"__redis__err__handler");
+    }
+    reject_undefined_fields(l);
+}
+
+/// Installs a proxy as the globals table and pushes its metatable.
+unsafe fn push_scripts_globals(l: LuaState) {
+    ffi::lua_createtable(l, 0, 0);
+    ffi::lua_pushvalue(l, place::GLOBALS);
+    make_proxy(l, -2);
+    // The metatable stays on the stack so that `set_globals` can change its `__index`.
+    ffi::lua_getmetatable(l, -1);
+    ffi::lua_insert(l, -2);
+    ffi::lua_pushvalue(l, -1);
+    ffi::lua_replace(l, ffi::LUA_GLOBALSINDEX);
+    push(l, b"_G");
+    ffi::lua_insert(l, -2);
+    ffi::lua_rawset(l, place::GLOBALS);
+}
+
+/// Pushes the globals for FUNCTION LOAD, which allow little more than registering functions. Pushes nil in
+/// the EVAL VM.
+unsafe fn push_load_globals(l: LuaState, role: VmRole) {
+    if role == VmRole::Scripts {
+        return ffi::lua_pushnil(l);
+    }
+    ffi::lua_createtable(l, 0, 1);
+    ffi::lua_createtable(l, 0, 16);
+    set_function(l, b"register_function", register::register_function);
+    lib_redis::add_common(l);
+    reject_undefined_fields(l);
+    protect(l);
+    set_field(l, b"redis");
+    add_server_alias(l);
+    reject_undefined_fields(l);
+}
+
+/// Adds Valkey's alias `server` for `redis` to the table on top of the stack.
+unsafe fn add_server_alias(l: LuaState) {
+    push(l, b"redis");
+    ffi::lua_rawget_(l, -2);
+    set_field(l, b"server");
+}
+
+/// Makes reading an undefined field of the table on top of the stack raise an error.
+unsafe fn reject_undefined_fields(l: LuaState) {
+    ffi::lua_createtable(l, 0, 1);
+    set_function(l, b"__index", lib_redis::no_such_global);
+    ffi::lua_setmetatable(l, -2);
+}
+
+/// Redirects the globals proxy to the table at stack index `from`.
+pub(super) unsafe fn set_globals(l: LuaState, from: c_int) {
+    for key in [true, false] {
+        match key {
+            true => push(l, b"__index"),
+            false => ffi::lua_pushlightuserdata(l, target_key()),
+        }
+        ffi::lua_pushvalue(l, from);
+        ffi::lua_rawset(l, place::GLOBALS_META);
+    }
+}
+
+/// Replaces the table on top of the stack with a read-only proxy for it.
+pub(super) unsafe fn protect(l: LuaState) {
+    ffi::lua_createtable(l, 0, 0);
+    ffi::lua_insert(l, -2);
+    make_proxy(l, -2);
+}
+
+/// Pops the table on top of the stack and turns the empty table at `index` into a proxy for it.
+unsafe fn make_proxy(l: LuaState, index: c_int) {
+    ffi::lua_createtable(l, 0, 4);
+    // Stack: ..., proxy, underlying table, metatable
+    ffi::lua_pushvalue(l, -2);
+    set_field(l, b"__index");
+    set_function(l, b"__newindex", reject_write);
+    push_hidden_metatable(l);
+    set_field(l, b"__metatable");
+    ffi::lua_pushlightuserdata(l, target_key());
+    ffi::lua_pushvalue(l, -3);
+    ffi::lua_rawset(l, -3);
+    ffi::lua_remove(l, -2);
+    ffi::lua_setmetatable(l, index);
+}
+
+/// Pushes the result of `getmetatable` for a proxy: an empty read-only table shared by all proxies.
+unsafe fn push_hidden_metatable(l: LuaState) {
+    ffi::lua_pushlightuserdata(l, target_key());
+    ffi::lua_rawget_(l, ffi::LUA_REGISTRYINDEX);
+    if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
+        return;
+    }
+    ffi::lua_pop(l, 1);
+    ffi::lua_createtable(l, 0, 0);
+    ffi::lua_createtable(l, 0, 3);
+    set_function(l, b"__newindex", reject_write);
+    ffi::lua_pushboolean(l, 0);
+    set_field(l, b"__metatable");
+    ffi::lua_pushlightuserdata(l, target_key());
+    ffi::lua_createtable(l, 0, 0);
+    ffi::lua_rawset(l, -3);
+    ffi::lua_setmetatable(l, -2);
+    ffi::lua_pushlightuserdata(l, target_key());
+    ffi::lua_pushvalue(l, -2);
+    ffi::lua_rawset(l, ffi::LUA_REGISTRYINDEX);
+}
+
+/// Hides the metatable shared by all strings and points its `__index` at the protected `string` library.
+unsafe fn protect_strings(l: LuaState) {
+    push(l, b"");
+    ffi::lua_getmetatable(l, -1);
+    push(l, b"string");
+    ffi::lua_rawget_(l, place::GLOBALS);
+    ffi::lua_pushvalue(l, -1);
+    ffi::lua_insert(l, -3);
+    set_field(l, b"__index");
+    // Stack: ..., library, metatable
+    ffi::lua_createtable(l, 0, 1);
+    ffi::lua_pushvalue(l, -3);
+    set_field(l, b"__index");
+    protect(l);
+    set_field(l, b"__metatable");
+    ffi::lua_settop(l, place::TOP);
+}
+
+/// Pushes the underlying table of the proxy at `index`. Returns false and pushes nothing if the value is not
+/// a proxy.
+pub(super) unsafe fn push_proxy_target(l: LuaState, index: c_int) -> bool {
+    if ffi::lua_type(l, index) != ffi::LUA_TTABLE || ffi::lua_getmetatable(l, index) == 0 {
+        return false;
+    }
+    ffi::lua_pushlightuserdata(l, target_key());
+    ffi::lua_rawget_(l, -2);
+    ffi::lua_remove(l, -2);
+    if ffi::lua_type(l, -1) == ffi::LUA_TTABLE {
+        return true;
+    }
+    ffi::lua_pop(l, 1);
+    false
+}
+
+/// Returns true if the value at `index` is a proxy table.
+pub(super) unsafe fn is_proxy(l: LuaState, index: c_int) -> bool {
+    let found = push_proxy_target(l, index);
+    if found {
+        ffi::lua_pop(l, 1);
+    }
+    found
+}
+
+/// Raises the error for a write to a read-only table.
+pub(super) unsafe extern "C-unwind" fn reject_write(l: LuaState) -> c_int {
+    error(l, c"Attempt to modify a readonly table")
+}
+
+/// Raises the read-only error if argument 1 is a proxy table.
+pub(super) unsafe fn check_writable(l: LuaState) {
+    if is_proxy(l, 1) {
+        reject_write(l);
+    }
+}
+
+/// Sets `_NAME` and `_VERSION` in the library table on top of the stack.
+pub(super) unsafe fn set_module_info(l: LuaState, name: &[u8], version: &[u8]) {
+    set_string(l, b"_NAME", name);
+    set_string(l, b"_VERSION", version);
+}
+
+/// Saves a standard library function in the slot `original`. `library` is `None` for a global.
+pub(super) unsafe fn remember(l: LuaState, library: Option<&[u8]>, name: &[u8], original: OriginalFn) {
+    match library {
+        Some(library) => {
+            push(l, library);
+            ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
+            push(l, name);
+            ffi::lua_rawget_(l, -2);
+            ffi::lua_remove(l, -2);
+        }
+        None => {
+            push(l, name);
+            ffi::lua_rawget_(l, ffi::LUA_GLOBALSINDEX);
+        }
+    }
+    original.save(l);
+}

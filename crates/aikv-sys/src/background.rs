@@ -1,0 +1,445 @@
+//! Background threads for work that must not block the event loop: freeing large values, fsync and closing
+//! large files. This is the counterpart of `bio.c` in Redis. There are two threads, so that a reply waiting
+//! for an fsync is not delayed by a large lazy free. Results are collected in lists, and an eventfd wakes the
+//! event loop.
+//!
+//! Each thread's queue holds [`QUEUE_LIMIT`] jobs. When a queue is full, free and close jobs run inline,
+//! which slows down the producer, and fsync jobs block until there is space. A fork child must not use this
+//! module.
+
+use std::any::Any;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+
+use crate::{alloc, file, process, signals, throttle};
+
+/// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
+pub const QUEUE_LIMIT: usize = 2_048;
+
+/// Handle to the lazy-free and fsync threads. Dropping it waits for all queued jobs.
+#[derive(Debug)]
+pub struct Background {
+    shared: Arc<Shared>,
+    /// `None` runs every job inline in the caller.
+    workers: Option<Workers>,
+}
+
+/// The result of a job on the fsync thread.
+#[derive(Debug)]
+pub struct Completion {
+    /// The token that was passed when the job was submitted.
+    pub token: u64,
+    pub result: io::Result<()>,
+}
+
+#[derive(Debug)]
+struct Workers {
+    free: Worker,
+    sync: Worker,
+}
+
+#[derive(Debug)]
+struct Worker {
+    /// `None` only during drop.
+    queue: Option<SyncSender<Job>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// State shared between the workers and the [`Background`] handle.
+#[derive(Debug)]
+struct Shared {
+    pending_objects: AtomicU64,
+    pending_bytes: AtomicU64,
+    freed_objects: AtomicU64,
+    pending_syncs: AtomicU64,
+    completions: Mutex<Vec<Completion>>,
+    /// Tokens of [`Background::notify_when_freed`] whose earlier jobs have finished.
+    freed_tokens: Mutex<Vec<u64>>,
+    wake: OwnedFd,
+}
+
+/// A worker's scheduling priority relative to the event loop.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Priority {
+    Normal,
+    /// For work that no client waits for.
+    Low,
+}
+
+enum Job {
+    Free {
+        value: Box<dyn Any + Send>,
+        weight: u64,
+        bytes: u64,
+    },
+    Sync {
+        file: Arc<File>,
+        token: u64,
+    },
+    Close(File),
+    /// File I/O that produces a [`Completion`].
+    Work {
+        work: Box<dyn FnOnce() -> io::Result<()> + Send>,
+        token: u64,
+    },
+    /// Reports the token once all earlier jobs in the queue have finished.
+    Notify(u64),
+    /// Signals the channel once all earlier jobs in the queue have finished.
+    Barrier(SyncSender<()>),
+}
+
+impl Shared {
+    fn run(&self, job: Job) {
+        match job {
+            Job::Free { value, weight, bytes } => {
+                drop(value);
+                alloc::publish();
+                self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
+                self.pending_objects.fetch_sub(weight, Ordering::Relaxed);
+                self.freed_objects.fetch_add(weight, Ordering::Relaxed);
+            }
+            Job::Sync { file, token } => self.complete(token, file::fdatasync(&file)),
+            Job::Work { work, token } => self.complete(token, work()),
+            Job::Close(file) => drop(file),
+            Job::Notify(token) => {
+                self.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner).push(token);
+                signals::wake(self.wake.as_raw_fd());
+            }
+            // The receiver may already be gone, which is harmless.
+            Job::Barrier(done) => drop(done.send(())),
+        }
+    }
+}
+
+impl Shared {
+    /// Records the result of a job on the fsync thread and wakes the event loop.
+    fn complete(&self, token: u64, result: io::Result<()>) {
+        let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
+        completions.push(Completion { token, result });
+        drop(completions);
+        self.pending_syncs.fetch_sub(1, Ordering::Release);
+        signals::wake(self.wake.as_raw_fd());
+    }
+}
+
+impl Worker {
+    fn start(name: &str, priority: Priority, shared: &Arc<Shared>) -> io::Result<Worker> {
+        let (sender, receiver): (SyncSender<Job>, Receiver<Job>) = sync_channel(QUEUE_LIMIT);
+        let shared = Arc::clone(shared);
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            block_signals();
+            if priority == Priority::Low {
+                process::lower_thread_priority();
+                if std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1) {
+                    throttle::enable_throttling();
+                }
+            }
+            while let Some(job) = next_job(&receiver) {
+                shared.run(job);
+                alloc::publish();
+            }
+        })?;
+        Ok(Worker { queue: Some(sender), thread: Some(thread) })
+    }
+
+    fn queue(&self) -> &SyncSender<Job> {
+        self.queue.as_ref().expect("the queue is closed only during drop")
+    }
+
+    /// Queues a job without blocking. Returns the job if the queue is full.
+    fn try_submit(&self, job: Job) -> Result<(), Job> {
+        self.queue().try_send(job).map_err(|error| match error {
+            TrySendError::Full(job) => job,
+            TrySendError::Disconnected(_) => panic!("a background thread exited unexpectedly"),
+        })
+    }
+}
+
+/// Waits for the next job. Returns `None` when the queue is closed. The thread cache is flushed before
+/// blocking: this thread never reuses the blocks that it freed, and each cached block pins a slab.
+fn next_job(queue: &Receiver<Job>) -> Option<Job> {
+    match queue.try_recv() {
+        Err(TryRecvError::Empty) => {
+            alloc::flush_thread_cache();
+            queue.recv().ok()
+        }
+        job => job.ok(),
+    }
+}
+
+/// Spawns a detached thread with the server's signals blocked and memory accounting enabled.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let run = move || {
+        block_signals();
+        // Register the exit hook, so that memory allocated by other threads and freed here is counted.
+        alloc::publish();
+        work();
+    };
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}
+
+/// Blocks the server's signals in the calling thread, so that they interrupt the main thread's system calls.
+fn block_signals() {
+    // SAFETY: all-zero is a valid `sigset_t`, and the set is initialized before use. Only this thread's mask
+    // changes. Fault signals such as SIGSEGV are not in the set and still reach the faulting thread.
+    unsafe {
+        let mut set: libc::sigset_t = std::mem::zeroed();
+        libc::sigemptyset(&mut set);
+        for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGUSR1, libc::SIGALRM] {
+            libc::sigaddset(&mut set, signal);
+        }
+        libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut());
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.queue = None;
+        if let Some(thread) = self.thread.take() {
+            // A panic in the worker has already aborted the process, except in tests.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Background {
+    /// Starts the `aikv-free` and `aikv-sync` threads. Call this after daemonizing.
+    pub fn start() -> io::Result<Background> {
+        let shared = Arc::new(Shared::new()?);
+        let workers = Workers {
+            free: Worker::start("aikv-free", Priority::Low, &shared)?,
+            sync: Worker::start("aikv-sync", Priority::Normal, &shared)?,
+        };
+        Ok(Background { shared, workers: Some(workers) })
+    }
+
+    /// Creates a handle without threads, which runs every job before returning. Used by tests and
+    /// simulations.
+    ///
+    /// # Panics
+    /// Panics if the process is out of file descriptors.
+    pub fn inline() -> Background {
+        let shared = Shared::new().expect("failed to create an eventfd");
+        Background { shared: Arc::new(shared), workers: None }
+    }
+
+    /// Drops a value in the background. `weight` is the number of keys that it holds, for
+    /// [`Background::pending_objects`] and [`Background::freed_objects`].
+    pub fn drop_later(&self, value: Box<dyn Any + Send>, weight: usize) {
+        self.free(value, weight as u64, 0);
+    }
+
+    /// Drops one object in the background and counts its estimated size in [`Background::pending_bytes`].
+    pub fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
+        self.free(value, 1, bytes as u64);
+    }
+
+    fn free(&self, value: Box<dyn Any + Send>, weight: u64, bytes: u64) {
+        self.shared.pending_objects.fetch_add(weight, Ordering::Relaxed);
+        self.shared.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.submit_or_run(|workers| &workers.free, Job::Free { value, weight, bytes });
+    }
+
+    /// Makes [`Background::take_freed_tokens`] return `token` once all values submitted so far have been
+    /// dropped, or immediately if the queue is full.
+    pub fn notify_when_freed(&self, token: u64) {
+        self.submit_or_run(|workers| &workers.free, Job::Notify(token));
+    }
+
+    /// Returns the tokens of [`Background::notify_when_freed`] that have fired since the last call, in order.
+    pub fn take_freed_tokens(&self) -> Vec<u64> {
+        std::mem::take(&mut *self.shared.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the number of objects waiting to be freed (INFO `lazyfree_pending_objects`).
+    pub fn pending_objects(&self) -> u64 {
+        self.shared.pending_objects.load(Ordering::Relaxed)
+    }
+
+    /// Returns the estimated bytes waiting to be freed. Only [`Background::drop_measured`] contributes.
+    pub fn pending_bytes(&self) -> usize {
+        self.shared.pending_bytes.load(Ordering::Relaxed) as usize
+    }
+
+    /// Returns the number of objects freed so far (INFO `lazyfreed_objects`).
+    pub fn freed_objects(&self) -> u64 {
+        self.shared.freed_objects.load(Ordering::Relaxed)
+    }
+
+    /// Resets the count of freed objects (`CONFIG RESETSTAT`).
+    pub fn reset_freed_objects(&self) {
+        self.shared.freed_objects.store(0, Ordering::Relaxed);
+    }
+
+    /// Queues an `fdatasync`. Jobs run in submission order, and [`Background::take_completions`] returns the
+    /// result with `token`.
+    pub fn fsync_later(&self, file: Arc<File>, token: u64) {
+        self.queue_sync(Job::Sync { file, token });
+    }
+
+    /// Queues file I/O, such as a write followed by an fsync, on the fsync thread. Jobs run in submission
+    /// order, and [`Background::take_completions`] returns the result with `token`.
+    pub fn submit_io(&self, work: Box<dyn FnOnce() -> io::Result<()> + Send>, token: u64) {
+        self.queue_sync(Job::Work { work, token });
+    }
+
+    fn queue_sync(&self, job: Job) {
+        self.shared.pending_syncs.fetch_add(1, Ordering::Relaxed);
+        match &self.workers {
+            None => self.shared.run(job),
+            Some(workers) => {
+                let sent = workers.sync.queue().send(job);
+                assert!(sent.is_ok(), "a background thread exited unexpectedly");
+            }
+        }
+    }
+
+    /// Returns the number of fsync and file I/O jobs that are queued or running.
+    pub fn pending_syncs(&self) -> u64 {
+        self.shared.pending_syncs.load(Ordering::Acquire)
+    }
+
+    /// Closes a file in the background. Closing an unlinked file frees its blocks, which can be slow.
+    pub fn close_later(&self, file: File) {
+        self.submit_or_run(|workers| &workers.sync, Job::Close(file));
+    }
+
+    /// Returns the completions since the last call, in order, and clears [`Background::wake_fd`].
+    pub fn take_completions(&self) -> Vec<Completion> {
+        signals::drain(self.shared.wake.as_raw_fd());
+        let mut completions = self.shared.completions.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *completions)
+    }
+
+    /// Returns a descriptor that becomes readable when there are completions or freed tokens.
+    pub fn wake_fd(&self) -> RawFd {
+        self.shared.wake.as_raw_fd()
+    }
+
+    /// Blocks until all jobs submitted so far have finished. Used at shutdown and before a file is reused.
+    pub fn wait_idle(&self) {
+        self.wait_for(|workers| &workers.free);
+        self.wait_synced();
+    }
+
+    /// Blocks until the fsync thread has finished all jobs submitted so far.
+    pub fn wait_synced(&self) {
+        self.wait_for(|workers| &workers.sync);
+    }
+
+    fn wait_for(&self, which: impl FnOnce(&Workers) -> &Worker) {
+        let Some(workers) = &self.workers else { return };
+        let (done, wait) = sync_channel(1);
+        let sent = which(workers).queue().send(Job::Barrier(done));
+        assert!(sent.is_ok() && wait.recv().is_ok(), "a background thread exited unexpectedly");
+    }
+
+    /// Queues a job, or runs it inline if there are no threads or the queue is full.
+    fn submit_or_run(&self, which: impl FnOnce(&Workers) -> &Worker, job: Job) {
+        let submitted = match &self.workers {
+            None => Err(job),
+            Some(workers) => which(workers).try_submit(job),
+        };
+        if let Err(job) = submitted {
+            self.shared.run(job);
+        }
+    }
+}
+
+impl Shared {
+    fn new() -> io::Result<Shared> {
+        Ok(Shared {
+            pending_objects: AtomicU64::new(0),
+            pending_bytes: AtomicU64::new(0),
+            freed_objects: AtomicU64::new(0),
+            pending_syncs: AtomicU64::new(0),
+            completions: Mutex::new(Vec::new()),
+            freed_tokens: Mutex::new(Vec::new()),
+            wake: signals::event_fd()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    fn is_readable(fd: RawFd, timeout_ms: i32) -> bool {
+        let mut poll = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+        // SAFETY: `poll` is one valid `pollfd`.
+        unsafe { libc::poll(&mut poll, 1, timeout_ms) == 1 }
+    }
+
+    fn exercise(background: &Background) {
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        (&*file).write_all(b"x").unwrap();
+        for token in [7, 8] {
+            background.fsync_later(Arc::clone(&file), token);
+        }
+        background.drop_later(Box::new(vec![vec![1u8; 100]; 1_000]), 1_000);
+        background.notify_when_freed(5);
+        background.close_later(tempfile::tempfile().unwrap());
+        background.wait_idle();
+        assert!(is_readable(background.wake_fd(), 1_000));
+        let completions = background.take_completions();
+        assert_eq!(
+            completions.iter().map(|end| (end.token, end.result.is_ok())).collect::<Vec<_>>(),
+            [(7, true), (8, true)]
+        );
+        assert!(!is_readable(background.wake_fd(), 0) && background.take_completions().is_empty());
+        assert_eq!((background.pending_objects(), background.freed_objects()), (0, 1_000));
+        assert_eq!((background.pending_syncs(), background.take_freed_tokens()), (0, vec![5]));
+        background.reset_freed_objects();
+        assert_eq!(background.freed_objects(), 0);
+    }
+
+    #[test]
+    fn threaded_and_inline_modes_behave_the_same() {
+        let _guard = crate::file::exclusive();
+        exercise(&Background::start().unwrap());
+        exercise(&Background::inline());
+    }
+
+    #[test]
+    fn full_queue_frees_inline() {
+        let _guard = crate::file::exclusive();
+        struct Gate(Receiver<()>);
+        impl Drop for Gate {
+            fn drop(&mut self) {
+                let _ = self.0.recv();
+            }
+        }
+        let background = Background::start().unwrap();
+        let (open, gate) = sync_channel(1);
+        background.drop_later(Box::new(Gate(gate)), 1);
+        for _ in 0..2 * QUEUE_LIMIT {
+            background.drop_later(Box::new(1u64), 1);
+        }
+        let freed = background.freed_objects();
+        assert!(freed >= QUEUE_LIMIT as u64 - 1, "{freed}");
+        // The fsync thread is not blocked.
+        background.fsync_later(Arc::new(tempfile::tempfile().unwrap()), 1);
+        assert!(is_readable(background.wake_fd(), 5_000));
+        open.send(()).unwrap();
+        background.wait_idle();
+        assert_eq!(background.freed_objects(), 2 * QUEUE_LIMIT as u64 + 1);
+    }
+
+    #[test]
+    fn failed_fsync_is_reported() {
+        let _guard = crate::file::exclusive();
+        let background = Background::start().unwrap();
+        // fsync fails on a pipe.
+        let (reader, _writer) = std::io::pipe().unwrap();
+        background.fsync_later(Arc::new(File::from(OwnedFd::from(reader))), 3);
+        background.wait_idle();
+        let completions = background.take_completions();
+        assert!(completions.len() == 1 && completions[0].result.is_err());
+    }
+}

@@ -1,0 +1,250 @@
+//! Crash reports for fatal signals (SIGSEGV, SIGBUS, SIGFPE, SIGILL, SIGABRT), and the software watchdog
+//! (SIGALRM). The handlers run in signal context, so they only call write(2) and never lock or allocate.
+//! Resolve the addresses in a stack trace with `addr2line -e aikv ADDRESS`.
+
+use std::ffi::{c_int, c_void};
+use std::io;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::process::check;
+use crate::{logging, panic};
+
+const FATAL_SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT];
+
+/// Size of the alternate signal stack, which lets the handler run after a stack overflow.
+const STACK_BYTES: usize = 128 * 1024;
+
+/// Set by the first crash. A second crash during the report terminates the process without another report.
+static REPORTING: AtomicBool = AtomicBool::new(false);
+
+/// The Git commit that crash reports name.
+static COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Installs handlers that log a crash report before a fatal signal terminates the process, and a stack trace
+/// on SIGALRM. Also sets up an alternate signal stack for the calling thread.
+pub fn install_crash_handler(commit: &'static str) -> io::Result<()> {
+    COMMIT.get_or_init(|| commit);
+    let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());
+    let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
+    // SAFETY: the stack is leaked, so it stays valid for the life of the process.
+    check(unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) })?;
+    // The first backtrace loads the unwinder, which allocates. That is not allowed in the handler, so do it
+    // now.
+    let mut frames = [std::ptr::null_mut(); 4];
+    capture_backtrace(&mut frames);
+    for signal in FATAL_SIGNALS {
+        set_handler(signal, on_fatal)?;
+    }
+    set_handler(libc::SIGALRM, on_alarm)
+}
+
+/// Restores the default action for fatal signals (`crash-log-enabled no`).
+pub fn remove_crash_handler() {
+    for signal in FATAL_SIGNALS {
+        // SAFETY: the default action is always valid.
+        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    }
+}
+
+/// Arms the watchdog, which logs a stack trace unless this function is called again within `period_ms`. Zero
+/// disarms it. The server cron calls this on every run.
+pub fn set_watchdog(period_ms: u64) {
+    // Without a handler, SIGALRM would terminate the process.
+    if period_ms > 0 && set_handler(libc::SIGALRM, on_alarm).is_err() {
+        return;
+    }
+    let value = libc::timeval { tv_sec: (period_ms / 1_000) as _, tv_usec: (period_ms % 1_000 * 1_000) as _ };
+    let once = libc::timeval { tv_sec: 0, tv_usec: 0 };
+    let timer = libc::itimerval { it_interval: once, it_value: value };
+    // SAFETY: the call only reads `timer`, and the old-value pointer may be null.
+    unsafe { libc::setitimer(libc::ITIMER_REAL, &timer, std::ptr::null_mut()) };
+}
+
+/// Raises SIGSEGV by writing to read-only memory (`DEBUG SEGFAULT`).
+pub fn segfault() {
+    // SAFETY: the write targets a new read-only mapping, so it faults as intended and modifies no memory.
+    unsafe {
+        let (protection, flags) = (libc::PROT_READ, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let page = libc::mmap(std::ptr::null_mut(), 4096, protection, flags, -1, 0);
+        page.cast::<u8>().write_volatile(b'x');
+    }
+}
+
+/// Aborts without a crash report, because the panic hook has already written one.
+pub(super) fn abort_without_report() -> ! {
+    // SAFETY: the default action is always valid.
+    unsafe { libc::signal(libc::SIGABRT, libc::SIG_DFL) };
+    std::process::abort()
+}
+
+type Handler = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
+
+fn set_handler(signal: c_int, handler: Handler) -> io::Result<()> {
+    // SAFETY: all-zero is a valid `sigaction`, and its fields are set below. The handlers use only operations
+    // that are allowed in signal context.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        action.sa_sigaction = handler as *const () as libc::sighandler_t;
+        action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
+        libc::sigemptyset(&mut action.sa_mask);
+        check(libc::sigaction(signal, &action, std::ptr::null_mut()))
+    }
+}
+
+extern "C" fn on_fatal(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
+    if !REPORTING.swap(true, Ordering::Relaxed) {
+        // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
+        report_fatal(signal, unsafe { &*info });
+    }
+    // SAFETY: both calls are async-signal-safe. With the default action restored, the signal terminates the
+    // process when the handler returns.
+    unsafe {
+        libc::signal(signal, libc::SIG_DFL);
+        libc::raise(signal);
+    }
+}
+
+fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
+    write_parts(&[b"\n=== AIKV BUG REPORT START ===\naikv ", env!("CARGO_PKG_VERSION").as_bytes(), b" ("]);
+    write_parts(&[COMMIT.get().unwrap_or(&"unknown").as_bytes(), b") crashed by signal: "]);
+    write_number(signal.unsigned_abs().into(), 10);
+    write_parts(&[b", si_code: ", if info.si_code < 0 { b"-" } else { b"" }]);
+    write_number(info.si_code.unsigned_abs().into(), 10);
+    write_parts(&[b"\n"]);
+    if info.si_code <= 0 {
+        write_parts(&[b"Sent by process "]);
+        // SAFETY: `si_code <= 0` means that a process sent the signal, so `si_pid` is set.
+        write_number(unsafe { info.si_pid() }.unsigned_abs().into(), 10);
+    } else {
+        write_parts(&[b"Address: 0x"]);
+        // SAFETY: the kernel sets `si_addr` for fatal signals that are caused by a CPU fault.
+        write_number(unsafe { info.si_addr() }.addr() as u64, 16);
+    }
+    write_parts(&[b"\n"]);
+    write_activity();
+    write_stack_trace();
+    write_parts(&[b"=== AIKV BUG REPORT END ===\n"]);
+}
+
+extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
+    // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`. `si_pid` is 0 if no process sent the
+    // signal.
+    let from_timer = unsafe { (*info).si_pid() } == 0;
+    write_parts(&[if from_timer { b"\n--- WATCHDOG TIMER EXPIRED ---\n" } else { b"\nReceived SIGALRM\n" }]);
+    write_activity();
+    write_stack_trace();
+}
+
+fn write_activity() {
+    if !panic::note().is_empty() {
+        write_parts(&[b"Running: ", panic::note().as_bytes(), b"\n"]);
+    }
+}
+
+fn write_stack_trace() {
+    write_parts(&[b"------ STACK TRACE ------\n"]);
+    let mut frames = [std::ptr::null_mut(); 64];
+    let count = capture_backtrace(&mut frames);
+    print_frames(&frames[..count]);
+    write_parts(&[b"------ STACK TRACE DONE ------\n"]);
+}
+
+#[cfg(target_env = "gnu")]
+fn capture_backtrace(frames: &mut [*mut c_void]) -> usize {
+    // SAFETY: `backtrace` writes at most `frames.len()` entries. It allocates only on its first call, which
+    // `install_crash_handler` makes.
+    let count = unsafe { libc::backtrace(frames.as_mut_ptr(), frames.len() as c_int) };
+    usize::try_from(count).unwrap_or(0)
+}
+
+#[cfg(target_env = "gnu")]
+fn print_frames(frames: &[*mut c_void]) {
+    // SAFETY: the addresses come from `backtrace`. The function writes directly to the descriptor without
+    // allocating.
+    unsafe { libc::backtrace_symbols_fd(frames.as_ptr(), frames.len() as c_int, report_fd()) };
+}
+
+#[cfg(not(target_env = "gnu"))]
+fn capture_backtrace(_frames: &mut [*mut c_void]) -> usize {
+    0
+}
+
+#[cfg(not(target_env = "gnu"))]
+fn print_frames(_frames: &[*mut c_void]) {}
+
+/// Returns the descriptor of the server log, or standard error if there is no log.
+fn report_fd() -> c_int {
+    if logging::raw_fd() >= 0 { logging::raw_fd() } else { libc::STDERR_FILENO }
+}
+
+fn write_parts(parts: &[&[u8]]) {
+    for part in parts {
+        // SAFETY: the call only reads `part`. A failure is ignored because there is nowhere to report it.
+        unsafe { libc::write(report_fd(), part.as_ptr().cast(), part.len()) };
+    }
+}
+
+fn write_number(mut number: u64, base: u64) {
+    let mut digits = [0u8; 20];
+    let mut at = digits.len();
+    loop {
+        at -= 1;
+        digits[at] = b"0123456789abcdef"[(number % base) as usize];
+        number /= base;
+        if number == 0 {
+            break;
+        }
+    }
+    write_parts(&[&digits[at..]]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fork::{ChildExit, fork, wait};
+    use std::io::Read;
+    use std::os::fd::AsRawFd;
+
+    /// Runs `action` in a fork child and returns its crash report and exit status.
+    fn run_in_child(action: impl FnOnce()) -> (String, ChildExit) {
+        let (mut reader, writer) = std::io::pipe().unwrap();
+        let child = fork(|| {
+            // SAFETY: both descriptors are open.
+            unsafe { libc::dup2(writer.as_raw_fd(), report_fd()) };
+            install_crash_handler("00000000").unwrap();
+            panic::set_note("call: debug");
+            action();
+            0
+        });
+        drop(writer);
+        let mut report = String::new();
+        reader.read_to_string(&mut report).unwrap();
+        (report, wait(child.unwrap()).unwrap())
+    }
+
+    #[test]
+    fn segfault_writes_crash_report() {
+        // SAFETY: this write is deliberately invalid. It runs in a fork child that is expected to crash.
+        let (report, end) =
+            run_in_child(|| unsafe { std::ptr::without_provenance_mut::<u8>(64).write_volatile(1) });
+        assert_eq!(end, ChildExit::Killed(libc::SIGSEGV));
+        for part in ["BUG REPORT START", "crashed by signal: 11, si_code: 1", "Address: 0x40", "call: debug"]
+        {
+            assert!(report.contains(part), "{part} missing in {report}");
+        }
+        assert!(report.ends_with("=== AIKV BUG REPORT END ===\n"), "{report}");
+        assert_eq!(report.matches("STACK TRACE -").count(), 1);
+    }
+
+    #[test]
+    fn sigalrm_logs_stack_trace_without_exiting() {
+        let (report, end) = run_in_child(|| {
+            signal_hook::low_level::raise(libc::SIGALRM).unwrap();
+            set_watchdog(20);
+            std::thread::sleep(std::time::Duration::from_millis(200));
+        });
+        assert_eq!(end, ChildExit::Exited(0));
+        assert!(report.contains("Received SIGALRM") && report.contains("WATCHDOG TIMER EXPIRED"), "{report}");
+    }
+}

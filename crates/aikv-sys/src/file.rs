@@ -1,0 +1,532 @@
+//! Crash-safe file operations: atomic replacement, fsync of files and directories, and locking. Tests can
+//! inject disk faults into them through [`DiskFault`].
+
+use crate::log;
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::{self, IoSlice, Seek, SeekFrom, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU8, AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
+
+use crate::process::check;
+
+/// Replaces the file at `path` so that a crash leaves either the complete old or the complete new contents.
+/// The steps are: write a temporary file, fsync it, rename it, and fsync the directory. An error before the
+/// rename leaves the old file untouched. The owner and mode are preserved where possible, access is never
+/// widened, and symbolic links are followed.
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_atomically(path, |file| append(file, 0, bytes).1)
+}
+
+/// Like [`write_atomically`], but `write` produces the contents and has access to the new file.
+pub fn replace_atomically(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let temporary = temp_path(&path);
+    let written = create(&temporary).and_then(|file| {
+        if let Ok(old) = fs::metadata(&path) {
+            let mut mode = old.mode();
+            // Only root can change the owner. If the group cannot be preserved either, the new group must not
+            // inherit the old group's permissions.
+            if fchown(&file, Some(old.uid()), Some(old.gid())).is_err() && file.metadata()?.gid() != old.gid()
+            {
+                mode &= !0o070;
+            }
+            file.set_permissions(Permissions::from_mode(mode))?;
+        }
+        write(&file)?;
+        fsync(&file)?;
+        rename_durably(&temporary, &path)
+    });
+    if written.is_err() {
+        // Report the original error, not a cleanup failure.
+        let _ = remove(&temporary);
+    }
+    written
+}
+
+/// Returns a file's creation time as Unix time in ns, which distinguishes the file from its copies. Returns 0
+/// if the file system does not record creation times.
+pub fn creation_time_ns(file: &File) -> io::Result<u128> {
+    let created = file.metadata()?.created().ok();
+    Ok(created.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |since| since.as_nanos()))
+}
+
+/// Returns a temporary path that is unique to this process. It is in the same directory as `path`, so that a
+/// rename is atomic.
+pub fn temp_path(path: &Path) -> PathBuf {
+    temp_path_for_pid(path, std::process::id())
+}
+
+/// Returns the temporary path that process `pid` uses for `path`.
+pub fn temp_path_for_pid(path: &Path, pid: u32) -> PathBuf {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    path.with_file_name(format!(".{name}.{pid}.tmp"))
+}
+
+/// Deletes temporary files that killed processes left in `directory`. `path_for_pid` returns the file that a
+/// given process writes. Files of other running processes are kept. Files with this process's PID are
+/// deleted: it has none at startup, and in a container every earlier run had the same PID.
+pub fn remove_stale_temp_files(directory: &Path, path_for_pid: impl Fn(u32) -> PathBuf) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let text = name.to_string_lossy();
+        let mut numbers = text.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok());
+        let Some(pid) = numbers.find(|pid| path_for_pid(*pid).file_name() == Some(&name)) else { continue };
+        if pid != std::process::id() && crate::fork::is_running(pid) {
+            continue;
+        }
+        log::info!("Removing temporary file {text} left by process {pid}");
+        if let Err(error) = fs::remove_file(entry.path()) {
+            log::warn!("Failed to remove {text}: {error}");
+        }
+    }
+}
+
+/// Renames a file that has already been fsynced, and fsyncs the target directory.
+pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
+    DiskFault::maybe_fail(FileOperation::Rename)?;
+    fs::rename(from, to)?;
+    fsync_dir(directory_of(to))
+}
+
+/// Creates or truncates a file for writing.
+pub fn create(path: &Path) -> io::Result<File> {
+    DiskFault::maybe_fail(FileOperation::Create)?;
+    File::create(path)
+}
+
+/// Opens a file for appending and reading, creating it if necessary.
+pub fn open_append(path: &Path) -> io::Result<File> {
+    DiskFault::maybe_fail(FileOperation::Create)?;
+    File::options().create(true).append(true).read(true).open(path)
+}
+
+/// Appends `bytes` to a file whose current length is `file_len`. Returns the number of bytes written, and the
+/// error if the write was incomplete.
+pub fn append(file: &File, file_len: u64, bytes: &[u8]) -> (usize, io::Result<()>) {
+    append_vectored(file, file_len, &mut [IoSlice::new(bytes)])
+}
+
+/// Vectored version of [`append`].
+pub fn append_vectored(
+    mut file: &File,
+    file_len: u64,
+    slices: &mut [IoSlice<'_>],
+) -> (usize, io::Result<()>) {
+    /// `IOV_MAX`.
+    const SLICES_MAX: usize = 1024;
+    let (mut written, mut rest) = (0, slices);
+    while !rest.is_empty() {
+        let batch = &rest[..rest.len().min(SLICES_MAX)];
+        let batch_len = batch.iter().map(|slice| slice.len()).sum();
+        let result = DiskFault::allowed_write_len(file_len + written as u64, batch_len).and_then(|allowed| {
+            match allowed == batch_len {
+                true => file.write_vectored(batch),
+                false => file.write(&batch[0][..allowed.min(batch[0].len())]),
+            }
+        });
+        match result {
+            Ok(0) if batch_len > 0 => return (written, Err(io::ErrorKind::WriteZero.into())),
+            Ok(n) => {
+                written += n;
+                IoSlice::advance_slices(&mut rest, n);
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return (written, Err(error)),
+        }
+    }
+    (written, Ok(()))
+}
+
+pub fn truncate(file: &File, length: u64) -> io::Result<()> {
+    DiskFault::maybe_fail(FileOperation::Truncate)?;
+    file.set_len(length)
+}
+
+/// Returns false if `path` definitely no longer refers to the open `file`.
+pub fn is_at_path(file: &File, path: &Path) -> bool {
+    let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+    match (file.metadata(), fs::metadata(path)) {
+        (Ok(opened), Ok(found)) => identity(opened) == identity(found),
+        // Other errors are inconclusive, so assume that the file is still in place.
+        (_, Err(error)) => !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+        _ => true,
+    }
+}
+
+/// Renames a file without fsyncing the directory. The caller must fsync the directory later.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    DiskFault::maybe_fail(FileOperation::Rename)?;
+    fs::rename(from, to)
+}
+
+pub fn remove(path: &Path) -> io::Result<()> {
+    DiskFault::maybe_fail(FileOperation::Remove)?;
+    fs::remove_file(path)
+}
+
+/// Deletes a file if it exists, and logs a warning on failure.
+pub fn remove_if_exists(path: &Path) {
+    match remove(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            log::warn!("Failed to remove {}: {error}", path.display());
+        }
+        _ => {}
+    }
+}
+
+/// Flushes a file's data and metadata to disk.
+pub fn fsync(file: &File) -> io::Result<()> {
+    DiskFault::maybe_fail(FileOperation::Sync)?;
+    file.sync_all()
+}
+
+/// Flushes a file's data, and the metadata needed to read it back, to disk.
+pub fn fdatasync(file: &File) -> io::Result<()> {
+    DiskFault::maybe_fail(FileOperation::Sync)?;
+    file.sync_data()
+}
+
+/// Flushes a directory's entries to disk. `EINVAL` is ignored, because it means that the file system does not
+/// support fsync on directories.
+pub fn fsync_dir(directory: &Path) -> io::Result<()> {
+    DiskFault::maybe_fail(FileOperation::Sync)?;
+    match File::open(directory)?.sync_all() {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+        result => result,
+    }
+}
+
+/// Returns the parent directory of `path`, or `.` if it has none.
+pub fn directory_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
+}
+
+/// Takes an exclusive `flock` on a file, creating it if necessary. Returns `None` if another process holds
+/// the lock. Fork children inherit the lock, and it is released when the last copy of the descriptor is
+/// closed.
+pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let file = File::options().create(true).read(true).append(true).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Takes a shared lock that makes [`lock_unused`] fail while the file is open. Best effort: some file systems
+/// do not support locks.
+pub fn mark_in_use(file: &File) {
+    drop(file.try_lock_shared());
+}
+
+/// Takes an exclusive lock, held until the returned file is dropped.
+///
+/// # Errors
+/// Returns `ResourceBusy` if a running server is using the file.
+pub fn lock_unused(path: &Path) -> io::Result<File> {
+    let file = File::open(path)?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            let text = format!("{} is in use by a running server: stop it first", path.display());
+            Err(io::Error::new(io::ErrorKind::ResourceBusy, text))
+        }
+        _ => Ok(file),
+    }
+}
+
+/// Takes an exclusive POSIX lock on a file, creating it if necessary. Returns false if another process holds
+/// the lock. Fork children do not inherit the lock, so it is released when this process exits. Closing any
+/// descriptor of the file would also release it, so the descriptor is leaked and no other code in this
+/// process may open the file.
+pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
+    let file = File::options().create(true).append(true).open(path)?;
+    let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
+    let lock = libc::flock { l_type, l_whence, l_start: 0, l_len: 0, l_pid: 0 };
+    // SAFETY: the descriptor is open, and `lock` outlives the call.
+    match check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLK, &raw const lock) }) {
+        Ok(()) => {
+            std::mem::forget(file);
+            Ok(true)
+        }
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EACCES | libc::EAGAIN)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Starts writeback of a byte range without flushing metadata, so that the final fsync of a large file has
+/// little left to do.
+pub fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+    let (offset, length) = (offset as libc::off64_t, length as libc::off64_t);
+    // SAFETY: the descriptor is open, and the call takes no pointers.
+    check(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) })
+}
+
+/// Advises the kernel to drop the file's pages from the page cache, because snapshots are read at most once.
+/// Errors are harmless and are ignored.
+pub fn drop_cache(file: &File) {
+    // SAFETY: the descriptor is open, and the call takes no pointers.
+    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+}
+
+/// A sequentially written file. Writeback can be started along the way, so that the final fsync has little
+/// left to do.
+#[derive(Debug)]
+pub struct SequentialFile {
+    file: File,
+    written_bytes: u64,
+    writeback_offset: u64,
+    writeback_interval: u64,
+}
+
+/// Number of bytes between incremental writebacks.
+const WRITEBACK_BYTES: u64 = 4 << 20;
+
+/// When a [`SequentialFile`] starts writeback. See `rdb-save-incremental-fsync` and
+/// `aof-rewrite-incremental-fsync`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WritebackMode {
+    /// After every 4 MiB written.
+    Incremental,
+    /// Only at the final fsync.
+    AtEnd,
+}
+
+impl SequentialFile {
+    /// Creates or truncates the file.
+    pub fn create(path: &Path, mode: WritebackMode) -> io::Result<SequentialFile> {
+        let writeback_interval = if mode == WritebackMode::Incremental { WRITEBACK_BYTES } else { u64::MAX };
+        Ok(SequentialFile { file: create(path)?, written_bytes: 0, writeback_offset: 0, writeback_interval })
+    }
+
+    /// Fsyncs the file.
+    pub fn sync(&self) -> io::Result<()> {
+        fsync(&self.file)
+    }
+
+    /// Fsyncs the file and drops it from the page cache.
+    pub fn finish(self) -> io::Result<()> {
+        self.sync()?;
+        drop_cache(&self.file);
+        Ok(())
+    }
+}
+
+impl Write for SequentialFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let allowed = DiskFault::allowed_write_len(self.written_bytes, bytes.len())?;
+        let written = self.file.write(&bytes[..allowed])?;
+        self.written_bytes += written as u64;
+        if self.written_bytes - self.writeback_offset >= self.writeback_interval {
+            sync_range(&self.file, self.writeback_offset, self.written_bytes - self.writeback_offset)?;
+            self.writeback_offset = self.written_bytes;
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Seek for SequentialFile {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}
+
+/// A kind of file operation that a [`DiskFault`] can make fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum FileOperation {
+    /// Writing past [`DiskFault::after_bytes`].
+    Write = 1,
+    Sync = 2,
+    Rename = 3,
+    /// Creating a file, or opening it for writing.
+    Create = 4,
+    Truncate = 5,
+    Remove = 6,
+}
+
+/// An injected disk fault for tests (`DEBUG DISK-FAULT`). It applies to this process and to children forked
+/// afterwards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskFault {
+    pub operation: FileOperation,
+    /// The `errno` to return. For writes, 0 causes short writes instead of errors.
+    pub errno: i32,
+    /// The file size up to which writes still succeed.
+    pub after_bytes: u64,
+}
+
+/// Maximum size of an injected short write, in bytes.
+const SHORT_WRITE_BYTES: usize = 7;
+
+static FAULT_OPERATION: AtomicU8 = AtomicU8::new(0);
+static FAULT_ERRNO: AtomicI32 = AtomicI32::new(0);
+static FAULT_AFTER: AtomicU64 = AtomicU64::new(0);
+/// State of [`DiskFault::fail_nth`]: the number of operations before the first failure, and the number of
+/// failures.
+static NTH: AtomicI64 = AtomicI64::new(i64::MAX);
+static NTH_COUNT: AtomicI64 = AtomicI64::new(0);
+
+impl DiskFault {
+    /// Installs a fault, or clears it with `None`.
+    pub fn inject(fault: Option<DiskFault>) {
+        FAULT_ERRNO.store(fault.map_or(0, |fault| fault.errno), Ordering::Relaxed);
+        FAULT_AFTER.store(fault.map_or(0, |fault| fault.after_bytes), Ordering::Relaxed);
+        FAULT_OPERATION.store(fault.map_or(0, |fault| fault.operation as u8), Ordering::Release);
+    }
+
+    /// Makes `count` consecutive file operations of any kind fail, starting with the `nth` (zero-based).
+    /// Failing all remaining operations leaves the files as if the process had been killed at that point.
+    pub fn fail_nth(nth: i64, count: i64) {
+        NTH_COUNT.store(count, Ordering::Relaxed);
+        NTH.store(nth, Ordering::Release);
+    }
+
+    /// Returns the number of operations before the first failure. A negative result counts the operations
+    /// since then.
+    pub fn until_nth() -> i64 {
+        NTH.load(Ordering::Acquire)
+    }
+
+    /// Counts one operation and returns `EIO` if [`DiskFault::fail_nth`] selected it.
+    fn count_operation() -> io::Result<()> {
+        if NTH.load(Ordering::Acquire) == i64::MAX {
+            return Ok(());
+        }
+        let left = NTH.fetch_sub(1, Ordering::AcqRel);
+        match left <= 0 && -left < NTH_COUNT.load(Ordering::Relaxed) {
+            true => Err(io::Error::from_raw_os_error(libc::EIO)),
+            false => Ok(()),
+        }
+    }
+
+    fn is_injected(operation: FileOperation) -> bool {
+        FAULT_OPERATION.load(Ordering::Acquire) == operation as u8
+    }
+
+    /// Returns the injected error, if any, for `operation`.
+    pub fn maybe_fail(operation: FileOperation) -> io::Result<()> {
+        DiskFault::count_operation()?;
+        match DiskFault::is_injected(operation) {
+            true => Err(io::Error::from_raw_os_error(FAULT_ERRNO.load(Ordering::Relaxed))),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns how many of `len` bytes may be written to a file of length `file_len`, or the injected error.
+    pub fn allowed_write_len(file_len: u64, len: usize) -> io::Result<usize> {
+        DiskFault::count_operation()?;
+        if !DiskFault::is_injected(FileOperation::Write) {
+            return Ok(len);
+        }
+        let remaining = FAULT_AFTER.load(Ordering::Relaxed).saturating_sub(file_len);
+        match FAULT_ERRNO.load(Ordering::Relaxed) {
+            0 => Ok(len.min(SHORT_WRITE_BYTES)),
+            _ if remaining > 0 => Ok(len.min(usize::try_from(remaining).unwrap_or(usize::MAX))),
+            errno => Err(io::Error::from_raw_os_error(errno)),
+        }
+    }
+}
+
+/// Serializes tests that inject disk faults or could be hit by them, because faults are process-wide.
+#[cfg(any(test, feature = "test-util"))]
+pub fn exclusive() -> std::sync::MutexGuard<'static, ()> {
+    static LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_fault_leaves_old_file_intact() {
+        let _guard = exclusive();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
+        write_atomically(&path, b"old").unwrap();
+        for operation in
+            [FileOperation::Create, FileOperation::Write, FileOperation::Sync, FileOperation::Rename]
+        {
+            DiskFault::inject(Some(DiskFault { operation, errno: libc::ENOSPC, after_bytes: 1 }));
+            let error = write_atomically(&path, b"new").unwrap_err();
+            assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
+            assert_eq!(fs::read(&path).unwrap(), b"old");
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "{operation:?}");
+        }
+        DiskFault::inject(None);
+        let file = open_append(&path).unwrap();
+        DiskFault::inject(Some(DiskFault {
+            operation: FileOperation::Write,
+            errno: libc::ENOSPC,
+            after_bytes: 5,
+        }));
+        let (written, result) = append(&file, 3, b"1234");
+        DiskFault::inject(None);
+        assert!(written == 2 && result.is_err());
+        truncate(&file, 3).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+    }
+
+    #[test]
+    fn atomic_write_keeps_mode_and_symlink_and_cleans_up() {
+        let _guard = exclusive();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
+        write_atomically(&path, b"one").unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        write_atomically(&link, b"two").unwrap();
+        assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
+        fs::remove_file(&link).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"two");
+        // The target is a directory, so the rename fails and the temporary file must be removed.
+        let taken = dir.path().join("taken");
+        fs::create_dir(&taken).unwrap();
+        assert!(write_atomically(&taken, b"x").is_err());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+        assert!(write_atomically(&dir.path().join("no/such/dir"), b"x").is_err());
+    }
+
+    #[test]
+    fn try_lock_is_exclusive() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        let held = try_lock(&path).unwrap();
+        assert!(held.is_some());
+        assert!(try_lock(&path).unwrap().is_none());
+        drop(held);
+        // A child forked by a concurrent test may hold the lock a little longer.
+        let is_free = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            try_lock(&path).unwrap().is_some()
+        };
+        assert!((0..2_000).any(is_free));
+    }
+
+    #[test]
+    fn path_and_fsync_helpers_succeed() {
+        let _guard = exclusive();
+        assert_eq!(directory_of(Path::new("a")), Path::new("."));
+        assert_eq!(directory_of(Path::new("/a/b")), Path::new("/a"));
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = File::create(dir.path().join("f")).unwrap();
+        file.write_all(&[1; 10_000]).unwrap();
+        sync_range(&file, 0, 10_000).unwrap();
+        fdatasync(&file).unwrap();
+        fsync(&file).unwrap();
+        drop_cache(&file);
+    }
+}

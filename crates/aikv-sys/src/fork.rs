@@ -1,0 +1,205 @@
+//! Fork children, which see a copy-on-write snapshot of memory for RDB saves and AOF rewrites. A child must
+//! follow these rules:
+//!
+//! - Read only data that the main thread owns.
+//! - Take no lock that another thread might have held at the time of the fork. This rules out `println!` and
+//!   channels; the server log is safe.
+//! - Exit by returning a status.
+
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::process::{self, check};
+
+/// A child's process id.
+pub type Pid = i32;
+
+/// The exit status of a fork child.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChildExit {
+    /// The child exited with this status (0 to 255).
+    Exited(i32),
+    /// The child was terminated by this signal.
+    Killed(i32),
+}
+
+static IN_CHILD: AtomicBool = AtomicBool::new(false);
+
+/// Exit status of a child that panicked.
+pub const PANIC_STATUS: i32 = 101;
+
+/// Returns true in a child created by [`fork`], where taking locks is forbidden.
+pub fn in_child() -> bool {
+    IN_CHILD.load(Ordering::Relaxed)
+}
+
+/// Forks a process that runs `child` and exits with the returned status, without running exit handlers. The
+/// child ignores SIGINT and SIGHUP, because the terminal sends them to the whole process group and the server
+/// decides when to stop the child. SIGTERM and SIGUSR1 terminate it immediately, and it is killed when the
+/// forking thread exits.
+pub fn fork(child: impl FnOnce() -> i32) -> io::Result<Pid> {
+    // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`, and the rules
+    // of this module forbid `child` to take any other lock.
+    match unsafe { libc::fork() } {
+        -1 => Err(io::Error::last_os_error()),
+        0 => {
+            become_child();
+            let status = std::panic::catch_unwind(std::panic::AssertUnwindSafe(child));
+            // SAFETY: `_exit` takes no pointers and terminates only the child.
+            unsafe { libc::_exit(status.unwrap_or(PANIC_STATUS)) }
+        }
+        pid => Ok(pid),
+    }
+}
+
+fn become_child() {
+    IN_CHILD.store(true, Ordering::Relaxed);
+    let actions = [
+        (libc::SIGINT, libc::SIG_IGN),
+        (libc::SIGHUP, libc::SIG_IGN),
+        (libc::SIGTERM, libc::SIG_DFL),
+        (libc::SIGUSR1, libc::SIG_DFL),
+        (libc::SIGALRM, libc::SIG_IGN),
+    ];
+    for (signal, action) in actions {
+        // SAFETY: `SIG_IGN` and `SIG_DFL` are always valid. They replace the server's handlers, which would
+        // wake the parent through the shared eventfd.
+        unsafe { libc::signal(signal, action) };
+    }
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0) };
+}
+
+/// Creates a pipe from a child to its parent. The read end is non-blocking.
+pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
+    let (reader, writer) = io::pipe()?;
+    // SAFETY: the descriptor is open, and the call takes no pointers.
+    check(unsafe { libc::fcntl(reader.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK) })?;
+    Ok((reader, writer))
+}
+
+/// Closes all inherited descriptors in a child, except the standard streams and `keep`. Otherwise a client
+/// would not see the parent close its connection until the child exits.
+///
+/// # Panics
+/// Panics outside a fork child.
+pub fn close_inherited(keep: &[RawFd]) {
+    assert!(in_child(), "close_inherited may only be called in a fork child");
+    let mut kept: Vec<u32> = keep.iter().filter_map(|fd| u32::try_from(*fd).ok()).collect();
+    kept.sort_unstable();
+    let mut first = 3;
+    for fd in kept.into_iter().chain([u32::MAX]) {
+        // SAFETY: the child never uses these descriptors and exits without running the destructors of their
+        // owners.
+        if fd > first && unsafe { libc::syscall(libc::SYS_close_range, first, fd - 1, 0) } != 0 {
+            // `close_range` needs Linux 5.9, and containers may forbid it.
+            let end = fd.min(u32::try_from(process::raise_open_files(0)).unwrap_or(u32::MAX));
+            for fd in first..end {
+                // SAFETY: the child never uses this descriptor and exits without running its owner's
+                // destructor. Closing a descriptor that is not open is harmless.
+                unsafe { libc::close(fd as RawFd) };
+            }
+        }
+        first = first.max(fd.saturating_add(1));
+    }
+}
+
+/// Reaps the child without blocking. Returns `None` if it is still running.
+///
+/// # Errors
+/// Returns `ECHILD` if there is no such child, for example because it was already reaped.
+pub fn try_wait(pid: Pid) -> io::Result<Option<ChildExit>> {
+    wait_with(pid, libc::WNOHANG)
+}
+
+/// Blocks until the child exits. Use this only at shutdown and in tests.
+pub fn wait(pid: Pid) -> io::Result<ChildExit> {
+    loop {
+        match wait_with(pid, 0) {
+            Ok(Some(end)) => return Ok(end),
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
+    }
+}
+
+fn wait_with(pid: Pid, options: libc::c_int) -> io::Result<Option<ChildExit>> {
+    assert!(pid > 0, "pid {pid} would address a process group");
+    let mut status = 0;
+    // SAFETY: the call writes only to `status`.
+    let found = unsafe { libc::waitpid(pid, &mut status, options) };
+    check(found)?;
+    Ok(match found {
+        0 => None,
+        _ if libc::WIFSIGNALED(status) => Some(ChildExit::Killed(libc::WTERMSIG(status))),
+        _ => Some(ChildExit::Exited(libc::WEXITSTATUS(status))),
+    })
+}
+
+/// Returns true if process `pid` is running. Zombies do not count, because the init process of a container
+/// may never reap them.
+pub fn is_running(pid: u32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let state = stat.rsplit(')').next().unwrap_or_default().trim_start();
+    !state.is_empty() && !state.starts_with(['Z', 'X'])
+}
+
+/// Sends a signal (`libc::SIGKILL`, ...) to one process.
+pub fn kill(pid: Pid, signal: i32) -> io::Result<()> {
+    assert!(pid > 0, "pid {pid} would address a process group");
+    // SAFETY: the call takes no pointers.
+    check(unsafe { libc::kill(pid, signal) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+
+    #[test]
+    fn child_sees_parent_memory_and_returns_status() {
+        let (mut reader, mut writer) = std::io::pipe().unwrap();
+        let data: Vec<u8> = (0..100).collect();
+        let pid = fork(|| {
+            let copied = data.clone();
+            i32::from(!in_child() || writer.write_all(&copied).is_err()) + 3
+        })
+        .unwrap();
+        drop(writer);
+        let mut got = Vec::new();
+        reader.read_to_end(&mut got).unwrap();
+        assert_eq!(got, data);
+        assert_eq!(wait(pid).unwrap(), ChildExit::Exited(3));
+        assert!(try_wait(pid).is_err() && !in_child());
+    }
+
+    #[test]
+    fn close_inherited_keeps_only_listed_descriptors() {
+        let (mut reader, mut writer) = report_pipe().unwrap();
+        assert_eq!(reader.read(&mut [0; 8]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        let (_keep, other) = io::pipe().unwrap();
+        let pid = fork(|| {
+            close_inherited(&[writer.as_raw_fd()]);
+            let mut other = std::mem::ManuallyDrop::new(other);
+            i32::from(writer.write_all(b"report").is_err()) + 2 * i32::from(other.write_all(b"x").is_ok())
+        });
+        assert_eq!(wait(pid.unwrap()).unwrap(), ChildExit::Exited(0));
+        let mut report = [0; 8];
+        assert_eq!(reader.read(&mut report).unwrap(), 6);
+    }
+
+    #[test]
+    fn child_can_be_killed() {
+        let pid = fork(|| {
+            loop {
+                // SAFETY: `pause` takes no arguments and only waits for a signal.
+                unsafe { libc::pause() };
+            }
+        })
+        .unwrap();
+        assert_eq!(try_wait(pid).unwrap(), None);
+        kill(pid, libc::SIGKILL).unwrap();
+        assert_eq!(wait(pid).unwrap(), ChildExit::Killed(libc::SIGKILL));
+    }
+}

@@ -1,0 +1,189 @@
+//! Handles shutdown and log-reopen signals. The handler sets a flag and writes to an eventfd; the event loop
+//! then collects the signals, and the server decides how to act on them.
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, Ordering};
+
+use signal_hook::low_level;
+
+/// A signal the server acts on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Signal {
+    /// SIGINT: Ctrl-C.
+    Interrupt,
+    /// SIGTERM: graceful shutdown.
+    Terminate,
+    /// SIGHUP: reopen the log.
+    Hangup,
+    /// SIGUSR1: reopen the log.
+    User1,
+}
+
+const HANDLED: [(Signal, libc::c_int); 4] = [
+    (Signal::Interrupt, libc::SIGINT),
+    (Signal::Terminate, libc::SIGTERM),
+    (Signal::Hangup, libc::SIGHUP),
+    (Signal::User1, libc::SIGUSR1),
+];
+
+static PENDING: [AtomicBool; HANDLED.len()] = [const { AtomicBool::new(false) }; HANDLED.len()];
+
+/// How the signal handler reacts to SIGINT and SIGTERM without the event loop, which may be busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum SignalMode {
+    /// Leave the signal to the event loop.
+    Normal = 0,
+    /// The dataset is still loading, so there is nothing to save. Exit immediately with status 0.
+    Loading = 1,
+    /// A shutdown is in progress. Another SIGINT exits immediately with status 1.
+    ShuttingDown = 2,
+}
+
+static MODE: AtomicU8 = AtomicU8::new(SignalMode::Normal as u8);
+
+/// Sets how SIGINT and SIGTERM are handled from now on.
+pub fn set_mode(mode: SignalMode) {
+    MODE.store(mode as u8, Ordering::Relaxed);
+}
+
+/// The temporary file to delete if a second SIGINT interrupts a shutdown, or null.
+static TEMP_FILE_TO_UNLINK: AtomicPtr<libc::c_char> = AtomicPtr::new(std::ptr::null_mut());
+
+/// Sets the temporary file to delete if a second SIGINT interrupts a shutdown.
+pub fn set_temp_file_to_unlink(path: &std::path::Path) {
+    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return };
+    // The previous path is leaked, because the handler may be reading it.
+    TEMP_FILE_TO_UNLINK.store(path.into_raw(), Ordering::Release);
+}
+
+/// The server's signal handlers and their eventfd. The handlers stay installed for the life of the process.
+#[derive(Debug)]
+pub struct Signals {
+    wake: OwnedFd,
+}
+
+impl Signals {
+    /// Installs handlers for SIGINT, SIGTERM, SIGHUP and SIGUSR1. Also ignores SIGPIPE, so that a closed
+    /// connection appears as a write error. Call this once.
+    pub fn install() -> io::Result<Signals> {
+        let wake = event_fd()?;
+        ignore(libc::SIGPIPE);
+        // The parent process may have set SIGCHLD to be ignored, which would discard the exit status of
+        // children.
+        // SAFETY: `SIG_DFL` is always valid and installs no handler.
+        unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
+        for (index, (_, number)) in HANDLED.iter().enumerate() {
+            let (number, fd) = (*number, wake.as_raw_fd());
+            // SAFETY: the handler uses only atomics, write(2), unlink(2) and _exit(2). The descriptor stays
+            // open while handlers can run, because `Signals` lives as long as the event loop, which ends with
+            // the process.
+            unsafe { low_level::register(number, move || on_signal(index, number, fd)) }?;
+        }
+        Ok(Signals { wake })
+    }
+
+    /// Returns a descriptor that becomes readable when a signal arrives. [`Signals::take`] clears it.
+    pub fn fd(&self) -> RawFd {
+        self.wake.as_raw_fd()
+    }
+
+    /// Returns the signals received since the last call, without duplicates.
+    pub fn take(&self) -> Vec<Signal> {
+        drain(self.wake.as_raw_fd());
+        let received = |index: usize| PENDING[index].swap(false, Ordering::AcqRel);
+        HANDLED
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| received(*index))
+            .map(|(_, (signal, _))| *signal)
+            .collect()
+    }
+}
+
+/// Returns true if SIGINT or SIGTERM was received and has not been collected yet.
+pub fn is_shutdown_pending() -> bool {
+    let is_shutdown = |signal: Signal| matches!(signal, Signal::Interrupt | Signal::Terminate);
+    HANDLED
+        .iter()
+        .zip(&PENDING)
+        .any(|((signal, _), received)| is_shutdown(*signal) && received.load(Ordering::Acquire))
+}
+
+pub fn ignore(signal: libc::c_int) {
+    // SAFETY: `SIG_IGN` is always valid and installs no handler.
+    unsafe { libc::signal(signal, libc::SIG_IGN) };
+}
+
+/// Runs in signal context.
+fn on_signal(index: usize, number: libc::c_int, fd: RawFd) {
+    let mode = MODE.load(Ordering::Relaxed);
+    let is_shutdown = matches!(number, libc::SIGINT | libc::SIGTERM);
+    if mode == SignalMode::Loading as u8 && is_shutdown {
+        crate::logging::write_raw(b"Received shutdown signal during loading, exiting now.\n");
+        low_level::exit(0);
+    }
+    if mode == SignalMode::ShuttingDown as u8 && number == libc::SIGINT {
+        crate::logging::write_raw(b"You insist... exiting now.\n");
+        let temp_file = TEMP_FILE_TO_UNLINK.load(Ordering::Acquire);
+        if !temp_file.is_null() {
+            // SAFETY: the pointer refers to a NUL-terminated string that is never freed, and unlink(2) is
+            // async-signal-safe.
+            unsafe { libc::unlink(temp_file) };
+        }
+        low_level::exit(1);
+    }
+    PENDING[index].store(true, Ordering::Release);
+    wake(fd);
+}
+
+/// Creates a non-blocking eventfd, which is readable while its counter is nonzero.
+pub(super) fn event_fd() -> io::Result<OwnedFd> {
+    // SAFETY: the call takes no pointers.
+    let fd = unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) };
+    crate::process::check(fd)?;
+    // SAFETY: `fd` is a new descriptor with no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// Makes an [`event_fd`] readable. Async-signal-safe and callable from any thread.
+pub(super) fn wake(fd: RawFd) {
+    let one = 1u64.to_ne_bytes();
+    // SAFETY: the call reads the 8 bytes of `one`. It fails only if the counter is full, and then the
+    // descriptor is already readable.
+    unsafe { libc::write(fd, one.as_ptr().cast(), one.len()) };
+}
+
+/// Resets an [`event_fd`], so that it is no longer readable.
+pub(super) fn drain(fd: RawFd) {
+    let mut count = [0u8; 8];
+    // SAFETY: the call writes at most the 8 bytes of `count`. It fails only if the counter is already 0.
+    unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_signals_are_reported_once() {
+        let signals = Signals::install().unwrap();
+        assert_eq!(signals.take(), []);
+        low_level::raise(libc::SIGUSR1).unwrap();
+        low_level::raise(libc::SIGUSR1).unwrap();
+        low_level::raise(libc::SIGHUP).unwrap();
+        low_level::raise(libc::SIGPIPE).unwrap();
+        let mut poll = libc::pollfd { fd: signals.fd(), events: libc::POLLIN, revents: 0 };
+        // SAFETY: `poll` is one valid `pollfd`.
+        assert_eq!(unsafe { libc::poll(&mut poll, 1, 1_000) }, 1);
+        assert_eq!(signals.take(), [Signal::Hangup, Signal::User1]);
+        assert_eq!(signals.take(), []);
+        // SAFETY: `poll` is one valid `pollfd`.
+        assert_eq!(unsafe { libc::poll(&mut poll, 1, 0) }, 0);
+        // The handlers outlive this test, so their descriptor must stay open.
+        std::mem::forget(signals);
+    }
+}

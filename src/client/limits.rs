@@ -1,0 +1,328 @@
+//! Client limits (output buffer, query buffer, idle timeout and `maxmemory-clients`) and buffer resizing.
+
+use super::state::{Client, ClientRole, CloseMode};
+use super::{BlockedClients, Clients};
+use crate::config::{BufferLimits, Config, MemoryOrPercent};
+use crate::tracking::Tracking;
+use aikv_sys::log;
+
+/// The query buffer of a client that is idle for this long is shrunk.
+const IDLE_SHRINK_MS: u64 = 2000;
+/// Minimum size in bytes to which an output buffer is resized.
+const REPLY_BUFFER_MIN: usize = 1024;
+/// Maximum size in bytes that is preallocated for an output buffer.
+const REPLY_BUFFER_MAX: usize = 16 * 1024;
+/// A larger query buffer is shrunk if less than half of it was used recently.
+const QUERY_BUF_SHRINK_THRESHOLD: usize = 32 * 1024;
+
+/// Output up to this size never counts as over a limit.
+pub(super) const UNLIMITED_OUTPUT_BYTES: usize = 16 * 1024;
+
+/// Length of a peak period. A peak is reported for one to two periods.
+const PEAK_PERIOD_MS: u64 = 4000;
+
+/// The largest recent query and output buffers in bytes, for `client_recent_max_*_buffer` in INFO.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BufferPeaks {
+    /// Query and output peaks of the current period.
+    current: (usize, usize),
+    /// Query and output peaks of the previous period.
+    previous: (usize, usize),
+    since_ms: u64,
+}
+
+impl BufferPeaks {
+    #[inline]
+    fn record(&mut self, input: usize, output: usize) {
+        self.current = (self.current.0.max(input), self.current.1.max(output));
+    }
+
+    /// Starts a new period if the current one is over.
+    fn rotate(&mut self, now_ms: u64) {
+        if now_ms.saturating_sub(self.since_ms) >= PEAK_PERIOD_MS {
+            *self = BufferPeaks { previous: self.current, since_ms: now_ms, ..BufferPeaks::default() };
+        }
+    }
+
+    /// Returns the query buffer peak and the output buffer peak.
+    pub fn largest(&self) -> (usize, usize) {
+        (self.current.0.max(self.previous.0), self.current.1.max(self.previous.1))
+    }
+}
+
+/// Client limits, cached from the configuration for the hot path, and the current time for checking them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientLimits {
+    pub output: BufferLimits,
+    /// Whether new connections must authenticate.
+    pub must_authenticate: bool,
+    /// `maxmemory-clients` in bytes. 0 means no limit.
+    pub memory_max: u64,
+    /// Interval at which a client's output peak is reset. `None` never resets it.
+    pub peak_reset_ms: Option<u64>,
+    /// Disables the resizing of output buffers (DEBUG REPLYBUFFER).
+    pub keep_reply_buffers: bool,
+    /// The `timeout` option. 0 never closes idle clients.
+    pub idle_timeout_s: u32,
+    /// Monotonic time of the current event-loop iteration.
+    pub now_ms: u64,
+}
+
+/// Counters of client limit enforcement, for INFO.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientLimitStats {
+    /// Clients closed for exceeding `client-query-buffer-limit`.
+    pub query_limit_disconnects: u64,
+    /// Clients closed for exceeding `client-output-buffer-limit`.
+    pub output_limit_disconnects: u64,
+    /// Clients evicted because of `maxmemory-clients`.
+    pub evicted: u64,
+    /// Number of times an output buffer was shrunk.
+    pub buffer_shrinks: u64,
+    /// Number of times an output buffer was expanded.
+    pub buffer_expands: u64,
+}
+
+/// The total memory used by clients.
+#[derive(Clone, Debug, Default)]
+pub struct ClientMemory {
+    /// Sum of `accounted_bytes` over all clients.
+    pub bytes: usize,
+    /// Indexes of clients whose usage must be recomputed. Maintained only while there is a limit.
+    changed: Vec<usize>,
+}
+
+/// Lower bound of `maxmemory-clients`. With less, no client could stay connected to raise the limit.
+const MIN_CLIENT_MEMORY_LIMIT: u64 = 128 * 1024;
+
+/// Returns `maxmemory-clients` in bytes, or 0 if there is no limit.
+pub fn client_memory_max(config: &Config) -> u64 {
+    let max = match config.maxmemory_clients {
+        MemoryOrPercent::Bytes(bytes) => bytes,
+        MemoryOrPercent::Percent(percent) => {
+            (u128::from(config.maxmemory) * u128::from(percent) / 100) as u64
+        }
+    };
+    if max == 0 { 0 } else { max.max(MIN_CLIENT_MEMORY_LIMIT) }
+}
+
+/// Returns a client's memory usage, including its tracking and WATCH state. Replication links have separate
+/// limits and count as 0.
+fn memory_of(client: &Client, tracking: &Tracking, blocked: &BlockedClients) -> usize {
+    if matches!(client.role, ClientRole::Replica | ClientRole::Primary) {
+        return 0;
+    }
+    let tracker = tracking.get(client.id).map_or(0, |tracker| tracker.memory_bytes());
+    let watching = blocked.watching(client.id).map_or(0, |watching| watching.memory_bytes());
+    client.memory_bytes() + tracker + watching
+}
+
+impl Clients {
+    /// Marks a client for closing if its output exceeds the hard limit, or has exceeded the soft limit for
+    /// too long.
+    #[inline]
+    pub fn check_output(&mut self, client: &mut Client) {
+        let pending = client.reply.pending_bytes();
+        self.peaks.record(0, pending);
+        client.reply_peak = client.reply_peak.max(pending);
+        // As in Redis, output that fits in the fixed buffer is not counted.
+        if pending <= UNLIMITED_OUTPUT_BYTES {
+            client.soft_limit_since_ms = None;
+        } else {
+            self.check_output_limits(client, pending as u64);
+        }
+    }
+
+    fn check_output_limits(&mut self, client: &mut Client, pending: u64) {
+        if client.role == ClientRole::Replica {
+            // The replication code enforces a replica's limit, based on its lag.
+            return;
+        }
+        let ClientLimits { output, must_authenticate, now_ms, .. } = self.limits;
+        let limit = client.output_limit(&output);
+        // An unauthenticated client only receives errors, and must not be able to accumulate them.
+        let unauthenticated = !client.authenticated && must_authenticate;
+        let hard = unauthenticated || limit.hard > 0 && pending >= limit.hard;
+        let soft = limit.soft > 0 && pending >= limit.soft;
+        let since_ms = soft.then(|| client.soft_limit_since_ms.unwrap_or(now_ms));
+        client.soft_limit_since_ms = since_ms;
+        let too_long =
+            since_ms.is_some_and(|ms| now_ms.saturating_sub(ms) > limit.soft_seconds.saturating_mul(1000));
+        if (hard || too_long) && client.close != Some(CloseMode::Now) {
+            log::warn!(
+                "Client id={} addr={} closed for overcoming of output buffer limits.",
+                client.id,
+                client.conn.addr
+            );
+            self.limit_stats.output_limit_disconnects += 1;
+            client.close_now();
+        }
+    }
+
+    /// Returns true if the client's output has reached the hard limit, so that it will be closed.
+    #[inline]
+    pub fn is_over_output_limit(&self, client: &Client) -> bool {
+        let pending = client.reply.pending_bytes();
+        pending > UNLIMITED_OUTPUT_BYTES && pending >= client.output_max(&self.limits.output)
+    }
+
+    /// Discards the output of a client that has reached the hard limit. Called between the commands of a
+    /// transaction, which must all run.
+    pub fn drop_excess_output(&mut self, client: &mut Client) {
+        if self.is_over_output_limit(client) {
+            self.check_output(client);
+            client.reply.clear();
+        }
+    }
+
+    /// Resets the soft limit timer if a write has brought the output below the limit.
+    pub fn on_output_written(&mut self, index: usize) {
+        let output = self.limits.output;
+        if let Some(client) = self.get_mut(index)
+            && (client.reply.pending_bytes() as u64) < client.output_limit(&output).soft
+        {
+            client.soft_limit_since_ms = None;
+        }
+    }
+
+    /// Closes a client whose query buffer exceeds `max` bytes. Called after each read.
+    pub fn check_query_buffer(&mut self, index: usize, max: usize) {
+        self.mark_memory_dirty(index);
+        let Some(client) = self.get(index) else { return };
+        let (pending, is_primary) = (client.query_buf.pending_bytes(), client.role == ClientRole::Primary);
+        // Commands queued by MULTI count toward the limit.
+        let queued = client.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes());
+        self.peaks.record(pending, 0);
+        if pending + queued <= max || is_primary {
+            return;
+        }
+        if let Some(mut client) = self.check_out(index) {
+            let addr = &client.conn.addr;
+            log::warn!("Closing client {addr} that reached max query buffer length");
+            self.limit_stats.query_limit_disconnects += 1;
+            client.close_now();
+            self.check_in(client);
+        }
+    }
+
+    // ---- Periodic checks ----
+
+    /// Visits a tenth of the clients to close idle ones, resize buffers and update memory accounting. Called
+    /// every 100 ms, so each client is visited about once per second.
+    pub fn cron(&mut self, tracking: &Tracking, blocked: &BlockedClients) {
+        self.peaks.rotate(self.limits.now_ms);
+        let count = (self.len() / 10).max(5);
+        for index in self.next_indexes(self.cron_cursor, count) {
+            self.cron_cursor = index + 1;
+            let Some(mut client) = self.check_out(index) else { continue };
+            let idle_ms = self.limits.now_ms.saturating_sub(client.last_active_ms);
+            let idle_max_ms = u64::from(self.limits.idle_timeout_s) * 1000;
+            let is_waiting = client.blocked.is_some() || !client.held.is_empty();
+            let may_idle = is_waiting || client.subscriptions.is_some() || client.role != ClientRole::Normal;
+            if idle_max_ms > 0 && idle_ms > idle_max_ms && !may_idle {
+                log::debug!("Closing idle client {}", client.conn.addr);
+                client.close_now();
+            }
+            self.peaks.record(client.query_buf.pending_bytes(), client.reply.pending_bytes());
+            self.resize_buffers(&mut client, idle_ms);
+            self.account(&mut client, tracking, blocked);
+            self.check_in(client);
+        }
+    }
+
+    /// Resizes a client's buffers according to recent use.
+    fn resize_buffers(&mut self, client: &mut Client, idle_ms: u64) {
+        let (capacity, peak) = (client.query_buf.buffer_capacity(), client.query_buf.take_peak());
+        if idle_ms >= IDLE_SHRINK_MS || (capacity > QUERY_BUF_SHRINK_THRESHOLD && capacity / 2 > peak) {
+            client.query_buf.shrink();
+            client.query_buf_capacity = 0;
+        } else if client.query_buf_capacity_peak > 0 {
+            client.query_buf_capacity = client.query_buf_capacity_peak;
+        }
+        client.query_buf_capacity_peak = 0;
+        self.resize_reply_buffer(client);
+    }
+
+    /// Grows the output buffer to the recent peak, or shrinks it if the peak is less than half its size.
+    fn resize_reply_buffer(&mut self, client: &mut Client) {
+        if self.limits.keep_reply_buffers || !client.reply.is_empty() {
+            return;
+        }
+        let before = client.reply.buffer_capacity();
+        let target = client.reply_peak.clamp(REPLY_BUFFER_MIN, REPLY_BUFFER_MAX);
+        // Grow at most fourfold per visit, so that one burst does not enlarge the buffers of many clients.
+        let target = target.min((4 * before).max(REPLY_BUFFER_MIN));
+        if target > before {
+            client.reply.resize_buffer(target);
+            self.limit_stats.buffer_expands += u64::from(before >= REPLY_BUFFER_MIN);
+        } else if target < before / 2 {
+            client.reply.resize_buffer(target);
+            self.limit_stats.buffer_shrinks += 1;
+        }
+        let now_ms = self.limits.now_ms;
+        let has_elapsed = |after_ms: u64| now_ms.saturating_sub(client.reply_peak_since_ms) >= after_ms;
+        if self.limits.peak_reset_ms.is_some_and(has_elapsed) {
+            client.reply_peak = client.reply.pending_bytes();
+            client.reply_peak_since_ms = now_ms;
+        }
+    }
+
+    // ---- Memory accounting ----
+
+    /// Updates the client's share of the total.
+    fn account(&mut self, client: &mut Client, tracking: &Tracking, blocked: &BlockedClients) {
+        let bytes = memory_of(client, tracking, blocked);
+        self.memory.bytes = self.memory.bytes + bytes - client.accounted_bytes;
+        client.accounted_bytes = bytes;
+    }
+
+    /// Marks a client's memory usage for recomputation if there is a limit.
+    #[inline]
+    pub(super) fn mark_memory_dirty(&mut self, index: usize) {
+        if self.limits.memory_max > 0 {
+            self.memory.changed.push(index);
+        }
+    }
+
+    /// Marks all clients for recomputation. Called when a limit is first set.
+    pub fn mark_all_memory_dirty(&mut self) {
+        self.memory.changed = if self.limits.memory_max > 0 { self.indexes() } else { Vec::new() };
+    }
+
+    /// Updates the accounting, and returns the largest clients that must be closed to get within
+    /// `maxmemory-clients`.
+    pub fn clients_to_evict(&mut self, tracking: &Tracking, blocked: &BlockedClients) -> Vec<usize> {
+        for index in std::mem::take(&mut self.memory.changed) {
+            let Some(client) = self.get_mut(index) else { continue };
+            let bytes = memory_of(client, tracking, blocked);
+            let before = std::mem::replace(&mut client.accounted_bytes, bytes);
+            self.memory.bytes = self.memory.bytes + bytes - before;
+        }
+        self.largest_above_limit()
+    }
+
+    fn largest_above_limit(&mut self) -> Vec<usize> {
+        let max = self.limits.memory_max;
+        if max == 0 || self.memory.bytes as u64 <= max {
+            return Vec::new();
+        }
+        let (closing, remaining): (Vec<&Client>, Vec<&Client>) =
+            self.iter().partition(|c| c.close == Some(CloseMode::Now));
+        let closing_bytes: usize = closing.iter().map(|c| c.accounted_bytes).sum();
+        let is_repl_link =
+            |client: &&&Client| matches!(client.role, ClientRole::Replica | ClientRole::Primary);
+        let evictable = remaining.iter().filter(|c| !c.no_evict && !is_repl_link(c));
+        let mut sizes: Vec<(usize, usize)> = evictable.map(|c| (c.accounted_bytes, c.index)).collect();
+        sizes.sort_unstable();
+        let mut total = self.memory.bytes.saturating_sub(closing_bytes) as u64;
+        let mut largest = Vec::new();
+        while total > max
+            && let Some((bytes, index)) = sizes.pop()
+        {
+            total -= bytes as u64;
+            self.limit_stats.evicted += 1;
+            largest.push(index);
+        }
+        largest
+    }
+}

@@ -1,0 +1,536 @@
+//! The client registry. Code that modifies a client checks it out and checks it in again. Checking in is the
+//! one place that schedules the resulting I/O: output to write, requests to resume, or a connection to close.
+//! The `net` module drains these three lists. Entries are never removed early; stale ones are skipped.
+
+use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
+use super::push::{EncodedPush, PendingPush};
+use super::state::{Client, ClientId, ClientRole, CloseMode, ConnInfo, HeldReply, NO_INDEX};
+use crate::propagation::ReplOffset;
+use aikv_collections::prefetch;
+use slab::Slab;
+use std::collections::{BTreeSet, HashMap};
+
+/// One entry of the client slab.
+struct SlabEntry {
+    /// `None` while the client is checked out.
+    client: Option<Box<Client>>,
+    /// Whether the client is in `PendingIo::write`.
+    write_pending: bool,
+}
+
+/// Client indexes that need attention from the network layer.
+#[derive(Default)]
+struct PendingIo {
+    /// Clients with output to write.
+    write: Vec<usize>,
+    /// Unblocked clients whose buffered requests can run.
+    resume: Vec<usize>,
+    /// Clients to close.
+    close: Vec<usize>,
+}
+
+/// All connected clients, addressed by slab index or by ID.
+#[derive(Default)]
+pub struct Clients {
+    slab: Slab<SlabEntry>,
+    by_id: HashMap<ClientId, usize>,
+    next_id: ClientId,
+    pending_io: PendingIo,
+    /// Pushes for clients that are checked out.
+    pending_pushes: Vec<PendingPush>,
+    pending_push_bytes: u64,
+    /// Checked-out clients whose pending pushes exceeded the output limit. A script can generate pushes
+    /// without bound.
+    push_overflows: Vec<usize>,
+    /// Clients with held output.
+    held: BTreeSet<usize>,
+    monitors: BTreeSet<usize>,
+    pub limits: ClientLimits,
+    pub limit_stats: ClientLimitStats,
+    pub peaks: BufferPeaks,
+    pub memory: ClientMemory,
+    /// Index at which the next `cron` call continues.
+    pub(super) cron_cursor: usize,
+}
+
+impl Clients {
+    /// Adds a client and returns its index.
+    pub fn add(&mut self, conn: ConnInfo, now_ms: u64) -> usize {
+        self.next_id += 1;
+        let entry = self.slab.vacant_entry();
+        let (id, index) = (self.next_id, entry.key());
+        self.by_id.insert(id, index);
+        let client = Some(Box::new(Client::new(id, index, conn, now_ms)));
+        entry.insert(SlabEntry { client, write_pending: false });
+        index
+    }
+
+    /// Creates an internal client, which has no connection and is not registered.
+    pub fn internal(now_ms: u64) -> Box<Client> {
+        let mut client = Client::new(0, NO_INDEX, ConnInfo::default(), now_ms);
+        client.role = ClientRole::Internal;
+        client.set_authenticated(true);
+        Box::new(client)
+    }
+
+    pub fn len(&self) -> usize {
+        self.slab.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.slab.is_empty()
+    }
+
+    /// Returns the client at an index, or `None` if there is none or it is checked out.
+    pub fn get(&self, index: usize) -> Option<&Client> {
+        self.slab.get(index)?.client.as_deref()
+    }
+
+    /// Mutable version of [`Clients::get`]. Does not schedule any I/O.
+    pub fn get_mut(&mut self, index: usize) -> Option<&mut Client> {
+        self.slab.get_mut(index)?.client.as_deref_mut()
+    }
+
+    /// Returns the index of the client with this ID.
+    pub fn index_of(&self, id: ClientId) -> Option<usize> {
+        self.by_id.get(&id).copied()
+    }
+
+    /// Iterates over all clients that are not checked out.
+    pub fn iter(&self) -> impl Iterator<Item = &Client> {
+        self.slab.iter().filter_map(|(_, entry)| entry.client.as_deref())
+    }
+
+    /// Mutable version of [`Clients::iter`]. Unlike checking a client in, this does not schedule any I/O.
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Client> {
+        self.slab.iter_mut().filter_map(|(_, entry)| entry.client.as_deref_mut())
+    }
+
+    /// Returns a copy of all indexes in use, so that the caller can modify clients while iterating.
+    pub fn indexes(&self) -> Vec<usize> {
+        self.slab.iter().map(|(index, _)| index).collect()
+    }
+
+    /// Returns up to `max` indexes in use, starting at `from` and wrapping around.
+    pub(super) fn next_indexes(&self, from: usize, max: usize) -> Vec<usize> {
+        let end = self.slab.capacity();
+        let wrapped = (from..end).chain(0..from.min(end));
+        wrapped.filter(|index| self.slab.contains(*index)).take(max).collect()
+    }
+
+    /// Prefetches the fields of a client that a push touches.
+    #[inline]
+    pub fn prefetch(&self, index: usize) {
+        if let Some(client) = self.get(index) {
+            prefetch(&raw const client.close);
+            prefetch(&raw const client.reply);
+            prefetch(&raw const client.subscriptions);
+            prefetch(&raw const client.bytes_out);
+            prefetch(&raw const client.reply_peak);
+        }
+    }
+
+    /// Prefetches the end of the client's output buffer. Call this some time after [`Clients::prefetch`].
+    #[inline]
+    pub fn prefetch_output(&self, index: usize) {
+        if let Some(client) = self.get(index) {
+            let end = client.reply.write_ptr();
+            prefetch(end);
+            prefetch(end.wrapping_add(64));
+        }
+    }
+
+    // ---- Checking out and in ----
+
+    /// Moves a client out of the registry. The caller must check it in again or remove it.
+    #[inline]
+    pub fn check_out(&mut self, index: usize) -> Option<Box<Client>> {
+        self.slab.get_mut(index)?.client.take()
+    }
+
+    /// Checks out a client by ID.
+    pub fn check_out_by_id(&mut self, id: ClientId) -> Option<Box<Client>> {
+        self.check_out(self.index_of(id)?)
+    }
+
+    /// Returns a client to the registry and schedules the I/O that it needs.
+    #[inline]
+    pub fn check_in(&mut self, mut client: Box<Client>) {
+        self.schedule_io(&mut client);
+        let entry = &mut self.slab[client.index];
+        assert!(entry.client.is_none(), "a client is checked in only once");
+        entry.client = Some(client);
+    }
+
+    /// Adds the client to the pending lists and enforces its output limit.
+    #[inline]
+    fn schedule_io(&mut self, client: &mut Client) {
+        if !client.reply.is_empty() {
+            self.mark_write_pending(client.index);
+            self.check_output(client);
+        }
+        if client.woken {
+            client.woken = false;
+            self.pending_io.resume.push(client.index);
+        }
+        if client.close.is_some() {
+            self.schedule_close(client);
+        }
+        self.mark_memory_dirty(client.index);
+    }
+
+    #[inline]
+    fn mark_write_pending(&mut self, index: usize) {
+        if !std::mem::replace(&mut self.slab[index].write_pending, true) {
+            self.pending_io.write.push(index);
+        }
+    }
+
+    /// Schedules the close. A client that closes after its reply is scheduled only once its output is empty.
+    #[cold]
+    fn schedule_close(&mut self, client: &mut Client) {
+        if client.close == Some(CloseMode::Now) || client.reply.is_empty() {
+            client.close_now();
+            self.pending_io.close.push(client.index);
+        }
+    }
+
+    /// Removes a client that is checked out.
+    pub fn remove(&mut self, client: Box<Client>) {
+        let entry = self.slab.remove(client.index);
+        assert!(entry.client.is_none(), "the client is checked out");
+        self.by_id.remove(&client.id);
+        self.monitors.remove(&client.index);
+        if !client.held.is_empty() {
+            self.held.remove(&client.index);
+        }
+        self.memory.bytes -= client.accounted_bytes;
+    }
+
+    // ---- Interface for the network layer ----
+
+    /// Returns true if any client has output to write or requests to resume.
+    pub fn has_work(&self) -> bool {
+        !self.pending_io.write.is_empty() || !self.pending_io.resume.is_empty()
+    }
+
+    /// Takes the list of clients with output to write. `spare` is an empty vector that replaces it, to reuse
+    /// its allocation.
+    pub fn take_pending_writes(&mut self, spare: Vec<usize>) -> Vec<usize> {
+        std::mem::replace(&mut self.pending_io.write, spare)
+    }
+
+    /// Clears a client's pending-write mark and returns the client. A checked-out client is scheduled again
+    /// when it is checked in.
+    #[inline]
+    pub fn client_for_write(&mut self, index: usize) -> Option<&mut Client> {
+        let entry = self.slab.get_mut(index)?;
+        entry.write_pending = false;
+        entry.client.as_deref_mut()
+    }
+
+    /// Schedules another write for a client, if it still exists.
+    pub fn schedule_write(&mut self, index: usize) {
+        if self.slab.contains(index) {
+            self.mark_write_pending(index);
+        }
+    }
+
+    /// Returns true if the client's output will be written in this iteration, as opposed to waiting for a
+    /// writable socket.
+    pub fn is_write_pending(&self, index: usize) -> bool {
+        self.slab.get(index).is_some_and(|index| index.write_pending)
+    }
+
+    /// Takes the list of unblocked clients whose requests can run.
+    pub fn take_woken(&mut self) -> Vec<usize> {
+        std::mem::take(&mut self.pending_io.resume)
+    }
+
+    /// Takes the list of clients to close.
+    pub fn take_closing(&mut self) -> Vec<usize> {
+        std::mem::take(&mut self.pending_io.close)
+    }
+
+    // ---- Pushes ----
+
+    /// Writes a push to a client and returns the output offset at which it starts, or `None` if nothing was
+    /// written. For a checked-out client, the push is queued until its current command has replied.
+    pub fn push(&mut self, index: usize, push: &mut EncodedPush<'_>) -> Option<u64> {
+        let Some(mut client) = self.check_out(index) else {
+            let pending = push.to_pending(index);
+            // Invalidations count toward the normal limit, messages toward the pub/sub limit.
+            let output = &self.limits.output;
+            let hard = if pending.needs_subscription { output.normal.hard } else { output.pubsub.hard };
+            if hard == 0 || self.pending_push_bytes <= hard {
+                self.pending_push_bytes += pending.bytes();
+                self.pending_pushes.push(pending);
+            } else if !self.push_overflows.contains(&index) {
+                self.push_overflows.push(index);
+            }
+            return None;
+        };
+        let start = client.output_end();
+        if client.close.is_none() {
+            push.write_to(&mut client);
+        }
+        let written = client.output_end() > start;
+        self.check_in(client);
+        written.then_some(start)
+    }
+
+    /// Appends bytes to a client's output, unless it is checked out or closing.
+    pub fn send(&mut self, index: usize, bytes: &[u8]) {
+        if let Some(mut client) = self.check_out(index) {
+            if client.close.is_none() {
+                client.reply.raw(bytes);
+            }
+            self.check_in(client);
+        }
+    }
+
+    /// Returns true if any checked-out client has pending pushes.
+    #[inline]
+    pub fn has_pending_pushes(&self) -> bool {
+        !self.pending_pushes.is_empty()
+    }
+
+    /// Takes the pushes queued for a checked-out client. Returns `None` if they exceeded its output limit.
+    #[cold]
+    pub fn take_pending_pushes(&mut self, index: usize) -> Option<Vec<PendingPush>> {
+        let pushes: Vec<PendingPush> =
+            self.pending_pushes.extract_if(.., |pending| pending.index == index).collect();
+        self.pending_push_bytes -= pushes.iter().map(PendingPush::bytes).sum::<u64>();
+        let overflowed = self.push_overflows.extract_if(.., |other| *other == index).count() > 0;
+        (!overflowed).then_some(pushes)
+    }
+
+    // ---- Held replies ----
+
+    /// Holds a range of a client's output until its replication offset is durable. Does nothing for internal
+    /// clients.
+    pub fn hold(&mut self, client: &mut Client, held: HeldReply) {
+        if client.index == NO_INDEX {
+            return;
+        }
+        if client.held.is_empty() {
+            self.held.insert(client.index);
+        }
+        client.hold(held);
+    }
+
+    /// Returns the number of clients with held output.
+    pub fn held_count(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Releases the output held for offsets up to `durable` and schedules it for writing.
+    pub fn release_held_replies(&mut self, durable: ReplOffset) {
+        let mut held = std::mem::take(&mut self.held);
+        held.retain(|index| {
+            let Some(entry) = self.slab.get_mut(*index) else { return false };
+            // A checked-out client stays in the set.
+            let Some(client) = &mut entry.client else { return true };
+            let held_before = client.held.len();
+            client.sendable_bytes(durable);
+            let (released, still_held) = (client.held.len() < held_before, !client.held.is_empty());
+            if released {
+                self.mark_write_pending(*index);
+            }
+            still_held
+        });
+        self.held = held;
+    }
+
+    /// Returns the indexes of the clients with held output.
+    pub fn held_indexes(&self) -> Vec<usize> {
+        self.held.iter().copied().collect()
+    }
+
+    /// Returns the clients with an unacknowledged write: either the reply is held for an offset past
+    /// `durable`, or output is pending and the client's last write lies past `written`.
+    pub fn unacknowledged_writers(&self, durable: ReplOffset, written: ReplOffset) -> Vec<usize> {
+        let is_unacknowledged = |client: &&Client| {
+            let held = client.held.iter().any(|range| range.wrote && range.repl_offset > durable);
+            held || (client.write_offset > written && !client.reply.is_empty())
+        };
+        self.iter().filter(is_unacknowledged).map(|client| client.index).collect()
+    }
+
+    /// Clamps each client's write offset after the dataset and the replication stream were replaced. Earlier
+    /// writes are part of neither.
+    pub fn clamp_write_offsets(&mut self, offset: ReplOffset) {
+        for client in self.iter_mut() {
+            client.write_offset = client.write_offset.min(offset);
+        }
+    }
+
+    // ---- Monitors ----
+
+    #[inline]
+    pub fn has_monitors(&self) -> bool {
+        !self.monitors.is_empty()
+    }
+
+    pub fn monitors(&self) -> Vec<usize> {
+        self.monitors.iter().copied().collect()
+    }
+
+    /// Makes a client a monitor, or a normal client again.
+    pub fn set_monitor(&mut self, client: &mut Client, on: bool) {
+        if on {
+            client.role = ClientRole::Monitor;
+            self.monitors.insert(client.index);
+        } else if client.role == ClientRole::Monitor {
+            client.role = ClientRole::Normal;
+            self.monitors.remove(&client.index);
+        }
+    }
+
+    /// Clears the monitor set. Used in a fork child, which has no client connections.
+    pub fn clear_monitors(&mut self) {
+        self.monitors.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::BlockedClients;
+    use crate::client::multi::MultiQueue;
+    use crate::command::KeyHashHint;
+    use crate::command::table::CommandTable;
+    use crate::resp::{OwnedArgs, QueryBuffer};
+    use crate::tracking::Tracking;
+
+    fn pending_writes(clients: &mut Clients) -> Vec<usize> {
+        clients
+            .take_pending_writes(Vec::new())
+            .into_iter()
+            .filter(|index| clients.client_for_write(*index).is_some())
+            .collect()
+    }
+
+    #[test]
+    fn checked_out_client_is_rescheduled_for_write() {
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), 0);
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.ok();
+        clients.check_in(client);
+        let client = clients.check_out(index).unwrap();
+        assert!(pending_writes(&mut clients).is_empty());
+        clients.check_in(client);
+        assert_eq!(pending_writes(&mut clients), [index]);
+        // Repeated check-ins schedule only one write.
+        (0..3).for_each(|_| {
+            let client = clients.check_out(index).unwrap();
+            clients.check_in(client);
+        });
+        assert_eq!(pending_writes(&mut clients), [index]);
+    }
+
+    #[test]
+    fn held_output_is_released_when_index_is_reused() {
+        let mut clients = Clients::default();
+        for round in 1..4 {
+            let index = clients.add(ConnInfo::default(), 0);
+            let mut client = clients.check_out(index).unwrap();
+            client.reply.ok();
+            clients.hold(
+                &mut client,
+                HeldReply { output_offset: 0, repl_offset: ReplOffset(round), wrote: true },
+            );
+            clients.check_in(client);
+            assert_eq!(pending_writes(&mut clients), [index]);
+            clients.release_held_replies(ReplOffset(round - 1));
+            let unacknowledged =
+                |clients: &Clients| clients.unacknowledged_writers(ReplOffset(round - 1), ReplOffset::MAX);
+            assert_eq!((pending_writes(&mut clients), unacknowledged(&clients)), (vec![], vec![index]));
+            if round < 3 {
+                let client = clients.check_out(index).unwrap();
+                clients.remove(client);
+                continue;
+            }
+            clients.release_held_replies(ReplOffset(round));
+            assert_eq!((pending_writes(&mut clients), unacknowledged(&clients)), (vec![index], vec![]));
+        }
+    }
+
+    #[test]
+    fn wider_hold_covers_later_output() {
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), 0);
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.ok();
+        let start = client.output_end();
+        client.reply.ok();
+        clients
+            .hold(&mut client, HeldReply { output_offset: start, repl_offset: ReplOffset(1), wrote: true });
+        clients.hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(2), wrote: false });
+        assert_eq!(
+            (client.sendable_bytes(ReplOffset(1)), client.sendable_bytes(ReplOffset(2))),
+            (0, usize::MAX)
+        );
+    }
+
+    #[test]
+    fn close_after_reply_waits_for_empty_output() {
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), 0);
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.ok();
+        client.close = Some(CloseMode::AfterReply);
+        clients.check_in(client);
+        assert!(clients.take_closing().is_empty());
+        let mut client = clients.check_out(index).unwrap();
+        client.reply.clear();
+        clients.check_in(client);
+        assert_eq!(clients.take_closing(), [index]);
+    }
+
+    #[test]
+    fn client_with_held_reply_is_not_idle() {
+        let mut clients = Clients::default();
+        let [idle, waiting] = [(); 2].map(|()| clients.add(ConnInfo::default(), 0));
+        let mut client = clients.check_out(waiting).unwrap();
+        client.reply.ok();
+        clients.hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(9), wrote: true });
+        clients.check_in(client);
+        (clients.limits.idle_timeout_s, clients.limits.now_ms) = (1, 5000);
+        clients.cron(&Tracking::default(), &BlockedClients::default());
+        assert_eq!(clients.take_closing(), [idle]);
+    }
+
+    #[test]
+    fn buffer_peak_expires_after_two_periods() {
+        let (tracking, blocked) = (Tracking::default(), BlockedClients::default());
+        let mut clients = Clients::default();
+        let index = clients.add(ConnInfo::default(), 0);
+        clients.get_mut(index).unwrap().query_buf.feed(&[b'x'; 100]);
+        clients.check_query_buffer(index, usize::MAX);
+        for (now_ms, largest) in [(5000, 100), (10_000, 100), (15_000, 0)] {
+            if now_ms == 10_000 {
+                clients.get_mut(index).unwrap().query_buf = QueryBuffer::default();
+            }
+            clients.limits.now_ms = now_ms;
+            clients.cron(&tracking, &blocked);
+            assert_eq!(clients.peaks.largest(), (largest, 0), "{now_ms}");
+        }
+    }
+
+    #[test]
+    fn query_buffer_limit_ignores_spare_multi_capacity() {
+        const KIB: usize = 1024;
+        let set = CommandTable::new(std::iter::empty(), &[]).unwrap().get(b"set").unwrap();
+        let args = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; KIB]]);
+        let (mut clients, mut queue) = (Clients::default(), MultiQueue::default());
+        (0..900).for_each(|_| queue.push(set, &args.as_args(), KeyHashHint::default()));
+        let index = clients.add(ConnInfo::default(), 0);
+        clients.get_mut(index).unwrap().begin_multi(queue);
+        clients.check_query_buffer(index, KIB * KIB);
+        assert!(clients.take_closing().is_empty());
+        clients.check_query_buffer(index, 900 * KIB);
+        assert_eq!(clients.take_closing(), [index]);
+    }
+}

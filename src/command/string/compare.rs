@@ -1,0 +1,184 @@
+//! Conditional string operations: the IFEQ, IFNE, IFDEQ and IFDNE conditions of SET and DELEX, DELIFEQ, and
+//! DIGEST. A digest lets a client compare a long value without sending it.
+
+use super::{READS_FAST, READS_KEY, STRING};
+use crate::command::args::{ArgCursor, is_keyword};
+use crate::command::error::{self, CmdError, CmdResult, wrong_arity};
+use crate::command::spec::{Flags, Spec, access, key};
+use crate::command::{Ctx, DataFn, Outcome, check_type};
+use crate::keyspace::DeleteReason;
+use crate::keyspace::change_log::event;
+use crate::resp::Args;
+use crate::value::string::{self, Digits};
+use crate::value::{Entry, ValueType, entry_type};
+use xxhash_rust::xxh3::xxh3_64;
+
+const DELETES: Spec = Spec {
+    flags: Flags::WRITE.with(Flags::FAST),
+    keys: &[key(1, access::RW | access::DELETE)],
+    complexity: "O(N) where N is the length of the compared value.",
+    ..STRING
+};
+
+pub const COMMANDS: &[(Spec, DataFn)] = &[
+    (
+        Spec {
+            name: "digest",
+            arity: 2,
+            flags: READS_FAST,
+            keys: READS_KEY,
+            since: "8.4.0",
+            summary: "Returns the XXH3 hash of a string in hexadecimal.",
+            complexity: "O(N) for a value of N bytes.",
+            usage: "key",
+            ..STRING
+        },
+        digest,
+    ),
+    (
+        Spec {
+            name: "delex",
+            arity: -2,
+            keys: &[key(1, access::RW | access::DELETE | access::VARIABLE_FLAGS)],
+            since: "8.4.0",
+            summary: "Deletes a key, optionally only if its value meets a condition.",
+            usage: "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]",
+            get_keys: Some(delex_keys),
+            ..DELETES
+        },
+        delex,
+    ),
+    (
+        Spec {
+            name: "delifeq",
+            arity: 3,
+            since: "valkey 9.0.0",
+            summary: "Deletes a key if its value equals the given string.",
+            usage: "key value",
+            ..DELETES
+        },
+        |ctx| {
+            let compare = ValueCondition { op: CompareOp::Equal, operand: ctx.args.get(2) };
+            delete_if(ctx, compare, error::WRONG_TYPE)
+        },
+    ),
+];
+
+/// The comparison that a condition performs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CompareOp {
+    Equal,
+    Different,
+    SameDigest,
+    OtherDigest,
+}
+
+const KEYWORDS: &[(&str, CompareOp)] = &[
+    ("ifeq", CompareOp::Equal),
+    ("ifne", CompareOp::Different),
+    ("ifdeq", CompareOp::SameDigest),
+    ("ifdne", CompareOp::OtherDigest),
+];
+
+/// A condition on the current value of a string, such as `IFEQ value`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ValueCondition<'a> {
+    op: CompareOp,
+    operand: &'a [u8],
+}
+
+/// Length of a digest in hexadecimal digits.
+const DIGEST_LEN: usize = 16;
+const BAD_DIGEST: CmdError = CmdError::new("ERR must be exactly 16 hexadecimal characters");
+
+impl<'a> ValueCondition<'a> {
+    /// Returns true if the argument is IFEQ, IFNE, IFDEQ or IFDNE.
+    pub fn is_condition_keyword(arg: &[u8]) -> bool {
+        KEYWORDS.iter().any(|(name, _)| is_keyword(arg, name))
+    }
+
+    /// Consumes a condition keyword and its operand.
+    pub fn take(cursor: &mut ArgCursor<'a>) -> Result<ValueCondition<'a>, CmdError> {
+        let arg = cursor.take()?;
+        let (_, op) = *KEYWORDS.iter().find(|(name, _)| is_keyword(arg, name)).ok_or(error::SYNTAX)?;
+        Ok(ValueCondition { op, operand: cursor.take()? })
+    }
+
+    /// Returns true if a missing key meets the condition.
+    pub fn allows_missing(self) -> bool {
+        matches!(self.op, CompareOp::Different | CompareOp::OtherDigest)
+    }
+
+    /// Returns true if the string meets the condition. Fails if a digest operand has the wrong length.
+    pub fn is_met(self, entry: &Entry) -> Result<bool, CmdError> {
+        let mut digits = Digits::default();
+        let bytes = string::bytes(entry, &mut digits);
+        let same = match self.op {
+            CompareOp::Equal | CompareOp::Different => bytes == self.operand,
+            _ if self.operand.len() != DIGEST_LEN => return Err(BAD_DIGEST),
+            _ => digest_of(bytes).as_bytes().eq_ignore_ascii_case(self.operand),
+        };
+        Ok(same != self.allows_missing())
+    }
+}
+
+fn digest_of(bytes: &[u8]) -> String {
+    format!("{:0DIGEST_LEN$x}", xxh3_64(bytes))
+}
+
+fn digest(ctx: &mut Ctx<'_>) -> CmdResult {
+    match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::String)? {
+        Some(entry) => ctx.reply.bulk_str(&digest_of(string::bytes(&entry, &mut Digits::default()))),
+        None => ctx.reply.null(),
+    }
+    Ok(Outcome::Done)
+}
+
+// ---- deleting ----
+
+const NOT_A_STRING: CmdError = CmdError::new("ERR Key should be of string type if conditions are specified");
+const BAD_CONDITION: CmdError = CmdError::new("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
+
+fn delex(ctx: &mut Ctx<'_>) -> CmdResult {
+    if ctx.args.len() == 2 {
+        let key = ctx.key(1);
+        let removed = ctx.ks.remove(ctx.db, key, DeleteReason::User);
+        return finish_delete(ctx, removed);
+    }
+    if ctx.args.len() != 4 {
+        return Err(wrong_arity(ctx.name));
+    }
+    let compare = ValueCondition::take(&mut ArgCursor::new(ctx.args, 2)).map_err(|_| BAD_CONDITION)?;
+    delete_if(ctx, compare, NOT_A_STRING)
+}
+
+/// Deletes the key if its value meets the condition. Returns the error `wrong_type` if the value is not a
+/// string.
+fn delete_if(ctx: &mut Ctx<'_>, compare: ValueCondition<'_>, wrong_type: CmdError) -> CmdResult {
+    let key = ctx.key(1);
+    let condition_met = match ctx.ks.write(ctx.db, key) {
+        None => false,
+        Some(entry) if entry_type(&entry) != ValueType::String => return Err(wrong_type),
+        Some(entry) => compare.is_met(&entry)?,
+    };
+    let removed = condition_met && ctx.ks.remove(ctx.db, key, DeleteReason::User);
+    finish_delete(ctx, removed)
+}
+
+fn finish_delete(ctx: &mut Ctx<'_>, removed: bool) -> CmdResult {
+    if removed {
+        let key = ctx.args.get(1);
+        ctx.ks.record_write(ctx.db, key, event::DEL);
+        ctx.propagate_as(&[b"DEL", key]);
+    }
+    ctx.reply.int(i64::from(removed));
+    Ok(Outcome::Done)
+}
+
+/// Finds the key of DELEX. Without a condition the command reveals nothing about the value and needs no read
+/// access.
+fn delex_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
+    let flags = if args.len() > 2 { access::RW | access::ACCESS } else { access::RM };
+    out.push((1, flags | access::DELETE));
+    true
+}

@@ -1,0 +1,236 @@
+//! Enum types for options that take one of a fixed set of names. The names are shared by redis.conf, TOML and
+//! CONFIG GET.
+
+use super::setting::Choice;
+use aikv_sys::logging::LevelFilter;
+
+macro_rules! choices {
+    ($( $(#[doc = $doc:literal])+ $name:ident { $( $(#[doc = $vdoc:literal])+ $value:ident = $text:literal,
+        )+ }
+        $( also { $( $other:literal = $same:ident ),+ $(,)? } )? )+) => { $(
+        $(#[doc = $doc])+
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum $name { $( $(#[doc = $vdoc])+ $value, )+ }
+
+        impl Choice for $name {
+            const NAMES: &'static [(&'static str, $name)] =
+                &[ $( ($text, $name::$value), )+ $( $( ($other, $name::$same), )+ )? ];
+        }
+    )+ };
+}
+
+choices! {
+    /// Storage engine (`storage-engine`).
+    Engine {
+        /// In memory. Writes to disk only for SAVE, save points or `appendonly`.
+        Memory = "memory",
+        /// In memory, always with an AOF, plus RDB snapshots in `data_dir`.
+        Aidb = "aidb",
+    }
+
+    /// Selects the keys to evict when `maxmemory` is reached (`maxmemory-policy`).
+    MaxmemoryPolicy {
+        /// Approximated LRU among keys with a TTL.
+        VolatileLru = "volatile-lru",
+        /// Approximately the least recently modified key with a TTL.
+        VolatileLrm = "volatile-lrm",
+        /// Approximated LFU among keys with a TTL.
+        VolatileLfu = "volatile-lfu",
+        /// A random key with a TTL.
+        VolatileRandom = "volatile-random",
+        /// The key with the nearest expire time.
+        VolatileTtl = "volatile-ttl",
+        /// Approximated LRU among all keys.
+        AllkeysLru = "allkeys-lru",
+        /// Approximately the least recently modified of all keys.
+        AllkeysLrm = "allkeys-lrm",
+        /// Approximated LFU among all keys.
+        AllkeysLfu = "allkeys-lfu",
+        /// A random key.
+        AllkeysRandom = "allkeys-random",
+        /// No eviction: commands that need more memory are rejected.
+        Noeviction = "noeviction",
+    }
+
+    /// The fsync policy of the AOF (`appendfsync`).
+    Appendfsync {
+        /// Once per second.
+        Everysec = "everysec",
+        /// Before a write is acknowledged.
+        Always = "always",
+        /// Never; the kernel decides when to flush.
+        No = "no",
+    }
+
+    /// Server log verbosity (`loglevel`). CONFIG GET prints the Redis names; `info` and `warn` are accepted
+    /// as aliases.
+    LogLevel {
+        /// Detailed output for debugging.
+        Debug = "debug",
+        /// Rarely useful details, such as each connection.
+        Verbose = "verbose",
+        /// The recommended level for production.
+        Notice = "notice",
+        /// Warnings and errors only.
+        Warning = "warning",
+        /// No messages.
+        Nothing = "nothing",
+        /// The most detailed output.
+        Trace = "trace",
+        /// Errors only.
+        Error = "error",
+    } also { "info" = Notice, "warn" = Warning }
+
+    /// The process supervisor to notify when the server is ready (`supervised`).
+    Supervised {
+        /// Upstart (discontinued).
+        Upstart = "upstart",
+        /// systemd, through NOTIFY_SOCKET.
+        Systemd = "systemd",
+        /// Detected from environment variables.
+        Auto = "auto",
+        /// No supervisor.
+        No = "no",
+    }
+
+    /// The syslog facility.
+    SyslogFacility {
+        /// LOG_USER.
+        User = "user",
+        /// LOG_LOCAL0.
+        Local0 = "local0",
+        /// LOG_LOCAL1.
+        Local1 = "local1",
+        /// LOG_LOCAL2.
+        Local2 = "local2",
+        /// LOG_LOCAL3.
+        Local3 = "local3",
+        /// LOG_LOCAL4.
+        Local4 = "local4",
+        /// LOG_LOCAL5.
+        Local5 = "local5",
+        /// LOG_LOCAL6.
+        Local6 = "local6",
+        /// LOG_LOCAL7.
+        Local7 = "local7",
+    }
+
+    /// Controls whether a replica loads the primary's RDB directly from the socket (`repl-diskless-load`).
+    DisklessLoadMode {
+        /// Write the RDB to a file first.
+        Disabled = "disabled",
+        /// Load from the socket only if the dataset is empty, so that a failure loses nothing.
+        OnEmptyDb = "on-empty-db",
+        /// Load from the socket and keep the old dataset in memory until the new one is complete.
+        Swapdb = "swapdb",
+    }
+
+    /// Controls whether TLS clients must present a certificate (`tls-auth-clients`).
+    TlsAuthClients {
+        /// No certificate is required.
+        No = "no",
+        /// A valid certificate is required.
+        Yes = "yes",
+        /// A certificate is optional, but must be valid if presented.
+        Optional = "optional",
+    }
+
+    /// The client certificate field that selects the ACL user (`tls-auth-clients-user`).
+    TlsAuthClientsUser {
+        /// Certificates do not authenticate a user.
+        Off = "off",
+        /// The common name.
+        CommonName = "CN",
+    }
+
+    /// Controls how the kernel's OOM score is adjusted (`oom-score-adj`).
+    OomScoreAdj {
+        /// The score is left unchanged.
+        No = "no",
+        /// `oom-score-adj-values` are added to the score at startup.
+        Relative = "yes",
+        /// `oom-score-adj-values` replace the score.
+        Absolute = "absolute",
+    } also { "relative" = Relative }
+
+    /// The Pub/Sub channel permissions of a new ACL user (`acl-pubsub-default`).
+    AclPubsubDefault {
+        /// All channels.
+        Allchannels = "allchannels",
+        /// No channels.
+        Resetchannels = "resetchannels",
+    }
+
+    /// Values of `sanitize-dump-payload`. AiKv always validates payloads fully; the option only affects a
+    /// counter.
+    SanitizeDumpPayload {
+        /// No payloads.
+        No = "no",
+        /// All payloads.
+        Yes = "yes",
+        /// Payloads from clients, but not from the primary or from files.
+        Clients = "clients",
+    }
+
+    /// The clients that may use a dangerous feature, such as DEBUG.
+    YesNoLocal {
+        /// No client.
+        No = "no",
+        /// Any client.
+        Yes = "yes",
+        /// Clients connected through the Unix socket or loopback.
+        Local = "local",
+    }
+
+    /// The endpoint that identifies a cluster node in redirections (`cluster-preferred-endpoint-type`).
+    EndpointType {
+        /// The IP address.
+        Ip = "ip",
+        /// The announced hostname.
+        Hostname = "hostname",
+        /// An empty endpoint: clients reuse the address they are connected to.
+        UnknownEndpoint = "unknown-endpoint",
+    }
+
+    /// Controls when a cluster primary acknowledges a write (`cluster-write-acks`).
+    WriteAcks {
+        /// After a majority of the shard has the write, so that no failover loses it.
+        Quorum = "quorum",
+        /// Immediately, as Redis does. A failover can lose the most recent writes.
+        Local = "local",
+    }
+
+    /// The reaction to a failing command from the primary or the AOF (`propagation-error-behavior`).
+    PropagationErrorBehavior {
+        /// Count the error and continue.
+        Ignore = "ignore",
+        /// Terminate the process.
+        Panic = "panic",
+        /// Terminate the process if it is a replica.
+        PanicOnReplicas = "panic-on-replicas",
+    }
+
+    /// A boolean option with an automatic mode.
+    YesNoAuto {
+        /// On.
+        Yes = "yes",
+        /// Off.
+        No = "no",
+        /// Derived from other options.
+        Auto = "auto",
+    }
+}
+
+impl LogLevel {
+    /// Returns the equivalent filter of the `log` crate.
+    pub fn filter(self) -> LevelFilter {
+        match self {
+            LogLevel::Trace => LevelFilter::Trace,
+            LogLevel::Debug | LogLevel::Verbose => LevelFilter::Debug,
+            LogLevel::Notice => LevelFilter::Info,
+            LogLevel::Warning => LevelFilter::Warn,
+            LogLevel::Error => LevelFilter::Error,
+            LogLevel::Nothing => LevelFilter::Off,
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Parser for redis.conf syntax: one directive per line, with arguments quoted as in redis-cli. Standard
+//! input and command line options use the same syntax. Directives that are not options (`include`, `user`,
+//! `rename-command`) are handled here; each option parses its own arguments.
+
+use super::error::{ConfigError, Location, option_names, redact_value, unknown_name_message};
+use super::load::{Loader, read_error};
+use super::setting::ValueError;
+use super::spec::{MULTI_ARG, OptionSpec};
+use super::{lookup, lossy};
+use aikv_sys::util::glob::{Case, matches};
+use aikv_sys::util::quote::{join_args, split_args};
+use std::path::{Path, PathBuf};
+
+/// Maximum nesting of `include`. Anything deeper is assumed to be a cycle.
+const INCLUDE_DEPTH_MAX: usize = 16;
+
+/// Obsolete single-argument options that are accepted and ignored, as in Redis.
+const OBSOLETE_OPTIONS: [&str; 3] =
+    ["list-max-ziplist-entries", "list-max-ziplist-value", "lua-replicate-commands"];
+
+/// Parses the lines of `text` into `loader`. `location` identifies the file in error messages.
+pub(super) fn read(loader: &mut Loader, text: &[u8], location: &Location) -> Result<(), ConfigError> {
+    read_at_depth(loader, text, location, 0)
+}
+
+fn read_at_depth(
+    loader: &mut Loader,
+    text: &[u8],
+    location: &Location,
+    depth: usize,
+) -> Result<(), ConfigError> {
+    for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
+        let line = line.trim_ascii();
+        if line.is_empty() || line.starts_with(b"#") {
+            continue;
+        }
+        let location = Location { line: Some(index + 1), ..location.clone() };
+        let add_source_line =
+            |error: ConfigError| match error.file == location.file && error.line == location.line {
+                true => error.with_source(redact_line(line)),
+                false => error,
+            };
+        let tokens = split_args(line).ok_or_else(|| {
+            add_source_line(ConfigError::at(&location, "Unbalanced quotes in configuration line"))
+        })?;
+        if let Some((name, args)) = tokens.split_first() {
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            let name = lossy(name).to_ascii_lowercase();
+            match lookup(name.as_bytes()) {
+                Some(option) => set(loader, option, &name, &args, &location),
+                None => run_directive(loader, &name, &args, &location, depth),
+            }
+            .map_err(add_source_line)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `line` for use in an error message, with secrets hidden.
+fn redact_line(line: &[u8]) -> String {
+    let name = line.split(|byte| byte.is_ascii_whitespace()).next().unwrap_or_default();
+    let bare = name.trim_ascii_start().strip_prefix(b"\"").unwrap_or(name);
+    match lookup(bare.strip_suffix(b"\"").unwrap_or(bare)) {
+        Some(option) if name.len() < line.len() => {
+            let value = lossy(line[name.len()..].trim_ascii_start());
+            format!("{} {}", lossy(name), redact_value(option, &value))
+        }
+        None if may_be_secret(name) => format!("{} (hidden)", lossy(name)),
+        _ => lossy(line),
+    }
+}
+
+/// Returns true if a directive that is not an option may contain a password: a `user` line, or a misspelled
+/// password option.
+fn may_be_secret(name: &[u8]) -> bool {
+    let name = lossy(name).to_ascii_lowercase();
+    ["user", "pas", "auth", "secret"].iter().any(|part| name.contains(part))
+}
+
+/// Sets `option` from the arguments of a line. A `MULTI_ARG` option also accepts all its arguments in one
+/// quoted string.
+pub(super) fn set(
+    loader: &mut Loader,
+    option: &'static OptionSpec,
+    name: &str,
+    args: &[&[u8]],
+    location: &Location,
+) -> Result<(), ConfigError> {
+    let split = match args {
+        [arg] if option.has(MULTI_ARG) && !arg.is_empty() => split_args(arg),
+        _ if !option.has(MULTI_ARG) && args.len() != 1 => {
+            return Err(ConfigError::about(name, None, &ValueError::wrong_arg_count(), location));
+        }
+        _ => None,
+    };
+    match split {
+        Some(tokens) => {
+            let tokens: Vec<&[u8]> = tokens.iter().map(Vec::as_slice).collect();
+            loader.set(option, name, &tokens, location)
+        }
+        None => loader.set(option, name, args, location),
+    }
+}
+
+/// Executes a directive that is not an option.
+fn run_directive(
+    loader: &mut Loader,
+    name: &str,
+    args: &[&[u8]],
+    location: &Location,
+    depth: usize,
+) -> Result<(), ConfigError> {
+    let reject = |reason: &str| Err(ConfigError::about(name, None, &ValueError::new(reason), location));
+    match (name, args) {
+        ("include", [pattern]) => include(loader, &lossy(pattern), location, depth + 1),
+        ("rename-command", [old, new]) => {
+            loader.config.renamed_commands.push((lossy(old), lossy(new)));
+            Ok(())
+        }
+        ("user", [_, ..]) => {
+            loader.config.users.push(lossy(&join_args(args.iter().copied())));
+            Ok(())
+        }
+        ("loadmodule", [_, ..]) => reject("modules are not supported"),
+        ("sentinel", _) => reject("sentinel mode is not supported"),
+        (_, [_]) if OBSOLETE_OPTIONS.contains(&name) => {
+            loader.warn(location, name, "accepted but ignored: this option is obsolete in Redis");
+            Ok(())
+        }
+        _ => {
+            let startup_text = match ["include", "rename-command", "user", "loadmodule"].contains(&name) {
+                true => format!("{name}: wrong number of arguments"),
+                false => unknown_name_message("option", name, option_names()),
+            };
+            let reply = "Bad directive or wrong number of arguments".to_owned();
+            let error = ValueError { redis_text: reply, startup_text: Some(startup_text) };
+            Err(ConfigError::about("", None, &error, location))
+        }
+    }
+}
+
+/// Reads the files that match `pattern`, which is relative to the current value of `dir`. A pattern with
+/// wildcards may match no file.
+fn include(loader: &mut Loader, pattern: &str, location: &Location, depth: usize) -> Result<(), ConfigError> {
+    if depth > INCLUDE_DEPTH_MAX {
+        return Err(ConfigError::about(
+            "include",
+            None,
+            &ValueError::new("include cycle detected"),
+            location,
+        ));
+    }
+    let path = loader.config.dir.join(pattern);
+    let files = if pattern.contains(['*', '?', '[']) { expand_glob(&path) } else { vec![path] };
+    for file in files {
+        let location = Location { file: Some(file.clone()), line: None };
+        let text = std::fs::read(&file).map_err(|error| read_error(&location, &error))?;
+        read_at_depth(loader, &text, &location, depth)?;
+    }
+    Ok(())
+}
+
+/// Returns the files that match a path with wildcards, sorted by name.
+fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
+    let mut found = vec![PathBuf::new()];
+    for part in pattern.components() {
+        let name = part.as_os_str().as_encoded_bytes();
+        if !name.iter().any(|byte| b"*?[".contains(byte)) {
+            found.iter_mut().for_each(|path| path.push(part));
+            continue;
+        }
+        let mut next = Vec::new();
+        for directory in &found {
+            let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+            next.extend(entries.map(|entry| entry.path()).filter(|path| {
+                let entry = path.file_name().unwrap_or_default().as_encoded_bytes();
+                let hidden = entry.starts_with(b".") && !name.starts_with(b".");
+                !hidden && matches(name, entry, Case::Sensitive)
+            }));
+        }
+        next.sort();
+        found = next;
+    }
+    found.retain(|path| path.exists());
+    found
+}

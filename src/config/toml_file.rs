@@ -1,0 +1,172 @@
+//! Parser for TOML configuration files. Keys may use `_` or `-`, and options that take several arguments may
+//! be arrays. Each value is converted to the arguments of the equivalent redis.conf line, so both syntaxes
+//! accept the same values.
+
+use super::error::{ConfigError, Location, unknown_name_message};
+use super::load::Loader;
+use super::setting::ValueError;
+use super::spec::{OptionSpec, Section};
+use super::{OPTIONS, redis_conf};
+use std::ops::Range;
+use std::path::Path;
+use toml::de::{DeTable, DeValue};
+
+/// The file being parsed, for mapping byte offsets to line numbers.
+struct SourceFile<'a> {
+    path: &'a Path,
+    text: &'a str,
+}
+
+impl SourceFile<'_> {
+    /// Returns the location at which the byte range `span` starts.
+    fn location(&self, span: Range<usize>) -> Location {
+        let before = &self.text.as_bytes()[..span.start.min(self.text.len())];
+        let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
+        Location { file: Some(self.path.to_owned()), line: Some(line) }
+    }
+}
+
+/// Returns true if `key` equals `name`, ignoring case and treating `_` and `-` as equal.
+pub(super) fn is_key(key: &str, name: &str) -> bool {
+    let same = |(one, other): (u8, u8)| one.eq_ignore_ascii_case(&other) || (one == b'_' && other == b'-');
+    key.len() == name.len()
+        && key.bytes().zip(name.bytes().map(|b| if b == b'_' { b'-' } else { b })).all(same)
+}
+
+/// Returns true if `key` is the TOML key, name or alias of `option`.
+pub(super) fn is_key_of(key: &str, option: &OptionSpec) -> bool {
+    option.toml.into_iter().chain(option.names()).any(|name| is_key(key, name))
+}
+
+/// Keys in the `security` section that are directives rather than options.
+pub(super) const USERS: &str = "users";
+pub(super) const RENAME: &str = "rename_command";
+
+/// Parses `text`, the contents of the file at `path`, into `loader`.
+pub(super) fn read(loader: &mut Loader, text: &str, path: &Path) -> Result<(), ConfigError> {
+    let file = SourceFile { path, text };
+    let table = DeTable::parse(text).map_err(|error| {
+        let location = file.location(error.span().unwrap_or(0..0));
+        ConfigError::at(&location, format!("not valid TOML: {}", error.message()))
+    })?;
+    let mut sections: Vec<_> = table.get_ref().iter().collect();
+    sections.sort_by_key(|(name, _)| name.span().start);
+    for (name, value) in sections {
+        let location = file.location(name.span());
+        let found = Section::ALL.iter().find(|(_, known, _)| known == name.get_ref());
+        match (found, value.get_ref()) {
+            (Some((section, ..)), DeValue::Table(keys)) => read_section(loader, &file, *section, keys)?,
+            _ => return Err(ConfigError::at(&location, unknown_key_message(name.get_ref(), None))),
+        }
+    }
+    Ok(())
+}
+
+fn read_section(
+    loader: &mut Loader,
+    file: &SourceFile,
+    section: Section,
+    table: &DeTable,
+) -> Result<(), ConfigError> {
+    let mut keys: Vec<_> = table.iter().collect();
+    keys.sort_by_key(|(key, _)| key.span().start);
+    let mut seen: Vec<(&str, &str)> = Vec::new();
+    for (key, value) in keys {
+        let (location, value) = (file.location(key.span()), value.get_ref());
+        let key: &str = key.get_ref();
+        if section == Section::Security && (is_key(key, USERS) || is_key(key, RENAME)) {
+            read_directive(loader, key, value, &location)?;
+            continue;
+        }
+        let option = OPTIONS.iter().find(|option| option.section == section && is_key_of(key, option));
+        let option =
+            option.ok_or_else(|| ConfigError::at(&location, unknown_key_message(key, Some(section))))?;
+        if let Some((_, earlier)) = seen.iter().find(|(name, _)| *name == option.name) {
+            let error = ValueError::new(format!("duplicates '{earlier}' above"));
+            return Err(ConfigError::about(key, None, &error, &location));
+        }
+        seen.push((option.name, key));
+        let args = to_args(value).ok_or_else(|| {
+            let error = ValueError::new("must be a string, number, boolean or an array of these");
+            ConfigError::about(key, None, &error, &location)
+        })?;
+        let args = match (value, args.as_slice()) {
+            // The digits of a file mode are always interpreted as octal.
+            (DeValue::Integer(mode), _) if option.name == "unixsocketperm" => vec![mode.as_str()],
+            (DeValue::Array(_), _) => args.iter().flat_map(|arg| arg.split_ascii_whitespace()).collect(),
+            (_, [arg]) => vec![arg.as_str()],
+            _ => Vec::new(),
+        };
+        let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
+        redis_conf::set(loader, option, key, &args, &location)?;
+        if option.name == "port" && loader.config.port == 0 {
+            loader.port_zero_location = Some(location);
+        }
+    }
+    Ok(())
+}
+
+/// Builds the message for a key that is unknown or in the wrong section. `section` is `None` at the top
+/// level.
+fn unknown_key_message(key: &str, section: Option<Section>) -> String {
+    let owner = OPTIONS.iter().find(|option| is_key_of(key, option));
+    match (owner, section) {
+        (Some(option), _) if Some(option.section) != section => {
+            format!("option '{key}' belongs in section [{}]", option.section.name())
+        }
+        (_, Some(section)) => {
+            let inside = OPTIONS.iter().filter(|option| option.section == section);
+            let names = inside.flat_map(|option| [option.toml_key(), option.name.replace('-', "_")]);
+            unknown_name_message("option", key, names)
+        }
+        _ => unknown_name_message("section", key, Section::ALL.iter().map(|(_, name, _)| (*name).to_owned())),
+    }
+}
+
+/// Converts a value to redis.conf arguments. Returns `None` for dates and tables.
+fn to_args(value: &DeValue) -> Option<Vec<String>> {
+    Some(match value {
+        DeValue::String(text) => vec![text.to_string()],
+        DeValue::Boolean(value) => vec![if *value { "yes" } else { "no" }.to_owned()],
+        DeValue::Integer(number) => {
+            let parsed = i128::from_str_radix(number.as_str(), number.radix());
+            vec![parsed.map_or_else(|_| number.to_string(), |number| number.to_string())]
+        }
+        DeValue::Float(number) => vec![number.as_str().to_owned()],
+        DeValue::Array(items) => {
+            let items: Option<Vec<_>> = items.iter().map(|item| to_args(item.get_ref())).collect();
+            items?.concat()
+        }
+        DeValue::Datetime(_) | DeValue::Table(_) => return None,
+    })
+}
+
+/// Parses `users = ["name rules", ...]` or `rename_command = { old = "new", ... }`.
+fn read_directive(
+    loader: &mut Loader,
+    key: &str,
+    value: &DeValue,
+    location: &Location,
+) -> Result<(), ConfigError> {
+    let reject = |form: &str| {
+        Err(ConfigError::about(key, None, &ValueError::new(format!("must be {form}")), location))
+    };
+    match value {
+        DeValue::Array(items) if is_key(key, USERS) => {
+            for item in items.iter() {
+                let DeValue::String(user) = item.get_ref() else { return reject("an array of strings") };
+                loader.config.users.push(user.to_string());
+            }
+            Ok(())
+        }
+        DeValue::Table(names) if is_key(key, RENAME) => {
+            for (old, new) in names.iter() {
+                let DeValue::String(new) = new.get_ref() else { return reject("a table of strings") };
+                loader.config.renamed_commands.push((old.get_ref().to_string(), new.to_string()));
+            }
+            Ok(())
+        }
+        _ if is_key(key, USERS) => reject("an array of strings"),
+        _ => reject("a table of strings"),
+    }
+}

@@ -1,0 +1,115 @@
+//! Decides how far ahead the timing wheel of a database holds expire times.
+//!
+//! If many keys have a TTL, as with sessions and caches, the wheel holds only those that expire in the next
+//! few minutes. This saves 8 bytes per key, and a periodic refill scan of the table schedules the next ones
+//! in time. If volatile keys are few or rare, the scan would cost more than it saves, so the wheel holds all
+//! of them.
+
+use super::slot_tables::KeyCounts;
+
+/// Length of the window when it is set or advanced.
+pub(super) const WINDOW_MS: i64 = 15 * 60_000;
+/// A refill scan starts this long before the window ends, which is enough for 600 million keys.
+const REFILL_LEAD_MS: i64 = 5 * 60_000;
+/// Entries visited per scan step. One step runs per millisecond.
+pub(super) const REFILL_STEP_ENTRIES: usize = 2000;
+/// With fewer volatile keys, a bounded window is not worthwhile.
+pub(super) const MIN_VOLATILE_KEYS: usize = 4096;
+/// The window becomes bounded once one key in this many is volatile, and stays so until that share halves.
+/// Eviction samples the wheel only when volatile keys are rarer still.
+const VOLATILE_RATIO: usize = 4;
+/// End time of an unbounded window.
+const UNBOUNDED: i64 = i64::MAX;
+
+/// The range of expire times that the timing wheel holds. Every entry that expires within the window either
+/// has a wheel item or has yet to be reached by the refill scan in progress.
+#[derive(Clone, Copy)]
+pub(super) struct ExpireWindow {
+    end_ms: i64,
+    scan: Option<RefillScan>,
+}
+
+/// A table scan that schedules the expire times that the window has advanced to cover.
+#[derive(Clone, Copy)]
+pub(super) struct RefillScan {
+    /// The previous end of the window. Expire times up to this are already scheduled.
+    pub from_ms: i64,
+    /// Table scan cursor of the next step.
+    pub cursor: u64,
+    /// Time of the next step.
+    due_ms: i64,
+}
+
+impl Default for ExpireWindow {
+    fn default() -> ExpireWindow {
+        ExpireWindow { end_ms: UNBOUNDED, scan: None }
+    }
+}
+
+fn is_volatile_rare(totals: KeyCounts) -> bool {
+    totals.volatile * 2 * VOLATILE_RATIO <= totals.keys
+}
+
+impl ExpireWindow {
+    /// Returns true if this expire time belongs in the wheel.
+    #[inline]
+    pub fn covers(&self, expire_ms: i64) -> bool {
+        expire_ms <= self.end_ms
+    }
+
+    /// Returns true if the wheel holds all expire times.
+    #[inline]
+    pub fn is_unbounded(&self) -> bool {
+        self.end_ms == UNBOUNDED && self.scan.is_none()
+    }
+
+    /// Bounds the window if enough keys are volatile to make that worthwhile.
+    #[inline]
+    pub fn maybe_bound(&mut self, totals: KeyCounts, now_ms: i64) {
+        if self.is_unbounded()
+            && totals.volatile >= MIN_VOLATILE_KEYS
+            && totals.volatile * VOLATILE_RATIO >= totals.keys
+        {
+            self.end_ms = now_ms + WINDOW_MS;
+        }
+    }
+
+    /// Returns when the next scan step is due, no earlier than `now_ms`, or `None` if no scan is needed.
+    #[inline]
+    pub fn due_ms(&self, totals: KeyCounts, now_ms: i64) -> Option<i64> {
+        match self.scan {
+            // Any other due time has either passed or predates a backward jump of the clock.
+            Some(scan) => Some(if scan.due_ms == now_ms + 1 { scan.due_ms } else { now_ms }),
+            None if self.end_ms == UNBOUNDED => None,
+            None if is_volatile_rare(totals) => Some(now_ms),
+            None => Some(now_ms.max(self.end_ms - REFILL_LEAD_MS)),
+        }
+    }
+
+    /// Returns true if the wheel should hold all expire times but does not yet.
+    pub fn should_become_unbounded(&self, totals: KeyCounts) -> bool {
+        !self.is_unbounded() && is_volatile_rare(totals)
+    }
+
+    /// Returns the scan in progress, or advances the window and starts one. Restarts the scan with an
+    /// unbounded window if volatile keys have become rare.
+    pub fn start_step(&mut self, totals: KeyCounts, now_ms: i64) -> RefillScan {
+        if let Some(scan) = &mut self.scan
+            && self.end_ms != UNBOUNDED
+            && is_volatile_rare(totals)
+        {
+            (self.end_ms, scan.cursor) = (UNBOUNDED, 0);
+        }
+        *self.scan.get_or_insert_with(|| {
+            let to_ms = if is_volatile_rare(totals) { UNBOUNDED } else { now_ms + WINDOW_MS };
+            RefillScan { from_ms: std::mem::replace(&mut self.end_ms, to_ms), cursor: 0, due_ms: now_ms }
+        })
+    }
+
+    /// Records that a step reached `cursor`, where 0 means that the scan is complete. A scan that has fallen
+    /// behind continues without the 1 ms pause.
+    pub fn end_step(&mut self, scan: RefillScan, cursor: u64, now_ms: i64) {
+        let due_ms = now_ms + i64::from(now_ms < scan.from_ms);
+        self.scan = (cursor != 0).then_some(RefillScan { cursor, due_ms, ..scan });
+    }
+}

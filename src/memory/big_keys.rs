@@ -1,0 +1,159 @@
+//! Finds the largest keys without a client-side scan. A slow background scan visits a few hundred keys at a
+//! time and keeps the largest. A pass over a million keys takes a few minutes, so keys that commands were
+//! seen to access are also checked.
+
+use crate::keyspace::{HashedKey, Keyspace};
+use crate::value::Entry;
+use crate::value::{self, ValueType};
+use aikv_sys::clock::Clock;
+
+/// Number of keys tracked.
+const MAX_TRACKED: usize = 20;
+/// Number of keys reported.
+const MAX_REPORTED: usize = 10;
+/// Duration of one time slice of the scan.
+const SLICE_NS: u64 = 200_000;
+/// Keys visited between clock reads.
+const KEYS_PER_STEP: usize = 32;
+/// Pause between two passes.
+const PASS_INTERVAL_MS: u64 = 30_000;
+/// Only keys larger than this many bytes are tracked.
+const MIN_BYTES: usize = 1024;
+
+/// Keys with longer names are not tracked, because their names would be copied once per second.
+const MAX_KEY_LEN: usize = 1024;
+
+/// The size of a tracked value with more elements than this is estimated instead of measured again.
+const MAX_REMEASURED_ELEMENTS: usize = 4096;
+
+/// A key found by the big-key scan.
+#[derive(Clone, Debug)]
+pub struct BigKey {
+    pub db: usize,
+    pub key: Box<[u8]>,
+    pub kind: ValueType,
+    /// Memory usage in bytes.
+    pub bytes: usize,
+    /// Number of elements, or the length of a string in bytes.
+    pub len: usize,
+}
+
+/// The state of the big-key scan and the largest keys found so far.
+#[derive(Default)]
+pub struct BigKeys {
+    db: usize,
+    cursor: u64,
+    /// The largest keys from this pass and the previous one, largest first.
+    largest: Vec<BigKey>,
+    next_pass_ms: u64,
+}
+
+impl BigKeys {
+    /// Returns true if the pause between passes has ended. `now_ms` is monotonic time.
+    pub fn is_due(&self, now_ms: u64) -> bool {
+        now_ms >= self.next_pass_ms
+    }
+
+    /// Continues the scan for one time slice. The scan deletes expired keys, so it must run in an execution
+    /// unit.
+    pub fn scan_slice(&mut self, keyspace: &mut Keyspace, clock: &Clock) {
+        let start_ns = clock.mono_ns();
+        while clock.mono_ns() - start_ns < SLICE_NS {
+            let db = self.db;
+            self.cursor = keyspace.scan(db, self.cursor, KEYS_PER_STEP, &mut |entry| {
+                self.check_entry(db, entry, value::memory_bytes(entry));
+            });
+            if self.cursor == 0 {
+                self.db += 1;
+                if self.db >= keyspace.databases() {
+                    return self.finish_pass(keyspace, clock.mono_ns() / 1_000_000);
+                }
+            }
+        }
+    }
+
+    /// Checks the size of a key that a command accessed.
+    pub fn check_key(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) {
+        if let Some(entry) = keyspace.peek(db, HashedKey::new(key)) {
+            let known = || self.largest.iter().find(|big| big.db == db && *big.key == *key);
+            self.check_entry(db, &entry, estimate_bytes(&entry, known));
+        }
+    }
+
+    fn check_entry(&mut self, db: usize, entry: &Entry, bytes: usize) {
+        let threshold = self.largest.get(MAX_TRACKED - 1).map_or(MIN_BYTES, |smallest| smallest.bytes);
+        if bytes > threshold && entry.key().len() <= MAX_KEY_LEN {
+            let (kind, len) = (value::entry_type(entry), value::len(entry));
+            self.track(BigKey { db, key: entry.key().into(), kind, bytes, len });
+        }
+    }
+
+    fn track(&mut self, big: BigKey) {
+        self.largest.retain(|other| other.db != big.db || other.key != big.key);
+        let index = self.largest.partition_point(|other| other.bytes >= big.bytes);
+        self.largest.insert(index, big);
+        self.largest.truncate(MAX_TRACKED);
+    }
+
+    /// Ends a pass and drops tracked keys that have become small, which frees their places for the next pass.
+    fn finish_pass(&mut self, keyspace: &Keyspace, now_ms: u64) {
+        (self.db, self.next_pass_ms) = (0, now_ms + PASS_INTERVAL_MS);
+        self.largest = remeasure(&self.largest, keyspace);
+    }
+
+    /// Returns the largest keys with their current sizes, largest first.
+    pub fn top(&self, keyspace: &Keyspace) -> Vec<BigKey> {
+        let mut keys = remeasure(&self.largest[..self.largest.len().min(MAX_REPORTED)], keyspace);
+        keys.sort_by_key(|big| std::cmp::Reverse(big.bytes));
+        keys
+    }
+}
+
+/// Returns the memory usage of an entry. Measuring a list takes time proportional to its nodes, so for a
+/// large tracked value this scales the known size by the length until the scan reaches the key again.
+fn estimate_bytes<'a>(entry: &Entry, known: impl FnOnce() -> Option<&'a BigKey>) -> usize {
+    match value::free_effort_exceeds(entry, MAX_REMEASURED_ELEMENTS).then(known).flatten() {
+        Some(big) if big.len > 0 => (big.bytes as f64 * value::len(entry) as f64 / big.len as f64) as usize,
+        _ => value::memory_bytes(entry),
+    }
+}
+
+/// Returns the keys with their current sizes, omitting those that no longer exist or have become small.
+fn remeasure(largest: &[BigKey], keyspace: &Keyspace) -> Vec<BigKey> {
+    let measure = |big: &BigKey| {
+        let entry = keyspace.peek(big.db, HashedKey::new(&big.key))?;
+        let (kind, bytes, len) =
+            (value::entry_type(&entry), estimate_bytes(&entry, || Some(big)), value::len(&entry));
+        (bytes > MIN_BYTES).then(|| BigKey { kind, bytes, len, ..big.clone() })
+    };
+    largest.iter().filter_map(measure).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+    use aikv_collections::blob::Blob;
+    use aikv_collections::entry::NewPayload;
+    use aikv_sys::background::Background;
+
+    #[test]
+    fn key_with_long_name_is_not_tracked() {
+        let access = AccessClock::new(AccessPolicy::Lru, 0);
+        let mut keyspace = Keyspace::new(1, access, 1, Background::inline());
+        for name in [&b"short"[..], &[b'k'; 1 << 20]] {
+            let value = NewPayload::Blob(Blob::from_slice(&[b'v'; 5000]));
+            keyspace.set(
+                0,
+                HashedKey::new(name),
+                ValueType::String,
+                value,
+                crate::keyspace::TtlUpdate::Clear,
+            );
+        }
+        let mut big = BigKeys::default();
+        big.scan_slice(&mut keyspace, &Clock::fake(0));
+        let names: Vec<_> = big.top(&keyspace).into_iter().map(|big| big.key).collect();
+        assert_eq!(names, [b"short"[..].into()]);
+    }
+}

@@ -1,0 +1,181 @@
+//! Eviction under `maxmemory`, like `performEvictions` in Redis. Keys are evicted until used memory is within
+//! the limit or the time limit for one command is reached. The rest is evicted in later event loop
+//! iterations. `Keyspace::evict_one` selects the keys.
+
+use crate::config::{Config, MaxmemoryPolicy};
+use crate::keyspace::Keyspace;
+use crate::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv_sys::alloc;
+use aikv_sys::clock::Clock;
+
+/// Evictions between clock reads.
+const EVICTIONS_PER_TIME_CHECK: usize = 16;
+
+/// Returns the longest time that one round of eviction may delay a command, for a
+/// `maxmemory-eviction-tenacity`. As in Redis, the limit is linear up to 10, grows by 15% per step above
+/// that, and is unlimited at 100.
+fn eviction_time_limit_ns(tenacity: u32) -> u64 {
+    match tenacity {
+        0..=10 => 50_000 * u64::from(tenacity),
+        11..=99 => (500_000.0 * 1.15f64.powi(tenacity as i32 - 10)) as u64,
+        _ => u64::MAX,
+    }
+}
+
+/// Returns which keys a policy may evict and in what order, or `None` for `noeviction`.
+fn scope_and_order(policy: MaxmemoryPolicy) -> Option<(EvictionScope, EvictionOrder)> {
+    use MaxmemoryPolicy as P;
+    Some(match policy {
+        P::Noeviction => return None,
+        P::AllkeysLru | P::AllkeysLrm | P::AllkeysLfu => (EvictionScope::AllKeys, EvictionOrder::Idleness),
+        P::VolatileLru | P::VolatileLrm | P::VolatileLfu => {
+            (EvictionScope::Volatile, EvictionOrder::Idleness)
+        }
+        P::AllkeysRandom => (EvictionScope::AllKeys, EvictionOrder::Random),
+        P::VolatileRandom => (EvictionScope::Volatile, EvictionOrder::Random),
+        P::VolatileTtl => (EvictionScope::Volatile, EvictionOrder::Ttl),
+    })
+}
+
+/// The outcome of a round of eviction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EvictionResult {
+    /// Used memory is within the limit, or will be once lazy free catches up.
+    WithinLimit,
+    /// The time limit was reached with memory still above the limit.
+    OutOfTime,
+    /// Memory is above the limit, but no key can be evicted.
+    NothingLeft,
+}
+
+/// The state of eviction under `maxmemory`.
+#[derive(Debug, Default)]
+pub struct EvictionState {
+    /// Whether memory was above the limit, with nothing to evict, at the last command.
+    pub out_of_memory: bool,
+    /// Whether eviction is currently not allowed.
+    pub eviction_paused: bool,
+    /// Used memory that does not count toward the limit, such as data buffered for replicas or the AOF
+    /// (`mem_not_counted_for_evict` in INFO).
+    pub uncounted_bytes: usize,
+    /// Whether eviction continues in the next event loop iteration.
+    evicting: bool,
+    /// Monotonic time at which the current round started.
+    round_started_ns: u64,
+    /// Monotonic time since which used memory has been above the limit.
+    exceeded_since_ns: Option<u64>,
+    /// Total duration of completed periods above the limit.
+    exceeded_us: u64,
+}
+
+impl EvictionState {
+    /// Returns the bytes above `maxmemory`, excluding memory that is queued for lazy free.
+    fn excess_bytes(&self, keyspace: &Keyspace, config: &Config) -> usize {
+        if config.maxmemory == 0 {
+            return 0;
+        }
+        let max = (config.maxmemory as usize).saturating_add(self.uncounted_bytes);
+        match alloc::used_memory().saturating_sub(max) {
+            0 => 0,
+            over => over.saturating_sub(keyspace.background().pending_bytes()),
+        }
+    }
+
+    /// Schedules eviction for the end of this event loop iteration, for example after `maxmemory` changed.
+    pub fn schedule_eviction(&mut self) {
+        self.evicting = true;
+    }
+
+    /// Returns true if eviction continues in the next event loop iteration.
+    #[inline]
+    pub fn is_evicting(&self) -> bool {
+        self.evicting
+    }
+
+    /// Starts a round if keys must be evicted. If this returns true, call
+    /// [`EvictionState::perform_evictions`] in an execution unit and then [`EvictionState::finish_round`].
+    #[inline]
+    pub fn start_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> bool {
+        if self.excess_bytes(keyspace, config) == 0 {
+            self.mark_within_limit(clock);
+            return false;
+        }
+        if self.eviction_paused {
+            self.evicting = false;
+            return false;
+        }
+        self.round_started_ns = clock.mono_ns();
+        self.exceeded_since_ns.get_or_insert(self.round_started_ns);
+        true
+    }
+
+    /// Evicts keys until used memory is within `maxmemory` or the time limit is reached. Returns false if
+    /// memory is still above the limit and no key can be evicted.
+    pub fn perform_evictions(&mut self, keyspace: &mut Keyspace, config: &Config, clock: &Clock) -> bool {
+        let result = match scope_and_order(config.maxmemory_policy) {
+            Some((scope, order)) => self.evict_by(scope, order, keyspace, config, clock),
+            None => EvictionResult::NothingLeft,
+        };
+        self.evicting = result == EvictionResult::OutOfTime;
+        result != EvictionResult::NothingLeft
+    }
+
+    fn evict_by(
+        &self,
+        scope: EvictionScope,
+        order: EvictionOrder,
+        keyspace: &mut Keyspace,
+        config: &Config,
+        clock: &Clock,
+    ) -> EvictionResult {
+        let samples = config.maxmemory_samples as usize;
+        let time_limit_ns = eviction_time_limit_ns(config.maxmemory_eviction_tenacity);
+        let (to_free, mut freed, mut evictions) = (self.excess_bytes(keyspace, config), 0, 0);
+        loop {
+            if freed >= to_free || self.excess_bytes(keyspace, config) == 0 {
+                return EvictionResult::WithinLimit;
+            }
+            let Some(bytes) = keyspace.evict_one(scope, order, samples) else {
+                // Pending lazy frees may still bring memory below the limit.
+                let pending = keyspace.background().pending_objects() > 0;
+                return if pending { EvictionResult::WithinLimit } else { EvictionResult::NothingLeft };
+            };
+            freed += bytes;
+            evictions += 1;
+            if evictions % EVICTIONS_PER_TIME_CHECK == 0
+                && clock.mono_ns() - self.round_started_ns > time_limit_ns
+            {
+                return EvictionResult::OutOfTime;
+            }
+        }
+    }
+
+    /// Finishes a round and returns its duration in ms.
+    pub fn finish_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> u64 {
+        if self.excess_bytes(keyspace, config) == 0 {
+            self.mark_within_limit(clock);
+        }
+        (clock.mono_ns() - self.round_started_ns) / 1_000_000
+    }
+
+    #[inline]
+    fn mark_within_limit(&mut self, clock: &Clock) {
+        self.evicting = false;
+        if let Some(since_ns) = self.exceeded_since_ns.take() {
+            self.exceeded_us += (clock.mono_ns() - since_ns) / 1000;
+        }
+    }
+
+    /// Returns the total time above the limit and the duration of the current period above it, in
+    /// microseconds.
+    pub fn exceeded_us(&self, now_ns: u64) -> (u64, u64) {
+        // The limit may have been exceeded after the command read the clock.
+        let current = self.exceeded_since_ns.map_or(0, |since| now_ns.saturating_sub(since) / 1000);
+        (self.exceeded_us + current, current)
+    }
+
+    /// Resets the statistics (CONFIG RESETSTAT).
+    pub(super) fn reset_stats(&mut self) {
+        (self.exceeded_since_ns, self.exceeded_us) = (None, 0);
+    }
+}

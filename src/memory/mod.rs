@@ -1,0 +1,30 @@
+//! Memory management that runs between commands: eviction under `maxmemory`, active defragmentation,
+//! compaction of the key tables and the scan for big keys. Callers run any work that deletes keys in an
+//! execution unit, whose change log records the deletions.
+
+pub mod big_keys;
+pub mod defrag;
+pub mod eviction;
+pub mod table_compaction;
+
+use big_keys::BigKeys;
+use defrag::DefragState;
+use eviction::EvictionState;
+use table_compaction::TableCompaction;
+
+/// The state of all memory management tasks.
+#[derive(Default)]
+pub struct MemoryState {
+    pub eviction: EvictionState,
+    pub defrag: DefragState,
+    pub table_compaction: TableCompaction,
+    pub big_keys: BigKeys,
+}
+
+impl MemoryState {
+    /// Resets the statistics (CONFIG RESETSTAT).
+    pub fn reset_stats(&mut self, now_ns: u64) {
+        self.eviction.reset_stats();
+        self.defrag.reset_stats(now_ns);
+    }
+}

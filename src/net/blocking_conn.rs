@@ -1,0 +1,172 @@
+//! Blocking outgoing connections with a timeout on each operation. MIGRATE uses them on the main thread, and
+//! the cluster uses them on helper threads.
+
+use crate::server::migrate_conn::MigrateTransport;
+use crate::tls::{TlsContext, TlsStream, describe_error};
+use aikv_sys::log;
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+/// Connects to a hostname or an IPv4 or IPv6 address, trying each resolved address in turn. Uses TLS if `tls`
+/// is given. `timeout` applies to the connect but, as in Redis, not to the DNS lookup.
+///
+/// # Errors
+/// Returns an error of kind `TimedOut` if the timeout expires, and otherwise the error of the last attempt.
+pub fn dial(
+    host: &str,
+    port: u16,
+    timeout: Duration,
+    tls: Option<&TlsContext>,
+) -> io::Result<Box<dyn MigrateTransport>> {
+    let mut last_error: io::Error = io::ErrorKind::AddrNotAvailable.into();
+    for address in (host, port).to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, timeout) {
+            Ok(stream) => {
+                stream.set_nodelay(true)?;
+                let mut conn = BlockingSocketConn {
+                    stream: Stream::Plain(stream),
+                    read_timeout: None,
+                    write_timeout: None,
+                };
+                if let Some(context) = tls {
+                    conn.start_tls(context, host, timeout)?;
+                }
+                return Ok(Box::new(conn));
+            }
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+/// A blocking socket and the timeouts currently set on it.
+struct BlockingSocketConn {
+    stream: Stream,
+    read_timeout: Option<Duration>,
+    write_timeout: Option<Duration>,
+}
+
+enum Stream {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl Stream {
+    fn socket(&self) -> &TcpStream {
+        match self {
+            Stream::Plain(socket) => socket,
+            Stream::Tls(tls) => tls.stream(),
+        }
+    }
+}
+
+impl BlockingSocketConn {
+    /// Performs the TLS handshake. `timeout` applies to each read and write.
+    fn start_tls(&mut self, context: &TlsContext, host: &str, timeout: Duration) -> io::Result<()> {
+        let socket = self.stream.socket().try_clone()?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
+        (self.read_timeout, self.write_timeout) = (Some(timeout), Some(timeout));
+        let mut tls = TlsStream::connect(socket, context, host)?;
+        match tls.handshake() {
+            Ok(true) => {}
+            Ok(false) => return Err(io::ErrorKind::TimedOut.into()),
+            Err(error) => {
+                log::warn!("TLS handshake with {host} failed: {}", describe_error(&error));
+                return Err(error);
+            }
+        }
+        self.stream = Stream::Tls(Box::new(tls));
+        Ok(())
+    }
+}
+
+impl MigrateTransport for BlockingSocketConn {
+    fn send(&mut self, mut bytes: &[u8], idle: Duration) -> io::Result<()> {
+        if self.write_timeout != Some(idle) {
+            self.stream.socket().set_write_timeout(Some(idle))?;
+            self.write_timeout = Some(idle);
+        }
+        while !bytes.is_empty() {
+            let written = match &mut self.stream {
+                Stream::Plain(socket) => socket.write(bytes),
+                Stream::Tls(tls) => tls.write(bytes),
+            };
+            match written {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(n) => bytes = &bytes[n..],
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(map_timeout(error)),
+            }
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, buf: &mut [u8], idle: Duration) -> io::Result<usize> {
+        if self.read_timeout != Some(idle) {
+            self.stream.socket().set_read_timeout(Some(idle))?;
+            self.read_timeout = Some(idle);
+        }
+        loop {
+            let read = match &mut self.stream {
+                Stream::Plain(socket) => socket.read(buf),
+                Stream::Tls(tls) => tls.read(buf),
+            };
+            match read {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => return result.map_err(map_timeout),
+            }
+        }
+    }
+}
+
+/// Converts `WouldBlock`, which is how the kernel reports a socket timeout, to `TimedOut`.
+fn map_timeout(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::WouldBlock { io::ErrorKind::TimedOut.into() } else { error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    const SHORT: Duration = Duration::from_millis(30);
+    const LONG: Duration = Duration::from_secs(30);
+
+    #[test]
+    fn dial_by_name_or_address_exchanges_bytes() {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        for host in ["127.0.0.1", "localhost"] {
+            let mut conn = dial(host, port, LONG, None).unwrap();
+            let (mut peer, _) = listener.accept().unwrap();
+            conn.send(b"ping", LONG).unwrap();
+            let mut buf = [0; 8];
+            peer.read_exact(&mut buf[..4]).unwrap();
+            peer.write_all(b"pong").unwrap();
+            assert_eq!((conn.receive(&mut buf, LONG).unwrap(), &buf[..4]), (4, &b"pong"[..]));
+            assert_eq!(conn.receive(&mut buf, SHORT).unwrap_err().kind(), io::ErrorKind::TimedOut);
+            drop(peer);
+            assert_eq!(conn.receive(&mut buf, LONG).unwrap(), 0);
+        }
+        if let Ok(listener) = TcpListener::bind(("::1", 0)) {
+            assert!(dial("::1", listener.local_addr().unwrap().port(), LONG, None).is_ok());
+        }
+        assert!(dial("", port, LONG, None).is_err());
+        drop(listener);
+        assert_eq!(
+            dial("127.0.0.1", port, LONG, None).err().unwrap().kind(),
+            io::ErrorKind::ConnectionRefused
+        );
+    }
+
+    #[test]
+    fn send_times_out_if_peer_does_not_read() {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        let mut conn = dial("127.0.0.1", listener.local_addr().unwrap().port(), LONG, None).unwrap();
+        let payload = vec![0; 64 << 20];
+        assert_eq!(conn.send(&payload, SHORT).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+}

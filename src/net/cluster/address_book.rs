@@ -1,0 +1,160 @@
+//! Finds nodes whose address has changed. The topology normally has each node's address, but one node or all
+//! of them may restart elsewhere. When a node is observed at another address, a probe checks that it responds
+//! there and not at its recorded address. The node is then dialed at the new address and sent an
+//! `ObservedAddress` message, so that it proposes the topology change.
+
+use super::{RaftThread, RaftThreadMsg, snapshot_transfer};
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::topology::NodeId;
+use aikv_sys::log;
+use aikv_sys::{background, interfaces};
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+
+/// Interval between comparisons of the observed addresses with the topology.
+const RECONCILE_INTERVAL_US: u64 = 1_000_000;
+/// Delay before a probe is repeated. If the node responded at its recorded address, the second constant is
+/// added to the delay.
+const PROBE_RETRY_INTERVAL_US: u64 = 5_000_000;
+const PROBE_BACKOFF_US: u64 = 60_000_000;
+
+/// Node addresses learned from sources other than the topology.
+#[derive(Default)]
+pub struct AddressBook {
+    /// Unverified addresses, from node handshakes and `CLUSTER MEET`.
+    observed: HashMap<NodeId, SocketAddr>,
+    /// The last probe of each node: recorded address, observed address, and the time of the next probe.
+    last_probe: HashMap<NodeId, (SocketAddr, SocketAddr, u64)>,
+    /// Nodes that a probe confirmed as moved: recorded address and new address.
+    moved: HashMap<NodeId, (SocketAddr, SocketAddr)>,
+    reconcile_at_us: u64,
+    /// DNS cache: the last resolved address of each hostname, and whether a lookup is in progress.
+    dns_cache: HashMap<String, (Option<IpAddr>, bool)>,
+}
+
+impl RaftThread {
+    /// Returns the address at which to dial a node. A confirmed move takes precedence over the topology, and
+    /// an unverified address is the last resort.
+    pub(super) fn address_of(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
+        let recorded = self.recorded_address(node_id);
+        let moved = self.address_book.moved.get(node_id).filter(|(old, _)| recorded == Some(*old));
+        let observed = self.address_book.observed.get(node_id).copied();
+        moved.map(|(_, new)| *new).or(recorded).or_else(|| self.resolved_address(node_id)).or(observed)
+    }
+
+    /// Returns the node's address in the topology, unless its host is not an IP address.
+    fn recorded_address(&self, node_id: &NodeId) -> Option<SocketAddr> {
+        let address = &self.multi_raft.topology().nodes.get(node_id)?.address;
+        Some(SocketAddr::new(address.host.parse().ok()?, address.cluster_port))
+    }
+
+    fn resolved_address(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
+        let address = &self.multi_raft.topology().nodes.get(node_id)?.address;
+        let (host, port) = (address.host.clone(), address.cluster_port);
+        Some(SocketAddr::new(self.resolve_host(host)?, port))
+    }
+
+    /// Returns the cached address of `host` and starts a refresh on a separate thread, because a DNS lookup
+    /// can take seconds.
+    fn resolve_host(&mut self, host: String) -> Option<IpAddr> {
+        if host.is_empty() {
+            return None;
+        }
+        let (cached, is_resolving) = self.address_book.dns_cache.entry(host.clone()).or_default();
+        let thread_sender = self.thread_sender.clone();
+        let work = move || {
+            let resolved = (host.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
+            thread_sender.send(RaftThreadMsg::HostResolved(host, resolved.map(|address| address.ip())));
+        };
+        if !*is_resolving {
+            *is_resolving = background::spawn_thread("aikv-host", work).is_ok();
+        }
+        *cached
+    }
+
+    /// Stores the result of a DNS lookup. A failed lookup keeps the previous address.
+    pub(super) fn on_host_resolved(&mut self, host: String, ip: Option<IpAddr>) {
+        let (cached, _) = self.address_book.dns_cache.remove(&host).unwrap_or_default();
+        self.address_book.dns_cache.insert(host, (ip.or(cached), false));
+    }
+
+    /// Records an address at which a node may be listening.
+    pub(super) fn record_observed_address(&mut self, node_id: NodeId, address: SocketAddr) {
+        if self.address_book.observed.insert(node_id, address) != Some(address) {
+            self.address_book.reconcile_at_us = 0;
+        }
+    }
+
+    /// Probes the nodes that were observed at an address other than the recorded one, and notifies those
+    /// confirmed as moved.
+    pub(super) fn reconcile_addresses(&mut self, now_us: u64) {
+        if now_us < self.address_book.reconcile_at_us {
+            return;
+        }
+        self.address_book.reconcile_at_us = now_us + RECONCILE_INTERVAL_US;
+        for (node_id, observed) in self.address_book.observed.clone() {
+            let Some(recorded) = self.recorded_address(&node_id) else { continue };
+            if recorded == observed {
+                self.address_book.moved.remove(&node_id);
+                continue;
+            }
+            if let Some((_, address)) =
+                self.address_book.moved.get(&node_id).filter(|(old, _)| *old == recorded)
+            {
+                let host = address.ip().to_canonical().to_string();
+                self.send(&node_id, ClusterMessage::ObservedAddress(host));
+            }
+            let last_probe = self.address_book.last_probe.get(&node_id);
+            if last_probe.is_none_or(|last| (last.0, last.1) != (recorded, observed) || now_us >= last.2) {
+                self.address_book
+                    .last_probe
+                    .insert(node_id.clone(), (recorded, observed, now_us + PROBE_RETRY_INTERVAL_US));
+                self.probe_node(node_id, recorded, observed);
+            }
+        }
+    }
+
+    fn probe_node(&self, node_id: NodeId, recorded: SocketAddr, observed: SocketAddr) {
+        let (old_target, new_target) =
+            (self.dial_params(&node_id, recorded), self.dial_params(&node_id, observed));
+        let thread_sender = self.thread_sender.clone();
+        let work = move || {
+            if snapshot_transfer::probe(&old_target) {
+                thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, recorded));
+            } else if snapshot_transfer::probe(&new_target) && !snapshot_transfer::probe(&old_target) {
+                // The recorded address is probed twice. The node may have just started, and clients may be
+                // able to reach it only there.
+                thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, observed));
+            }
+        };
+        // If the thread cannot start, the probe is repeated later.
+        let _later = background::spawn_thread("aikv-look", work);
+    }
+
+    /// Handles a probe result: the node responded at `address`, which may be the `recorded` one.
+    pub(super) fn on_address_probed(&mut self, node_id: NodeId, recorded: SocketAddr, address: SocketAddr) {
+        if address == recorded {
+            self.address_book.moved.remove(&node_id);
+            if let Some((_, _, retry_at_us)) = self.address_book.last_probe.get_mut(&node_id) {
+                *retry_at_us += PROBE_BACKOFF_US;
+            }
+        } else if self.address_book.moved.insert(node_id.clone(), (recorded, address))
+            != Some((recorded, address))
+        {
+            log::info!("Node {node_id} moved from {recorded} to {address}");
+            self.address_book.reconcile_at_us = 0;
+        }
+    }
+
+    /// Returns true if this node listens on the IP address that the topology has for it. A node that cannot
+    /// reach it there then has a network problem, and its `ObservedAddress` message is ignored.
+    pub(super) fn is_at_recorded_address(&self) -> bool {
+        let my_ip =
+            self.multi_raft.topology().nodes.get(&self.my_id).and_then(|node| node.address.host.parse().ok());
+        let listen_ip = self.listen_address.ip();
+        my_ip.is_some_and(|my_ip: IpAddr| match listen_ip.is_unspecified() {
+            true => interfaces::is_local_ip(my_ip),
+            false => my_ip == listen_ip,
+        })
+    }
+}

@@ -1,0 +1,373 @@
+//! A non-blocking connection between two nodes. It starts with a challenge-response handshake in which both
+//! sides prove that they know the cluster secret:
+//!
+//! ```text
+//! dialer:   AIKV <node ID> <nonce> <cluster port, or "-" for a one-way connection>
+//! acceptor: AIKV <node ID> <nonce> <auth tag>
+//! dialer:   <auth tag>
+//! ```
+//!
+//! Frames follow, each with a 32-bit little-endian length, a type byte and the payload. With `tls-cluster`,
+//! the connection runs over TLS.
+
+use super::send_queue::SendQueue;
+use crate::net::connection::Stream;
+use crate::tls::{TlsContext, describe_error};
+use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
+use aikv_cluster::topology::NodeId;
+use aikv_sys::clock::boot_time_us;
+use aikv_sys::process::os_random;
+use aikv_sys::util::checksum::{hex, hmac_sha256_hex};
+use bytes::{Buf, Bytes, BytesMut};
+use mio::net::TcpStream;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Maximum length of a handshake line in bytes.
+const LINE_MAX: usize = 1024;
+/// Maximum bytes read from one connection per iteration.
+const READ_MAX: usize = 1 << 20;
+/// The TLS record type of a handshake, which is the first byte of every TLS connection.
+const TLS_HANDSHAKE: u8 = 22;
+
+/// TLS settings for node-to-node connections.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterTls {
+    /// The loaded certificates. If present, incoming TLS connections are accepted even when TLS is not
+    /// required.
+    pub context: Option<TlsContext>,
+    /// The value of `tls-cluster`: dial with TLS and reject plaintext connections.
+    pub required: bool,
+}
+
+impl ClusterTls {
+    /// Returns the TLS context for outgoing connections, or `None` if they use plaintext.
+    pub fn outgoing(&self) -> Option<&TlsContext> {
+        self.context.as_ref().filter(|_| self.required)
+    }
+}
+
+/// Progress of the node handshake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConnState {
+    /// Accepted, and waiting for the first byte to detect TLS.
+    Accepted,
+    /// The TCP connect or TLS handshake of an outgoing connection is in progress.
+    Connecting,
+    /// Waiting for the other node's `AIKV` line.
+    AwaitingHello,
+    /// The acceptor is waiting for the dialer to send this auth tag.
+    AwaitingAuthTag(String),
+    /// Both sides are authenticated, and frames can be exchanged.
+    Open,
+}
+
+/// A connection to another node, with its handshake state and buffers.
+pub struct NodeConn {
+    pub stream: Stream,
+    /// When the connection was dialed or accepted, on the `machine_us` clock.
+    pub created_us: u64,
+    /// True if this node initiated the connection.
+    pub dialed: bool,
+    /// True for an outgoing bulk connection, on which the other node sends no frames.
+    pub one_way: bool,
+    pub state: ConnState,
+    /// ID of the other node. Empty on an incoming connection until its first line arrives.
+    pub node_id: NodeId,
+    nonce: String,
+    input: BytesMut,
+    output: SendQueue,
+    /// The other node's cluster address, if it announced its port in the handshake.
+    pub listen_address: Option<SocketAddr>,
+    /// The node that responded, if it is not the one that was dialed.
+    pub unexpected_node: Option<NodeId>,
+    /// The log entries in the last queued message, or `None` if it had none. Used to drop duplicates.
+    pub last_span: Option<EntrySpan>,
+}
+
+/// Computes the HMAC that proves knowledge of the cluster secret. The tag covers the role and both nonces and
+/// node IDs (dialer first), so it cannot be replayed or reflected.
+pub fn auth_tag(cluster_secret: &str, role: &str, nonces: (&str, &str), node_ids: (&str, &str)) -> String {
+    let text = format!("{role} {} {} {} {}", nonces.0, nonces.1, node_ids.0, node_ids.1);
+    hmac_sha256_hex(cluster_secret.as_bytes(), text.as_bytes())
+}
+
+/// Returns 128 random bits from the OS, in hex.
+pub fn new_nonce() -> String {
+    let mut bytes = [0; 16];
+    os_random(&mut bytes);
+    hex(&bytes)
+}
+
+impl NodeConn {
+    /// Wraps an incoming connection.
+    pub fn accepted(stream: TcpStream) -> NodeConn {
+        NodeConn::new(Stream::Tcp(stream), false, NodeId::new())
+    }
+
+    /// Starts a non-blocking connect to the node at `to`.
+    pub fn dial(to: SocketAddr, node_id: NodeId, tls: &ClusterTls) -> io::Result<NodeConn> {
+        let stream = Stream::Tcp(TcpStream::connect(to)?);
+        let stream = match tls.outgoing() {
+            Some(context) => stream.into_tls(context, Some(&to.ip().to_string()))?,
+            None => stream,
+        };
+        Ok(NodeConn::new(stream, true, node_id))
+    }
+
+    fn new(stream: Stream, dialed: bool, node_id: NodeId) -> NodeConn {
+        let (input, output) = (BytesMut::new(), SendQueue::default());
+        let state = if dialed { ConnState::Connecting } else { ConnState::Accepted };
+        let (nonce, created_us, listen_address) = (new_nonce(), boot_time_us(), None);
+        NodeConn {
+            stream,
+            created_us,
+            dialed,
+            one_way: false,
+            state,
+            node_id,
+            nonce,
+            input,
+            output,
+            listen_address,
+            unexpected_node: None,
+            last_span: None,
+        }
+    }
+
+    /// Returns true if the connection is open and both nodes may send on it. Bulk and snapshot connections
+    /// are one-way.
+    pub fn is_bidirectional(&self) -> bool {
+        self.state == ConnState::Open && ((self.dialed && !self.one_way) || self.listen_address.is_some())
+    }
+
+    /// Queues a frame. Large payloads are shared, not copied.
+    pub fn push_frame(&mut self, kind: u8, message: EncodedMessage) {
+        let EncodedMessage { bytes, large_payloads: long } = message;
+        let length = bytes.len() + long.iter().map(|(_, value)| value.len()).sum::<usize>();
+        self.output.push_copy(&(length as u32 + 1).to_le_bytes());
+        self.output.push_copy(&[kind]);
+        let mut copied = 0;
+        for (offset, value) in long {
+            self.output.push_copy(&bytes[copied..offset]);
+            self.output.push_shared(value);
+            copied = offset;
+        }
+        self.output.push_copy(&bytes[copied..]);
+    }
+
+    /// Moves the queued frames of `other`, which must never have opened, to this connection.
+    pub fn take_queue_from(&mut self, other: &mut NodeConn) {
+        self.output.append(&mut other.output);
+        self.last_span = None;
+    }
+
+    /// Returns the number of bytes in the send queue.
+    pub fn queued_bytes(&self) -> usize {
+        self.output.len()
+    }
+
+    /// Returns the remote address, or `None` if the socket is not connected.
+    pub fn peer_addr(&self) -> Option<SocketAddr> {
+        self.stream.tcp()?.peer_addr().ok()
+    }
+
+    /// Combines the remote IP address with the cluster port from the handshake. Returns `None` for `-`.
+    fn announced_address(&self, port: &str) -> Option<SocketAddr> {
+        Some(SocketAddr::new(self.peer_addr()?.ip(), port.parse().ok()?))
+    }
+
+    /// Peeks at the first byte of an incoming connection and switches to TLS if the peer uses it. Does
+    /// nothing if no byte has arrived yet.
+    ///
+    /// # Errors
+    /// Fails if the peer uses TLS and no certificate is loaded, or uses plaintext and TLS is required.
+    pub fn detect_tls(mut self, tls: &ClusterTls) -> io::Result<NodeConn> {
+        let mut first = [0];
+        let Some(tcp) = self.stream.tcp().filter(|_| self.state == ConnState::Accepted) else {
+            return Ok(self);
+        };
+        match (tcp.peek(&mut first), &tls.context) {
+            (Err(error), _) if error.kind() == ErrorKind::WouldBlock => return Ok(self),
+            (Err(error), _) => return Err(error),
+            (Ok(0), _) => return Err(ErrorKind::UnexpectedEof.into()),
+            (Ok(_), Some(context)) if first[0] == TLS_HANDSHAKE => {
+                self.stream = self.stream.into_tls(context, None)?;
+            }
+            (Ok(_), None) if first[0] == TLS_HANDSHAKE => {
+                return Err(io::Error::other("the peer uses TLS, but this node has no tls-cert-file"));
+            }
+            (Ok(_), _) if tls.required => {
+                return Err(io::Error::other("the peer uses plaintext, but tls-cluster requires TLS"));
+            }
+            (Ok(_), _) => {}
+        }
+        self.state = ConnState::AwaitingHello;
+        Ok(self)
+    }
+
+    /// Advances the TCP connect and the TLS handshake. Returns true once data can be exchanged.
+    pub fn poll_connected(&mut self) -> io::Result<bool> {
+        match self.state {
+            ConnState::Open => Ok(true),
+            ConnState::Accepted => Ok(false),
+            ConnState::Connecting if self.peer_addr().is_none() => {
+                // Check for a failed connect now, because no further event will report it.
+                let failed = self.stream.tcp().and_then(|tcp| tcp.take_error().transpose());
+                failed.map_or(Ok(false), |error| Err(error.unwrap_or_else(|error| error)))
+            }
+            _ => self.stream.handshake().map_err(explain_tls_error),
+        }
+    }
+
+    /// Sends the dialer's `AIKV` line if it has not been sent yet. Queued frames wait until the other node
+    /// has authenticated.
+    pub fn send_hello(&mut self, my_id: &str, port: u16) -> io::Result<()> {
+        if self.state == ConnState::Connecting {
+            let port = if self.one_way { "-".to_owned() } else { port.to_string() };
+            let line = format!("AIKV {my_id} {} {port}\n", self.nonce);
+            // This is the first write, so the socket buffer has space for it.
+            if self.stream.write(line.as_bytes())? < line.len() {
+                return Err(ErrorKind::WriteZero.into());
+            }
+            self.state = ConnState::AwaitingHello;
+        }
+        Ok(())
+    }
+
+    /// Sends queued data. Returns true if the write budget ran out and more could be sent.
+    pub fn flush(&mut self) -> io::Result<bool> {
+        self.output.send(|bytes| self.stream.write(bytes)).map_err(explain_tls_error)
+    }
+
+    /// Reads the available data through `buffer`. Returns true if there may be more: reading stops at a
+    /// budget, because a snapshot can arrive as fast as it is read. EOF is an error.
+    pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<bool> {
+        let mut left = READ_MAX;
+        while left > 0 && self.prepare_read() > 0 {
+            match self.receive(buffer) {
+                Ok(n) => left = left.saturating_sub(n),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the length of the next frame once its length prefix has arrived.
+    fn next_frame_length(&self) -> Option<usize> {
+        let length = self.input.first_chunk().filter(|_| self.state == ConnState::Open)?;
+        Some(u32::from_le_bytes(*length) as usize)
+    }
+
+    /// Returns how many bytes the next read may take. A large frame gets an allocation of its exact size, and
+    /// reads stop at its end, so that the frame can be passed on without a copy.
+    fn prepare_read(&mut self) -> usize {
+        let Some(length) = self
+            .next_frame_length()
+            .filter(|length| (ZERO_COPY_MIN_BYTES..=MAX_MESSAGE_BYTES).contains(length))
+        else {
+            return usize::MAX;
+        };
+        if self.input.capacity() < 4 + length {
+            let mut frame_buffer = BytesMut::with_capacity(4 + length);
+            frame_buffer.extend_from_slice(&self.input);
+            self.input = frame_buffer;
+        }
+        (4 + length).saturating_sub(self.input.len())
+    }
+
+    /// Switches the socket to blocking mode, so that [`NodeConn::receive`] waits up to `timeout` for data.
+    pub fn set_blocking(&self, timeout: Duration) -> io::Result<()> {
+        let Some(tcp) = self.stream.tcp() else { return Ok(()) };
+        let socket = socket2::SockRef::from(tcp);
+        socket.set_nonblocking(false)?;
+        socket.set_read_timeout(Some(timeout))
+    }
+
+    /// Reads once through `buffer` and returns the number of bytes read. EOF is an error.
+    pub fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let max_len = self.prepare_read().min(buffer.len());
+        match self.stream.read(&mut buffer[..max_len]) {
+            Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
+            Ok(n) => {
+                self.input.extend_from_slice(&buffer[..n]);
+                Ok(n)
+            }
+            Err(error) if error.kind() == ErrorKind::Interrupted => Ok(0),
+            Err(error) => Err(explain_tls_error(error)),
+        }
+    }
+
+    fn take_line(&mut self) -> io::Result<Option<String>> {
+        let Some(end) = self.input.iter().position(|byte| *byte == b'\n') else {
+            let too_long = self.input.len() > LINE_MAX;
+            return if too_long { Err(io::Error::other("the handshake line is too long")) } else { Ok(None) };
+        };
+        let line = self.input.split_to(end + 1);
+        Ok(Some(String::from_utf8_lossy(&line[..end]).into_owned()))
+    }
+
+    /// Processes one line of the node handshake. Returns false if no complete line has arrived.
+    pub fn advance_handshake(&mut self, my_id: &str, cluster_secret: &str) -> io::Result<bool> {
+        let Some(line) = self.take_line()? else { return Ok(false) };
+        let tokens: Vec<&str> = line.split(' ').collect();
+        let auth_error =
+            || io::Error::other("authentication failed: the peer does not belong to this cluster");
+        match (&self.state, &tokens[..]) {
+            (ConnState::AwaitingHello, ["AIKV", node_id, nonce, port]) if !self.dialed => {
+                self.listen_address = self.announced_address(port);
+                let (nonces, node_ids) = ((*nonce, &self.nonce[..]), (*node_id, my_id));
+                let my_tag = auth_tag(cluster_secret, "accept", nonces, node_ids);
+                let expected_tag = auth_tag(cluster_secret, "dial", nonces, node_ids);
+                self.output.push_copy(format!("AIKV {my_id} {} {my_tag}\n", self.nonce).as_bytes());
+                (self.node_id, self.state) =
+                    ((*node_id).to_owned(), ConnState::AwaitingAuthTag(expected_tag));
+            }
+            (ConnState::AwaitingHello, ["AIKV", node_id, nonce, their_tag]) if self.dialed => {
+                let (nonces, node_ids) = ((&self.nonce[..], *nonce), (my_id, *node_id));
+                if *their_tag != auth_tag(cluster_secret, "accept", nonces, node_ids) {
+                    return Err(auth_error());
+                }
+                if *node_id != self.node_id {
+                    self.unexpected_node = Some((*node_id).to_owned());
+                    return Err(io::Error::other("a different node of this cluster is at this address"));
+                }
+                let my_tag = auth_tag(cluster_secret, "dial", nonces, node_ids);
+                // The auth tag must precede the frames that are already queued.
+                self.output.push_front(format!("{my_tag}\n").into_bytes());
+                self.state = ConnState::Open;
+            }
+            (ConnState::AwaitingAuthTag(expected_tag), [their_tag]) if expected_tag == their_tag => {
+                self.state = ConnState::Open
+            }
+            _ => return Err(auth_error()),
+        }
+        Ok(true)
+    }
+
+    /// Returns the type and payload of the next frame, or `None` if it is incomplete.
+    pub fn take_frame(&mut self) -> io::Result<Option<(u8, Bytes)>> {
+        let Some(length) = self.next_frame_length() else { return Ok(None) };
+        if length == 0 || length > MAX_MESSAGE_BYTES {
+            return Err(io::Error::other("invalid frame length"));
+        }
+        let total_len = 4 + length;
+        if self.input.len() < total_len {
+            return Ok(None);
+        }
+        let mut frame = match length >= ZERO_COPY_MIN_BYTES && self.input.len() == total_len {
+            true => std::mem::take(&mut self.input).freeze(),
+            false => Bytes::copy_from_slice(&self.input.split_to(total_len)),
+        };
+        let kind = frame[4];
+        frame.advance(5);
+        Ok(Some((kind, frame)))
+    }
+}
+
+/// Replaces a TLS error with an explanation for the operator.
+fn explain_tls_error(error: io::Error) -> io::Error {
+    if error.kind() == ErrorKind::InvalidData { io::Error::other(describe_error(&error)) } else { error }
+}

@@ -1,0 +1,216 @@
+//! The read half of an event loop iteration. Each ready client is read once and runs one batch of requests,
+//! in event order. Clients with short requests are read in one system call and have their keys prefetched
+//! together, like the requests of one pipeline. Replies are sent later, by `net::write`.
+
+use super::Reactor;
+use super::connection::{Connection, ReadResult};
+use crate::client::state::{BlockReason, Client, ClientRole, CloseMode};
+use crate::server::exec::prefetch::PREFETCH_CLIENTS;
+use crate::server::exec::request::BatchResult;
+use std::os::fd::BorrowedFd;
+
+/// Maximum bytes read from one connection per iteration.
+pub(super) const READ_BUDGET: usize = 16 * 1024;
+/// The read budget for the link to the primary, which sends in bulk.
+const PRIMARY_READ_BUDGET: usize = 256 * 1024;
+/// Input of up to this many bytes is too short a pipeline to overlap its own cache misses.
+const SHORT_INPUT: usize = 256;
+/// Buffer size per client in a batched read.
+const BATCH_READ_BYTES: usize = 2048;
+pub(super) const BATCH_BUFFERS_BYTES: usize = BATCH_READ_BYTES * PREFETCH_CLIENTS;
+
+/// Returns the socket if the client is eligible for a batched read: a normal plaintext client that is between
+/// requests and whose last read was short.
+fn batch_read_socket<'a>(connection: &'a Connection, client: &Client) -> Option<BorrowedFd<'a>> {
+    let is_normal = client.role == ClientRole::Normal && client.close.is_none();
+    let is_between_requests = !client.query_buf.has_more() && !client.query_buf.is_mid_request();
+    let was_short = connection.readable && connection.last_read <= SHORT_INPUT;
+    connection.batchable_socket().filter(|_| is_normal && is_between_requests && was_short)
+}
+
+impl Reactor {
+    pub(super) fn process_ready_clients(&mut self) {
+        let mut ready = std::mem::take(&mut self.ready);
+        ready.chunks(PREFETCH_CLIENTS).for_each(|indexes| self.process_chunk(indexes));
+        ready.clear();
+        self.ready = ready;
+    }
+
+    fn process_chunk(&mut self, indexes: &[usize]) {
+        let has_data = self.batch_read(indexes);
+        for (&index, was_read) in indexes.iter().zip(has_data) {
+            let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { continue };
+            connection.queued = false;
+            if !(was_read || self.read_client(index)) || (indexes.len() > 1 && self.defer_for_prefetch(index))
+            {
+                continue;
+            }
+            self.run_prefetch_batch();
+            let mut has_more_work = self.run_client(index);
+            if was_read && let Some(client) = self.server.clients.get_mut(index) {
+                // A batched read fills the client's own buffer. Shrink it, as if the shared query buffer had
+                // been used.
+                client.query_buf.return_shared(&mut Vec::new());
+            }
+            // The rest of a big argument has probably arrived already. Reading it now saves an iteration.
+            if has_more_work && self.is_reading_big_arg(index) {
+                has_more_work = self.read_client(index) && self.run_client(index);
+            }
+            if has_more_work {
+                self.enqueue_next(index);
+            }
+        }
+        self.run_prefetch_batch();
+    }
+
+    /// Reads in one system call from those clients that have probably sent little. Returns, for each position
+    /// in `indexes`, whether data was read.
+    fn batch_read(&mut self, indexes: &[usize]) -> [bool; PREFETCH_CLIENTS] {
+        let mut has_data = [false; PREFETCH_CLIENTS];
+        let Some(uring) = self.uring.as_mut().filter(|_| indexes.len() > 1) else { return has_data };
+        let sockets: [_; PREFETCH_CLIENTS] = std::array::from_fn(|i| {
+            let index = *indexes.get(i)?;
+            batch_read_socket(self.connections.get(index)?.as_ref()?, self.server.clients.get(index)?)
+        });
+        if sockets.iter().flatten().count() < 2 {
+            return has_data;
+        }
+        let lengths =
+            uring.receive(sockets.into_iter().flatten().zip(self.batch_buffers.chunks_mut(BATCH_READ_BYTES)));
+        let submitted = sockets.map(|socket| socket.is_some());
+        for (buffer, i) in (0..indexes.len()).filter(|i| submitted[*i]).enumerate() {
+            let (index, mut n) = (indexes[i], lengths[buffer]);
+            if n > 0
+                && let Some(connection) = &mut self.connections[index]
+                && let Some(client) = self.server.clients.get_mut(index)
+            {
+                connection.record_read(n, BATCH_READ_BYTES);
+                client.query_buf.feed(&self.batch_buffers[buffer * BATCH_READ_BYTES..][..n]);
+                // Read as much as an unbatched read would, because a client that sends and then disconnects
+                // is not served a second time. An EOF here is detected again by the next read.
+                if n == BATCH_READ_BYTES
+                    && let ReadResult::Bytes(more) = connection.read(&mut client.query_buf, READ_BUDGET - n)
+                {
+                    n += more;
+                }
+                self.account_read(index, n);
+                has_data[i] = true;
+            }
+        }
+        has_data
+    }
+
+    /// Updates the input statistics and disconnects the client if it exceeds `client-query-buffer-limit`.
+    fn account_read(&mut self, index: usize, bytes: usize) {
+        if let Some(client) = self.server.clients.get_mut(index) {
+            client.bytes_in += bytes as u64;
+        }
+        self.server.stats.counters.net_input_bytes += bytes as u64;
+        self.server.stats.counters.reads += 1;
+        self.server.clients.check_query_buffer(index, self.server.config.client_query_buffer_limit);
+    }
+
+    /// Defers a client with a short request, so that its cache misses overlap with those of the following
+    /// clients. This saves about a twelfth of the cost of a single GET. Returns false if the client is not
+    /// eligible.
+    fn defer_for_prefetch(&mut self, index: usize) -> bool {
+        let is_drained = self.connections[index].as_ref().is_some_and(|connection| !connection.readable);
+        let Some(client) = self.server.clients.get_mut(index) else { return false };
+        if !is_drained || client.query_buf.pending_bytes() > SHORT_INPUT {
+            return false;
+        }
+        client.query_buf.return_shared(&mut self.shared_query_buffer);
+        self.prefetch_batch.push(index);
+        true
+    }
+
+    /// Prefetches for and runs the deferred clients. None of them holds the shared query buffer, because
+    /// another client may be using it now.
+    fn run_prefetch_batch(&mut self) {
+        let mut batch = std::mem::take(&mut self.prefetch_batch);
+        self.server.prefetch_for(&batch);
+        for index in batch.drain(..) {
+            if self.server.process_input(index) == BatchResult::More {
+                self.enqueue_next(index);
+            }
+            if let Some(client) = self.server.clients.get_mut(index) {
+                client.query_buf.compact();
+            }
+        }
+        self.prefetch_batch = batch;
+    }
+
+    /// Returns true if the client is in the middle of sending a big argument.
+    fn is_reading_big_arg(&self, index: usize) -> bool {
+        self.server.clients.get(index).is_some_and(|client| client.query_buf.big_arg_remaining().is_some())
+    }
+
+    /// Reads once from a client. Returns false if the client is closing and its requests must not run.
+    fn read_client(&mut self, index: usize) -> bool {
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return false };
+        let Some(client) = self.server.clients.get_mut(index) else { return false };
+        if client.close.is_some() {
+            // Remaining output is still flushed, unless the connection is broken.
+            if connection.failed {
+                self.server.close_client(index, CloseMode::Now);
+            }
+            return false;
+        }
+        // Do not read while earlier requests are waiting to run, so that a client cannot fill memory by
+        // sending faster than it is served. A blocked client is still read, to detect a disconnect.
+        if connection.readable && !client.query_buf.has_more() {
+            let budget = if client.role == ClientRole::Primary { PRIMARY_READ_BUDGET } else { READ_BUDGET };
+            client.query_buf.borrow_shared(&mut self.shared_query_buffer);
+            let result = connection.read(&mut client.query_buf, budget);
+            // Update the mark before any request runs, because the Lua debugger reads from the same socket.
+            if connection
+                .set_low_water_mark(client.query_buf.big_arg_remaining().filter(|_| !connection.readable))
+            {
+                self.low_water_clients.push(index);
+            }
+            match result {
+                ReadResult::Bytes(n) => self.account_read(index, n),
+                ReadResult::WouldBlock => {}
+                ReadResult::Closed => {
+                    client.query_buf.return_shared(&mut self.shared_query_buffer);
+                    // The client may have half-closed the connection and still expect a reply that is held
+                    // until it is durable.
+                    let has_held_reply =
+                        !client.held.is_empty() && client.blocked.is_none() && !connection.failed;
+                    let close = if has_held_reply { CloseMode::AfterReply } else { CloseMode::Now };
+                    self.server.close_client(index, close);
+                    return false;
+                }
+            }
+        } else if connection.read_closed && client.blocked.is_some() {
+            // The client disconnected while blocked. Its remaining requests are dropped.
+            self.server.close_client(index, CloseMode::Now);
+            return false;
+        }
+        true
+    }
+
+    /// Runs one batch of a client's requests. Returns true if the client must be served again without a new
+    /// event.
+    fn run_client(&mut self, index: usize) -> bool {
+        let result = self.server.process_input(index);
+        if let Some(client) = self.server.clients.get_mut(index) {
+            client.query_buf.return_shared(&mut self.shared_query_buffer);
+        }
+        if self.shared_query_buffer.is_empty() {
+            // A client kept the buffer for its unfinished batch.
+            self.shared_query_buffer = vec![0; READ_BUDGET];
+        }
+        result == BatchResult::More || self.should_read_again(index)
+    }
+
+    /// Returns true if the socket may have more data and the client should be read again; epoll will not
+    /// repeat the event for that data or for EOF. Reading stops while requests are waiting that cannot run
+    /// yet, unless the client has disconnected while blocked on other clients.
+    fn should_read_again(&self, index: usize) -> bool {
+        let Some(connection) = self.connections[index].as_ref().filter(|c| c.readable) else { return false };
+        let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);
+        let can_read = |c: &Client| !c.query_buf.has_more() || (connection.read_closed && is_blocked(c));
+        self.server.clients.get(index).is_some_and(|c| c.close.is_none() && can_read(c))
+    }
+}

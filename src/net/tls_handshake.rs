@@ -1,0 +1,150 @@
+//! Scheduling of TLS handshakes. A handshake costs up to a millisecond, mostly for its signature, so
+//! handshakes are queued and get a fixed time budget per iteration. A connection storm therefore does not
+//! stall established clients. Clients that do not finish their handshake in time are disconnected.
+
+use super::{INDEX_BITS, Reactor};
+use crate::client::state::{ClientRole, CloseMode};
+use crate::config::TlsAuthClientsUser;
+use crate::tls::describe_error;
+use aikv_sys::log;
+use std::collections::VecDeque;
+use std::io;
+
+/// Time budget per iteration. No further handshake step starts once it is used up.
+const HANDSHAKE_BUDGET_NS: u64 = 500_000;
+/// Time that a client has to complete its handshake.
+const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
+/// Maximum number of failures logged per second. There can be thousands.
+const LOGGED_FAILURES_MAX: u32 = 10;
+
+/// TLS handshakes in progress, identified by their connection tokens.
+#[derive(Default)]
+pub struct TlsHandshakes {
+    /// Handshakes that can make progress.
+    ready: VecDeque<usize>,
+    /// Incoming handshakes, oldest first, each with the start of its timeout in monotonic milliseconds.
+    incoming: VecDeque<(usize, u64)>,
+    /// The second in which the last failure occurred, and the number of failures in that second.
+    recent_failures: (u64, u32),
+}
+
+impl TlsHandshakes {
+    /// Returns true if any handshake can make progress.
+    pub fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Counts a failure and returns true if it is within the logging rate limit.
+    fn should_log_failure(&mut self, now_ms: u64) -> bool {
+        if self.recent_failures.0 != now_ms / 1000 {
+            if self.recent_failures.1 > LOGGED_FAILURES_MAX {
+                log::info!("{} more TLS handshakes failed", self.recent_failures.1 - LOGGED_FAILURES_MAX);
+            }
+            self.recent_failures = (now_ms / 1000, 0);
+        }
+        self.recent_failures.1 += 1;
+        self.recent_failures.1 <= LOGGED_FAILURES_MAX
+    }
+}
+
+impl Reactor {
+    /// Starts the handshake timeout for a newly accepted client.
+    pub(super) fn start_handshake_timeout(&mut self, token: usize) {
+        self.handshakes.incoming.push_back((token, self.server.time.now.mono_ms()));
+    }
+
+    /// Queues a handshake after an event on its socket.
+    pub(super) fn queue_handshake(&mut self, index: usize) {
+        if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut)
+            && !std::mem::replace(&mut connection.queued, true)
+        {
+            self.handshakes.ready.push_back(connection.token());
+        }
+    }
+
+    /// Advances queued handshakes until the time budget is used up. Always advances at least one.
+    pub(super) fn process_handshakes(&mut self) {
+        self.time_out_handshakes();
+        if !self.handshakes.has_ready() {
+            return;
+        }
+        let start_ns = self.server.time.clock.mono_ns();
+        while let Some(token) = self.handshakes.ready.pop_front() {
+            self.advance_handshake(token);
+            if self.server.time.clock.mono_ns() - start_ns >= HANDSHAKE_BUDGET_NS {
+                break;
+            }
+        }
+    }
+
+    fn advance_handshake(&mut self, token: usize) {
+        let index = token & ((1 << INDEX_BITS) - 1);
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+        if connection.token() != token {
+            return;
+        }
+        connection.queued = false;
+        match connection.handshake() {
+            Ok(true) => self.finish_handshake(index),
+            Ok(false) => {}
+            Err(error) => self.fail_handshake(index, &error),
+        }
+    }
+
+    /// Finishes a successful handshake and puts the connection into normal service.
+    fn finish_handshake(&mut self, index: usize) {
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+        (connection.connecting, connection.writable, connection.readable) = (false, true, true);
+        let has_blocked_output = std::mem::take(&mut connection.blocked_on_write);
+        let authenticate_by_cn = self.server.config.tls_auth_clients_user == TlsAuthClientsUser::CommonName;
+        match self.server.clients.get(index).map(|client| client.role) {
+            Some(ClientRole::Primary) => match connection.connect_result() {
+                Some(Ok(conn_info)) => self.server.on_primary_connected(index, conn_info),
+                _ => self.server.on_primary_connect_failed(index, "the peer closed the connection"),
+            },
+            _ => {
+                let name = if authenticate_by_cn { connection.peer_common_name() } else { None };
+                self.server.on_tls_established(index, name);
+            }
+        }
+        if has_blocked_output {
+            self.server.clients.schedule_write(index);
+        }
+        self.enqueue_next(index);
+    }
+
+    fn fail_handshake(&mut self, index: usize, error: &io::Error) {
+        let Some(client) = self.server.clients.get(index) else { return };
+        if client.role == ClientRole::Primary {
+            return self.server.on_primary_connect_failed(
+                index,
+                &format!("TLS handshake failed: {}", describe_error(error)),
+            );
+        }
+        if error.kind() != io::ErrorKind::ConnectionAborted
+            && self.handshakes.should_log_failure(self.server.time.now.mono_ms())
+        {
+            log::info!("TLS handshake with {} failed: {}", client.conn.addr, describe_error(error));
+        }
+        self.server.close_client(index, CloseMode::Now);
+    }
+
+    fn time_out_handshakes(&mut self) {
+        let now_ms = self.server.time.now.mono_ms();
+        while let Some((token, since_ms)) = self.handshakes.incoming.front().copied() {
+            let index = token & ((1 << INDEX_BITS) - 1);
+            let connection = self.connections.get(index).and_then(Option::as_ref);
+            let connection = connection.filter(|known| known.token() == token && known.connecting);
+            if connection.is_some() && now_ms.saturating_sub(since_ms) < HANDSHAKE_TIMEOUT_MS {
+                return;
+            }
+            self.handshakes.incoming.pop_front();
+            match connection {
+                None => {}
+                // The client is waiting for this server, so restart its timeout.
+                Some(connection) if connection.queued => self.handshakes.incoming.push_back((token, now_ms)),
+                Some(_) => self.fail_handshake(index, &io::ErrorKind::TimedOut.into()),
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The write half of an event loop iteration. Output is sent in the order in which clients produced it. With
+//! io_uring, one system call sends the output of many clients. The ordinary write path then handles whatever
+//! is left, including errors.
+
+use super::Reactor;
+use crate::client::state::{ClientRole, CloseMode};
+use aikv_sys::uring::SOCKETS_MAX;
+use std::os::fd::BorrowedFd;
+
+impl Reactor {
+    pub(super) fn send_replies(&mut self) {
+        let spare = std::mem::take(&mut self.pending_write);
+        let mut pending = self.server.clients.take_pending_writes(spare);
+        let mut rest = &pending[..];
+        while let Some(&first) = rest.first() {
+            let batched = self.batch_send(rest);
+            if batched == 0 {
+                self.send(first, 0);
+            }
+            rest = &rest[batched.max(1)..];
+        }
+        pending.clear();
+        self.pending_write = pending;
+    }
+
+    /// Sends the output of a prefix of `indexes` in one system call. Returns the length of that prefix, which
+    /// is 0 if batching is not possible.
+    fn batch_send(&mut self, indexes: &[usize]) -> usize {
+        if indexes.len() < 2 || self.uring.is_none() {
+            return 0;
+        }
+        // A reused client index may be on the list twice, and its output must not be sent twice.
+        let is_batchable = |index: &&usize| {
+            self.server.clients.is_write_pending(**index)
+                && self.server.clients.client_for_write(**index).is_some()
+                && self.batchable_output(**index).is_some()
+        };
+        let indexes = &indexes[..indexes.iter().take(SOCKETS_MAX).take_while(is_batchable).count()];
+        let Some(mut uring) = self.uring.take_if(|_| indexes.len() > 1) else { return 0 };
+        let sent = uring.send(indexes.iter().map_while(|index| self.batchable_output(*index)));
+        self.uring = Some(uring);
+        indexes.iter().zip(sent).for_each(|(index, already_sent)| self.send(*index, already_sent));
+        indexes.len()
+    }
+
+    /// Returns the client's socket and output if all of the output can be sent now as one plaintext slice.
+    fn batchable_output(&self, index: usize) -> Option<(BorrowedFd<'_>, &[u8])> {
+        let client = self.server.clients.get(index).filter(|c| c.held.is_empty() && c.close.is_none())?;
+        let socket = self.connections.get(index)?.as_ref()?.batchable_socket()?;
+        Some((socket, client.reply.as_contiguous().filter(|bytes| !bytes.is_empty())?))
+    }
+
+    /// Writes the client's output, except for held replies. The first `already_sent` bytes were just sent by
+    /// a batched write.
+    fn send(&mut self, index: usize, already_sent: usize) {
+        let Some(client) = self.server.clients.client_for_write(index) else { return };
+        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+        if client.close == Some(CloseMode::Now) {
+            return;
+        }
+        let sendable = client.sendable_bytes(self.server.repl_stream.durable_offset());
+        let result = connection.write(&mut client.reply, sendable, already_sent);
+        let mut drained_over_soft_limit = false;
+        if let Ok(n) = result {
+            client.bytes_out += n as u64;
+            if n > 0 {
+                client.last_active_ms = self.server.time.now.mono_ms();
+                drained_over_soft_limit = client.soft_limit_since_ms.is_some();
+            }
+            self.server.stats.counters.net_output_bytes += n as u64;
+            if client.role == ClientRole::Replica {
+                self.server.replication.stats.output_bytes += n as u64;
+            }
+            self.server.stats.counters.writes += 1;
+        }
+        let all_sent = client.reply.is_empty();
+        // A client with held replies is scheduled again when they become durable.
+        let held = client.sendable_bytes(self.server.repl_stream.durable_offset()) == 0;
+        let should_close = result.is_err() || (all_sent && client.close == Some(CloseMode::AfterReply));
+        connection.blocked_on_write = result.is_ok() && !all_sent && !connection.writable;
+        // If the write budget ran out before the socket buffer did, no writable event will follow.
+        let has_more = result.is_ok() && !all_sent && !held && connection.writable;
+        if drained_over_soft_limit {
+            self.server.clients.on_output_written(index);
+        }
+        if has_more {
+            self.server.clients.schedule_write(index);
+        }
+        if should_close {
+            self.server.close_client(index, CloseMode::Now);
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Handling of AOF write and fsync errors: rejecting writes, disconnecting clients with unacknowledged
+//! writes, and recovering.
+
+use crate::aof::writer::AofWriter;
+use crate::config::Config;
+use crate::persistence::AofState;
+use crate::persistence::{PersistCtx, PersistEvent, Persistence};
+use aikv_sys::log;
+use std::io;
+
+/// Interval between retries of a failed AOF write.
+const WRITE_RETRY_INTERVAL_MS: u64 = 1000;
+
+/// The error for writes while the AOF is enabled but could not be created.
+pub(crate) const AOF_START_FAILED: &str =
+    "MISCONF Errors writing to the AOF file: it could not be created and will be retried. Check server logs.";
+
+/// An AOF error that causes the server to reject writes.
+#[derive(Debug)]
+pub enum AofFailure {
+    /// A write failed and left the file unchanged. The write is retried every second.
+    Write(io::Error),
+    /// The file may have lost data, for example after a failed fsync. Only a rewrite recovers from this.
+    Broken(io::Error),
+}
+
+impl AofFailure {
+    /// Classifies a write error by whether it broke the file.
+    pub fn from_write_error(file: Option<&AofWriter>, error: io::Error) -> AofFailure {
+        match file {
+            Some(file) if !file.is_broken() => AofFailure::Write(error),
+            _ => AofFailure::Broken(error),
+        }
+    }
+
+    /// Returns the underlying I/O error.
+    pub fn error(&self) -> &io::Error {
+        match self {
+            AofFailure::Write(error) | AofFailure::Broken(error) => error,
+        }
+    }
+}
+
+impl Persistence {
+    /// Records an AOF failure, after which writes are rejected and reads continue. Clients with an
+    /// unacknowledged write are disconnected, because the server cannot know whether that write will persist.
+    pub(crate) fn on_aof_failure(&mut self, ctx: &mut PersistCtx<'_>, failure: AofFailure) {
+        let text = aikv_sys::util::text::io_error_text(failure.error());
+        match &failure {
+            AofFailure::Write(_) => log::error!(
+                "Failed to persist data: AOF write failed: {text}. Writes are rejected until a retry \
+                 succeeds."
+            ),
+            AofFailure::Broken(_) => log::error!(
+                "Failed to persist data: AOF fsync failed or file is unusable: {text}. Writes are rejected \
+                 until an AOF rewrite (BGREWRITEAOF) succeeds."
+            ),
+        }
+        if matches!(failure, AofFailure::Broken(_)) {
+            if self.aof.file.as_ref().is_some_and(|file| file.is_broken()) {
+                self.aof.buffer.clear();
+            }
+            self.aof.rewrite.schedule();
+        }
+        self.fail_backup_if_temp_aof(ctx, &text);
+        let should_replace =
+            !matches!((&self.aof.failure, &failure), (Some(AofFailure::Broken(_)), AofFailure::Write(_)));
+        if should_replace {
+            self.aof.failure = Some(failure);
+        }
+        self.aof.last_fsync_ms = ctx.now.mono_ms();
+        if let Some(sink) = self.aof.sink {
+            let (durable, written) = (ctx.repl_stream.durable_offset(), ctx.repl_stream.written_offset(sink));
+            self.events.push(PersistEvent::AofFailed { durable, written });
+        }
+        ctx.repl_stream.abandon_pending_writes();
+        self.update_durability(ctx);
+    }
+
+    /// Retries a failed write, at most once per [`WRITE_RETRY_INTERVAL_MS`].
+    pub(crate) fn maybe_retry_write(&mut self, ctx: &mut PersistCtx<'_>) {
+        if ctx.now.mono_ms().saturating_sub(self.aof.last_fsync_ms) >= WRITE_RETRY_INTERVAL_MS {
+            self.retry_write(ctx);
+        }
+    }
+
+    /// Retries a failed write now, unless the fsync thread still has AOF jobs.
+    pub(crate) fn retry_write(&mut self, ctx: &mut PersistCtx<'_>) {
+        if !matches!(self.aof.failure, Some(AofFailure::Write(_))) || !self.aof.jobs.is_empty() {
+            return;
+        }
+        self.aof.last_fsync_ms = ctx.now.mono_ms();
+        if let Some(file) = &self.aof.file {
+            file.resume();
+        }
+        match self.try_write_aof(ctx) {
+            Ok(()) => {}
+            // No write was accepted since the first failure, so there are no more clients to disconnect.
+            Err(failure @ AofFailure::Write(_)) => return self.aof.failure = Some(failure),
+            Err(failure) => return self.on_aof_failure(ctx, failure),
+        }
+        log::warn!("AOF write error looks solved. The server can write again.");
+        self.submit_fsync(ctx);
+        self.clear_aof_failure(ctx);
+    }
+
+    /// Clears the failure, so that writes are accepted again.
+    pub(crate) fn clear_aof_failure(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.aof.failure = None;
+        self.update_durability(ctx);
+    }
+
+    /// Returns true if the AOF could not be created, so that a restart would lose new writes. Replicas are
+    /// exempt, because they can resync from their primary.
+    pub(crate) fn is_aof_missing(&self, config: &Config) -> bool {
+        self.aof.start_failed && config.appendonly && config.replicaof.is_none()
+    }
+
+    /// Returns the `MISCONF` error for the current AOF failure, if any.
+    pub(crate) fn aof_error(&self) -> Option<String> {
+        let failure = self.aof.failure.as_ref().filter(|_| self.aof.state != AofState::Off)?;
+        let text = aikv_sys::util::text::io_error_text(failure.error());
+        Some(format!("MISCONF Errors writing to the AOF file: {text}"))
+    }
+}

@@ -1,0 +1,338 @@
+//! The fork child that writes an RDB file or an AOF base from a copy-on-write view of the keyspace. At most
+//! one child runs at a time. The child reports its progress and copy-on-write size through a pipe, and the
+//! cron reaps it.
+
+use super::{AofState, PersistCtx, PersistEvent, Persistence};
+use crate::config::{Config, OomClass};
+use crate::rdb::SaveObserver;
+use aikv_sys::clock::Clock;
+use aikv_sys::file;
+use aikv_sys::fork::{self, ChildExit, Pid};
+use aikv_sys::log;
+use aikv_sys::{logging as logger, process};
+use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::ops::ControlFlow;
+use std::os::fd::{AsRawFd, RawFd};
+use std::path::PathBuf;
+
+/// The purpose of a fork child.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChildKind {
+    /// Writes an RDB file (`BGSAVE`).
+    Rdb,
+    /// Writes an RDB to a pipe for a diskless full resync.
+    RdbToReplicas,
+    /// Writes a new AOF base.
+    AofRewrite,
+    /// Writes an RDB file that serves as the shard's Raft snapshot.
+    RaftSnapshot,
+}
+
+/// The parent's record of the running fork child.
+pub struct Child {
+    pub pid: Pid,
+    pub kind: ChildKind,
+    /// Start time in monotonic milliseconds.
+    pub started_ms: u64,
+    /// Number of keys at the time of the fork.
+    pub keys_total: u64,
+    /// The latest progress report.
+    pub info: ChildInfo,
+    /// Time at which `info` was received, in monotonic milliseconds.
+    pub reported_ms: u64,
+    /// Peak copy-on-write size in bytes.
+    pub cow_peak: u64,
+    /// True if the server killed the child on purpose, which does not count as a failure.
+    pub killed: bool,
+    /// The child's temporary file, which is deleted if the child fails.
+    pub temp_file: PathBuf,
+    /// The exit status, if the work ran inline instead of in a forked process.
+    inline_exit: Option<ChildExit>,
+    pipe: PipeReader,
+}
+
+/// A progress report from the fork child (`child_info_data` in Redis).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChildInfo {
+    /// Number of keys written so far.
+    pub keys: u64,
+    /// Copy-on-write size in bytes.
+    pub cow_bytes: u64,
+}
+
+/// Encoded size of a report. Well below `PIPE_BUF`, so pipe writes are atomic.
+const REPORT_BYTES: usize = 16;
+/// The child reads the clock once per this many keys.
+const KEYS_PER_CLOCK_CHECK: u64 = 256;
+/// Target interval between reports.
+const REPORT_INTERVAL_NS: u64 = 200_000_000;
+/// Measuring the copy-on-write size may use at most 1/100 of the child's time.
+const COW_MEASURE_DUTY_CYCLE: u64 = 100;
+
+impl ChildInfo {
+    fn encode(self) -> [u8; REPORT_BYTES] {
+        let mut bytes = [0; REPORT_BYTES];
+        bytes[..8].copy_from_slice(&self.keys.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.cow_bytes.to_le_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8; REPORT_BYTES]) -> ChildInfo {
+        let number = |at: usize| {
+            u64::from_le_bytes(*bytes[at..].first_chunk().expect("a report has two 8-byte fields"))
+        };
+        ChildInfo { keys: number(0), cow_bytes: number(8) }
+    }
+}
+
+/// Runs in the child and sends progress reports to the parent.
+pub struct Reporter {
+    pipe: PipeWriter,
+    clock: Clock,
+    info: ChildInfo,
+    next_report_ns: u64,
+    next_measure_ns: u64,
+    /// `rdb-key-save-delay`; see [`delay`].
+    delay_us: i32,
+    /// False if the work runs inline, where there is no copy-on-write to measure.
+    forked: bool,
+}
+
+impl Reporter {
+    fn new(config: &Config, pipe: PipeWriter, forked: bool) -> Reporter {
+        let clock = Clock::real();
+        let start_ns = clock.mono_ns();
+        Reporter {
+            pipe,
+            clock,
+            info: ChildInfo::default(),
+            next_report_ns: start_ns,
+            next_measure_ns: start_ns,
+            delay_us: config.rdb_key_save_delay,
+            forked,
+        }
+    }
+
+    fn send_report(&mut self) {
+        let now_ns = self.clock.mono_ns();
+        if self.forked && now_ns >= self.next_measure_ns {
+            self.info.cow_bytes = process::private_dirty_bytes();
+            let took_ns = self.clock.mono_ns() - now_ns;
+            self.next_measure_ns = now_ns + REPORT_INTERVAL_NS.max(took_ns * COW_MEASURE_DUTY_CYCLE);
+        }
+        self.next_report_ns = now_ns + REPORT_INTERVAL_NS;
+        // Ignore errors: this process is killed if the parent exits, and a lost report is harmless.
+        let _ = self.pipe.write_all(&self.info.encode());
+    }
+
+    /// Sends a final report with a fresh copy-on-write measurement.
+    fn finish(&mut self) {
+        self.next_measure_ns = 0;
+        self.send_report();
+    }
+}
+
+impl SaveObserver for Reporter {
+    fn key_saved(&mut self, saved: u64) -> ControlFlow<()> {
+        self.info.keys = saved;
+        delay(self.delay_us, saved);
+        let should_check_clock = self.delay_us > 0 || saved.is_multiple_of(KEYS_PER_CLOCK_CHECK);
+        if should_check_clock && self.clock.mono_ns() >= self.next_report_ns {
+            self.send_report();
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+/// Sleeps after the `nth` key, for `rdb-key-save-delay` and `key-load-delay`. A positive `us` sleeps that
+/// many microseconds per key. A negative value sleeps for one microsecond once per `-us` keys.
+pub fn delay(us: i32, nth: u64) {
+    let us = match us {
+        0 => return,
+        1.. => us.unsigned_abs(),
+        _ => u32::from(nth.is_multiple_of(u64::from(us.unsigned_abs()))),
+    };
+    if us > 0 {
+        std::thread::sleep(std::time::Duration::from_micros(u64::from(us)));
+    }
+}
+
+impl Persistence {
+    /// Forks a child that runs `work` and exits with status 0 if it succeeds. `file` maps the child's PID to
+    /// its temporary file. `keep_fds` lists the extra descriptors that stay open in the child.
+    ///
+    /// # Panics
+    /// Panics if a child is already running.
+    pub(super) fn start_child(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        kind: ChildKind,
+        file: impl Fn(Pid) -> PathBuf,
+        keep_fds: &[RawFd],
+        work: impl FnOnce(&PersistCtx<'_>, &mut Reporter) -> io::Result<()>,
+    ) -> io::Result<()> {
+        assert!(self.child.is_none(), "only one fork child may run at a time");
+        let (reader, writer) = fork::report_pipe()?;
+        let start_ns = ctx.clock.mono_ns();
+        let shared_ctx = &*ctx;
+        let (pid, end) = match self.inline_child {
+            false => (fork::fork(|| run_child(shared_ctx, kind, writer, keep_fds, work))?, None),
+            true => {
+                let result = work(shared_ctx, &mut Reporter::new(shared_ctx.config, writer, false));
+                (0, Some(ChildExit::Exited(i32::from(result.is_err()))))
+            }
+        };
+        self.record_fork(ctx, start_ns);
+        let keys = (0..ctx.keyspace.databases()).map(|db| ctx.keyspace.db(db).len() as u64).sum();
+        let now_ms = ctx.now.mono_ms();
+        self.child = Some(Child {
+            pid,
+            kind,
+            started_ms: now_ms,
+            keys_total: keys,
+            info: ChildInfo::default(),
+            reported_ms: now_ms,
+            cow_peak: 0,
+            killed: false,
+            temp_file: file(pid),
+            inline_exit: end,
+            pipe: reader,
+        });
+        // `no-appendfsync-on-rewrite` may suspend fsyncs while the child runs.
+        self.update_durability(ctx);
+        Ok(())
+    }
+
+    /// Updates the fork statistics for a fork that started at `start_ns` (monotonic).
+    pub fn record_fork(&mut self, ctx: &mut PersistCtx<'_>, start_ns: u64) {
+        let us = (ctx.clock.mono_ns() - start_ns) / 1000;
+        ctx.stats.counters.forks += 1;
+        ctx.stats.counters.latest_fork_us = us;
+        ctx.stats.latency.record("fork", ctx.config, ctx.now, us / 1000);
+    }
+
+    /// Drains the child's progress reports from the pipe.
+    fn read_reports(&mut self, ctx: &PersistCtx<'_>) {
+        let now_ms = ctx.now.mono_ms();
+        let Some(child) = &mut self.child else { return };
+        let mut bytes = [0; REPORT_BYTES];
+        while let Ok(REPORT_BYTES) = child.pipe.read(&mut bytes) {
+            child.info = ChildInfo::decode(&bytes);
+            child.reported_ms = now_ms;
+            child.cow_peak = child.cow_peak.max(child.info.cow_bytes);
+        }
+    }
+
+    /// Reaps the child if it has exited, and handles the result (`checkChildrenDone` in Redis).
+    pub fn check_child(&mut self, ctx: &mut PersistCtx<'_>) {
+        self.read_reports(ctx);
+        let Some(child) = &self.child else { return };
+        let end = match child.inline_exit.map_or_else(|| fork::try_wait(child.pid), |end| Ok(Some(end))) {
+            Ok(None) => return,
+            Ok(Some(end)) => end,
+            Err(error) => {
+                log::error!("Failed to wait for child {}: {error}", child.pid);
+                ChildExit::Exited(1)
+            }
+        };
+        // The final report may have arrived since the first read.
+        self.read_reports(ctx);
+        let Some(child) = self.child.take() else { return };
+        if end != ChildExit::Exited(0) {
+            file::remove_if_exists(&child.temp_file);
+        }
+        match child.kind {
+            ChildKind::Rdb => self.on_bgsave_exit(ctx, &child, end),
+            ChildKind::RdbToReplicas => self.on_transfer_exit(&child, end),
+            ChildKind::RaftSnapshot => {
+                self.events.push(PersistEvent::RaftSnapshotSaved(end == ChildExit::Exited(0)))
+            }
+            ChildKind::AofRewrite => self.on_rewrite_child_exit(ctx, &child, end),
+        }
+        self.update_durability(ctx);
+    }
+
+    /// Sends `SIGKILL` to the child if it is of the given kind. The cron reaps it later.
+    pub fn kill_child(&mut self, kind: ChildKind) {
+        let Some(child) = self.child.as_mut().filter(|child| child.kind == kind) else { return };
+        child.killed = true;
+        if child.inline_exit.is_some() {
+            return;
+        }
+        if let Err(error) = fork::kill(child.pid, libc::SIGKILL) {
+            log::warn!("Failed to kill child {}: {error}", child.pid);
+        }
+    }
+
+    /// Kills the child and waits for it to exit, typically before a shutdown or before the dataset is
+    /// replaced. An interrupted AOF rewrite is rescheduled if the AOF is enabled.
+    pub fn kill_child_now(&mut self) {
+        let Some(kind) = self.child.as_ref().map(|child| child.kind) else { return };
+        self.kill_child(kind);
+        let Some(child) = self.child.take() else { return };
+        if child.inline_exit.is_none()
+            && let Err(error) = fork::wait(child.pid)
+        {
+            log::warn!("Failed to wait for child {}: {error}", child.pid);
+        }
+        file::remove_if_exists(&child.temp_file);
+        match kind {
+            ChildKind::Rdb => self.events.push(PersistEvent::RdbSaved(false)),
+            ChildKind::RaftSnapshot => self.events.push(PersistEvent::RaftSnapshotSaved(false)),
+            ChildKind::AofRewrite => self.aof.rewrite.on_child_killed(self.aof.state != AofState::Off),
+            ChildKind::RdbToReplicas => {}
+        }
+    }
+}
+
+/// Sets up the forked process, runs `work` and returns the exit status.
+fn run_child(
+    ctx: &PersistCtx<'_>,
+    kind: ChildKind,
+    pipe: PipeWriter,
+    keep_fds: &[RawFd],
+    work: impl FnOnce(&PersistCtx<'_>, &mut Reporter) -> io::Result<()>,
+) -> i32 {
+    fork::close_inherited(&[&[pipe.as_raw_fd(), logger::raw_fd()], keep_fds].concat());
+    let (name, cpus) = match kind {
+        ChildKind::RdbToReplicas => ("aikv-rdb-to-slaves", &ctx.config.bgsave_cpulist),
+        ChildKind::Rdb | ChildKind::RaftSnapshot => ("aikv-rdb-bgsave", &ctx.config.bgsave_cpulist),
+        ChildKind::AofRewrite => ("aikv-aof-rewrite", &ctx.config.aof_rewrite_cpulist),
+    };
+    process::set_title(name);
+    set_oom_score(ctx.config, ctx.oom_base);
+    if !cpus.is_empty() {
+        // Failing to set the CPU affinity is harmless.
+        let _ = process::set_cpu_list(cpus);
+    }
+    let mut reporter = Reporter::new(ctx.config, pipe, true);
+    let result = work(ctx, &mut reporter);
+    reporter.finish();
+    match result {
+        Ok(()) => {
+            log::info!("Fork CoW: {} MB of memory used by copy-on-write", reporter.info.cow_bytes >> 20);
+            0
+        }
+        Err(error) => {
+            log::error!("Failed to persist data: {}", error_text(&error));
+            1
+        }
+    }
+}
+
+/// Applies the child's `oom_score_adj`, so that the OOM killer prefers it to the server.
+pub fn set_oom_score(config: &Config, base: Option<i32>) {
+    let score = config.oom_score(OomClass::Child, base);
+    if let Some(Err(error)) = score.map(process::set_oom_score_adj) {
+        log::warn!("Unable to write oom_score_adj: {error}");
+    }
+}
+
+/// Formats an I/O error without the `(os error N)` suffix. `ENOSPC` becomes "disk full".
+pub fn error_text(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::StorageFull {
+        return "disk full".to_string();
+    }
+    let text = error.to_string();
+    text.split(" (os error").next().unwrap_or(&text).to_string()
+}

@@ -1,0 +1,135 @@
+//! Persistence state and scheduling: the AOF, RDB files, backups and the fork child.
+//!
+//! Each operation borrows the server state that it needs through a [`PersistCtx`]. Results that affect
+//! clients or replicas are queued as [`PersistEvent`]s, which the server handles after the call.
+//!
+//! - `aof`: appending, fsync, loading, rewriting, error handling and `CONFIG SET appendonly`.
+//! - `rdb`: `SAVE`, `BGSAVE`, save points and loading.
+//! - `child`: the forked process that writes an RDB file or an AOF base.
+//! - `backup`: the `BACKUP` command.
+
+pub mod aof;
+pub mod backup;
+pub mod child;
+pub mod rdb;
+
+use self::rdb::save::RdbState;
+use crate::config::Config;
+use crate::keyspace::Keyspace;
+use crate::propagation::{ReplOffset, ReplStream};
+use crate::scripting::functions::Functions;
+use crate::stats::Stats;
+use aikv_sys::clock::{Clock, Now};
+pub use aof::failure::AofFailure;
+pub use aof::open::{StartupAof, aof_dir_in};
+pub use aof::rewrite::RewriteStatus;
+pub use aof::{Aof, AofState};
+use backup::Backup;
+use child::Child;
+use std::fs::File;
+
+/// The file that a server with the `aidb` engine locks to claim its data directory.
+pub const LOCK_FILE: &str = "aikv.lock";
+
+/// The server state that persistence operations borrow for one call.
+pub struct PersistCtx<'a> {
+    pub keyspace: &'a mut Keyspace,
+    /// Function libraries, which are persisted along with the keys.
+    pub functions: &'a mut Functions,
+    pub repl_stream: &'a mut ReplStream,
+    pub stats: &'a mut Stats,
+    pub config: &'a Config,
+    pub clock: &'a Clock,
+    /// The server's cached reading of `clock`.
+    pub now: Now,
+    /// True while a dataset is being loaded.
+    pub loading: bool,
+    /// True inside a transaction or script, when a fork would capture a partial result.
+    pub in_execution_unit: bool,
+    /// The `oom_score_adj` that the process had before the server changed it.
+    pub oom_base: Option<i32>,
+}
+
+/// A result of a persistence operation that the server must act on.
+#[derive(Debug)]
+pub enum PersistEvent {
+    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write: those
+    /// whose reply is held for an offset past `durable`, or reports a write past `written`.
+    AofFailed {
+        /// The durable offset at the time of the failure.
+        durable: ReplOffset,
+        /// The offset up to which the AOF was written to the kernel.
+        written: ReplOffset,
+    },
+    /// A requested rewrite has started, was postponed or failed to start.
+    RewriteStarted {
+        /// IDs of the clients blocked in `BGREWRITEAOF`.
+        clients: Vec<u64>,
+        /// `None` if the rewrite failed to start.
+        status: Option<RewriteStatus>,
+    },
+    /// The main thread waited for the background threads, so unrelated jobs such as lazy frees may have
+    /// finished too.
+    BackgroundJobsDone,
+    /// A `BGSAVE` child exited. The flag is true on success.
+    RdbSaved(bool),
+    /// The child that writes the shard's Raft snapshot exited. The flag is true on success.
+    RaftSnapshotSaved(bool),
+}
+
+/// The state of the AOF, RDB saving, `BACKUP` and the fork child.
+#[derive(Default)]
+pub struct Persistence {
+    pub aof: Aof,
+    pub rdb: RdbState,
+    pub backup: Backup,
+    /// The running fork child. There is at most one.
+    pub child: Option<Child>,
+    /// Runs the child's work synchronously instead of forking. Used by simulations, which run many servers in
+    /// one process.
+    pub inline_child: bool,
+    /// Lock on a data directory that was deleted and recreated while the server was running.
+    lock: Option<File>,
+    events: Vec<PersistEvent>,
+}
+
+impl Persistence {
+    /// Removes and returns the queued events.
+    #[inline]
+    pub fn take_events(&mut self) -> Vec<PersistEvent> {
+        std::mem::take(&mut self.events)
+    }
+
+    pub fn has_child(&self) -> bool {
+        self.child.is_some()
+    }
+
+    /// Returns true if a persistence error requires rejecting writes with `MISCONF`.
+    #[inline]
+    pub fn should_reject_writes(&self, config: &Config) -> bool {
+        self.is_stopped_by_bgsave_error(config) || self.aof.failure.is_some() || self.is_aof_missing(config)
+    }
+
+    /// Returns the `MISCONF` error for rejected writes, or `None` if there is no persistence error.
+    pub fn write_rejection(&self, config: &Config) -> Option<String> {
+        match self.is_stopped_by_bgsave_error(config) {
+            true => Some(self::rdb::save::MISCONF.to_owned()),
+            false if self.is_aof_missing(config) => Some(aof::failure::AOF_START_FAILED.to_owned()),
+            false => self.aof_error(),
+        }
+    }
+
+    /// Handles the file jobs that the fsync thread has finished.
+    pub fn handle_completions(&mut self, ctx: &mut PersistCtx<'_>) {
+        for completion in ctx.keyspace.background().take_completions() {
+            self.on_aof_job_done(ctx, completion);
+        }
+    }
+
+    /// Blocks until the background threads are idle, then handles their results.
+    fn wait_for_threads(&mut self, ctx: &mut PersistCtx<'_>) {
+        ctx.keyspace.background().wait_idle();
+        self.handle_completions(ctx);
+        self.events.push(PersistEvent::BackgroundJobsDone);
+    }
+}

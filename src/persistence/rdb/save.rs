@@ -1,0 +1,371 @@
+//! RDB saving: `SAVE`, `BGSAVE`, save points, diskless transfers to replicas and Raft snapshots. The file
+//! format is in `crate::rdb`.
+
+use crate::config::{Config, MaxmemoryPolicy};
+use crate::keyspace::Keyspace;
+use crate::persistence::child::{self, Child, ChildKind, error_text};
+use crate::persistence::{PersistCtx, PersistEvent, Persistence};
+use crate::propagation::ReplStream;
+use crate::rdb::format::{VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK};
+use crate::rdb::{
+    self, AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, RdbWriteStats, SaveObserver,
+    Unseekable, VersionPolicy,
+};
+use aikv_sys::file::{self, SequentialFile, WritebackMode, remove_stale_temp_files, rename_durably};
+use aikv_sys::fork::{self, ChildExit, Pid};
+use aikv_sys::log;
+use aikv_sys::version::REDIS_VERSION;
+use aikv_sys::{alloc, process, signals};
+use std::io::{self, PipeReader, Write};
+use std::ops::ControlFlow;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+/// Delay after a failed `BGSAVE` before the next automatic attempt (`CONFIG_BGSAVE_RETRY_DELAY` in Redis).
+const BGSAVE_RETRY_INTERVAL_S: u64 = 5;
+
+/// The scheduling state and statistics of RDB saves.
+#[derive(Default)]
+pub struct RdbState {
+    /// Enables save points and the saves on `FLUSHALL` and `SHUTDOWN`. False for in-process test servers.
+    pub automatic: bool,
+    /// True if a `BGSAVE` is waiting for the current child or transaction to finish.
+    pub scheduled: bool,
+    /// Unix time of the last successful save, or of the server start.
+    pub last_save_s: i64,
+    /// True if the last background save failed and no save has succeeded since.
+    pub last_failed: bool,
+    /// Duration of the last background save.
+    pub last_duration_s: Option<u64>,
+    /// Peak copy-on-write size of the last child, in bytes.
+    pub last_cow_bytes: u64,
+    /// Number of saves attempted since the server started.
+    pub saves: u64,
+    /// Key counts of the last load.
+    pub loaded: super::load::LoadedKeyCounts,
+    /// The keyspace's dirty counter as of the last save.
+    saved_dirty: u64,
+    /// The dirty counter when the current child was forked.
+    child_dirty: u64,
+    /// Unix time of the last `BGSAVE` attempt.
+    last_try_s: i64,
+    /// True if the next flush is part of a reload and must not trigger the save that `FLUSHALL` does.
+    reloading: bool,
+}
+
+impl RdbState {
+    /// Marks the next flush of the keyspace as part of a reload.
+    pub fn mark_reloading(&mut self) {
+        self.reloading = true;
+    }
+
+    /// Undoes [`RdbState::mark_reloading`] when the flush does not happen.
+    pub fn cancel_reload(&mut self) {
+        self.reloading = false;
+    }
+}
+
+/// The error for writes under `stop-writes-on-bgsave-error`.
+pub const MISCONF: &str = "MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
+                       persist to disk. Commands that may modify the data set are disabled, because this \
+                       instance is configured to report errors during writes if RDB snapshotting fails \
+                       (stop-writes-on-bgsave-error option). Please check the Redis logs for details about \
+                       the RDB error.";
+
+/// Returns the name under which a process writes its RDB file until the file is complete.
+fn temp_rdb_path(pid: Pid) -> PathBuf {
+    PathBuf::from(format!("temp-{pid}.rdb"))
+}
+
+/// An observer that applies `rdb-key-save-delay` to a foreground save.
+struct KeySaveDelay(i32);
+
+impl SaveObserver for KeySaveDelay {
+    fn key_saved(&mut self, saved: u64) -> ControlFlow<()> {
+        child::delay(self.0, saved);
+        ControlFlow::Continue(())
+    }
+}
+
+/// Returns the RDB writer options for the current configuration.
+pub(crate) fn rdb_options(ctx: &PersistCtx<'_>, purpose: RdbPurpose) -> RdbWriteOptions {
+    let policy = ctx.config.maxmemory_policy;
+    let ages = match policy {
+        MaxmemoryPolicy::AllkeysLru
+        | MaxmemoryPolicy::VolatileLru
+        | MaxmemoryPolicy::AllkeysLrm
+        | MaxmemoryPolicy::VolatileLrm => AccessInfoKind::Idle,
+        MaxmemoryPolicy::AllkeysLfu | MaxmemoryPolicy::VolatileLfu => AccessInfoKind::Frequency,
+        _ => AccessInfoKind::None,
+    };
+    RdbWriteOptions {
+        compression: Compression::from_enabled(ctx.config.rdbcompression),
+        checksum: ctx.config.rdbchecksum,
+        version: match ctx.config.rdb_version {
+            0 => VersionPolicy::Lowest,
+            version => VersionPolicy::Pinned(version),
+        },
+        purpose,
+        content: RdbContent::ALL,
+        access_info: ages,
+        server_version: REDIS_VERSION,
+        created_s: ctx.clock.wall_ms() / 1000,
+        used_memory: alloc::used_memory() as u64,
+        aux_fields: Vec::new(),
+    }
+}
+
+/// Returns the aux fields that record the replication ID, offset and selected database.
+pub(crate) fn repl_aux_fields(repl_stream: &ReplStream) -> Vec<(&'static str, String)> {
+    vec![
+        ("repl-stream-db", repl_stream.selected_db().to_string()),
+        ("repl-id", repl_stream.repl_ids().replid.clone()),
+        ("repl-offset", repl_stream.end_offset().0.to_string()),
+    ]
+}
+
+/// Returns the replication aux fields, or none if no other server knows the replication ID.
+fn repl_aux_fields_if_shared(repl_stream: &ReplStream) -> Vec<(&'static str, String)> {
+    if repl_stream.is_shared() { repl_aux_fields(repl_stream) } else { Vec::new() }
+}
+
+/// Chooses the RDB version for a diskless transfer. A streamed header cannot be patched afterward, so the
+/// version must cover every feature that the dataset might use.
+fn streaming_rdb_version(ctx: &PersistCtx<'_>) -> u16 {
+    let keyspace = &ctx.keyspace;
+    match ctx.config.rdb_version {
+        0 if crate::value::stream::were_idmp_or_xnack_used() => VERSION_XNACK,
+        0 if (0..keyspace.databases()).any(|db| keyspace.db(db).with_volatile_fields() > 0) => {
+            VERSION_FIELD_EXPIRY
+        }
+        0 if crate::value::stream::were_streams_used() => VERSION_ACTIVE_CONSUMERS,
+        0 => VERSION_DEFAULT,
+        version => version,
+    }
+}
+
+/// Writes an RDB to `temp`, fsyncs it and renames it to `path`.
+fn write_rdb_file(
+    ctx: &PersistCtx<'_>,
+    path: &Path,
+    temp: &Path,
+    observer: &mut dyn SaveObserver,
+) -> io::Result<RdbWriteStats> {
+    let writeback = match ctx.config.rdb_save_incremental_fsync {
+        true => WritebackMode::Incremental,
+        false => WritebackMode::AtEnd,
+    };
+    let written = SequentialFile::create(temp, writeback).and_then(|file| {
+        let libraries = ctx.functions.sources();
+        let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
+        options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
+        let (file, written) = rdb::write(file, ctx.keyspace, &libraries, &options, observer)?;
+        file.finish()?;
+        rename_durably(temp, path)?;
+        Ok(written)
+    });
+    if written.is_err() {
+        file::remove_if_exists(temp);
+    }
+    written
+}
+
+impl Persistence {
+    /// Enables automatic saves and deletes the temporary files of crashed servers. Called at startup.
+    pub fn enable_saving(&mut self, ctx: &mut PersistCtx<'_>) {
+        remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
+        crate::persistence::aof::rewrite::remove_stale_temp_bases();
+        self.rdb.automatic = true;
+        self.rdb.last_save_s = ctx.now.wall_ms / 1000;
+        signals::set_temp_file_to_unlink(&temp_rdb_path(process::pid() as Pid));
+    }
+
+    /// Returns `rdb_changes_since_last_save`.
+    pub fn unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
+        keyspace.changes.dirty - self.rdb.saved_dirty
+    }
+
+    /// Records that the dataset was saved or loaded when the dirty counter had the value `dirty`.
+    pub fn mark_saved(&mut self, ctx: &mut PersistCtx<'_>, dirty: u64) {
+        self.rdb.saved_dirty = dirty;
+        self.rdb.last_save_s = ctx.clock.wall_ms() / 1000;
+    }
+
+    /// Saves the RDB file on the main thread, blocking all clients (`SAVE`).
+    pub fn save_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
+        let temp = temp_rdb_path(process::pid() as Pid);
+        let path = PathBuf::from(&ctx.config.dbfilename);
+        let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
+        self.rdb.saves += 1;
+        match write_rdb_file(ctx, &path, &temp, &mut observer) {
+            Ok(_) => {
+                log::info!("DB saved on disk");
+                self.mark_saved(ctx, ctx.keyspace.changes.dirty);
+                self.rdb.last_failed = false;
+                Ok(())
+            }
+            Err(error) => {
+                log::error!("Failed to persist data: {}", error_text(&error));
+                Err(error)
+            }
+        }
+    }
+
+    /// Forks a child that saves the RDB file (`BGSAVE`).
+    pub fn save_in_background(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
+        self.rdb.saves += 1;
+        self.rdb.last_try_s = ctx.now.wall_ms / 1000;
+        self.rdb.child_dirty = ctx.keyspace.changes.dirty;
+        let path = PathBuf::from(&ctx.config.dbfilename);
+        let started = self.start_child(ctx, ChildKind::Rdb, temp_rdb_path, &[], |ctx, reporter| {
+            let temp = temp_rdb_path(process::pid() as Pid);
+            write_rdb_file(ctx, &path, &temp, reporter).map(drop)
+        });
+        match &started {
+            Ok(()) => {
+                self.rdb.scheduled = false;
+                let pid = self.child.as_ref().map_or(0, |child| child.pid);
+                log::info!("Background saving started by pid {pid}");
+            }
+            Err(error) => {
+                log::error!("Failed to persist data: can't fork: {}", error_text(error));
+                self.rdb.last_failed = true;
+            }
+        }
+        started
+    }
+
+    /// Forks a child that writes the shard's Raft snapshot to `path`.
+    pub fn save_raft_snapshot(&mut self, ctx: &mut PersistCtx<'_>, path: &Path) -> io::Result<()> {
+        // Keep the temporary file in the target directory, because a rename cannot cross file systems.
+        let temp = path.with_extension("part.rdb");
+        let temp_of = |_| temp.clone();
+        self.start_child(ctx, ChildKind::RaftSnapshot, temp_of, &[], |ctx, reporter| {
+            write_rdb_file(ctx, path, &temp, reporter).map(drop)
+        })
+    }
+
+    /// Handles the exit of a `BGSAVE` child.
+    pub(crate) fn on_bgsave_exit(&mut self, ctx: &mut PersistCtx<'_>, child: &Child, end: ChildExit) {
+        let seconds = ctx.now.mono_ms().saturating_sub(child.started_ms) / 1000;
+        self.rdb.last_duration_s = Some(seconds);
+        self.rdb.last_cow_bytes = child.cow_peak;
+        self.events.push(PersistEvent::RdbSaved(end == ChildExit::Exited(0) && !child.killed));
+        match end {
+            // The child may have finished just before the kill. Ignore its result, so that it cannot override
+            // a more recent save.
+            _ if child.killed => log::warn!("Background saving was stopped"),
+            ChildExit::Exited(0) => {
+                log::info!("Background saving terminated with success");
+                self.mark_saved(ctx, self.rdb.child_dirty);
+                self.rdb.last_failed = false;
+            }
+            ChildExit::Exited(_) => {
+                log::error!("Background saving error");
+                self.rdb.last_failed = true;
+            }
+            ChildExit::Killed(signal) => {
+                log::warn!("Background saving terminated by signal {signal}");
+                self.rdb.last_failed = true;
+            }
+        }
+    }
+
+    /// Forks a child that writes an RDB for a diskless full resync, and returns the pipe to read it from. The
+    /// length is not known in advance, so the child appends `eof_mark`.
+    pub fn start_diskless_transfer(
+        &mut self,
+        ctx: &mut PersistCtx<'_>,
+        content: RdbContent,
+        eof_mark: &str,
+    ) -> io::Result<PipeReader> {
+        let (reader, mut writer) = fork::report_pipe()?;
+        let unused_path = |pid| PathBuf::from(format!("temp-{pid}.none"));
+        self.start_child(
+            ctx,
+            ChildKind::RdbToReplicas,
+            unused_path,
+            &[writer.as_raw_fd()],
+            |ctx, reporter| {
+                let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
+                (options.content, options.aux_fields) = (content, repl_aux_fields_if_shared(ctx.repl_stream));
+                options.version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
+                let (keyspace, libraries) = (&*ctx.keyspace, ctx.functions.sources());
+                rdb::write(Unseekable(&mut writer), keyspace, &libraries, &options, reporter)?;
+                writer.write_all(eof_mark.as_bytes())
+            },
+        )?;
+        let pid = self.child.as_ref().map_or(0, |child| child.pid);
+        log::info!("Background RDB transfer started by pid {pid}");
+        Ok(reader)
+    }
+
+    /// Handles the exit of a diskless transfer child.
+    pub(crate) fn on_transfer_exit(&mut self, child: &Child, end: ChildExit) {
+        self.rdb.last_cow_bytes = child.cow_peak;
+        match end {
+            ChildExit::Exited(0) => {
+                log::info!("Background RDB transfer terminated with success")
+            }
+            ChildExit::Exited(_) => log::error!("Background transfer error"),
+            ChildExit::Killed(signal) => {
+                log::warn!("Background transfer terminated by signal {signal}");
+            }
+        }
+    }
+
+    /// Starts a background save if a save point is reached or `BGSAVE SCHEDULE` is pending.
+    pub fn maybe_start_bgsave(&mut self, ctx: &mut PersistCtx<'_>) {
+        if self.child.is_some() || ctx.loading {
+            return;
+        }
+        let now_s = ctx.now.wall_ms / 1000;
+        let can_try = !self.rdb.last_failed || now_s.abs_diff(self.rdb.last_try_s) > BGSAVE_RETRY_INTERVAL_S;
+        if !can_try {
+            return;
+        }
+        let (changes, age_s) = (self.unsaved_changes(ctx.keyspace), now_s - self.rdb.last_save_s);
+        let reached =
+            |point: &&crate::config::SavePoint| changes >= point.changes && age_s > point.seconds as i64;
+        let due = ctx.config.save.iter().find(reached).filter(|_| self.rdb.automatic && changes > 0);
+        if let Some(point) = due {
+            log::info!("{changes} changes in {} seconds. Saving...", point.seconds);
+        }
+        // While writes are rejected, no new change can trigger a save point, so retry unconditionally.
+        if due.is_some() || self.rdb.scheduled || self.is_stopped_by_bgsave_error(ctx.config) {
+            // A failure is logged, and the save is retried later.
+            let _ = self.save_in_background(ctx);
+        }
+    }
+
+    /// Returns true if automatic saves are enabled and `save` is not empty.
+    pub fn has_save_points(&self, config: &Config) -> bool {
+        self.rdb.automatic && !config.save.is_empty()
+    }
+
+    /// Returns true if `stop-writes-on-bgsave-error` currently rejects writes.
+    pub(crate) fn is_stopped_by_bgsave_error(&self, config: &Config) -> bool {
+        self.rdb.last_failed && config.stop_writes_on_bgsave_error && self.has_save_points(config)
+    }
+
+    /// Handles `FLUSHALL`: kills a child that is saving the old dataset and, if there are save points, saves
+    /// the empty one.
+    pub fn on_flushall(&mut self, ctx: &mut PersistCtx<'_>) {
+        if std::mem::take(&mut self.rdb.reloading) || ctx.loading {
+            return;
+        }
+        let saving = self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb);
+        if saving && !self.has_save_points(ctx.config) {
+            self.kill_child(ChildKind::Rdb);
+        }
+        self.kill_child(ChildKind::RdbToReplicas);
+        if self.has_save_points(ctx.config) {
+            if saving {
+                // Wait for the child to exit, so that its file cannot replace the new one.
+                self.kill_child_now();
+            }
+            // A failure is logged. The flush succeeds regardless.
+            let _ = self.save_blocking(ctx);
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Storage for the replication stream, including the backlog. The bytes are kept once, in reference-counted
+//! blocks, and readers receive views of those blocks.
+
+use super::ReplOffset;
+use aikv_collections::append_block::{AppendBlock, BlockView};
+use std::collections::VecDeque;
+
+/// Default block size. A block is larger if one execution unit needs more.
+const BLOCK_BYTES: usize = 64 * 1024;
+/// Estimated memory overhead of a block.
+const BLOCK_OVERHEAD_BYTES: usize = 32;
+const MIN_BLOCK_BYTES: usize = 16 * 1024;
+/// Maximum number of released blocks kept for reuse.
+const MAX_SPARE_BLOCKS: usize = 2;
+/// Minimum distance between recorded unit boundaries. AOF annotations may be inserted only at a boundary.
+pub const UNIT_END_INTERVAL_BYTES: u64 = 4096;
+
+/// The part of the replication stream that is in memory, from `start()` to `end()`.
+#[derive(Default)]
+pub struct ReplBuffer {
+    blocks: VecDeque<Block>,
+    end: ReplOffset,
+    /// Offsets at which execution units end, at least [`UNIT_END_INTERVAL_BYTES`] apart.
+    unit_ends: VecDeque<ReplOffset>,
+    spares: Vec<AppendBlock>,
+    /// Size of new blocks; 0 selects [`BLOCK_BYTES`].
+    block_bytes: usize,
+}
+
+struct Block {
+    start: ReplOffset,
+    writer: AppendBlock,
+}
+
+impl Block {
+    fn end(&self) -> ReplOffset {
+        self.start + self.writer.len() as u64
+    }
+}
+
+impl ReplBuffer {
+    /// Discards all bytes. The next appended byte has the given offset.
+    pub fn restart_at(&mut self, offset: ReplOffset) {
+        *self = ReplBuffer { end: offset, block_bytes: self.block_bytes, ..ReplBuffer::default() };
+    }
+
+    /// Chooses a block size that is small relative to the backlog, so that trimming frees memory in small
+    /// steps.
+    pub fn fit_blocks_to_backlog(&mut self, backlog_bytes: u64) {
+        self.block_bytes = (backlog_bytes as usize / 16).clamp(MIN_BLOCK_BYTES, BLOCK_BYTES);
+        self.spares.clear();
+    }
+
+    fn block_bytes(&self) -> usize {
+        if self.block_bytes == 0 { BLOCK_BYTES } else { self.block_bytes }
+    }
+
+    /// Returns the offset after the last byte.
+    #[inline]
+    pub fn end(&self) -> ReplOffset {
+        self.end
+    }
+
+    /// Returns the offset of the oldest byte in memory.
+    pub fn start(&self) -> ReplOffset {
+        self.blocks.front().map_or(self.end, |block| block.start)
+    }
+
+    /// Appends a complete execution unit.
+    #[inline]
+    pub fn append(&mut self, bytes: &[u8]) {
+        let rest = match self.blocks.back_mut() {
+            Some(block) => block.writer.append(bytes),
+            None => bytes,
+        };
+        if !rest.is_empty() {
+            self.append_block(self.end + (bytes.len() - rest.len()) as u64, rest);
+        }
+        self.end += bytes.len() as u64;
+        if self.end - self.unit_ends.back().copied().unwrap_or(self.start()) >= UNIT_END_INTERVAL_BYTES {
+            self.unit_ends.push_back(self.end);
+        }
+    }
+
+    fn append_block(&mut self, start: ReplOffset, bytes: &[u8]) {
+        let free = self.spares.iter_mut().position(|spare| bytes.len() <= spare.capacity() && spare.clear());
+        let mut writer = match free {
+            Some(at) => self.spares.swap_remove(at),
+            None => AppendBlock::new(bytes.len().max(self.block_bytes())),
+        };
+        let rest = writer.append(bytes);
+        assert!(rest.is_empty(), "the new block must fit the bytes");
+        self.blocks.push_back(Block { start, writer });
+    }
+
+    /// Returns up to `max` contiguous bytes starting at `from`, stopping at the next recorded unit boundary.
+    /// The flag is true if the view ends at such a boundary or at the end of the buffer. Returns `None` if
+    /// `from` is the end.
+    pub fn read(&self, from: ReplOffset, max: usize) -> Option<(BlockView, bool)> {
+        let at = self.blocks.partition_point(|block| block.end() <= from);
+        let block = self.blocks.get(at)?;
+        let next_boundary = self.unit_ends.partition_point(|end| *end <= from);
+        let unit_end = self.unit_ends.get(next_boundary).copied().unwrap_or(self.end);
+        let end = unit_end.min(block.end()).min(from + max as u64);
+        let offset = |position: ReplOffset| (position - block.start) as usize;
+        Some((block.writer.view(offset(from)..offset(end)), end == unit_end))
+    }
+
+    /// Frees the blocks that end at or before the offset `before`.
+    pub fn trim(&mut self, before: ReplOffset) {
+        let normal_size = self.block_bytes();
+        while self.blocks.len() > 1 && self.blocks[0].end() <= before {
+            let block = self.blocks.pop_front().expect("length was checked");
+            if self.spares.len() < MAX_SPARE_BLOCKS && block.writer.capacity() == normal_size {
+                self.spares.push(block.writer);
+            }
+        }
+        // The last block is normally kept for appending, unless it is oversized.
+        if self.blocks.front().is_some_and(|s| s.end() <= before && s.writer.capacity() > normal_size) {
+            self.blocks.clear();
+        }
+        let start = self.start();
+        while self.unit_ends.len() > 1 && self.unit_ends[0] <= start {
+            self.unit_ends.pop_front();
+        }
+    }
+
+    /// Returns the memory used, including spare blocks.
+    pub fn memory_bytes(&self) -> usize {
+        let blocks = self.blocks.iter().map(|block| &block.writer).chain(&self.spares);
+        let lists = self.blocks.capacity() * size_of::<Block>() + self.unit_ends.capacity() * 8;
+        blocks.map(|writer| writer.capacity() + BLOCK_OVERHEAD_BYTES).sum::<usize>() + lists
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aikv_sys::util::rng::Rng;
+
+    #[test]
+    fn random_reads_return_appended_bytes_after_trimming() {
+        let mut rng = Rng::from_seed(3);
+        let mut buffer = ReplBuffer::default();
+        buffer.restart_at(ReplOffset(1000));
+        let (mut all, mut ends, mut released) = (Vec::new(), vec![0], 0);
+        for _ in 0..2000 {
+            let length = if rng.below(200) == 0 { 200_000 } else { 1 + rng.below(300) as usize };
+            let unit: Vec<u8> = (0..length).map(|i| (i + all.len()) as u8).collect();
+            buffer.append(&unit);
+            all.extend_from_slice(&unit);
+            ends.push(all.len());
+            let from = released + rng.below((all.len() - released + 1) as u64) as usize;
+            let mut at = from;
+            while let Some((view, ends_unit)) =
+                buffer.read(ReplOffset(1000 + at as u64), 1 + rng.below(9000) as usize)
+            {
+                assert_eq!(&*view, &all[at..at + view.len()]);
+                at += view.len();
+                assert!(!ends_unit || ends.binary_search(&at).is_ok(), "{at}");
+            }
+            assert_eq!(at, all.len());
+            if rng.below(10) == 0 {
+                released = from;
+                buffer.trim(ReplOffset(1000 + from as u64));
+                assert!(buffer.start() <= ReplOffset(1000 + from as u64));
+            }
+        }
+        buffer.trim(buffer.end());
+        assert!(buffer.memory_bytes() <= 4 * BLOCK_BYTES);
+    }
+}

@@ -1,0 +1,43 @@
+//! Tracks the offset of the last write to each key, so that a read waits only for the non-durable writes that
+//! it may have observed. Keys are hashed into a fixed table and are not stored.
+
+use super::ReplOffset;
+use crate::keyspace::change_log::{ChangeKind, KeyspaceChange};
+use aikv_collections::hash::hash_bytes;
+
+/// Table size. A collision only makes a read wait for another key's write, slightly longer than necessary.
+const BUCKETS: usize = 1 << 14;
+
+/// The replication offset of the last write to each key, approximated from above.
+#[derive(Default)]
+pub struct UnsyncedKeys {
+    /// Indexed by a hash of the database and key. Allocated on the first write.
+    buckets: Vec<ReplOffset>,
+    /// Offset of the last write that affected all keys (a flush or `SWAPDB`).
+    last_global_write: ReplOffset,
+}
+
+fn bucket_index(db: usize, key: &[u8]) -> usize {
+    (hash_bytes(key) ^ (db as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)) as usize % BUCKETS
+}
+
+impl UnsyncedKeys {
+    /// Records a change made by the execution unit that ends at `offset`.
+    pub fn record(&mut self, change: &KeyspaceChange, offset: ReplOffset) {
+        match change {
+            KeyspaceChange::Key { kind: ChangeKind::EventOnly, .. } | KeyspaceChange::Fields { .. } => {}
+            KeyspaceChange::Key { db, key, .. } => {
+                if self.buckets.is_empty() {
+                    self.buckets = vec![ReplOffset::default(); BUCKETS];
+                }
+                self.buckets[bucket_index(*db, key)] = offset;
+            }
+            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => self.last_global_write = offset,
+        }
+    }
+
+    /// Returns the offset that a read of `key` depends on.
+    pub fn last_write(&self, db: usize, key: &[u8]) -> ReplOffset {
+        self.buckets.get(bucket_index(db, key)).copied().unwrap_or_default().max(self.last_global_write)
+    }
+}

@@ -1,0 +1,434 @@
+//! Function libraries (FUNCTION LOAD). RDB files, FUNCTION DUMP payloads and the AOF contain only the source
+//! of a library, which is run again on load to register its functions.
+
+use super::run_without_commands;
+use crate::command::error::CmdError;
+use crate::command::script_flags::{LibraryMetadata, ScriptFlags, parse_library_shebang};
+use crate::rdb::{Compression, RdbErrorKind, dump};
+use aikv_lua::{FunctionRef, Registration, ScriptOutcome, Vm, VmRole};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+const BAD_NAME: CmdError = CmdError::new(
+    "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one \
+     character long",
+);
+/// The only supported engine.
+const ENGINE: &[u8] = b"LUA";
+
+/// A function registered by a library.
+#[derive(Debug)]
+pub struct FunctionInfo {
+    pub name: Vec<u8>,
+    /// The description passed to `redis.register_function`.
+    pub description: Option<Vec<u8>>,
+    /// The flags passed to `redis.register_function`.
+    pub flags: ScriptFlags,
+    callback: FunctionRef,
+}
+
+/// A loaded function library.
+#[derive(Debug)]
+pub struct Library {
+    /// The source code, including the `#!` line.
+    pub code: Arc<[u8]>,
+    /// The functions, in registration order.
+    pub functions: Vec<FunctionInfo>,
+}
+
+/// Libraries by name.
+type Libraries = BTreeMap<Vec<u8>, Library>;
+
+/// Controls how FUNCTION RESTORE and FUNCTION LOAD treat existing libraries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestorePolicy {
+    /// Keep existing libraries and fail on a name collision.
+    Append,
+    /// Replace existing libraries that have the same name.
+    Replace,
+    /// Delete all existing libraries first.
+    Flush,
+}
+
+/// All function libraries and the Lua VM that runs them.
+pub struct Functions {
+    pub vm: Vm,
+    libraries: Libraries,
+    /// Maps a lowercase function name to its library name and its index in that library.
+    names: HashMap<Vec<u8>, (Vec<u8>, usize)>,
+    limit: usize,
+    seed: u64,
+}
+
+impl Functions {
+    /// Creates an empty registry. `limit` is the VM's memory limit in bytes (0 for none), and `seed` seeds
+    /// `math.random`.
+    pub fn new(limit: usize, seed: u64) -> Functions {
+        let vm = Vm::new(VmRole::Functions, limit, seed);
+        Functions { vm, libraries: Libraries::new(), names: HashMap::new(), limit, seed }
+    }
+
+    /// Sets the VM's memory limit. 0 means no limit.
+    pub fn set_limit(&mut self, bytes: usize) {
+        self.limit = bytes;
+        self.vm.set_limit(bytes);
+    }
+
+    /// Calls `run` with the memory limit disabled. A library that was accepted earlier, here or on the
+    /// primary, must not fail to load.
+    pub fn without_limit<T>(&mut self, run: impl FnOnce(&mut Functions) -> T) -> T {
+        let limit = self.limit;
+        self.set_limit(0);
+        let result = run(self);
+        self.set_limit(limit);
+        result
+    }
+
+    /// Returns all libraries, sorted by name.
+    pub fn libraries(&self) -> impl Iterator<Item = (&[u8], &Library)> {
+        self.libraries.iter().map(|(name, library)| (name.as_slice(), library))
+    }
+
+    /// Returns the source of every library, which is all that an RDB file stores.
+    pub fn sources(&self) -> Vec<&[u8]> {
+        self.libraries.values().map(|library| &*library.code).collect()
+    }
+
+    pub fn len(&self) -> usize {
+        self.libraries.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.libraries.is_empty()
+    }
+
+    /// Returns the number of functions in all libraries.
+    pub fn function_count(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Returns the memory used by the libraries, excluding the Lua VM.
+    pub fn memory_bytes(&self) -> usize {
+        let of_function = |f: &FunctionInfo| {
+            size_of::<FunctionInfo>() + 2 * f.name.len() + f.description.as_ref().map_or(0, Vec::len)
+        };
+        let of_library = |(name, library): (&Vec<u8>, &Library)| {
+            size_of::<Library>()
+                + 2 * name.len()
+                + library.code.len()
+                + library.functions.iter().map(of_function).sum::<usize>()
+        };
+        size_of::<Functions>() + self.libraries.iter().map(of_library).sum::<usize>()
+    }
+
+    /// Looks up a function by name, ignoring case.
+    pub fn find(&self, name: &[u8]) -> Option<&FunctionInfo> {
+        let (library, index) = self.names.get(&name.to_ascii_lowercase())?;
+        self.libraries.get(library)?.functions.get(*index)
+    }
+
+    /// Prepares the VM to run a function. Returns false if no function has this name.
+    pub fn prepare_call<'a>(
+        &mut self,
+        name: &[u8],
+        keys: impl ExactSizeIterator<Item = &'a [u8]>,
+        args: impl ExactSizeIterator<Item = &'a [u8]>,
+        interruptible: bool,
+    ) -> bool {
+        let Some((library, index)) = self.names.get(&name.to_ascii_lowercase()) else { return false };
+        let Some(function) = self.libraries.get(library).and_then(|l| l.functions.get(*index)) else {
+            return false;
+        };
+        self.vm.prepare_call(&function.callback, keys, args, interruptible);
+        true
+    }
+
+    /// Loads a library and returns its name. Loading is aborted once `is_timed_out` returns true. On error,
+    /// the existing libraries are unchanged.
+    pub fn load(
+        &mut self,
+        code: &[u8],
+        policy: RestorePolicy,
+        is_timed_out: impl FnMut() -> bool,
+    ) -> Result<Vec<u8>, CmdError> {
+        let shebang = parse_shebang(code)?;
+        if policy != RestorePolicy::Replace && self.libraries.contains_key(&shebang.name) {
+            let text = [&b"ERR Library '"[..], &shebang.name, b"' already exists"].concat();
+            return Err(CmdError::text(text));
+        }
+        let functions = self.run_code(&code[shebang.len..], is_timed_out)?;
+        let library = Library { code: code.into(), functions };
+        self.install(BTreeMap::from([(shebang.name.clone(), library)]), RestorePolicy::Replace)?;
+        Ok(shebang.name)
+    }
+
+    /// Compiles and runs a library's code and returns the functions that it registered.
+    fn run_code(
+        &mut self,
+        code: &[u8],
+        is_timed_out: impl FnMut() -> bool,
+    ) -> Result<Vec<FunctionInfo>, CmdError> {
+        let failed = |prefix: &[u8], reason: &[u8]| CmdError::text([prefix, reason].concat());
+        let chunk = self
+            .vm
+            .compile(c"@user_function", code)
+            .map_err(|text| failed(b"ERR Error compiling function: ", &text))?;
+        self.vm.prepare_load(&chunk);
+        run_without_commands(&mut self.vm, "FUNCTION LOAD timeout", is_timed_out);
+        let returned = self.vm.outcome();
+        let registered = self.vm.finish_load();
+        self.vm.release(chunk);
+        let registering = &b"ERR Error registering functions: "[..];
+        let error = match returned {
+            ScriptOutcome::Value | ScriptOutcome::Error(_) if registered.is_empty() => {
+                Some(CmdError::new("ERR No functions registered"))
+            }
+            ScriptOutcome::Value | ScriptOutcome::Error(_) => None,
+            ScriptOutcome::Raised(failure) => Some(failed(registering, &failure.text)),
+            ScriptOutcome::Fatal(text) => Some(failed(registering, &[b"ERR ", text.as_slice()].concat())),
+        };
+        match error {
+            None => Ok(registered.into_iter().map(FunctionInfo::new).collect()),
+            Some(error) => {
+                registered.into_iter().filter_map(|r| r.callback).for_each(|f| self.vm.release(f));
+                Err(error)
+            }
+        }
+    }
+
+    /// Installs the libraries in `new` atomically.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a library name exists and the policy is [`RestorePolicy::Append`], or if a function name is
+    /// used by another new library or by an existing library that is not being replaced.
+    fn install(&mut self, new: Libraries, policy: RestorePolicy) -> Result<(), CmdError> {
+        let is_kept = |name: &Vec<u8>| policy == RestorePolicy::Append || !new.contains_key(name);
+        let taken =
+            new.keys().find(|name| policy == RestorePolicy::Append && self.libraries.contains_key(*name));
+        let conflict = || {
+            let mut seen = HashSet::new();
+            let mut names = new.values().flat_map(|l| l.functions.iter().map(|f| &f.name));
+            names.find(|name| {
+                let name = name.to_ascii_lowercase();
+                self.names.get(&name).is_some_and(|(library, _)| is_kept(library)) || !seen.insert(name)
+            })
+        };
+        let error = match taken {
+            Some(name) => Some([&b"ERR Library "[..], name, b" already exists"].concat()),
+            None => conflict().map(|name| [&b"ERR Function "[..], name, b" already exists"].concat()),
+        };
+        if let Some(text) = error {
+            self.drop_all(new);
+            return Err(CmdError::text(text));
+        }
+        // Delete all replaced libraries first, because a function may have moved between them.
+        for name in new.keys() {
+            self.delete(name);
+        }
+        for (name, library) in new {
+            for (index, function) in library.functions.iter().enumerate() {
+                self.names.insert(function.name.to_ascii_lowercase(), (name.clone(), index));
+            }
+            self.libraries.insert(name, library);
+        }
+        Ok(())
+    }
+
+    fn drop_all(&mut self, libraries: Libraries) {
+        let functions = libraries.into_values().flat_map(|library| library.functions);
+        functions.for_each(|function| self.vm.release(function.callback));
+    }
+
+    /// Removes a library. Returns false if no library has this name.
+    pub fn delete(&mut self, name: &[u8]) -> bool {
+        let Some(library) = self.libraries.remove(name) else { return false };
+        for function in library.functions {
+            self.names.remove(&function.name.to_ascii_lowercase());
+            self.vm.release(function.callback);
+        }
+        true
+    }
+
+    /// Replaces the libraries and their VM with empty ones. Returns the old state, so that the caller can
+    /// free it lazily, and the number of objects in it.
+    pub fn flush(&mut self) -> (Box<dyn std::any::Any + Send>, usize) {
+        self.seed = self.seed.wrapping_add(1);
+        let old = std::mem::replace(self, Functions::new(self.limit, self.seed));
+        let object_count = old.function_count() + 1;
+        (Box::new(old), object_count)
+    }
+
+    /// Returns the FUNCTION DUMP payload.
+    pub fn dump(&self, compression: Compression) -> Vec<u8> {
+        dump::dump_libraries(&self.sources(), compression)
+    }
+
+    /// Restores the libraries from a FUNCTION DUMP payload whose checksum the caller has verified.
+    /// `start_timer` is called once per library and returns its timeout check. On error, the existing
+    /// libraries are unchanged.
+    pub fn restore<W: FnMut() -> bool>(
+        &mut self,
+        payload: &[u8],
+        policy: RestorePolicy,
+        start_timer: impl Fn() -> W,
+    ) -> Result<(), CmdError> {
+        let sources = dump::restore_libraries(payload).map_err(|error| match error.kind {
+            RdbErrorKind::Rejected(text) => CmdError::text(format!("ERR {text}")),
+            _ => CmdError::new("ERR failed loading the given functions payload"),
+        })?;
+        if policy == RestorePolicy::Flush {
+            let mut fresh = Functions::new(self.limit, self.seed);
+            for source in &sources {
+                fresh.load(source, RestorePolicy::Append, start_timer())?;
+            }
+            *self = fresh;
+            return Ok(());
+        }
+        let mut new = Libraries::new();
+        for source in sources {
+            if let Err(error) = self.stage_library(&mut new, source, start_timer()) {
+                self.drop_all(new);
+                return Err(error);
+            }
+        }
+        self.install(new, policy)
+    }
+
+    fn stage_library(
+        &mut self,
+        libraries: &mut Libraries,
+        source: Vec<u8>,
+        is_timed_out: impl FnMut() -> bool,
+    ) -> Result<(), CmdError> {
+        let shebang = parse_shebang(&source)?;
+        if libraries.contains_key(&shebang.name) {
+            return Err(CmdError::text([&b"ERR Library '"[..], &shebang.name, b"' already exists"].concat()));
+        }
+        let functions = self.run_code(&source[shebang.len..], is_timed_out)?;
+        libraries.insert(shebang.name, Library { code: source.into(), functions });
+        Ok(())
+    }
+}
+
+impl FunctionInfo {
+    fn new(registration: Registration) -> FunctionInfo {
+        let flags = registration.flags.iter().filter_map(|name| ScriptFlags::by_name(name));
+        FunctionInfo {
+            name: registration.name,
+            description: registration.description,
+            flags: flags.fold(ScriptFlags::default(), ScriptFlags::with),
+            callback: registration.callback.expect("a registered function has a callback"),
+        }
+    }
+}
+
+/// Parses and validates the `#!` line of a library.
+fn parse_shebang(code: &[u8]) -> Result<LibraryMetadata, CmdError> {
+    let shebang = parse_library_shebang(code)?;
+    let is_valid = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
+    if shebang.name.is_empty() || !shebang.name.iter().all(is_valid) {
+        return Err(BAD_NAME);
+    }
+    if !shebang.engine.eq_ignore_ascii_case(ENGINE) {
+        return Err(CmdError::text([&b"ERR Engine '"[..], &shebang.engine, b"' not found"].concat()));
+    }
+    Ok(shebang)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(functions: &mut Functions, name: &str, body: &str, policy: RestorePolicy) -> Result<(), String> {
+        let code = format!("#!lua name={name}\n{body}");
+        let loaded = functions.load(code.as_bytes(), policy, || false);
+        loaded.map(|_| ()).map_err(|e| String::from_utf8_lossy(e.as_bytes()).into_owned())
+    }
+
+    const F: &str = "redis.register_function('f', function() return 1 end)";
+    const G: &str = "redis.register_function('g', function() return 2 end)";
+
+    fn names(functions: &Functions) -> Vec<String> {
+        let shown = |(name, l): (&[u8], &Library)| {
+            let names: Vec<_> = l.functions.iter().map(|f| String::from_utf8_lossy(&f.name)).collect();
+            format!("{}: {}", String::from_utf8_lossy(name), names.join(" "))
+        };
+        functions.libraries().map(shown).collect()
+    }
+
+    #[test]
+    fn library_load_is_atomic() {
+        let mut functions = Functions::new(0, 1);
+        load(&mut functions, "a", F, RestorePolicy::Append).unwrap();
+        let again = load(&mut functions, "a", G, RestorePolicy::Append).unwrap_err();
+        assert_eq!(again, "ERR Library 'a' already exists");
+        let conflict = load(&mut functions, "b", &format!("{G} {F}"), RestorePolicy::Append).unwrap_err();
+        assert_eq!(conflict, "ERR Function f already exists");
+        let bad = load(&mut functions, "a", &format!("{G} error('x')"), RestorePolicy::Replace).unwrap_err();
+        assert!(bad.starts_with("ERR Error registering functions: "), "{bad}");
+        assert_eq!(
+            load(&mut functions, "b", "", RestorePolicy::Append).unwrap_err(),
+            "ERR No functions registered"
+        );
+        assert_eq!(names(&functions), ["a: f"]);
+        load(&mut functions, "a", &format!("{F} {G}"), RestorePolicy::Replace).unwrap();
+        assert_eq!(names(&functions), ["a: f g"]);
+        assert!(functions.find(b"G").is_some());
+        assert!(functions.delete(b"a") && !functions.delete(b"a"));
+        assert_eq!((functions.len(), functions.function_count()), (0, 0));
+    }
+
+    #[test]
+    fn library_load_times_out() {
+        let mut functions = Functions::new(0, 1);
+        let mut checks = 0;
+        let result = functions.load(b"#!lua name=a\nwhile true do end", RestorePolicy::Append, || {
+            checks += 1;
+            checks > 2
+        });
+        let error = result.unwrap_err();
+        assert!(error.as_bytes().ends_with(b"FUNCTION LOAD timeout"));
+    }
+
+    #[test]
+    fn dump_and_restore_round_trip_under_each_policy() {
+        let mut functions = Functions::new(0, 1);
+        load(&mut functions, "a", F, RestorePolicy::Append).unwrap();
+        load(&mut functions, "b", G, RestorePolicy::Append).unwrap();
+        let payload = functions.dump(Compression::Off);
+        let taken = functions.restore(&payload, RestorePolicy::Append, || || false).unwrap_err();
+        assert_eq!(taken.as_bytes(), b"ERR Library a already exists");
+        functions.delete(b"a");
+        functions.delete(b"b");
+        load(&mut functions, "c", G, RestorePolicy::Append).unwrap();
+        let conflict = functions.restore(&payload, RestorePolicy::Replace, || || false).unwrap_err();
+        assert_eq!(conflict.as_bytes(), b"ERR Function g already exists");
+        assert_eq!(names(&functions), ["c: g"]);
+        functions.restore(&payload, RestorePolicy::Flush, || || false).unwrap();
+        assert_eq!(names(&functions), ["a: f", "b: g"]);
+        functions.restore(&payload, RestorePolicy::Replace, || || false).unwrap();
+        assert_eq!(names(&functions), ["a: f", "b: g"]);
+        let bad = functions.restore(b"\xf60123456789", RestorePolicy::Append, || || false).unwrap_err();
+        assert_eq!(bad.as_bytes(), b"ERR Pre-GA function format not supported");
+        for cut in 1..payload.len() - 1 {
+            let _ = functions.restore(&payload[..cut], RestorePolicy::Replace, || || false);
+        }
+        assert_eq!(names(&functions), ["a: f", "b: g"]);
+    }
+
+    #[test]
+    fn restore_can_move_function_between_libraries() {
+        let mut other = Functions::new(0, 1);
+        load(&mut other, "a", &format!("{F} {G}"), RestorePolicy::Append).unwrap();
+        load(&mut other, "b", "redis.register_function('h', function() return 3 end)", RestorePolicy::Append)
+            .unwrap();
+        let payload = other.dump(Compression::Off);
+        let mut functions = Functions::new(0, 1);
+        load(&mut functions, "a", F, RestorePolicy::Append).unwrap();
+        load(&mut functions, "b", G, RestorePolicy::Append).unwrap();
+        functions.restore(&payload, RestorePolicy::Replace, || || false).unwrap();
+        assert_eq!(names(&functions), ["a: f g", "b: h"]);
+        assert!(["f", "g", "h"].iter().all(|name| functions.find(name.as_bytes()).is_some()));
+    }
+}

@@ -1,0 +1,89 @@
+//! Replica migration (`cluster-allow-replica-migration`). The nodes of a shard that has lost its last slot
+//! become replicas of the shard that received it. A primary whose replicas have all failed gets one from
+//! another shard.
+
+use crate::server::Server;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::{NodeId, Shard, Topology, TopologyChange};
+use aikv_sys::log;
+
+/// How long a primary must be orphaned before a replica migrates to it. Most failed replicas return sooner.
+const REPLICA_MIGRATION_DELAY_MS: u64 = 5_000;
+
+/// Returns the replicas of `shard` that are not marked as failed.
+fn healthy_replicas<'a>(topology: &'a Topology, shard: &'a Shard) -> impl Iterator<Item = &'a NodeId> {
+    let is_healthy = |name: &NodeId| topology.nodes.get(name).is_some_and(|node| !node.failed);
+    let others = shard.members.iter().filter(|(member, _)| **member != shard.primary);
+    others.map(|(_, name)| name).filter(move |name| is_healthy(name))
+}
+
+/// Returns the replica that should migrate and the orphaned primary that it should replicate. The replica
+/// comes from the shard with the most replicas, and only if that shard keeps at least `barrier` of them, and
+/// never fewer than one.
+fn next_replica_migration(topology: &Topology, barrier: usize) -> Option<(&NodeId, &NodeId)> {
+    let with_slots =
+        || topology.shards.iter().filter(|(id, _)| topology.has_slots(**id)).map(|(_, shard)| shard);
+    let is_healthy = |name: &&NodeId| topology.nodes.get(*name).is_some_and(|node| !node.failed);
+    let is_orphaned =
+        |shard: &&Shard| shard.members.len() > 1 && healthy_replicas(topology, shard).next().is_none();
+    let mut orphaned = with_slots().filter(is_orphaned);
+    let primary = orphaned.find_map(|shard| shard.members.get(&shard.primary).filter(is_healthy))?;
+    let donor = with_slots().max_by_key(|shard| healthy_replicas(topology, shard).count())?;
+    let has_spare = healthy_replicas(topology, donor).count() > barrier.max(1);
+    Some((healthy_replicas(topology, donor).min().filter(|_| has_spare)?, primary))
+}
+
+impl Server {
+    /// Proposes moving this node to another shard if replica migration selects it. Called once per second.
+    pub(crate) fn replica_migration_cron(&mut self) {
+        let barrier = self.config.cluster_migration_barrier as usize;
+        let (is_enabled, now_ms) = (self.config.cluster_allow_replica_migration, self.time.now.mono_ms());
+        let Some(cluster) = self.cluster.as_mut().filter(|_| is_enabled) else { return };
+        let topology = std::sync::Arc::clone(&cluster.topology);
+        // Never discard keys: those of slots released with DELSLOTS exist nowhere else.
+        let is_empty = self.keyspace.db(0).is_empty();
+        cluster.last_slot_target = cluster.last_slot_target.filter(|_| topology.is_idle(cluster.shard));
+        let new_shard = cluster.last_slot_target.take_if(|_| is_empty);
+        let to = new_shard.and_then(|shard| topology.primary_of(shard)).or_else(|| {
+            let selected =
+                next_replica_migration(&topology, barrier).filter(|(name, _)| **name == cluster.my_id);
+            let since_ms = cluster.replica_migration_since_ms.filter(|_| selected.is_some());
+            cluster.replica_migration_since_ms = selected.map(|_| since_ms.unwrap_or(now_ms));
+            selected
+                .map(|(_, to)| to)
+                .filter(|_| since_ms.is_some_and(|since| now_ms >= since + REPLICA_MIGRATION_DELAY_MS))
+        });
+        if let Some(to) = to {
+            log::info!("Replica migration: becoming a replica of {to}");
+            let (name, member) = (cluster.my_id.clone(), cluster.random_id());
+            cluster.replica_migration_since_ms = None;
+            cluster.send(ClusterRequest::Propose(0, TopologyChange::AddReplica(name, to.clone(), member)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aikv_cluster::topology::JoiningNode;
+
+    #[test]
+    fn orphaned_shard_gets_replica_from_shard_with_most() {
+        let joining_node = JoiningNode::example;
+        let mut topology = Topology::single_node(joining_node("a", 1, vec![(0, 100)]));
+        let apply = |topology: &mut Topology, change: TopologyChange| {
+            topology.apply(topology.version + 1, &change).expect("the change is valid")
+        };
+        apply(&mut topology, TopologyChange::AddNode(joining_node("b", 2, vec![(101, 200)])));
+        for (name, number, of) in [("c", 3, "a"), ("d", 4, "a"), ("e", 5, "b")] {
+            apply(&mut topology, TopologyChange::AddNode(joining_node(name, number, vec![])));
+            apply(&mut topology, TopologyChange::AddReplica(name.to_owned(), of.to_owned(), number));
+        }
+        assert_eq!(next_replica_migration(&topology, 1), None);
+        apply(&mut topology, TopologyChange::SetFailed("e".to_owned(), true));
+        assert_eq!(next_replica_migration(&topology, 1), Some((&"c".to_owned(), &"b".to_owned())));
+        assert_eq!(next_replica_migration(&topology, 2), None);
+        apply(&mut topology, TopologyChange::AddReplica("c".to_owned(), "b".to_owned(), 9));
+        assert_eq!(next_replica_migration(&topology, 1), None);
+    }
+}

@@ -1,0 +1,289 @@
+//! CLUSTER subcommands that change the topology. The client gets its reply once the change has been applied
+//! to this node's copy of the topology.
+
+use super::info::parse_slot;
+use super::{DISABLED, cluster_state};
+use crate::client::state::BlockReason;
+use crate::command::Outcome;
+use crate::command::args::is_keyword;
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::config::PrimaryAddress;
+use crate::server::ServerCtx;
+use crate::server::environment::NetOp;
+use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode};
+use aikv_cluster::topology::{SlotState, TopologyChange};
+use aikv_sys::util::num;
+
+/// Switches a standalone server to cluster mode.
+fn ensure_cluster_mode(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
+    ctx.server.try_enable_cluster_mode(ctx.client).map_err(CmdError::text)
+}
+
+/// Proposes a topology change and blocks the client until the result is known. Inside a transaction or
+/// script, replies OK without waiting.
+pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdResult {
+    let (id, can_block) = (ctx.client.id, !ctx.server.unit.deny_blocking);
+    let Some(cluster) = &mut ctx.server.cluster else { return Err(DISABLED) };
+    let proposal_id = if can_block { cluster.add_pending_proposal(id) } else { 0 };
+    cluster.send(ClusterRequest::Propose(proposal_id, change));
+    match can_block {
+        true => ctx.server.blocked.block(ctx.client, BlockReason::Cluster),
+        false => ctx.client.reply.ok(),
+    }
+    Ok(Outcome::Done)
+}
+
+fn my_shard(ctx: &ServerCtx<'_>) -> Result<u64, CmdError> {
+    Ok(cluster_state(ctx)?.shard)
+}
+
+fn string_arg(ctx: &ServerCtx<'_>, index: usize) -> String {
+    String::from_utf8_lossy(ctx.args.get(index)).into_owned()
+}
+
+// ---- slots ----
+
+/// Parses the slot arguments as sorted single-slot ranges. A repeated slot is an error.
+fn single_slots(ctx: &ServerCtx<'_>) -> Result<Vec<(u16, u16)>, CmdError> {
+    let slots: Result<Vec<u16>, CmdError> =
+        (2..ctx.args.len()).map(|index| parse_slot(ctx.args.get(index))).collect();
+    sorted_disjoint(slots?.into_iter().map(|slot| (slot, slot)))
+}
+
+fn slot_ranges(ctx: &ServerCtx<'_>) -> Result<Vec<(u16, u16)>, CmdError> {
+    if !ctx.args.len().is_multiple_of(2) {
+        let name = format!("cluster|{}", string_arg(ctx, 1).to_lowercase());
+        return Err(error::wrong_arity(&name));
+    }
+    let pair = |index: usize| {
+        let (first, last) = (parse_slot(ctx.args.get(index))?, parse_slot(ctx.args.get(index + 1))?);
+        if first > last {
+            let text = format!("ERR start slot number {first} is greater than end slot number {last}");
+            return Err(CmdError::text(text));
+        }
+        Ok((first, last))
+    };
+    let pairs: Result<Vec<(u16, u16)>, CmdError> = (2..ctx.args.len()).step_by(2).map(pair).collect();
+    sorted_disjoint(pairs?.into_iter())
+}
+
+fn sorted_disjoint(ranges: impl Iterator<Item = (u16, u16)>) -> Result<Vec<(u16, u16)>, CmdError> {
+    let mut ranges: Vec<(u16, u16)> = ranges.collect();
+    ranges.sort_unstable();
+    match ranges.windows(2).find(|pair| pair[0].1 >= pair[1].0) {
+        Some(pair) => Err(CmdError::text(format!("ERR Slot {} specified multiple times", pair[1].0))),
+        None => Ok(ranges),
+    }
+}
+
+pub fn add_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let slots = single_slots(ctx)?;
+    ensure_cluster_mode(ctx)?;
+    let shard = my_shard(ctx)?;
+    propose(ctx, TopologyChange::AddSlots(shard, slots))
+}
+
+pub fn add_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let slots = slot_ranges(ctx)?;
+    ensure_cluster_mode(ctx)?;
+    let shard = my_shard(ctx)?;
+    propose(ctx, TopologyChange::AddSlots(shard, slots))
+}
+
+pub fn remove_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let shard = my_shard(ctx)?;
+    let slots = single_slots(ctx)?;
+    propose(ctx, TopologyChange::DelSlots(shard, slots))
+}
+
+pub fn remove_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let shard = my_shard(ctx)?;
+    let slots = slot_ranges(ctx)?;
+    propose(ctx, TopologyChange::DelSlots(shard, slots))
+}
+
+pub fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let shard = my_shard(ctx)?;
+    if !ctx.server.keyspace.db(0).is_empty() {
+        return Err(CmdError::new("ERR DB must be empty to perform CLUSTER FLUSHSLOTS."));
+    }
+    let slots = cluster_state(ctx)?.topology.slot_ranges(shard);
+    propose(ctx, TopologyChange::DelSlots(shard, slots))
+}
+
+pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let name = cluster_state(ctx)?.my_id.clone();
+    let (slot, arg) = (parse_slot(ctx.args.get(2))?, ctx.args.get(3));
+    let state = match (ctx.args.len(), arg) {
+        (4, arg) if is_keyword(arg, "stable") => SlotState::Stable,
+        (5, arg) if is_keyword(arg, "migrating") => SlotState::Migrating(string_arg(ctx, 4)),
+        (5, arg) if is_keyword(arg, "importing") => SlotState::Importing(string_arg(ctx, 4)),
+        (5, arg) if is_keyword(arg, "node") => SlotState::Owner(string_arg(ctx, 4)),
+        _ => {
+            let text = "ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP";
+            return Err(CmdError::new(text));
+        }
+    };
+    if let SlotState::Owner(other) | SlotState::Migrating(other) | SlotState::Importing(other) = &state {
+        let topology = &cluster_state(ctx)?.topology;
+        if topology.nodes.contains_key(other) && !topology.is_primary(other) {
+            return Err(CmdError::new("ERR Target node is not a master"));
+        }
+    }
+    if let SlotState::Owner(new) = &state {
+        let topology = &cluster_state(ctx)?.topology;
+        let shard = my_shard(ctx)?;
+        let leaves_shard = topology.slot_owners[slot as usize] == shard
+            && topology.nodes.get(new).is_some_and(|node| node.shard_id != shard);
+        if leaves_shard && ctx.server.keyspace.db(0).slot_len(slot) > 0 {
+            return Err(CmdError::text(format!(
+                "ERR Can't assign hashslot {slot} to a different node while I still hold keys for this hash \
+                 slot."
+            )));
+        }
+    }
+    propose(ctx, TopologyChange::SetSlot(slot, name, state))
+}
+
+// ---- nodes ----
+
+pub fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let host = string_arg(ctx, 2);
+    let port =
+        num::parse_i64(ctx.args.get(3)).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
+    let cluster_port = match ctx.args.try_get(4) {
+        Some(arg) => num::parse_i64(arg).and_then(|port| u16::try_from(port).ok()),
+        None => Some(0),
+    };
+    let (Some(port), Some(_)) = (port, cluster_port) else {
+        return Err(CmdError::text(format!("ERR Invalid base port specified: {}", string_arg(ctx, 3))));
+    };
+    if host.parse::<std::net::IpAddr>().is_err() {
+        return Err(CmdError::text(format!("ERR Invalid node address specified: {host}:{port}")));
+    }
+    ensure_cluster_mode(ctx)?;
+    ctx.server.start_meet(ctx.client, PrimaryAddress { host, port });
+    Ok(Outcome::Done)
+}
+
+pub fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let name = string_arg(ctx, 2);
+    if name == cluster.my_id {
+        return Err(CmdError::new("ERR I tried hard but I can't forget myself..."));
+    }
+    if !cluster.topology.is_primary(&cluster.my_id)
+        && cluster.topology.shard_of(&cluster.my_id).and_then(|(id, _)| cluster.topology.primary_of(id))
+            == Some(&name)
+    {
+        return Err(CmdError::new("ERR Can't forget my master!"));
+    }
+    propose(ctx, TopologyChange::ForgetNode(name))
+}
+
+pub fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let (my_id, primary) = (cluster.my_id.clone(), string_arg(ctx, 2));
+    if !cluster.topology.nodes.contains_key(&primary) {
+        return Err(CmdError::text(format!("ERR Unknown node {primary}")));
+    }
+    if primary == my_id {
+        return Err(CmdError::new("ERR Can't replicate myself"));
+    }
+    if !cluster.topology.is_primary(&primary) {
+        return Err(CmdError::new("ERR I can only replicate a master, not a replica."));
+    }
+    let has_data = !ctx.server.keyspace.db(0).is_empty();
+    if cluster.topology.is_primary(&my_id) && (has_data || cluster.topology.has_slots(my_shard(ctx)?)) {
+        let text = "ERR To set a master the node must be empty and without assigned slots.";
+        return Err(CmdError::new(text));
+    }
+    let member = ctx.server.cluster.as_mut().map_or(0, |cluster| cluster.random_id());
+    propose(ctx, TopologyChange::AddReplica(my_id, primary, member))
+}
+
+pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (id, can_block) = (ctx.client.id, !ctx.server.unit.deny_blocking);
+    let cluster = ctx.server.cluster.as_mut().ok_or(DISABLED)?;
+    let mode = match ctx.args.try_get(2) {
+        None => FailoverMode::Graceful,
+        Some(arg) if is_keyword(arg, "force") => FailoverMode::Force,
+        // TAKEOVER is also allowed on a primary, which may be needed to restore the metadata group.
+        Some(arg) if is_keyword(arg, "takeover") => {
+            FailoverMode::Takeover(if can_block { cluster.add_pending_proposal(id) } else { 0 })
+        }
+        Some(_) => return Err(error::SYNTAX),
+    };
+    if cluster.is_primary() && matches!(mode, FailoverMode::Graceful | FailoverMode::Force) {
+        return Err(CmdError::new("ERR You should send CLUSTER FAILOVER to a replica"));
+    }
+    cluster.send(ClusterRequest::Failover(mode));
+    match mode {
+        FailoverMode::Takeover(proposal_id) if proposal_id > 0 => {
+            ctx.server.blocked.block(ctx.client, BlockReason::Cluster)
+        }
+        _ => ctx.client.reply.ok(),
+    }
+    Ok(Outcome::Done)
+}
+
+pub fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let hard = match ctx.args.try_get(2) {
+        None => false,
+        Some(arg) if is_keyword(arg, "soft") => false,
+        Some(arg) if is_keyword(arg, "hard") => true,
+        Some(_) => return Err(error::SYNTAX),
+    };
+    if cluster.topology.is_primary(&cluster.my_id) && !ctx.server.keyspace.db(0).is_empty() {
+        return Err(CmdError::new("ERR CLUSTER RESET can't be called with master nodes containing keys"));
+    }
+    if ctx.server.unit.deny_blocking {
+        return Err(CmdError::new("ERR CLUSTER RESET is not allowed inside a transaction"));
+    }
+    let proposal_id =
+        ctx.server.cluster.as_mut().map_or(0, |cluster| cluster.add_pending_proposal(ctx.client.id));
+    ctx.server.env.request(NetOp::LeaveCluster(hard, proposal_id));
+    ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
+    Ok(Outcome::Done)
+}
+
+/// CLUSTER SAVECONFIG: a no-op, because topology changes are persisted before they are acknowledged.
+pub fn save_config(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    cluster_state(ctx)?;
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// CLUSTER SET-CONFIG-EPOCH: validates its argument as Redis does and changes nothing. The cluster assigns
+/// epochs itself.
+pub fn set_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let is_single_node = cluster.topology.nodes.len() == 1;
+    if num::parse_i64(ctx.args.get(2)).is_none_or(|epoch| epoch < 0) {
+        return Err(CmdError::text(format!("ERR Invalid config epoch specified: {}", string_arg(ctx, 2))));
+    }
+    if !is_single_node {
+        let text = "ERR The user can assign a config epoch only when the node does not know any other node.";
+        return Err(CmdError::new(text));
+    }
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+pub fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let epoch = cluster.topology.shard_of(&cluster.my_id).map_or(0, |(_, shard)| shard.epoch);
+    ctx.client.reply.simple(&format!("STILL {epoch}"));
+    Ok(Outcome::Done)
+}
+
+/// CLUSTER INVITE: the receiving side of the `CLUSTER MEET` handshake (see `server::cluster::meet`).
+pub fn invite(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    ensure_cluster_mode(ctx)?;
+    let args = [2, 3, 4].map(|index| string_arg(ctx, index));
+    let topology = (ctx.args.len() > 5).then(|| string_arg(ctx, 5));
+    let response = ctx.server.handle_meet_request(ctx.client, &args, topology).map_err(CmdError::text)?;
+    ctx.client.reply.simple(&response);
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,406 @@
+//! CLUSTER subcommands that report nodes, shards, slots and the keys in a slot.
+
+use super::cluster_state;
+use crate::client::Client;
+use crate::command::Outcome;
+use crate::command::args;
+use crate::command::error::{CmdError, CmdResult};
+use crate::config::EndpointType;
+use crate::resp::Reply;
+use crate::server::cluster::state::ClusterState;
+use crate::server::{Server, ServerCtx};
+use aikv_cluster::topology::{ClusterNode, NodeAddress, Shard, Topology};
+use aikv_sys::util::checksum::{self, SLOTS};
+use std::fmt::Write;
+use std::sync::atomic::Ordering;
+
+const BAD_SLOT: CmdError = CmdError::new("ERR Invalid or out of range slot");
+
+const HELP: &[&str] = &[
+    "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "ADDSLOTS <slot> [<slot> ...]",
+    "    Assign slots to this node.",
+    "ADDSLOTSRANGE <first> <last> [<first> <last> ...]",
+    "    Assign ranges of slots to this node.",
+    "CANCELSLOTMIGRATIONS",
+    "    Cancel the slot migrations from this shard. The slots stay here.",
+    "COUNTKEYSINSLOT <slot>",
+    "    Return the number of keys in <slot> on this node.",
+    "DELSLOTS <slot> [<slot> ...]",
+    "    Unassign slots.",
+    "DELSLOTSRANGE <first> <last> [<first> <last> ...]",
+    "    Unassign ranges of slots.",
+    "FAILOVER [FORCE|TAKEOVER]",
+    "    Promote this replica to primary of its shard.",
+    "FLUSHSLOTS",
+    "    Unassign all slots of this node.",
+    "FORGET <node>",
+    "    Remove a node from the cluster.",
+    "GETKEYSINSLOT <slot> <count>",
+    "    Return up to <count> key names in <slot> on this node.",
+    "GETSLOTMIGRATIONS",
+    "    List the atomic slot migrations to and from this shard.",
+    "INFO",
+    "    Return the state of the cluster.",
+    "KEYSLOT <key>",
+    "    Return the hash slot of <key>.",
+    "LINKS",
+    "    List the links between this node and other nodes.",
+    "MEET <ip> <port> [<cluster-port>]",
+    "    Join this node and another node into one cluster.",
+    "MIGRATESLOTS SLOTSRANGE <first> <last> [<first> <last> ...] NODE <node> [SLOTSRANGE ...]",
+    "    Atomically migrate slots to another shard.",
+    "MIGRATION (IMPORT <first> <last> [<first> <last> ...]|CANCEL (ID <id>|ALL)|STATUS (ID <id>|ALL))",
+    "    Atomically import slots from another shard, or cancel or list migrations.",
+    "MYID",
+    "    Return the ID of this node.",
+    "MYSHARDID",
+    "    Return the ID of this node's shard.",
+    "NODES",
+    "    List all nodes, one per line.",
+    "REPLICAS <node>",
+    "    List the replicas of a primary.",
+    "REPLICATE <node>",
+    "    Make this node a replica of a primary.",
+    "RESET [HARD|SOFT]",
+    "    Reset this node to an empty single-node cluster. HARD also changes its ID.",
+    "SETSLOT <slot> (IMPORTING <node>|MIGRATING <node>|STABLE|NODE <node>)",
+    "    Set the migration state or the owner of a slot.",
+    "SHARDS",
+    "    List the shards with their slots and nodes.",
+    "SLOT-STATS SLOTSRANGE <first> <last>",
+    "    Return key counts per slot, and CPU and network usage if cluster-slot-stats-enabled is set.",
+    "SLOT-STATS ORDERBY <metric> [LIMIT <limit>] [ASC|DESC]",
+    "    Return the same statistics for the top slots by <metric>.",
+    "SLOTS",
+    "    List the slot ranges with their nodes.",
+    "HELP",
+    "    Print this help.",
+];
+
+pub fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    cluster_state(ctx)?;
+    ctx.client.reply.array(HELP.len());
+    HELP.iter().for_each(|line| ctx.client.reply.simple(line));
+    Ok(Outcome::Done)
+}
+
+/// Parses a hash slot argument.
+pub fn parse_slot(arg: &[u8]) -> Result<u16, CmdError> {
+    let slot = aikv_sys::util::num::parse_i64(arg).and_then(|slot| u16::try_from(slot).ok());
+    slot.filter(|slot| *slot < SLOTS).ok_or(BAD_SLOT)
+}
+
+pub fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    cluster_state(ctx)?;
+    ctx.client.reply.int(i64::from(checksum::key_slot(ctx.args.get(2))));
+    Ok(Outcome::Done)
+}
+
+/// Parses the slot argument of COUNTKEYSINSLOT or GETKEYSINSLOT. For a `MIGRATING` slot, only a primary may
+/// reply: a resharding tool treats an empty result as the end of the migration, and a replica may be stale.
+fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
+    let (cluster, slot) = (cluster_state(ctx)?, parse_slot(ctx.args.get(2))?);
+    match cluster.topology.migrating.contains_key(&slot) && !cluster.is_primary() {
+        true => Err(CmdError::text(format!("TRYAGAIN Slot {slot} is migrating; query its primary"))),
+        false => Ok(slot),
+    }
+}
+
+pub fn count_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let slot = parse_key_query_slot(ctx)?;
+    let keyspace = &ctx.server.keyspace;
+    let count = if keyspace.is_slot_invisible(slot) { 0 } else { keyspace.db(0).slot_len(slot) };
+    ctx.client.reply.len_int(count);
+    Ok(Outcome::Done)
+}
+
+pub fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (slot, count) = (parse_key_query_slot(ctx)?, args::int(ctx.args.get(3))?);
+    let count = usize::try_from(count).map_err(|_| CmdError::new("ERR Invalid number of keys"))?;
+    let count = if ctx.server.keyspace.is_slot_invisible(slot) { 0 } else { count };
+    let keys = ctx.server.keyspace.db(0).slot_keys(slot, count);
+    ctx.client.reply.array(keys.len());
+    keys.iter().for_each(|key| ctx.client.reply.bulk(key));
+    Ok(Outcome::Done)
+}
+
+pub fn my_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let name = cluster_state(ctx)?.my_id.clone();
+    ctx.client.reply.bulk_str(&name);
+    Ok(Outcome::Done)
+}
+
+/// Formats a shard ID or migration ID as clients see it: 40 hex digits.
+pub fn format_id(id: u64) -> String {
+    format!("{id:040x}")
+}
+
+pub fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let name = format_id(cluster_state(ctx)?.shard);
+    ctx.client.reply.bulk_str(&name);
+    Ok(Outcome::Done)
+}
+
+// ---- nodes ----
+
+/// Formats one line of CLUSTER NODES.
+fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Client, now_ms: i64) -> String {
+    let (topology, address) = (&cluster.topology, &node.address);
+    let port = address.port_for(client.conn.is_tls);
+    let mut line = format!("{name} {}:{port}@{}", address.host, address.cluster_port);
+    if !address.hostname.is_empty() {
+        line.push_str(&format!(",{}", address.hostname));
+    }
+    let is_primary = topology.is_primary(name);
+    let has_slot_in = |slots: &std::collections::BTreeMap<u16, String>| {
+        is_primary && slots.keys().any(|slot| topology.slot_owners[*slot as usize] == node.shard_id)
+    };
+    let mut flags = vec![];
+    let mut flag = |on: bool, flag_name: &'static str| flags.extend(on.then_some(flag_name));
+    flag(name == cluster.my_id, "myself");
+    flag(is_primary, "master");
+    flag(!is_primary, "slave");
+    flag(node.failed, "fail");
+    flag(node.no_failover, "nofailover");
+    flag(has_slot_in(&topology.migrating), "migrating");
+    flag(
+        is_primary && topology.importing.keys().any(|slot| topology.is_importing(*slot, node.shard_id)),
+        "importing",
+    );
+    let primary = if is_primary { None } else { topology.primary_of(node.shard_id) };
+    let epoch = topology.shards.get(&node.shard_id).map_or(0, |shard| shard.epoch);
+    let state = if node.failed { "disconnected" } else { "connected" };
+    // There is no per-node pong time, so report the current second. The `fail` flag marks unreachable nodes.
+    let pong_received_ms = if name == cluster.my_id { 0 } else { now_ms / 1000 * 1000 };
+    let primary = primary.map_or("-", |name| &name[..]);
+    write!(line, " {} {primary} 0 {pong_received_ms} {epoch} {state}", flags.join(","))
+        .expect("writing to a String cannot fail");
+    if is_primary {
+        for (first, last) in topology.slot_ranges(node.shard_id) {
+            line.push_str(&if first == last { format!(" {first}") } else { format!(" {first}-{last}") });
+        }
+    }
+    if name == cluster.my_id && is_primary {
+        let is_owned = |slot: &u16| topology.slot_owners[*slot as usize] == node.shard_id;
+        topology
+            .migrating
+            .iter()
+            .filter(|(s, _)| is_owned(s))
+            .for_each(|(s, to)| line.push_str(&format!(" [{s}->-{to}]")));
+        let importing =
+            topology.importing.iter().filter(|(slot, _)| topology.is_importing(**slot, node.shard_id));
+        importing.for_each(|(slot, (_, from))| line.push_str(&format!(" [{slot}-<-{from}]")));
+    }
+    line
+}
+
+pub fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let now_ms = ctx.server.time.now.wall_ms;
+    let lines = cluster
+        .topology
+        .nodes
+        .iter()
+        .map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms) + "\n");
+    let text: String = lines.collect();
+    ctx.client.reply.verbatim("txt", text.as_bytes());
+    Ok(Outcome::Done)
+}
+
+pub fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
+    let Some(node) = cluster.topology.nodes.get(&name) else {
+        return Err(CmdError::text(format!("ERR Unknown node {name}")));
+    };
+    if !cluster.topology.is_primary(&name) {
+        return Err(CmdError::new("ERR The specified node is not a master"));
+    }
+    let now_ms = ctx.server.time.now.wall_ms;
+    let others = cluster
+        .topology
+        .nodes
+        .iter()
+        .filter(|(other, info)| info.shard_id == node.shard_id && **other != name);
+    let lines: Vec<String> =
+        others.map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms)).collect();
+    ctx.client.reply.array(lines.len());
+    lines.iter().for_each(|line| ctx.client.reply.bulk_str(line));
+    Ok(Outcome::Done)
+}
+
+pub fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
+    let node = cluster
+        .topology
+        .nodes
+        .get(&name)
+        .ok_or_else(|| CmdError::text(format!("ERR Unknown node {name}")))?;
+    let count = i64::from(node.failed);
+    ctx.client.reply.int(count);
+    Ok(Outcome::Done)
+}
+
+// ---- slots and shards ----
+
+/// Returns the nodes of a shard, primary first.
+fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a String, &'a ClusterNode)> {
+    let mut members: Vec<_> = shard.members.iter().collect();
+    members.sort_by_key(|(member, _)| **member != shard.primary);
+    members.into_iter().filter_map(|(_, name)| Some((name, topology.nodes.get(name)?))).collect()
+}
+
+pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let is_tls = ctx.client.conn.is_tls;
+    let (topology, server, reply) = (&cluster.topology, &*ctx.server, &mut ctx.client.reply);
+    let mut ranges: Vec<((u16, u16), u64)> = Vec::new();
+    for id in topology.shards.keys() {
+        ranges.extend(topology.slot_ranges(*id).into_iter().map(|range| (range, *id)));
+    }
+    ranges.sort_unstable();
+    reply.array(ranges.len());
+    for ((first, last), id) in ranges {
+        let mut nodes = nodes_primary_first(topology, &topology.shards[&id]);
+        // Omit failed replicas, so that clients do not try to read from them.
+        nodes.retain(|(name, node)| !node.failed || topology.is_primary(name));
+        reply.array(2 + nodes.len());
+        reply.int(i64::from(first));
+        reply.int(i64::from(last));
+        for (name, node) in nodes {
+            reply.array(4);
+            match server.endpoint(&node.address) {
+                "" => reply.null(),
+                endpoint => reply.bulk_str(endpoint),
+            }
+            reply.int(i64::from(node.address.port_for(is_tls)));
+            reply.bulk_str(name);
+            // The metadata map lists the endpoints other than the preferred one.
+            let NodeAddress { host, hostname, .. } = &node.address;
+            let endpoints = [("ip", host, EndpointType::Ip), ("hostname", hostname, EndpointType::Hostname)];
+            let preferred = server.config.cluster_preferred_endpoint_type;
+            let others = endpoints.iter().filter(|(_, value, kind)| *kind != preferred && !value.is_empty());
+            reply.map(others.clone().count());
+            for (name, value, _) in others {
+                reply.bulk_str(name);
+                reply.bulk_str(value);
+            }
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+pub fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let (topology, server, reply) = (&cluster.topology, &*ctx.server, &mut ctx.client.reply);
+    let offset = server.repl_stream.end_offset().0 as i64;
+    reply.array(topology.shards.len());
+    for (id, shard) in &topology.shards {
+        let ranges = topology.slot_ranges(*id);
+        reply.map(2);
+        reply.bulk_str("slots");
+        reply.array(2 * ranges.len());
+        ranges.iter().flat_map(|(first, last)| [first, last]).for_each(|slot| reply.int(i64::from(*slot)));
+        reply.bulk_str("nodes");
+        let nodes = nodes_primary_first(topology, shard);
+        reply.array(nodes.len());
+        for (name, node) in nodes {
+            let role = if topology.is_primary(name) { "master" } else { "replica" };
+            write_shard_node(server.endpoint(&node.address), (name, node), role, offset, reply);
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn write_shard_node(
+    endpoint: &str,
+    (name, node): (&str, &ClusterNode),
+    role: &str,
+    offset: i64,
+    reply: &mut Reply,
+) {
+    let NodeAddress { hostname, port, tls_port, .. } = &node.address;
+    let ports = [("port", *port), ("tls-port", *tls_port)].into_iter().filter(|(_, port)| *port > 0);
+    reply.map(6 + ports.clone().count() + usize::from(!hostname.is_empty()));
+    let mut field = |name: &str, value: &str| {
+        reply.bulk_str(name);
+        reply.bulk_str(value);
+    };
+    field("id", name);
+    field("ip", &node.address.host);
+    field("endpoint", endpoint);
+    if !hostname.is_empty() {
+        field("hostname", hostname);
+    }
+    field("role", role);
+    field("health", if node.failed { "fail" } else { "online" });
+    for (name, port) in ports {
+        reply.bulk_str(name);
+        reply.int(i64::from(port));
+    }
+    reply.bulk_str("replication-offset");
+    reply.int(offset);
+}
+
+pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let reply = &mut ctx.client.reply;
+    let others = cluster.topology.nodes.iter().filter(|(name, node)| **name != cluster.my_id && !node.failed);
+    let others: Vec<_> = others.map(|(name, _)| name).collect();
+    reply.array(2 * others.len());
+    for (name, direction) in others.iter().flat_map(|name| [(name, "to"), (name, "from")]) {
+        reply.map(6);
+        for (field, value) in [("direction", direction), ("node", &name[..])] {
+            reply.bulk_str(field);
+            reply.bulk_str(value);
+        }
+        reply.bulk_str("create-time");
+        reply.int(ctx.server.env.process.started_ms);
+        reply.bulk_str("events");
+        reply.bulk_str(if direction == "to" { "rw" } else { "r" });
+        for field in ["send-buffer-allocated", "send-buffer-used"] {
+            reply.bulk_str(field);
+            reply.int(0);
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+pub fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let text = info_text(ctx.server).ok_or(super::DISABLED)?;
+    ctx.client.reply.verbatim("txt", text.as_bytes());
+    Ok(Outcome::Done)
+}
+
+/// Returns the text of CLUSTER INFO, or `None` outside cluster mode.
+pub fn info_text(server: &Server) -> Option<String> {
+    let cluster = server.cluster.as_deref()?;
+    let topology = &cluster.topology;
+    let assigned = topology.slot_owners.iter().filter(|owner| **owner != 0).count();
+    let failing = topology.failed_slot_count();
+    let is_topology_stale = cluster.raft_status.is_topology_stale.load(Ordering::Relaxed);
+    let is_ok = server.is_cluster_up() && failing == 0 && !is_topology_stale;
+    let state = if is_ok { "ok" } else { "fail" };
+    let size = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
+    let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
+    let my_epoch = topology.shard_of(&cluster.my_id).map_or(0, |(_, shard)| shard.epoch);
+    let mut text = String::new();
+    let fields: [(&str, &dyn std::fmt::Display); 10] = [
+        ("cluster_state", &state),
+        ("cluster_slots_assigned", &assigned),
+        ("cluster_slots_ok", &(assigned - failing)),
+        ("cluster_slots_pfail", &0),
+        ("cluster_slots_fail", &failing),
+        ("cluster_known_nodes", &topology.nodes.len()),
+        ("cluster_size", &size),
+        ("cluster_current_epoch", &epoch),
+        ("cluster_my_epoch", &my_epoch),
+        ("total_cluster_links_buffer_limit_exceeded", &0),
+    ];
+    for (name, value) in fields {
+        write!(text, "{name}:{value}\r\n").expect("writing to a String cannot fail");
+    }
+    Some(text)
+}

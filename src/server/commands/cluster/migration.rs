@@ -1,0 +1,291 @@
+//! Commands for atomic slot migration. Valkey 9's CLUSTER MIGRATESLOTS is sent to the source, and Redis 8.4's
+//! CLUSTER MIGRATION IMPORT is sent to the target. Both start the same kind of migration.
+
+use super::cluster_state;
+use super::info::{format_id, parse_slot};
+use crate::client::state::ClientRole;
+use crate::command::Outcome;
+use crate::command::args::is_keyword;
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::resp::Reply;
+use crate::server::ServerCtx;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::topology::slot_migration::{MigrationState, SlotMigration};
+use aikv_sys::util::num;
+
+const NOT_PRIMARY: CmdError = CmdError::new("ERR Slot migrations can only be started on a primary");
+const NO_SLOTS: CmdError = CmdError::new("ERR No slot ranges specified");
+
+/// Parses slot ranges starting at argument `index`, up to the first non-numeric argument, and advances
+/// `index` past them.
+fn parse_ranges(ctx: &ServerCtx<'_>, index: &mut usize) -> Result<Vec<(u16, u16)>, CmdError> {
+    let mut ranges = Vec::new();
+    while ctx.args.try_get(*index).is_some_and(|arg| num::parse_i64(arg).is_some()) {
+        let (first, last) = (
+            parse_slot(ctx.args.get(*index))?,
+            parse_slot(ctx.args.try_get(*index + 1).unwrap_or_default())?,
+        );
+        if first > last {
+            let text = format!("ERR start slot number {first} is greater than end slot number {last}");
+            return Err(CmdError::text(text));
+        }
+        ranges.push((first, last));
+        *index += 2;
+    }
+    if ranges.is_empty() { Err(NO_SLOTS) } else { Ok(ranges) }
+}
+
+/// Builds a migration of `slots` between the primaries `from` and `to`.
+fn new_migration(
+    ctx: &mut ServerCtx<'_>,
+    from: &str,
+    to: &str,
+    slots: Vec<(u16, u16)>,
+) -> Result<SlotMigration, CmdError> {
+    let now_ms = ctx.server.time.now.wall_ms;
+    let cluster = ctx.server.cluster.as_mut().ok_or(super::DISABLED)?;
+    let id = cluster.random_id();
+    let shard = |name: &str| match cluster.topology.nodes.get(name) {
+        Some(node) if cluster.topology.is_primary(name) => Ok((node.shard_id, name.to_owned())),
+        Some(_) => Err(CmdError::text(format!("ERR Node {name} is not a primary"))),
+        None => Err(CmdError::text(format!("ERR Unknown node {name}"))),
+    };
+    let (from, to) = (shard(from)?, shard(to)?);
+    let (stage, began_ms, ended_ms) = (MigrationState::InProgress, now_ms, now_ms);
+    Ok(SlotMigration {
+        id,
+        source: from,
+        target: to,
+        slots,
+        attempt: 0,
+        state: stage,
+        start_ms: began_ms,
+        end_ms: ended_ms,
+    })
+}
+
+/// CLUSTER MIGRATESLOTS SLOTSRANGE first last [first last ...] NODE id [SLOTSRANGE ...]
+pub fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cluster = cluster_state(ctx)?;
+    let (my_id, is_primary) = (cluster.my_id.clone(), cluster.is_primary());
+    if !is_primary {
+        return Err(NOT_PRIMARY);
+    }
+    let (mut migrations, mut index) = (Vec::new(), 2);
+    while index < ctx.args.len() {
+        if !is_keyword(ctx.args.get(index), "slotsrange") {
+            return Err(error::SYNTAX);
+        }
+        index += 1;
+        let slots = parse_ranges(ctx, &mut index)?;
+        let to = ctx
+            .args
+            .try_get(index + 1)
+            .filter(|_| is_keyword(ctx.args.get(index), "node"))
+            .ok_or(error::SYNTAX)?;
+        let to = String::from_utf8_lossy(to).into_owned();
+        index += 2;
+        migrations.push(new_migration(ctx, &my_id, &to, slots)?);
+    }
+    super::admin::propose(ctx, TopologyChange::StartMigrations(migrations))
+}
+
+/// Returns this shard's migrations, newest first, each with a flag that is true for an export.
+fn shard_migrations(ctx: &ServerCtx<'_>) -> Result<Vec<(SlotMigration, bool)>, CmdError> {
+    let cluster = cluster_state(ctx)?;
+    let of_shard = |t: &&SlotMigration| [t.source.0, t.target.0].contains(&cluster.shard);
+    let mut all: Vec<SlotMigration> = cluster.topology.migrations.iter().filter(of_shard).cloned().collect();
+    all.reverse();
+    Ok(all
+        .into_iter()
+        .map(|migration| (migration.source.0 == cluster.shard, migration))
+        .map(|(a, b)| (b, a))
+        .collect())
+}
+
+fn ranges_text(migration: &SlotMigration) -> String {
+    let ranges = migration.slots.iter().map(|(first, last)| match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
+    });
+    ranges.collect::<Vec<_>>().join(" ")
+}
+
+fn write_strings(reply: &mut Reply, fields: &[(&str, &str)]) {
+    for (name, value) in fields {
+        reply.bulk_str(name);
+        reply.bulk_str(value);
+    }
+}
+
+fn write_integers(reply: &mut Reply, fields: &[(&str, i64)]) {
+    for (name, value) in fields {
+        reply.bulk_str(name);
+        reply.int(*value);
+    }
+}
+
+pub fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let all = shard_migrations(ctx)?;
+    let remaining = ctx.server.slot_migrations.export_progress();
+    let reply = &mut ctx.client.reply;
+    reply.array(all.len());
+    for (migration, is_export) in &all {
+        let progress = remaining.filter(|(id, _)| *id == migration.id);
+        let state = if migration.state == MigrationState::InProgress {
+            "replicating"
+        } else {
+            migration.state.as_str()
+        };
+        reply.map(12);
+        write_strings(
+            reply,
+            &[
+                ("name", &format_id(migration.id)),
+                ("operation", if *is_export { "EXPORT" } else { "IMPORT" }),
+                ("slot_ranges", &ranges_text(migration)),
+                ("target_node", &migration.target.1),
+                ("source_node", &migration.source.1),
+            ],
+        );
+        let times = [("create_time", migration.start_ms), ("last_update_time", migration.end_ms)];
+        write_integers(reply, &times.map(|(name, ms)| (name, ms / 1000)));
+        write_integers(reply, &[("last_ack_time", migration.end_ms / 1000)]);
+        write_strings(reply, &[("state", state), ("message", error_message(migration.state))]);
+        let bytes = progress.map_or(0, |(_, bytes)| bytes as i64);
+        write_integers(reply, &[("cow_size", 0), ("remaining_repl_size", bytes)]);
+    }
+    Ok(Outcome::Done)
+}
+
+fn error_message(stage: MigrationState) -> &'static str {
+    match stage {
+        MigrationState::Failed => "The slot ownership or one of the two shards changed during the migration",
+        MigrationState::InProgress | MigrationState::Succeeded | MigrationState::Cancelled => "",
+    }
+}
+
+/// Proposes canceling this shard's active migrations that match `filter`. Returns their number.
+fn cancel(ctx: &mut ServerCtx<'_>, filter: impl Fn(&SlotMigration, bool) -> bool) -> Result<usize, CmdError> {
+    let all = shard_migrations(ctx)?.into_iter();
+    let all = all.filter(|(t, is_export)| t.state == MigrationState::InProgress && filter(t, *is_export));
+    let ids: Vec<u64> = all.map(|(migration, _)| migration.id).collect();
+    let (count, now_ms) = (ids.len(), ctx.server.time.now.wall_ms);
+    if let Some(cluster) = ctx.server.cluster.as_mut().filter(|_| count > 0) {
+        cluster.send(ClusterRequest::Propose(0, TopologyChange::CancelMigrations(ids, now_ms)));
+    }
+    Ok(count)
+}
+
+pub fn cancel_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    cancel(ctx, |_, is_export| is_export)?;
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// CLUSTER MIGRATION IMPORT first last [...] | CANCEL <ID id | ALL> | STATUS <ID id | ALL>
+pub fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let arg = ctx.args.get(2);
+    if is_keyword(arg, "import") {
+        return import(ctx);
+    }
+    let id = match (ctx.args.try_get(3), ctx.args.try_get(4)) {
+        (Some(id), Some(name)) if is_keyword(id, "id") && ctx.args.len() == 5 => {
+            Some(String::from_utf8_lossy(name).to_lowercase())
+        }
+        (Some(all), None) if is_keyword(all, "all") => None,
+        _ => return Err(error::SYNTAX),
+    };
+    let is_selected = |migration: &SlotMigration| id.as_ref().is_none_or(|id| *id == format_id(migration.id));
+    if is_keyword(arg, "cancel") {
+        let count = cancel(ctx, |migration, _| is_selected(migration))?;
+        ctx.client.reply.len_int(count);
+        return Ok(Outcome::Done);
+    }
+    if !is_keyword(arg, "status") {
+        return Err(error::SYNTAX);
+    }
+    let all: Vec<_> =
+        shard_migrations(ctx)?.into_iter().filter(|(migration, _)| is_selected(migration)).collect();
+    let reply = &mut ctx.client.reply;
+    reply.array(all.len());
+    for (migration, is_export) in &all {
+        let state = match migration.state {
+            MigrationState::InProgress => "streaming",
+            MigrationState::Succeeded => "completed",
+            MigrationState::Cancelled => "canceled",
+            MigrationState::Failed => "failed",
+        };
+        let ended_ms = if migration.state == MigrationState::InProgress { 0 } else { migration.end_ms };
+        reply.map(12);
+        write_strings(
+            reply,
+            &[
+                ("id", &format_id(migration.id)),
+                ("slots", &ranges_text(migration)),
+                ("source", &migration.source.1),
+                ("dest", &migration.target.1),
+                ("operation", if *is_export { "migrate" } else { "import" }),
+                ("state", state),
+                ("last_error", error_message(migration.state)),
+            ],
+        );
+        let began_ms = migration.start_ms;
+        write_integers(reply, &[("retries", migration.attempt as i64), ("create_time", began_ms)]);
+        write_integers(reply, &[("start_time", began_ms), ("end_time", ended_ms), ("write_pause_ms", 0)]);
+    }
+    Ok(Outcome::Done)
+}
+
+fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let mut index = 3;
+    let slots = parse_ranges(ctx, &mut index)?;
+    if index < ctx.args.len() {
+        return Err(error::SYNTAX);
+    }
+    let cluster = cluster_state(ctx)?;
+    if !cluster.is_primary() {
+        return Err(NOT_PRIMARY);
+    }
+    let owner = cluster.topology.primary_of(cluster.topology.slot_owners[usize::from(slots[0].0)]).cloned();
+    let (my_id, topology) = (cluster.my_id.clone(), std::sync::Arc::clone(&cluster.topology));
+    let owner = owner.ok_or_else(|| CmdError::text(format!("ERR Slot {} is not served", slots[0].0)))?;
+    let task = new_migration(ctx, &owner, &my_id, slots)?;
+    let name = format_id(task.id);
+    let change = TopologyChange::StartMigrations(vec![task]);
+    // The reply is the migration ID, not the proposal result, so validate the change on a copy first.
+    aikv_cluster::topology::Topology::clone(&topology)
+        .apply(topology.version + 1, &change)
+        .map_err(CmdError::text)?;
+    if let Some(cluster) = &mut ctx.server.cluster {
+        cluster.send(ClusterRequest::Propose(0, change));
+    }
+    ctx.client.reply.bulk_str(&name);
+    Ok(Outcome::Done)
+}
+
+/// CLUSTER TRIMSLOTS: deletes all keys in the given slots. A primary propagates this command after a
+/// migration. Ordinary clients may use it only for slots that this node neither serves nor hides.
+pub fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let mut index = 4;
+    if !is_keyword(ctx.args.get(2), "ranges") {
+        return Err(error::SYNTAX);
+    }
+    let ranges = parse_ranges(ctx, &mut index)?;
+    if index < ctx.args.len() || num::parse_i64(ctx.args.get(3)) != i64::try_from(ranges.len()).ok() {
+        return Err(error::SYNTAX);
+    }
+    let slots: Vec<u16> = ranges.iter().flat_map(|(first, last)| *first..=*last).collect();
+    let cluster = cluster_state(ctx)?;
+    if matches!(ctx.client.role, ClientRole::Normal | ClientRole::Script)
+        && let Some(slot) = slots
+            .iter()
+            .find(|slot| cluster.owns_or_imports(**slot) || cluster.invisible_slots().contains(slot))
+    {
+        return Err(CmdError::text(format!("ERR Slot {slot} is served or being migrated by this node")));
+    }
+    ctx.server.delete_slot_keys(&slots);
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,94 @@
+//! The persistence subcommands of `DEBUG`: `RELOAD` and `DISK-FAULT`.
+
+use super::NO_RELOAD_IN_CLUSTER;
+use crate::command::args::{self, ArgCursor, is_keyword};
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::command::{Outcome, Propagate};
+use crate::keyspace::Db;
+use crate::persistence::Persistence;
+use crate::persistence::rdb::load::DuplicateKeyPolicy;
+use crate::server::ServerCtx;
+use crate::server::exec::admission::LOADING;
+use aikv_sys::file::{DiskFault, FileOperation};
+use aikv_sys::log;
+
+const SAVE_FAILED: CmdError = CmdError::new("ERR Error trying to save the RDB dump, check server logs");
+const LOAD_FAILED: CmdError = CmdError::new("ERR Error trying to load the RDB dump, check server logs");
+
+/// `DEBUG RELOAD [MERGE] [NOFLUSH] [NOSAVE]`: saves the RDB file, empties the dataset and loads the file.
+pub(crate) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (mut duplicates, mut flush, mut save) = (DuplicateKeyPolicy::Reject, true, true);
+    let mut cursor = ArgCursor::new(ctx.args, 2);
+    while !cursor.is_done() {
+        if cursor.take_keyword("merge") {
+            duplicates = DuplicateKeyPolicy::Replace;
+        } else if cursor.take_keyword("noflush") {
+            flush = false;
+        } else if cursor.take_keyword("nosave") {
+            save = false;
+        } else {
+            let text = "ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.";
+            return Err(CmdError::new(text));
+        }
+    }
+    if !save && ctx.server.cluster.is_some() {
+        return Err(NO_RELOAD_IN_CLUSTER);
+    }
+    if ctx.server.is_loading() {
+        return Err(LOADING);
+    }
+    ctx.propagate = Propagate::Never;
+    let server = &mut *ctx.server;
+    if save {
+        server.with_persistence(Persistence::save_blocking).map_err(|_| SAVE_FAILED)?;
+    }
+    if flush {
+        server.persistence.rdb.mark_reloading();
+        let flushed = server.keyspace.flush(None);
+        let weight = flushed.iter().map(Db::len).sum();
+        server.keyspace.drop_later(Box::new(flushed), weight);
+        drop(server.scripting.scripts.functions.flush());
+    }
+    if let Err(error) =
+        server.with_persistence(|persist, persist_ctx| persist.load_rdb_blocking(persist_ctx, duplicates))
+    {
+        log::error!("DEBUG RELOAD: {error}");
+        return Err(LOAD_FAILED);
+    }
+    log::warn!("DB reloaded by DEBUG RELOAD");
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// The error names that `DISK-FAULT` accepts, with their `errno` values.
+const ERRORS: &[(&str, i32)] =
+    &[("short", 0), ("enospc", libc::ENOSPC), ("eio", libc::EIO), ("eacces", libc::EACCES)];
+const OPERATIONS: &[(&str, FileOperation)] = &[
+    ("write", FileOperation::Write),
+    ("sync", FileOperation::Sync),
+    ("rename", FileOperation::Rename),
+    ("create", FileOperation::Create),
+    ("truncate", FileOperation::Truncate),
+];
+
+/// `DEBUG DISK-FAULT <none | operation error [bytes]>`: injects an I/O error into file operations, for tests.
+pub(crate) fn disk_fault(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let mut cursor = ArgCursor::new(ctx.args, 2);
+    let fault = match cursor.take_keyword("none") {
+        true => None,
+        false => {
+            let (operation, errno) = (cursor.take()?, cursor.take()?);
+            let operation = OPERATIONS.iter().find(|(name, _)| is_keyword(operation, name));
+            let errno = ERRORS.iter().find(|(name, _)| is_keyword(errno, name));
+            let after = if cursor.is_done() { 0 } else { args::int(cursor.take()?)?.max(0) as u64 };
+            let ((_, operation), (_, errno)) = operation.zip(errno).ok_or(error::SYNTAX)?;
+            Some(DiskFault { operation: *operation, errno: *errno, after_bytes: after })
+        }
+    };
+    if !cursor.is_done() {
+        return Err(error::SYNTAX);
+    }
+    DiskFault::inject(fault);
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,299 @@
+//! The HOTKEYS command, which finds the keys that use the most CPU time and network traffic during a tracking
+//! session.
+
+use crate::command::Outcome;
+use crate::command::args::{ArgCursor, int_in};
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::command::spec::{Flags, SPEC, Spec};
+use crate::resp::Reply;
+use crate::server::cluster::state::ClusterState;
+use crate::server::commands::cluster::parse_slot;
+use crate::server::{ServerCtx, ServerHandler};
+use crate::stats::hotkeys::{HotkeysOptions, HotkeysSession};
+use crate::stats::top_k::WeightedKey;
+use aikv_sys::process;
+use aikv_sys::util::checksum::SLOTS;
+
+const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
+
+/// Builds the spec of a HOTKEYS subcommand.
+const fn spec(name: &'static str, arity: i32, usage: &'static str, summary: &'static str) -> Spec {
+    Spec { name, arity, flags: ADMIN, group: "server", since: "8.6.0", summary, usage, ..SPEC }
+}
+
+const START_USAGE: &str = "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] \
+    [SLOTS count slot [slot ...]]";
+
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+    (
+        Spec { flags: Flags::CONTAINER, ..spec("hotkeys", -2, "", "A container for hot-key commands.") },
+        ServerHandler::Container,
+    ),
+    (spec("hotkeys|start", -2, START_USAGE, "Starts tracking hot keys."), ServerHandler::Server(start)),
+    (spec("hotkeys|stop", 2, "", "Stops tracking and keeps the results."), ServerHandler::Server(stop)),
+    (spec("hotkeys|get", 2, "", "Returns the hottest keys."), ServerHandler::Server(get)),
+    (spec("hotkeys|reset", 2, "", "Discards the results."), ServerHandler::Server(reset)),
+    (
+        Spec {
+            flags: Flags::LOADING.with(Flags::STALE),
+            since: "8.6.1",
+            ..spec("hotkeys|help", 2, "", "Returns help for the subcommands.")
+        },
+        ServerHandler::Server(help),
+    ),
+];
+
+const RUNNING: CmdError = CmdError::new("ERR hotkey tracking session already in progress");
+const STILL_RUNNING: CmdError = CmdError::new("ERR hotkey tracking session in progress, stop tracking first");
+const NO_METRICS: CmdError = CmdError::new("ERR METRICS parameter is required");
+const METRICS_COUNT: CmdError = CmdError::new("ERR METRICS count must be > 0 and <= 2");
+const METRICS_TOO_FEW: CmdError =
+    CmdError::new("ERR METRICS count does not match number of metric types provided");
+const METRICS_UNKNOWN: CmdError = CmdError::new("ERR METRICS no valid metrics passed. Supported: CPU|NET");
+const COUNT_RANGE: CmdError = CmdError::new("ERR COUNT must be between 1 and 64");
+const SAMPLE_RANGE: CmdError = CmdError::new("ERR SAMPLE ratio must be positive");
+const DURATION_RANGE: CmdError = CmdError::new("ERR DURATION must be between 0 and 1000000");
+const NO_CLUSTER: CmdError = CmdError::new("ERR SLOTS parameter cannot be used in non-cluster mode");
+const SLOTS_REPEATED: CmdError = CmdError::new("ERR SLOTS parameter already specified");
+const SLOTS_COUNT: CmdError = CmdError::new("ERR SLOTS count must be between 1 and 16384");
+const SLOTS_TOO_FEW: CmdError = CmdError::new("ERR not enough slot numbers provided");
+const DUPLICATE_SLOT: CmdError = CmdError::new("ERR duplicate slot number");
+
+/// Default number of keys to report.
+const DEFAULT_COUNT: usize = 10;
+const MAX_DURATION_S: i64 = 1_000_000;
+/// Larger sampling ratios are clamped to this, which already samples almost nothing.
+const MAX_SAMPLE_RATIO: i64 = 1 << 20;
+
+fn start(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
+    let running =
+        ctx.server.stats.hot_keys.session.as_mut().is_some_and(|session| session.is_active(now_ms, cpu_us));
+    if running {
+        return Err(RUNNING);
+    }
+    let options = parse_options(&mut ArgCursor::new(ctx.args, 2), ctx.server.cluster.as_deref())?;
+    let session = HotkeysSession::new(options, ctx.server.time.now.wall_ms, now_ms, cpu_us);
+    ctx.server.stats.hot_keys.session = Some(session);
+    set_tracking(ctx, true);
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn parse_options(
+    cursor: &mut ArgCursor<'_>,
+    cluster: Option<&ClusterState>,
+) -> Result<HotkeysOptions, CmdError> {
+    let mut options = HotkeysOptions { count: DEFAULT_COUNT, sample: 1, ..HotkeysOptions::default() };
+    let mut has_metrics = false;
+    while !cursor.is_done() {
+        if cursor.take_keyword("metrics") {
+            parse_metrics(cursor, &mut options)?;
+            has_metrics = true;
+        } else if cursor.take_keyword("count") {
+            options.count =
+                usize::try_from(cursor.int()?).ok().filter(|n| (1..=64).contains(n)).ok_or(COUNT_RANGE)?;
+        } else if cursor.take_keyword("duration") {
+            options.duration_s = int_in(cursor.take()?, 0, MAX_DURATION_S, DURATION_RANGE)? as u64;
+        } else if cursor.take_keyword("sample") {
+            let ratio = cursor.int()?.min(MAX_SAMPLE_RATIO);
+            options.sample = u64::try_from(ratio).ok().filter(|ratio| *ratio > 0).ok_or(SAMPLE_RANGE)?;
+        } else if cursor.take_keyword("slots") {
+            parse_slots(cursor, &mut options, cluster.ok_or(NO_CLUSTER)?)?;
+        } else {
+            return Err(error::SYNTAX);
+        }
+    }
+    if has_metrics { Ok(options) } else { Err(NO_METRICS) }
+}
+
+/// Parses `count slot ...`. The slots must be distinct and owned by this node's shard.
+fn parse_slots(
+    cursor: &mut ArgCursor<'_>,
+    options: &mut HotkeysOptions,
+    cluster: &ClusterState,
+) -> Result<(), CmdError> {
+    if !options.slots.is_empty() {
+        return Err(SLOTS_REPEATED);
+    }
+    let count = int_in(cursor.take()?, 1, i64::from(SLOTS), SLOTS_COUNT).map_err(|_| SLOTS_COUNT)?;
+    for _ in 0..count {
+        let slot = parse_slot(cursor.take().map_err(|_| SLOTS_TOO_FEW)?)?;
+        if !cluster.owns_or_imports(slot) {
+            return Err(CmdError::text(format!("ERR slot {slot} not handled by this node")));
+        }
+        let index = options.slots.binary_search(&slot).err().ok_or(DUPLICATE_SLOT)?;
+        options.slots.insert(index, slot);
+    }
+    Ok(())
+}
+
+/// Parses `count name ...`. Unknown metric names are ignored, as in Redis.
+fn parse_metrics(cursor: &mut ArgCursor<'_>, options: &mut HotkeysOptions) -> Result<(), CmdError> {
+    let count = cursor.int().ok().filter(|count| (1..=2).contains(count)).ok_or(METRICS_COUNT)?;
+    const OPTIONS: [&str; 5] = ["metrics", "count", "duration", "sample", "slots"];
+    for _ in 0..count {
+        let Some(name) = cursor.peek() else { return Err(METRICS_TOO_FEW) };
+        if OPTIONS.iter().any(|option| name.eq_ignore_ascii_case(option.as_bytes())) {
+            return Err(METRICS_TOO_FEW);
+        }
+        if cursor.take_keyword("cpu") {
+            if std::mem::replace(&mut options.cpu, true) {
+                return Err(CmdError::new("ERR METRICS CPU defined more than once!"));
+            }
+        } else if cursor.take_keyword("net") {
+            if std::mem::replace(&mut options.net, true) {
+                return Err(CmdError::new("ERR METRICS NET defined more than once!"));
+            }
+        } else {
+            cursor.take()?;
+        }
+    }
+    if options.cpu || options.net { Ok(()) } else { Err(METRICS_UNKNOWN) }
+}
+
+/// Enables or disables passing every command to the hot-key tracker.
+fn set_tracking(ctx: &mut ServerCtx<'_>, on: bool) {
+    ctx.server.stats.hot_keys.tracking = on;
+    ctx.server.refresh_derived_state();
+}
+
+/// Replies null instead of an error if no session is active, because clients send STOP unconditionally.
+fn stop(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
+    let running = ctx.server.stats.hot_keys.session.as_mut().is_some_and(|session| {
+        let running = session.is_active(now_ms, cpu_us);
+        if running {
+            session.end(now_ms, cpu_us);
+        }
+        running
+    });
+    set_tracking(ctx, false);
+    if running {
+        ctx.client.reply.ok()
+    } else {
+        ctx.client.reply.null()
+    }
+    Ok(Outcome::Done)
+}
+
+fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
+    let hot = &mut ctx.server.stats.hot_keys;
+    if hot.session.as_mut().is_some_and(|session| session.is_active(now_ms, cpu_us)) {
+        return Err(STILL_RUNNING);
+    }
+    hot.session = None;
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// Returns the user and system CPU time of the process.
+fn cpu_us() -> (u64, u64) {
+    let usage = process::cpu_usage();
+    (usage.user_us, usage.sys_us)
+}
+
+fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
+    let reply = &mut ctx.client.reply;
+    let Some(session) = &mut ctx.server.stats.hot_keys.session else {
+        reply.null();
+        return Ok(Outcome::Done);
+    };
+    let active = session.is_active(now_ms, cpu_us);
+    let (user_us, sys_us) = session.used_us(cpu_us);
+    let (cpu, net) = (session.options.cpu, session.options.net);
+    let has_slot_filter = !session.options.slots.is_empty();
+    let is_sampled = has_slot_filter && session.options.sample > 1;
+    reply.array(1);
+    let slot_fields = 2 * (usize::from(has_slot_filter) + usize::from(is_sampled));
+    reply.map(7 + slot_fields + 3 * usize::from(cpu) + 2 * usize::from(net));
+    let mut int = |name: &str, value: u64| {
+        reply.bulk_str(name);
+        reply.int(value as i64);
+    };
+    int("tracking-active", u64::from(active));
+    int("sample-ratio", session.options.sample);
+    if is_sampled {
+        int("sampled-commands-selected-slots-us", session.sampled.0 / 1000);
+        int("net-bytes-sampled-commands-selected-slots", session.sampled.1);
+    }
+    if has_slot_filter {
+        int("all-commands-selected-slots-us", session.selected.0 / 1000);
+        int("net-bytes-all-commands-selected-slots", session.selected.1);
+    }
+    int("all-commands-all-slots-us", session.all_ns / 1000);
+    int("net-bytes-all-commands-all-slots", session.all_bytes);
+    int("collection-start-time-unix-ms", session.started_ms as u64);
+    int("collection-duration-ms", session.duration_ms(now_ms));
+    if cpu {
+        int("total-cpu-time-user-ms", user_us / 1000);
+        int("total-cpu-time-sys-ms", sys_us / 1000);
+    }
+    if net {
+        int("total-net-bytes", session.key_bytes());
+    }
+    reply.bulk_str("selected-slots");
+    let cluster = ctx.server.cluster.as_deref();
+    let is_local = |slot: &u16| cluster.is_none_or(|cluster| cluster.owns_or_imports(*slot));
+    if has_slot_filter {
+        reply_slots(reply, session.options.slots.iter().copied());
+    } else {
+        reply_slots(reply, (0..SLOTS).filter(is_local));
+    }
+    let mut list = |name: &str, keys: Vec<WeightedKey>, unit: u64| {
+        reply.bulk_str(name);
+        reply.array(2 * keys.len());
+        for hot in keys {
+            reply.bulk(&hot.key);
+            reply.int(hot.weight.div_ceil(unit) as i64);
+        }
+    };
+    if cpu {
+        list("by-cpu-time-us", session.by_ns(), 1000);
+    }
+    if net {
+        list("by-net-bytes", session.by_bytes(), 1);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Writes slots as `[first, last]` ranges. A single slot is a one-element array.
+fn reply_slots(reply: &mut Reply, slots: impl Iterator<Item = u16>) {
+    let mut ranges: Vec<Vec<u16>> = Vec::new();
+    for slot in slots {
+        match ranges.last_mut() {
+            Some(range) if range.last().is_some_and(|last| last + 1 == slot) => {
+                range.truncate(1);
+                range.push(slot);
+            }
+            _ => ranges.push(vec![slot]),
+        }
+    }
+    reply.array(ranges.len());
+    for range in ranges {
+        reply.array(range.len());
+        range.iter().for_each(|slot| reply.int(i64::from(*slot)));
+    }
+}
+
+fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    crate::server::commands::help(
+        ctx,
+        "HOTKEYS",
+        &[
+            "START METRICS <count> [CPU] [NET] [COUNT <k>] [DURATION <seconds>] [SAMPLE <ratio>]",
+            "      [SLOTS <count> <slot> ...]",
+            "    Start tracking CPU time (CPU) and network bytes (NET) per key, for all commands or for one",
+            "    in <ratio>.",
+            "STOP",
+            "    Stop tracking and keep the results.",
+            "GET",
+            "    Return the top <k> keys (default: 10) and the totals.",
+            "RESET",
+            "    Discard the results.",
+        ],
+    );
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,666 @@
+//! The INFO command, with one function per section. Field names follow Redis. A field for which AiKv has no
+//! meaningful value is omitted or reported as a constant.
+
+use crate::client::state::{BlockReason, Client};
+use crate::command::Outcome;
+use crate::command::error::CmdResult;
+use crate::command::spec::{Acl, Flags, SPEC, Spec};
+use crate::config::PrimaryAddress;
+use crate::persistence::child::ChildKind;
+use crate::pubsub::SubscriptionKind;
+use crate::replication::Failover;
+use crate::replication::primary_link::LinkState;
+use crate::replication::replicas::ReplicaState;
+use crate::server::cluster::shard_replicas::ShardReplica;
+use crate::server::persistence::state::LoadingInfo;
+use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::value::MODULE_TYPES;
+use crate::value::module_type::ModuleType;
+use aikv_sys::util::memsize::human_bytes;
+use aikv_sys::version::AIKV_VERSION;
+use aikv_sys::{alloc, process};
+use std::fmt::{Display, Write};
+
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[(
+    Spec {
+        name: "info",
+        arity: -1,
+        flags: Flags::LOADING.with(Flags::STALE),
+        acl: Acl::DANGEROUS,
+        group: "server",
+        summary: "Returns information and statistics about the server.",
+        usage: "[section [section ...]]",
+        tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
+        history: &[("7.0.0", "Added support for taking multiple section arguments.")],
+        ..SPEC
+    },
+    ServerHandler::Server(info),
+)];
+
+/// When INFO includes a section that was not requested by name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Inclusion {
+    /// With `INFO` and `INFO default`.
+    ByDefault,
+    /// Only with `all` and `everything`.
+    WithAll,
+    /// Never.
+    WhenNamed,
+}
+
+type Section = (&'static str, Inclusion, fn(&Server, &mut Fields));
+
+const SECTIONS: &[Section] = &[
+    ("Server", Inclusion::ByDefault, server),
+    ("Clients", Inclusion::ByDefault, clients),
+    ("Memory", Inclusion::ByDefault, memory),
+    ("Persistence", Inclusion::ByDefault, persistence),
+    ("Stats", Inclusion::ByDefault, stats),
+    ("Replication", Inclusion::ByDefault, replication),
+    ("CPU", Inclusion::ByDefault, cpu),
+    ("Modules", Inclusion::ByDefault, modules),
+    ("Commandstats", Inclusion::WithAll, commandstats),
+    ("Errorstats", Inclusion::ByDefault, errorstats),
+    ("Latencystats", Inclusion::WithAll, latencystats),
+    ("Cluster", Inclusion::ByDefault, cluster),
+    ("Debug", Inclusion::WhenNamed, debug),
+    ("Hotkeys", Inclusion::WhenNamed, hot_keys),
+    ("Bigkeys", Inclusion::WhenNamed, big_keys),
+    ("Keyspace", Inclusion::ByDefault, keyspace),
+];
+
+/// Builds the `name:value` lines of an INFO reply.
+struct Fields(String);
+
+impl Fields {
+    fn add(&mut self, name: impl Display, value: impl Display) {
+        write!(self.0, "{name}:{value}\r\n").expect("writing to a String cannot fail");
+    }
+
+    /// Adds a size in bytes and its `_human` form.
+    fn size(&mut self, name: &str, bytes: u64) {
+        self.add(name, bytes);
+        self.add(format_args!("{name}_human"), human_bytes(bytes));
+    }
+}
+
+fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let requested: Vec<String> = ctx.args.iter().skip(1).map(aikv_sys::util::text::lowercase).collect();
+    ctx.server.stats.memory.sample();
+    let text = render(ctx.server, &requested);
+    ctx.client.reply.verbatim("txt", text.as_bytes());
+    Ok(Outcome::Done)
+}
+
+/// Returns all INFO sections, for metrics. The sections that contain key names are included only if
+/// `with_keys` is set. Memory statistics are those of the last cron sample.
+pub fn all_sections(server: &Server, with_keys: bool) -> String {
+    let sections = ["everything", "debug", "hotkeys", "bigkeys"].map(str::to_owned);
+    render(server, if with_keys { &sections } else { &sections[..2] })
+}
+
+fn render(server: &Server, requested: &[String]) -> String {
+    let is_requested = |section: &str| requested.iter().any(|a| a == section);
+    let all = is_requested("all") || is_requested("everything");
+    let default = requested.is_empty() || is_requested("default");
+    let mut fields = Fields(String::with_capacity(8192));
+    for (name, inclusion, write) in SECTIONS {
+        if (all && *inclusion != Inclusion::WhenNamed)
+            || (default && *inclusion == Inclusion::ByDefault)
+            || is_requested(&name.to_ascii_lowercase())
+        {
+            if !fields.0.is_empty() {
+                fields.0.push_str("\r\n");
+            }
+            write!(fields.0, "# {name}\r\n").expect("writing to a String cannot fail");
+            write(server, &mut fields);
+        }
+    }
+    fields.0
+}
+
+fn server(s: &Server, f: &mut Fields) {
+    let up_s = (s.time.now.mono_ms().saturating_sub(s.env.process.started_mono_ms)) / 1000;
+    f.add("redis_version", s.config.announced_version());
+    f.add("aikv_version", AIKV_VERSION);
+    f.add("redis_git_sha1", env!("AIKV_GIT_SHA1"));
+    f.add("redis_git_dirty", 0);
+    f.add("redis_build_id", env!("AIKV_GIT_SHA1"));
+    f.add("redis_mode", s.mode());
+    f.add("os", process::uname());
+    f.add("arch_bits", 64);
+    f.add("monotonic_clock", s.time.clock.name());
+    f.add("multiplexing_api", "epoll");
+    f.add("atomicvar_api", "atomic-builtin");
+    // Redis reports this value when it was not built with GCC.
+    f.add("gcc_version", "0.0.0");
+    f.add("process_id", process::pid());
+    f.add("process_supervised", if std::env::var_os("NOTIFY_SOCKET").is_some() { "systemd" } else { "no" });
+    f.add("run_id", &s.env.process.run_id);
+    f.add("tcp_port", s.env.process.any_port());
+    f.add("server_time_usec", s.time.clock.wall_us());
+    f.add("uptime_in_seconds", up_s);
+    f.add("uptime_in_days", up_s / 86_400);
+    f.add("hz", s.config.hz);
+    f.add("configured_hz", s.config.hz);
+    f.add("lru_clock", s.keyspace.access.lru());
+    f.add("executable", &s.env.process.executable);
+    f.add("config_file", &s.env.process.config_file);
+    f.add("io_threads_active", 0);
+    if !s.config.availability_zone.is_empty() {
+        f.add("availability_zone", &s.config.availability_zone);
+    }
+    if let Some(shutdown) = s.lifecycle.pending_shutdown {
+        f.add("shutdown_in_milliseconds", shutdown.until_ms.saturating_sub(s.time.now.mono_ms()));
+    }
+    for (i, listener) in s.env.process.listeners.iter().enumerate() {
+        f.add(format_args!("listener{i}"), listener);
+    }
+}
+
+fn clients(s: &Server, f: &mut Fields) {
+    let blocked = s.blocked.stats();
+    let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Postponed));
+    f.add("connected_clients", s.clients.len() - s.replication.replicas.len());
+    f.add("cluster_connections", 0);
+    f.add("maxclients", s.config.maxclients);
+    let (input, output) = s.clients.peaks.largest();
+    f.add("client_recent_max_input_buffer", input);
+    f.add("client_recent_max_output_buffer", output);
+    f.add(
+        "blocked_clients",
+        blocked.clients
+            + s.lifecycle.current_pause().map_or(0, |_| s.clients.iter().filter(postponed).count()),
+    );
+    f.add("tracking_clients", s.tracking.client_count());
+    f.add("pubsub_clients", s.pubsub.client_count());
+    f.add("watching_clients", s.blocked.watching_clients());
+    f.add("clients_in_timeout_table", s.blocked.deadline_count());
+    f.add("total_watched_keys", blocked.watched_keys);
+    f.add("total_blocking_keys", blocked.keys);
+    f.add("total_blocking_keys_on_nokey", blocked.any_write_keys);
+}
+
+fn memory(s: &Server, f: &mut Fields) {
+    // Exclude the reply under construction, which could push `used_memory` above `maxmemory`.
+    let (m, used) = (&s.stats.memory, alloc::used_memory().saturating_sub(f.0.capacity()) as u64);
+    let peak = (m.peak as u64).max(used);
+    let overhead = s.overhead_bytes() as u64;
+    let dataset = used.saturating_sub(overhead);
+    f.size("used_memory", used);
+    f.size("used_memory_rss", m.rss);
+    f.size("used_memory_peak", peak);
+    f.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used, peak)));
+    f.add("used_memory_overhead", overhead);
+    f.add("used_memory_startup", m.startup);
+    f.add("used_memory_dataset", dataset);
+    let net = used.saturating_sub(m.startup as u64);
+    f.add("used_memory_dataset_perc", format_args!("{:.2}%", percent(dataset.min(net), net)));
+    f.add("allocator_allocated", m.allocator.allocated);
+    f.add("allocator_active", m.allocator.active);
+    f.add("allocator_resident", m.allocator.resident);
+    f.add("allocator_muzzy", m.allocator.muzzy);
+    f.size("total_system_memory", process::total_system_memory());
+    let scripts = &s.scripting.scripts;
+    let (eval, functions) = (scripts.cache.vm.used_bytes() as u64, scripts.functions.vm.used_bytes() as u64);
+    let (scripts_bytes, functions_bytes) =
+        (scripts.cache.memory_bytes() as u64, scripts.functions.memory_bytes() as u64);
+    f.size("used_memory_lua", eval);
+    f.add("used_memory_vm_eval", eval);
+    f.add("used_memory_scripts_eval", scripts_bytes);
+    f.add("number_of_cached_scripts", scripts.cache.len());
+    f.add("number_of_functions", scripts.functions.function_count());
+    f.add("number_of_libraries", scripts.functions.len());
+    f.add("used_memory_vm_functions", functions);
+    f.size("used_memory_vm_total", eval + functions);
+    f.add("used_memory_functions", functions_bytes);
+    f.size("used_memory_scripts", scripts_bytes + functions_bytes);
+    f.size("maxmemory", s.config.maxmemory);
+    f.add("maxmemory_policy", crate::config::Choice::name(s.config.maxmemory_policy));
+    let (fragmented, allocated) = (m.allocator.fragmented as u64, m.allocator.allocated as u64);
+    ratios(allocated + fragmented, allocated, "allocator_frag", f);
+    ratios(m.allocator.resident as u64, m.allocator.active as u64, "allocator_rss", f);
+    ratios(m.rss, m.allocator.resident as u64, "rss_overhead", f);
+    f.add("mem_fragmentation_ratio", format_args!("{:.2}", m.rss as f64 / used.max(1) as f64));
+    f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
+    f.add("mem_not_counted_for_evict", s.uncounted_bytes());
+    let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
+    f.add("mem_replication_backlog", backlog_bytes(s));
+    f.add("mem_total_replication_buffers", if s.repl_stream.backlog_size() > 0 { buffered } else { 0 });
+    f.add("mem_clients_slaves", replica_bytes(s));
+    f.add("mem_clients_normal", s.clients.memory.bytes);
+    f.add("mem_cluster_links", 0);
+    f.add("mem_aof_buffer", s.persistence.aof.buffered_bytes());
+    f.add("mem_allocator", alloc::name());
+    f.add("mem_overhead_db_hashtable_rehashing", 0);
+    f.add("active_defrag_running", s.memory.defrag.cpu_percent);
+    f.add("lazyfree_pending_objects", s.keyspace.background().pending_objects());
+    f.add("lazyfreed_objects", s.keyspace.background().freed_objects());
+}
+
+/// Returns the size of the replication backlog.
+pub(crate) fn backlog_bytes(s: &Server) -> u64 {
+    (s.repl_stream.end_offset() - s.repl_stream.start_offset()).min(s.repl_stream.backlog_size())
+}
+
+/// Returns the memory of the replica connections, plus the replication buffer that they pin beyond the
+/// backlog.
+pub(crate) fn replica_bytes(s: &Server) -> usize {
+    let clients =
+        s.replication.replicas.iter().filter_map(|(_, replica)| s.clients.get(replica.client_index));
+    let beyond = (s.repl_stream.end_offset() - s.repl_stream.start_offset())
+        .saturating_sub(s.repl_stream.backlog_size());
+    clients.map(Client::memory_bytes).sum::<usize>()
+        + if s.replication.replicas.is_empty() { 0 } else { beyond as usize }
+}
+
+/// Adds the fields `<name>_ratio` and `<name>_bytes`.
+fn ratios(total: u64, part: u64, name: &str, f: &mut Fields) {
+    f.add(format_args!("{name}_ratio"), format_args!("{:.2}", total as f64 / part.max(1) as f64));
+    f.add(format_args!("{name}_bytes"), total as i64 - part as i64);
+}
+
+fn percent(part: u64, total: u64) -> f64 {
+    part as f64 * 100.0 / total.max(1) as f64
+}
+
+fn persistence(s: &Server, f: &mut Fields) {
+    f.add("loading", u8::from(s.is_loading()));
+    f.add("async_loading", u8::from(s.lifecycle.is_async_loading()));
+    child(s, f);
+    let (saved, job) = (&s.persistence.rdb, s.persistence.child.as_ref().map(|child| child.kind));
+    let seconds = |seconds: Option<u64>| seconds.map_or(-1, |seconds| seconds as i64);
+    let current = s.persistence.child.as_ref().filter(|child| child.kind == ChildKind::Rdb);
+    let current = current.map(|child| s.time.now.mono_ms().saturating_sub(child.started_ms) / 1000);
+    f.add("rdb_changes_since_last_save", s.persistence.unsaved_changes(&s.keyspace));
+    f.add("rdb_bgsave_in_progress", u8::from(matches!(job, Some(ChildKind::Rdb | ChildKind::RdbToReplicas))));
+    f.add("rdb_last_save_time", saved.last_save_s);
+    f.add("rdb_last_bgsave_status", if saved.last_failed { "err" } else { "ok" });
+    f.add("rdb_last_bgsave_time_sec", seconds(saved.last_duration_s));
+    f.add("rdb_current_bgsave_time_sec", seconds(current));
+    f.add("rdb_saves", saved.saves);
+    f.add("rdb_last_cow_size", saved.last_cow_bytes);
+    f.add("rdb_last_load_keys_expired", saved.loaded.expired);
+    f.add("rdb_last_load_keys_loaded", saved.loaded.keys);
+    aof(s, f);
+    loading(s, f);
+}
+
+/// Adds the progress of the fork child.
+fn child(s: &Server, f: &mut Fields) {
+    let Some(child) = &s.persistence.child else {
+        for name in ["current_cow_peak", "current_cow_size", "current_cow_size_age"] {
+            f.add(name, 0);
+        }
+        f.add("current_fork_perc", "0.00");
+        f.add("current_save_keys_processed", 0);
+        f.add("current_save_keys_total", 0);
+        return;
+    };
+    let report = child.info;
+    f.add("current_cow_peak", child.cow_peak);
+    f.add("current_cow_size", report.cow_bytes);
+    let age_s = s.time.now.mono_ms().saturating_sub(child.reported_ms) / 1000;
+    f.add("current_cow_size_age", if report.cow_bytes == 0 { 0 } else { age_s });
+    f.add("current_fork_perc", format_args!("{:.2}", percent(report.keys, child.keys_total)));
+    f.add("current_save_keys_processed", report.keys);
+    f.add("current_save_keys_total", child.keys_total);
+}
+
+/// Adds the progress of the current load, if any.
+fn loading(s: &Server, f: &mut Fields) {
+    let Some(load) = &s.load else { return };
+    let LoadingInfo { total_bytes: total, loaded_bytes: loaded, started_s, used_memory } = load.progress();
+    let elapsed_s = (s.time.now.wall_ms / 1000 - started_s).max(0) as u64;
+    // No estimate is possible before the first byte is read.
+    let eta_s = (elapsed_s * total.saturating_sub(loaded)).checked_div(loaded).unwrap_or(1);
+    f.add("loading_start_time", started_s);
+    f.add("loading_total_bytes", total);
+    f.add("loading_rdb_used_mem", used_memory);
+    f.add("loading_loaded_bytes", loaded);
+    f.add("loading_loaded_perc", format_args!("{:.2}", percent(loaded, total)));
+    f.add("loading_eta_seconds", eta_s);
+}
+
+fn aof(s: &Server, f: &mut Fields) {
+    let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
+    let on = aof.state != crate::persistence::AofState::Off;
+    let ok = |ok: bool| if ok { "ok" } else { "err" };
+    f.add("aof_enabled", u8::from(on));
+    f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
+    f.add("aof_rewrite_scheduled", u8::from(rewrite.scheduled));
+    f.add("backup_in_progress", u8::from(s.persistence.backup.is_in_progress()));
+    f.add("aof_last_rewrite_time_sec", rewrite.last_seconds.unwrap_or(-1));
+    f.add("aof_current_rewrite_time_sec", rewrite.elapsed_seconds(s.time.now.wall_ms).unwrap_or(-1));
+    f.add("aof_last_bgrewrite_status", ok(rewrite.last_ok));
+    f.add("aof_rewrites", rewrite.count);
+    f.add("aof_rewrites_consecutive_failures", rewrite.failures());
+    f.add("aof_last_write_status", ok(aof.failure.is_none()));
+    f.add("aof_last_cow_size", rewrite.last_cow_bytes);
+    f.add("module_fork_in_progress", 0);
+    f.add("module_fork_last_cow_size", 0);
+    if on {
+        f.add("aof_current_size", aof.current_size());
+        f.add("aof_base_size", aof.rewrite_base_size);
+        f.add("aof_pending_rewrite", 0);
+        f.add("aof_buffer_length", aof.buffered_bytes());
+        f.add("aof_pending_bio_fsync", aof.pending_fsyncs());
+        f.add("aof_delayed_fsync", aof.delayed_fsyncs);
+    }
+}
+
+fn stats(s: &Server, f: &mut Fields) {
+    let (c, r, k) = (&s.stats.counters, &s.stats.rates, &s.keyspace.stats);
+    f.add("total_connections_received", c.connections);
+    f.add("total_commands_processed", c.commands + s.unit.commands);
+    f.add("instantaneous_ops_per_sec", r.commands.per_second());
+    f.add("total_net_input_bytes", c.net_input_bytes);
+    f.add("total_net_output_bytes", c.net_output_bytes);
+    f.add("total_net_repl_input_bytes", s.replication.stats.input_bytes);
+    f.add("total_net_repl_output_bytes", s.replication.stats.output_bytes);
+    f.add("instantaneous_input_kbps", kilobytes(r.input_bytes.per_second()));
+    f.add("instantaneous_output_kbps", kilobytes(r.output_bytes.per_second()));
+    f.add("instantaneous_input_repl_kbps", "0.00");
+    f.add("instantaneous_output_repl_kbps", "0.00");
+    f.add("rejected_connections", c.rejected_connections);
+    f.add("sync_full", s.replication.stats.sync_full);
+    f.add("sync_partial_ok", s.replication.stats.sync_partial_ok);
+    f.add("sync_partial_err", s.replication.stats.sync_partial_err);
+    f.add("expired_keys", k.expired);
+    f.add("expired_subkeys", k.expired_fields);
+    f.add("expired_stale_perc", "0.00");
+    f.add("expired_time_cap_reached_count", k.expire_cap_reached);
+    f.add("expire_cycle_cpu_milliseconds", k.expire_us / 1000);
+    f.add("evicted_keys", k.evicted);
+    f.add("evicted_clients", s.clients.limit_stats.evicted);
+    f.add("evicted_scripts", c.evicted_scripts);
+    let now_ns = s.time.now.mono_ns;
+    let (exceeded_us, current_us) = s.memory.eviction.exceeded_us(now_ns);
+    f.add("total_eviction_exceeded_time", exceeded_us / 1000);
+    f.add("current_eviction_exceeded_time", current_us / 1000);
+    f.add("keyspace_hits", k.hits);
+    f.add("keyspace_misses", k.misses);
+    f.add("pubsub_channels", s.pubsub.len(SubscriptionKind::Channel));
+    f.add("pubsub_patterns", s.pubsub.len(SubscriptionKind::Pattern));
+    f.add("pubsubshard_channels", s.pubsub.len(SubscriptionKind::Shard));
+    f.add("latest_fork_usec", c.latest_fork_us);
+    f.add("total_forks", c.forks);
+    let (defrag, (defrag_us, current_us)) = (&s.memory.defrag.stats, s.memory.defrag.times_us(now_ns));
+    f.add("active_defrag_hits", defrag.hits);
+    f.add("active_defrag_misses", defrag.misses);
+    f.add("active_defrag_key_hits", defrag.key_hits);
+    f.add("active_defrag_key_misses", defrag.key_misses);
+    f.add("total_active_defrag_time", defrag_us / 1000);
+    f.add("current_active_defrag_time", current_us / 1000);
+    f.add("migrate_cached_sockets", s.env.migrate_conns.len());
+    f.add("slave_expires_tracked_keys", s.replication.local_expires.len());
+    f.add("tracking_total_keys", s.tracking.key_count());
+    f.add("tracking_total_items", s.tracking.item_count());
+    f.add("tracking_total_prefixes", s.tracking.prefix_count());
+    f.add("unexpected_error_replies", c.unexpected_error_replies);
+    f.add("total_error_replies", c.error_replies);
+    f.add("dump_payload_sanitizations", c.sanitized_payloads);
+    f.add("total_reads_processed", c.reads);
+    f.add("total_writes_processed", c.writes);
+    f.add("io_threaded_reads_processed", 0);
+    f.add("io_threaded_writes_processed", 0);
+    f.add("client_query_buffer_limit_disconnections", s.clients.limit_stats.query_limit_disconnects);
+    f.add("client_output_buffer_limit_disconnections", s.clients.limit_stats.output_limit_disconnects);
+    f.add("reply_buffer_shrinks", s.clients.limit_stats.buffer_shrinks);
+    f.add("reply_buffer_expands", s.clients.limit_stats.buffer_expands);
+    f.add("eventloop_cycles", c.loop_iterations);
+    f.add("eventloop_duration_sum", c.loop_us);
+    f.add("eventloop_duration_cmd_sum", c.loop_command_us);
+    f.add("instantaneous_eventloop_cycles_per_sec", r.iterations.per_second());
+    let per_iteration = r.iteration_us.per_second() / r.iterations.per_second().max(1);
+    f.add("instantaneous_eventloop_duration_usec", per_iteration);
+    denials(s, f);
+}
+
+fn denials(s: &Server, f: &mut Fields) {
+    let c = &s.stats.counters;
+    f.add("acl_access_denied_auth", c.denied_auth);
+    f.add("acl_access_denied_cmd", c.denied_command);
+    f.add("acl_access_denied_key", c.denied_key);
+    f.add("acl_access_denied_channel", c.denied_channel);
+}
+
+fn kilobytes(bytes: u64) -> String {
+    format!("{:.2}", bytes as f64 / 1024.0)
+}
+
+/// Lists the hot keys sampled for the dashboard, and those of the last HOTKEYS session.
+fn hot_keys(s: &Server, f: &mut Fields) {
+    let session = s.stats.hot_keys.session.as_ref();
+    f.add("hotkeys_tracking", u8::from(s.stats.hot_keys.tracking));
+    for (i, (hot, percent)) in s.stats.hot_keys.hottest().iter().enumerate() {
+        let key = quote_key(&hot.key);
+        f.add(format_args!("hotkey{i}"), format_args!("db={},percent={percent:.2},key={key}", hot.db));
+    }
+    for (i, hot) in session.map(|session| session.by_ns()).unwrap_or_default().iter().enumerate() {
+        let (us, key) = (hot.weight / 1000, quote_key(&hot.key));
+        f.add(format_args!("hotkey_by_cpu{i}"), format_args!("db={},usec={us},key={key}", hot.db));
+    }
+    for (i, hot) in session.map(|session| session.by_bytes()).unwrap_or_default().iter().enumerate() {
+        let (bytes, key) = (hot.weight, quote_key(&hot.key));
+        f.add(format_args!("hotkey_by_net{i}"), format_args!("db={},bytes={bytes},key={key}", hot.db));
+    }
+}
+
+/// Lists the keys found by the big-key scan, with their current sizes.
+fn big_keys(s: &Server, f: &mut Fields) {
+    for (i, big) in s.memory.big_keys.top(&s.keyspace).iter().enumerate() {
+        let (kind, key) = (big.kind.name(), quote_key(&big.key));
+        f.add(
+            format_args!("bigkey{i}"),
+            format_args!("db={},bytes={},len={},type={kind},key={key}", big.db, big.bytes, big.len),
+        );
+    }
+}
+
+/// Quotes and escapes a key so that it fits on one line.
+fn quote_key(key: &[u8]) -> String {
+    let mut out = Vec::new();
+    aikv_sys::util::quote::push_quoted(&mut out, key);
+    String::from_utf8_lossy(&out).into_owned()
+}
+
+/// Adds event-loop statistics for developers.
+fn debug(s: &Server, f: &mut Fields) {
+    let c = &s.stats.counters;
+    f.add("eventloop_duration_aof_sum", s.persistence.aof.flush_us);
+    f.add("eventloop_duration_cron_sum", c.cron_us);
+    f.add("eventloop_duration_max", c.loop_us_max);
+    f.add("eventloop_cmd_per_cycle_max", c.loop_commands_max);
+}
+
+fn replication(s: &Server, f: &mut Fields) {
+    let (stream, end) = (&s.repl_stream, s.repl_stream.end_offset());
+    f.add("role", if s.lifecycle.is_replica() { "slave" } else { "master" });
+    primary_link(s, f);
+    f.add("connected_slaves", s.replication.replicas.len() + s.shard_replicas().len());
+    if s.config.requires_replicas() {
+        f.add("min_slaves_good_slaves", s.good_replicas());
+    }
+    replicas(s, f);
+    f.add("master_failover_state", Failover::state_name(s.replication.failover.as_ref()));
+    let previous = stream.repl_ids().previous.as_ref();
+    f.add("master_replid", &stream.repl_ids().replid);
+    f.add("master_replid2", previous.map_or_else(|| "0".repeat(40), |(id, _)| id.clone()));
+    f.add("master_repl_offset", end.0);
+    f.add("second_repl_offset", previous.map_or(-1, |(_, upto)| upto.0 as i64 + 1));
+    let active = stream.backlog_size() > 0;
+    let start = stream.start_offset();
+    f.add("repl_backlog_active", u8::from(active));
+    f.add("repl_backlog_size", s.config.repl_backlog_size);
+    f.add("repl_backlog_first_byte_offset", if active { start.0 + 1 } else { 0 });
+    f.add("repl_backlog_histlen", if active { end - start } else { 0 });
+}
+
+/// Adds the state of the link to the primary, if this server is a replica.
+fn primary_link(s: &Server, f: &mut Fields) {
+    if let Some(PrimaryAddress { host, port }) = s.shard_primary() {
+        f.add("master_host", host);
+        f.add("master_port", port);
+        let link = s.shard_link_state();
+        f.add("master_link_status", if link == "connected" { "up" } else { "down" });
+        f.add("master_last_io_seconds_ago", 0);
+        f.add("master_sync_in_progress", u8::from(link == "sync"));
+        f.add("slave_repl_offset", s.repl_stream.end_offset().0);
+        f.add("slave_priority", s.config.replica_priority);
+        f.add("slave_read_only", 1);
+        return;
+    }
+    let (Some(primary), Some(link)) = (&s.config.replicaof, &s.replication.link) else { return };
+    let now = s.time.now;
+    f.add("master_host", &primary.host);
+    f.add("master_port", primary.port);
+    f.add("master_link_status", if link.is_up() { "up" } else { "down" });
+    let idle_s = now.mono_ms().saturating_sub(link.last_io_ms) / 1000;
+    f.add("master_last_io_seconds_ago", if link.is_up() { idle_s as i64 } else { -1 });
+    f.add("master_sync_in_progress", u8::from(link.is_syncing()));
+    let client = link.client.and_then(|id| s.clients.get(s.clients.index_of(id)?));
+    let read = link.partial_unit.len() + client.map_or(0, |client| client.query_buf.pending_bytes());
+    f.add(
+        "slave_read_repl_offset",
+        s.repl_stream.end_offset().0 + if link.is_up() { read as u64 } else { 0 },
+    );
+    // Sentinel promotes the replica with the highest offset, so report 1 without the primary's data.
+    let has_data = link.is_up() || (link.resume_from.is_some() && !link.is_syncing());
+    f.add("slave_repl_offset", if has_data { s.repl_stream.end_offset().0 } else { 1 });
+    if let LinkState::Receiving(incoming) = &link.state {
+        let (total, received) = (incoming.total, incoming.received);
+        f.add("master_sync_total_bytes", total);
+        f.add("master_sync_read_bytes", received);
+        f.add("master_sync_left_bytes", total.saturating_sub(received));
+        f.add("master_sync_perc", format_args!("{:.2}", percent(received, total)));
+        f.add("master_sync_last_io_seconds_ago", idle_s);
+    }
+    if let Some(since_s) = link.down_since_s {
+        f.add("master_link_down_since_seconds", now.wall_ms / 1000 - since_s);
+    }
+    f.add("slave_priority", s.config.replica_priority);
+    f.add("slave_read_only", u8::from(!s.is_writable_replica()));
+    f.add("replica_announced", u8::from(s.config.replica_announced));
+}
+
+/// Adds one line per replica. `lag_bytes` and `lag_ms` are AiKv extensions.
+fn replicas(s: &Server, f: &mut Fields) {
+    let now_ms = s.time.now.mono_ms();
+    for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {
+        let acked = replica.acked_offset(&s.repl_stream);
+        let is_streaming = matches!(replica.state, ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_));
+        let lag_secs = if is_streaming { now_ms.saturating_sub(replica.last_ack_ms) / 1000 } else { 0 };
+        // A replica that is waiting for its RDB has no offset, and so no lag.
+        let reached = acked.max(replica.start_offset);
+        let (lag_bytes, lag_ms) = match reached.0 == 0 {
+            true => (0, 0),
+            false => (s.repl_stream.end_offset() - reached, s.replication.replicas.lag_ms(reached, now_ms)),
+        };
+        f.add(
+            format_args!("slave{i}"),
+            format_args!(
+                "ip={},port={},state={},offset={},lag={lag_secs},lag_bytes={lag_bytes},lag_ms={lag_ms}",
+                replica.host(),
+                replica.port,
+                replica.state_name(),
+                acked.0
+            ),
+        );
+    }
+    let first_index = s.replication.replicas.len();
+    for (i, replica) in s.shard_replicas().into_iter().enumerate() {
+        let ShardReplica { host, port, offset: has, idle_ms: silent_ms, is_online } = replica;
+        let (state, lag_s) = (if is_online { "online" } else { "send_bulk" }, silent_ms / 1000);
+        let (offset, lag_bytes) = (has.0, s.repl_stream.end_offset().0.saturating_sub(has.0));
+        let lag = format_args!("lag={lag_s},lag_bytes={lag_bytes},lag_ms={silent_ms}");
+        f.add(
+            format_args!("slave{}", first_index + i),
+            format_args!("ip={host},port={port},state={state},offset={offset},{lag}"),
+        );
+    }
+}
+
+fn cpu(_: &Server, f: &mut Fields) {
+    let usage = process::cpu_usage();
+    let seconds = |us: u64| format!("{}.{:06}", us / 1_000_000, us % 1_000_000);
+    f.add("used_cpu_sys", seconds(usage.sys_us));
+    f.add("used_cpu_user", seconds(usage.user_us));
+    f.add("used_cpu_sys_children", seconds(usage.children_sys_us));
+    f.add("used_cpu_user_children", seconds(usage.children_user_us));
+    f.add("used_cpu_sys_main_thread", seconds(usage.thread_sys_us));
+    f.add("used_cpu_user_main_thread", seconds(usage.thread_user_us));
+}
+
+/// Lists the modules whose data types are built in.
+fn modules(_: &Server, out: &mut Fields) {
+    for ModuleType { module: (name, version), .. } in MODULE_TYPES {
+        let more = "api=1,filters=0,usedby=[],using=[],options=[]";
+        out.add("module", format_args!("name={name},ver={version},{more}"));
+    }
+}
+
+fn commandstats(s: &Server, f: &mut Fields) {
+    for command in s.table.commands() {
+        let c = s.stats.commands.get(command.id);
+        if c.calls == 0 && c.rejected == 0 && c.failed == 0 {
+            continue;
+        }
+        let us = c.ns / 1000;
+        let per_call = if c.calls == 0 { 0.0 } else { c.ns as f64 / 1000.0 / c.calls as f64 };
+        f.add(
+            format_args!("cmdstat_{}", command.spec.name),
+            format_args!(
+                "calls={},usec={us},usec_per_call={per_call:.2},rejected_calls={},failed_calls={}",
+                c.calls, c.rejected, c.failed
+            ),
+        );
+    }
+}
+
+fn errorstats(s: &Server, f: &mut Fields) {
+    for (code, count) in s.stats.errors.iter() {
+        // Scripts choose error codes, so replace the characters that would break the INFO format.
+        let code: String = String::from_utf8_lossy(code)
+            .chars()
+            .map(|c| if c == ':' || c.is_control() { '_' } else { c })
+            .collect();
+        f.add(format_args!("errorstat_{code}"), format_args!("count={count}"));
+    }
+}
+
+fn latencystats(s: &Server, f: &mut Fields) {
+    if !s.config.latency_tracking {
+        return;
+    }
+    let percentiles: Vec<f64> = s.config.latency_tracking_info_percentiles.clone();
+    for command in s.table.commands() {
+        let Some(durations) = &s.stats.commands.get(command.id).durations else { continue };
+        let show = |p: &f64| format!("p{p}={:.3}", durations.percentile(*p) as f64 / 1000.0);
+        let line: Vec<String> = percentiles.iter().map(show).collect();
+        f.add(format_args!("latency_percentiles_usec_{}", command.spec.name), line.join(","));
+    }
+}
+
+fn cluster(s: &Server, f: &mut Fields) {
+    f.add("cluster_enabled", u8::from(s.cluster.is_some()));
+}
+
+fn keyspace(s: &Server, f: &mut Fields) {
+    for db in 0..s.keyspace.databases() {
+        let d = s.keyspace.db(db);
+        if d.is_empty() {
+            continue;
+        }
+        let ttl = s.keyspace.average_ttl_ms(db);
+        f.add(
+            format_args!("db{db}"),
+            format_args!(
+                "keys={},expires={},avg_ttl={ttl},subexpiry={}",
+                s.keyspace.visible_len(db),
+                d.volatile(),
+                d.with_volatile_fields()
+            ),
+        );
+    }
+}

@@ -1,0 +1,265 @@
+//! SLOWLOG, and Valkey's COMMANDLOG, which adds logs of large requests and large replies.
+
+use crate::command::Outcome;
+use crate::command::args::is_keyword;
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::command::spec::{Flags, SPEC, Spec};
+use crate::resp::Args;
+use crate::server::{ServerCtx, ServerHandler};
+use crate::stats::{SlowLog, Stats};
+use aikv_sys::util::num;
+
+const ADMIN: Flags = Flags::ADMIN.with(Flags::LOADING).with(Flags::STALE);
+/// Default number of entries returned by SLOWLOG GET.
+const DEFAULT_COUNT: usize = 10;
+
+const COMMANDLOG: Spec = Spec { flags: ADMIN, group: "server", since: "valkey 8.1.0", ..SPEC };
+
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+    (
+        Spec {
+            name: "slowlog",
+            arity: -2,
+            flags: Flags::CONTAINER,
+            group: "server",
+            since: "2.2.12",
+            summary: "A container for slow log commands.",
+            complexity: "Depends on subcommand.",
+            ..SPEC
+        },
+        ServerHandler::Container,
+    ),
+    (
+        Spec {
+            name: "slowlog|get",
+            arity: -2,
+            flags: ADMIN,
+            group: "server",
+            since: "2.2.12",
+            summary: "Returns the newest entries of the slow log.",
+            complexity: "O(N) where N is the number of entries returned",
+            usage: "[count]",
+            tips: &["request_policy:all_nodes", "nondeterministic_output"],
+            history: &[("4.0.0", "Added client IP address, port and name to the reply.")],
+            ..SPEC
+        },
+        ServerHandler::Server(|ctx| {
+            if ctx.args.len() > 3 {
+                return Err(error::wrong_arity("slowlog|get"));
+            }
+            get(ctx, |stats| &mut stats.slowlog)
+        }),
+    ),
+    (
+        Spec {
+            name: "slowlog|len",
+            arity: 2,
+            flags: ADMIN,
+            group: "server",
+            since: "2.2.12",
+            summary: "Counts the entries of the slow log.",
+            tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"],
+            ..SPEC
+        },
+        ServerHandler::Server(|ctx| len(ctx, |stats| &mut stats.slowlog)),
+    ),
+    (
+        Spec {
+            name: "slowlog|reset",
+            arity: 2,
+            flags: ADMIN,
+            group: "server",
+            since: "2.2.12",
+            summary: "Clears the slow log.",
+            complexity: "O(N) where N is the number of entries in the slowlog",
+            tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
+            ..SPEC
+        },
+        ServerHandler::Server(|ctx| reset(ctx, |stats| &mut stats.slowlog)),
+    ),
+    (
+        Spec {
+            name: "slowlog|help",
+            arity: 2,
+            flags: Flags::LOADING.with(Flags::STALE),
+            group: "server",
+            since: "6.2.0",
+            summary: "Returns help for the subcommands.",
+            ..SPEC
+        },
+        ServerHandler::Server(help),
+    ),
+    (
+        Spec {
+            name: "commandlog",
+            flags: Flags::CONTAINER,
+            arity: -2,
+            summary: "A container for the logs of slow commands, large requests and large replies.",
+            complexity: "Depends on subcommand.",
+            ..COMMANDLOG
+        },
+        ServerHandler::Container,
+    ),
+    (
+        Spec {
+            name: "commandlog|get",
+            arity: -4,
+            summary: "Returns the newest entries of a command log.",
+            complexity: "O(N) where N is the number of entries returned",
+            usage: "count <SLOW | LARGE-REQUEST | LARGE-REPLY> [RECENCY]",
+            history: RECENCY_ADDED,
+            tips: &["request_policy:all_nodes", "nondeterministic_output"],
+            ..COMMANDLOG
+        },
+        ServerHandler::Server(|ctx| {
+            let log = log_named(ctx.args.get(3))?;
+            check_recency_option(&ctx.args, 4)?;
+            get(ctx, log)
+        }),
+    ),
+    (
+        Spec {
+            name: "commandlog|len",
+            arity: -3,
+            summary: "Counts the entries of a command log.",
+            usage: "<SLOW | LARGE-REQUEST | LARGE-REPLY> [RECENCY]",
+            history: RECENCY_ADDED,
+            tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"],
+            ..COMMANDLOG
+        },
+        ServerHandler::Server(|ctx| {
+            let log = log_named(ctx.args.get(2))?;
+            check_recency_option(&ctx.args, 3)?;
+            len(ctx, log)
+        }),
+    ),
+    (
+        Spec {
+            name: "commandlog|reset",
+            arity: 3,
+            summary: "Clears a command log.",
+            complexity: "O(N) where N is the number of entries in the log",
+            usage: "<SLOW | LARGE-REQUEST | LARGE-REPLY>",
+            tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
+            ..COMMANDLOG
+        },
+        ServerHandler::Server(|ctx| {
+            let log = log_named(ctx.args.get(2))?;
+            reset(ctx, log)
+        }),
+    ),
+    (
+        Spec {
+            name: "commandlog|help",
+            arity: 2,
+            flags: Flags::LOADING.with(Flags::STALE),
+            summary: "Returns help for the subcommands.",
+            ..COMMANDLOG
+        },
+        ServerHandler::Server(commandlog_help),
+    ),
+];
+
+/// Selects one of the three command logs.
+type LogSelector = fn(&mut Stats) -> &mut SlowLog;
+
+const NO_TYPE: CmdError =
+    CmdError::new("ERR type should be one of the following: slow, large-request, large-reply");
+
+fn log_named(name: &[u8]) -> Result<LogSelector, CmdError> {
+    match name {
+        _ if is_keyword(name, "slow") => Ok(|stats| &mut stats.slowlog),
+        _ if is_keyword(name, "large-request") => Ok(|stats| &mut stats.large_requests),
+        _ if is_keyword(name, "large-reply") => Ok(|stats| &mut stats.large_replies),
+        _ => Err(NO_TYPE),
+    }
+}
+
+/// AiKv keeps the newest entries (RECENCY). Valkey's alternative, MAGNITUDE, keeps the largest ones and must
+/// examine every command.
+const RECENCY_ADDED: &[(&str, &str)] = &[("valkey 9.2.0", "Added the `RECENCY` option.")];
+
+/// Checks that the type is followed by nothing or by RECENCY.
+fn check_recency_option(args: &Args<'_>, at: usize) -> Result<(), CmdError> {
+    let is_valid = args.len() == at || (args.len() == at + 1 && is_keyword(args.get(at), "recency"));
+    if is_valid { Ok(()) } else { Err(error::SYNTAX) }
+}
+
+const COUNT_RANGE: CmdError = CmdError::new("ERR count should be greater than or equal to -1");
+
+/// The first Redis version whose log entries include the argument count.
+const ARGC_SINCE_VERSION: (u32, u32) = (8, 10);
+
+fn get(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
+    let version = ctx.server.config.announced_version();
+    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
+    let includes_argc = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= ARGC_SINCE_VERSION;
+    let count = match ctx.args.try_get(2).map(num::parse_i64) {
+        None => DEFAULT_COUNT,
+        Some(Some(-1)) => usize::MAX,
+        Some(n) => n.and_then(|n| usize::try_from(n).ok()).ok_or(COUNT_RANGE)?,
+    };
+    let slowlog = log(&mut ctx.server.stats);
+    let reply = &mut ctx.client.reply;
+    reply.array(count.min(slowlog.len()));
+    for entry in slowlog.iter().take(count) {
+        reply.array(6 + usize::from(includes_argc));
+        reply.int(entry.id as i64);
+        reply.int(entry.unix_seconds);
+        reply.int(entry.value as i64);
+        reply.array(entry.args.len());
+        entry.args.iter().for_each(|arg| reply.bulk(arg));
+        reply.bulk_str(&entry.client_addr);
+        reply.bulk(&entry.client_name);
+        if includes_argc {
+            reply.len_int(entry.argc);
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn len(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
+    ctx.client.reply.len_int(log(&mut ctx.server.stats).len());
+    Ok(Outcome::Done)
+}
+
+fn reset(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
+    log(&mut ctx.server.stats).reset();
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    crate::server::commands::help(
+        ctx,
+        "SLOWLOG",
+        &[
+            "GET [<count>]",
+            "    Return the newest entries (default: 10; -1 means all). Each entry has an ID,",
+            "    timestamp, duration in microseconds, arguments, client address and client name.",
+            "LEN",
+            "    Return the number of entries.",
+            "RESET",
+            "    Clear the slow log.",
+        ],
+    );
+    Ok(Outcome::Done)
+}
+
+fn commandlog_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    crate::server::commands::help(
+        ctx,
+        "COMMANDLOG",
+        &[
+            "GET <count> <type> [RECENCY]",
+            "    Return the newest entries of a type; -1 means all. Each entry has an ID, timestamp,",
+            "    microseconds (type slow) or bytes (types large-request and large-reply), arguments,",
+            "    client address and client name.",
+            "LEN <type> [RECENCY]",
+            "    Return the number of entries of a type.",
+            "RESET <type>",
+            "    Clear the log of a type.",
+        ],
+    );
+    Ok(Outcome::Done)
+}

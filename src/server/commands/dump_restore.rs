@@ -1,0 +1,198 @@
+//! DUMP and RESTORE, which serialize and deserialize a value in the RDB format.
+
+use crate::command::args::{self, ArgCursor};
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::command::spec::{Acl, Flags, SPEC, Spec, access, key};
+use crate::command::{Outcome, Propagate};
+use crate::keyspace::change_log::{KeyspaceEvent, class, event};
+use crate::keyspace::{DeleteReason, HashedKey};
+use crate::rdb::{Compression, dump};
+use crate::resp::OwnedArgs;
+use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::value::{EncodingLimits, Entry};
+use aikv_sys::log;
+
+const RESTORE: Spec = Spec {
+    arity: -4,
+    flags: Flags::WRITE.with(Flags::DENYOOM),
+    acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
+    keys: &[key(1, access::OW | access::UPDATE)],
+    complexity: "O(N*M) for N elements of average size M; O(N*M*log(N)) for sorted sets.",
+    usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
+    history: &[
+        ("3.0.0", "Added the `REPLACE` modifier."),
+        ("5.0.0", "Added the `ABSTTL` modifier."),
+        ("5.0.0", "Added the `IDLETIME` and `FREQ` options."),
+    ],
+    ..SPEC
+};
+
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+    (
+        Spec {
+            name: "dump",
+            arity: 2,
+            flags: Flags::READONLY,
+            acl: Acl::KEYSPACE,
+            keys: &[key(1, access::RO | access::ACCESS)],
+            since: "2.6.0",
+            summary: "Returns the serialized value of a key, for RESTORE.",
+            complexity: "O(N*M) for N elements of average size M.",
+            usage: "key",
+            tips: &["nondeterministic_output"],
+            ..SPEC
+        },
+        ServerHandler::Server(dump_value),
+    ),
+    (
+        Spec {
+            name: "restore",
+            since: "2.6.0",
+            summary: "Creates a key from a value serialized by DUMP.",
+            ..RESTORE
+        },
+        ServerHandler::Server(restore),
+    ),
+    (
+        Spec {
+            name: "restore-asking",
+            flags: Flags::WRITE.with(Flags::DENYOOM).with(Flags::ASKING),
+            group: "server",
+            since: "3.0.0",
+            summary: "RESTORE for a key that is being migrated between cluster nodes.",
+            ..RESTORE
+        },
+        ServerHandler::Server(restore),
+    ),
+];
+
+const BUSY_KEY: CmdError = CmdError::new("BUSYKEY Target key name already exists.");
+/// The payload is corrupt, or its RDB version is too new.
+const BAD_PAYLOAD: CmdError = CmdError::new("ERR DUMP payload version or checksum are wrong");
+/// The checksum is valid, but the value cannot be decoded.
+const BAD_FORMAT: CmdError = CmdError::new("ERR Bad data format");
+const BAD_TTL: CmdError = CmdError::new("ERR Invalid TTL value, must be >= 0");
+const BAD_IDLE: CmdError = CmdError::new("ERR Invalid IDLETIME value, must be >= 0");
+const BAD_FREQUENCY: CmdError = CmdError::new("ERR Invalid FREQ value, must be >= 0 and <= 255");
+
+const RESTORED: KeyspaceEvent = KeyspaceEvent::new(class::GENERIC, "restore");
+
+fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let compression = Compression::from_enabled(ctx.server.config.rdbcompression);
+    let (db, key) = (ctx.client.db, HashedKey::new(ctx.args.get(1)));
+    match ctx.server.keyspace.read(db, key) {
+        Some(entry) => ctx.client.reply.bulk(&dump::dump(&entry, compression)),
+        None => ctx.client.reply.null(),
+    }
+    Ok(Outcome::Done)
+}
+
+/// The options of RESTORE.
+#[derive(Default)]
+struct RestoreOptions {
+    replace: bool,
+    absolute: bool,
+    idle_seconds: Option<u32>,
+    frequency: Option<u8>,
+}
+
+fn parse(ctx: &ServerCtx<'_>) -> Result<RestoreOptions, CmdError> {
+    let mut options = RestoreOptions::default();
+    let mut cursor = ArgCursor::new(ctx.args, 4);
+    while !cursor.is_done() {
+        if cursor.take_keyword("replace") {
+            options.replace = true;
+        } else if cursor.take_keyword("absttl") {
+            options.absolute = true;
+        } else if cursor.remaining() >= 2 && options.frequency.is_none() && cursor.take_keyword("idletime") {
+            let seconds = args::int_in(cursor.take()?, 0, i64::MAX, BAD_IDLE)?;
+            options.idle_seconds = Some(seconds.try_into().unwrap_or(u32::MAX));
+        } else if cursor.remaining() >= 2 && options.idle_seconds.is_none() && cursor.take_keyword("freq") {
+            options.frequency = Some(args::int_in(cursor.take()?, 0, 255, BAD_FREQUENCY)? as u8);
+        } else {
+            return Err(error::SYNTAX);
+        }
+    }
+    Ok(options)
+}
+
+fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let options = parse(ctx)?;
+    let (db, key, payload) = (ctx.client.db, HashedKey::new(ctx.args.get(1)), ctx.args.get(3));
+    let server = &mut *ctx.server;
+    if !options.replace && server.keyspace.exists(db, key) {
+        return Err(BUSY_KEY);
+    }
+    let ttl = args::int_in(ctx.args.get(2), 0, i64::MAX, BAD_TTL)?;
+    let now_ms = server.keyspace.now_ms();
+    let expiry = match ttl {
+        0 => None,
+        ttl if options.absolute => Some(ttl),
+        ttl => Some(ttl.checked_add(now_ms).ok_or(BAD_TTL)?),
+    };
+    let mut entry = read_payload(server, payload, key.bytes, expiry)?;
+    entry.set_clock(access_clock(server, &options));
+    let replaced = options.replace && server.keyspace.remove(db, key, DeleteReason::Server);
+    if expiry.is_some_and(|at| server.keyspace.should_expire_now(at)) {
+        // The key is already expired, so the only effect is to delete the value that it replaces.
+        if replaced {
+            let removal = if server.config.lazyfree_lazy_server_del { "UNLINK" } else { "DEL" };
+            ctx.propagate = Propagate::As(vec![OwnedArgs::from_slices(&[removal.as_bytes(), key.bytes])]);
+            server.keyspace.record_write(db, key.bytes, event::DEL);
+        }
+    } else {
+        assert!(server.keyspace.insert_restored(db, entry).is_ok(), "the key is absent");
+        if expiry.is_some() && !options.absolute {
+            ctx.propagate = Propagate::As(vec![with_absolute_ttl(&ctx.args, expiry)]);
+        }
+        server.keyspace.record_write(db, key.bytes, RESTORED);
+    }
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn read_payload(
+    server: &mut Server,
+    payload: &[u8],
+    key: &[u8],
+    expiry: Option<i64>,
+) -> Result<Entry, CmdError> {
+    let checksum = match server.config.debug.skip_checksums {
+        true => dump::PayloadChecksum::Skip,
+        false => dump::PayloadChecksum::Verify,
+    };
+    if !dump::verify(payload, checksum) {
+        return Err(BAD_PAYLOAD);
+    }
+    let sanitize = server.config.sanitize_dump_payload != crate::config::SanitizeDumpPayload::No;
+    server.stats.counters.sanitized_payloads += u64::from(sanitize);
+    let limits = EncodingLimits::from_config(&server.config);
+    match dump::restore(payload, key, expiry, &limits) {
+        Ok(Some(entry)) => Ok(entry),
+        Ok(None) => Err(BAD_FORMAT),
+        Err(error) => {
+            log::warn!("RESTORE rejected a payload: {error}");
+            Err(BAD_FORMAT)
+        }
+    }
+}
+
+/// Returns the LRU/LFU value requested by IDLETIME or FREQ, or the default for a new key.
+fn access_clock(server: &Server, options: &RestoreOptions) -> u32 {
+    let access = &server.keyspace.access;
+    let lfu = matches!(access.policy, crate::keyspace::lru_lfu::AccessPolicy::Lfu { .. });
+    match (options.idle_seconds, options.frequency) {
+        (Some(seconds), _) if !lfu => access.from_idle_seconds(seconds),
+        (_, Some(frequency)) if lfu => access.from_frequency(frequency),
+        _ => access.initial(),
+    }
+}
+
+/// Rewrites the command with an absolute expire time, for propagation.
+fn with_absolute_ttl(args: &crate::resp::Args<'_>, expiry: Option<i64>) -> OwnedArgs {
+    let at = expiry.unwrap_or(0).to_string();
+    let mut rewritten: Vec<&[u8]> = args.iter().collect();
+    rewritten[2] = at.as_bytes();
+    rewritten.push(b"ABSTTL");
+    OwnedArgs::from_slices(&rewritten)
+}

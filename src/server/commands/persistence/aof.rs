@@ -1,0 +1,87 @@
+//! `BGREWRITEAOF` and `WAITAOF`.
+
+use crate::client::state::{AckWait, AckWaitKind, BlockReason};
+use crate::command::args::ArgCursor;
+use crate::command::error::{CmdError, CmdResult};
+use crate::command::spec::{Acl, Flags, SPEC, Spec};
+use crate::command::{Outcome, args};
+use crate::persistence::{AofState, Persistence, RewriteStatus};
+use crate::server::commands::replication::parse_wait_deadline;
+use crate::server::persistence::rewrite_status_reply;
+use crate::server::{ServerCtx, ServerHandler};
+
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+    (
+        Spec {
+            name: "bgrewriteaof",
+            arity: 1,
+            flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING),
+            group: "server",
+            summary: "Rewrites the append-only file (AOF) in the background.",
+            ..SPEC
+        },
+        ServerHandler::Server(bgrewriteaof),
+    ),
+    (
+        Spec {
+            name: "waitaof",
+            arity: 4,
+            flags: Flags::BLOCKING,
+            acl: Acl::CONNECTION,
+            group: "generic",
+            since: "7.2.0",
+            summary: "Blocks until the client's writes are fsynced to the AOF locally and on replicas.",
+            usage: "numlocal numreplicas timeout",
+            tips: &["request_policy:all_shards", "response_policy:agg_min"],
+            ..SPEC
+        },
+        ServerHandler::Server(waitaof),
+    ),
+];
+
+fn bgrewriteaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    match ctx.server.with_persistence(Persistence::request_rewrite) {
+        // Reply only after the child has been forked.
+        Ok(RewriteStatus::Started) if ctx.server.persistence.wait_for_rewrite(ctx.client.id) => {
+            ctx.server.blocked.block(ctx.client, BlockReason::AofRewrite);
+        }
+        Ok(status) => ctx.client.reply.simple(rewrite_status_reply(status)),
+        Err(error) => return Err(CmdError::text(format!("ERR {error}"))),
+    }
+    Ok(Outcome::Done)
+}
+
+/// The error for a `numlocal` other than 0 or 1.
+const INVALID_NUMLOCAL: CmdError = CmdError::new("ERR value is out of range, must be between 0 and 1");
+
+const IS_REPLICA: CmdError = CmdError::new(
+    "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are \
+     just local and are not propagated.",
+);
+
+fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let mut cursor = ArgCursor::new(ctx.args, 1);
+    let local = match args::int(cursor.take()?)? {
+        0 => false,
+        1 => true,
+        _ => return Err(INVALID_NUMLOCAL),
+    };
+    let replicas = match args::int(cursor.take()?)? {
+        n @ 0.. => n as u64,
+        _ => return Err(crate::command::error::OUT_OF_RANGE_POSITIVE),
+    };
+    let timeout = cursor.take()?;
+    let deadline_ms = parse_wait_deadline(timeout, ctx)?;
+    if ctx.server.lifecycle.is_replica() {
+        return Err(IS_REPLICA);
+    }
+    if local && ctx.server.persistence.aof.state == AofState::Off {
+        return Err(crate::server::exec::blocking::WAITAOF_WITHOUT_AOF);
+    }
+    let local_offset = local.then_some(ctx.client.write_offset);
+    let written = ctx.client.write_offset;
+    let wait =
+        AckWait { local_offset, replica_offset: written, replicas, deadline_ms, kind: AckWaitKind::WaitAof };
+    ctx.server.wait_for_acks(ctx.client, wait);
+    Ok(Outcome::Done)
+}

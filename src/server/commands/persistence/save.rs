@@ -1,0 +1,105 @@
+//! SAVE, BGSAVE and LASTSAVE.
+
+use crate::command::args::ArgCursor;
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::command::spec::{Acl, Flags, SPEC, Spec};
+use crate::command::{Outcome, Propagate};
+use crate::persistence::Persistence;
+use crate::persistence::child::{ChildKind, error_text};
+use crate::server::{ServerCtx, ServerHandler};
+
+const SAVE_FLAGS: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING);
+
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+    (
+        Spec {
+            name: "save",
+            arity: 1,
+            flags: SAVE_FLAGS.with(Flags::NO_MULTI),
+            group: "server",
+            summary: "Synchronously saves all databases to the RDB file, blocking all clients.",
+            complexity: "O(N) where N is the total number of keys in all databases.",
+            ..SPEC
+        },
+        ServerHandler::Server(save),
+    ),
+    (
+        Spec {
+            name: "bgsave",
+            arity: -1,
+            flags: SAVE_FLAGS,
+            group: "server",
+            summary: "Saves all databases to the RDB file in the background.",
+            usage: "[SCHEDULE]",
+            history: &[("3.2.2", "Added the `SCHEDULE` option.")],
+            ..SPEC
+        },
+        ServerHandler::Server(bgsave),
+    ),
+    (
+        Spec {
+            name: "lastsave",
+            arity: 1,
+            flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST),
+            acl: Acl::ADMIN.with(Acl::DANGEROUS),
+            group: "server",
+            summary: "Returns the Unix time of the last successful RDB save.",
+            tips: &["nondeterministic_output"],
+            ..SPEC
+        },
+        ServerHandler::Server(lastsave),
+    ),
+];
+
+const SAVE_RUNNING: CmdError = CmdError::new("ERR Background save already in progress");
+/// The error for `BGSAVE` during an AOF rewrite.
+const OTHER_CHILD: CmdError = CmdError::new(
+    "ERR Another child process is active (AOF?): can't BGSAVE right now. Use BGSAVE SCHEDULE in order to \
+     schedule a BGSAVE whenever possible.",
+);
+
+fn child_kind(ctx: &ServerCtx<'_>) -> Option<ChildKind> {
+    ctx.server.persistence.child.as_ref().map(|child| child.kind)
+}
+
+fn save_error(error: &std::io::Error) -> CmdError {
+    CmdError::text(format!("ERR Failed to persist data: {}", error_text(error)))
+}
+
+fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if child_kind(ctx) == Some(ChildKind::Rdb) {
+        return Err(SAVE_RUNNING);
+    }
+    ctx.propagate = Propagate::Never;
+    ctx.server.with_persistence(Persistence::save_blocking).map_err(|error| save_error(&error))?;
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn bgsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let mut cursor = ArgCursor::new(ctx.args, 1);
+    let scheduled = cursor.take_keyword("schedule");
+    if !cursor.is_done() {
+        return Err(error::SYNTAX);
+    }
+    let in_transaction = ctx.server.unit.deny_blocking;
+    match child_kind(ctx) {
+        Some(ChildKind::Rdb) => return Err(SAVE_RUNNING),
+        Some(ChildKind::AofRewrite) if !scheduled && !in_transaction => return Err(OTHER_CHILD),
+        // Wait for the other child. Inside a transaction, a fork would capture a partial result.
+        kind if kind.is_some() || in_transaction => {
+            ctx.server.persistence.rdb.scheduled = true;
+            ctx.client.reply.simple("Background saving scheduled");
+            return Ok(Outcome::Done);
+        }
+        _ => {}
+    }
+    ctx.server.with_persistence(Persistence::save_in_background).map_err(|error| save_error(&error))?;
+    ctx.client.reply.simple("Background saving started");
+    Ok(Outcome::Done)
+}
+
+fn lastsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    ctx.client.reply.int(ctx.server.persistence.rdb.last_save_s);
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,61 @@
+//! Builds the command table, including the server commands. The table is defined in a lower layer and cannot
+//! name their handlers, so it stores indexes into a handler list that the server keeps.
+
+use crate::command::spec::Spec;
+use crate::command::table::{CommandTable, Handler, RenameError};
+use crate::server::commands;
+use crate::server::{ServerFn, ServerHandler};
+
+/// Returns the command table and the handler list. `renames` holds the `rename-command` directives; the error
+/// describes an invalid one.
+pub(crate) fn build_table(renames: &[(String, String)]) -> Result<(CommandTable, Vec<ServerFn>), String> {
+    let mut handlers = Vec::new();
+    let mut register = |function: ServerFn| {
+        handlers.push(function);
+        u16::try_from(handlers.len() - 1).expect("the handler index fits in u16")
+    };
+    let mut handler = |run: ServerHandler| match run {
+        ServerHandler::Server(function) => Handler::Server(register(function)),
+        ServerHandler::Script(function, source) => Handler::Script(register(function), source),
+        ServerHandler::Container => Handler::Container,
+    };
+    let specs = commands::GROUPS.iter().copied().flatten();
+    let specs: Vec<(&'static Spec, Handler)> = specs.map(|(spec, run)| (spec, handler(*run))).collect();
+    let table = CommandTable::new(specs.into_iter(), renames).map_err(|(name, error)| match error {
+        RenameError::Unknown => format!("No such command in rename-command: {name}"),
+        RenameError::Taken => format!("Target command name already exists: {name}"),
+    })?;
+    Ok((table, handlers))
+}
+
+/// Returns the command table without renames, for documentation and tests.
+pub fn command_table() -> CommandTable {
+    build_table(&[]).expect("nothing is renamed").0
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::table::subcommand;
+
+    #[test]
+    fn every_command_is_found_by_name() {
+        let table = super::command_table();
+        for command in table.commands() {
+            match command.spec.container() {
+                None => {
+                    let upper = command.spec.name.to_ascii_uppercase();
+                    assert_eq!(table.get(upper.as_bytes()).unwrap().id, command.id);
+                }
+                Some(container) => {
+                    let sub = command.spec.short_name().to_ascii_uppercase();
+                    let container = table.get(container.as_bytes()).unwrap();
+                    assert_eq!(subcommand(container, sub.as_bytes()).unwrap().id, command.id);
+                }
+            }
+        }
+        // A trailing NUL byte is part of the name.
+        for name in [&b"nosuch"[..], b"get\0", b"GET\0\0", b"\0", b"\0get", b"config\0", b""] {
+            assert!(table.get(name).is_none(), "{name:?}");
+        }
+    }
+}

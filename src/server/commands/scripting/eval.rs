@@ -1,0 +1,377 @@
+//! EVAL, EVALSHA, their read-only variants and the SCRIPT subcommands. Execution is in `server::scripting`,
+//! and compiled scripts are stored in `ScriptCache`.
+
+use crate::client::state::DebugMode;
+use crate::command::Outcome;
+use crate::command::args::{self, is_keyword};
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access};
+use crate::command::table::ScriptSource;
+use crate::scripting::ScriptTarget;
+use crate::scripting::cache::{ScriptId, ScriptOrigin};
+use crate::server::scripting::NOT_ALLOWED;
+use crate::server::{Server, ServerCtx, ServerHandler};
+
+/// Flags shared by all commands that run scripts.
+const EVAL_FLAGS: Flags = Flags::NOSCRIPT
+    .with(Flags::SKIP_MONITOR)
+    .with(Flags::NO_MANDATORY_KEYS)
+    .with(Flags::STALE)
+    .with(Flags::SCRIPT_RUNNER);
+
+/// Builds the key spec for `numkeys` at argument 2, followed by the keys. `notes` appears in COMMAND INFO.
+pub(crate) const fn keys(access: u32, notes: &'static str) -> KeySpec {
+    let find = FindKeys::KeyNum { at: 0, first: 1, step: 1 };
+    KeySpec { begin: BeginSearch::Index(2), find, access, notes }
+}
+
+const RW: u32 = access::RW | access::ACCESS | access::UPDATE;
+const RO: u32 = access::RO | access::ACCESS;
+const RW_NOTES: &str = "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE";
+const RO_NOTES: &str = "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS";
+
+/// Base spec for commands that run scripts that may write.
+pub(crate) const EVAL_SPEC: Spec = Spec {
+    arity: -3,
+    flags: EVAL_FLAGS.with(Flags::MAY_REPLICATE),
+    acl: Acl::SCRIPTING,
+    keys: &[keys(RW, RW_NOTES)],
+    group: "scripting",
+    since: "2.6.0",
+    complexity: "Depends on the script that is executed.",
+    ..SPEC
+};
+
+/// Base spec for commands that run read-only scripts.
+pub(crate) const EVAL_RO_SPEC: Spec = Spec {
+    flags: EVAL_FLAGS.with(Flags::READONLY),
+    keys: &[keys(RO, RO_NOTES)],
+    since: "7.0.0",
+    ..EVAL_SPEC
+};
+
+const BODY_USAGE: &str = "script numkeys [key [key ...]] [arg [arg ...]]";
+const SHA_USAGE: &str = "sha1 numkeys [key [key ...]] [arg [arg ...]]";
+const TO_ALL_SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:one_succeeded"];
+const TO_ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
+
+const SUBCOMMAND: Spec =
+    Spec { flags: Flags::NOSCRIPT, acl: Acl::SCRIPTING, group: "scripting", since: "2.6.0", ..SPEC };
+
+pub const COMMANDS: &[(Spec, ServerHandler)] = &[
+    (
+        Spec { name: "eval", summary: "Runs a script.", usage: BODY_USAGE, ..EVAL_SPEC },
+        ServerHandler::Script(eval, ScriptSource::Body),
+    ),
+    (
+        Spec {
+            name: "evalsha",
+            summary: "Runs a cached script by its SHA1 digest.",
+            usage: SHA_USAGE,
+            keys: &[keys(RW, "")],
+            ..EVAL_SPEC
+        },
+        ServerHandler::Script(evalsha, ScriptSource::Sha),
+    ),
+    (
+        Spec { name: "eval_ro", summary: "Runs a read-only script.", usage: BODY_USAGE, ..EVAL_RO_SPEC },
+        ServerHandler::Script(eval_ro, ScriptSource::Body),
+    ),
+    (
+        Spec {
+            name: "evalsha_ro",
+            summary: "Runs a cached read-only script by its SHA1 digest.",
+            usage: SHA_USAGE,
+            keys: &[keys(RO, "")],
+            ..EVAL_RO_SPEC
+        },
+        ServerHandler::Script(evalsha_ro, ScriptSource::Sha),
+    ),
+    (
+        Spec {
+            name: "script",
+            arity: -2,
+            flags: Flags::CONTAINER,
+            acl: Acl(0),
+            summary: "A container for Lua scripts management commands.",
+            complexity: "Depends on subcommand.",
+            ..SUBCOMMAND
+        },
+        ServerHandler::Container,
+    ),
+    (
+        Spec {
+            name: "script|debug",
+            arity: 3,
+            since: "3.2.0",
+            summary: "Sets the debug mode for EVAL: in a forked process (YES), in the server (SYNC) or off.",
+            usage: "<YES | SYNC | NO>",
+            ..SUBCOMMAND
+        },
+        ServerHandler::Server(debug),
+    ),
+    (
+        Spec {
+            name: "script|exists",
+            arity: -3,
+            summary: "Returns whether scripts exist in the script cache.",
+            complexity: "O(N) with N being the number of scripts to check (so checking a single script is an \
+                         O(1) operation).",
+            usage: "sha1 [sha1 ...]",
+            tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
+            ..SUBCOMMAND
+        },
+        ServerHandler::Server(exists),
+    ),
+    (
+        Spec {
+            name: "script|flush",
+            arity: -2,
+            summary: "Empties the script cache.",
+            complexity: "O(N) with N being the number of scripts in cache",
+            usage: "[ASYNC | SYNC]",
+            tips: TO_ALL_NODES,
+            history: &[("6.2.0", "Added the `ASYNC` and `SYNC` flushing mode modifiers.")],
+            ..SUBCOMMAND
+        },
+        ServerHandler::Server(flush),
+    ),
+    (
+        Spec {
+            name: "script|help",
+            arity: 2,
+            flags: Flags::LOADING.with(Flags::STALE),
+            since: "5.0.0",
+            summary: "Returns helpful text about the different subcommands.",
+            ..SUBCOMMAND
+        },
+        ServerHandler::Server(help),
+    ),
+    (
+        Spec {
+            name: "script|kill",
+            arity: 2,
+            flags: Flags::NOSCRIPT.with(Flags::ALLOW_BUSY),
+            summary: "Terminates the running script.",
+            tips: TO_ALL_SHARDS,
+            ..SUBCOMMAND
+        },
+        ServerHandler::Server(kill),
+    ),
+    (
+        Spec {
+            name: "script|load",
+            arity: 3,
+            flags: Flags::NOSCRIPT.with(Flags::STALE),
+            summary: "Loads a script into the script cache.",
+            complexity: "O(N) with N being the length in bytes of the script body.",
+            usage: "script",
+            tips: TO_ALL_NODES,
+            ..SUBCOMMAND
+        },
+        ServerHandler::Server(load),
+    ),
+    (
+        Spec {
+            name: "script|show",
+            arity: 3,
+            since: "valkey 8.0.0",
+            summary: "Returns the source code of a cached script.",
+            usage: "sha1",
+            ..SUBCOMMAND
+        },
+        ServerHandler::Server(show),
+    ),
+];
+
+const NO_SCRIPT: CmdError = CmdError::new("NOSCRIPT No matching script. Please use EVAL.");
+pub(crate) const TOO_MANY_KEYS: CmdError =
+    CmdError::new("ERR Number of keys can't be greater than number of args");
+pub(crate) const NEGATIVE_KEYS: CmdError = CmdError::new("ERR Number of keys can't be negative");
+
+/// Distinguishes the `_RO` commands from those whose scripts may write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScriptMode {
+    ReadWrite,
+    ReadOnly,
+}
+
+/// Parses and validates `numkeys` in argument 2. Returns `not_a_number` if it is not an integer.
+#[inline]
+pub(crate) fn key_count(ctx: &ServerCtx<'_>, not_a_number: CmdError) -> Result<usize, CmdError> {
+    let count = args::int(ctx.args.get(2)).map_err(|_| not_a_number)?;
+    let remaining = ctx.args.len() - 3;
+    match usize::try_from(count) {
+        Err(_) => Err(NEGATIVE_KEYS),
+        Ok(count) if count > remaining => Err(TOO_MANY_KEYS),
+        Ok(count) => Ok(count),
+    }
+}
+
+/// Feeds the current command to MONITOR clients. This happens up front, so that it precedes the script's own
+/// commands and appears even if the script fails.
+pub(crate) fn feed_monitors_early(ctx: &mut ServerCtx<'_>) {
+    if ctx.server.clients.has_monitors() {
+        ctx.server.show_to_monitors(ctx.client, ctx.command, ctx.args);
+    }
+}
+
+fn eval(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    debug_or_run_body(ctx, ScriptMode::ReadWrite)
+}
+
+fn eval_ro(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    debug_or_run_body(ctx, ScriptMode::ReadOnly)
+}
+
+fn evalsha(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    run_sha(ctx, ScriptMode::ReadWrite)
+}
+
+fn evalsha_ro(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    run_sha(ctx, ScriptMode::ReadOnly)
+}
+
+fn debug_or_run_body(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
+    feed_monitors_early(ctx);
+    match ctx.client.debug {
+        DebugMode::Off => run_body(ctx, mode),
+        _ => Server::debug_script(ctx, |ctx| run_body(ctx, mode)),
+    }
+}
+
+fn run_body(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
+    let key_count = key_count(ctx, error::NOT_INTEGER)?;
+    let body = ctx.args.get(1);
+    let server = &mut *ctx.server;
+    let scripts = &mut server.scripting.scripts;
+    if scripts.is_running() {
+        return Err(NOT_ALLOWED);
+    }
+    let id = match scripts.cache.find_body(body) {
+        Some(id) => id,
+        None => scripts.cache.add(body, ScriptOrigin::Eval, &mut server.stats.counters.evicted_scripts)?,
+    };
+    run(ctx, id, key_count, mode)
+}
+
+fn run_sha(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
+    feed_monitors_early(ctx);
+    let id = ctx.server.scripting.scripts.cache.find_sha(ctx.args.get(1));
+    if id.is_none() && ctx.args.get(1).len() != 40 {
+        return Err(NO_SCRIPT);
+    }
+    if ctx.client.debug != DebugMode::Off {
+        return Err(CmdError::new("ERR Please use EVAL instead of EVALSHA for debugging"));
+    }
+    let key_count = key_count(ctx, error::NOT_INTEGER)?;
+    run(ctx, id.ok_or(NO_SCRIPT)?, key_count, mode)
+}
+
+fn run(ctx: &mut ServerCtx<'_>, id: ScriptId, key_count: usize, mode: ScriptMode) -> CmdResult {
+    let (server, args) = (&mut *ctx.server, ctx.args);
+    let flags = server.scripting.scripts.cache.get(id).flags;
+    let read_only = mode == ScriptMode::ReadOnly;
+    server.check_script(flags, read_only)?;
+    let interruptible = server.should_interrupt_scripts();
+    let (first, last) = (3, 3 + key_count);
+    let cache = &mut server.scripting.scripts.cache;
+    let (keys, rest) = ((first..last).map(|i| args.get(i)), (last..args.len()).map(|i| args.get(i)));
+    cache.prepare_call(id, keys, rest, interruptible);
+    cache.touch(id);
+    server.run_script(ctx.client, (ctx.command, args), ScriptTarget::Script(id), flags, read_only)
+}
+
+fn debug(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    const MODES: [(&str, DebugMode); 3] =
+        [("no", DebugMode::Off), ("yes", DebugMode::Forked), ("sync", DebugMode::Sync)];
+    if !ctx.client.reply.is_empty() {
+        return Err(CmdError::new("ERR SCRIPT DEBUG must be called outside a pipeline"));
+    }
+    let mode = MODES.iter().find(|(name, _)| is_keyword(ctx.args.get(2), name));
+    let (_, mode) = mode.ok_or(CmdError::new("ERR Use SCRIPT DEBUG YES/SYNC/NO"))?;
+    ctx.client.debug = *mode;
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn exists(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    ctx.client.reply.array(ctx.args.len() - 2);
+    for sha in ctx.args.iter().skip(2) {
+        let found = ctx.server.scripting.scripts.cache.find_sha(sha);
+        ctx.client.reply.int(i64::from(found.is_some()));
+    }
+    Ok(Outcome::Done)
+}
+
+/// Returns whether a FLUSH subcommand is asynchronous, based on argument 2 or else
+/// `lazyfree-lazy-user-flush`. Returns `None` if the arguments are invalid.
+pub(crate) fn flush_is_async(ctx: &ServerCtx<'_>) -> Option<bool> {
+    match (ctx.args.len(), ctx.args.try_get(2)) {
+        (2, _) => Some(ctx.server.config.lazyfree_lazy_user_flush),
+        (3, Some(arg)) if is_keyword(arg, "sync") => Some(false),
+        (3, Some(arg)) if is_keyword(arg, "async") => Some(true),
+        _ => None,
+    }
+}
+
+fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let Some(is_async) = flush_is_async(ctx) else {
+        return Err(CmdError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
+    };
+    let (old, object_count) = ctx.server.scripting.scripts.cache.flush();
+    match is_async {
+        true => ctx.server.keyspace.background().drop_later(old, object_count),
+        false => drop(old),
+    }
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    ctx.server.kill_script(ScriptSource::Body)?;
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let body = ctx.args.get(2);
+    let cache = &mut ctx.server.scripting.scripts.cache;
+    let id = match cache.find_body(body) {
+        Some(id) => id,
+        None => cache.add(body, ScriptOrigin::Load, &mut ctx.server.stats.counters.evicted_scripts)?,
+    };
+    // SCRIPT LOAD guarantees that the script stays cached, even if EVAL added it first.
+    cache.pin(id);
+    ctx.client.reply.bulk(&cache.get(id).sha);
+    Ok(Outcome::Done)
+}
+
+fn show(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let cache = &ctx.server.scripting.scripts.cache;
+    let id = cache.find_sha(ctx.args.get(2)).ok_or(NO_SCRIPT)?;
+    ctx.client.reply.bulk(&cache.get(id).body);
+    Ok(Outcome::Done)
+}
+
+fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    const LINES: &[&str] = &[
+        "DEBUG (YES|SYNC|NO)",
+        "    Set the debug mode for EVAL on this connection: debug in a forked process and",
+        "    discard the writes (YES), debug in the server and block all other clients (SYNC),",
+        "    or disable debugging (NO).",
+        "EXISTS <sha1> [<sha1> ...]",
+        "    Return whether each script exists in the cache.",
+        "FLUSH [ASYNC|SYNC]",
+        "    Empty the script cache, asynchronously or synchronously. The default mode is set by",
+        "    lazyfree-lazy-user-flush.",
+        "KILL",
+        "    Terminate the running script, unless it has already written.",
+        "LOAD <script>",
+        "    Load a script into the cache without running it.",
+        "SHOW <sha1>",
+        "    Return the source code of a cached script.",
+    ];
+    crate::server::commands::help(ctx, "SCRIPT", LINES);
+    Ok(Outcome::Done)
+}

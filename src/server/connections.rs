@@ -1,0 +1,108 @@
+//! Accepting and closing client connections.
+
+use super::Server;
+use crate::client::state::{Client, ClientRole, CloseMode, ConnInfo};
+use aikv_sys::log;
+
+/// The error reply to send before closing a rejected connection.
+pub type RejectionReply = &'static [u8];
+
+/// Sent to a remote client when `protected-mode` is on and the default user has no password.
+const PROTECTED_MODE: &[u8] =
+    b"-DENIED Redis is running in protected mode because protected mode is enabled \
+and no password is set for the default user. In this mode connections are only accepted from the loopback \
+interface. To connect from other computers, either set a password (requirepass), or allow it from this \
+machine with CONFIG SET protected-mode no, or in the configuration file, or start the server with \
+--protected-mode no.\r\n";
+
+impl Server {
+    /// Registers a new connection and returns its client index.
+    ///
+    /// # Errors
+    /// Returns the reply to send if `maxclients` or protected mode rejects the connection.
+    pub fn accept(&mut self, conn: ConnInfo) -> Result<usize, RejectionReply> {
+        if self.clients.len() >= self.config.maxclients as usize && !self.close_lingering_client() {
+            self.stats.counters.rejected_connections += 1;
+            return Err(b"-ERR max number of clients reached\r\n");
+        }
+        // A TLS client cannot receive a reply before the handshake. `on_tls_established` checks it.
+        if !conn.is_tls && self.is_denied_by_protected_mode(&conn) {
+            self.stats.counters.rejected_connections += 1;
+            return Err(PROTECTED_MODE);
+        }
+        self.stats.counters.connections += u64::from(!conn.is_tls);
+        log::debug!("New connection from {}", conn.addr);
+        let index = self.clients.add(conn, self.time.now.mono_ms());
+        let mut client = self.clients.check_out(index).expect("just added");
+        self.set_default_user(&mut client);
+        self.clients.check_in(client);
+        Ok(index)
+    }
+
+    /// Frees a connection by closing a client that is only waiting for a held reply before it closes. Such a
+    /// client may already be gone. Returns false if there is none.
+    fn close_lingering_client(&mut self) -> bool {
+        let is_lingering =
+            |client: &&Client| client.close == Some(CloseMode::AfterReply) && !client.held.is_empty();
+        let index = self.clients.iter().find(is_lingering).map(|client| client.index);
+        index.is_some_and(|index| {
+            self.close_client(index, CloseMode::Now);
+            true
+        })
+    }
+
+    fn is_denied_by_protected_mode(&self, conn: &ConnInfo) -> bool {
+        self.config.protected_mode && self.acl.default_user().nopass && !conn.is_local && !conn.is_unix
+    }
+
+    /// Finishes accepting a TLS client after its handshake. If `name`, taken from the client certificate, is
+    /// an enabled ACL user, the client is authenticated as that user.
+    pub fn on_tls_established(&mut self, index: usize, name: Option<Vec<u8>>) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        if self.is_denied_by_protected_mode(&client.conn) {
+            self.stats.counters.rejected_connections += 1;
+            client.reply.raw(PROTECTED_MODE);
+            client.close = Some(CloseMode::AfterReply);
+        } else {
+            self.stats.counters.connections += 1;
+        }
+        if let Some(user) = name.and_then(|name| self.acl.user(&name)).filter(|user| user.enabled) {
+            client.set_user(user.clone());
+            client.set_authenticated(true);
+        }
+        self.clients.check_in(client);
+    }
+
+    /// Schedules a client that is not checked out for closing. Unless it still has a reply to send, it is
+    /// unblocked and unsubscribed immediately, so that it cannot consume an element that another blocked
+    /// client should get.
+    pub fn close_client(&mut self, index: usize, mode: CloseMode) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        client.close = Some(mode);
+        if mode == CloseMode::Now || client.reply.is_empty() {
+            client.close_now();
+            self.clear_blocked_state(&mut client);
+            self.end_monitoring(&mut client);
+            self.end_subscriptions(&mut client);
+        }
+        self.clients.check_in(client);
+    }
+
+    /// Removes a client, and every reference to it, after its connection has been closed.
+    pub fn on_connection_closed(&mut self, index: usize) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        log::debug!("Closed connection from {}", client.conn.addr);
+        self.clear_blocked_state(&mut client);
+        self.blocked.unwatch(client.id);
+        self.end_monitoring(&mut client);
+        self.end_subscriptions(&mut client);
+        self.end_tracking(&mut client);
+        match client.role {
+            ClientRole::Primary => self.on_primary_disconnected(&client),
+            // This also covers a client that only sent REPLCONF and never became a replica.
+            _ => self.remove_replica(client.id),
+        }
+        self.clients.remove(client);
+        self.refresh_change_observers();
+    }
+}

@@ -1,0 +1,125 @@
+//! State that is derived from the configuration and the subsystems, and cached for the hot path: the active
+//! admission checks, the change log's observers, client limits and the expire policy. Call
+//! `Server::refresh_derived_state` after changing any input instead of writing these values directly.
+
+use super::Server;
+use crate::client::admission_flags;
+use crate::client::limits::{ClientLimits, client_memory_max};
+use crate::config::Appendfsync;
+use crate::keyspace::ExpirePolicy;
+use crate::keyspace::change_log::subscriber;
+use std::sync::atomic::Ordering;
+
+impl Server {
+    /// Recomputes all derived state.
+    pub(super) fn refresh_derived_state(&mut self) {
+        if let Some(cluster) = &self.cluster {
+            let always = self.config.appendfsync == Appendfsync::Always;
+            cluster.fsync_always.store(always, Ordering::Relaxed);
+        }
+        let checks = [
+            (admission_flags::LOADING, self.lifecycle.is_loading()),
+            (admission_flags::CLUSTER, self.cluster.is_some()),
+            (admission_flags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
+            (admission_flags::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),
+            (admission_flags::DISK, self.persistence.should_reject_writes(&self.config)),
+            (admission_flags::PAUSE, self.lifecycle.current_pause().is_some()),
+            (admission_flags::MONITORS, self.clients.has_monitors()),
+            (admission_flags::TRACKING, !self.tracking.is_empty()),
+            (admission_flags::BUSY, self.scripting.scripts.is_busy()),
+            (admission_flags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
+            (admission_flags::IMPORT, self.config.import_mode),
+            (
+                admission_flags::STALE,
+                !self.replication.is_primary_or_connected() && !self.config.replica_serve_stale_data,
+            ),
+        ];
+        self.active_checks = checks.iter().filter(|(_, on)| *on).map(|(bit, _)| bit).sum();
+        self.memory.eviction.eviction_paused = self.is_eviction_paused();
+        self.slow_threshold_ns = self.compute_slow_threshold_ns();
+        self.refresh_expire_policy();
+        let had_limit = self.clients.limits.memory_max > 0;
+        self.clients.limits = ClientLimits {
+            output: self.config.client_output_buffer_limit,
+            must_authenticate: self.acl.must_authenticate(),
+            memory_max: client_memory_max(&self.config),
+            peak_reset_ms: self.config.debug.reply_peak_reset_ms,
+            keep_reply_buffers: self.config.debug.keep_reply_buffers,
+            idle_timeout_s: self.config.timeout,
+            now_ms: self.time.now.mono_ms(),
+        };
+        if !had_limit {
+            self.clients.mark_all_memory_dirty();
+        }
+        self.refresh_change_observers();
+    }
+
+    /// Marks the start or end of applying commands from the primary.
+    pub(super) fn set_applying(&mut self, applying: bool) {
+        self.lifecycle.set_applying(applying);
+        self.refresh_expire_policy();
+    }
+
+    /// Recomputes only the expire policy. This is cheap enough for `set_applying`.
+    pub(super) fn refresh_expire_policy(&mut self) {
+        self.keyspace.expire_policy = match self.lifecycle.expire_policy(self.config.debug.active_expire) {
+            ExpirePolicy::Active | ExpirePolicy::LazyOnly if self.config.import_mode => ExpirePolicy::Hide,
+            expiry => expiry,
+        };
+    }
+
+    /// Returns true if this server does not evict: in import mode, and on a replica that leaves eviction to
+    /// its primary. Cluster replicas always do.
+    fn ignores_maxmemory(&self) -> bool {
+        let ignores = self.config.replica_ignore_maxmemory || self.cluster.is_some();
+        self.config.import_mode || (self.lifecycle.is_replica() && ignores)
+    }
+
+    /// Returns true if eviction is currently not allowed. Evictions are writes, so a client pause also stops
+    /// them.
+    fn is_eviction_paused(&self) -> bool {
+        let is_loading = self.lifecycle.is_loading() || self.lifecycle.is_async_loading();
+        is_loading || self.ignores_maxmemory() || self.lifecycle.current_pause().is_some()
+    }
+
+    /// Returns the duration from which a command is passed to `record_slow_command`.
+    pub(super) fn compute_slow_threshold_ns(&self) -> u64 {
+        let c = &self.config;
+        // These features use the slow log's hook and must see every command.
+        let needs_all_commands = c.commandlog_request_larger_than >= 0
+            || c.commandlog_reply_larger_than >= 0
+            || (c.cluster_slot_stats_enabled && self.cluster.is_some());
+        if self.stats.hot_keys.tracking || needs_all_commands {
+            return 0;
+        }
+        let slowlog_ns = match self.config.slowlog_log_slower_than {
+            us @ 0.. => (us as u64).saturating_mul(1000),
+            _ => u64::MAX,
+        };
+        let latency_ns = match self.config.latency_monitor_threshold {
+            0 => u64::MAX,
+            ms => ms.saturating_mul(1_000_000),
+        };
+        slowlog_ns.min(latency_ns)
+    }
+
+    /// Recomputes the mask of subsystems that observe the change log. This is part of
+    /// `refresh_derived_state`, and is called on its own when clients block, watch or subscribe.
+    pub(super) fn refresh_change_observers(&mut self) {
+        let mut mask = 0;
+        let mut observe = |on: bool, bits: u32| mask |= if on { bits } else { 0 };
+        observe(!self.blocked.has_no_watchers(), subscriber::WATCH);
+        observe(!self.blocked.has_no_blocked_keys(), subscriber::BLOCKED_CLIENTS);
+        // A replica forwards the primary's stream unchanged and does not propagate local writes.
+        let propagates = !self.lifecycle.is_loading() && !self.lifecycle.is_replica();
+        observe(self.repl_stream.has_sinks() && propagates, subscriber::PROPAGATION);
+        observe(self.is_writable_replica(), subscriber::WRITABLE_REPLICA);
+        observe(self.repl_stream.is_holding_replies(), subscriber::DURABILITY);
+        observe(!self.tracking.is_empty(), subscriber::TRACKING);
+        // Keyspace events are not recorded while they have no subscriber.
+        observe(!self.pubsub.has_no_event_subscribers(), self.config.notify_keyspace_events.published());
+        let fields = self.config.notify_keyspace_events.has_field_channels();
+        observe(!self.pubsub.has_no_event_subscribers() && fields, subscriber::FIELDS);
+        self.keyspace.changes.subscriptions = mask;
+    }
+}

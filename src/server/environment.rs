@@ -1,0 +1,181 @@
+//! The server's environment: information about the process, and the requests and callbacks through which the
+//! server uses the network layer. Tests replace the callbacks.
+
+use super::migrate_conn::{Dial, MigrateConnCache, no_network};
+use crate::config::Config;
+use crate::scripting::debugger::DebuggerConn;
+use crate::tls::{CertWatcher, TlsContext};
+use aikv_cluster::multi_raft::{MultiRaft, RecoveredMember, SharedRaftStatus};
+use aikv_cluster::topology::JoinTarget;
+use aikv_cluster::wal::NodeIdentity;
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// A request from the server to the network layer.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NetOp {
+    /// Reopen the listeners, because `port`, `bind` or a socket option has changed.
+    Rebind,
+    /// Exit the process with this status.
+    Exit(i32),
+    /// Exit the process with this error message.
+    Fail(String),
+    /// Open an outgoing connection for the client with this index.
+    Connect(usize, RemoteAddress),
+    /// Let the kernel coalesce small writes to the client with this index into full packets.
+    Coalesce(usize),
+    /// Start the Raft thread.
+    StartRaftThread(Box<RaftStartParams>),
+    /// Apply changed certificates or TLS options to the cluster connections.
+    ReloadClusterTls,
+    /// Adopt the cluster secret and connect to the given node, after joining another cluster or meeting a
+    /// node of this one.
+    JoinCluster(JoinTarget),
+    /// Leave the cluster. Holds whether to also reset the node ID, and the request ID for the response.
+    LeaveCluster(bool, u64),
+    /// Send a CLUSTER MEET request to another server. Holds the request ID, the address, the login arguments
+    /// and the command's arguments.
+    Meet(u64, RemoteAddress, Vec<Vec<u8>>, Vec<Vec<u8>>),
+    /// Notify the server when this descriptor is readable. Used for the RDB pipe of a full resync.
+    WatchFd(RawFd),
+}
+
+/// The parameters for starting the Raft thread.
+pub struct RaftStartParams {
+    /// This node's Raft groups.
+    pub multi_raft: MultiRaft,
+    pub identity: NodeIdentity,
+    /// The group members recovered from disk.
+    pub recovered: Vec<RecoveredMember>,
+    /// The directory of the cluster files.
+    pub dir: PathBuf,
+    /// The port for node-to-node connections.
+    pub cluster_port: u16,
+    /// Status shared with the main thread.
+    pub status: Arc<SharedRaftStatus>,
+    /// Whether the WAL is fsynced before entries are acknowledged (`appendfsync always`).
+    pub fsync_always: Arc<AtomicBool>,
+}
+
+impl std::fmt::Debug for RaftStartParams {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "node {}", self.identity.node_id)
+    }
+}
+
+impl PartialEq for RaftStartParams {
+    fn eq(&self, other: &RaftStartParams) -> bool {
+        self.identity == other.identity
+    }
+}
+
+impl Eq for RaftStartParams {}
+
+/// The address of another server, and how to connect to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteAddress {
+    /// A host name, or an IPv4 or IPv6 address.
+    pub host: String,
+    pub port: u16,
+    /// The local source address. Empty means any.
+    pub source_addr: String,
+    /// Whether to connect with TLS.
+    pub tls: bool,
+}
+
+/// Information about the server process, mostly for INFO.
+#[derive(Clone, Debug, Default)]
+pub struct ProcessInfo {
+    /// 40 random hex digits, regenerated at each start.
+    pub run_id: String,
+    pub executable: String,
+    /// The original `oom_score_adj`, saved when `oom-score-adj` first changes it.
+    pub oom_base: Option<i32>,
+    /// The name under which the binary was invoked.
+    pub argv0: String,
+    /// Path of the configuration file. Empty if there is none.
+    pub config_file: String,
+    /// The bound plaintext port, or 0.
+    pub port: u16,
+    /// The bound TLS port, or 0.
+    pub tls_port: u16,
+    /// The bound port for node-to-node connections, or 0.
+    pub cluster_port: u16,
+    /// Start time, as Unix time in ms.
+    pub started_ms: i64,
+    /// Start time on the monotonic clock.
+    pub started_mono_ms: u64,
+    /// Descriptions of the listeners for INFO.
+    pub listeners: Vec<String>,
+    /// The bound TCP addresses.
+    pub addresses: Vec<SocketAddr>,
+    /// The value of `bind` that is currently in effect.
+    pub bind: Vec<String>,
+    /// The fatal error that is ending the process, if any.
+    pub failure: Option<String>,
+}
+
+/// Tests whether the configured addresses can be bound, given those that are already bound. Provided by
+/// `net`.
+pub type ListenCheck = fn(&Config, &[SocketAddr]) -> std::io::Result<()>;
+
+/// Opens a blocking socket on a client's descriptor, bypassing the event loop. Used by the Lua debugger.
+pub type OpenBlockingSocket = fn(i32) -> Box<dyn DebuggerConn>;
+
+/// The server's interface to its process and to the network layer.
+pub struct Environment {
+    pub process: ProcessInfo,
+    net_requests: Vec<NetOp>,
+    /// Lets CONFIG SET validate new listener addresses.
+    pub listen_check: ListenCheck,
+    /// `None` if clients have no real sockets, as in tests.
+    pub open_blocking_socket: Option<OpenBlockingSocket>,
+    /// Shuts down a connection by descriptor, so that the other side notices before the iteration ends.
+    pub shutdown_socket: fn(i32),
+    /// Opens a blocking connection to another server.
+    pub dial: Dial,
+    /// Certificates and keys. `None` unless an option enables TLS.
+    pub tls: Option<TlsContext>,
+    /// Detects changes to the TLS files.
+    pub tls_watch: CertWatcher,
+    /// Idle connections cached by MIGRATE.
+    pub migrate_conns: MigrateConnCache,
+}
+
+impl Default for Environment {
+    fn default() -> Environment {
+        Environment {
+            process: ProcessInfo::default(),
+            net_requests: Vec::new(),
+            listen_check: |_, _| Ok(()),
+            open_blocking_socket: None,
+            shutdown_socket: |_| {},
+            dial: no_network,
+            tls: None,
+            tls_watch: CertWatcher::default(),
+            migrate_conns: MigrateConnCache::default(),
+        }
+    }
+}
+
+impl ProcessInfo {
+    /// Returns the port to report where only one fits: the plaintext port, or else the TLS port.
+    pub fn any_port(&self) -> u16 {
+        if self.port > 0 { self.port } else { self.tls_port }
+    }
+}
+
+impl Environment {
+    /// Queues a request for the network layer.
+    pub fn request(&mut self, op: NetOp) {
+        self.net_requests.push(op);
+    }
+
+    /// Takes the queued requests.
+    pub fn take_net_requests(&mut self) -> Vec<NetOp> {
+        std::mem::take(&mut self.net_requests)
+    }
+}

@@ -1,0 +1,435 @@
+//! Admission checks, which decide whether a command may run, like the checks in Redis' `processCommand`. They
+//! form one ordered table. A bit mask selects the active checks, so there is no cost while none is active.
+
+use super::auth;
+use crate::client::admission_flags;
+use crate::client::multi::MultiQueue;
+use crate::client::state::{Client, ClientRole};
+use crate::command::error::{self, CmdError};
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::keyspace::ExpirePolicy;
+use crate::resp::{Args, Proto};
+use crate::server::Server;
+use crate::server::cluster::routing;
+
+/// The result of a failed admission check.
+pub enum Rejection {
+    /// Reply with this error.
+    Error(CmdError),
+    /// Leave the request in the query buffer and block the client until it can be retried.
+    Postpone,
+}
+
+type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejection>;
+
+/// All checks with their mask bits, in the order in which they run.
+const CHECKS: &[(u32, Check)] = &[
+    (admission_flags::AUTH, check_auth),
+    (admission_flags::ACL, auth::check_acl),
+    (admission_flags::CLUSTER, routing::route),
+    (admission_flags::REDIRECT, check_redirect),
+    (admission_flags::IMPORT, apply_import_mode),
+    (admission_flags::MEMORY, check_memory),
+    (admission_flags::TRACKING, trim_tracking_table),
+    (admission_flags::DISK, check_disk),
+    (admission_flags::WRITES, check_writable),
+    (admission_flags::SUBSCRIBED, check_subscribed),
+    (admission_flags::STALE, check_stale),
+    (admission_flags::LOADING, check_loading),
+    (admission_flags::ASYNC_LOADING, check_async_loading),
+    (admission_flags::BUSY, check_busy_script),
+    (admission_flags::MONITORS, check_monitor_or_replica),
+    (admission_flags::PAUSE, check_pause),
+];
+
+impl Server {
+    /// Runs the checks that are active for the server or for this client.
+    #[inline]
+    pub(crate) fn admit(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Result<(), Rejection> {
+        self.run_checks(self.active_checks | client.active_checks, client, command, args)
+    }
+
+    /// Returns true if any check is active for this client.
+    #[inline]
+    pub(crate) fn has_active_checks(&self, client: &Client) -> bool {
+        self.active_checks | client.active_checks != 0
+    }
+
+    /// Runs the checks in the mask, in table order.
+    #[inline]
+    fn run_checks(
+        &mut self,
+        mask: u32,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Result<(), Rejection> {
+        if mask == 0 { Ok(()) } else { self.run_checks_slow(mask, client, command, args) }
+    }
+
+    fn run_checks_slow(
+        &mut self,
+        mask: u32,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Result<(), Rejection> {
+        for (bit, check) in CHECKS {
+            if mask & bit != 0 {
+                check(self, client, command, args)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the checks that apply to a queued command during EXEC.
+    pub(crate) fn admit_queued(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Result<(), Rejection> {
+        // Commands from the AOF or a primary were admitted when they first ran.
+        if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
+            return Ok(());
+        }
+        if client.active_checks & admission_flags::ACL != 0 {
+            auth::check_acl_in_exec(self, client, command, args)?;
+        }
+        // The server's state was checked once for the whole transaction when EXEC was admitted.
+        let checked_by_exec = admission_flags::CLUSTER
+            | admission_flags::PAUSE
+            | admission_flags::MEMORY
+            | admission_flags::MONITORS
+            | admission_flags::TRACKING
+            | admission_flags::SUBSCRIBED;
+        let server_state =
+            admission_flags::BUSY | admission_flags::DISK | admission_flags::WRITES | admission_flags::STALE;
+        let mask = self.active_checks & !(checked_by_exec | server_state);
+        self.run_checks(mask, client, command, args)
+    }
+
+    /// Runs the checks that apply to a command called from a script. Once the script has written (`wrote`),
+    /// the replica and disk checks no longer reject writes, which keeps the script atomic.
+    pub(crate) fn admit_in_script(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+        wrote: bool,
+    ) -> Result<(), Rejection> {
+        if client.active_checks & admission_flags::ACL != 0 {
+            auth::check_acl_in_script(self, client, command, args)?;
+        }
+        if self.active_checks & admission_flags::CLUSTER != 0 {
+            self.route_in_script(client, command, args, wrote).map_err(Rejection::Error)?;
+        }
+        let is_active = |bit: u32| self.active_checks & bit != 0 && !self.is_already_admitted();
+        if self.has_stale_data() && !command.has_flag(Flags::STALE) {
+            return Err(Rejection::Error(STALE_IN_SCRIPT));
+        }
+        if wrote || !command.has_flag(Flags::WRITE) {
+            return Ok(());
+        }
+        if is_active(admission_flags::WRITES)
+            && let Some(error) = self.write_rejection()
+        {
+            return Err(Rejection::Error(error));
+        }
+        if is_active(admission_flags::DISK) { self.check_persistence_error() } else { Ok(()) }
+    }
+
+    /// Returns true if this replica's data may be stale and `replica-serve-stale-data` forbids serving it.
+    pub(crate) fn has_stale_data(&self) -> bool {
+        self.active_checks & admission_flags::STALE != 0 && !self.is_already_admitted()
+    }
+
+    /// Returns true while commands come from a primary or the AOF. They were admitted when they first ran.
+    fn is_already_admitted(&self) -> bool {
+        self.lifecycle.is_applying() || self.lifecycle.is_replaying()
+    }
+
+    /// Returns the error for writes if this is a read-only replica or `min-replicas-to-write` is not met.
+    pub(crate) fn write_rejection(&self) -> Option<CmdError> {
+        if self.lifecycle.is_replica() {
+            return (!self.is_writable_replica()).then_some(READ_ONLY);
+        }
+        let required = self.config.min_replicas_to_write as usize;
+        (self.config.requires_replicas() && self.good_replicas() < required).then_some(NO_REPLICAS)
+    }
+
+    /// Counts the replicas last seen within `min-replicas-max-lag`. Lag is rounded down to whole seconds.
+    pub(crate) fn good_replicas(&self) -> usize {
+        let lag_ms = u64::from(self.config.min_replicas_max_lag) * 1000 + 999;
+        let followers = self.shard_replicas();
+        let good = followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= lag_ms).count();
+        good + self.replication.replicas.count_good(lag_ms, self.time.now.mono_ms())
+    }
+
+    /// Rejects the command if a persistence error currently blocks writes.
+    fn check_persistence_error(&self) -> Result<(), Rejection> {
+        match self.persistence.write_rejection(&self.config) {
+            Some(reason) => Err(Rejection::Error(CmdError::text(reason))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns true if the client's user may run the command (`redis.acl_check_cmd`). A denial is not logged.
+    pub(crate) fn is_allowed_by_acl(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
+        let user = client.user.as_ref();
+        user.is_none_or(|user| user.check(command.id, command.spec, args).is_ok())
+    }
+
+    /// Runs the checks that apply when a blocked command is retried. The user's permissions or the server's
+    /// role may have changed while it was blocked.
+    pub(crate) fn admit_again(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Result<(), Rejection> {
+        if self.active_checks & admission_flags::WRITES != 0 {
+            check_writable(self, client, command, &args)?;
+        }
+        if client.active_checks & admission_flags::ACL == 0 {
+            Ok(())
+        } else {
+            auth::check_acl(self, client, command, &args)
+        }
+    }
+}
+
+/// Returns the queued commands if `command` is an EXEC inside a transaction.
+pub(crate) fn queued_commands<'a>(client: &'a Client, command: &Command) -> Option<&'a MultiQueue> {
+    client.multi.as_ref().filter(|_| command.has_flag(Flags::EXEC)).map(|multi| &multi.queue)
+}
+
+/// Returns true if `command` is EXEC and any queued command satisfies `predicate`.
+pub(crate) fn any_queued(client: &Client, command: &Command, predicate: impl Fn(&Command) -> bool) -> bool {
+    queued_commands(client, command).is_some_and(|queue| queue.iter().any(|(command, _)| predicate(command)))
+}
+
+fn check_auth(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if client.authenticated || command.has_flag(Flags::NO_AUTH) || !server.must_authenticate() {
+        return Ok(());
+    }
+    Err(Rejection::Error(error::NO_AUTH))
+}
+
+/// Redirects a client with the `redirect` capability from a replica to its primary. Reads are served locally
+/// after READONLY.
+fn check_redirect(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let primary_only = if client.readonly { Flags::WRITE } else { Flags::WRITE | Flags::READONLY };
+    let is_primary_only = |command: &Command| command.spec.flags.any(primary_only);
+    let needs_primary = is_primary_only(command) || any_queued(client, command, is_primary_only);
+    match &server.config.replicaof {
+        // The failover target may still reject the promotion.
+        Some(_)
+            if needs_primary && server.lifecycle.is_replica() && server.replication.failover.is_some() =>
+        {
+            Err(Rejection::Postpone)
+        }
+        Some(primary) if needs_primary && server.lifecycle.is_replica() => {
+            Err(Rejection::Error(CmdError::text(format!("REDIRECT {}:{}", primary.host, primary.port))))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Never rejects. In import mode, expired keys are not deleted; they are visible only to importing clients.
+fn apply_import_mode(
+    server: &mut Server,
+    client: &Client,
+    _: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if !server.is_already_admitted() {
+        server.keyspace.expire_policy =
+            if client.is_import_source { ExpirePolicy::Ignore } else { ExpirePolicy::Hide };
+    }
+    Ok(())
+}
+
+/// Evicts keys if needed, and rejects DENYOOM commands if memory is still above `maxmemory`.
+fn check_memory(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if server.scripting.scripts.is_busy() {
+        // The dataset must not change while a busy script is suspended.
+        return Ok(());
+    }
+    let enough = server.perform_evictions();
+    server.memory.eviction.out_of_memory = !enough;
+    if enough {
+        return Ok(());
+    }
+    if command.has_flag(Flags::DENYOOM)
+        || any_queued(client, command, |queued| queued.has_flag(Flags::DENYOOM))
+    {
+        return Err(Rejection::Error(error::OOM));
+    }
+    Ok(())
+}
+
+/// Never rejects. Enforces `tracking-table-max-keys`.
+fn trim_tracking_table(server: &mut Server, _: &Client, _: &Command, _: &Args<'_>) -> Result<(), Rejection> {
+    server.limit_tracking_table();
+    Ok(())
+}
+
+/// Restricts a subscribed RESP2 client to pub/sub commands, because it cannot distinguish replies from
+/// messages.
+fn check_subscribed(
+    _: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if client.reply.proto == Proto::Resp3 || command.has_flag(Flags::PUBSUB_OK) {
+        return Ok(());
+    }
+    Err(Rejection::Error(CmdError::text(format!(
+        "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
+         this context",
+        command.spec.name
+    ))))
+}
+
+/// Rejects writes and health checks (PING) after a persistence error.
+fn check_disk(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let writes =
+        command.has_flag(Flags::WRITE) || any_queued(client, command, |queued| queued.has_flag(Flags::WRITE));
+    if writes || command.has_flag(Flags::HEALTH_CHECK) { server.check_persistence_error() } else { Ok(()) }
+}
+
+/// Rejects writes on a read-only replica, or when there are too few good replicas.
+fn check_writable(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if !(command.has_flag(Flags::WRITE)
+        || any_queued(client, command, |queued| queued.has_flag(Flags::WRITE)))
+    {
+        return Ok(());
+    }
+    server.write_rejection().map_or(Ok(()), |error| Err(Rejection::Error(error)))
+}
+
+const READ_ONLY: CmdError = CmdError::new("READONLY You can't write against a read only replica.");
+const NO_REPLICAS: CmdError = CmdError::new("NOREPLICAS Not enough good replicas to write.");
+pub(crate) const STALE: CmdError =
+    CmdError::new("MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.");
+const STALE_IN_SCRIPT: CmdError = CmdError::new("ERR Can not execute the command on a stale replica");
+
+/// Rejects commands that need data while the link to the primary is down.
+fn check_stale(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Rejection> {
+    let needs_data = |command: &Command| !command.has_flag(Flags::STALE);
+    if needs_data(command) || any_queued(client, command, needs_data) {
+        return Err(Rejection::Error(STALE));
+    }
+    Ok(())
+}
+
+fn check_loading(_: &mut Server, client: &Client, command: &Command, _: &Args<'_>) -> Result<(), Rejection> {
+    let needs_data = |command: &Command| !command.has_flag(Flags::LOADING);
+    if needs_data(command) || any_queued(client, command, needs_data) {
+        return Err(Rejection::Error(LOADING));
+    }
+    Ok(())
+}
+
+/// During async loading, rejects commands that would interfere with the load. Others are served from the old
+/// dataset.
+fn check_async_loading(
+    _: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let interferes = |command: &Command| command.has_flag(Flags::NO_ASYNC_LOADING);
+    if interferes(command) || any_queued(client, command, interferes) {
+        return Err(Rejection::Error(LOADING));
+    }
+    Ok(())
+}
+
+pub(crate) const LOADING: CmdError = CmdError::new("LOADING Redis is loading the dataset in memory");
+
+/// While a script is busy, admits only commands with the ALLOW_BUSY flag, such as SCRIPT KILL.
+fn check_busy_script(
+    server: &mut Server,
+    _: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    if command.has_flag(Flags::ALLOW_BUSY) {
+        return Ok(());
+    }
+    Err(Rejection::Error(server.scripting.busy_error()))
+}
+
+/// Rejects data commands from monitors and replicas.
+fn check_monitor_or_replica(
+    _: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let data_flags = Flags::WRITE | Flags::READONLY | Flags::MAY_REPLICATE;
+    if !matches!(client.role, ClientRole::Monitor | ClientRole::Replica)
+        || !command.spec.flags.any(data_flags)
+    {
+        return Ok(());
+    }
+    Err(Rejection::Error(REPLICA_KEYSPACE_ACCESS))
+}
+
+/// Redis treats monitors as replicas, so both get this error.
+const REPLICA_KEYSPACE_ACCESS: CmdError = CmdError::new("ERR Replica can't interact with the keyspace");
+
+fn check_pause(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    _: &Args<'_>,
+) -> Result<(), Rejection> {
+    let writes = |c: &Command| c.has_flag(Flags::WRITE) || c.has_flag(Flags::MAY_REPLICATE);
+    let queued_writes = || any_queued(client, command, writes);
+    // Queuing a write has no effect yet. The pause applies to EXEC instead.
+    let queuing = client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI);
+    if client.role == ClientRole::Replica {
+        return Ok(());
+    }
+    let is_paused = match server.lifecycle.current_pause() {
+        Some(pause) if pause.all => !command.has_flag(Flags::PAUSE_OK),
+        Some(_) => !queuing && (writes(command) || queued_writes()),
+        None => false,
+    };
+    if is_paused { Err(Rejection::Postpone) } else { Ok(()) }
+}

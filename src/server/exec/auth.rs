@@ -1,0 +1,354 @@
+//! Authentication and ACL enforcement: which user a client runs as, whether its commands are allowed, and
+//! what happens to clients when their user changes. Users and rules are in the `acl` module.
+
+use super::admission::Rejection;
+use crate::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
+use crate::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
+use crate::client::state::{Client, CloseMode};
+use crate::command::error::{self, CmdError};
+use crate::command::table::Command;
+use crate::config::AclPubsubDefault;
+use crate::resp::Args;
+use crate::server::Server;
+use aikv_sys::util::quote::join_args;
+use std::sync::Arc;
+
+/// The level of detail of a permission error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DenialDetail {
+    /// Omits the key or channel name.
+    Short,
+    /// Includes the key or channel name (ACL DRYRUN).
+    Full,
+}
+
+/// Formats the message for a denied command, without an error code.
+pub(crate) fn denial_message(
+    user: &User,
+    command: &Command,
+    args: &Args<'_>,
+    denied: Denial,
+    detail: DenialDetail,
+) -> Vec<u8> {
+    let kind = match denied.reason {
+        DenialReason::Key => "key",
+        DenialReason::Channel => "channel",
+        DenialReason::Command | DenialReason::Auth => {
+            let name = command.spec.name;
+            let text = format!(" has no permissions to run the '{name}' command");
+            return [b"User ", user.name.as_slice(), text.as_bytes()].concat();
+        }
+    };
+    match detail {
+        DenialDetail::Short => format!("No permissions to access a {kind}").into_bytes(),
+        DenialDetail::Full => {
+            let (user, name) = (user.name.as_slice(), args.get(denied.index));
+            let suffix = format!("' {kind}");
+            [b"User ", user, b" has no permissions to access the '", name, suffix.as_bytes()].concat()
+        }
+    }
+}
+
+/// Admission check: rejects a command that the client's user may not run.
+pub(crate) fn check_acl(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    let context = if client.multi.is_some() { DenialContext::Multi } else { DenialContext::Toplevel };
+    match server.find_acl_denial(client, command, args, context) {
+        None => Ok(()),
+        Some(denied) => {
+            let user = client.user.as_ref().expect("a denied client has a user");
+            let text = denial_message(user, command, args, denied, DenialDetail::Short);
+            Err(Rejection::Error(CmdError::text([&b"NOPERM "[..], &text].concat())))
+        }
+    }
+}
+
+/// Checks a queued command again during EXEC, because the user may have changed since it was queued.
+pub(crate) fn check_acl_in_exec(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    let Some(denied) = server.find_acl_denial(client, command, args, DenialContext::Multi) else {
+        return Ok(());
+    };
+    let reason = match denied.reason {
+        DenialReason::Command => "no permission to execute the command or subcommand",
+        DenialReason::Key => "no permission to touch the specified keys",
+        DenialReason::Channel => "no permission to access one of the channels used as arguments",
+        DenialReason::Auth => "no permission",
+    };
+    Err(Rejection::Error(CmdError::text(format!(
+        "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
+         This command is no longer allowed for the following reason: {reason}"
+    ))))
+}
+
+/// Checks the permissions for a command called from a script.
+pub(crate) fn check_acl_in_script(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    let Some(denied) = server.find_acl_denial(client, command, args, DenialContext::Lua) else {
+        return Ok(());
+    };
+    let user = client.user.as_ref().expect("a denied client has a user");
+    let text = denial_message(user, command, args, denied, DenialDetail::Short);
+    Err(Rejection::Error(CmdError::text([&b"ERR ACL failure in script: "[..], &text].concat())))
+}
+
+/// Maximum length of each string in an ACL log entry. Clients control their contents.
+const LOG_FIELD_MAX_BYTES: usize = 1024;
+
+impl Server {
+    /// Checks a command against the client's user. Returns the denial, after counting and logging it, or
+    /// `None` if the command is allowed.
+    pub(crate) fn find_acl_denial(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+        context: DenialContext,
+    ) -> Option<Denial> {
+        let user = client.user.as_ref()?;
+        let denied = user.check(command.id, command.spec, args).err()?;
+        let object = match denied.reason {
+            DenialReason::Key | DenialReason::Channel => args.get(denied.index),
+            DenialReason::Command | DenialReason::Auth => command.spec.name.as_bytes(),
+        };
+        let (object, user) = (object.to_vec(), user.name.clone());
+        self.log_denial(client, args, (denied.reason, context), object, user);
+        Some(denied)
+    }
+
+    fn log_denial(
+        &mut self,
+        client: &Client,
+        args: &Args<'_>,
+        (reason, context): (DenialReason, DenialContext),
+        object: Vec<u8>,
+        user: Vec<u8>,
+    ) {
+        let counters = &mut self.stats.counters;
+        *match reason {
+            DenialReason::Command => &mut counters.denied_command,
+            DenialReason::Key => &mut counters.denied_key,
+            DenialReason::Channel => &mut counters.denied_channel,
+            DenialReason::Auth => &mut counters.denied_auth,
+        } += 1;
+        let mut line = Vec::new();
+        self.push_client_line(&mut line, client, Some(RunningCommand { argv_bytes: args.bytes() }));
+        line.truncate(line.trim_ascii_end().len());
+        let clip = |mut text: Vec<u8>| {
+            text.truncate(LOG_FIELD_MAX_BYTES);
+            text.shrink_to_fit();
+            text
+        };
+        let (object, user, client) = (clip(object), clip(user), clip(line));
+        let event = DenialEvent { reason, context, object, user, client };
+        self.acl.log.add(event, self.time.now.wall_ms, self.config.acllog_max_len);
+    }
+
+    /// Appends the client's CLIENT LIST line. Pass `running` if the client's command is executing.
+    pub(crate) fn push_client_line(
+        &self,
+        line: &mut Vec<u8>,
+        client: &Client,
+        running: Option<RunningCommand>,
+    ) {
+        let ctx = ClientInfoCtx {
+            running,
+            now_ms: self.time.now.mono_ms(),
+            tracker: self.tracking.get(client.id),
+            watching: self.blocked.watching(client.id),
+            write_pending: self.clients.is_write_pending(client.index),
+        };
+        push_line(line, client, ctx);
+    }
+
+    /// Returns the client's `flags` field in CLIENT LIST.
+    pub(crate) fn client_flags(&self, client: &Client) -> String {
+        flags(client, self.tracking.get(client.id), self.blocked.watching(client.id))
+    }
+
+    /// Returns true if the client's command may read keys that are not among its arguments.
+    pub(crate) fn can_read_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
+        client.user.as_ref().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
+    }
+
+    // ---- Authentication ----
+
+    /// Returns true if new connections must authenticate.
+    pub(crate) fn must_authenticate(&self) -> bool {
+        self.acl.must_authenticate()
+    }
+
+    /// Switches a client to the default user. It counts as authenticated if that user needs no password.
+    pub(crate) fn set_default_user(&self, client: &mut Client) {
+        client.set_user(self.acl.default_user().clone());
+        client.set_authenticated(!self.must_authenticate());
+    }
+
+    /// Logs the client in. On failure, records the attempt in the ACL log and leaves the client unchanged.
+    pub(crate) fn authenticate(
+        &mut self,
+        client: &mut Client,
+        args: Args<'_>,
+        (name, password): (&[u8], &[u8]),
+    ) -> Result<(), CmdError> {
+        if let Some(user) = self.acl.authenticate(name, password) {
+            client.set_user(user.clone());
+            client.set_authenticated(true);
+            return Ok(());
+        }
+        let context = if client.multi.is_some() { DenialContext::Multi } else { DenialContext::Toplevel };
+        self.log_denial(client, &args, (DenialReason::Auth, context), args.get(0).to_vec(), name.to_vec());
+        Err(error::WRONG_PASSWORD)
+    }
+
+    // ---- Changing users ----
+
+    /// Returns true if `acl-pubsub-default` grants all channels to new users and selectors.
+    pub(crate) fn new_users_have_all_channels(&self) -> bool {
+        self.config.acl_pubsub_default == AclPubsubDefault::Allchannels
+    }
+
+    /// Stores a modified user and applies it to its clients. Clients subscribed to a channel that is no
+    /// longer allowed are disconnected. `running` is the checked-out client, if any.
+    pub(crate) fn change_user(&mut self, user: User, running: Option<&mut Client>) {
+        let old = self.acl.user(&user.name).cloned();
+        let new = self.acl.replace(user);
+        let Some(old) = old else { return };
+        let change_of = |name: &[u8]| (name == old.name.as_slice()).then(|| Some((old.clone(), new.clone())));
+        self.refresh_users(running, &change_of);
+    }
+
+    /// Replaces all users (ACL LOAD) and updates or disconnects their clients.
+    pub(crate) fn change_all_users(&mut self, users: Users, running: &mut Client) {
+        let old = self.acl.users().clone();
+        self.acl.replace_all(users, self.config.requirepass.reveal().as_bytes());
+        let new = self.acl.users().clone();
+        let change_of = |name: &[u8]| {
+            let old = old.get(name)?.clone();
+            Some(new.get(name).map(|new| (old, new.clone())))
+        };
+        self.refresh_users(Some(running), &change_of);
+    }
+
+    /// Removes a user and disconnects its clients. Returns false if the user does not exist.
+    pub(crate) fn remove_user(&mut self, name: &[u8], running: &mut Client) -> bool {
+        if !self.acl.remove(name) {
+            return false;
+        }
+        self.refresh_users(Some(running), &|other: &[u8]| (other == name).then_some(None));
+        true
+    }
+
+    /// Applies user changes to all clients. The running client is closed only after its reply is sent.
+    fn refresh_users(&mut self, running: Option<&mut Client>, change_of: &UserChanges<'_>) {
+        if let Some(client) = running
+            && self.refresh_user(client, change_of) == KeepClient::No
+        {
+            client.close = Some(CloseMode::AfterReply);
+        }
+        for index in self.clients.indexes() {
+            let Some(mut client) = self.clients.check_out(index) else { continue };
+            let keep = self.refresh_user(&mut client, change_of);
+            self.clients.check_in(client);
+            if keep == KeepClient::No {
+                self.close_client(index, CloseMode::Now);
+            }
+        }
+        // The limits for unauthenticated clients depend on the default user.
+        self.refresh_derived_state();
+    }
+
+    fn refresh_user(&mut self, client: &mut Client, change_of: &UserChanges<'_>) -> KeepClient {
+        let Some(user) = &client.user else { return KeepClient::Yes };
+        match change_of(&user.name) {
+            None => KeepClient::Yes,
+            Some(Some((old, new))) => {
+                let loses_channels =
+                    client.subscriptions.as_ref().is_some_and(|s| old.loses_channels(&new, s));
+                client.set_user(new);
+                if loses_channels { KeepClient::No } else { KeepClient::Yes }
+            }
+            Some(None) => {
+                // Any command that still runs before the client is closed runs unauthenticated.
+                client.set_user(self.acl.default_user().clone());
+                client.set_authenticated(false);
+                KeepClient::No
+            }
+        }
+    }
+
+    /// Applies `requirepass`, which is the password of the default user.
+    pub(crate) fn apply_password(&mut self, running: Option<&mut Client>) {
+        let user = self.acl.default_with_password(self.config.requirepass.reveal().as_bytes());
+        self.change_user(user, running);
+    }
+
+    /// Loads the users from the configuration or the ACL file at startup.
+    pub(crate) fn load_users(&mut self) -> Result<(), String> {
+        if !self.config.requirepass.is_empty() {
+            self.apply_password(None);
+        }
+        let all_channels = self.new_users_have_all_channels();
+        if !self.config.aclfile.is_empty() && !self.config.users.is_empty() {
+            return Err(
+                "users are defined both in the configuration and in an ACL file (aclfile): use only \
+                        one of the two"
+                    .into(),
+            );
+        }
+        let lines = self.config.users.clone();
+        self.acl.add_configured(&lines, all_channels)?;
+        if !self.config.aclfile.is_empty() {
+            let users =
+                self.read_acl_file().map_err(|e| format!("Aborting startup because of ACL errors: {e}"))?;
+            self.acl.replace_all(users, self.config.requirepass.reveal().as_bytes());
+        }
+        Ok(())
+    }
+
+    /// Reads and parses the ACL file.
+    pub(crate) fn read_acl_file(&self) -> Result<Users, String> {
+        let file = &self.config.aclfile;
+        let text =
+            std::fs::read(file).map_err(|e| format!("Error loading ACLs, opening file '{file}': {e}"))?;
+        self.acl.parse_file(file, &text, self.new_users_have_all_channels())
+    }
+
+    /// Returns the `user` directives for CONFIG REWRITE. There are none if the only user is the default user
+    /// as `requirepass` defines it.
+    pub(crate) fn user_lines(&self) -> Vec<String> {
+        let unchanged = self.config.users.is_empty() && self.acl.users().len() == 1 && {
+            let default = self.acl.default_user();
+            let expected = self.acl.default_with_password(self.config.requirepass.reveal().as_bytes());
+            default.is_unrestricted() && default.enabled && **default == expected
+        };
+        let line = |user: &Arc<User>| {
+            let rules = user.describe();
+            let tokens = std::iter::once(&user.name[..]).chain(rules.split(|byte| *byte == b' '));
+            String::from_utf8(join_args(tokens)).expect("non-ASCII bytes are escaped")
+        };
+        if unchanged { Vec::new() } else { self.acl.users().values().map(line).collect() }
+    }
+}
+
+/// Maps a user name to its change: `None` if unchanged, `Some(None)` if deleted, or `Some(Some((old, new)))`.
+type UserChanges<'a> = dyn Fn(&[u8]) -> Option<Option<(Arc<User>, Arc<User>)>> + 'a;
+
+/// Whether a client stays connected after its user has changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeepClient {
+    Yes,
+    No,
+}

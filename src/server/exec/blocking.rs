@@ -1,0 +1,388 @@
+//! Blocking commands. A handler blocks by returning `Outcome::Block`. Its arguments are stored, and it runs
+//! again when one of its keys is ready; if it blocks again, it keeps its queue position and deadline.
+//! Timeouts and all other kinds of blocking end through `Server::unblock_with_reply`.
+
+use super::admission::Rejection;
+use crate::client::blocked::{BlockSeq, DbKey};
+use crate::client::state::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ClientId, ReplyMode};
+use crate::command::error::CmdError;
+use crate::command::spec::{Flags, OnTimeout};
+use crate::command::table::Command;
+use crate::command::{BlockOn, Garbage, KeyHashHint, Outcome};
+use crate::config::Appendfsync;
+use crate::keyspace::HashedKey;
+use crate::persistence::AofState;
+use crate::propagation::{Durability, DurabilityPolicy, ReplOffset};
+use crate::resp::OwnedArgs;
+use crate::server::Server;
+use crate::value::entry_type;
+
+/// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
+pub const UNBLOCKED: CmdError = CmdError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+/// Retry interval for a timer-driven blocked write command while clients are paused.
+const PAUSED_RETRY_INTERVAL_MS: u64 = 100;
+pub(crate) const WAITAOF_WITHOUT_AOF: CmdError =
+    CmdError::new("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
+
+impl Server {
+    /// Blocks a client on keys and stores its command, like `blockForKeys` in Redis.
+    pub(crate) fn block_on_keys(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: OwnedArgs,
+        mut on: BlockOn,
+    ) {
+        let args = on.args.take().map_or(args, |stored| *stored);
+        let now_ms = self.time.now.mono_ms();
+        let (deadline_ms, retry_at_ms) = (deadline_ms(now_ms, on.timeout_ms), retry_at_ms(now_ms, &on));
+        let seq = BlockSeq::default();
+        let blocked = BlockedOnKeys { command, args, on, db: client.db, deadline_ms, retry_at_ms, seq };
+        self.blocked.block(client, BlockReason::Keys(blocked));
+        self.refresh_change_observers();
+    }
+
+    /// Unblocks a client without replying, and returns the reason why it was blocked.
+    pub(crate) fn clear_blocked_state(&mut self, client: &mut Client) -> Option<BlockReason> {
+        let reason = self.blocked.unblock(client)?;
+        // Time spent blocked does not count as idle time.
+        client.last_active_ms = self.time.now.mono_ms();
+        self.refresh_change_observers();
+        Some(reason)
+    }
+
+    /// Unblocks a client if `predicate` accepts its block reason, and calls `write` to produce the reply.
+    /// Returns false if the client does not exist, is checked out, or is not blocked for such a reason.
+    pub(crate) fn unblock_with_reply(
+        &mut self,
+        id: ClientId,
+        predicate: impl FnOnce(&BlockReason) -> bool,
+        write: impl FnOnce(&mut Server, &mut Client, &BlockReason),
+    ) -> bool {
+        let Some(mut client) = self.clients.check_out_by_id(id) else { return false };
+        let matched = client.blocked.as_deref().is_some_and(predicate);
+        if matched && let Some(reason) = self.clear_blocked_state(&mut client) {
+            let call_start = self.begin_command(&client);
+            write(self, &mut client, &reason);
+            let command = match &reason {
+                BlockReason::Keys(blocked) => Some(blocked.command),
+                _ => client.last_command,
+            };
+            self.finish_command(
+                &mut client,
+                command.expect("a blocked client has a command"),
+                None,
+                call_start,
+            );
+        }
+        self.clients.check_in(client);
+        matched
+    }
+
+    /// Unblocks a client that is blocked on keys or in WAIT or WAITAOF. It receives `error`, or its timeout
+    /// reply if that is `None`. Returns false for any other client.
+    pub(crate) fn unblock(&mut self, id: ClientId, error: Option<&CmdError>) -> bool {
+        let predicate = |reason: &BlockReason| matches!(reason, BlockReason::Keys(_) | BlockReason::Acks(_));
+        self.unblock_with_reply(id, predicate, |server, client, reason| match reason {
+            BlockReason::Keys(blocked) => server.reply_to_unserved(client, blocked, error),
+            BlockReason::Acks(wait) => server.reply_to_ack_wait(client, wait.kind, error),
+            _ => unreachable!("excluded by the predicate"),
+        })
+    }
+
+    fn reply_to_unserved(&mut self, client: &mut Client, blocked: &BlockedOnKeys, error: Option<&CmdError>) {
+        let id = blocked.command.id;
+        self.unit.commands += 1;
+        self.stats.commands.record_call(id, 0, self.config.latency_tracking);
+        match error {
+            Some(error) => {
+                self.stats.commands.record_failure(id);
+                self.reply_error(client, error);
+            }
+            None => match blocked.command.spec.on_timeout {
+                OnTimeout::Null => client.reply.null(),
+                OnTimeout::NullArray | OnTimeout::NullArrayOrNull => client.reply.null_array(),
+            },
+        }
+    }
+
+    /// Unblocks the clients that have timed out, and retries the commands whose retry timer has fired.
+    pub(crate) fn handle_blocked_timeouts(&mut self) {
+        while let Some(id) = self.blocked.next_timed_out(self.time.now.mono_ms()) {
+            assert!(self.unblock(id, None), "only key and ack waits have a deadline");
+        }
+        while let Some(id) = self.blocked.pop_due_retry(self.time.now.mono_ms()) {
+            self.serve_blocked_client(id);
+        }
+    }
+
+    // ---- Blocking on keys ----
+
+    /// Serves the clients blocked on ready keys in FIFO order, like `handleClientsBlockedOnKeys` in Redis.
+    /// Keys that become ready in the process are served afterwards instead of recursively.
+    pub(crate) fn serve_ready_keys(&mut self) {
+        if std::mem::replace(&mut self.unit.serving_blocked, true) {
+            return;
+        }
+        // Their commands are local even if a write from the primary woke them.
+        let was_applying = self.lifecycle.is_applying();
+        if was_applying {
+            self.set_applying(false);
+        }
+        while let Some(key) = self.blocked.pop_ready_key() {
+            self.serve_key(&key);
+        }
+        if was_applying {
+            self.set_applying(true);
+        }
+        self.unit.serving_blocked = false;
+    }
+
+    /// Serves the clients blocked on one key while it holds a matching value. A client that blocks during
+    /// this call waits for the next change.
+    fn serve_key(&mut self, key: &DbKey) {
+        let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
+        loop {
+            let found = self.keyspace.peek(key.0, HashedKey::new(&key.1)).map(|entry| entry_type(&entry));
+            match self.blocked.next_waiter(key, found, from) {
+                Some((seq, id)) if seq <= last => {
+                    from = seq.next();
+                    self.serve_blocked_client(id);
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Retries a client's stored command. If it blocks again, it keeps its queue position and deadline.
+    fn serve_blocked_client(&mut self, id: ClientId) {
+        let Some(mut client) = self.clients.check_out_by_id(id) else { return };
+        let is_open = client.close.is_none();
+        match client.blocked.take().map(|reason| *reason) {
+            Some(BlockReason::Keys(blocked)) if is_open => self.retry_blocked_command(&mut client, blocked),
+            reason => client.blocked = reason.map(Box::new),
+        }
+        self.clients.check_in(client);
+    }
+
+    fn retry_blocked_command(&mut self, client: &mut Client, mut blocked: BlockedOnKeys) {
+        let command = blocked.command;
+        if blocked.retry_at_ms.is_some()
+            && command.has_flag(Flags::WRITE)
+            && self.lifecycle.current_pause().is_some()
+        {
+            // The command might write during the pause.
+            let at_ms = self.time.now.mono_ms() + PAUSED_RETRY_INTERVAL_MS;
+            self.blocked.set_retry(client.id, &mut blocked, Some(at_ms));
+            client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
+            return;
+        }
+        let admitted = self.admit_again(client, command, blocked.args.as_args());
+        let call_start = self.begin_command(client);
+        let still_blocked = match &admitted {
+            Err(Rejection::Error(error)) => {
+                self.stats.commands.record_rejection(command.id);
+                self.reply_error(client, error);
+                false
+            }
+            _ => match self.call(client, command, blocked.args.as_args(), KeyHashHint::default()) {
+                Outcome::Block(on) => {
+                    let at_ms = retry_at_ms(self.time.now.mono_ms(), &on);
+                    self.blocked.set_retry(client.id, &mut blocked, at_ms);
+                    true
+                }
+                Outcome::Done => false,
+                Outcome::FreeThenReply(_) | Outcome::Suspend => {
+                    unreachable!("a key-blocking command only completes or blocks")
+                }
+            },
+        };
+        client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
+        if still_blocked {
+            return self.finish_command(client, command, None, call_start);
+        }
+        let Some(BlockReason::Keys(blocked)) = self.clear_blocked_state(client) else {
+            unreachable!("blocked on keys")
+        };
+        self.finish_command(client, command, Some(&blocked.args.as_args()), call_start);
+    }
+
+    // ---- Lazy free ----
+
+    /// Frees a value in the background and replies OK when that is done. If CLIENT REPLY suppresses the
+    /// reply, frees it inline, because a deferred reply could not be distinguished from that of a later
+    /// command.
+    pub(crate) fn free_then_reply(&mut self, client: &mut Client, garbage: Garbage) {
+        if client.reply_mode != ReplyMode::On {
+            drop(garbage);
+            return client.reply.ok();
+        }
+        let background = self.keyspace.background();
+        background.drop_later(garbage.value, garbage.free_effort);
+        if background.pending_objects() == 0 {
+            return client.reply.ok();
+        }
+        background.notify_when_freed(client.id);
+        self.blocked.block(client, BlockReason::LazyFree);
+    }
+
+    /// Replies to the clients whose background free has finished.
+    pub(crate) fn unblock_lazy_free_clients(&mut self) {
+        for id in self.keyspace.background().take_freed_tokens() {
+            self.unblock_with_reply(
+                id,
+                |reason| matches!(reason, BlockReason::LazyFree),
+                |_, client, _| client.reply.ok(),
+            );
+        }
+    }
+
+    // ---- WAIT and WAITAOF ----
+
+    /// Replies to WAIT or WAITAOF immediately if it is satisfied or blocking is not allowed. Otherwise blocks
+    /// the client.
+    pub(crate) fn wait_for_acks(&mut self, client: &mut Client, wait: AckWait) {
+        // Enable progress notifications before checking, so that no acknowledgment is missed.
+        if wait.replicas > 0 && !self.unit.deny_blocking {
+            self.watch_followers(true);
+        }
+        if self.is_satisfied(wait) || self.unit.deny_blocking {
+            self.write_acks(client, wait.kind);
+        } else {
+            self.replication.getack_pending |= wait.replicas > 0;
+            self.blocked.block(client, BlockReason::Acks(wait));
+        }
+    }
+
+    /// Returns true if the local AOF is healthy and fsynced up to `offset`.
+    fn is_fsynced(&self, offset: ReplOffset) -> bool {
+        self.persistence.aof.state == AofState::On
+            && self.persistence.aof.failure.is_none()
+            && self.fsynced_offset() >= offset
+    }
+
+    /// Returns the offset up to which the local AOF is fsynced.
+    fn fsynced_offset(&self) -> ReplOffset {
+        self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
+    }
+
+    fn is_satisfied(&mut self, wait: AckWait) -> bool {
+        let fsynced = wait.local_offset.is_none_or(|offset| self.is_fsynced(offset));
+        // A client cannot force an fsync if the operator chose `appendfsync no`.
+        if !fsynced && self.config.appendfsync != Appendfsync::No {
+            self.persistence.aof.request_fsync();
+        }
+        fsynced && self.count_replicas_at(wait.replica_offset, wait.kind.durability()) as u64 >= wait.replicas
+    }
+
+    /// Writes the reply of WAIT or WAITAOF: how many servers have acknowledged the client's writes.
+    fn write_acks(&self, client: &mut Client, kind: AckWaitKind) {
+        if kind == AckWaitKind::WaitAof {
+            client.reply.array(2);
+            client.reply.int(i64::from(self.is_fsynced(client.write_offset)));
+        }
+        client.reply.len_int(self.count_replicas_at(client.write_offset, kind.durability()));
+    }
+
+    /// Unblocks the clients whose writes have reached enough replicas.
+    pub(crate) fn process_replica_waits(&mut self) {
+        let candidates = self.blocked.replica_waiters_up_to(self.repl_stream.end_offset());
+        self.watch_followers(!candidates.is_empty());
+        for id in candidates {
+            let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
+            let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
+                continue;
+            };
+            let wait = *wait;
+            if self.is_satisfied(wait) {
+                self.unblock(id, None);
+            }
+        }
+    }
+
+    /// Replies to WAIT or WAITAOF with an error or with the current counts.
+    fn reply_to_ack_wait(&mut self, client: &mut Client, kind: AckWaitKind, error: Option<&CmdError>) {
+        match error {
+            Some(error) => self.reply_error(client, error),
+            None => self.write_acks(client, kind),
+        }
+    }
+
+    /// Unblocks the clients whose writes are now fsynced. If the AOF was turned off, all clients waiting for
+    /// it get an error.
+    pub(crate) fn process_aof_waits(&mut self) {
+        let aof_off = self.persistence.aof.state == AofState::Off;
+        let reached = if aof_off { ReplOffset::MAX } else { self.fsynced_offset() };
+        for id in self.blocked.aof_waiters_up_to(reached) {
+            let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
+            let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {
+                continue;
+            };
+            let wait = *wait;
+            if aof_off || self.is_satisfied(wait) {
+                self.unblock(id, aof_off.then_some(&WAITAOF_WITHOUT_AOF));
+            }
+        }
+    }
+}
+
+/// Converts a timeout to a monotonic deadline. A timeout of 0 means no deadline.
+pub(crate) fn deadline_ms(now_ms: u64, timeout_ms: i64) -> Option<u64> {
+    (timeout_ms > 0).then(|| now_ms.saturating_add(timeout_ms.unsigned_abs()))
+}
+
+/// Returns the monotonic time at which a blocked command is retried even if no key is ready.
+fn retry_at_ms(now_ms: u64, on: &BlockOn) -> Option<u64> {
+    on.retry_after_ms.map(|ms| now_ms.saturating_add(ms.max(1).unsigned_abs()))
+}
+
+/// Writes the reply of a command that would block inside a transaction or script.
+pub(crate) fn write_would_block_reply(client: &mut Client, on_timeout: OnTimeout) {
+    match on_timeout {
+        OnTimeout::Null | OnTimeout::NullArrayOrNull => client.reply.null(),
+        OnTimeout::NullArray => client.reply.null_array(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::ConnInfo;
+    use crate::config::Config;
+    use aikv_sys::background::Background;
+    use aikv_sys::clock::Clock;
+
+    fn send(server: &mut Server, index: usize, request: &str) -> Vec<u8> {
+        server.begin_iteration();
+        server.clients.get_mut(index).unwrap().query_buf.feed(format!("{request}\r\n").as_bytes());
+        server.process_input(index);
+        server.before_sleep();
+        server.clients.get_mut(index).unwrap().reply.take()
+    }
+
+    fn server_with(clients: usize) -> (Server, Vec<usize>) {
+        let server = Server::new(Config::default(), Clock::fake(1_767_225_600_000), 7, Background::inline());
+        let mut server = server.unwrap();
+        let mut accept = |_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        let indexes = (0..clients).map(&mut accept).collect();
+        (server, indexes)
+    }
+
+    #[test]
+    fn timeouts_ignore_wall_clock_jumps() {
+        let (mut server, indexes) = server_with(2);
+        assert_eq!(send(&mut server, indexes[0], "BLPOP k 1"), b"");
+        for (jump_ms, advance_ms, reply) in [(3_600_000, 500, &b""[..]), (-7_200_000, 600, b"*-1\r\n")] {
+            server.time.clock.jump_wall_ms(jump_ms);
+            server.time.clock.advance(advance_ms * 1_000_000);
+            assert_eq!(send(&mut server, indexes[1], "PING"), b"+PONG\r\n");
+            assert_eq!(server.clients.get_mut(indexes[0]).unwrap().reply.take(), reply, "after {jump_ms}");
+        }
+        send(&mut server, indexes[0], "CLIENT PAUSE 1000");
+        server.time.clock.jump_wall_ms(-3_600_000);
+        server.time.clock.advance(1_001_000_000);
+        server.begin_iteration();
+        server.before_sleep();
+        assert_eq!(send(&mut server, indexes[1], "PING"), b"+PONG\r\n");
+    }
+}

@@ -1,0 +1,289 @@
+//! Command execution. Every command runs through [`Server::call`], whether it comes from a client, a
+//! transaction, a script, the AOF or a primary.
+
+use super::blocking;
+use crate::client::admission_flags;
+use crate::client::state::{Client, ClientRole};
+use crate::command::redact::redact;
+use crate::command::spec::Flags;
+use crate::command::table::{Command, Handler};
+use crate::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
+use crate::resp::{Args, ReplyMark, request_len};
+use crate::server::Server;
+use crate::server::ServerCtx;
+use crate::stats::slowlog::{SlowLogEntry, truncate_arg, truncate_args};
+use aikv_sys::log;
+
+impl Server {
+    /// Runs a command's handler, then updates statistics, tracking and propagation, like `call` in Redis. The
+    /// reply is appended to the client's output buffer; an error replaces any partial reply. Must be called
+    /// inside an execution unit.
+    #[inline]
+    pub(crate) fn call(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        hash_hint: KeyHashHint,
+    ) -> Outcome {
+        debug_assert!(self.unit.depth > 0, "commands run inside a unit");
+        let mark = client.reply.mark();
+        let dirty = self.keyspace.changes.dirty;
+        self.unit.atomic |= !command.has_flag(Flags::TOUCHES_ARBITRARY_KEYS);
+        let start_ns = self.time.now.mono_ns;
+        let (result, propagate) = self.run_handler(client, command, args, hash_hint);
+        self.time.refresh();
+        let outcome = self.finish_call(client, command, args, mark, start_ns, result);
+        if client.is_tracking {
+            self.remember_reads(command, args);
+        }
+        let changed = self.keyspace.changes.dirty != dirty || matches!(propagate, Propagate::Always);
+        if changed && self.is_propagating() && !self.unit.propagation_disabled {
+            self.repl_stream.propagate(&mut self.keyspace.changes, client.db, command, args, propagate);
+        } else if changed && self.is_writable_replica() && !self.lifecycle.is_applying() {
+            self.replication.has_local_writes = true;
+        }
+        outcome
+    }
+
+    /// Counts a completed call and writes its error reply, if any. A blocked command or suspended script is
+    /// counted when it completes.
+    #[inline(always)]
+    pub(crate) fn finish_call(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        mark: ReplyMark,
+        start_ns: u64,
+        result: CmdResult,
+    ) -> Outcome {
+        let ns = self.time.now.mono_ns - start_ns;
+        self.unit.command_ns += ns;
+        match &result {
+            Ok(Outcome::Block(_)) => {}
+            Ok(Outcome::Suspend) => self.push_suspended_call(command, args, mark, start_ns),
+            _ => self.count_call(client, command, args, mark, ns),
+        }
+        match result {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                client.reply.rewind(mark);
+                self.stats.commands.record_failure(command.id);
+                self.reply_error(client, &error);
+                Outcome::Done
+            }
+        }
+    }
+
+    /// Updates the statistics and the slow log for a completed call.
+    #[inline]
+    fn count_call(&mut self, client: &Client, command: &Command, args: Args<'_>, mark: ReplyMark, ns: u64) {
+        if client.role == ClientRole::Internal {
+            return;
+        }
+        self.stats.commands.record_call(command.id, ns, self.config.latency_tracking);
+        self.unit.commands += 1;
+        if ns >= self.slow_threshold_ns {
+            self.record_slow_command(client, command, args, mark, ns);
+        }
+    }
+
+    #[inline]
+    fn run_handler(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        hash_hint: KeyHashHint,
+    ) -> (CmdResult, Propagate) {
+        match command.handler {
+            Handler::Data(run) => {
+                let restricted = client.active_checks & admission_flags::ACL != 0
+                    && command.has_flag(Flags::READS_OTHER_KEYS);
+                let reads_all_keys = !restricted || self.can_read_any_key(client, command, &args);
+                let output_max = client.output_max(&self.clients.limits.output);
+                let mut ctx = Ctx::new(
+                    &mut self.keyspace,
+                    client.db,
+                    args,
+                    &mut client.reply,
+                    &self.config,
+                    command.spec.name,
+                    hash_hint,
+                );
+                ctx.reads_all_keys = reads_all_keys;
+                ctx.in_script = client.role == ClientRole::Script;
+                ctx.is_applying =
+                    self.active_checks & admission_flags::LOADING != 0 || self.lifecycle.is_applying();
+                ctx.max_output_bytes = output_max;
+                let result = run(&mut ctx);
+                (result, ctx.propagate)
+            }
+            Handler::Server(function) | Handler::Script(function, _) => {
+                let run = self.handlers[usize::from(function)];
+                let mut ctx =
+                    ServerCtx { server: self, client, args, command, propagate: Propagate::Verbatim };
+                let result = run(&mut ctx);
+                (result, ctx.propagate)
+            }
+            Handler::Container => unreachable!("container commands are rejected earlier"),
+        }
+    }
+
+    /// Runs a top-level command of a connected client, and blocks the client if the command requests it.
+    #[inline]
+    pub(crate) fn call_for_client(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        hash_hint: KeyHashHint,
+    ) {
+        match self.call(client, command, args, hash_hint) {
+            Outcome::Done => {}
+            Outcome::Block(on) => self.block_on_keys(client, command, args.to_owned(), *on),
+            Outcome::Suspend => self.suspend(client),
+            Outcome::FreeThenReply(garbage) => self.free_then_reply(client, *garbage),
+        }
+        if self.clients.has_monitors() {
+            self.feed_monitors(client, command, args);
+        }
+    }
+
+    /// Runs a command inside a transaction or script, where a blocking command replies immediately as if it
+    /// had timed out. Returns `Outcome::Done` unless the command is a script that was suspended.
+    pub(crate) fn call_non_blocking(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        hash_hint: KeyHashHint,
+    ) -> Outcome {
+        let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
+        let outcome = self.call(client, command, args, hash_hint);
+        self.unit.deny_blocking = outer;
+        match outcome {
+            Outcome::Done => {}
+            Outcome::Block(_) => {
+                blocking::write_would_block_reply(client, command.spec.on_timeout);
+                self.count_call(client, command, args, client.reply.mark(), 0);
+            }
+            Outcome::FreeThenReply(garbage) => {
+                // The client cannot block here, and SYNC promises that the memory is freed. Free it inline,
+                // as Redis does.
+                drop(garbage);
+                client.reply.ok();
+            }
+            Outcome::Suspend => return Outcome::Suspend,
+        }
+        self.maybe_drain_changes();
+        if self.clients.has_monitors() {
+            self.feed_monitors(client, command, args);
+        }
+        Outcome::Done
+    }
+
+    /// Writes an error reply and counts it for INFO errorstats.
+    pub(crate) fn reply_error(&mut self, client: &mut Client, error: &CmdError) {
+        client.reply.error(error.as_bytes());
+        if !error.is_counted() {
+            self.stats.count_error(error.code());
+        }
+    }
+
+    /// Handles a command that reached the slow threshold: feeds hot-key tracking, slot statistics, the
+    /// latency monitor, the command logs and the server log.
+    #[cold]
+    fn record_slow_command(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+        mark: ReplyMark,
+        ns: u64,
+    ) {
+        if self.stats.hot_keys.tracking || self.stats.hot_keys.is_sampling() {
+            self.record_hot_keys(client, command, args, mark, ns);
+        }
+        if self.cluster.is_some() && self.config.cluster_slot_stats_enabled {
+            self.record_slot_stats(client, command, args, mark, ns);
+        }
+        let (us, ms) = (ns / 1000, ns / 1_000_000);
+        self.record_latency(if command.has_flag(Flags::FAST) { "fast-command" } else { "command" }, ms);
+        if command.has_flag(Flags::SKIP_SLOWLOG) {
+            return;
+        }
+        self.record_large_command(client, command, args, mark);
+        let slower_than = self.config.slowlog_log_slower_than;
+        let disabled = slower_than < 0 || self.config.slowlog_max_len == 0;
+        if disabled || us < slower_than as u64 {
+            return;
+        }
+        self.check_slow_command_keys(client.db, command, args);
+        let entry = self.command_log_entry(client, command, args, us);
+        if us >= SLOW_LOG_LINE_US {
+            let count = if self.config.hide_user_data_from_log { 1 } else { entry.args.len() };
+            let shown_args: Vec<_> = entry.args[..count].iter().map(|a| String::from_utf8_lossy(a)).collect();
+            log::warn!("Slow command: {} took {}ms", shown_args.join(" "), ms);
+        }
+        self.stats.slowlog.add(entry, self.config.slowlog_max_len);
+    }
+
+    /// Builds a command log entry. `value` is a duration in µs or a size in bytes.
+    fn command_log_entry(
+        &self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+        value: u64,
+    ) -> SlowLogEntry {
+        SlowLogEntry {
+            id: 0,
+            unix_seconds: self.time.now.wall_ms / 1000,
+            value,
+            args: truncate_args(redact(command, args).iter().map(Vec::as_slice)),
+            argc: args.len(),
+            client_addr: client.conn.addr.clone(),
+            client_name: truncate_arg(&client.name),
+        }
+    }
+
+    /// Adds the command to the large-request or large-reply log (COMMANDLOG) if it exceeds their thresholds.
+    fn record_large_command(&mut self, client: &Client, command: &Command, args: Args<'_>, mark: ReplyMark) {
+        let is_large = |bytes: usize, max: i64| max >= 0 && bytes as u64 > max as u64;
+        let (request, reply) = (request_len(args.iter()), client.reply.bytes_since(mark));
+        if is_large(request, self.config.commandlog_request_larger_than) {
+            let entry = self.command_log_entry(client, command, args, request as u64);
+            self.stats.large_requests.add(entry, self.config.commandlog_large_request_max_len);
+        }
+        if is_large(reply, self.config.commandlog_reply_larger_than) {
+            let entry = self.command_log_entry(client, command, args, reply as u64);
+            self.stats.large_replies.add(entry, self.config.commandlog_large_reply_max_len);
+        }
+    }
+}
+
+/// Slow log entries of at least this duration are also written to the server log.
+const SLOW_LOG_LINE_US: u64 = 10_000;
+
+#[cfg(test)]
+mod tests {
+    use crate::client::ConnInfo;
+    use crate::config::Config;
+    use crate::server::Server;
+    use aikv_sys::background::Background;
+    use aikv_sys::clock::Clock;
+
+    #[test]
+    fn slow_log_truncates_long_client_name() {
+        let config = Config { slowlog_log_slower_than: 0, ..Config::default() };
+        let mut server = Server::new(config, Clock::fake(0), 7, Background::inline()).unwrap();
+        let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        let requests = format!("CLIENT SETNAME {}\r\nSET k v\r\n", "n".repeat(5000));
+        server.clients.get_mut(index).unwrap().query_buf.feed(requests.as_bytes());
+        server.process_input(index);
+        let entry = server.stats.slowlog.iter().next().unwrap();
+        assert_eq!((entry.args[0].as_slice(), entry.client_name.len() < 200), (&b"SET"[..], true));
+    }
+}

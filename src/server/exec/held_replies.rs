@@ -1,0 +1,120 @@
+//! Holds replies until the writes that they depend on are as durable as the configuration requires. This
+//! module decides which replication offset a reply depends on. `Clients` stores and releases the held output,
+//! and `ReplStream` tracks the durable offset.
+//!
+//! - The reply to a write depends on that write.
+//! - The reply to a read depends on the non-durable writes to the keys that it names.
+//! - A data command that names no keys (KEYS), EXEC and scripts depend on all writes. Other commands depend
+//!   on none.
+//! - A push depends on all writes up to the end of its execution unit, because it may reveal them.
+//! - A message from a top-level PUBLISH depends only on the publisher's own writes. The client composed it
+//!   before the command arrived, so it cannot reveal anything newer.
+
+use super::state::CallStart;
+use crate::client::state::{Client, HeldReply};
+use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::propagation::ReplOffset;
+use crate::resp::Args;
+use crate::server::Server;
+
+/// Returns true if the command's reply can reveal keys or values.
+pub(crate) fn reveals_data(command: &Command) -> bool {
+    let data_flags = Flags::READONLY | Flags::WRITE | Flags::EXEC | Flags::SCRIPT_RUNNER;
+    command.spec.flags.any(data_flags) || command.spec.name.ends_with("keysinslot")
+}
+
+impl Server {
+    /// Holds the reply of a finished command until the offset that it depends on is durable. If `args` is
+    /// `None`, the reply depends on the client's last write.
+    pub(crate) fn hold_reply(
+        &mut self,
+        client: &mut Client,
+        command: &Command,
+        args: Option<&Args<'_>>,
+        call_start: &CallStart,
+    ) {
+        let start = call_start.output_offset;
+        if client.output_end() <= start {
+            return;
+        }
+        let wrote = self.has_written(command, call_start);
+        let (offset, wrote) = match args {
+            _ if wrote => (self.repl_stream.end_offset(), !command.has_flag(Flags::READONLY)),
+            Some(args) => (self.read_dependency(client.db, command, args), false),
+            None => (client.write_offset, true),
+        };
+        self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote });
+    }
+
+    /// Returns true if the command wrote data. Published messages are also propagated, but do not count.
+    #[inline]
+    pub(crate) fn has_written(&self, command: &Command, call_start: &CallStart) -> bool {
+        self.repl_stream.end_offset() != call_start.repl_offset && !command.has_flag(Flags::PUBSUB)
+    }
+
+    /// Holds the client's output from `held.start` on, unless its offset is already durable.
+    pub(crate) fn hold_output(&mut self, client: &mut Client, held: HeldReply) {
+        if self.repl_stream.is_holding_replies() && held.repl_offset > self.repl_stream.durable_offset() {
+            self.clients.hold(client, held);
+        }
+    }
+
+    /// Holds a rejection while slots are migrating away. A redirect may reveal that a key has moved, so it
+    /// must wait until the key's deletion here is durable.
+    #[cold]
+    pub(crate) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
+        if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology.migrating.is_empty()) {
+            self.hold_output(
+                client,
+                HeldReply { output_offset: start, repl_offset: self.repl_stream.end_offset(), wrote: false },
+            );
+        }
+    }
+
+    /// Holds a push, which starts at offset `start` of the client's output, until the writes of the current
+    /// execution unit are durable.
+    #[cold]
+    pub(crate) fn hold_push(&mut self, index: usize, start: u64) {
+        self.unit.pushes_to_hold.push((index, start));
+        if self.unit.depth == 0 {
+            self.hold_pushes(self.repl_stream.end_offset());
+        }
+    }
+
+    /// Holds all pushes recorded in the current execution unit until `offset` is durable.
+    pub(crate) fn hold_pushes(&mut self, offset: ReplOffset) {
+        for (index, start) in std::mem::take(&mut self.unit.pushes_to_hold) {
+            if let Some(mut client) = self.clients.check_out(index) {
+                self.hold_output(
+                    &mut client,
+                    HeldReply { output_offset: start, repl_offset: offset, wrote: false },
+                );
+                self.clients.check_in(client);
+            }
+        }
+    }
+
+    /// Returns the replication offset that the reply of a non-writing command depends on.
+    fn read_dependency(&self, db: usize, command: &Command, args: &Args<'_>) -> ReplOffset {
+        let end = self.repl_stream.end_offset();
+        if self.repl_stream.durable_offset() >= end {
+            return ReplOffset::default();
+        }
+        if !reveals_data(command) {
+            return ReplOffset::default();
+        }
+        if command.has_flag(Flags::EXEC) || command.has_flag(Flags::SCRIPT_RUNNER) {
+            return end;
+        }
+        if let Some(key) = single_key_index(command.spec).and_then(|index| args.try_get(index)) {
+            return self.repl_stream.read_dependency(db, std::iter::once(key));
+        }
+        let mut keys: Vec<KeyRef> = Vec::new();
+        if !find_keys(command.spec, args, &mut keys) {
+            return end;
+        }
+        self.repl_stream.read_dependency(db, keys.iter().map(|(index, _)| args.get(*index)))
+    }
+}

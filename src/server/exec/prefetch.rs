@@ -1,0 +1,96 @@
+//! CPU prefetching for pipelines. Commands are looked up in batches, and the hash buckets, entries and
+//! collection members that they name are prefetched, so that their cache misses overlap.
+
+use super::state::ResolvedCommand;
+use crate::command::KeyHashHint;
+use crate::resp::QueryBuffer;
+use crate::resp::request::Request;
+use crate::server::Server;
+use crate::value::{self, Entry, MemberTable, PrefetchStage};
+use aikv_collections::dict::{DictRef, PREFETCH_BATCH_SIZE};
+use aikv_collections::hash::{hash_bytes, hash_key};
+
+/// Maximum number of non-pipelining clients whose keys are prefetched together.
+pub const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;
+
+impl Server {
+    /// Prefetches the likely next key of each of up to `PREFETCH_CLIENTS` clients.
+    pub fn prefetch_for(&self, indexes: &[usize]) {
+        if indexes.len() < 2 {
+            return;
+        }
+        let mut keys = [None; PREFETCH_CLIENTS];
+        for (key, client) in keys.iter_mut().zip(indexes.iter().filter_map(|index| self.clients.get(*index)))
+        {
+            *key = client.query_buf.peek_key().map(|key| (client.db, hash_key(key)));
+        }
+        self.keyspace.prefetch(keys.iter().flatten().copied());
+    }
+
+    /// Takes the next request, which has index `at` in `batch`, together with its resolved command. Extends
+    /// `batch` if needed.
+    #[inline(always)]
+    pub(crate) fn next_resolved(
+        &self,
+        db: usize,
+        input: &mut QueryBuffer,
+        batch: &mut Vec<ResolvedCommand>,
+        at: usize,
+    ) -> Option<(ResolvedCommand, Request)> {
+        if at == batch.len() && !input.parsed_requests().is_empty() {
+            self.resolve_batch(db, input, batch);
+        }
+        Some((*batch.get(at)?, input.next_request()?))
+    }
+
+    /// Resolves the commands of the next requests, appends them to `batch`, and prefetches their first keys.
+    #[inline(never)]
+    fn resolve_batch(&self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
+        let (ready, batch_start) =
+            (&input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)], batch.len());
+        let (mut hashes, mut keys, mut with_members) = ([0; PREFETCH_BATCH_SIZE], 0, false);
+        for request in ready {
+            let args = input.args(*request);
+            let mut resolved =
+                ResolvedCommand { command: self.table.resolve(&args), hash_hint: KeyHashHint::default() };
+            if let Some(command) = resolved.command.filter(|command| ready.len() > 1 && command.first_key > 0)
+                && let Some(key) = args.try_get(command.first_key)
+            {
+                resolved.hash_hint = KeyHashHint { index: command.first_key as u32, hash: hash_key(key) };
+                (hashes[keys], keys) = (resolved.hash_hint.hash, keys + 1);
+                with_members |= command.spec.member > 0;
+            }
+            batch.push(resolved);
+        }
+        if keys > 0 {
+            let entries = self.keyspace.prefetch(hashes[..keys].iter().map(|hash| (db, *hash)));
+            if with_members {
+                prefetch_members(input, &batch[batch_start..], &entries);
+            }
+        }
+    }
+}
+
+/// Prefetches the collection members that the next requests name. `entries` has one element for each request
+/// that has a key.
+fn prefetch_members(input: &QueryBuffer, next: &[ResolvedCommand], entries: &[Option<DictRef<'_, Entry>>]) {
+    let mut found = [None::<(MemberTable<'_>, &[u8], u64)>; PREFETCH_BATCH_SIZE];
+    let mut free = found.iter_mut();
+    let with_key =
+        next.iter().zip(input.parsed_requests()).filter(|(resolved, _)| resolved.hash_hint.index > 0);
+    for ((resolved, request), entry) in with_key.zip(entries) {
+        if let (Some(entry), Some(index @ 1..)) = (entry, resolved.command.map(|command| command.spec.member))
+            && let Some(table) = value::member_table(value::entry_type(entry), entry.into_payload())
+            && let Some(member) = input.args(*request).try_get(index)
+        {
+            let hash = if table.is_hashed() { hash_bytes(member) } else { 0 };
+            table.prefetch(PrefetchStage::Directory, member, hash);
+            if !matches!(table, MemberTable::Short(_)) {
+                *free.next().expect("one element per request") = Some((table, member, hash));
+            }
+        }
+    }
+    let found = || found.iter().map_while(Option::as_ref);
+    found().for_each(|(table, member, hash)| table.prefetch(PrefetchStage::Bucket, member, *hash));
+    found().for_each(|(table, member, hash)| table.prefetch(PrefetchStage::Member, member, *hash));
+}

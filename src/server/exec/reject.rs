@@ -1,0 +1,136 @@
+//! Error replies for requests that are not executed: unknown commands, wrong arity, failed admission checks
+//! and protocol errors.
+
+use super::request::RequestResult;
+use crate::client::state::{Client, CloseMode, ReplyMode};
+use crate::command::args::is_keyword;
+use crate::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::resp::{Args, TLS_UNEXPECTED};
+use crate::server::Server;
+use aikv_sys::log;
+
+/// Error codes that cluster and redirect-aware clients act on. EXEC returns them without wrapping them in
+/// EXECABORT.
+const REDIRECT_CODES: &[&[u8]] = &[b"MOVED", b"ASK", b"CROSSSLOT", b"TRYAGAIN", b"CLUSTERDOWN", b"REDIRECT"];
+
+impl Server {
+    /// Rejects a request with an unknown command, an unknown subcommand or the wrong number of arguments.
+    #[cold]
+    pub(crate) fn reject_invalid_command(
+        &mut self,
+        client: &mut Client,
+        command: Option<&'static Command>,
+        args: Args<'_>,
+    ) -> RequestResult {
+        if looks_like_http(&args) {
+            log::warn!(
+                "Possible SECURITY ATTACK detected. It looks like somebody is sending POST or Host: \
+                 commands to AiKv. Connection from {} aborted.",
+                client.conn.addr
+            );
+            client.close_now();
+            return RequestResult::Consumed;
+        }
+        let error = match command {
+            None => unknown_command(&args),
+            Some(c) if args.len() > 1 && !c.subcommands.is_empty() => unknown_subcommand(&args),
+            Some(c) => wrong_arity(c.spec.name),
+        };
+        self.reject_command(client, command, args, &error)
+    }
+
+    /// Rejects a request with an error and marks an open transaction as aborted, like `rejectCommand` in
+    /// Redis.
+    #[cold]
+    pub(crate) fn reject_command(
+        &mut self,
+        client: &mut Client,
+        command: Option<&'static Command>,
+        args: Args<'_>,
+        error: &CmdError,
+    ) -> RequestResult {
+        let mark = client.reply.mark();
+        if let Some(command) = command {
+            self.stats.commands.record_rejection(command.id);
+        }
+        match command {
+            Some(exec) if exec.has_flag(Flags::EXEC) => self.reject_exec(client, exec, args, error),
+            _ => {
+                if let Some(multi) = &mut client.multi {
+                    multi.aborted = true;
+                }
+                self.reply_error(client, error);
+            }
+        }
+        if client.reply_mode != ReplyMode::On {
+            self.suppress_reply(client, mark);
+        }
+        if client.is_tracking {
+            self.end_caching(client, command);
+        }
+        RequestResult::Consumed
+    }
+
+    /// Rejects an EXEC and discards the transaction.
+    pub(crate) fn reject_exec(
+        &mut self,
+        client: &mut Client,
+        exec: &'static Command,
+        args: Args<'_>,
+        error: &CmdError,
+    ) {
+        let transaction = client.end_multi();
+        self.blocked.unwatch(client.id);
+        self.refresh_change_observers();
+        if REDIRECT_CODES.contains(&error.code()) {
+            // The client needs the original error to retry on the right node.
+            self.reply_error(client, error);
+        } else {
+            let reason = error.as_bytes();
+            let reason = reason.strip_prefix(b"ERR ").unwrap_or(reason);
+            let text = [&b"EXECABORT Transaction discarded because of: "[..], reason].concat();
+            self.reply_error(client, &CmdError::text(text));
+        }
+        if transaction.is_some() {
+            // Monitors saw the MULTI, so they must also see the end of the transaction.
+            self.feed_monitors(client, exec, args);
+        }
+    }
+
+    /// Replies with a protocol error and closes the connection after the reply.
+    pub(crate) fn protocol_error(&mut self, client: &mut Client, text: String) {
+        let level = if text == TLS_UNEXPECTED { log::Level::Info } else { log::Level::Debug };
+        log::log!(level, "Protocol error from {}: {text}", client.conn.addr);
+        let mark = client.reply.mark();
+        self.reply_error(client, &CmdError::text(format!("ERR {text}")));
+        if client.reply_mode != ReplyMode::On {
+            self.suppress_reply(client, mark);
+        }
+        client.close = Some(CloseMode::AfterReply);
+    }
+}
+
+fn unknown_command(args: &Args<'_>) -> CmdError {
+    let mut text = b"ERR unknown command '".to_vec();
+    text.extend_from_slice(clip(args.get(0), MAX_QUOTED_BYTES));
+    text.extend_from_slice(b"', with args beginning with: ");
+    let mut shown = 0;
+    for arg in args.iter().skip(1) {
+        if shown >= MAX_QUOTED_BYTES {
+            break;
+        }
+        let arg = clip(arg, MAX_QUOTED_BYTES - shown);
+        text.push(b'\'');
+        text.extend_from_slice(arg);
+        text.extend_from_slice(b"' ");
+        shown += arg.len() + 3;
+    }
+    CmdError::text(text)
+}
+
+/// Detects a cross-protocol attack in which a browser sends an HTTP request to the server.
+fn looks_like_http(args: &Args<'_>) -> bool {
+    is_keyword(args.get(0), "post") || is_keyword(args.get(0), "host:")
+}

@@ -1,0 +1,291 @@
+//! The request path: parses a client's query buffer and runs the requests in order. `Server::begin_command`
+//! and `Server::finish_command` surround every client command, including one that resumes after blocking or
+//! after a busy script. All per-command cleanup belongs in `finish_command`.
+
+use super::admission::Rejection;
+use super::state::{CallStart, ResolvedCommand};
+use crate::client::multi::MultiQueue;
+use crate::client::state::{BlockReason, Client, ClientRole, ReplyMode};
+use crate::command::spec::Flags;
+use crate::command::table::{Command, Handler};
+use crate::command::{CmdError, KeyHashHint, Outcome};
+use crate::resp::request::RequestLimits;
+use crate::resp::{Args, QueryBuffer, ReplyMark};
+use crate::server::Server;
+use aikv_collections::hash::slot_of_hash;
+
+/// The result of processing one batch of a client's requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BatchResult {
+    /// No further request can run now.
+    Done,
+    /// More requests are buffered; process the client again.
+    More,
+}
+
+/// Whether a request was consumed or must be retried later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestResult {
+    Consumed,
+    Postponed,
+}
+
+const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
+
+impl Server {
+    /// Parses and runs at most one batch of a client's requests, like `processInputBuffer` in Redis.
+    pub fn process_input(&mut self, index: usize) -> BatchResult {
+        let Some(mut client) = self.clients.check_out(index) else { return BatchResult::Done };
+        if client.role == ClientRole::Primary {
+            return self.process_primary_input(client);
+        }
+        if client.close.is_some() || client.blocked.is_some() {
+            self.clients.check_in(client);
+            return BatchResult::Done;
+        }
+        client.last_active_ms = self.time.now.mono_ms();
+        // Take the query buffer out of the client, because the arguments borrow from it.
+        let mut input = std::mem::take(&mut client.query_buf);
+        input.parse(self.request_limits(&client));
+        client.saved_query_buf_size = (input.pending_bytes(), input.buffer_capacity());
+        client.query_buf_capacity_peak = client.query_buf_capacity_peak.max(client.saved_query_buf_size.1);
+        client.query_buf_capacity = client.query_buf_capacity.max(client.query_buf_capacity_peak);
+        let mut batch = std::mem::take(&mut self.batch);
+        batch.clear();
+        let start = client.output_end();
+        self.run_batch(&mut client, &mut input, &mut batch);
+        if self.cluster.is_some() {
+            self.hold_reply_without_lease(
+                &mut client,
+                start,
+                batch.iter().filter_map(|resolved| resolved.command),
+            );
+        }
+        self.batch = batch;
+        let is_active = client.close.is_none() && client.blocked.is_none();
+        if is_active && let Some(error) = input.take_error() {
+            self.protocol_error(&mut client, error.0);
+        }
+        let more = is_active && input.has_more();
+        client.query_buf = input;
+        match client.blocked.as_deref() {
+            Some(BlockReason::Script) => self.store_suspended_client(client),
+            _ => self.clients.check_in(client),
+        }
+        if more { BatchResult::More } else { BatchResult::Done }
+    }
+
+    /// Runs the parsed requests. On return, `batch` holds the resolved commands of at least those that ran.
+    fn run_batch(&mut self, client: &mut Client, input: &mut QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
+        self.keyspace.touch_on_access = !client.no_touch;
+        for at in 0.. {
+            let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
+            let args = input.args(request);
+            if let Some(cluster) = &mut self.cluster {
+                cluster.first_key = (resolved.hash_hint.index, slot_of_hash(resolved.hash_hint.hash) as u16);
+            }
+            if self.process_command(client, resolved, args) == RequestResult::Postponed {
+                input.unget();
+                break;
+            }
+            if client.close.is_some() || client.blocked.is_some() || self.clients.is_over_output_limit(client)
+            {
+                break;
+            }
+        }
+    }
+
+    fn request_limits(&self, client: &Client) -> RequestLimits {
+        RequestLimits {
+            bulk_bytes_max: self.config.proto_max_bulk_len as u64,
+            unauthenticated: !client.authenticated && self.must_authenticate(),
+        }
+    }
+
+    /// Runs, rejects, queues or postpones one request, like `processCommand` in Redis.
+    #[inline]
+    fn process_command(
+        &mut self,
+        client: &mut Client,
+        resolved: ResolvedCommand,
+        args: Args<'_>,
+    ) -> RequestResult {
+        client.last_command = resolved.command;
+        let command = match resolved.command {
+            Some(command) if self.is_runnable(command, &args) => command,
+            _ => return self.reject_invalid_command(client, resolved.command, args),
+        };
+        // Only admission checks and transactions need the flags that a script declares.
+        let needs_flags = self.has_active_checks(client) || client.multi.is_some();
+        let command = match command.has_flag(Flags::SCRIPT_RUNNER) && needs_flags {
+            true => self.script_variant(command, &args),
+            false => command,
+        };
+        let admitted = self.admit(client, command, &args);
+        self.flush_pending_pushes(client);
+        match admitted {
+            Ok(()) => {}
+            Err(Rejection::Error(error)) => {
+                let start = client.output_end();
+                let processed = self.reject_command(client, Some(command), args, &error);
+                self.hold_redirect(client, start);
+                return processed;
+            }
+            Err(Rejection::Postpone) => return self.postpone(client),
+        }
+        client.commands += 1;
+        if client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
+            return self.queue_command(client, command, args, resolved.hash_hint);
+        }
+        let call_start = self.begin_command(client);
+        self.call_for_client(client, command, args, resolved.hash_hint);
+        self.finish_command(client, command, Some(&args), call_start);
+        RequestResult::Consumed
+    }
+
+    /// Queues a command for EXEC.
+    fn queue_command(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        hash_hint: KeyHashHint,
+    ) -> RequestResult {
+        if command.has_flag(Flags::NO_MULTI) {
+            return self.reject_command(client, Some(command), args, &NOT_IN_MULTI);
+        }
+        let mark = client.reply.mark();
+        let multi = client.multi.as_mut().expect("a transaction is open");
+        // EXEC will fail, so an aborted transaction need not store its commands.
+        if !multi.aborted {
+            multi.queue.push(command, &args, hash_hint);
+        }
+        client.reply.simple("QUEUED");
+        if client.reply_mode != ReplyMode::On {
+            self.suppress_reply(client, mark);
+        }
+        RequestResult::Consumed
+    }
+
+    /// Returns true if the arity is valid and the command does not need a subcommand.
+    #[inline]
+    pub(crate) fn is_runnable(&self, command: &Command, args: &Args<'_>) -> bool {
+        command.spec.accepts_argc(args.len())
+            && !matches!(command.handler, Handler::Container)
+            && (command.subcommands.is_empty() || args.len() == 1 || command.has_flag(Flags::OPEN_CONTAINER))
+    }
+
+    fn postpone(&mut self, client: &mut Client) -> RequestResult {
+        self.blocked.block(client, BlockReason::Postponed);
+        RequestResult::Postponed
+    }
+
+    // ---- Before and after each client command ----
+
+    /// Starts a client's command in a new execution unit.
+    #[inline]
+    pub(crate) fn begin_command(&mut self, client: &Client) -> CallStart {
+        let call_start = self.resume_command(client);
+        self.enter_unit();
+        call_start
+    }
+
+    /// Starts a client's command in the execution unit that is already open. Used to resume a busy script.
+    #[inline]
+    pub(crate) fn resume_command(&mut self, client: &Client) -> CallStart {
+        CallStart {
+            mark: client.reply.mark(),
+            output_offset: client.output_end(),
+            repl_offset: self.repl_stream.end_offset(),
+            outer_client_id: std::mem::replace(&mut self.unit.client_id, client.id),
+        }
+    }
+
+    /// Finishes a client's command: leaves the execution unit, applies CLIENT REPLY, ends CLIENT CACHING,
+    /// holds the reply if it is not durable yet, and appends pending pushes. For a blocked client, all but
+    /// the first step run when it is unblocked. If `args` is `None`, the reply depends on the client's last
+    /// write.
+    #[inline(always)]
+    pub(crate) fn finish_command(
+        &mut self,
+        client: &mut Client,
+        command: &Command,
+        args: Option<&Args<'_>>,
+        call_start: CallStart,
+    ) {
+        self.leave_unit();
+        self.unit.client_id = call_start.outer_client_id;
+        if self.has_written(command, &call_start) {
+            self.persistence.count_writer(&self.repl_stream, client.write_offset);
+            client.write_offset = self.repl_stream.end_offset();
+        }
+        if client.blocked.is_some() {
+            return self.defer_reply(client, &call_start);
+        }
+        if client.reply_mode != ReplyMode::On {
+            // Subscription confirmations are pushes, which CLIENT REPLY does not suppress.
+            let pushes = command.has_flag(Flags::PUSH_REPLY) && client.reply_mode != ReplyMode::Replica;
+            let mark = if pushes { client.reply.mark() } else { call_start.mark };
+            self.suppress_reply(client, mark);
+        }
+        if client.is_tracking {
+            self.end_caching(client, Some(command));
+        }
+        if self.repl_stream.is_holding_replies() {
+            self.hold_reply(client, command, args, &call_start);
+        }
+        self.flush_pending_pushes(client);
+    }
+
+    /// Handles a command that has blocked and will complete its reply later. If replies are off, any partial
+    /// reply is dropped.
+    #[cold]
+    pub(crate) fn defer_reply(&mut self, client: &mut Client, call_start: &CallStart) {
+        if client.reply_mode != ReplyMode::On {
+            client.reply.rewind(call_start.mark);
+        }
+        // A suspended script, or the EXEC around it, may have written part of a reply. A push must not
+        // interrupt that.
+        if !matches!(client.blocked.as_deref(), Some(BlockReason::Script)) {
+            self.flush_pending_pushes(client);
+        }
+    }
+
+    /// Drops the reply written since `mark`, for CLIENT REPLY OFF and SKIP. Also used for replicas, which
+    /// would mistake a reply for the replication stream.
+    #[cold]
+    pub(crate) fn suppress_reply(&mut self, client: &mut Client, mark: ReplyMark) {
+        if client.reply_mode == ReplyMode::Replica && client.reply.wrote_since(mark) {
+            self.disconnect_replica_after_reply(client, mark);
+        }
+        client.reply.rewind(mark);
+        client.reply_mode = match client.reply_mode {
+            ReplyMode::SkipNext => ReplyMode::Skip,
+            ReplyMode::Skip => ReplyMode::On,
+            other => other,
+        };
+    }
+
+    // ---- Transactions ----
+
+    /// Runs the queued commands of a transaction. If one of them is a script that gets suspended, the rest of
+    /// the queue is saved and runs after it.
+    pub(crate) fn exec_queue(&mut self, client: &mut Client, mut queue: MultiQueue) -> Outcome {
+        while let Some((command, args, hash_hint)) = queue.take_next() {
+            // Cluster mode hashes keys differently, and may have been enabled since the command was queued.
+            let hash_hint = if self.cluster.is_some() { KeyHashHint::default() } else { hash_hint };
+            match self.admit_queued(client, command, &args) {
+                Err(Rejection::Error(error)) => self.reply_error(client, &error),
+                _ => {
+                    if let Outcome::Suspend = self.call_non_blocking(client, command, args, hash_hint) {
+                        self.suspend_queue(queue);
+                        return Outcome::Suspend;
+                    }
+                }
+            }
+            self.clients.drop_excess_output(client);
+        }
+        self.scripting.spare_queue = queue.recycle();
+        Outcome::Done
+    }
+}

@@ -1,0 +1,76 @@
+//! State of the current execution unit, command and event-loop iteration.
+
+use crate::client::state::ClientId;
+use crate::command::KeyHashHint;
+use crate::command::table::Command;
+use crate::propagation::ReplOffset;
+use crate::resp::ReplyMark;
+
+/// State of the current execution unit: one command, transaction or script, which is propagated atomically.
+#[derive(Default)]
+pub struct ExecutionUnit {
+    /// Nesting depth. 0 means that no unit is open.
+    pub depth: u32,
+    /// The monotonic time that commands in this unit see.
+    pub(crate) time_ns: u64,
+    /// Time spent in commands during this event-loop iteration.
+    pub command_ns: u64,
+    /// Number of commands run during this event-loop iteration.
+    pub commands: u64,
+    /// True inside a transaction or script, where a command must produce exactly one reply without blocking.
+    pub deny_blocking: bool,
+    /// Whether the propagated commands are wrapped in MULTI/EXEC. Set by a command that names its keys, so
+    /// that the deletions of the expired keys and fields that it finds are atomic with it. Deletions by
+    /// keyspace scans and by the server itself are propagated individually.
+    pub atomic: bool,
+    /// Whether `redis.set_repl` has disabled propagation of the current command.
+    pub(crate) propagation_disabled: bool,
+    /// ID of the client whose command is running, or 0.
+    pub(crate) client_id: u64,
+    /// Number of change log entries for which invalidations and keyspace events have already been sent.
+    pub(crate) notified_changes: usize,
+    /// Whether FLUSHALL ran in this unit.
+    pub(crate) flushed_all: bool,
+    /// True while blocked clients are being served. Keys that become ready in the process are queued instead
+    /// of being served recursively.
+    pub(crate) serving_blocked: bool,
+    /// Pushes to hold until the unit's writes are durable, as (client index, start offset in its output).
+    pub(crate) pushes_to_hold: Vec<(usize, u64)>,
+}
+
+impl ExecutionUnit {
+    /// Keeps the unit open after the current call returns, so that a busy script can resume in it.
+    pub(crate) fn keep_open(&mut self) {
+        self.depth += 1;
+    }
+}
+
+/// The offsets recorded at the start of a client's command.
+pub(crate) struct CallStart {
+    /// Start of the reply in the client's output buffer.
+    pub mark: ReplyMark,
+    /// Start of the reply, counted in all bytes ever written to the client.
+    pub output_offset: u64,
+    /// End of the replication stream before the command.
+    pub repl_offset: ReplOffset,
+    /// ID of the client whose command encloses this one, or 0.
+    pub outer_client_id: ClientId,
+}
+
+/// The result of looking up a request before it runs.
+#[derive(Clone, Copy)]
+pub struct ResolvedCommand {
+    /// `None` if the command is unknown.
+    pub(crate) command: Option<&'static Command>,
+    /// The precomputed hash of the first key.
+    pub(crate) hash_hint: KeyHashHint,
+}
+
+/// Scheduling state of the periodic jobs.
+#[derive(Default)]
+pub struct CronState {
+    /// Monotonic time of each job's last run, indexed like `cron::JOBS`.
+    pub(crate) last_run_ms: Vec<u64>,
+    /// Number of cron runs, for INFO and tests.
+    pub runs: u64,
+}

@@ -1,0 +1,84 @@
+//! Construction and initialization of a [`Server`].
+
+use super::Server;
+use super::cluster::slot_migration::state::SlotMigrationState;
+use super::commands::registry;
+use super::environment::Environment;
+use super::exec::state::{CronState, ExecutionUnit};
+use super::lifecycle::Lifecycle;
+use super::scripting::state::ScriptState;
+use crate::acl::{Acl, CommandCatalog};
+use crate::client::{BlockedClients, Clients};
+use crate::config::Config;
+use crate::keyspace::Keyspace;
+use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use crate::memory::MemoryState;
+use crate::persistence::Persistence;
+use crate::propagation::{ReplIds, ReplOffset, ReplStream};
+use crate::pubsub::Pubsub;
+use crate::replication::Replication;
+use crate::stats::Stats;
+use crate::tracking::Tracking;
+use aikv_sys::background::Background;
+use aikv_sys::clock::{CachedClock, Clock};
+
+impl Server {
+    /// Creates a server with empty databases. `seed` makes its random choices reproducible.
+    ///
+    /// # Errors
+    /// Returns a message if a `rename-command` directive or an ACL user definition is invalid.
+    pub fn new(config: Config, clock: Clock, seed: u64, background: Background) -> Result<Server, String> {
+        let (table, handlers) = registry::build_table(&config.renamed_commands)?;
+        let access = AccessClock::new(AccessPolicy::from_config(&config), clock.wall_ms());
+        let keyspace = Keyspace::new(config.databases as usize, access, seed, background);
+        let acl = Acl::new(CommandCatalog::new(table.commands().iter().map(|c| c.spec).collect()));
+        let stats = Stats::new(table.commands().len());
+        let scripting = ScriptState::new(config.lua_memory_limit as usize, seed);
+        let mut server = Server {
+            config,
+            keyspace,
+            clients: Clients::default(),
+            table,
+            handlers,
+            unit: ExecutionUnit::default(),
+            blocked: BlockedClients::default(),
+            lifecycle: Lifecycle::default(),
+            acl,
+            pubsub: Pubsub::default(),
+            tracking: Tracking::default(),
+            scripting,
+            repl_stream: ReplStream::default(),
+            stats,
+            memory: MemoryState::default(),
+            time: CachedClock::new(clock),
+            persistence: Persistence::default(),
+            replication: Replication::default(),
+            cluster: None,
+            slot_migrations: SlotMigrationState::default(),
+            load: None,
+            env: Environment::default(),
+            active_checks: 0,
+            slow_threshold_ns: u64::MAX,
+            cron: CronState::default(),
+            batch: Vec::new(),
+        };
+        server.init(seed)?;
+        Ok(server)
+    }
+
+    /// Generates the run ID and replication ID, applies the configuration, and loads the ACL users.
+    fn init(&mut self, seed: u64) -> Result<(), String> {
+        self.begin_iteration();
+        let mut rng = aikv_sys::util::rng::Rng::from_seed(seed);
+        self.env.process.run_id = aikv_sys::util::rng::random_hex(&mut rng, 40);
+        let id = aikv_sys::util::rng::random_hex(&mut rng, 40);
+        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, ReplOffset::default());
+        self.lifecycle.set_replica(self.config.replicaof.is_some());
+        self.env.process.started_ms = self.time.now.wall_ms;
+        self.env.process.started_mono_ms = self.time.now.mono_ms();
+        self.apply_all();
+        self.load_users()?;
+        self.stats.memory.startup = aikv_sys::alloc::used_memory();
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! The server's lifecycle state: loading, client pauses, replica mode and shutdown. This state determines how
+//! expired keys are treated.
+
+use crate::config::ShutdownFlags;
+use crate::keyspace::ExpirePolicy;
+use aikv_sys::signals::Signal;
+
+/// The source of the dataset that is being loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadSource {
+    /// An RDB file.
+    Rdb,
+    /// The AOF, which records the deletion of each expired key.
+    Aof,
+    /// A full resync. The primary sends the deletions of expired keys.
+    FullResync,
+}
+
+/// The reason for a client pause. Each reason starts and ends independently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PauseReason {
+    /// CLIENT PAUSE.
+    Client,
+    /// A shutdown is waiting for replicas to catch up.
+    Shutdown,
+    /// FAILOVER is waiting for a replica to catch up.
+    Failover,
+    /// Cluster write stall: too many writes are waiting for a slow disk or a quorum.
+    Backpressure,
+}
+
+/// The scope and duration of a client pause.
+#[derive(Clone, Copy, Debug)]
+pub struct Pause {
+    /// Whether all commands are paused instead of only writes.
+    pub all: bool,
+    /// End of the pause on the monotonic clock.
+    pub until_ms: u64,
+}
+
+/// A shutdown that is waiting for replicas to catch up.
+#[derive(Clone, Copy, Debug)]
+pub struct PendingShutdown {
+    pub flags: ShutdownFlags,
+    /// Monotonic time at which the shutdown proceeds anyway.
+    pub until_ms: u64,
+}
+
+/// Loading, pause, replica and shutdown state of the server.
+#[derive(Default)]
+pub struct Lifecycle {
+    pub pending_shutdown: Option<PendingShutdown>,
+    /// `None` while the server is serving normally.
+    loading: Option<LoadSource>,
+    /// Indexed by `PauseReason`.
+    pauses: [Option<Pause>; 4],
+    /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
+    async_loading: bool,
+    /// Whether this server is a replica.
+    is_replica: bool,
+    /// Whether a command from the primary is executing.
+    is_applying: bool,
+    /// A shutdown signal that has not been acted on yet.
+    shutdown_signal: Option<Signal>,
+    /// Set once the files are in their final state. The process exits at the end of this iteration.
+    pub is_exiting: bool,
+}
+
+impl Lifecycle {
+    pub fn start_loading(&mut self, source: LoadSource) {
+        self.loading = Some(source);
+    }
+
+    pub fn start_async_loading(&mut self) {
+        self.async_loading = true;
+    }
+
+    /// Ends both normal and async loading.
+    pub fn finish_loading(&mut self) {
+        (self.loading, self.async_loading) = (None, false);
+    }
+
+    pub fn is_async_loading(&self) -> bool {
+        self.async_loading
+    }
+
+    #[inline]
+    pub fn is_loading(&self) -> bool {
+        self.loading.is_some()
+    }
+
+    /// Returns true while the AOF is being loaded.
+    pub fn is_replaying(&self) -> bool {
+        self.loading == Some(LoadSource::Aof)
+    }
+
+    pub fn set_replica(&mut self, is_replica: bool) {
+        self.is_replica = is_replica;
+    }
+
+    #[inline]
+    pub fn is_replica(&self) -> bool {
+        self.is_replica
+    }
+
+    pub fn set_applying(&mut self, is_applying: bool) {
+        self.is_applying = is_applying;
+    }
+
+    /// Returns true while a command from the primary is executing.
+    #[inline]
+    pub fn is_applying(&self) -> bool {
+        self.is_applying
+    }
+
+    /// Starts a pause. An existing pause for the same reason can become stricter or longer, but never weaker
+    /// or shorter.
+    pub fn pause(&mut self, reason: PauseReason, pause: Pause) {
+        let current = &mut self.pauses[reason as usize];
+        let old = current.unwrap_or(pause);
+        *current = Some(Pause { all: pause.all || old.all, until_ms: pause.until_ms.max(old.until_ms) });
+    }
+
+    pub fn is_paused_for(&self, reason: PauseReason) -> bool {
+        self.pauses[reason as usize].is_some()
+    }
+
+    /// Ends a pause. Returns false if there was none for this reason.
+    pub fn unpause(&mut self, reason: PauseReason) -> bool {
+        self.pauses[reason as usize].take().is_some()
+    }
+
+    /// Ends the pauses that have timed out. Returns true if there were any.
+    pub fn end_expired_pauses(&mut self, now_ms: u64) -> bool {
+        let mut ended = false;
+        for pause in &mut self.pauses {
+            ended |= pause.take_if(|pause| pause.until_ms <= now_ms).is_some();
+        }
+        ended
+    }
+
+    /// Returns the combination of all active pauses: the strictest scope and the earliest end time.
+    pub fn current_pause(&self) -> Option<Pause> {
+        let combine =
+            |a: Pause, b: Pause| Pause { all: a.all || b.all, until_ms: a.until_ms.min(b.until_ms) };
+        self.pauses.iter().flatten().copied().reduce(combine)
+    }
+
+    /// Records a shutdown signal.
+    pub fn request_shutdown(&mut self, signal: Signal) {
+        self.shutdown_signal = Some(signal);
+    }
+
+    /// Returns true if a shutdown signal is pending or a shutdown is waiting for replicas.
+    pub fn is_shutting_down(&self) -> bool {
+        self.shutdown_signal.is_some() || self.pending_shutdown.is_some()
+    }
+
+    /// Takes the pending shutdown signal, in order to act on it or cancel it.
+    pub fn take_shutdown_signal(&mut self) -> Option<Signal> {
+        self.shutdown_signal.take()
+    }
+
+    /// Returns how expired keys must be treated in the current state. `active` is false if active expiry is
+    /// disabled.
+    pub fn expire_policy(&self, active: bool) -> ExpirePolicy {
+        match self.loading {
+            Some(LoadSource::Aof | LoadSource::FullResync) => ExpirePolicy::Ignore,
+            Some(LoadSource::Rdb) if self.is_replica => ExpirePolicy::Ignore,
+            // The key still existed when the primary ran the command.
+            _ if self.is_applying => ExpirePolicy::Ignore,
+            // Deleting a key is a write, which neither a replica nor a paused server may make.
+            _ if self.is_replica || self.pauses.iter().any(Option::is_some) => ExpirePolicy::Hide,
+            Some(LoadSource::Rdb) => ExpirePolicy::LazyOnly,
+            None if !active => ExpirePolicy::LazyOnly,
+            None => ExpirePolicy::Active,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_does_not_change_expire_policy_during_aof_load() {
+        let mut lifecycle = Lifecycle::default();
+        assert_eq!(
+            (lifecycle.expire_policy(true), lifecycle.expire_policy(false)),
+            (ExpirePolicy::Active, ExpirePolicy::LazyOnly)
+        );
+        lifecycle.start_loading(LoadSource::Aof);
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 5 });
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.unpause(PauseReason::Client);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 5 });
+        lifecycle.finish_loading();
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
+    }
+
+    #[test]
+    fn replica_never_deletes_expired_keys() {
+        let mut lifecycle = Lifecycle::default();
+        lifecycle.set_replica(true);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
+        lifecycle.set_applying(true);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.set_applying(false);
+        lifecycle.start_loading(LoadSource::Rdb);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+    }
+
+    #[test]
+    fn repeated_pause_only_gets_stricter_and_longer() {
+        let mut lifecycle = Lifecycle::default();
+        lifecycle.pause(PauseReason::Client, Pause { all: true, until_ms: 5 });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 9 });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 7 });
+        assert!(matches!(lifecycle.current_pause(), Some(Pause { all: true, until_ms: 9 })));
+        lifecycle.pause(PauseReason::Shutdown, Pause { all: false, until_ms: 7 });
+        assert!(matches!(lifecycle.current_pause(), Some(Pause { all: true, until_ms: 7 })));
+        assert!(lifecycle.end_expired_pauses(8) && !lifecycle.end_expired_pauses(8));
+        assert!(
+            lifecycle.unpause(PauseReason::Client)
+                && !lifecycle.unpause(PauseReason::Client)
+                && lifecycle.current_pause().is_none()
+        );
+    }
+}

@@ -1,0 +1,191 @@
+//! Collects the [`MetricsSnapshot`] for the HTTP thread, in one cheap step between commands. Also holds the
+//! hooks that feed hot key, big key and per-slot statistics.
+
+use super::Server;
+use super::commands::cluster;
+use super::commands::diagnostics::info;
+use crate::client::state::{Client, ClientRole};
+use crate::command::key_specs::find_keys;
+use crate::command::spec::Flags;
+use crate::command::spec::access::NOT_KEY;
+use crate::command::table::Command;
+use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot};
+use crate::resp::{Args, ReplyMark, request_len};
+use crate::stats::histogram::Durations;
+use crate::stats::hotkeys::CommandUsage;
+use crate::stats::slots::SlotUsage;
+use crate::stats::slowlog::SlowLogEntry;
+use aikv_sys::util::checksum::key_slot;
+
+/// Maximum number of slow log entries in a snapshot. Also limits the keys of a slow command that are checked
+/// for size.
+const SLOWLOG_ENTRIES_MAX: usize = 32;
+
+impl Server {
+    /// Takes a snapshot of the current metrics. While `dashboard_open` is true, commands are also sampled for
+    /// hot keys.
+    pub fn metrics_snapshot(&mut self, dashboard_open: bool) -> MetricsSnapshot {
+        let start_ns = self.time.clock.mono_ns();
+        self.stats.hot_keys.set_sampling(dashboard_open, start_ns / 1_000_000);
+        self.slow_threshold_ns = self.compute_slow_threshold_ns();
+        let recent = std::mem::take(&mut self.stats.recent);
+        let mut durations = Durations::default();
+        let mut commands = Vec::new();
+        for command in self.table.commands() {
+            let stats = self.stats.commands.get(command.id);
+            let Some(histogram) = &stats.durations else { continue };
+            durations.counts.add(histogram);
+            durations.sum_ns += stats.ns;
+            let buckets_us = histogram.powers_of_two_us();
+            let (calls, total_us) = (stats.calls, stats.ns / 1000);
+            commands.push(CommandMetrics { name: command.spec.name, calls, total_us, buckets_us });
+        }
+        let spike = |(event, series): (&'static str, &crate::stats::latency::LatencySeries)| {
+            series.samples.back().map(|last| (event, last.unix_seconds, last.ms))
+        };
+        let access = HttpAccess {
+            password: self.config.metrics_password.clone(),
+            protected: self.config.protected_mode,
+            show_keys: self.acl.default_user().nopass || !self.config.metrics_password.is_empty(),
+        };
+        let redact = |entry: &SlowLogEntry| {
+            let args = entry.args.iter().take(if access.show_keys { usize::MAX } else { 1 });
+            SlowLogEntry { args: args.cloned().collect(), ..entry.clone() }
+        };
+        MetricsSnapshot {
+            info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
+            unhealthy_reason: self.unhealthy_reason(),
+            wall_ms: self.time.clock.wall_ms(),
+            mono_ns: start_ns,
+            commands,
+            durations,
+            fsync_durations: self.persistence.aof.fsync_durations.clone(),
+            held_clients: self.clients.held_count(),
+            longest_iteration_us: recent.longest_iteration_us,
+            expiry_lag_ms: recent.expiry_lag_ms,
+            latency_spikes: self.stats.latency.iter().filter_map(spike).collect(),
+            slowlog: self.stats.slowlog.iter().take(SLOWLOG_ENTRIES_MAX).map(redact).collect(),
+            slowlog_len: self.stats.slowlog.len(),
+            options: self.config.get_all(EXPORTED_OPTIONS),
+            collection_ns: self.time.clock.mono_ns() - start_ns,
+            access,
+        }
+    }
+
+    /// Returns the CLUSTER INFO fields as an INFO section, or an empty string outside cluster mode.
+    fn cluster_info(&self) -> String {
+        cluster::info_text(self).map_or_else(String::new, |text| format!("\r\n# Cluster\r\n{text}"))
+    }
+
+    /// Returns why the server is not ready for clients, or `None` if it is ready.
+    fn unhealthy_reason(&self) -> Option<String> {
+        if let Some(load) = self.load.as_ref().filter(|_| self.is_loading()) {
+            let progress = load.progress();
+            let percent = progress.loaded_bytes * 100 / progress.total_bytes.max(1);
+            return Some(format!("loading data, {percent}% done"));
+        }
+        if self.is_loading() {
+            return Some("loading data".to_owned());
+        }
+        if self.lifecycle.pending_shutdown.is_some() {
+            return Some("shutting down".to_owned());
+        }
+        self.persistence
+            .write_rejection(&self.config)
+            .map(|error| error.trim_start_matches("MISCONF ").to_owned())
+    }
+
+    /// Records a command for hot key tracking. A HOTKEYS session sees all commands; the dashboard sees those
+    /// of sampled iterations.
+    #[cold]
+    pub(super) fn record_hot_keys(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+        mark: ReplyMark,
+        ns: u64,
+    ) {
+        // Count work once: a script as a whole, and a transaction by its commands.
+        if client.role != ClientRole::Script && !command.has_flag(Flags::EXEC) {
+            let bytes: usize = args.iter().map(<[u8]>::len).sum();
+            let bytes = (bytes + client.reply.bytes_since(mark)) as u64;
+            if self.stats.hot_keys.count(ns, bytes, self.time.now.mono_ms()) {
+                self.record_key_usage(client.db, command, args, ns, bytes);
+            }
+        }
+        if !self.stats.hot_keys.is_sampling() {
+            // The HOTKEYS session may have just expired.
+            self.slow_threshold_ns = self.compute_slow_threshold_ns();
+        }
+    }
+
+    /// Records a command for CLUSTER SLOT-STATS. A script counts as one command, and the commands of a
+    /// transaction count individually.
+    pub(super) fn record_slot_stats(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+        mark: ReplyMark,
+        ns: u64,
+    ) {
+        if client.role == ClientRole::Script || command.has_flag(Flags::EXEC) {
+            return;
+        }
+        if let Some(key) = keys_of(command, args).first() {
+            let (bytes_in, bytes_out) = (request_len(args.iter()), client.reply.bytes_since(mark));
+            let usage = SlotUsage { ns, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64 };
+            self.stats.slots.record(key_slot(key), usage);
+        }
+    }
+
+    fn record_key_usage(&mut self, db: usize, command: &Command, args: Args<'_>, ns: u64, bytes: u64) {
+        let keys = keys_of(command, args);
+        if self.stats.hot_keys.is_sampling() {
+            keys.iter().for_each(|key| self.memory.big_keys.check_key(&self.keyspace, db, key));
+        }
+        self.stats.hot_keys.record_keys(&CommandUsage { db, keys: &keys, ns, bytes });
+    }
+
+    /// Checks whether the keys of a slow command are big keys.
+    pub(super) fn check_slow_command_keys(&mut self, db: usize, command: &Command, args: Args<'_>) {
+        if self.config.metrics_port != 0 {
+            let check = |key: &&[u8]| self.memory.big_keys.check_key(&self.keyspace, db, key);
+            keys_of(command, args).iter().take(SLOWLOG_ENTRIES_MAX).for_each(check);
+        }
+    }
+
+    /// While a dashboard is open, samples all commands of one in [`SAMPLE_INTERVAL_ITERATIONS`] iterations. A
+    /// threshold of 0 routes each command through the slow log hook.
+    #[inline]
+    pub(super) fn update_hot_key_sampling(&mut self) {
+        if self.stats.hot_keys.is_sampling() {
+            let is_sampled = self.stats.counters.loop_iterations.is_multiple_of(SAMPLE_INTERVAL_ITERATIONS);
+            self.slow_threshold_ns = if is_sampled { 0 } else { self.compute_slow_threshold_ns() };
+        }
+    }
+
+    /// Continues the background scan for big keys. The scan runs only if the metrics port is enabled.
+    pub(super) fn big_keys_cron(&mut self) {
+        if self.config.metrics_port == 0 || self.is_loading() || self.lifecycle.is_async_loading() {
+            return;
+        }
+        if self.memory.big_keys.is_due(self.time.now.mono_ms()) {
+            self.enter_unit();
+            self.memory.big_keys.scan_slice(&mut self.keyspace, &self.time.clock);
+            self.leave_unit();
+        }
+    }
+}
+
+/// Returns the key arguments of a command, without shard channels.
+fn keys_of<'a>(command: &Command, args: Args<'a>) -> Vec<&'a [u8]> {
+    let mut found = Vec::new();
+    let is_valid = find_keys(command.spec, &args, &mut found);
+    let keys = found.iter().filter(|(_, access)| is_valid && access & NOT_KEY == 0);
+    keys.map(|(index, _)| args.get(*index)).collect()
+}
+
+/// One in this many event loop iterations is sampled for hot keys.
+const SAMPLE_INTERVAL_ITERATIONS: u64 = 32;

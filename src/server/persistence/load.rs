@@ -1,0 +1,344 @@
+//! Drives the loading of an RDB or AOF, at startup, for `DEBUG LOADAOF` and during a full resync. Loading
+//! runs in steps, and the event loop replies to clients with `-LOADING` between them. AOF commands execute
+//! through the normal `call` path, on behalf of a client without a connection.
+
+use super::state::{LoadInput, LoadJob, LoadRequester};
+use crate::client::Clients;
+use crate::client::state::{BlockReason, Client, ClientId, ClientRole};
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::command::{KeyHashHint, Outcome};
+use crate::persistence::aof::load::{AofLoadStep, AofLoader, AofSource, LoadFailure};
+use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use crate::persistence::{Persistence, StartupAof, child};
+use crate::propagation::{ReplIds, ReplOffset};
+use crate::rdb::RdbLoadStatus;
+use crate::resp::{Args, OwnedArgs, ReplyMark};
+use crate::server::Server;
+use crate::server::environment::NetOp;
+use crate::server::lifecycle::LoadSource;
+use crate::server::replication::primary::new_repl_id;
+use crate::server::replication::replica::full_resync::temp_sync_path;
+use aikv_sys::file;
+use aikv_sys::log;
+use aikv_sys::signals::{self, SignalMode};
+use std::io;
+use std::path::Path;
+
+/// A replica's AOF contains the primary's stream verbatim, including `REPLCONF GETACK`. Loading skips it.
+const REPLCONF: &[u8] = b"replconf";
+
+impl Server {
+    /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
+    /// loading has finished.
+    pub fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
+        self.with_persistence(Persistence::enable_saving);
+        file::remove_stale_temp_files(Path::new("."), temp_sync_path);
+        if self.should_start_in_cluster_mode() {
+            // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
+            return match self.prepare_node_bootstrap(self.config.cluster_enabled) {
+                Ok(bootstrap) => {
+                    self.enable_cluster_mode(bootstrap);
+                    on_ready();
+                }
+                Err(error) => self.exit_with_error(error),
+            };
+        }
+        let requester = LoadRequester::Startup(Box::new(on_ready));
+        if self.config.appendonly {
+            match self.with_persistence(Persistence::find_aof_at_startup) {
+                Ok(StartupAof::Files(sources)) => return self.start_aof_load(requester, sources),
+                Ok(StartupAof::NotFound) => {}
+                Err(failure) => return self.exit_with_error(failure),
+            }
+        }
+        let path = self.config.dbfilename.clone();
+        match self.with_persistence(|_, world| RdbLoad::open(Path::new(&path), world)) {
+            Ok(rdb_load) => self.start_load(
+                LoadSource::Rdb,
+                LoadJob { input: LoadInput::Rdb(Box::new(rdb_load)), requester },
+            ),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let empty_load = self.new_aof_load(requester, Vec::new());
+                self.finish_loading(empty_load);
+            }
+            Err(error) => {
+                let text = format!("{}: {}", self.config.dir.join(path).display(), child::error_text(&error));
+                log::error!("Fatal error loading the DB, check server logs. Exiting: {text}");
+                self.env.request(NetOp::Fail(format!("Cannot read {text}")));
+            }
+        }
+    }
+
+    /// Implements `DEBUG LOADAOF`: empties the dataset and starts reloading the AOF.
+    pub(crate) fn reload_aof(&mut self, id: ClientId) -> Result<(), LoadFailure> {
+        let sources = self.with_persistence(Persistence::prepare_aof_reload)?;
+        self.start_aof_load(LoadRequester::Client(id), sources);
+        Ok(())
+    }
+
+    /// Starts loading AOF files. An empty list completes in the first step.
+    fn start_aof_load(&mut self, requester: LoadRequester, sources: Vec<AofSource>) {
+        let load = self.new_aof_load(requester, sources);
+        self.start_load(LoadSource::Aof, load);
+    }
+
+    fn new_aof_load(&self, requester: LoadRequester, sources: Vec<AofSource>) -> LoadJob {
+        let client = Clients::internal(self.time.now.mono_ms());
+        let loader = Box::new(AofLoader::new(sources, self.time.now));
+        LoadJob { input: LoadInput::Aof(loader, client), requester }
+    }
+
+    pub(crate) fn start_load(&mut self, source: LoadSource, load: LoadJob) {
+        self.load = Some(load);
+        self.lifecycle.start_loading(source);
+        signals::set_mode(SignalMode::Loading);
+        self.refresh_derived_state();
+    }
+
+    /// Runs one step of the current load. Called once per event-loop iteration.
+    pub(crate) fn step_load(&mut self) {
+        let Some(mut load) = self.load.take() else { return };
+        let finished = match &mut load.input {
+            LoadInput::Rdb(rdb_load) => self.step_rdb_load(rdb_load),
+            LoadInput::Aof(loader, client) => self.step_aof_replay(loader, client),
+            LoadInput::Diskless(diskless) => self.step_diskless_load(diskless),
+        };
+        match finished {
+            Ok(false) => self.load = Some(load),
+            Ok(true) => self.finish_loading(load),
+            Err(failure) if matches!(load.requester, LoadRequester::FullResync) => {
+                log::warn!("Internal error in RDB: {failure}");
+                log::warn!("Failed trying to load the MASTER synchronization DB");
+                self.on_full_resync_failed(load);
+            }
+            Err(failure) => {
+                if matches!(load.input, LoadInput::Rdb(_)) {
+                    log::error!("Terminating server after rdb file reading failure.");
+                }
+                self.exit_with_error(failure);
+            }
+        }
+    }
+
+    /// Loads part of an RDB file. Returns true when the load is complete.
+    fn step_rdb_load(&mut self, rdb_load: &mut RdbLoad) -> Result<bool, LoadFailure> {
+        let budget = match self.config.loading_process_events_interval_bytes {
+            0 => u64::MAX,
+            bytes => bytes,
+        };
+        match self.with_persistence(|_, world| rdb_load.step(world, budget, DuplicateKeyPolicy::Reject)) {
+            Ok(RdbLoadStatus::More) => Ok(false),
+            Ok(RdbLoadStatus::Done) => {
+                self.with_persistence(|persist, world| persist.finish_rdb_load(world, rdb_load));
+                Ok(true)
+            }
+            Err(error) => Err(rdb_load.log_failure(&error, &self.config.dir)),
+        }
+    }
+
+    /// Loads part of an AOF. Returns true when the load is complete.
+    fn step_aof_replay(
+        &mut self,
+        loader: &mut AofLoader,
+        client: &mut Box<Client>,
+    ) -> Result<bool, LoadFailure> {
+        let until = loader.loaded_bytes() + self.config.loading_process_events_interval_bytes;
+        loop {
+            match self.with_persistence(|persist, world| persist.step_aof_load(world, loader, until))? {
+                AofLoadStep::NewFile => client.db = 0,
+                AofLoadStep::Command => {
+                    self.replay_aof_command(client, loader)?;
+                    loader.command_executed(client.db, client.multi.is_some());
+                    if self.scripting.is_suspended() {
+                        return Ok(false);
+                    }
+                }
+                AofLoadStep::Yield => return Ok(false),
+                AofLoadStep::Done => {
+                    self.finish_aof_load(loader);
+                    return Ok(true);
+                }
+            }
+        }
+    }
+
+    fn finish_aof_load(&mut self, loader: &AofLoader) {
+        self.with_persistence(|persist, world| persist.mark_saved(world, world.keyspace.changes.dirty));
+        if loader.opened_any {
+            let ns = self.time.clock.mono_ns() - loader.started.mono_ns;
+            log::info!("DB loaded from append only file: {:.3} seconds", ns as f64 / 1e9);
+        }
+    }
+
+    /// Restores the replication ID and offset stored with the loaded data, so that partial resyncs work
+    /// across a restart. Does nothing if no ID was stored or the stream already has a sink.
+    fn restore_repl_ids(
+        &mut self,
+        (id, offset): (String, u64),
+        db: usize,
+        expired_keys: Vec<(usize, Box<[u8]>)>,
+    ) {
+        if id.is_empty() || self.repl_stream.has_sinks() {
+            return;
+        }
+        let (offset, is_replica) = (ReplOffset(offset), self.lifecycle.is_replica());
+        // Restore the selected database even on a primary, which may become a replica later.
+        self.repl_stream.forward(&[], db);
+        if is_replica {
+            self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, offset);
+            self.repl_stream.mark_shared();
+        } else {
+            // Replicas may have received writes that never reached this server's disk. Use a new ID, so that
+            // new writes at those offsets cannot be mistaken for the lost ones.
+            let previous = Some((id, offset));
+            self.repl_stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous }, offset);
+        }
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
+        self.replication.no_replicas_since_ms = self.time.now.mono_ms();
+        self.refresh_change_observers();
+        if expired_keys.is_empty() || is_replica {
+            return;
+        }
+        // Replicas still have the keys that were skipped as expired, so propagate their deletion.
+        let command = self.keyspace.expire_command();
+        for (db, key) in expired_keys {
+            self.enter_unit();
+            self.repl_stream.also_propagate(db, OwnedArgs::from_slices(&[command, &key]));
+            self.leave_unit();
+        }
+    }
+
+    /// Leaves the loading state and notifies the requester of the load.
+    fn finish_loading(&mut self, load: LoadJob) {
+        signals::set_mode(SignalMode::Normal);
+        self.lifecycle.finish_loading();
+        let LoadJob { input: mut from, requester: asked } = load;
+        let (repl_position, expired_keys, db) = match &mut from {
+            LoadInput::Rdb(rdb_load) => {
+                (rdb_load.repl_position(), rdb_load.take_expired_keys(), rdb_load.stream_db())
+            }
+            LoadInput::Aof(loader, _) => (loader.repl_position(), Vec::new(), loader.stream_db()),
+            LoadInput::Diskless(_) => Default::default(),
+        };
+        match asked {
+            LoadRequester::FullResync => self.finish_full_resync(from),
+            LoadRequester::RaftGroup => self.on_raft_snapshot_loaded(repl_position),
+            LoadRequester::Startup(ready) => {
+                self.restore_repl_ids(repl_position, db, expired_keys);
+                self.connect_to_configured_primary();
+                if let Err(failure) = self.with_persistence(Persistence::open_aof) {
+                    return self.exit_with_error(failure);
+                }
+                self.refresh_derived_state();
+                ready();
+            }
+            LoadRequester::Client(id) => {
+                self.refresh_derived_state();
+                self.unblock_with_reply(
+                    id,
+                    |blocked| matches!(blocked, BlockReason::Loading),
+                    |_, client, _| client.reply.ok(),
+                );
+            }
+        }
+    }
+
+    /// Executes one command from the AOF, or queues it if a transaction is open.
+    fn replay_aof_command(
+        &mut self,
+        client: &mut Box<Client>,
+        loader: &AofLoader,
+    ) -> Result<(), LoadFailure> {
+        let args = loader.args();
+        if args.get(0).eq_ignore_ascii_case(REPLCONF) {
+            return Ok(());
+        }
+        let found = self.table.resolve(&args).or_else(|| self.table.resolve_original(&args));
+        let Some(command) = found.filter(|command| self.is_runnable(command, &args)) else {
+            let (name, (path, at)) = (String::from_utf8_lossy(args.get(0)), loader.command_location());
+            if loader.forwarded {
+                // The command was also unknown when the primary sent it, so the file is not corrupt.
+                self.report_unknown_command(ClientRole::Internal, &name);
+                return Ok(());
+            }
+            log::error!("Unknown command '{name}' reading the append only file {path} at offset {at}");
+            return Err(format!("Corrupted data file {path}: unknown command '{name}' at offset {at}"));
+        };
+        if self.selects_missing_db(&args) {
+            let (db, (path, at)) = (String::from_utf8_lossy(args.get(1)), loader.command_location());
+            let databases = self.keyspace.databases();
+            return Err(format!(
+                "Corrupted data file {path}: database {db} at offset {at}, but there are only {databases}"
+            ));
+        }
+        if command.has_flag(Flags::PUBSUB) {
+            // Messages are in the AOF only because they were propagated to replicas. Do not publish them
+            // again.
+            return Ok(());
+        }
+        if let Some(multi) = &mut client.multi
+            && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
+        {
+            multi.queue.push(command, &args, KeyHashHint::default());
+            return Ok(());
+        }
+        self.execute_aof_command(client, command, args);
+        Ok(())
+    }
+
+    fn execute_aof_command(&mut self, client: &mut Box<Client>, command: &'static Command, args: Args<'_>) {
+        let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
+        self.enter_unit();
+        client.last_command = Some(command);
+        // Blocking and lazy-free outcomes are irrelevant during loading.
+        let suspended = matches!(self.call(client, command, args, KeyHashHint::default()), Outcome::Suspend);
+        if suspended {
+            self.unit.keep_open();
+        }
+        self.leave_unit();
+        self.unit.deny_blocking = outer;
+        if suspended {
+            // The script is busy and runs a slice per iteration; loading resumes when it ends. The script
+            // owns the loading client until then, so leave a placeholder.
+            let mut placeholder = Clients::internal(self.time.now.mono_ms());
+            placeholder.db = client.db;
+            self.store_suspended_client(std::mem::replace(client, placeholder));
+        } else {
+            self.finish_aof_command(client);
+        }
+    }
+
+    /// Restores the loading client after a busy script from the AOF has finished.
+    #[cold]
+    pub(crate) fn resume_aof_load_after_script(&mut self, mut client: Box<Client>) {
+        self.finish_aof_command(&mut client);
+        match self.load.as_mut().map(|load| &mut load.input) {
+            Some(LoadInput::Aof(_, placeholder)) => *placeholder = client,
+            _ => unreachable!("AOF loading is suspended while its script runs"),
+        }
+    }
+
+    fn finish_aof_command(&mut self, client: &mut Client) {
+        if client.reply.is_error_since(ReplyMark::default()) {
+            let reply = client.reply.copy_since(ReplyMark::default());
+            let error = String::from_utf8_lossy(&reply[1..]).trim_end().to_owned();
+            self.report_divergence(
+                ClientRole::Internal,
+                &error,
+                client.last_command.map_or("", |c| c.spec.name),
+            );
+        }
+        client.reply.clear();
+        self.blocked.unwatch(client.id);
+        if self.config.key_load_delay > 0 {
+            self.time.clock.sleep(self.config.key_load_delay as u64 * 1000);
+        }
+    }
+
+    /// Requests process exit with an error, which is written to the server log and to standard error.
+    pub(crate) fn exit_with_error(&mut self, failure: LoadFailure) {
+        log::error!("{failure}");
+        self.env.request(NetOp::Fail(failure));
+    }
+}

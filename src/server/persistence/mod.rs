@@ -1,0 +1,138 @@
+//! Connects the server to [`Persistence`]. Operations run through `Server::with_persistence`, which lends the
+//! server state and then handles the consequences in one place: releasing held replies, unblocking or
+//! disconnecting clients, and rejecting writes after a disk error.
+
+pub mod load;
+pub mod progress;
+pub mod state;
+
+use super::Server;
+use crate::client::admission_flags;
+use crate::client::state::{BlockReason, CloseMode};
+use crate::command::error::CmdError;
+use crate::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
+use crate::propagation::ReplOffset;
+
+/// The properties of the replication stream that are compared before and after a persistence operation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct StreamStatus {
+    holding: bool,
+    has_sinks: bool,
+    durable: ReplOffset,
+}
+
+/// The reply to a `BGREWRITEAOF` that failed to start.
+const CANNOT_REWRITE: CmdError = CmdError::new(
+    "ERR Can't execute an AOF background rewriting. Please check the server logs for more information.",
+);
+
+impl Server {
+    /// Runs a persistence operation and handles the events and state changes that it caused.
+    pub(super) fn with_persistence<R>(
+        &mut self,
+        work: impl FnOnce(&mut Persistence, &mut PersistCtx<'_>) -> R,
+    ) -> R {
+        let (before, in_execution_unit) =
+            (self.repl_stream_status(), self.unit.deny_blocking || self.scripting.is_suspended());
+        let mut ctx = PersistCtx {
+            keyspace: &mut self.keyspace,
+            functions: &mut self.scripting.scripts.functions,
+            repl_stream: &mut self.repl_stream,
+            stats: &mut self.stats,
+            config: &self.config,
+            clock: &self.time.clock,
+            now: self.time.now,
+            loading: self.lifecycle.is_loading(),
+            in_execution_unit,
+            oom_base: self.env.process.oom_base,
+        };
+        let result = work(&mut self.persistence, &mut ctx);
+        self.after_persistence(before);
+        result
+    }
+
+    fn repl_stream_status(&self) -> StreamStatus {
+        let stream = &self.repl_stream;
+        StreamStatus {
+            holding: stream.is_holding_replies(),
+            has_sinks: stream.has_sinks(),
+            durable: stream.durable_offset(),
+        }
+    }
+
+    /// Handles the queued events and any change in the stream's state since `before`.
+    fn after_persistence(&mut self, before: StreamStatus) {
+        for event in self.persistence.take_events() {
+            self.handle_persist_event(event);
+        }
+        let after = self.repl_stream_status();
+        if before.has_sinks && !after.has_sinks {
+            // Writes are no longer recorded in the stream, so its ID must not be used for a partial resync.
+            self.change_repl_id();
+        }
+        let rejects_writes = self.persistence.should_reject_writes(&self.config);
+        if rejects_writes != (self.active_checks & admission_flags::DISK != 0) {
+            self.refresh_derived_state();
+        } else if (after.holding, after.has_sinks) != (before.holding, before.has_sinks) {
+            self.refresh_change_observers();
+        }
+        if after.durable != before.durable {
+            self.clients.release_held_replies(after.durable);
+        }
+        self.process_aof_waits();
+    }
+
+    #[cold]
+    fn handle_persist_event(&mut self, event: PersistEvent) {
+        match event {
+            // The fate of these clients' writes is unknown, so neither a success nor an error reply would be
+            // correct.
+            PersistEvent::AofFailed { durable: open, written } => {
+                for index in self.clients.unacknowledged_writers(open, written) {
+                    self.close_client(index, CloseMode::Now);
+                }
+            }
+            PersistEvent::RewriteStarted { clients, status: how } => {
+                for id in clients {
+                    self.unblock_with_reply(
+                        id,
+                        |blocked| matches!(blocked, BlockReason::AofRewrite),
+                        |server, client, _| match how {
+                            Some(status) => client.reply.simple(rewrite_status_reply(status)),
+                            None => server.reply_error(client, &CANNOT_REWRITE),
+                        },
+                    );
+                }
+            }
+            PersistEvent::BackgroundJobsDone => self.unblock_lazy_free_clients(),
+            PersistEvent::RdbSaved(saved) => self.on_bgsave_done(saved),
+            PersistEvent::RaftSnapshotSaved(saved) => self.on_raft_snapshot_saved(saved),
+        }
+    }
+
+    /// Passes new commands to the Raft thread in cluster mode, and flushes the AOF. Called once per
+    /// event-loop iteration, before replies are sent.
+    pub(super) fn flush_propagated(&mut self) {
+        if self.cluster.is_some() {
+            self.submit_executed_writes();
+            self.advance_slot_export();
+        }
+        if self.persistence.aof.has_work(&self.repl_stream) {
+            self.with_persistence(Persistence::flush_aof_before_sleep);
+        }
+    }
+
+    /// Handles the jobs that the background threads have completed.
+    pub fn on_background_jobs_done(&mut self) {
+        self.with_persistence(Persistence::handle_completions);
+        self.unblock_lazy_free_clients();
+    }
+}
+
+/// Returns the status reply of `BGREWRITEAOF`.
+pub(super) fn rewrite_status_reply(status: RewriteStatus) -> &'static str {
+    match status {
+        RewriteStatus::Started => "Background append only file rewriting started",
+        RewriteStatus::Scheduled => "Background append only file rewriting scheduled",
+    }
+}

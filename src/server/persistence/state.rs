@@ -1,0 +1,79 @@
+//! The state of a dataset load in progress: its input, its requester and its progress.
+//! `server::persistence::load` drives the load.
+
+use crate::client::state::{Client, ClientId};
+use crate::keyspace::Keyspace;
+use crate::persistence::aof::load::AofLoader;
+use crate::persistence::rdb::load::RdbLoad;
+
+/// The reason for a load, which determines the action taken when it completes.
+pub enum LoadRequester {
+    /// Server startup. Holds the callback to run when the server is ready.
+    Startup(Box<dyn FnOnce() + Send>),
+    /// A client blocked in `DEBUG LOADAOF`.
+    Client(ClientId),
+    /// A full resync from the primary.
+    FullResync,
+    /// The shard's Raft group, which is restoring a Raft snapshot.
+    RaftGroup,
+}
+
+/// The input of a load.
+pub enum LoadInput {
+    /// An RDB file.
+    Rdb(Box<RdbLoad>),
+    /// The AOF, and the internal client that executes its commands.
+    Aof(Box<AofLoader>, Box<Client>),
+    /// An RDB read directly from the primary's connection.
+    Diskless(DisklessLoadState),
+}
+
+/// The state of a diskless load (`repl-diskless-load`).
+pub struct DisklessLoadState {
+    pub rdb_load: Box<RdbLoad>,
+    /// Under `swapdb`, the keyspace that receives the data while the old one stays intact.
+    pub temp_keyspace: Option<Box<Keyspace>>,
+}
+
+/// A dataset load in progress.
+pub struct LoadJob {
+    pub input: LoadInput,
+    pub requester: LoadRequester,
+}
+
+/// The `loading_*` fields of `INFO persistence`.
+pub struct LoadingInfo {
+    /// Size of the input, or 0 if unknown.
+    pub total_bytes: u64,
+    pub loaded_bytes: u64,
+    /// Start as Unix time in seconds.
+    pub started_s: i64,
+    /// Memory usage in bytes of the server that wrote the RDB, or 0 if unknown.
+    pub used_memory: u64,
+}
+
+impl LoadJob {
+    /// Returns true if a diskless load cannot progress until the primary sends more bytes.
+    pub fn needs_input(&self) -> bool {
+        matches!(&self.input, LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) if rdb_load.needs_input())
+    }
+
+    pub fn progress(&self) -> LoadingInfo {
+        match &self.input {
+            LoadInput::Rdb(rdb_load) | LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) => {
+                LoadingInfo {
+                    total_bytes: rdb_load.total_bytes,
+                    loaded_bytes: rdb_load.position(),
+                    started_s: rdb_load.started_s,
+                    used_memory: rdb_load.used_memory(),
+                }
+            }
+            LoadInput::Aof(loader, _) => LoadingInfo {
+                total_bytes: loader.total_bytes,
+                loaded_bytes: loader.loaded_bytes(),
+                started_s: loader.started.wall_ms / 1000,
+                used_memory: loader.used_memory(),
+            },
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! The replica's side of replication: role changes through `REPLICAOF`, the connection to the primary,
+//! acknowledgments, and the expiry of keys written locally. The `full_resync` and `apply` modules process the
+//! primary's data.
+
+pub mod full_resync;
+
+use super::primary::new_repl_id;
+use crate::client::state::{BlockReason, Client, ClientId, ClientRole, CloseMode, ConnInfo};
+use crate::command::error::CmdError;
+use crate::config::PrimaryAddress;
+use crate::persistence::{AofState, Persistence};
+use crate::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
+use crate::replication::PrimaryLink;
+use crate::replication::primary_link::{HandshakeParams, LinkState, RECONNECT_INTERVAL_MS};
+use crate::server::Server;
+use crate::server::environment::{NetOp, RemoteAddress};
+use aikv_sys::log;
+
+/// Interval between `REPLCONF ACK` messages.
+const ACK_INTERVAL_MS: u64 = 1000;
+/// The error for blocked clients when the server becomes a replica.
+const ROLE_CHANGED: CmdError = CmdError::new(
+    "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
+);
+
+impl Server {
+    // ---- role changes ----
+
+    /// Makes this server a replica of `primary` (`replicationSetMaster` in Redis). The dataset is kept until
+    /// a full resync replaces it.
+    pub(crate) fn set_primary(&mut self, primary: PrimaryAddress) {
+        let resume_from = match self.replication.link.take() {
+            Some(link) => {
+                let resume_from =
+                    if link.is_up() { self.repl_stream.psync_point() } else { link.resume_from.clone() };
+                self.close_primary_link(link);
+                resume_from
+            }
+            // Writes made earlier in this execution unit have no offset yet, so they rule out a partial
+            // resync.
+            None => {
+                let is_empty = self.repl_stream.is_pending_empty() && self.keyspace.changes.is_empty();
+                self.repl_stream.psync_point().filter(|_| is_empty)
+            }
+        };
+        self.unblock_clients_on_role_change();
+        self.config.replicaof = Some(primary);
+        self.start_replicating(resume_from);
+    }
+
+    fn start_replicating(&mut self, resume_from: Option<(ReplId, ReplOffset)>) {
+        let now = self.time.now;
+        self.lifecycle.set_replica(true);
+        self.replication.link = Some(PrimaryLink::new(resume_from, now.mono_ms(), now.wall_ms / 1000));
+        self.on_repl_role_change();
+        self.connect_to_primary();
+    }
+
+    /// Connects to the primary configured with `replicaof`, if any. Called at startup after loading.
+    pub(crate) fn connect_to_configured_primary(&mut self) {
+        if self.config.replicaof.is_none() {
+            return;
+        }
+        self.repl_stream.forward(&[], self.repl_stream.selected_db());
+        self.start_replicating(self.repl_stream.psync_point());
+    }
+
+    /// Promotes this replica to primary (`replicationUnsetMaster` in Redis). The stream continues under a new
+    /// replication ID, and the old ID stays valid for partial resyncs up to the current offset.
+    pub(crate) fn promote_to_primary(&mut self) {
+        let Some(link) = self.replication.link.take() else { return };
+        self.close_primary_link(link);
+        // Flush first, so that the AOF records the primary's last commands under the primary's replication
+        // ID.
+        self.with_persistence(Persistence::flush_aof);
+        self.config.replicaof = None;
+        self.lifecycle.set_replica(false);
+        let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
+        let id = new_repl_id();
+        log::info!(
+            "Setting secondary replication ID to {old}, valid up to offset: {}. New replication ID is {id}",
+            end.0 + 1
+        );
+        // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
+        self.close_replicas();
+        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: Some((old, end)) }, end);
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
+        self.replication.no_replicas_since_ms = self.time.now.mono_ms();
+        self.replication.local_expires.clear();
+        self.on_repl_role_change();
+        self.restart_aof_if_stopped();
+        if std::mem::take(&mut self.replication.has_local_writes)
+            && self.persistence.aof.state != AofState::Off
+        {
+            self.persistence.aof.rewrite_for_unlogged_writes();
+        }
+    }
+
+    fn on_repl_role_change(&mut self) {
+        if let Err(error) = self.apply_oom_score() {
+            log::warn!("{error}");
+        }
+        self.refresh_derived_state();
+    }
+
+    /// Replies with `-UNBLOCKED` to the clients whose blocking command needs a primary, and disconnects them.
+    pub(crate) fn unblock_clients_on_role_change(&mut self) {
+        let is_blocked =
+            |client: &&Client| client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
+        let blocked: Vec<(ClientId, usize)> =
+            self.clients.iter().filter(is_blocked).map(|client| (client.id, client.index)).collect();
+        for (id, index) in blocked {
+            if self.unblock(id, Some(&ROLE_CHANGED)) {
+                self.close_client(index, CloseMode::AfterReply);
+            }
+        }
+    }
+
+    // ---- connection to the primary ----
+
+    /// Returns the credentials and announced address for the handshake.
+    pub(crate) fn handshake_params(&self) -> HandshakeParams {
+        let config = &self.config;
+        let (user, password) = (config.masteruser.reveal().as_bytes(), config.masterauth.reveal().as_bytes());
+        let auth_args = [user, password].into_iter().filter(|arg| !arg.is_empty()).map(<[u8]>::to_vec);
+        HandshakeParams {
+            auth_args: if password.is_empty() { Vec::new() } else { auth_args.collect() },
+            port: match config.replica_announce_port {
+                0 if config.tls_replication && config.tls_port > 0 => self.env.process.tls_port,
+                0 => self.env.process.port,
+                port => port,
+            },
+            address: config.replica_announce_ip.clone(),
+            failover: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
+        }
+    }
+
+    /// Creates the client that represents the primary and requests a non-blocking connect.
+    fn connect_to_primary(&mut self) {
+        let Some(PrimaryAddress { host, port }) = self.config.replicaof.clone() else { return };
+        let Some(link) = &mut self.replication.link else { return };
+        log::info!("Connecting to MASTER {host}:{port}");
+        let now_ms = self.time.now.mono_ms();
+        let index = self
+            .clients
+            .add(ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() }, now_ms);
+        let mut client = self.clients.check_out(index).expect("just added");
+        client.role = ClientRole::Primary;
+        client.set_authenticated(true);
+        (link.client, link.state, link.last_io_ms) = (Some(client.id), LinkState::Connecting, now_ms);
+        self.clients.check_in(client);
+        let from = self.config.bind_source_addr.clone();
+        self.env.request(NetOp::Connect(
+            index,
+            RemoteAddress { host, port, source_addr: from, tls: self.config.tls_replication },
+        ));
+        log::info!("MASTER <-> REPLICA sync started");
+    }
+
+    /// Starts the handshake. The network layer calls this when the connection to the primary is established.
+    pub fn on_primary_connected(&mut self, index: usize, peer: ConnInfo) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        client.conn = peer;
+        if let Some(link) = &mut self.replication.link
+            && link.client == Some(client.id)
+        {
+            log::info!("Non blocking connect for SYNC fired the event.");
+            client.reply.raw(&link.start_handshake());
+        }
+        self.clients.check_in(client);
+    }
+
+    /// Closes the primary's client. The network layer calls this when the connection attempt fails.
+    pub fn on_primary_connect_failed(&mut self, index: usize, error: &str) {
+        log::warn!("Error condition on socket for SYNC: {error}");
+        self.close_client(index, CloseMode::Now);
+    }
+
+    /// Updates the link after its connection has closed, and schedules a reconnect.
+    pub(crate) fn on_primary_disconnected(&mut self, client: &Client) {
+        let Some(link) = &mut self.replication.link else { return };
+        if link.client != Some(client.id) {
+            return;
+        }
+        let now = self.time.now;
+        link.client = None;
+        link.partial_unit.clear();
+        if matches!(link.state, LinkState::Loading) && self.load.is_some() {
+            // The complete RDB is on disk and may be the only remaining copy of the data, so finish loading
+            // it.
+            return;
+        }
+        let next_ms = now.mono_ms() + std::mem::take(&mut link.backoff_ms);
+        match std::mem::replace(&mut link.state, LinkState::Down(next_ms)) {
+            LinkState::Up => {
+                log::warn!("Connection with master lost.");
+                link.down_since_s = Some(now.wall_ms / 1000);
+                link.resume_from = self.repl_stream.psync_point();
+            }
+            LinkState::Receiving(_) | LinkState::Loading => self.abort_full_resync(),
+            _ => link.state = LinkState::Down(now.mono_ms() + RECONNECT_INTERVAL_MS),
+        }
+        self.refresh_derived_state();
+    }
+
+    /// Closes a link's connection and aborts any full resync in progress.
+    fn close_primary_link(&mut self, mut link: PrimaryLink) {
+        if link.is_syncing() {
+            self.abort_full_resync();
+        }
+        if let Some(index) = link.client.take().and_then(|id| self.clients.index_of(id)) {
+            self.close_client(index, CloseMode::Now);
+        }
+    }
+
+    /// Runs the replica's periodic tasks: expiring local keys, reconnecting, detecting timeouts and sending
+    /// acknowledgments.
+    pub(crate) fn primary_link_cron(&mut self) {
+        let now_ms = self.time.now.mono_ms();
+        self.expire_local_keys();
+        let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
+        let can_write = !self.is_replica_stalled_on_disk();
+        let is_paused = self.lifecycle.current_pause().is_some();
+        let Some(link) = &mut self.replication.link else { return };
+        if link.stalled_on_disk && can_write {
+            (link.stalled_on_disk, link.last_io_ms) = (false, now_ms);
+            if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
+                client.woken = true;
+                self.clients.check_in(client);
+            }
+        }
+        // Suspend the timeout while this server is not reading from the connection.
+        let is_reading = !link.stalled_on_disk && !is_paused;
+        let timed_out = is_reading && now_ms.saturating_sub(link.last_io_ms) > timeout_ms;
+        let message = match &link.state {
+            LinkState::Down(at) if now_ms >= *at => return self.connect_to_primary(),
+            LinkState::Connecting | LinkState::Handshake(_) if timed_out => {
+                "Timeout connecting to the MASTER..."
+            }
+            LinkState::Receiving(_) if timed_out => {
+                "Timeout receiving bulk data from MASTER... If the problem persists try to set the \
+                 'repl-timeout' parameter to a larger value."
+            }
+            LinkState::Up if timed_out => "MASTER timeout: no data nor PING received...",
+            LinkState::Up | LinkState::Loading if now_ms - link.last_ack_ms >= ACK_INTERVAL_MS => {
+                return self.send_ack_to_primary();
+            }
+            _ => return,
+        };
+        log::warn!("{message}");
+        if let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) {
+            self.close_client(index, CloseMode::Now);
+        }
+    }
+
+    /// Sends `REPLCONF ACK` to the primary, or a newline as a keepalive if the link is not up yet.
+    pub(crate) fn send_ack_to_primary(&mut self) {
+        let Some(link) = &mut self.replication.link else { return };
+        (link.last_ack_ms, link.ack_requested) = (self.time.now.mono_ms(), false);
+        let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
+        let ack = match link.state {
+            LinkState::Up if link.pre_psync => return,
+            LinkState::Up => self.encode_replconf_ack(),
+            _ => b"\n".to_vec(),
+        };
+        self.clients.send(index, &ack);
+    }
+
+    /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on.
+    pub(crate) fn encode_replconf_ack(&self) -> Vec<u8> {
+        let written = self.repl_stream.end_offset().0.to_string();
+        let mut args: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
+        let synced =
+            self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)).0.to_string();
+        if self.persistence.aof.state == AofState::On {
+            args.extend([&b"FACK"[..], synced.as_bytes()]);
+        }
+        let mut bytes = Vec::new();
+        crate::resp::push_request(&mut bytes, args.into_iter());
+        bytes
+    }
+
+    /// Restarts the AOF from the current dataset if a full resync stopped it.
+    pub(crate) fn restart_aof_if_stopped(&mut self) {
+        if self.config.appendonly
+            && self.persistence.aof.state == AofState::Off
+            && !self.with_persistence(Persistence::restart_aof_after_resync)
+        {
+            log::warn!("Failed enabling the AOF after successful master synchronization! Will retry.");
+        }
+    }
+
+    // ---- local writes on a writable replica ----
+
+    /// Returns true if clients may write to this replica. Never true in a cluster, where any replica may be
+    /// promoted.
+    pub(crate) fn is_writable_replica(&self) -> bool {
+        self.lifecycle.is_replica() && self.cluster.is_none() && !self.config.replica_read_only
+    }
+
+    /// Tracks the expire time of a key that a client wrote to this replica.
+    pub(crate) fn track_local_expire(&mut self, db: usize, key: &[u8]) {
+        if let Some(at) = self.keyspace.expire_time(db, key) {
+            self.replication.local_expires.insert((at, db, key.into()));
+        }
+    }
+
+    /// Deletes the locally written keys that have expired. The primary does not know them and will send no
+    /// `DEL`.
+    fn expire_local_keys(&mut self) {
+        let now_ms = self.time.now.wall_ms;
+        if self.replication.local_expires.first().is_none_or(|(at, ..)| *at > now_ms)
+            || self.lifecycle.is_loading()
+        {
+            return;
+        }
+        self.enter_unit();
+        while self.replication.local_expires.first().is_some_and(|(at, ..)| *at <= now_ms)
+            && let Some((_, db, key)) = self.replication.local_expires.pop_first()
+        {
+            self.keyspace.force_expire(db, &key);
+        }
+        self.leave_unit();
+    }
+}

@@ -1,0 +1,239 @@
+//! Starts and ends Lua debugger sessions and runs their Redis commands. The debugger itself is in
+//! `scripting::debugger`.
+//!
+//! SCRIPT DEBUG selects how a client's next EVAL runs. In a forked session, a child process takes over the
+//! connection, and the script's writes are discarded when the child exits. In a synchronous session, the
+//! server blocks all other clients, and the writes are kept.
+//!
+//! The child follows the rules of the `fork` module: it uses none of the server's locks, threads or AOF, and
+//! no descriptor except the connection and the server log. It never leaves its execution unit, so nothing is
+//! propagated.
+
+use super::state::DebugSession;
+use crate::client::state::{Client, CloseMode, DebugMode, ReplyMode};
+use crate::command::Outcome;
+use crate::command::error::{CmdError, CmdResult};
+use crate::persistence::child;
+use crate::scripting::ScriptStep;
+use crate::scripting::debugger::{Debugger, DebuggerAction, DebuggerConn};
+use crate::server::environment::OpenBlockingSocket;
+use crate::server::{Server, ServerCtx};
+use aikv_sys::background::Background;
+use aikv_sys::fork::{self, Pid};
+use aikv_sys::log;
+use aikv_sys::{logging as logger, process};
+use std::mem;
+
+/// Maximum number of concurrent forked sessions. Their connections no longer count toward `maxclients`.
+const FORKED_SESSIONS_MAX: usize = 64;
+/// Time after which the debugger interrupts a running script if `busy-reply-threshold` is 0.
+const DEFAULT_TIMEOUT_MS: u64 = 5_000;
+
+const NO_CONNECTION: CmdError = CmdError::new("ERR The Lua debugger requires a client connection");
+const OVER_TLS: CmdError =
+    CmdError::new("ERR The Lua debugger does not support TLS: use the plaintext port or the Unix socket");
+const IN_TRANSACTION: CmdError =
+    CmdError::new("ERR A forked debugging session cannot start inside a transaction");
+const IN_PIPELINE: CmdError = CmdError::new("ERR A debugging session must start outside a pipeline");
+const TOO_MANY_SESSIONS: CmdError =
+    CmdError::new("ERR Fork() failed: can't run EVAL in debugging mode: too many sessions");
+
+impl Server {
+    /// Calls `run` inside a debugging session of the kind that the client selected with SCRIPT DEBUG.
+    #[cold]
+    pub(crate) fn debug_script(
+        ctx: &mut ServerCtx<'_>,
+        run: impl FnOnce(&mut ServerCtx<'_>) -> CmdResult,
+    ) -> CmdResult {
+        if ctx.client.conn.is_tls {
+            return Err(OVER_TLS);
+        }
+        let open_conn = ctx.server.env.open_blocking_socket.filter(|_| ctx.client.index != usize::MAX);
+        let open_conn = open_conn.ok_or(NO_CONNECTION)?;
+        if !ctx.client.held.is_empty() {
+            // Replies held for durability would have to be sent before the debugger's output.
+            return Err(IN_PIPELINE);
+        }
+        match ctx.client.debug {
+            DebugMode::Forked => fork_session(ctx, open_conn, run),
+            _ => {
+                log::info!("Synchronous Lua debugging session started");
+                let result = run_session(ctx, open_conn, run);
+                log::info!("Synchronous Lua debugging session ended");
+                // As in Redis, closing the connection signals the end of the session.
+                ctx.client.close.get_or_insert(CloseMode::AfterReply);
+                result
+            }
+        }
+    }
+
+    /// Returns true if the current script runs in the debugger.
+    pub(crate) fn is_debugging(&self) -> bool {
+        self.scripting.session.is_some()
+    }
+
+    /// Attaches the debugger to the script that is about to start, if there is a session.
+    pub(crate) fn attach_debugger(&mut self) {
+        if let Some(session) = &mut self.scripting.session {
+            session.debugger.attach(self.scripting.scripts.vm());
+        }
+    }
+
+    /// Handles a line event of the script being debugged and returns the script's next step.
+    pub(crate) fn debug_line(&mut self) -> ScriptStep {
+        let mut session = self.scripting.session.take().expect("only a debugged script stops at lines");
+        let DebugSession { debugger, conn: wire } = &mut *session;
+        let mut next = debugger.on_line(self.scripting.scripts.vm(), wire, &self.time.clock);
+        let step = loop {
+            match next {
+                DebuggerAction::Step(step) => break step,
+                DebuggerAction::Command(args) => {
+                    self.scripting.session = Some(session);
+                    self.run_for_debugger(&args);
+                    session = self.scripting.session.take().expect("commands do not end the session");
+                    let DebugSession { debugger, conn: wire } = &mut *session;
+                    next = debugger.on_command_done(self.scripting.scripts.vm(), wire, &self.time.clock);
+                }
+            }
+        };
+        self.scripting.session = Some(session);
+        // Refresh the clock so that time spent stopped is not charged to the script's next command.
+        self.time.refresh();
+        step
+    }
+
+    /// Handles an interrupt of code run by the debugger's `eval` command and returns the next step.
+    pub(crate) fn debug_interrupt(&mut self) -> ScriptStep {
+        let session = self.scripting.session.as_mut().expect("only a debugged script evaluates");
+        session.debugger.on_interrupt(self.scripting.scripts.vm(), &self.time.clock)
+    }
+
+    /// Returns the debugger and the VM if the next Redis command must be logged to a session.
+    pub(crate) fn logging_debugger(&mut self) -> Option<(&mut Debugger, &mut aikv_lua::Vm)> {
+        let session = self.scripting.session.as_mut()?;
+        let vm = self.scripting.scripts.vm();
+        session.debugger.should_log_calls().then_some((&mut session.debugger, vm))
+    }
+
+    /// Reaps the children of forked sessions that have exited.
+    pub(crate) fn reap_debug_sessions(&mut self) {
+        self.scripting.forked_sessions.retain(|pid| match fork::try_wait(*pid) {
+            Ok(end) => end.is_none(),
+            Err(error) => {
+                log::warn!("Failed to wait for debugging session {pid}: {error}");
+                false
+            }
+        });
+    }
+
+    /// Kills all forked sessions at shutdown.
+    pub(crate) fn kill_debug_sessions(&mut self) {
+        for pid in mem::take(&mut self.scripting.forked_sessions) {
+            log::info!("Killing debugging session {pid}");
+            if let Err(error) = fork::kill(pid, libc::SIGKILL).and_then(|()| fork::wait(pid).map(drop)) {
+                log::warn!("Failed to kill debugging session {pid}: {error}");
+            }
+        }
+    }
+
+    /// Detaches the forked child from all server resources except the client's connection and the server log.
+    fn init_debug_child(&mut self, client: &Client) {
+        fork::close_inherited(&[client.conn.fd, logger::raw_fd()]);
+        process::set_title("aikv-script-debug");
+        child::set_oom_score(&self.config, self.env.process.oom_base);
+        // Leak these instead of dropping them: their threads exist only in the parent, and their descriptors
+        // are already closed.
+        mem::forget(self.keyspace.replace_background(Background::inline()));
+        mem::forget(mem::take(&mut self.persistence));
+        self.repl_stream.detach_sinks();
+        self.clients.clear_monitors();
+        self.config.save.clear();
+        // With `NOSCRIPT` enforced, no command can exit the process, write files or fork.
+        self.config.debug.allow_denied_in_scripts = false;
+        self.refresh_change_observers();
+    }
+}
+
+/// Runs a debugging session in the current process.
+fn run_session(
+    ctx: &mut ServerCtx<'_>,
+    open_conn: OpenBlockingSocket,
+    run: impl FnOnce(&mut ServerCtx<'_>) -> CmdResult,
+) -> CmdResult {
+    let server = &mut *ctx.server;
+    let mut conn = open_conn(ctx.client.conn.fd);
+    if !server.unit.deny_blocking && ctx.client.reply_mode == ReplyMode::On {
+        // Send earlier replies before any debugger output. Inside a transaction, the buffer holds the
+        // unfinished EXEC reply, which must stay.
+        send_replies(ctx.client, &mut *conn);
+    }
+    let limit_ms = match server.config.busy_reply_threshold {
+        0 => DEFAULT_TIMEOUT_MS,
+        ms => ms,
+    };
+    let debugger = Debugger::new(ctx.args.get(1), limit_ms, server.time.clock.mono_ns());
+    server.scripting.session = Some(Box::new(DebugSession { debugger, conn }));
+    let result = run(ctx);
+    let runner = &mut ctx.server.scripting;
+    let mut session = runner.session.take().expect("the session lasts until the script ends");
+    session.debugger.finish(&mut runner.scripts.cache.vm, &mut *session.conn);
+    if session.debugger.is_disconnected() {
+        ctx.client.close = Some(CloseMode::Now);
+    }
+    result
+}
+
+/// Forks a child to run the session and closes the parent's copy of the connection.
+fn fork_session(
+    ctx: &mut ServerCtx<'_>,
+    open_conn: OpenBlockingSocket,
+    run: impl FnOnce(&mut ServerCtx<'_>) -> CmdResult,
+) -> CmdResult {
+    if ctx.server.unit.deny_blocking {
+        return Err(IN_TRANSACTION);
+    }
+    ctx.server.reap_debug_sessions();
+    if ctx.server.scripting.forked_sessions.len() >= FORKED_SESSIONS_MAX {
+        return Err(TOO_MANY_SESSIONS);
+    }
+    let start_ns = ctx.server.time.clock.mono_ns();
+    let forked = fork::fork(|| run_forked_session(&mut *ctx, open_conn, run));
+    let pid: Pid = forked.map_err(|error| {
+        CmdError::text(format!("ERR Fork() failed: can't run EVAL in debugging mode: {error}"))
+    })?;
+    let server = &mut *ctx.server;
+    server.with_persistence(|persist, world| persist.record_fork(world, start_ns));
+    server.scripting.forked_sessions.push(pid);
+    ctx.client.close_now();
+    Ok(Outcome::Done)
+}
+
+/// Runs the session in the child and returns the child's exit status.
+fn run_forked_session(
+    ctx: &mut ServerCtx<'_>,
+    open_conn: OpenBlockingSocket,
+    run: impl FnOnce(&mut ServerCtx<'_>) -> CmdResult,
+) -> i32 {
+    ctx.server.init_debug_child(ctx.client);
+    log::info!("Forked Lua debugging session started");
+    let result = run_session(ctx, open_conn, run);
+    let client = &mut *ctx.client;
+    if let Err(error) = result {
+        // There is no partial reply to discard: a script's reply is written only after the script ends.
+        client.reply.error(error.as_bytes());
+    }
+    if client.reply_mode == ReplyMode::On && client.close.is_none() {
+        send_replies(client, &mut *open_conn(client.conn.fd));
+    }
+    log::info!("Forked Lua debugging session ended");
+    0
+}
+
+/// Writes the client's buffered replies to `conn`. Write errors are ignored, because the next read detects a
+/// dead connection.
+fn send_replies(client: &mut Client, conn: &mut dyn DebuggerConn) {
+    let bytes = client.reply.take();
+    // Keep `bytes_out` in step, because output offsets count from the start of the connection.
+    client.bytes_out += bytes.len() as u64;
+    let _ignored = conn.write_all(&bytes);
+}

@@ -1,0 +1,569 @@
+//! Runs scripts and functions on the server.
+//!
+//! A script is a coroutine. It yields for every Redis command, which the server runs through `call` like any
+//! other, and periodically so that the server can check its running time. A script that exceeds
+//! `busy-reply-threshold` is suspended: the event loop continues, other clients get BUSY errors, and
+//! `resume_suspended` runs the script for one time slice per iteration. Its execution unit stays open, so no
+//! partial effects are visible before it ends.
+
+pub mod debugger;
+pub mod state;
+
+use super::Server;
+use super::exec::admission::{self, Rejection};
+use crate::client::admission_flags;
+use crate::client::multi::MultiQueue;
+use crate::client::state::{BlockReason, Client, ClientRole, ReplyMode};
+use crate::command::error::{self, CmdError, CmdResult};
+use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
+use crate::command::spec::{Acl, Flags};
+use crate::command::table::{Command, Handler, ScriptSource};
+use crate::command::{KeyHashHint, Outcome};
+use crate::resp::{Args, OwnedArgs, Proto, Reply, ReplyMark};
+use crate::scripting::{CallArg, ReplyWriter, ScriptError, ScriptStep, ScriptTarget};
+use crate::stats::Stats;
+use aikv_sys::log;
+use aikv_sys::util::num;
+use state::{ScriptState, SuspendedCall};
+use std::sync::Arc;
+
+/// Running time after which a script is suspended early if this cluster primary has lost its lease.
+const LEASE_CHECK_AFTER_MS: u64 = 200;
+/// The time slice of a busy script in each event loop iteration.
+const SLICE_NS: u64 = 1_000_000;
+/// The error raised in a script by SCRIPT KILL or FUNCTION KILL.
+pub(super) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
+/// The error raised in a busy script that would delay shutdown.
+const SHUT_DOWN: &str = "Script killed by server shutdown";
+
+const UNKNOWN: CmdError = CmdError::new("ERR Unknown Redis command called from script");
+const WRONG_ARITY: CmdError = CmdError::new("ERR Wrong number of args calling Redis command from script");
+pub(super) const NOT_ALLOWED: CmdError = CmdError::new("ERR This Redis command is not allowed from script");
+const READ_ONLY: CmdError = CmdError::new("ERR Write commands are not allowed from read-only scripts.");
+const RO_COMMAND: CmdError =
+    CmdError::new("ERR Can not execute a script with write flag using *_ro command.");
+const NO_CLUSTER: CmdError = CmdError::new("ERR Can not run script on cluster, 'no-cluster' flag is set.");
+const OOM: CmdError = CmdError::new(
+    "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
+);
+
+/// Writes a script's return value to a client's output buffer.
+struct ClientReplyWriter<'a> {
+    reply: &'a mut Reply,
+    stats: &'a mut Stats,
+    /// Set if the value contains an error that was not already counted.
+    has_error: &'a mut bool,
+}
+
+impl ReplyWriter for ClientReplyWriter<'_> {
+    fn null(&mut self) {
+        self.reply.null();
+    }
+    fn bool(&mut self, value: bool) {
+        self.reply.bool(value);
+    }
+    fn int(&mut self, value: i64) {
+        self.reply.int(value);
+    }
+    fn bulk(&mut self, value: &[u8]) {
+        self.reply.bulk(value);
+    }
+    fn status(&mut self, text: &[u8]) {
+        self.reply.status(text);
+    }
+    fn error(&mut self, failure: &ScriptError) {
+        self.reply.error(&failure.text);
+        if !failure.counted {
+            self.stats.count_error(error::code_of(&failure.text));
+            *self.has_error = true;
+        }
+    }
+    fn double(&mut self, value: f64) {
+        self.reply.double(value);
+    }
+    fn big_number(&mut self, digits: &[u8]) {
+        let space = |byte: &u8| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte };
+        self.reply.big_number(&digits.iter().map(space).collect::<Vec<u8>>());
+    }
+    fn verbatim(&mut self, format: [u8; 3], text: &[u8]) {
+        let format = format.map(|b| if b.is_ascii() { b } else { b'?' });
+        self.reply.verbatim(std::str::from_utf8(&format).unwrap_or("txt"), text);
+    }
+    fn array(&mut self, len: usize) {
+        self.reply.array(len);
+    }
+    fn map(&mut self, len: usize) {
+        self.reply.map(len);
+    }
+    fn set(&mut self, len: usize) {
+        self.reply.set(len);
+    }
+}
+
+impl Server {
+    // ---- Admission ----
+
+    /// Returns the variant of `command` that has the flags declared by the script in `args`. Admission checks
+    /// use those flags instead of the command's own.
+    #[cold]
+    pub(super) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
+        let Handler::Script(_, source) = command.handler else { return command };
+        let cache = &self.scripting.scripts.cache;
+        let arg = args.get(1);
+        let flags = match source {
+            ScriptSource::Sha => cache.find_sha(arg).map(|id| cache.get(id).flags),
+            ScriptSource::Function => self.scripting.scripts.functions.find(arg).map(|f| f.flags),
+            ScriptSource::Body => match cache.find_body(arg) {
+                Some(id) => Some(cache.get(id).flags),
+                None => parse_script_shebang(arg).ok().map(|(flags, _)| flags),
+            },
+        };
+        match flags {
+            Some(flags) if !flags.has(ScriptFlags::UNDECLARED) => command.variants[flags.variant()],
+            _ => command,
+        }
+    }
+
+    /// Checks whether a script with these flags may run now. `read_only` is set for the `_RO` commands.
+    pub(super) fn check_script(&self, flags: ScriptFlags, read_only: bool) -> Result<(), CmdError> {
+        if self.scripting.scripts.is_running() {
+            return Err(NOT_ALLOWED);
+        }
+        if flags.has(ScriptFlags::UNDECLARED) && self.has_stale_data() {
+            return Err(admission::STALE);
+        }
+        if flags.has(ScriptFlags::NO_CLUSTER) && self.cluster.is_some() {
+            return Err(NO_CLUSTER);
+        }
+        if flags.has(ScriptFlags::UNDECLARED) || flags.has(ScriptFlags::NO_WRITES) {
+            return Ok(());
+        }
+        if read_only {
+            return Err(RO_COMMAND);
+        }
+        if !flags.has(ScriptFlags::ALLOW_OOM) && self.is_out_of_memory() {
+            return Err(OOM);
+        }
+        Ok(())
+    }
+
+    /// Returns true if memory usage exceeded `maxmemory` when the current command started.
+    fn is_out_of_memory(&self) -> bool {
+        self.config.maxmemory > 0 && self.memory.eviction.out_of_memory
+    }
+
+    /// Returns true if scripts must be interrupted periodically to check `busy-reply-threshold`.
+    pub(super) fn should_interrupt_scripts(&self) -> bool {
+        self.config.busy_reply_threshold > 0
+    }
+
+    // ---- Execution ----
+
+    /// Runs the script that the caller has prepared on its VM, until it ends or is suspended.
+    pub(super) fn run_script(
+        &mut self,
+        client: &mut Client,
+        (command, args): (&'static Command, Args<'_>),
+        target: ScriptTarget,
+        flags: ScriptFlags,
+        read_only: bool,
+    ) -> CmdResult {
+        self.scripting.scripts.start(target, flags, read_only, self.time.now.mono_ns);
+        self.record_script_keys(command, &args);
+        let script_client = self.scripting.client.as_mut().expect("no other script is running");
+        script_client.inherit_from(client);
+        self.attach_debugger();
+        let step = self.scripting.scripts.vm().start();
+        // A script from the primary or another internal client runs to completion, except while the AOF is
+        // being replayed.
+        let is_normal_client = client.index != usize::MAX && client.role != ClientRole::Primary;
+        let can_suspend = (is_normal_client || self.lifecycle.is_replaying()) && !self.is_debugging();
+        match self.drive(step, can_suspend) {
+            true => self.finish_script(client, command, can_suspend),
+            false => Ok(Outcome::Suspend),
+        }
+    }
+
+    /// Handles the script's steps. Returns true when the script has ended, or false if it must be suspended.
+    fn drive(&mut self, mut step: ScriptStep, can_suspend: bool) -> bool {
+        loop {
+            step = match step {
+                ScriptStep::Call => self.handle_script_call(),
+                ScriptStep::AclCheck => self.handle_acl_check(),
+                ScriptStep::Line => self.debug_line(),
+                ScriptStep::Interrupt if self.is_debugging() => self.debug_interrupt(),
+                ScriptStep::Interrupt if can_suspend && self.poll_should_yield() => return false,
+                ScriptStep::Interrupt => self.scripting.scripts.vm().proceed(),
+                ScriptStep::Done => return true,
+            };
+        }
+    }
+
+    /// Returns true if the script must yield to the event loop, based on the cached time: it has exceeded the
+    /// threshold or, if already busy, its time slice.
+    fn should_yield(&self) -> bool {
+        let now_ns = self.time.now.mono_ns;
+        // Another node may have become leader. The server can learn that only between time slices.
+        let has_lost_lease = || self.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_lease());
+        self.scripting.scripts.run.as_ref().is_some_and(|run| {
+            let ms = (now_ns - run.start_ns) / 1_000_000;
+            match run.busy {
+                true => now_ns >= self.scripting.slice_end_ns,
+                false => {
+                    ms >= self.config.busy_reply_threshold || (ms >= LEASE_CHECK_AFTER_MS && has_lost_lease())
+                }
+            }
+        })
+    }
+
+    /// Like `should_yield`, but reads the clock first. Marks the script as busy the first time it returns
+    /// true.
+    fn poll_should_yield(&mut self) -> bool {
+        self.time.refresh();
+        let should_yield = self.should_yield();
+        let Some(run) = &mut self.scripting.scripts.run else { return false };
+        if run.busy {
+            self.unit.time_ns = self.time.now.mono_ns;
+            return should_yield;
+        }
+        if !should_yield {
+            return false;
+        }
+        run.busy = true;
+        let ms = (self.time.now.mono_ns - run.start_ns) / 1_000_000;
+        if ms >= self.config.busy_reply_threshold {
+            let kill_command =
+                if matches!(run.target, ScriptTarget::Script(_)) { "SCRIPT KILL" } else { "FUNCTION KILL" };
+            let name = self.scripting.scripts.running_name();
+            log::warn!(
+                "Slow script detected: still in execution after {ms} milliseconds. You can try killing the \
+                 script using the {kill_command} command. Script name is: {}.",
+                String::from_utf8_lossy(&name)
+            );
+        }
+        self.refresh_derived_state();
+        true
+    }
+
+    /// Runs the command that the script called and resumes the script with the reply.
+    fn handle_script_call(&mut self) -> ScriptStep {
+        // Refresh the clock so that the time spent in Lua is not charged to this command.
+        self.time.refresh();
+        let mut client = self.scripting.client.take().expect("one command of a script runs at a time");
+        let mut args = std::mem::take(&mut self.scripting.args);
+        copy_args(&mut args, self.scripting.scripts.vm().args());
+        self.run_for_script(&mut client, args.as_args());
+        self.scripting.args = args;
+        // The VM counts only Lua instructions, so force an interrupt after slow commands.
+        let should_yield = self.should_yield();
+        let vm = self.scripting.scripts.vm();
+        if should_yield {
+            vm.interrupt_after_reply();
+        }
+        let step = match client.reply.as_contiguous() {
+            Some(reply) => vm.reply(reply),
+            None => vm.reply(&client.reply.take()),
+        };
+        client.reply.clear();
+        self.scripting.client = Some(client);
+        step
+    }
+
+    /// Runs a command entered in the debugger as if the script had called it.
+    pub(super) fn run_for_debugger(&mut self, argv: &[Vec<u8>]) {
+        let mut client = self.scripting.client.take().expect("no script command is running");
+        let argv: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
+        self.run_for_script(&mut client, OwnedArgs::from_slices(&argv).as_args());
+        client.reply.clear();
+        self.scripting.client = Some(client);
+    }
+
+    /// Runs a command for the script. Afterward, the output buffer of `client` contains only that reply.
+    fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
+        // The AOF and replicas share one stream. If there is a backlog, the replica flag of `redis.set_repl`
+        // decides for both; otherwise the AOF flag does.
+        let has_backlog = self.repl_stream.backlog_size() > 0;
+        let vm = self.scripting.scripts.vm();
+        client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
+        let muted = !vm.propagates(has_backlog);
+        let mark = client.reply.mark();
+        if let Some((debugger, vm)) = self.logging_debugger() {
+            debugger.log_call(vm, &args.iter().collect::<Vec<_>>());
+        }
+        match self.admit_script_command(client, args) {
+            Ok(command) => {
+                let outer = std::mem::replace(&mut self.unit.propagation_disabled, muted);
+                self.call_non_blocking(client, command, args, KeyHashHint::default());
+                self.unit.propagation_disabled = outer;
+                if let Some((debugger, vm)) = self.logging_debugger() {
+                    debugger.log_reply(vm, &client.reply.copy_since(mark));
+                }
+            }
+            Err(error) => {
+                if let Some((debugger, vm)) = self.logging_debugger() {
+                    debugger.log_rejection(vm, error.as_bytes());
+                }
+                self.reply_error(client, &error);
+            }
+        }
+    }
+
+    /// Looks up the command and runs the admission checks for commands called from a script.
+    fn admit_script_command(
+        &mut self,
+        client: &Client,
+        args: Args<'_>,
+    ) -> Result<&'static Command, CmdError> {
+        let command = self.table.resolve(&args).ok_or(UNKNOWN)?;
+        let result = self.check_script_command(client, command, &args);
+        if result.is_err() {
+            self.stats.commands.record_rejection(command.id);
+        }
+        result.map(|()| command)
+    }
+
+    fn check_script_command(
+        &mut self,
+        client: &Client,
+        command: &'static Command,
+        args: &Args<'_>,
+    ) -> Result<(), CmdError> {
+        if !self.is_runnable(command, args) {
+            let unknown = !command.subcommands.is_empty() && args.len() > 1;
+            return Err(if unknown { UNKNOWN } else { WRONG_ARITY });
+        }
+        // Even DEBUG SET-DISABLE-DENY-SCRIPTS does not let a script run or modify scripts.
+        let denied = !self.config.debug.allow_denied_in_scripts || command.acl.has(Acl::SCRIPTING);
+        if command.has_flag(Flags::NOSCRIPT) && denied {
+            return Err(NOT_ALLOWED);
+        }
+        let run = self.scripting.scripts.run.as_ref().expect("a script runs");
+        let (wrote, allow_oom) = (run.wrote, run.allow_oom);
+        if run.read_only && command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE) {
+            return Err(READ_ONLY);
+        }
+        if let Err(Rejection::Error(error)) = self.admit_in_script(client, command, args, wrote) {
+            return Err(error);
+        }
+        // A script that has already written may exceed `maxmemory`, so that it stays atomic.
+        if command.has_flag(Flags::DENYOOM) && !allow_oom && !wrote && self.is_out_of_memory() {
+            return Err(error::OOM);
+        }
+        if command.has_flag(Flags::WRITE)
+            && let Some(run) = &mut self.scripting.scripts.run
+        {
+            run.wrote = true;
+        }
+        Ok(())
+    }
+
+    /// Implements `redis.acl_check_cmd`.
+    fn handle_acl_check(&mut self) -> ScriptStep {
+        let client = self.scripting.client.take().expect("no script command is running");
+        let mut args = std::mem::take(&mut self.scripting.args);
+        copy_args(&mut args, self.scripting.scripts.vm().args());
+        let view = args.as_args();
+        let command = self.table.resolve(&view).filter(|command| self.is_runnable(command, &view));
+        let may_run = command.map(|command| self.is_allowed_by_acl(&client, command, &view));
+        self.scripting.args = args;
+        self.scripting.client = Some(client);
+        self.scripting.scripts.vm().reply_acl_check(may_run)
+    }
+
+    /// Writes the script's return value as the client's reply and ends the run. The script can be suspended
+    /// between chunks of a large reply.
+    fn finish_script(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        can_suspend: bool,
+    ) -> CmdResult {
+        let result = loop {
+            let ScriptState { scripts, reply_has_error: failed, .. } = &mut self.scripting;
+            match scripts.finish(&mut ClientReplyWriter {
+                reply: &mut client.reply,
+                stats: &mut self.stats,
+                has_error: failed,
+            }) {
+                Some(result) => break result,
+                None if can_suspend && self.poll_should_yield() => return Ok(Outcome::Suspend),
+                None => {}
+            }
+        };
+        self.scripting.shrink();
+        if std::mem::take(&mut self.scripting.reply_has_error) {
+            self.stats.commands.record_failure(command.id);
+        }
+        match result {
+            Ok(()) => Ok(Outcome::Done),
+            Err(failure) if failure.counted => Err(CmdError::counted(failure.text)),
+            Err(failure) => Err(CmdError::text(failure.text)),
+        }
+    }
+
+    // ---- Busy scripts ----
+
+    /// Records a call that completes when the suspended script ends.
+    #[cold]
+    pub(super) fn push_suspended_call(
+        &mut self,
+        command: &'static Command,
+        args: Args<'_>,
+        mark: ReplyMark,
+        start_ns: u64,
+    ) {
+        self.scripting.calls.push(SuspendedCall { command, args: args.to_owned(), mark, start_ns });
+    }
+
+    /// Saves the commands that EXEC must run after the suspended script.
+    pub(super) fn suspend_queue(&mut self, queue: MultiQueue) {
+        self.scripting.queue = Some(queue);
+    }
+
+    /// Blocks `client` on its suspended script and keeps its execution unit open.
+    #[cold]
+    pub(super) fn suspend(&mut self, client: &mut Client) {
+        self.blocked.block(client, BlockReason::Script);
+        self.unit.keep_open();
+    }
+
+    /// Takes ownership of the client of a suspended script, which stays checked out of the registry.
+    #[cold]
+    pub(super) fn store_suspended_client(&mut self, client: Box<Client>) {
+        self.scripting.suspended = Some(client);
+    }
+
+    /// Runs the suspended script, if any, for one time slice.
+    pub(super) fn resume_suspended(&mut self) {
+        let Some(mut client) = self.scripting.suspended.take() else { return };
+        self.time.refresh();
+        self.scripting.slice_end_ns = self.time.now.mono_ns + SLICE_NS;
+        self.keyspace.touch_on_access = !client.no_touch;
+        let is_shutting_down = self.lifecycle.is_shutting_down();
+        let run = self.scripting.scripts.run.as_mut();
+        // Shutdown kills a read-only script. A script that has written must finish, or the saved data would
+        // contain half of its effects.
+        let kill = run
+            .and_then(|run| run.kill_reason.take().or((is_shutting_down && !run.wrote).then_some(SHUT_DOWN)));
+        let vm = self.scripting.scripts.vm();
+        let step = match kill {
+            Some(reason) => vm.kill(reason),
+            None => vm.proceed(),
+        };
+        let call_start = self.resume_command(&client);
+        let ended = if self.drive(step, true) { self.finish_calls(&mut client) } else { None };
+        match ended {
+            Some(_) if client.role == ClientRole::Internal => {
+                self.leave_unit();
+                self.unit.client_id = call_start.outer_client_id;
+                self.resume_aof_load_after_script(client);
+            }
+            Some(call) => {
+                let start = call_start.output_offset;
+                self.blocked.unblock(&mut client);
+                self.finish_command(&mut client, call.command, Some(&call.args.as_args()), call_start);
+                self.hold_reply_without_lease(&mut client, start, std::iter::once(call.command));
+                self.clients.check_in(client);
+            }
+            None => {
+                if client.reply_mode != ReplyMode::On {
+                    client.reply.rewind(call_start.mark);
+                }
+                self.unit.client_id = call_start.outer_client_id;
+                self.defer_reply(&mut client, &call_start);
+                self.scripting.suspended = Some(client);
+            }
+        }
+    }
+
+    /// Completes the calls that were waiting for the script and returns the outermost one. Returns `None` if
+    /// this script, or a later one in the same transaction, was suspended again.
+    fn finish_calls(&mut self, client: &mut Client) -> Option<SuspendedCall> {
+        let script = self.scripting.calls.remove(0);
+        let result = self.finish_script(client, script.command, true);
+        if matches!(result, Ok(Outcome::Suspend)) {
+            self.scripting.calls.insert(0, script);
+            return None;
+        }
+        self.refresh_derived_state();
+        let (args, mark) = (script.args.as_args(), script.mark);
+        self.finish_call(client, script.command, args, mark, script.start_ns, result);
+        let Some(exec) = self.scripting.calls.pop() else { return Some(script) };
+        let queue = self.scripting.queue.take().expect("EXEC saved its queue");
+        if matches!(self.exec_queue(client, queue), Outcome::Suspend) {
+            self.scripting.calls.push(exec);
+            return None;
+        }
+        let mark = client.reply.mark();
+        let done = Ok(Outcome::Done);
+        self.finish_call(client, exec.command, exec.args.as_args(), mark, exec.start_ns, done);
+        self.feed_monitors(client, exec.command, exec.args.as_args());
+        Some(exec)
+    }
+
+    /// Implements SCRIPT KILL and FUNCTION KILL: makes the suspended script fail when it is next resumed.
+    pub(super) fn kill_script(&mut self, source: ScriptSource) -> Result<(), CmdError> {
+        let busy = self.scripting.busy_error();
+        let Some(run) = &mut self.scripting.scripts.run else {
+            return Err(CmdError::new("NOTBUSY No scripts in execution right now."));
+        };
+        if run.wrote {
+            return Err(CmdError::new(
+                "UNKILLABLE Sorry the script already executed write commands against the dataset. You can \
+                 either wait the script termination or kill the server in a hard way using the SHUTDOWN \
+                 NOSAVE command.",
+            ));
+        }
+        let is_function = matches!(run.target, ScriptTarget::Function(_));
+        if is_function != (source == ScriptSource::Function) {
+            return Err(busy);
+        }
+        log::info!("Lua script killed by user with SCRIPT KILL.");
+        run.kill_reason = Some(KILLED);
+        Ok(())
+    }
+}
+
+impl Client {
+    /// Copies the state that a script's commands depend on from the calling client to this internal client.
+    fn inherit_from(&mut self, caller: &Client) {
+        (self.db, self.is_tracking, self.fieldsets) = (caller.db, caller.is_tracking, None);
+        self.readonly = caller.readonly;
+        self.asking_until = if caller.is_asking() { u64::MAX } else { 0 };
+        // WAIT inside the script refers to the caller's writes.
+        self.write_offset = caller.write_offset;
+        if caller.active_checks & admission_flags::ACL != 0 || self.active_checks & admission_flags::ACL != 0
+        {
+            self.set_check(admission_flags::ACL, caller.active_checks & admission_flags::ACL != 0);
+            // ACL LOG entries must identify the calling client.
+            self.conn = caller.conn.clone();
+            (self.id, self.name) = (caller.id, caller.name.clone());
+            self.last_command = caller.last_command;
+        }
+        if self.user.as_ref().map(Arc::as_ptr) != caller.user.as_ref().map(Arc::as_ptr) {
+            self.user = caller.user.clone();
+        }
+    }
+}
+
+/// Copies the arguments of a `redis.call` into `args`.
+fn copy_args<'a>(args: &mut OwnedArgs, call: impl Iterator<Item = CallArg<'a>>) {
+    args.clear();
+    for arg in call {
+        match arg {
+            CallArg::Bytes(bytes) => args.push(bytes),
+            CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
+        }
+    }
+}
+
+/// Formats a Lua number as a command argument: exact integers without a decimal point or exponent, and other
+/// values in their shortest form.
+fn push_number(text: &mut Vec<u8>, number: f64) {
+    const EXACT: f64 = 9_007_199_254_740_992.0;
+    if number.trunc() == number && (-EXACT..=EXACT).contains(&number) {
+        num::push_i64(text, number as i64);
+    } else {
+        num::push_f64(text, number);
+    }
+}

@@ -1,0 +1,118 @@
+//! [`ScriptState`], the server's scripting state. The execution logic is in the parent module.
+
+use crate::client::Clients;
+use crate::client::multi::MultiQueue;
+use crate::client::state::{Client, ClientRole};
+use crate::command::CmdError;
+use crate::command::table::Command;
+use crate::resp::{Args, OwnedArgs, ReplyMark};
+use crate::scripting::debugger::{Debugger, DebuggerConn};
+use crate::scripting::{ScriptTarget, Scripts};
+use aikv_sys::fork::Pid;
+
+const BUSY_SCRIPT: CmdError =
+    CmdError::new("BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.");
+const BUSY_FUNCTION: CmdError =
+    CmdError::new("BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.");
+
+/// The server's scripting state: scripts and functions, the internal client that runs their commands, the
+/// suspended busy script, and debugger sessions.
+pub struct ScriptState {
+    pub scripts: Scripts,
+    /// The internal client that runs commands for scripts. `None` while such a command is running.
+    pub(crate) client: Option<Box<Client>>,
+    /// Reusable buffer for the arguments of a script's command.
+    pub(crate) args: OwnedArgs,
+    /// The client whose script is suspended. It remains checked out of the client registry, as if it were
+    /// still running.
+    pub(crate) suspended: Option<Box<Client>>,
+    /// The calls waiting for the suspended script, innermost first: the script command, then an enclosing
+    /// EXEC.
+    pub(crate) calls: Vec<SuspendedCall>,
+    /// The commands that the enclosing EXEC must still run after the suspended script.
+    pub(crate) queue: Option<MultiQueue>,
+    /// An empty queue whose allocation the next transaction reuses.
+    pub(crate) spare_queue: MultiQueue,
+    /// End of the busy script's current time slice, on the monotonic clock.
+    pub(crate) slice_end_ns: u64,
+    /// The debugging session of the running script.
+    pub(crate) session: Option<Box<DebugSession>>,
+    /// The child processes of forked debugging sessions.
+    pub(crate) forked_sessions: Vec<Pid>,
+    /// The script reply being written contains an error that has not yet been counted as a failed call.
+    pub(crate) reply_has_error: bool,
+}
+
+/// A command call that completes when the suspended script ends.
+pub(crate) struct SuspendedCall {
+    pub(crate) command: &'static Command,
+    pub(crate) args: OwnedArgs,
+    /// The start of the call's reply in the output buffer.
+    pub(crate) mark: ReplyMark,
+    pub(crate) start_ns: u64,
+}
+
+/// Maximum capacity that the argument and reply buffers keep between scripts.
+const KEPT_BYTES: usize = 64 * 1024;
+
+impl ScriptState {
+    /// Frees the argument and reply buffers if a script has grown them beyond `KEPT_BYTES`.
+    pub(crate) fn shrink(&mut self) {
+        if self.args.memory_bytes() > KEPT_BYTES {
+            self.args = OwnedArgs::default();
+        }
+        if let Some(client) = self.client.as_mut().filter(|c| c.reply.buffer_capacity() > KEPT_BYTES) {
+            client.reply.resize_buffer(0);
+        }
+    }
+
+    /// Creates empty state. `limit` is the memory limit of each Lua VM in bytes (0 for none).
+    pub fn new(limit: usize, seed: u64) -> ScriptState {
+        let mut client = Clients::internal(0);
+        client.role = ClientRole::Script;
+        ScriptState {
+            scripts: Scripts::new(limit, seed),
+            client: Some(client),
+            args: OwnedArgs::default(),
+            suspended: None,
+            calls: Vec::new(),
+            queue: None,
+            spare_queue: MultiQueue::default(),
+            slice_end_ns: 0,
+            session: None,
+            forked_sessions: Vec::new(),
+            reply_has_error: false,
+        }
+    }
+
+    /// Returns true if a busy script is waiting for its next time slice.
+    pub fn is_suspended(&self) -> bool {
+        self.suspended.is_some()
+    }
+
+    /// Returns the arguments of the command whose script is suspended.
+    pub fn suspended_args(&self) -> Option<Args<'_>> {
+        self.calls.first().map(|call| call.args.as_args())
+    }
+
+    /// Makes the suspended script fail with `reason` when it is next resumed, even if it has written.
+    pub(crate) fn kill_suspended(&mut self, reason: &'static str) {
+        if let Some(run) = self.scripts.run.as_mut().filter(|_| self.suspended.is_some()) {
+            run.kill_reason = Some(reason);
+        }
+    }
+
+    /// Returns the BUSY error for commands that cannot run during the current script or function.
+    pub(crate) fn busy_error(&self) -> CmdError {
+        match self.scripts.run.as_ref().map(|run| &run.target) {
+            Some(ScriptTarget::Function(_)) => BUSY_FUNCTION,
+            _ => BUSY_SCRIPT,
+        }
+    }
+}
+
+/// An active debugging session and its connection.
+pub struct DebugSession {
+    pub(crate) debugger: Debugger,
+    pub(crate) conn: Box<dyn DebuggerConn>,
+}

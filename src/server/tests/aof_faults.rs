@@ -1,0 +1,435 @@
+//! AOF tests for unusual conditions: reloading during a rewrite, files left by crashes, deleted directories,
+//! a full disk at startup and shutdown, and files written by Redis.
+
+use super::aof::{START_MS, TestEnv, query, start_at};
+use crate::persistence::{AofFailure, AofState, Persistence};
+use crate::server::Server;
+use crate::server::environment::NetOp;
+use aikv_sys::background::Background;
+use aikv_sys::file::{DiskFault, FileOperation};
+use aikv_sys::signals::Signal;
+use std::path::Path;
+
+const INCR: &str = "appendonlydir/appendonly.aof.1.incr.aof";
+const MANIFEST: &str = "appendonlydir/appendonly.aof.manifest";
+
+/// Starts a new server from the files on disk and asserts that the load succeeds.
+fn restarted() -> Server {
+    let mut server = start_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), START_MS);
+    let ops = server.env.take_net_requests();
+    assert!(ops.is_empty(), "{ops:?}");
+    server
+}
+
+#[test]
+fn debug_loadaof_succeeds_in_every_rewrite_phase() {
+    let values = |range: std::ops::Range<usize>| -> Vec<String> {
+        range.map(|i| format!("SET key:{i} {}", "v".repeat(100))).collect()
+    };
+    for turns in 0..8 {
+        // Make loading the base take longer than the rewrite child.
+        let options = [
+            ("rdb-key-save-delay", "100"),
+            ("rdbcompression", "no"),
+            ("key-load-delay", "500"),
+            ("loading-process-events-interval-bytes", "1024"),
+        ];
+        let mut env = TestEnv::new(&options);
+        let client = env.client();
+        env.send(client, &values(0..200).iter().map(String::as_str).collect::<Vec<_>>());
+        env.send(client, &["BGREWRITEAOF"]);
+        env.wait_for_rewrite();
+        env.send(client, &values(200..210).iter().map(String::as_str).collect::<Vec<_>>());
+        env.send(client, &["BGREWRITEAOF"]);
+        for _ in 0..turns {
+            env.server.begin_iteration();
+            env.server.on_background_jobs_done();
+            env.server.with_persistence(Persistence::check_child);
+            std::thread::sleep(std::time::Duration::from_millis(4));
+        }
+        let other = env.client();
+        env.send(other, &["DEBUG LOADAOF", "PING"]);
+        assert_eq!(query(&mut env.server, "DEBUG LOADAOF").get(..8), Some("-LOADING"));
+        for _ in 0..2000 {
+            env.server.time.clock.advance(20_000_000);
+            env.server.begin_iteration();
+            env.server.on_background_jobs_done();
+            env.server.run_cron();
+            env.server.before_sleep();
+            if !env.server.is_loading() && !env.server.persistence.aof.rewrite.is_running() {
+                break;
+            }
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+        let ops = env.server.env.take_net_requests();
+        assert!(ops.is_empty() && !env.server.is_loading(), "after {turns} iterations: {ops:?}");
+        assert_eq!(query(&mut env.server, "DBSIZE"), ":210\r\n", "after {turns} iterations");
+        env.send(other, &["SET last 1"]);
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+        assert_eq!(query(&mut restarted(), "DBSIZE"), ":211\r\n", "after {turns} iterations");
+    }
+}
+
+#[test]
+fn aof_with_redis_annotations_and_pings_loads() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &["SET a 1"]);
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    let mut aof = std::fs::read(INCR).unwrap();
+    aof.extend_from_slice(b"#TS:1600000000\r\n*1\r\n$4\r\nPING\r\n# a remark\n#\r\n");
+    aof.extend_from_slice(b"*1\r\n$5\r\nMULTI\r\n# another\r\n*2\r\n$4\r\nping\r\n$1\r\nx\r\n");
+    aof.extend_from_slice(b"*3\r\n$8\r\nREPLCONF\r\n$6\r\nGETACK\r\n$1\r\n*\r\n");
+    aof.extend_from_slice(b"*3\r\n$3\r\nSET\r\n$1\r\nb\r\n$1\r\n2\r\n*1\r\n$4\r\nEXEC\r\n");
+    aof.extend_from_slice(b"*3\r\n$8\r\nREPLCONF\r\n$6\r\nGETACK\r\n$1\r\n*\r\n");
+    std::fs::write(INCR, &aof).unwrap();
+    assert_eq!(query(&mut restarted(), "MGET a b"), "*2\r\n$1\r\n1\r\n$1\r\n2\r\n");
+}
+
+#[test]
+fn startup_removes_only_files_left_by_crashed_servers() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &["SET a 1"]);
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    let dir = "appendonlydir";
+    // No process has such a high PID.
+    let garbage = [
+        "temp-99999999.rdb".to_owned(),
+        "temp-rewriteaof-bg-99999999.aof".to_owned(),
+        format!("{dir}/temp-appendonly.aof.incr.aof"),
+        format!("{dir}/appendonly.aof.7.base.rdb"),
+        format!("{dir}/appendonly.aof.3.base.aof"),
+        format!("{dir}/appendonly.aof.9.incr.aof"),
+        format!("{dir}/.appendonly.aof.manifest.99999999.tmp"),
+    ];
+    // Files that belong to the user or to other processes.
+    let foreign = [
+        "temp-notes.rdb".to_owned(),
+        "temp-rewriteaof-bg-x.aof".to_owned(),
+        format!("temp-{}.rdb", std::os::unix::process::parent_id()),
+        format!("{dir}/other.aof.1.incr.aof"),
+        format!("{dir}/appendonly.aof.1.incr.aof.copy"),
+        format!("{dir}/appendonly.aof.x.incr.aof"),
+    ];
+    garbage.iter().chain(&foreign).for_each(|name| std::fs::write(name, b"x").unwrap());
+    assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n1\r\n");
+    let left: Vec<&String> = garbage.iter().filter(|name| Path::new(name).exists()).collect();
+    assert!(left.is_empty(), "{left:?}");
+    assert!(foreign.iter().all(|name| Path::new(name).exists()));
+}
+
+#[test]
+fn aof_with_out_of_range_db_fails_startup() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &["SET a 1", "SELECT 3", "SET a 3"]);
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    let options = [("appendonly", "yes"), ("save", ""), ("databases", "3")];
+    let mut server = start_at(&options, Background::inline(), START_MS);
+    let [NetOp::Fail(failure)] = &server.env.take_net_requests()[..] else { panic!("startup must fail") };
+    assert!(failure.contains("database 3 at offset"), "{failure}");
+}
+
+#[test]
+fn new_incr_file_does_not_replay_stale_file() {
+    // Old files remain, either by configuration or because deleting them failed.
+    for keep in ["yes", "no"] {
+        let mut env = TestEnv::new(&[]);
+        let client = env.client();
+        env.send(client, &["INCR a", "INCR a"]);
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+        let old = std::fs::read(INCR).unwrap();
+        let options = [("appendonly", "yes"), ("save", ""), ("aof-disable-auto-gc", keep)];
+        env.server = start_at(&options, Background::start().unwrap(), START_MS);
+        query(&mut env.server, "CONFIG SET appendonly no");
+        query(&mut env.server, "BGREWRITEAOF");
+        env.wait_for_rewrite();
+        if keep == "no" {
+            std::fs::write(INCR, old).unwrap();
+        }
+        for count in 3..6 {
+            env.server = start_at(&options, Background::inline(), START_MS);
+            assert_eq!(env.server.env.take_net_requests(), []);
+            assert_eq!(query(&mut env.server, "INCR a"), format!(":{count}\r\n"), "{keep}");
+            assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+        }
+    }
+}
+
+#[test]
+fn aof_files_without_manifest_are_archived() {
+    // The operator removes the manifest to load the RDB file, but may need the AOF later.
+    for kept in [None, Some("old"), Some("bak")] {
+        let mut env = TestEnv::new(&[]);
+        let client = env.client();
+        env.send(client, &["SET a 1", "SAVE", "SET a 2"]);
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+        let original = std::fs::read(INCR).unwrap();
+        match kept {
+            None => std::fs::remove_file(MANIFEST).unwrap(),
+            Some(suffix) => std::fs::rename(MANIFEST, format!("{MANIFEST}.{suffix}")).unwrap(),
+        }
+        for _ in 0..2 {
+            assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n1\r\n");
+        }
+        let names = std::fs::read_dir("appendonlydir").unwrap().map(|entry| entry.unwrap().path());
+        let lost: Vec<_> = names.filter(|path| path.to_string_lossy().contains("lost-")).collect();
+        assert!(lost.iter().any(|path| std::fs::read(path).unwrap() == original), "{kept:?}: {lost:?}");
+    }
+}
+
+#[test]
+fn crash_while_writing_first_base_leaves_no_partial_base() {
+    let mut env = TestEnv::new(&[("appendonly", "no")]);
+    let client = env.client();
+    env.send(client, &[&format!("SET a {}", "v".repeat(100_000)), "SAVE"]);
+    let options = [("appendonly", "yes"), ("save", ""), ("rdbcompression", "no")];
+    for nth in 0.. {
+        DiskFault::fail_nth(nth, i64::MAX);
+        // Vary the time, which is part of the names of archived files.
+        start_at(&options, Background::inline(), START_MS + nth * 1000);
+        let no_fault_hit = DiskFault::until_nth() >= 0;
+        DiskFault::fail_nth(i64::MAX, 0);
+        if no_fault_hit {
+            break;
+        }
+    }
+    assert_eq!(query(&mut restarted(), "STRLEN a"), ":100000\r\n");
+    for entry in std::fs::read_dir("appendonlydir").unwrap().map(Result::unwrap) {
+        let (name, bytes) = (entry.file_name(), std::fs::read(entry.path()).unwrap());
+        // A complete RDB ends with the EOF opcode and an 8-byte checksum.
+        let is_complete = bytes.len() > 100_000 && bytes[bytes.len() - 9] == 0xff;
+        assert!(is_complete || !name.to_string_lossy().contains(".base."), "{name:?}");
+    }
+    let files = std::fs::read_dir(".").unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(files.filter(|name| name.to_string_lossy().starts_with("temp-")).count(), 0);
+}
+
+#[test]
+fn enabling_aof_fails_while_another_server_uses_it() {
+    let mut env = TestEnv::new(&[]);
+    let client = env.client();
+    env.send(client, &["SET a 1"]);
+    let manifest = std::fs::read(MANIFEST).unwrap();
+    let mut other = start_at(&[("appendonly", "no"), ("save", "")], Background::inline(), START_MS);
+    for request in ["CONFIG SET appendonly yes", "BGREWRITEAOF", "BACKUP START"] {
+        assert!(query(&mut other, request).starts_with("-ERR"), "{request}");
+    }
+    assert_eq!(std::fs::read(MANIFEST).unwrap(), manifest);
+    // A replica in AOF catch-up may keep the file open.
+    let catch_up =
+        env.server.persistence.aof.offset_index.catch_up_from(env.server.repl_stream.end_offset().0);
+    assert!(catch_up.is_some());
+    env.send(client, &["CONFIG SET appendonly no"]);
+    assert_eq!(query(&mut other, "CONFIG SET appendonly yes"), "+OK\r\n");
+}
+
+#[test]
+fn deleted_aof_dir_rejects_writes_until_rewrite() {
+    for policy in ["always", "everysec", "no"] {
+        let mut env = TestEnv::new(&[("appendfsync", policy)]);
+        let (client, other) = (env.client(), env.client());
+        env.send(client, &["SET a 1"]);
+        env.advance_time(1100);
+        env.take_output(client);
+        std::fs::remove_dir_all("appendonlydir").unwrap();
+        // Put a file in the way, so that the directory cannot be recreated.
+        std::fs::write("appendonlydir", b"").unwrap();
+        if policy == "always" {
+            env.send(client, &["SET b 2"]);
+            for _ in 0..5 {
+                env.server.keyspace.background().wait_idle();
+                env.server.on_background_jobs_done();
+            }
+            let disconnected = env.server.clients.get(client).is_none_or(|client| client.close.is_some());
+            assert!(disconnected, "a write to a deleted file must not be acknowledged");
+        }
+        env.advance_time(1100);
+        env.advance_time(1100);
+        assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Broken(_))), "{policy}");
+        env.send(other, &["SET c 3"]);
+        let rejection = String::from_utf8(env.take_output(other)).unwrap();
+        assert!(rejection.starts_with("-MISCONF Errors writing to the AOF file"), "{policy}: {rejection}");
+        std::fs::remove_file("appendonlydir").unwrap();
+        env.send(other, &["BGREWRITEAOF"]);
+        env.wait_for_rewrite();
+        env.take_output(other);
+        env.send(other, &["SET d 4"]);
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking), "{policy}");
+        assert_eq!(query(&mut restarted(), "MGET a c d"), "*3\r\n$1\r\n1\r\n$-1\r\n$1\r\n4\r\n", "{policy}");
+    }
+}
+
+#[test]
+fn recreated_data_dir_receives_rewritten_aof() {
+    let mut env = TestEnv::new(&[("appendfsync", "always")]);
+    let client = env.client();
+    env.send(client, &["SET a 1"]);
+    env.drain_background();
+    env.take_output(client);
+    let dir = std::env::current_dir().unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+    env.advance_time(1100);
+    env.send(client, &["SET a 2"]);
+    assert!(env.take_output(client).starts_with(b"-MISCONF"));
+    std::fs::create_dir(&dir).unwrap();
+    env.send(client, &["BGREWRITEAOF"]);
+    env.wait_for_rewrite();
+    env.take_output(client);
+    env.send(client, &["SET b 2", "SAVE"]);
+    env.drain_background();
+    assert_eq!(env.take_output(client), b"+OK\r\n+OK\r\n");
+    assert!(dir.join("dump.rdb").exists());
+    assert_eq!(query(&mut restarted(), "MGET a b"), "*2\r\n$1\r\n1\r\n$1\r\n2\r\n");
+}
+
+#[test]
+fn full_disk_does_not_prevent_shutdown_or_startup() {
+    for policy in ["always", "everysec", "no"] {
+        let mut env = TestEnv::new(&[("appendfsync", policy)]);
+        env.server.config.set(&[(b"save", b"3600 1")]).unwrap();
+        let client = env.client();
+        env.send(client, &["SET a 1"]);
+        env.advance_time(1100);
+        let full = DiskFault { operation: FileOperation::Write, errno: libc::ENOSPC, after_bytes: 0 };
+        DiskFault::inject(Some(full));
+        env.send(client, &["SET a 2"]);
+        env.advance_time(100);
+        assert_eq!(env.server.persistence.aof.state, AofState::On);
+        env.server.shutdown_by_signal(Signal::Terminate);
+        env.server.run_cron();
+        assert!(env.server.env.take_net_requests().contains(&NetOp::Exit(0)), "{policy}");
+        assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n1\r\n", "{policy}");
+        DiskFault::inject(None);
+    }
+}
+
+#[test]
+fn shutdown_fails_until_postponed_write_is_persisted() {
+    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
+    let client = env.client();
+    env.server.persistence.aof.request_fsync();
+    env.send(client, &["SET a 1"]);
+    assert_eq!(env.server.persistence.aof.pending_fsyncs(), 1);
+    // The fsync is still running, so this write is postponed.
+    env.send(client, &["SET a 2"]);
+    assert_eq!(env.take_output(client), b"+OK\r\n+OK\r\n");
+    DiskFault::inject(Some(DiskFault {
+        operation: FileOperation::Write,
+        errno: libc::ENOSPC,
+        after_bytes: 0,
+    }));
+    env.drain_background();
+    assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Write(_))));
+    query(&mut env.server, "SHUTDOWN");
+    assert_eq!(
+        env.server.env.take_net_requests(),
+        [],
+        "shutdown must fail while an acknowledged write is unwritten"
+    );
+    DiskFault::inject(None);
+    query(&mut env.server, "SHUTDOWN");
+    assert_eq!(env.server.env.take_net_requests(), [NetOp::Exit(0)]);
+    assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n2\r\n");
+}
+
+/// Writes, rewrites the AOF and writes again while `count` file operations fail, starting with the `nth`.
+/// Returns the last acknowledged value.
+fn rewrite_under_faults(env: &mut TestEnv, nth: i64, count: i64) -> u64 {
+    let (mut acknowledged, mut value) = (0, 0);
+    let mut write = |env: &mut TestEnv| {
+        value += 1;
+        let client = env.client();
+        env.send(client, &[&format!("SET k {value}")]);
+        env.drain_background();
+        if env.take_output(client) == b"+OK\r\n" {
+            acknowledged = value;
+        }
+        env.server.on_connection_closed(client);
+    };
+    write(env);
+    DiskFault::fail_nth(nth, count);
+    write(env);
+    let client = env.client();
+    env.send(client, &["BGREWRITEAOF"]);
+    for _ in 0..60 {
+        write(env);
+        env.advance_time(100);
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        if !env.server.persistence.aof.rewrite.is_running() {
+            break;
+        }
+    }
+    write(env);
+    acknowledged
+}
+
+#[test]
+fn acknowledged_writes_survive_any_failed_file_operation() {
+    for policy in ["always", "no"] {
+        for (count, scenario) in [(1, "fails once"), (i64::MAX, "fails permanently")] {
+            let mut operations = 0;
+            for nth in 0.. {
+                let mut env = TestEnv::new(&[("appendfsync", policy)]);
+                let acknowledged = rewrite_under_faults(&mut env, nth, count);
+                operations = nth;
+                let no_fault_hit = DiskFault::until_nth() >= 0;
+                DiskFault::fail_nth(i64::MAX, 0);
+                let found = query(&mut restarted(), "GET k");
+                let found: u64 = found.lines().nth(1).and_then(|line| line.parse().ok()).unwrap_or(0);
+                assert!(found >= acknowledged, "{policy}: {nth} {scenario}: {found} of {acknowledged}");
+                if no_fault_hit {
+                    break;
+                }
+                if count == 1 {
+                    // The server recovers from a single failure.
+                    let client = env.client();
+                    env.advance_time(1100);
+                    env.send(client, &["BGREWRITEAOF"]);
+                    env.wait_for_rewrite();
+                    env.take_output(client);
+                    env.send(client, &["SET k last"]);
+                    env.drain_background();
+                    assert_eq!(env.take_output(client), b"+OK\r\n", "{policy}: {nth} {scenario}");
+                    assert_eq!(
+                        query(&mut restarted(), "GET k"),
+                        "$4\r\nlast\r\n",
+                        "{policy}: {nth} {scenario}"
+                    );
+                }
+            }
+            assert!(operations > 10, "a rewrite must perform more than 10 file operations");
+        }
+    }
+}
+
+#[test]
+fn failed_switch_to_cluster_mode_keeps_standalone_server_working() {
+    let faults: [fn(); 2] = [
+        || std::fs::write("cluster-6379", "").unwrap(),
+        || {
+            DiskFault::inject(Some(DiskFault {
+                operation: FileOperation::Rename,
+                errno: libc::EIO,
+                after_bytes: 0,
+            }))
+        },
+    ];
+    for (number, inject) in faults.into_iter().enumerate() {
+        let mut env = TestEnv::new(&[]);
+        inject();
+        let client = env.client();
+        env.send(client, &["SELECT 1", "CLUSTER ADDSLOTS 1"]);
+        let replies = String::from_utf8(env.take_output(client)).unwrap();
+        assert!(replies.starts_with("+OK\r\n-ERR ."), "{number}: {replies}");
+        DiskFault::inject(None);
+        env.send(client, &["SET a 1", "SELECT 2", "SET a 2"]);
+        assert_eq!(env.take_output(client), b"+OK\r\n+OK\r\n+OK\r\n", "{number}");
+        assert!(env.server.config.appendonly && !env.server.config.cluster_enabled, "{number}");
+        assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+        let mut server = restarted();
+        assert_eq!(query(&mut server, "DBSIZE"), ":0\r\n", "{number}");
+        assert_eq!(server.keyspace.db(2).len(), 1, "{number}");
+    }
+}

@@ -1,0 +1,183 @@
+//! Tests of the primary's side of replication, without sockets. A replica must receive the stream byte for
+//! byte, whether from the backlog or from the AOF.
+
+use super::aof::TestEnv;
+use crate::propagation::{ReplStream, SinkId, SinkKind};
+use crate::replication::replicas::ReplicaState;
+
+/// Appends a sink's unread bytes to `stream` and lets the buffer free them.
+fn drain_sink(repl_stream: &mut ReplStream, sink: SinkId, stream: &mut Vec<u8>) {
+    while let Some(chunk) = repl_stream.read_chunk(sink, usize::MAX) {
+        stream.extend_from_slice(&chunk.bytes);
+    }
+    repl_stream.trim();
+}
+
+/// Runs the event loop and collects a client's output until there is no more.
+fn read(env: &mut TestEnv, index: usize) -> Vec<u8> {
+    let mut all = Vec::new();
+    loop {
+        env.drain_background();
+        let bytes = env.take_output(index);
+        if bytes.is_empty() {
+            return all;
+        }
+        all.extend(bytes);
+    }
+}
+
+/// Writes more data than the small backlog holds.
+fn write(env: &mut TestEnv, writer: usize, sink: SinkId, stream: &mut Vec<u8>) {
+    let value = "v".repeat(5_000);
+    for i in 0..40 {
+        env.send(writer, &[&format!("SET key:{i} {value}"), "MULTI", "INCR a", "SELECT 1", "INCR b", "EXEC"]);
+        env.take_output(writer);
+        drain_sink(&mut env.server.repl_stream, sink, stream);
+    }
+}
+
+/// Performs a partial resync from `offset`. Returns the replica's client index and the stream bytes it
+/// received.
+fn partial_resync(env: &mut TestEnv, id: &str, offset: usize) -> (usize, Vec<u8>) {
+    let replica = env.client();
+    env.send(replica, &["REPLCONF capa psync2"]);
+    read(env, replica);
+    env.send(replica, &[&format!("PSYNC {id} {}", offset + 1)]);
+    let got = read(env, replica);
+    let header = format!("+CONTINUE {id}\r\n");
+    assert!(got.starts_with(header.as_bytes()), "{}", String::from_utf8_lossy(&got[..100.min(got.len())]));
+    (replica, got[header.len()..].to_vec())
+}
+
+#[test]
+fn partial_resync_beyond_backlog_is_served_from_aof() {
+    for policy in ["always", "everysec"] {
+        let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("appendfsync", policy)]);
+        let sink =
+            env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+        let (writer, mut stream) = (env.client(), Vec::new());
+        write(&mut env, writer, sink, &mut stream);
+        assert!(
+            env.server.repl_stream.start_offset().0 > 100_000,
+            "the start of the stream must have left the backlog"
+        );
+        let id = env.server.repl_stream.repl_ids().replid.clone();
+        let (from_start, mut got) = partial_resync(&mut env, &id, 0);
+        let (half, mut got_half) = partial_resync(&mut env, &id, stream.len() / 2);
+        write(&mut env, writer, sink, &mut stream);
+        got.extend(read(&mut env, from_start));
+        got_half.extend(read(&mut env, half));
+        drain_sink(&mut env.server.repl_stream, sink, &mut stream);
+        assert!(got == stream, "{policy}: {} of {} bytes", got.len(), stream.len());
+        assert!(got_half[..] == stream[stream.len() - got_half.len()..], "{policy}");
+        assert_eq!(env.server.replication.stats.sync_full, 0);
+        // After a rewrite, the old offsets are no longer in the AOF.
+        env.wait_for_rewrite();
+        env.send(writer, &["BGREWRITEAOF"]);
+        env.wait_for_rewrite();
+        let late = env.client();
+        env.send(late, &[&format!("PSYNC {id} 1")]);
+        assert_eq!(env.server.replication.stats.sync_full, 1);
+    }
+}
+
+#[test]
+fn slow_replica_is_served_from_aof_with_bounded_memory() {
+    let limit = ("client-output-buffer-limit", "replica 100000 0 0");
+    let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), limit]);
+    let sink =
+        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+    let (writer, mut stream) = (env.client(), Vec::new());
+    env.send(writer, &["SET a 1"]);
+    let id = env.server.repl_stream.repl_ids().replid.clone();
+    let (replica, mut got) = partial_resync(&mut env, &id, 0);
+    for _ in 0..20 {
+        write(&mut env, writer, sink, &mut stream);
+        env.advance_time(200);
+    }
+    assert!(stream.len() > 4_000_000);
+    assert!(env.server.repl_stream.memory_bytes() < 1 << 20, "{}", env.server.repl_stream.memory_bytes());
+    got.extend(read(&mut env, replica));
+    drain_sink(&mut env.server.repl_stream, sink, &mut stream);
+    assert!(got == stream, "{} of {} bytes", got.len(), stream.len());
+}
+
+#[test]
+fn unresponsive_replica_times_out_during_aof_catch_up() {
+    let options = [("repl-backlog-size", "16384"), ("client-output-buffer-limit", "replica 100000 0 0")];
+    let mut env = TestEnv::new(&options);
+    let sink =
+        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+    let (writer, mut stream) = (env.client(), Vec::new());
+    env.send(writer, &["SET a 1"]);
+    let id = env.server.repl_stream.repl_ids().replid.clone();
+    let (replica, _) = partial_resync(&mut env, &id, 0);
+    // The replica stops reading.
+    while !env.server.replication.replicas.iter().any(|(_, r)| matches!(r.state, ReplicaState::AofCatchUp(_)))
+    {
+        write(&mut env, writer, sink, &mut stream);
+        env.advance_time(200);
+    }
+    env.advance_time(61_000);
+    assert!(env.server.clients.get(replica).is_none_or(|client| client.close.is_some()));
+}
+
+/// Writes exceed the replica's output buffer limit while it waits for and receives the RDB.
+#[test]
+fn writes_during_full_resync_follow_rdb() {
+    let limit = ("client-output-buffer-limit", "replica 100000 0 0");
+    let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("repl-diskless-sync", "no"), limit]);
+    let sink =
+        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+    let (writer, replica, mut stream) = (env.client(), env.client(), Vec::new());
+    env.send(writer, &["SET a 1"]);
+    env.send(replica, &["PSYNC ? -1"]);
+    for _ in 0..10 {
+        write(&mut env, writer, sink, &mut stream);
+        env.advance_time(200);
+    }
+    assert!(env.server.repl_stream.memory_bytes() < 1 << 20, "{}", env.server.repl_stream.memory_bytes());
+    let mut got = Vec::new();
+    for _ in 0..1000 {
+        got.extend(read(&mut env, replica));
+        if env.server.replication.replicas.iter().any(|(_, replica)| replica.is_online()) {
+            break;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(5));
+        env.advance_time(100);
+    }
+    write(&mut env, writer, sink, &mut stream);
+    got.extend(read(&mut env, replica));
+    drain_sink(&mut env.server.repl_stream, sink, &mut stream);
+    let line_end = |bytes: &[u8]| bytes.windows(2).position(|end| end == b"\r\n").unwrap() + 2;
+    let (header, rest) = got.split_at(line_end(&got));
+    let start_offset: usize = text_of(header).split(' ').next_back().unwrap().parse().unwrap();
+    let rest = &rest[rest.iter().position(|byte| *byte == b'$').unwrap() + 1..];
+    let (length, rest) = rest.split_at(line_end(rest));
+    let (rdb, after_rdb) = rest.split_at(text_of(length).parse().unwrap());
+    assert!(rdb.starts_with(b"REDIS"));
+    assert!(
+        *after_rdb == stream[start_offset..],
+        "{} of {} bytes",
+        after_rdb.len(),
+        stream.len() - start_offset
+    );
+}
+
+fn text_of(line: &[u8]) -> &str {
+    std::str::from_utf8(line).unwrap().trim_end()
+}
+
+#[test]
+fn unrecorded_writes_force_full_resync() {
+    let mut env = TestEnv::new(&[]);
+    let writer = env.client();
+    env.send(writer, &["SET a 1"]);
+    let (id, offset) =
+        (env.server.repl_stream.repl_ids().replid.clone(), env.server.repl_stream.end_offset().0);
+    env.send(writer, &["CONFIG SET appendonly no", "SET a 2", "CONFIG SET appendonly yes"]);
+    env.wait_for_rewrite();
+    let replica = env.client();
+    env.send(replica, &[&format!("PSYNC {id} {}", offset + 1)]);
+    assert_eq!(env.server.replication.stats.sync_full, 1);
+}

@@ -1,0 +1,300 @@
+//! Tests of a replica and its AOF against a scripted primary. The AOF must contain the primary's stream
+//! verbatim, so that the replica can continue with a partial resync after a restart.
+
+use super::aof::{START_MS, TestEnv, query, start_at};
+use crate::client::ConnInfo;
+use crate::keyspace::HashedKey;
+use crate::persistence::Persistence;
+use crate::propagation::{Durability, DurabilityPolicy, ReplOffset};
+use crate::server::Server;
+use crate::server::environment::NetOp;
+use aikv_sys::background::Background;
+use std::path::{Path, PathBuf};
+
+/// The primary's replication ID, and its offset at the full resync.
+const REPLID: &str = "0123456789012345678901234567890123456789";
+const START_OFFSET: u64 = 1000;
+
+/// Completes the connection and the handshake up to `PSYNC`. Returns the index of the primary's client.
+fn connect(server: &mut Server) -> usize {
+    let connects = server.env.take_net_requests().into_iter().find_map(|op| match op {
+        NetOp::Connect(index, _) => Some(index),
+        _ => None,
+    });
+    let index = connects.expect("the replica must connect to its primary");
+    server.on_primary_connected(index, ConnInfo::default());
+    feed_from_primary(server, index, b"+PONG\r\n+OK\r\n+OK\r\n+OK\r\n");
+    index
+}
+
+/// Feeds bytes from the primary and runs the event loop.
+fn feed_from_primary(server: &mut Server, index: usize, bytes: &[u8]) {
+    server.clients.get_mut(index).unwrap().query_buf.feed(bytes);
+    for _ in 0..10 {
+        server.begin_iteration();
+        server.process_input(index);
+        server.before_sleep();
+    }
+}
+
+/// Encodes commands as a replication stream.
+fn encode(lines: &[&str]) -> Vec<u8> {
+    let mut stream = Vec::new();
+    for line in lines {
+        crate::resp::push_request(
+            &mut stream,
+            line.split(' ').map(str::as_bytes).collect::<Vec<_>>().into_iter(),
+        );
+    }
+    stream
+}
+
+/// Returns a replica with an AOF, after a full resync from an empty primary whose stream has database 3
+/// selected.
+fn replica(options: &[(&str, &str)]) -> (TestEnv, usize) {
+    let mut env = TestEnv::new(options);
+    assert_eq!(query(&mut env.server, "REPLICAOF primary 1"), "+OK\r\n");
+    let index = connect(&mut env.server);
+    let rdb = b"REDIS0011\xfa\x0erepl-stream-db\x013\xff\0\0\0\0\0\0\0\0";
+    let header = format!("+FULLRESYNC {REPLID} {START_OFFSET}\r\n${}\r\n", rdb.len());
+    feed_from_primary(&mut env.server, index, &[header.as_bytes(), rdb].concat());
+    env.wait_for_rewrite();
+    (env, index)
+}
+
+/// Starts a new server from the files on disk.
+fn restarted(options: &[(&str, &str)]) -> Server {
+    let all = [&[("appendonly", "yes"), ("save", "")], options].concat();
+    start_at(&all, Background::inline(), START_MS)
+}
+
+/// Returns the path of the open incr file.
+fn incr_path(server: &Server) -> PathBuf {
+    let aof = &server.persistence.aof;
+    aof.dir.file(&aof.manifest.incrs.last().unwrap().name)
+}
+
+fn has_key(server: &Server, db: usize, key: &str) -> bool {
+    server.keyspace.peek(db, HashedKey::new(key.as_bytes())).is_some()
+}
+
+#[test]
+fn diskless_load_does_not_trust_announced_sizes() {
+    let mut env = TestEnv::new(&[("repl-diskless-load", "swapdb")]);
+    query(&mut env.server, "REPLICAOF primary 1");
+    let index = connect(&mut env.server);
+    let header = format!("+FULLRESYNC {REPLID} {START_OFFSET}\r\n$9000000000000000000\r\n");
+    // Announces 2^59 keys in database 0, followed by the keys `a` and `b`.
+    let rdb = b"REDIS0011\xfe\0\xfb\x81\x08\0\0\0\0\0\0\0\0\0\x01a\x011\0\x01b\x011";
+    feed_from_primary(&mut env.server, index, &[header.as_bytes(), rdb].concat());
+    let load = env.server.load.as_ref().expect("the load must wait for more input");
+    assert_eq!(load.progress().loaded_bytes, rdb.len() as u64);
+}
+
+#[test]
+fn restarted_replica_resumes_in_selected_db() {
+    for preamble in ["yes", "no"] {
+        let (mut env, index) = replica(&[("aof-use-rdb-preamble", preamble)]);
+        feed_from_primary(&mut env.server, index, &encode(&["SET a 1", "SELECT 0", "SET a 1", "SELECT 3"]));
+        query(&mut env.server, "BGREWRITEAOF");
+        env.wait_for_rewrite();
+        for replicaof_at_runtime in [false, true] {
+            let options = [("replicaof", "primary 1")];
+            let mut server = restarted(if replicaof_at_runtime { &[] } else { &options });
+            if replicaof_at_runtime {
+                query(&mut server, "REPLICAOF primary 1");
+            }
+            let index = connect(&mut server);
+            feed_from_primary(&mut server, index, &[&b"+CONTINUE\r\n"[..], &encode(&["SET b 1"])].concat());
+            assert!(
+                has_key(&server, 3, "b") && !has_key(&server, 0, "b"),
+                "{preamble} {replicaof_at_runtime}"
+            );
+        }
+    }
+}
+
+#[test]
+fn truncated_replica_aof_restores_matching_offset() {
+    let (mut env, index) = replica(&[]);
+    let all = ["SET a 1", "SET b 1", "SELECT 5", "SET c 1"];
+    feed_from_primary(&mut env.server, index, &encode(&all));
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    let path = incr_path(&env.server);
+    let original = std::fs::read(&path).unwrap();
+    for length in 0..=original.len() {
+        std::fs::write(&path, &original[..length]).unwrap();
+        let server = restarted(&[("replicaof", "primary 1")]);
+        let (replid, offset) = server.repl_stream.psync_point().unwrap();
+        let count = (0..=all.len()).find(|n| START_OFFSET + encode(&all[..*n]).len() as u64 == offset.0);
+        let count = count.unwrap_or_else(|| panic!("cut at {length}: {offset:?}"));
+        assert_eq!(
+            (&*replid, server.repl_stream.selected_db()),
+            (REPLID, if count < 3 { 3 } else { 5 }),
+            "{length}"
+        );
+        let keys = [has_key(&server, 3, "a"), has_key(&server, 3, "b"), has_key(&server, 5, "c")];
+        assert_eq!(keys, [count > 0, count > 1, count > 3], "cut at {length}");
+    }
+}
+
+#[test]
+fn unknown_commands_from_primary_do_not_fail_aof_load() {
+    let (mut env, index) = replica(&[]);
+    feed_from_primary(&mut env.server, index, &encode(&["VADD v VALUES 1 1 x", "GET", "SET a 1", "VADD"]));
+    // Promote in the same event-loop iteration as the last replicated command.
+    env.server.clients.get_mut(index).unwrap().query_buf.feed(&encode(&["VREM v x"]));
+    env.server.process_input(index);
+    query(&mut env.server, "REPLICAOF NO ONE");
+    query(&mut env.server, "SET b 1");
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    let mut server = restarted(&[]);
+    assert_eq!(server.env.take_net_requests(), []);
+    assert!(has_key(&server, 3, "a") && has_key(&server, 0, "b"));
+    // An unknown command in the server's own part of the AOF is corruption.
+    let path = incr_path(&server);
+    let own = [std::fs::read(&path).unwrap(), encode(&["VREM v x"])].concat();
+    std::fs::write(&path, own).unwrap();
+    assert!(matches!(&restarted(&[]).env.take_net_requests()[..], [NetOp::Fail(_)]));
+}
+
+#[test]
+fn replica_aof_rewrite_keeps_expired_keys_and_fields() {
+    for preamble in ["yes", "no"] {
+        let (mut env, index) = replica(&[("aof-use-rdb-preamble", preamble)]);
+        let expired_set = format!("SET k 1 PXAT {}", START_MS - 1);
+        feed_from_primary(
+            &mut env.server,
+            index,
+            &encode(&[&expired_set, "HSET h f 1", &format!("HPEXPIREAT h {} FIELDS 1 f", START_MS - 1)]),
+        );
+        query(&mut env.server, "BGREWRITEAOF");
+        env.wait_for_rewrite();
+        let mut server = restarted(&[("replicaof", "primary 1")]);
+        let index = connect(&mut server);
+        // By the primary's clock, the key and the field have not expired yet.
+        let script = "EVAL \"redis.call('select', 3) \
+            return redis.call('get', 'k') .. redis.call('hget', 'h', 'f')\" 0";
+        let saved = encode(&["PERSIST k", "HPERSIST h FIELDS 1 f"]);
+        feed_from_primary(&mut server, index, &[&b"+CONTINUE\r\n"[..], &saved].concat());
+        assert_eq!(query(&mut server, script), "$2\r\n11\r\n", "{preamble}");
+    }
+}
+
+#[test]
+fn fsync_from_before_full_resync_does_not_ack_new_stream() {
+    let (mut env, index) = replica(&[("appendonly", "no")]);
+    query(&mut env.server, "CONFIG SET appendonly yes");
+    env.server.persistence.aof.request_fsync();
+    feed_from_primary(&mut env.server, index, &encode(&[&format!("SET a {}", "v".repeat(5000))]));
+    assert_eq!(env.server.persistence.aof.pending_fsyncs(), 1);
+    // The new primary's offset is lower than the pending fsync's.
+    env.server.with_persistence(Persistence::stop_for_full_resync);
+    env.server.reset_repl_stream(REPLID.to_owned(), ReplOffset(10));
+    env.server.restart_aof_if_stopped();
+    env.drain_background();
+    let end = env.server.repl_stream.end_offset();
+    assert!(env.server.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)) <= end);
+    assert!(env.server.persistence.aof.failure.is_none());
+}
+
+/// Returns a promoted replica that accepted a local write before its promotion.
+fn promoted() -> TestEnv {
+    let (mut env, _) = replica(&[("replica-read-only", "no"), ("enable-protected-configs", "yes")]);
+    query(&mut env.server, "SET count 100");
+    query(&mut env.server, "REPLICAOF NO ONE");
+    env
+}
+
+#[test]
+fn local_replica_writes_reach_aof_after_promotion() {
+    let mut env = promoted();
+    query(&mut env.server, "INCR count");
+    env.wait_for_rewrite();
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n101\r\n");
+}
+
+#[test]
+fn shutdown_before_aof_rewrite_preserves_local_writes() {
+    let mut env = promoted();
+    query(&mut env.server, "SHUTDOWN");
+    // The event loop finishes its iteration after `SHUTDOWN`.
+    env.advance_time(200);
+    assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n100\r\n");
+    let aof = env.server.persistence.aof.dir.path();
+    let names = std::fs::read_dir(aof).unwrap().map(|entry| entry.unwrap().file_name());
+    let is_leftover = |name: &str| ["lost-", "old-", "replaced"].iter().any(|marker| name.contains(marker));
+    let left: Vec<_> = names.filter(|name| is_leftover(&name.to_string_lossy())).collect();
+    assert!(left.is_empty(), "{left:?}");
+}
+
+#[test]
+fn shutdown_nosave_before_aof_rewrite_needs_force_and_keeps_aof() {
+    let mut env = promoted();
+    // Remove the file left by the full resync.
+    std::fs::remove_file("dump.rdb").unwrap();
+    query(&mut env.server, "FLUSHALL");
+    let manifest = env.server.persistence.aof.dir.manifest_path();
+    for (command, exits) in [("SHUTDOWN NOSAVE", false), ("SHUTDOWN NOSAVE FORCE", true)] {
+        query(&mut env.server, command);
+        assert_eq!(env.server.env.take_net_requests().contains(&NetOp::Exit(0)), exits, "{command}");
+        assert!(manifest.exists() && !Path::new("dump.rdb").exists(), "{command}");
+    }
+}
+
+#[test]
+fn shutdown_before_aof_rewrite_preserves_aof_in_other_dir() {
+    let mut env = promoted();
+    let home = std::env::current_dir().unwrap();
+    let other = home.join("other/appendonlydir/appendonly.aof.manifest");
+    std::fs::create_dir_all(other.parent().unwrap()).unwrap();
+    std::fs::write(&other, "file appendonly.aof.1.incr.aof seq 1 type i\n").unwrap();
+    assert_eq!(query(&mut env.server, "CONFIG SET dir other"), "+OK\r\n");
+    assert!(query(&mut env.server, "SHUTDOWN").starts_with("-ERR"));
+    assert!(other.exists() && env.server.persistence.aof.dir.manifest_path().exists());
+    assert_eq!(query(&mut env.server, &format!("CONFIG SET dir {}", home.display())), "+OK\r\n");
+    query(&mut env.server, "SHUTDOWN");
+    assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n100\r\n");
+}
+
+#[test]
+fn blpop_on_writable_replica_persists_after_promotion() {
+    let (mut env, index) = replica(&[("replica-read-only", "no")]);
+    let waiting = env.client();
+    env.send(waiting, &["SELECT 3", "BLPOP l 0"]);
+    feed_from_primary(&mut env.server, index, &encode(&["RPUSH l a"]));
+    assert!(!has_key(&env.server, 3, "l"));
+    query(&mut env.server, "REPLICAOF NO ONE");
+    env.wait_for_rewrite();
+    assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
+    assert!(!has_key(&restarted(&[]), 3, "l"));
+}
+
+#[test]
+fn blocked_write_is_rejected_after_replica_becomes_read_only() {
+    let (mut env, index) = replica(&[("replica-read-only", "no")]);
+    let waiting = env.client();
+    env.send(waiting, &["SELECT 3", "BLPOP l 0"]);
+    env.take_output(waiting);
+    query(&mut env.server, "CONFIG SET replica-read-only yes");
+    feed_from_primary(&mut env.server, index, &encode(&["RPUSH l a"]));
+    assert!(env.take_output(waiting).starts_with(b"-READONLY"));
+    assert!(has_key(&env.server, 3, "l"));
+}
+
+#[test]
+fn failed_full_resync_delays_reconnect() {
+    let mut env = TestEnv::new(&[]);
+    query(&mut env.server, "REPLICAOF primary 1");
+    let index = connect(&mut env.server);
+    let header = format!("+FULLRESYNC {REPLID} {START_OFFSET}\r\n-ERR no\r\n");
+    feed_from_primary(&mut env.server, index, header.as_bytes());
+    env.server.on_connection_closed(index);
+    for _ in 0..5 {
+        env.advance_time(100);
+    }
+    assert!(!env.server.env.take_net_requests().iter().any(|op| matches!(op, NetOp::Connect(..))));
+    env.advance_time(3000);
+    assert!(env.server.env.take_net_requests().iter().any(|op| matches!(op, NetOp::Connect(..))));
+}

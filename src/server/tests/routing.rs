@@ -1,0 +1,248 @@
+//! Routing tests for a cluster node without Raft groups; the tests set the cluster state directly. They call
+//! the admission check itself, because key hashes do not include the slot in this test process.
+
+use super::aof::{START_MS, query as ask_server};
+use crate::client::admission_flags;
+use crate::client::multi::MultiQueue;
+use crate::client::state::{Client, ConnInfo};
+use crate::command::KeyHashHint;
+use crate::command::error::CmdError;
+use crate::command::script_flags::parse_script_shebang;
+use crate::command::table::Command;
+use crate::config::Config;
+use crate::keyspace::{HashedKey, TtlUpdate};
+use crate::resp::OwnedArgs;
+use crate::scripting::ScriptTarget;
+use crate::server::Server;
+use crate::server::cluster::NodeBootstrap;
+use crate::server::cluster::routing::route;
+use crate::server::cluster::state::ShardRole;
+use crate::server::exec::admission::Rejection;
+use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
+use aikv_cluster::raft_group::RaftConfig;
+use aikv_cluster::raft_group::safety_rules::SafetyRules;
+use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, TopologyChange};
+use aikv_cluster::wal::NodeIdentity;
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
+use aikv_sys::util::checksum::{SLOTS, key_slot};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Returns the primary of a single-shard cluster that owns all slots.
+fn node() -> Server {
+    node_with(Clock::fake(START_MS))
+}
+
+fn node_with(clock: Clock) -> Server {
+    let config = Config::default();
+    let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
+    let identity = NodeIdentity {
+        node_id: "a".repeat(40),
+        cluster_secret: String::new(),
+        incarnation: 1,
+        boot_id: String::new(),
+    };
+    let (settings, rules) = (RaftConfig::default(), SafetyRules::default());
+    let (found, dir) = (Vec::new(), PathBuf::new());
+    server.start_cluster_node(NodeBootstrap { identity, recovered: found, dir, settings, rules, seed: 7 });
+    let cluster = server.cluster.as_mut().unwrap();
+    let mut topology = (*cluster.topology).clone();
+    topology.slot_owners.fill(cluster.shard);
+    cluster.set_topology(Arc::new(topology));
+    cluster.role = ShardRole::Primary(1);
+    server
+}
+
+fn resolve(server: &Server, line: &str) -> (&'static Command, OwnedArgs) {
+    let tokens: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    let args = OwnedArgs::from_slices(&tokens);
+    (server.table.resolve(&args.as_args()).unwrap(), args)
+}
+
+fn route_line(server: &mut Server, client: &Client, line: &str) -> Result<(), Rejection> {
+    let (command, args) = resolve(server, line);
+    route(server, client, command, &args.as_args())
+}
+
+fn route_script_line(server: &mut Server, line: &str) -> Result<(), CmdError> {
+    let (command, args) = resolve(server, line);
+    let client = server.scripting.client.take().unwrap();
+    let result = server.route_in_script(&client, command, &args.as_args(), false);
+    server.scripting.client = Some(client);
+    result
+}
+
+fn client() -> Client {
+    Client::new(1, 0, ConnInfo::default(), 0)
+}
+
+/// Routes the EXEC of a transaction with the given commands.
+fn exec(server: &mut Server, lines: &[&str]) -> Result<(), Rejection> {
+    let (mut client, mut queue) = (client(), MultiQueue::default());
+    for line in lines {
+        let (command, args) = resolve(server, line);
+        queue.push(command, &args.as_args(), KeyHashHint::default());
+    }
+    client.begin_multi(queue);
+    route_line(server, &client, "EXEC")
+}
+
+#[test]
+fn only_primary_evicts_keys() {
+    let mut server = node();
+    (server.config.maxmemory, server.config.replica_ignore_maxmemory) = (1, false);
+    for is_replica in [false, true] {
+        server.lifecycle.set_replica(is_replica);
+        server.refresh_derived_state();
+        assert_eq!(
+            (server.memory.eviction.eviction_paused, server.active_checks & admission_flags::MEMORY == 0),
+            (is_replica, is_replica)
+        );
+    }
+}
+
+#[test]
+fn flushall_is_postponed_during_cutover_even_in_transaction() {
+    let mut server = node();
+    let paused_slot = key_slot(b"away");
+    server.cluster.as_mut().unwrap().paused_slots = vec![(paused_slot, paused_slot)];
+    assert!(matches!(route_line(&mut server, &client(), "FLUSHALL"), Err(Rejection::Postpone)));
+    assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Rejection::Postpone)));
+    assert!(matches!(exec(&mut server, &["SET key value", "FLUSHALL"]), Err(Rejection::Postpone)));
+    assert!(exec(&mut server, &["SET key value", "GET key"]).is_ok());
+    server.cluster.as_mut().unwrap().paused_slots.clear();
+    assert!(exec(&mut server, &["SET key value", "FLUSHALL"]).is_ok());
+}
+
+#[test]
+fn suspended_script_keeps_its_slot_while_others_are_routed() {
+    let mut server = node();
+    let line = "EVAL #!lua 1 key";
+    assert!(route_line(&mut server, &client(), line).is_ok());
+    let (flags, _) = parse_script_shebang(b"#!lua\n").unwrap();
+    server.scripting.scripts.start(ScriptTarget::Function(Vec::new()), flags, false, 0);
+    let (command, args) = resolve(&server, line);
+    server.record_script_keys(command, &args.as_args());
+    assert!(route_line(&mut server, &client(), "MGET other").is_ok());
+    assert_eq!(route_script_line(&mut server, "GET key"), Ok(()));
+    assert!(route_script_line(&mut server, "GET other").is_err());
+}
+
+#[test]
+fn ask_redirects_to_current_primary_of_target_shard() {
+    let mut server = node();
+    let cluster = server.cluster.as_mut().unwrap();
+    let (mut topology, my_id) = ((*cluster.topology).clone(), cluster.my_id.clone());
+    let name = |name: &str| name.to_owned();
+    let address = NodeAddress { host: name("10.0.0.3"), port: 7003, ..NodeAddress::default() };
+    for change in [
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        TopologyChange::AddNode(JoiningNode::example("c", 3, vec![])),
+        TopologyChange::AddReplica(name("c"), name("b"), 7),
+        TopologyChange::SetAddress(name("c"), address),
+        TopologyChange::SetSlot(key_slot(b"key"), my_id, SlotState::Migrating(name("b"))),
+        TopologyChange::SetPrimary(20, 7, 5),
+    ] {
+        topology.apply(topology.version + 1, &change).unwrap();
+    }
+    cluster.set_topology(Arc::new(topology));
+    let Err(Rejection::Error(error)) = route_line(&mut server, &client(), "GET key") else {
+        panic!("expected a redirect")
+    };
+    let slot = key_slot(b"key");
+    assert_eq!(String::from_utf8_lossy(error.as_bytes()), format!("ASK {slot} 10.0.0.3:7003"));
+}
+
+#[test]
+fn busy_script_reply_is_held_without_lease() {
+    let mut server = node_with(Clock::real());
+    server.config.busy_reply_threshold = 1;
+    let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+    let script = b"EVAL \"for i = 1, 1000000 do end return 1\" 0\r\n";
+    server.clients.get_mut(index).unwrap().query_buf.feed(script);
+    server.begin_iteration();
+    server.process_input(index);
+    assert!(server.scripting.is_suspended());
+    while server.scripting.is_suspended() {
+        server.begin_iteration();
+        server.resume_suspended();
+    }
+    assert_eq!(server.clients.held_count(), 1);
+}
+
+#[test]
+fn node_with_unmigrated_keys_does_not_become_replica() {
+    let mut server = node();
+    let cluster = server.cluster.as_mut().unwrap();
+    let (mut topology, my_shard) = ((*cluster.topology).clone(), cluster.shard);
+    for change in [
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        TopologyChange::SetPrimary(20, 200, 5),
+        TopologyChange::DelSlots(my_shard, vec![(0, SLOTS - 1)]),
+        TopologyChange::AddSlots(20, vec![(0, SLOTS - 1)]),
+    ] {
+        topology.apply(topology.version + 1, &change).unwrap();
+    }
+    cluster.set_topology(Arc::new(topology));
+    cluster.last_slot_target = Some(20);
+    let payload = crate::value::string::payload(b"1", None);
+    let key = HashedKey::new(b"key");
+    server.keyspace.set(0, key, crate::value::ValueType::String, payload, TtlUpdate::Clear);
+    let mut migrates = || {
+        server.replica_migration_cron();
+        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        let has_proposed = outbox
+            .iter()
+            .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::AddReplica(..))));
+        server.keyspace.remove(0, key, crate::keyspace::DeleteReason::User);
+        has_proposed
+    };
+    assert!(!migrates());
+    assert!(migrates(), "the node migrates once its last key is deleted");
+}
+
+#[test]
+fn replica_without_primary_does_not_report_sync_in_progress() {
+    let mut server = node();
+    let cluster = server.cluster.as_mut().unwrap();
+    let (mut topology, my_id) = ((*cluster.topology).clone(), cluster.my_id.clone());
+    for change in [
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        TopologyChange::AddReplica("b".to_owned(), my_id, 7),
+        TopologyChange::SetPrimary(cluster.shard, 7, 5),
+    ] {
+        topology.apply(topology.version + 1, &change).unwrap();
+    }
+    cluster.set_topology(Arc::new(topology));
+    cluster.role = ShardRole::Replica;
+    let raft_status = Arc::clone(&cluster.raft_status);
+    raft_status.is_voter.store(true, Ordering::Relaxed);
+    for (is_stale, caught_up, role, status, syncs) in [
+        (false, true, "connected", "up", 0),
+        (false, false, "sync", "down", 1),
+        (true, false, "connect", "down", 0),
+    ] {
+        raft_status.is_stale.store(is_stale, Ordering::Relaxed);
+        raft_status.has_caught_up.store(caught_up, Ordering::Relaxed);
+        assert!(ask_server(&mut server, "ROLE").contains(&format!("\r\n{role}\r\n")), "{role}");
+        let info = ask_server(&mut server, "INFO replication");
+        let link = format!("master_link_status:{status}\r\n");
+        assert!(
+            info.contains(&link) && info.contains(&format!("master_sync_in_progress:{syncs}\r\n")),
+            "{info}"
+        );
+    }
+}
+
+#[test]
+fn backpressure_pauses_writes() {
+    let mut server = node();
+    let are_writes_paused =
+        |server: &Server| server.lifecycle.current_pause().is_some_and(|pause| !pause.all);
+    server.handle_cluster_event(ClusterEvent::WriteStall(true));
+    assert!(are_writes_paused(&server) && server.active_checks & admission_flags::PAUSE != 0);
+    server.handle_cluster_event(ClusterEvent::WriteStall(false));
+    assert!(!are_writes_paused(&server) && server.active_checks & admission_flags::PAUSE == 0);
+}

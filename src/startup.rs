@@ -1,0 +1,400 @@
+//! Process startup: parses the command line, loads the configuration, prepares the process and runs the event
+//! loop. Also runs the `--check-*` tools and reports startup errors.
+
+use crate::aof::check::{AofChecker, CheckMode, CheckResult};
+use crate::config::{
+    CliAction, CommandLine, Config, ConfigError, ConfigWarning, Engine, Supervised, YesNoAuto,
+};
+use crate::net::Reactor;
+use crate::persistence::{LOCK_FILE, aof_dir_in};
+use crate::progress_bar::{ProgressReader, ProgressStdout};
+use crate::rdb;
+use crate::server::Server;
+use crate::server::commands::config::RESERVED_FILES;
+use crate::tls;
+use crate::value::EncodingLimits;
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
+use aikv_sys::log;
+use aikv_sys::signals::Signals;
+use aikv_sys::util::text::io_error_text as plain;
+use aikv_sys::version::{AIKV_VERSION, REDIS_VERSION};
+use aikv_sys::{crash, file, logging as logger, panic, process};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// An error message for the operator that explains why startup failed.
+type StartupError = String;
+
+/// Formats an I/O error and appends a suggested fix, if there is one.
+fn error_with_hint(error: &io::Error) -> String {
+    let hint = match error.kind() {
+        ErrorKind::NotFound => ". Create it or choose another path.",
+        ErrorKind::PermissionDenied => ". Make the server's user its owner (chown) or choose another path.",
+        ErrorKind::ReadOnlyFilesystem => ". Under systemd, add the path to ReadWritePaths= in the unit.",
+        ErrorKind::AddrInUse => ". Stop the process using it (see lsof -i) or set another port.",
+        ErrorKind::StorageFull => ". Free up space on this disk.",
+        _ => "",
+    };
+    format!("{}{hint}", plain(error))
+}
+
+/// Runs the binary and returns its exit status.
+pub fn main() -> ExitCode {
+    panic::install_panic_hook();
+    match run() {
+        Ok(status) => ExitCode::from(status),
+        Err(failure) => {
+            write_ignoring_errors(&mut io::stderr(), &format!("Error: {failure}\n"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Writes `text` and ignores errors, so that a closed pipe (`aikv --help | head`) is not a failure.
+fn write_ignoring_errors(out: &mut dyn Write, text: &str) {
+    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+}
+
+fn print(text: &str) {
+    write_ignoring_errors(&mut io::stdout(), text);
+}
+
+fn run() -> Result<u8, StartupError> {
+    let line = CommandLine::parse(args_for_binary_name(std::env::args_os()).into_iter())
+        .map_err(|e| config_failure(&e))?;
+    let cwd = std::env::current_dir().map_err(|e| format!("current directory: {e}"))?;
+    match &line.action {
+        CliAction::Run => serve(&line, &cwd),
+        CliAction::Version => {
+            print(&format!("{}\n", version_line()));
+            Ok(0)
+        }
+        CliAction::Help(text) => {
+            print(text);
+            Ok(0)
+        }
+        CliAction::CheckConfig(path) => {
+            let (config, warnings) = Config::check_file(path, &cwd).map_err(|e| config_failure(&e))?;
+            check_certificates(&config)?;
+            warnings.iter().for_each(|warning| print(&format!("Warning: {warning}\n")));
+            print(&format!("{}: configuration is valid\n", path.display()));
+            Ok(0)
+        }
+        CliAction::CheckAof { path, fix, truncate_to } => {
+            let mode = match (fix, truncate_to) {
+                (_, Some(seconds)) => CheckMode::TruncateTo(*seconds),
+                (true, None) => CheckMode::Fix,
+                (false, None) => CheckMode::ReadOnly,
+            };
+            check_aof(path, mode)
+        }
+        CliAction::CheckRdb(path) => check_rdb(path),
+    }
+}
+
+/// Loads the TLS files to validate them. Relative paths are resolved against the data directory, as in a
+/// running server.
+fn check_certificates(config: &Config) -> Result<(), StartupError> {
+    if config.dir.is_dir() {
+        process::chdir(&config.dir)
+            .map_err(|e| format!("data_dir {}: {}", config.dir.display(), plain(&e)))?;
+    }
+    tls::TlsContext::load(config).map(|_| ())
+}
+
+/// Inserts `--check-aof` or `--check-rdb` if the binary was invoked through a link such as `aikv-check-aof`
+/// or `redis-check-rdb`.
+fn args_for_binary_name(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut args: Vec<OsString> = args.collect();
+    let name = args.first().and_then(|program| Path::new(program).file_name());
+    let name = name.unwrap_or_default().to_string_lossy().into_owned();
+    for flag in ["check-aof", "check-rdb"] {
+        if name.ends_with(flag) {
+            args.insert(1, format!("--{flag}").into());
+        }
+    }
+    args
+}
+
+/// Implements `aikv --check-rdb`. Returns exit status 0 if the RDB file is valid.
+fn check_rdb(path: &Path) -> Result<u8, StartupError> {
+    let failed = |error: io::Error| format!("Cannot check {}: {}", path.display(), plain(&error));
+    let file = std::fs::File::open(path).map_err(failed)?;
+    let length = file.metadata().map_err(failed)?.len();
+    let file = ProgressReader::new(file, length);
+    let limits = EncodingLimits::from_config(&Config::default());
+    let now_ms = Clock::real().wall_ms();
+    let name = path.display().to_string();
+    match rdb::check::check(file, &name, limits, now_ms, &mut ProgressStdout::new()).map_err(failed)? {
+        rdb::check::RdbCheckResult::Valid => Ok(0),
+        rdb::check::RdbCheckResult::Corrupt => Ok(1),
+    }
+}
+
+/// Implements `aikv --check-aof`. Returns exit status 0 if the AOF is valid.
+fn check_aof(path: &Path, mode: CheckMode) -> Result<u8, StartupError> {
+    let mut confirm = || {
+        let mut response = String::new();
+        io::stdin().read_line(&mut response).is_ok() && response.trim().eq_ignore_ascii_case("y")
+    };
+    let mut out = ProgressStdout::new();
+    let mut check = AofChecker::new(mode, &mut out, &mut confirm);
+    match check.run(path) {
+        Ok(CheckResult::Valid) => Ok(0),
+        Ok(CheckResult::Invalid) => Ok(1),
+        Err(error) => Err(format!("Cannot check {}: {}", path.display(), plain(&error))),
+    }
+}
+
+/// Prints the error in Redis' format, which test harnesses match, and returns AiKv's one-line message.
+fn config_failure(error: &ConfigError) -> StartupError {
+    write_ignoring_errors(&mut io::stderr(), &error.redis_report());
+    error.to_string()
+}
+
+/// Returns the output of `aikv --version`. Test harnesses of client libraries parse `v=X.Y.Z`.
+pub fn version_line() -> String {
+    let sha = env!("AIKV_GIT_SHA1");
+    format!("AiKv server v={REDIS_VERSION} aikv={AIKV_VERSION} sha={sha}:0 malloc=jemalloc bits=64")
+}
+
+fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
+    let (config, warnings) = Config::load(line, cwd).map_err(|e| config_failure(&e))?;
+    // The process title overwrites the memory of `argv`, so this must follow argument parsing.
+    process::prepare_title();
+    enter_data_dir(&config)?;
+    // Open the log file before daemonizing, so that an error still reaches the terminal.
+    logger::init(config.log_options())
+        .map_err(|e| format!("log file {}: {}", config.logfile, error_with_hint(&e)))?;
+    if config.should_daemonize() {
+        process::daemonize().map_err(|e| format!("daemonize: {e}"))?;
+    }
+    log_startup_banner(&config, &warnings);
+    let on_console = config.log_options().console;
+    let config_file =
+        line.config.clone().map(|path| cwd.join(path)).or_else(|| default_config_file(line, cwd));
+    let result = run_server(config, config_file);
+    if let Err(failure) = &result
+        && !on_console
+    {
+        // Standard error may be closed or redirected, so also write the error to the server log.
+        log::error!("{failure}");
+    }
+    result
+}
+
+/// Creates the server, runs the event loop until shutdown, and returns the exit status.
+fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, StartupError> {
+    if config.crash_log_enabled
+        && let Err(error) = crash::install_crash_handler(env!("AIKV_GIT_SHA1"))
+    {
+        log::warn!("Failed to install the crash handler: {error}");
+    }
+    adjust_open_files_limit(&mut config);
+    tune_process(&config);
+    let _lock = lock_persistence(&mut config)?;
+    let signals = Signals::install().map_err(|e| format!("signals: {e}"))?;
+    let background = Background::start().map_err(|e| format!("background threads: {e}"))?;
+    let pidfile = config.pidfile.clone();
+    let supervised = config.supervised;
+    let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
+    server.tune_process();
+    server.env.process.executable = process::executable();
+    server.env.process.argv0 = process::argv0();
+    server.env.process.config_file = config_file.map(|p| p.display().to_string()).unwrap_or_default();
+    let mut reactor = Reactor::new(server, signals).map_err(|e| error_with_hint(&e))?;
+    let pidfile = write_pidfile(&pidfile, reactor.server_mut().config.should_daemonize());
+    log::info!("Server initialized");
+    for address in reactor.addresses() {
+        log::info!("Starting AiKv server on {address}");
+    }
+    let transports = reactor.transports();
+    reactor.server_mut().start_with_data(move || {
+        log::info!("Ready to accept connections {transports}");
+        notify_systemd(supervised, sd_notify::NotifyState::Ready);
+    });
+    let result = reactor.run();
+    notify_systemd(supervised, sd_notify::NotifyState::Stopping);
+    if let Some(path) = pidfile
+        && let Err(error) = process::remove_pidfile(&path)
+    {
+        log::warn!("Failed to remove {}: {error}", path.display());
+    }
+    result.map(|status| status as u8)
+}
+
+/// Returns `./config.toml` if it exists and the configuration does not come from standard input.
+fn default_config_file(line: &CommandLine, cwd: &Path) -> Option<PathBuf> {
+    let path = cwd.join("config.toml");
+    (!line.stdin && path.is_file()).then_some(path)
+}
+
+/// Changes to the data directory, creating it if needed. Its parent must exist.
+fn enter_data_dir(config: &Config) -> Result<(), StartupError> {
+    let dir = &config.dir;
+    let failed = |e: io::Error| format!("data_dir {}: {}", dir.display(), error_with_hint(&e));
+    if !dir.exists() {
+        std::fs::create_dir(dir).map_err(failed)?;
+    }
+    process::chdir(dir).map_err(failed)
+}
+
+/// Enables the AOF for engine `aidb` and takes the locks that protect it. The caller must keep the returned
+/// lock file open.
+///
+/// Engine `aidb` locks the whole data directory. Engine `memory` with `appendonly` takes that lock only if
+/// the lock file exists, so that it stays out of a directory that an `aidb` server is using. Both also check
+/// that no running server has the same AOF open, because that server may have started before the lock file
+/// was created.
+fn lock_persistence(config: &mut Config) -> Result<Option<File>, StartupError> {
+    let is_exclusive = config.storage_engine == Engine::Aidb;
+    config.appendonly |= is_exclusive;
+    if !config.appendonly {
+        return Ok(None);
+    }
+    let needs_lock = is_exclusive || Path::new(LOCK_FILE).exists();
+    let lock = needs_lock.then(|| lock_data_dir(&config.dir)).transpose()?;
+    check_aof_unused(config)?;
+    Ok(lock)
+}
+
+fn lock_data_dir(dir: &Path) -> Result<File, StartupError> {
+    let failed = |e: io::Error| format!("data_dir {}: {LOCK_FILE}: {}", dir.display(), error_with_hint(&e));
+    let lock = retry_lock(|| file::try_lock(Path::new(LOCK_FILE)), Option::is_some).map_err(failed)?;
+    let in_use =
+        || format!("data_dir {} is in use by another server (its file {LOCK_FILE} is locked)", dir.display());
+    lock.ok_or_else(in_use)
+}
+
+/// Fails if another server is using this AOF. With engine `memory`, servers may share a directory but not an
+/// AOF.
+fn check_aof_unused(config: &Config) -> Result<(), StartupError> {
+    let aof_dir = aof_dir_in(PathBuf::new(), config);
+    let busy = retry_lock(|| Ok(aof_dir.check_unused().err()), Option::is_none).unwrap_or_default();
+    busy.map_or(Ok(()), |error| Err(format!("{error}, or choose another appendfilename")))
+}
+
+/// Retries a lock for up to a second. The fork child of a killed server may hold its locks a little longer.
+fn retry_lock<T>(mut lock: impl FnMut() -> io::Result<T>, is_acquired: impl Fn(&T) -> bool) -> io::Result<T> {
+    for _ in 0..LOCK_ATTEMPTS {
+        let lock = lock()?;
+        if is_acquired(&lock) {
+            return Ok(lock);
+        }
+        std::thread::sleep(LOCK_RETRY_INTERVAL);
+    }
+    lock()
+}
+
+const LOCK_ATTEMPTS: u32 = 20;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
+    log::info!(
+        "AiKv is starting: version={AIKV_VERSION}, compatible with Redis {}, bits=64, PID: {}",
+        config.announced_version(),
+        process::pid()
+    );
+    let mode = if config.cluster_enabled { "cluster" } else { "standalone" };
+    log::info!("Running mode={mode}, port={}.", config.port);
+    for warning in warnings {
+        log::warn!("{warning}");
+    }
+}
+
+/// Raises the open file limit to fit `maxclients`, or lowers `maxclients` if that fails.
+fn adjust_open_files_limit(config: &mut Config) {
+    let wanted = u64::from(config.maxclients) + RESERVED_FILES;
+    let limit = process::raise_open_files(wanted);
+    if limit < wanted {
+        let possible = limit.saturating_sub(RESERVED_FILES).max(1) as u32;
+        log::warn!(
+            "maxclients lowered from {} to {possible} because of the open file limit. Raise the limit with \
+             'ulimit -n {wanted}' or LimitNOFILE in the unit file.",
+            config.maxclients
+        );
+        config.maxclients = possible;
+    }
+}
+
+/// Applies `disable-thp` and `server-cpulist`. Failures are logged and are not fatal.
+fn tune_process(config: &Config) {
+    let warn = |option: &str, result: std::io::Result<()>| {
+        if let Err(error) = result {
+            log::warn!("{option}: {error}");
+        }
+    };
+    if config.disable_thp {
+        warn("disable-thp", process::disable_thp());
+    }
+    if !config.server_cpulist.is_empty() {
+        warn("server-cpulist", process::set_cpu_list(&config.server_cpulist));
+    }
+}
+
+/// Writes the pid file, if one is needed, and returns its path. A failure is logged and is not fatal.
+fn write_pidfile(configured: &str, daemonized: bool) -> Option<PathBuf> {
+    let path = match configured {
+        "" if daemonized => PathBuf::from("/var/run/aikv.pid"),
+        "" => return None,
+        path => PathBuf::from(path),
+    };
+    match process::write_pidfile(&path) {
+        Ok(()) => Some(path),
+        Err(error) => {
+            log::warn!("Failed to write the pid file {}: {error}", path.display());
+            None
+        }
+    }
+}
+
+/// Returns true if the process runs under systemd or upstart.
+fn is_supervised(supervised: Supervised) -> bool {
+    match supervised {
+        Supervised::No => false,
+        Supervised::Auto => {
+            ["NOTIFY_SOCKET", "UPSTART_JOB"].iter().any(|name| std::env::var_os(name).is_some())
+        }
+        Supervised::Systemd | Supervised::Upstart => true,
+    }
+}
+
+/// Sends a state change to systemd. Does nothing under upstart or without `NOTIFY_SOCKET`.
+fn notify_systemd(supervised: Supervised, state: sd_notify::NotifyState<'_>) {
+    if matches!(supervised, Supervised::Upstart) {
+        return;
+    }
+    if let Err(error) = sd_notify::notify(&[state]) {
+        log::warn!("Failed to notify systemd: {error}");
+    }
+}
+
+impl Config {
+    /// Returns true if the server should daemonize. A supervised server never does, because the supervisor
+    /// would treat the parent's exit as the end of the service.
+    fn should_daemonize(&self) -> bool {
+        self.daemonize && !is_supervised(self.supervised)
+    }
+
+    /// Returns the settings of the server log.
+    pub fn log_options(&self) -> logger::LogOptions {
+        let to_file = !self.logfile.is_empty();
+        logger::LogOptions {
+            level: self.loglevel.filter(),
+            console: match self.log_console {
+                YesNoAuto::Yes => true,
+                YesNoAuto::No => false,
+                YesNoAuto::Auto => !to_file && !self.should_daemonize(),
+            },
+            file: to_file.then(|| PathBuf::from(&self.logfile)),
+            rotate_bytes: self.log_rotate_size,
+            rotate_count: self.log_rotate_count,
+            json: self.log_json,
+        }
+    }
+}

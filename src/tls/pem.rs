@@ -1,0 +1,115 @@
+//! Loads certificates and private keys from PEM files. Every error is one line for the operator, in the form
+//! `option path: problem; advice`.
+
+use aikv_sys::util::text::io_error_text;
+use pkcs8::EncryptedPrivateKeyInfoRef;
+use rustls::pki_types::pem::{PemObject, SectionKind};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::path::{Path, PathBuf};
+
+/// A PEM file and the option that refers to it.
+#[derive(Clone, Copy)]
+pub struct PemFile<'a> {
+    pub option: &'static str,
+    pub path: &'a str,
+}
+
+impl PemFile<'_> {
+    /// Formats an error message about this file.
+    pub fn error(&self, reason: &str, advice: &str) -> String {
+        format_error(self.option, Path::new(self.path), reason, advice)
+    }
+
+    fn read(&self) -> Result<Vec<u8>, String> {
+        read(self.option, Path::new(self.path))
+    }
+
+    /// Returns the certificates in the file. A file without any is an error.
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        match certificates(&self.read()?) {
+            Ok(found) if found.is_empty() => Err(self.error("no certificate found", CERTIFICATE_ADVICE)),
+            Ok(found) => Ok(found),
+            Err(error) => Err(self.error(&error, CERTIFICATE_ADVICE)),
+        }
+    }
+
+    /// Returns the private key in the file. The argument is the name of the password option and its value,
+    /// which is used for encrypted PKCS#8 keys.
+    pub fn key(&self, (option, password): (&str, &str)) -> Result<PrivateKeyDer<'static>, String> {
+        let text = self.read()?;
+        let text = String::from_utf8_lossy(&text);
+        if text.contains("Proc-Type: 4,ENCRYPTED") {
+            let advice = format!("convert it with: openssl pkcs8 -topk8 -in {} -out NEW-FILE", self.path);
+            return Err(self.error("key uses insecure legacy PEM encryption", &advice));
+        }
+        if text.contains(ENCRYPTED) {
+            let error_message = |reason| self.error(reason, &format!("set its password with {option}"));
+            if password.is_empty() {
+                return Err(error_message("key is encrypted"));
+            }
+            // Relabel the section, so that the PEM parser accepts it as an ordinary private key.
+            let sections = sections(text.replace(ENCRYPTED, "PRIVATE KEY").as_bytes(), true);
+            let der = sections.ok().and_then(|all| all.into_iter().next()).unwrap_or_default();
+            let key =
+                EncryptedPrivateKeyInfoRef::try_from(der.as_slice()).and_then(|key| key.decrypt(password));
+            let key = key.map_err(|_| error_message("key cannot be decrypted"))?;
+            return Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()));
+        }
+        PrivateKeyDer::from_pem_slice(text.as_bytes())
+            .map_err(|_| self.error("no private key found", "use a PEM file with a PRIVATE KEY section"))
+    }
+}
+
+const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
+const CERTIFICATE_ADVICE: &str = "use a PEM file with a CERTIFICATE section";
+
+fn format_error(option: &str, path: &Path, reason: &str, advice: &str) -> String {
+    let path = std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
+    format!("{option} {}: {reason}; {advice}", path.display())
+}
+
+fn read(option: &str, path: &Path) -> Result<Vec<u8>, String> {
+    let advice = "check that the file exists and the server can read it";
+    std::fs::read(path).map_err(|error| format_error(option, path, &io_error_text(&error), advice))
+}
+
+/// Returns the certificates in a PEM text.
+fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    Ok(sections(text, false)?.into_iter().map(CertificateDer::from).collect())
+}
+
+/// Returns the DER contents of the private key sections if `keys` is set, and otherwise of the certificate
+/// sections.
+fn sections(text: &[u8], keys: bool) -> Result<Vec<Vec<u8>>, String> {
+    let wanted = if keys { SectionKind::PrivateKey } else { SectionKind::Certificate };
+    let mut found = Vec::new();
+    for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(text) {
+        let (kind, der) = section.map_err(|error| format!("invalid PEM data ({error:?})"))?;
+        if kind == wanted {
+            found.push(der);
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the distinct certificates in all files of a directory. Files that are not certificates are
+/// ignored.
+pub fn load_directory(option: &'static str, path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    let error_message = |reason: &str, advice: &str| format_error(option, Path::new(path), reason, advice);
+    let files = std::fs::read_dir(path).map_err(|error| {
+        error_message(&io_error_text(&error), "check that the server can read the directory")
+    })?;
+    let mut found: Vec<CertificateDer<'static>> = Vec::new();
+    for file in files.flatten().filter(|file| file.path().is_file()) {
+        let text = std::fs::read(file.path()).unwrap_or_default();
+        for certificate in certificates(&text).unwrap_or_default() {
+            if !found.contains(&certificate) {
+                found.push(certificate);
+            }
+        }
+    }
+    if found.is_empty() {
+        return Err(error_message("no certificate found", "add PEM certificate files to the directory"));
+    }
+    Ok(found)
+}

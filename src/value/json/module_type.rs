@@ -1,0 +1,116 @@
+//! Implements JSON as a module type: the RedisJSON RDB encoding, memory usage, copying and defragmentation.
+
+use super::parse::parse_stored;
+use super::print::to_json_text;
+use super::rdb_formats::{from_cbor, from_v0_fields};
+use super::{JsonObjectExt, NodeExt};
+use super::{JsonView, Node};
+use crate::value::module_type::{ModuleField, ModuleType, ModuleValue};
+use crate::value::{Object, ValueType};
+use aikv_sys::defrag::Defragger;
+use std::sync::Arc;
+
+/// The JSON module type. Encoding version 3 of RedisJSON stores the document as JSON text.
+pub const TYPE: ModuleType =
+    ModuleType { kind: ValueType::Json, module: ("ReJSON", 20803), version: 3, load };
+
+fn load(version: u16, fields: &[ModuleField<'_>]) -> Option<Object> {
+    let node = match (version, fields) {
+        (0, fields) => {
+            let mut fields = fields.iter();
+            from_v0_fields(&mut fields, 0).filter(|_| fields.next().is_none())
+        }
+        // In version 2, fields for a search index follow the text.
+        (3, [ModuleField::String(text)]) | (2, [ModuleField::String(text), ModuleField::Unsigned(_), ..]) => {
+            parse_stored(std::str::from_utf8(text).ok()?).ok()
+        }
+        (4, [ModuleField::String(bytes)]) => from_cbor(bytes),
+        _ => None,
+    };
+    node.map(Object::Json)
+}
+
+/// Approximate number of nodes that are measured. The size of a larger document is extrapolated.
+const MEASURED_MAX: usize = 1 << 14;
+/// Number of nodes visited in one defragmentation step.
+const NODES_PER_DEFRAG_STEP: usize = 200;
+
+impl ModuleValue for Node {
+    fn duplicate(&self) -> Object {
+        Object::Json(self.clone())
+    }
+
+    fn memory_bytes(&self) -> usize {
+        measure(self, MEASURED_MAX)
+    }
+
+    fn free_effort_exceeds(&self, threshold: usize) -> bool {
+        fn exceeds(node: &Node, budget: &mut usize) -> bool {
+            let Some(remaining) = budget.checked_sub(1) else { return true };
+            *budget = remaining;
+            node.children().iter().any(|child| exceeds(child, budget))
+        }
+        exceeds(self, &mut { threshold })
+    }
+
+    fn defrag_step(&mut self, mut cursor: u64, defragger: &mut Defragger) -> Option<u64> {
+        (!defrag_subtree(self, &mut cursor, u64::MAX, &mut { NODES_PER_DEFRAG_STEP }, defragger))
+            .then_some(cursor)
+    }
+
+    fn save(&self, emit: &mut dyn FnMut(ModuleField<'_>)) {
+        emit(ModuleField::String(to_json_text(self).into()));
+    }
+
+    fn rewrite_command(&self, key: &[u8]) -> Vec<Vec<u8>> {
+        vec![b"JSON.SET".to_vec(), key.to_vec(), b"$".to_vec(), to_json_text(self)]
+    }
+}
+
+/// Estimates the memory of a subtree in bytes, measuring about `nodes` nodes.
+fn measure(node: &Node, nodes: usize) -> usize {
+    // A shared key list is divided evenly among its users.
+    let keys = match node.view() {
+        JsonView::JsonObjectView(object) => object.extra.memory_bytes() / Arc::strong_count(object.extra),
+        _ => 0,
+    };
+    let children = node.children();
+    let measured = children.len().min(nodes.max(1));
+    let each = nodes / measured.max(1);
+    let bytes: usize = children[..measured].iter().map(|child| measure(child, each)).sum();
+    keys + node.block_bytes() + (bytes as f64 * children.len() as f64 / measured.max(1) as f64) as usize
+}
+
+/// Defragments a subtree from `cursor`. Returns true when it is finished, or false with `cursor` set to the
+/// resume position.
+///
+/// The cursor is a mixed-radix number: the child index plus the cursor within that child times the radix,
+/// which is the number of children plus one. It must stay below `cursor_limit`, so very deep subtrees are
+/// processed without pausing.
+fn defrag_subtree(
+    node: &mut Node,
+    cursor: &mut u64,
+    cursor_limit: u64,
+    budget: &mut usize,
+    defragger: &mut Defragger,
+) -> bool {
+    *budget = budget.saturating_sub(1);
+    if *cursor == 0 {
+        node.defrag(defragger);
+    }
+    let radix = node.children().len() as u64 + 1;
+    let cursor_limit = cursor_limit / radix;
+    let (mut child, mut child_cursor) = (*cursor % radix, *cursor / radix);
+    while let Some(next) = node.children_mut().get_mut(child as usize) {
+        if !defrag_subtree(next, &mut child_cursor, cursor_limit, budget, defragger) {
+            *cursor = child + radix * child_cursor;
+            return false;
+        }
+        (child, child_cursor) = (child + 1, 0);
+        if *budget == 0 && cursor_limit > 0 {
+            *cursor = child;
+            return false;
+        }
+    }
+    true
+}

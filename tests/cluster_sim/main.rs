@@ -1,0 +1,121 @@
+//! Deterministic simulation of whole clusters: real servers and Raft groups in one process, with simulated
+//! clocks, disks and network.
+//!
+//! An operator creates a cluster, migrates slots and triggers failovers, while clients append and read
+//! numbers and faults are injected. At the end, the history must be linearizable and all nodes must agree. A
+//! seed fully determines the run.
+//!
+//! `AIKV_SEED` and `AIKV_SEEDS` select the seeds, and `AIKV_TRACE=1` prints a trace.
+//!
+//! - `world`: the event queue, clocks, disks and network.
+//! - `node`: one event loop iteration of a server.
+//! - `client`: the workers.
+//! - `scenario`: the operator, the faults and the final checks.
+#![allow(clippy::unwrap_used)] // test helpers may unwrap
+
+mod client;
+mod node;
+mod scenario;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+fn env_or(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+/// Runs a scenario with `default` seeds, or with `AIKV_SEEDS` seeds up to `max_seeds`.
+fn run_seeds(default: u64, max_seeds: u64, scenario: fn(u64) -> Result<world::SimStats, String>) {
+    aikv_collections::hash::seed_hashes(7);
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", default).min(max_seeds));
+    for seed in first..first + count {
+        if let Err(error) = scenario(seed) {
+            panic!("AIKV_SEED={seed}: {error}");
+        }
+    }
+}
+
+/// Seeds that have exposed bugs.
+const REGRESSION_SEEDS: &[u64] = &[330, 367, 382, 878, 911, 1102, 2348, 2436, 120_687];
+
+#[test]
+fn minority_recovers_with_forced_takeover() {
+    run_seeds(4, 100, scenario::run_forced_takeover);
+}
+
+#[test]
+fn nodes_converge_after_power_loss_everywhere() {
+    aikv_collections::hash::seed_hashes(7);
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 8).min(1000));
+    let mut total = world::SimStats::default();
+    for seed in first..first + count {
+        match scenario::run_power_loss(seed) {
+            Ok(stats) => total.add(&stats),
+            Err(error) => panic!("AIKV_SEED={seed}: {error}"),
+        }
+    }
+    println!("{count} seeds from {first}: {total:?}");
+    assert!(count < 8 || total.replaced_members > 0);
+}
+
+#[test]
+fn one_broken_link_marks_no_node_as_failed() {
+    run_seeds(8, 1000, scenario::run_with_broken_link);
+}
+
+#[test]
+fn merge_includes_briefly_partitioned_nodes() {
+    run_seeds(4, 1000, scenario::run_merge_with_partition);
+}
+
+#[test]
+fn primary_with_slow_disk_fails_over() {
+    run_seeds(8, 1000, scenario::run_with_slow_disk);
+}
+
+#[test]
+fn one_stalled_disk_keeps_cluster_available() {
+    run_seeds(8, 1000, scenario::run_with_stalled_disk);
+}
+
+#[test]
+#[ignore = "takes more than a minute; run with make sim"]
+fn topology_change_reaches_200_nodes_within_a_second() {
+    aikv_collections::hash::seed_hashes(7);
+    let took = scenario::measure_propagation(100).unwrap();
+    println!("a change reaches 200 nodes within {took:?}");
+    assert!(took < std::time::Duration::from_secs(1));
+}
+
+#[test]
+fn history_is_linearizable_under_faults_and_migrations() {
+    aikv_collections::hash::seed_hashes(7);
+    let (first, count, step) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 6), env_or("AIKV_STEP", 1));
+    let regressions = REGRESSION_SEEDS.iter().copied().filter(|_| std::env::var("AIKV_SEED").is_err());
+    let (mut total, mut failed) = (world::SimStats::default(), Vec::new());
+    for seed in regressions.chain((0..count).map(|i| first + i * step)) {
+        let outcome = catch_unwind(AssertUnwindSafe(|| scenario::run(seed)));
+        let text = |panic: Box<dyn std::any::Any + Send>| match panic.downcast::<String>() {
+            Ok(text) => *text,
+            Err(other) => other.downcast_ref::<&str>().map_or("a panic", |text| text).to_owned(),
+        };
+        match outcome.unwrap_or_else(|panic| Err(text(panic))) {
+            Ok(stats) => {
+                total.add(&stats);
+                if seed % 250 == 0 {
+                    println!("up to seed {seed}: {total:?}");
+                }
+            }
+            Err(error) => {
+                println!("AIKV_SEED={seed}: {error}");
+                failed.push(seed);
+            }
+        }
+        if failed.len() > 9 {
+            break;
+        }
+    }
+    println!("{count} seeds from {first}: {total:?}");
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+    assert!(total.succeeded > 0 && total.elections > 0 && (count < 6 || total.key_migrations > 0));
+}

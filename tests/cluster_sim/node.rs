@@ -1,0 +1,223 @@
+//! Runs one event loop iteration of a simulated server, in place of the `net` module, and simulates its
+//! outgoing connections for MIGRATE.
+
+use crate::world::{self, ConnOwner, world};
+use aikv::client::{CloseMode, ConnInfo};
+use aikv::config::Config;
+use aikv::server::Server;
+use aikv::server::cluster::NodeBootstrap;
+use aikv::server::environment::NetOp;
+use aikv::server::exec::request::BatchResult;
+use aikv::server::migrate_conn::MigrateTransport;
+use aikv::tls::TlsContext;
+use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+/// The client port of every node. Each node has its own IP address.
+pub const PORT: u16 = 7000;
+
+/// Returns the IP address of a node.
+pub fn host(idx: usize) -> String {
+    format!("10.0.0.{}", idx + 1)
+}
+
+/// Everything that arrived for a server since its last iteration.
+#[derive(Default)]
+pub struct LoopInput {
+    pub events: Vec<ClusterEvent>,
+    pub requests: Vec<(u64, Vec<u8>)>,
+    pub disconnected: Vec<u64>,
+}
+
+impl LoopInput {
+    pub fn is_empty(&self) -> bool {
+        self.events.is_empty() && self.requests.is_empty() && self.disconnected.is_empty()
+    }
+}
+
+/// Everything that one iteration produced.
+#[derive(Default)]
+pub struct LoopOutput {
+    pub cluster_requests: Vec<ClusterRequest>,
+    pub net_ops: Vec<NetOp>,
+    pub replies: Vec<(u64, Vec<u8>)>,
+    pub closed: Vec<u64>,
+    /// Time until the server needs its next iteration even without input.
+    pub next_us: u64,
+}
+
+/// A server and its client connections.
+pub struct SimServer {
+    pub server: Server,
+    client_indexes: BTreeMap<u64, usize>,
+    ready_again: Vec<usize>,
+    host: String,
+}
+
+impl SimServer {
+    /// Starts a server in cluster mode.
+    pub fn start(idx: usize, clock: Clock, bootstrap: NodeBootstrap) -> SimServer {
+        let mut config = Config::default();
+        let options = [("save", ""), ("cluster-enabled", "yes"), ("cluster-node-timeout", "1500")];
+        let options = options.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
+        config.set(&options).expect("known options");
+        config.port = PORT;
+        // The debug assertions would scan all keys after every iteration.
+        config.enable_debug_assert = false;
+        let seed = bootstrap.seed;
+        let mut server =
+            Server::new(config, clock, seed, Background::inline()).expect("the options are valid");
+        server.persistence.inline_child = true;
+        server.env.process.port = PORT;
+        server.env.dial = dial;
+        server.partition_keyspace_by_slot();
+        server.start_cluster_node(bootstrap);
+        SimServer { server, client_indexes: BTreeMap::new(), ready_again: Vec::new(), host: host(idx) }
+    }
+
+    fn client_index(&mut self, connection: u64) -> usize {
+        let (server, host) = (&mut self.server, &self.host);
+        *self.client_indexes.entry(connection).or_insert_with(|| {
+            let from = world(|world| world.client_host(connection));
+            let (addr, laddr) =
+                (format!("{from}:{}", 10_000 + connection % 50_000), format!("{host}:{PORT}"));
+            server
+                .accept(ConnInfo { addr, laddr, is_local: true, ..ConnInfo::default() })
+                .expect("maxclients is not reached")
+        })
+    }
+
+    /// Runs one event loop iteration.
+    pub fn run_iteration(&mut self, input: LoopInput) -> LoopOutput {
+        self.server.begin_iteration();
+        let start_ns = self.server.time.now.mono_ns;
+        input.events.into_iter().for_each(|event| self.server.handle_cluster_event(event));
+        for connection in input.disconnected {
+            if let Some(index) = self.client_indexes.get(&connection) {
+                self.server.close_client(*index, CloseMode::Now);
+            }
+        }
+        let mut ready = std::mem::take(&mut self.ready_again);
+        for (connection, bytes) in input.requests {
+            let index = self.client_index(connection);
+            if let Some(client) = self.server.clients.get_mut(index) {
+                client.query_buf.feed(&bytes);
+                ready.push(index);
+            }
+        }
+        for index in ready {
+            if self.server.process_input(index) == BatchResult::More {
+                self.ready_again.push(index);
+            }
+        }
+        self.server.run_cron();
+        self.server.before_sleep();
+        self.ready_again.extend(self.server.clients.take_woken());
+        let net_ops = self.server.env.take_net_requests();
+        let cluster_requests =
+            self.server.cluster.as_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
+        let replies = self.replies();
+        let closed = self.close();
+        self.server.end_iteration(start_ns);
+        let busy = !self.ready_again.is_empty() || self.server.has_urgent_work();
+        let next_us = if busy { 50 } else { self.server.sleep_ms().clamp(1, 100) * 1000 };
+        LoopOutput { cluster_requests, net_ops, replies, closed, next_us }
+    }
+
+    fn replies(&mut self) -> Vec<(u64, Vec<u8>)> {
+        let by_index: BTreeMap<usize, u64> =
+            self.client_indexes.iter().map(|(conn_id, index)| (*index, *conn_id)).collect();
+        let (durable_offset, mut replies) = (self.server.repl_stream.durable_offset(), Vec::new());
+        for index in self.server.clients.take_pending_writes(Vec::new()) {
+            let Some(client) = self.server.clients.client_for_write(index) else { continue };
+            if client.close == Some(CloseMode::Now) {
+                continue;
+            }
+            let sendable = client.sendable_bytes(durable_offset).min(client.reply.pending_bytes());
+            let mut slices = Vec::new();
+            client.reply.slices(1000, sendable, &mut slices);
+            let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.to_vec()).collect();
+            client.reply.advance(sendable);
+            client.bytes_out += sendable as u64;
+            let should_close = client.reply.is_empty() && client.close == Some(CloseMode::AfterReply);
+            if should_close {
+                self.server.close_client(index, CloseMode::Now);
+            }
+            if !bytes.is_empty() {
+                replies.push((by_index[&index], bytes));
+            }
+        }
+        replies
+    }
+
+    fn close(&mut self) -> Vec<u64> {
+        let mut closed = Vec::new();
+        for index in self.server.clients.take_closing() {
+            if self.server.clients.get(index).is_some_and(|client| client.close == Some(CloseMode::Now)) {
+                self.server.on_connection_closed(index);
+                closed.extend(
+                    self.client_indexes
+                        .iter()
+                        .find(|(_, other)| **other == index)
+                        .map(|(conn_id, _)| *conn_id),
+                );
+                self.client_indexes.retain(|_, other| *other != index);
+            }
+        }
+        closed
+    }
+}
+
+/// A blocking outgoing connection. While the server waits on it, the rest of the simulation keeps running.
+struct SimLink(u64);
+
+fn dial(
+    host: &str,
+    _port: u16,
+    timeout: Duration,
+    _tls: Option<&TlsContext>,
+) -> io::Result<Box<dyn MigrateTransport>> {
+    let (from, to) = world(|world| (world.running(), world.node_at(host)));
+    let to = to.ok_or(io::ErrorKind::AddrNotAvailable)?;
+    if !world(|world| world.can_reach(from, to)) {
+        world::step_until(timeout, || false);
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    if !world(|world| world.nodes[to].up) {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+    Ok(Box::new(SimLink(world(|world| world.connect(to, ConnOwner::Node(from))))))
+}
+
+impl MigrateTransport for SimLink {
+    fn send(&mut self, bytes: &[u8], _idle: Duration) -> io::Result<()> {
+        world(|world| world.send_request(self.0, bytes.to_vec()));
+        Ok(())
+    }
+
+    fn receive(&mut self, buffer: &mut [u8], idle: Duration) -> io::Result<usize> {
+        let conn_id = self.0;
+        let has_more =
+            || world(|world| world.connections.get(&conn_id).is_none_or(|c| c.ended || !c.input.is_empty()));
+        if !world::step_until(idle, has_more) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        world(|world| {
+            let Some(connection) = world.connections.get_mut(&conn_id) else { return Ok(0) };
+            let length = buffer.len().min(connection.input.len());
+            buffer[..length].copy_from_slice(&connection.input[..length]);
+            connection.input.drain(..length);
+            Ok(length)
+        })
+    }
+}
+
+impl Drop for SimLink {
+    fn drop(&mut self) {
+        world::close_connection(self.0);
+    }
+}

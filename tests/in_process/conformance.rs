@@ -1,0 +1,345 @@
+//! Checks the command specs against reference data from Redis, and against rules that every spec must follow.
+//!
+//! `tests/fixtures/commands.tsv` lists the name, version, group, arity, flags, ACL categories and key specs
+//! of the core commands of Redis 8.10, plus the Redis 8.12 commands that AiKv supports. AiKv reports version
+//! 7.4, so [`LEVEL_7_4`] overrides the values that differ in 7.4.
+//!
+//! `tests/fixtures/not-yet.txt` lists the Redis 7.4 commands that AiKv does not implement. The list may only
+//! shrink. `AIKV_UPDATE_DOCS=1` removes the commands that have been implemented.
+
+use aikv::command::key_specs::legacy_range;
+use aikv::command::spec::{ACL_NAMES, BeginSearch, FLAG_NAMES, FindKeys, Flags, KeySpec, Spec, access};
+use aikv::command::table::CommandTable;
+use aikv::command::usage::{self, ArgKind, UsageArg};
+use aikv::server::command_table;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// Values that differ between Redis 7.4 and 8.10, as (command, column, value in 7.4).
+const LEVEL_7_4: &[(&str, &str, &str)] = &[
+    // Redis 8.0 allows these while loading.
+    ("CLUSTER COUNT-FAILURE-REPORTS", "flags", "admin,stale"),
+    ("CLUSTER INFO", "flags", "stale"),
+    ("CLUSTER KEYSLOT", "flags", "stale"),
+    ("CLUSTER LINKS", "flags", "stale"),
+    ("CLUSTER MYID", "flags", "stale"),
+    ("CLUSTER MYSHARDID", "flags", "stale"),
+    ("CLUSTER NODES", "flags", "stale"),
+    ("CLUSTER REPLICAS", "flags", "admin,stale"),
+    ("CLUSTER SLAVES", "flags", "admin,stale"),
+    // Later versions remove `denyoom` from these.
+    ("HEXPIRE", "flags", "write,denyoom,fast"),
+    ("HEXPIREAT", "flags", "write,denyoom,fast"),
+    ("HPEXPIRE", "flags", "write,denyoom,fast"),
+    ("HPEXPIREAT", "flags", "write,denyoom,fast"),
+    // Later versions add `denyoom` to these.
+    ("PSUBSCRIBE", "flags", "pubsub,noscript,loading,stale"),
+    ("SSUBSCRIBE", "flags", "pubsub,noscript,loading,stale"),
+    ("SUBSCRIBE", "flags", "pubsub,noscript,loading,stale"),
+    // Redis 8 marks the key specs of these as incomplete.
+    (
+        "GEORADIUS",
+        "key_specs",
+        "index(index=1)>range(lastkey=0,keystep=1,limit=0):RO+access ; \
+         keyword(keyword=STORE,startfrom=6)>range(lastkey=0,keystep=1,limit=0):OW+update ; \
+         keyword(keyword=STOREDIST,startfrom=6)>range(lastkey=0,keystep=1,limit=0):OW+update",
+    ),
+    (
+        "GEORADIUSBYMEMBER",
+        "key_specs",
+        "index(index=1)>range(lastkey=0,keystep=1,limit=0):RO+access ; \
+         keyword(keyword=STORE,startfrom=5)>range(lastkey=0,keystep=1,limit=0):OW+update ; \
+         keyword(keyword=STOREDIST,startfrom=5)>range(lastkey=0,keystep=1,limit=0):OW+update",
+    ),
+    (
+        "XREAD",
+        "key_specs",
+        "keyword(keyword=STREAMS,startfrom=1)>range(lastkey=-1,keystep=1,limit=2):RO+access",
+    ),
+    (
+        "XREADGROUP",
+        "key_specs",
+        "keyword(keyword=STREAMS,startfrom=4)>range(lastkey=-1,keystep=1,limit=2):RO+access",
+    ),
+    // RedisJSON declares only the first key, so ACL checks and cluster routing miss the others.
+    ("JSON.MGET", "key_specs", "index(index=1)>range(lastkey=-2,keystep=1,limit=0):RO"),
+];
+
+/// Values that follow Valkey 9.2 because it has additional options, as (command, column, value).
+const VALKEY_9_2: &[(&str, &str, &str)] =
+    &[("EXEC", "arity", "-1"), ("MOVE", "arity", "-3"), ("SISMEMBER", "arity", "-3")];
+
+/// Commands whose arity differs from what their usage line implies, with the reason.
+const OTHER_ARITY: &[(&str, &str)] = &[
+    ("quit", "takes arguments and ignores them"),
+    ("psync", "Redis accepts more arguments than it reads"),
+    ("replconf", "its options are internal, and Redis documents none"),
+    ("hotkeys|start", "missing arguments have their own error message"),
+    ("client|kill", "each filter of the new form is optional, but at least one is required"),
+];
+
+/// The command groups of COMMAND DOCS.
+const GROUPS: &[&str] = &[
+    "bitmap",
+    "cluster",
+    "connection",
+    "generic",
+    "geo",
+    "hash",
+    "hyperloglog",
+    "json",
+    "list",
+    "pubsub",
+    "scripting",
+    "server",
+    "set",
+    "sorted-set",
+    "stream",
+    "string",
+    "transactions",
+];
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
+}
+
+fn table() -> CommandTable {
+    command_table()
+}
+
+/// Returns the reference data by command and column, with the overrides applied.
+fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
+    let text = std::fs::read_to_string(file("commands.tsv")).expect("commands.tsv is readable");
+    let mut lines = text.lines();
+    let columns: Vec<&str> = lines.next().expect("a header line").split('\t').collect();
+    let mut fixtures = BTreeMap::new();
+    for line in lines {
+        let fields = columns.iter().zip(line.split('\t'));
+        let fields: BTreeMap<String, String> =
+            fields.map(|(column, value)| (column.to_string(), value.to_string())).collect();
+        fixtures.insert(fields["name"].clone(), fields);
+    }
+    for (name, column, value) in LEVEL_7_4.iter().chain(VALKEY_9_2) {
+        let fixture = fixtures
+            .get_mut(*name)
+            .and_then(|fields| fields.get_mut(*column))
+            .expect("a known command and column");
+        assert!(sorted(fixture) != sorted(value), "{name}: {column} equals the fixture; remove the override");
+        *fixture = value.to_string();
+    }
+    fixtures
+}
+
+/// Splits a comma-separated list and sorts it. Key specs are returned unchanged.
+fn sorted(text: &str) -> Vec<&str> {
+    if text.contains('>') {
+        return vec![text];
+    }
+    let mut items: Vec<&str> = text.split(',').filter(|item| !item.is_empty()).collect();
+    items.sort_unstable();
+    items
+}
+
+fn name_of(spec: &Spec) -> String {
+    spec.name.to_uppercase().replace('|', " ")
+}
+
+fn flags_of(spec: &Spec) -> String {
+    let shown = |(flag, name): &&(Flags, &str)| spec.flags.has(*flag) && !name.is_empty();
+    let mut names: Vec<&str> = FLAG_NAMES.iter().filter(shown).map(|(_, name)| *name).collect();
+    if legacy_range(spec).movable && !names.contains(&"movablekeys") {
+        names.push("movablekeys");
+    }
+    names.join(",")
+}
+
+fn categories_of(spec: &Spec) -> String {
+    let all = spec.acl_categories();
+    let names: Vec<&str> =
+        ACL_NAMES.iter().filter(|(category, _)| all.has(*category)).map(|(_, name)| *name).collect();
+    names.join(",")
+}
+
+fn key_specs_of(spec: &Spec) -> String {
+    // RedisJSON declares no logical access flags, so any key permission satisfies its ACL check.
+    let declared = if spec.group == "json" { access::RO | access::RW } else { u32::MAX };
+    let text = |key: &KeySpec| key_spec_text(&KeySpec { access: key.access & declared, ..*key });
+    spec.keys.iter().map(text).collect::<Vec<_>>().join(" ; ")
+}
+
+fn key_spec_text(spec: &KeySpec) -> String {
+    let begin = match spec.begin {
+        BeginSearch::Index(index) => format!("index(index={index})"),
+        BeginSearch::Keyword(keyword, from) => format!("keyword(keyword={keyword},startfrom={from})"),
+        BeginSearch::Unknown => "unknown()".to_owned(),
+    };
+    let find = match spec.find {
+        FindKeys::Range { last, step, limit } => {
+            format!("range(lastkey={last},keystep={step},limit={limit})")
+        }
+        FindKeys::KeyNum { at, first, step } => {
+            format!("keynum(keynumidx={at},firstkey={first},keystep={step})")
+        }
+        FindKeys::Unknown => "unknown()".to_owned(),
+    };
+    let flags = access::NAMES.iter().filter(|(flag, _)| spec.access & flag != 0).map(|(_, name)| *name);
+    format!("{begin}>{find}:{}", flags.collect::<Vec<_>>().join("+"))
+}
+
+/// Commands that exist in neither Redis nor Valkey. Cluster nodes send them to each other.
+const AIKV_ONLY: &[&str] = &["CLUSTER INVITE", "CLUSTER TRIMSLOTS"];
+
+#[test]
+fn specs_match_redis_reference_data() {
+    let fixtures = fixtures();
+    let mut mismatches = Vec::new();
+    for command in table().commands() {
+        let spec = command.spec;
+        let name = name_of(spec);
+        if AIKV_ONLY.contains(&name.as_str()) || spec.origin().0 == "Valkey" {
+            continue;
+        }
+        let Some(fixture) = fixtures.get(&name) else {
+            mismatches.push(format!("{name}: not a core command of Redis"));
+            continue;
+        };
+        let columns = [
+            ("since", spec.since.to_owned()),
+            ("group", spec.group.to_owned()),
+            ("arity", spec.arity.to_string()),
+            ("flags", flags_of(spec)),
+            ("acl", categories_of(spec)),
+            ("key_specs", key_specs_of(spec)),
+        ];
+        for (column, value) in columns {
+            // In Redis 8, EVAL and related commands have the `script_runner` flag. In 7.4 they do not.
+            let expected = fixture[column].replace(",script_runner", "");
+            if sorted(&value) != sorted(&expected) {
+                mismatches.push(format!("{name}: {column} is\n    {value}, but Redis has\n    {expected}"));
+            }
+        }
+    }
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+}
+
+#[test]
+fn list_of_unimplemented_commands_only_shrinks() {
+    let have: BTreeSet<String> = table().commands().iter().map(|command| name_of(command.spec)).collect();
+    let level = |since: &str| {
+        let mut parts = since.split('.').map(|part| part.parse::<u32>().expect("a version"));
+        (parts.next().expect("a version"), parts.next().expect("a version"))
+    };
+    let fixtures = fixtures();
+    let expected = fixtures.iter().filter(|(_, fixture)| level(&fixture["since"]) <= (7, 4));
+    let missing: BTreeSet<&str> =
+        expected.map(|(name, _)| name.as_str()).filter(|name| !have.contains(*name)).collect();
+    let path = file("not-yet.txt");
+    let text = std::fs::read_to_string(&path).unwrap_or_default();
+    let listed: BTreeSet<&str> = text.lines().collect();
+    let lost: Vec<_> = missing.difference(&listed).collect();
+    assert!(lost.is_empty() || text.is_empty(), "these commands are no longer implemented: {lost:?}");
+    if missing != listed {
+        assert!(
+            std::env::var_os("AIKV_UPDATE_DOCS").is_some(),
+            "not-yet.txt lists commands that are now implemented: run make docs"
+        );
+        let text: String = missing.iter().map(|name| format!("{name}\n")).collect();
+        std::fs::write(path, text).expect("the list can be written");
+    }
+}
+
+/// Returns the minimum number of command arguments that a usage node consumes.
+fn min_args(arg: &UsageArg) -> usize {
+    if arg.optional {
+        return 0;
+    }
+    let token = usize::from(arg.token.is_some());
+    match &arg.kind {
+        ArgKind::PureToken => 1,
+        ArgKind::Value(_) => 1 + token,
+        ArgKind::OneOf(parts) => token + parts.iter().map(min_args).min().unwrap_or(0),
+        ArgKind::Block(parts) => token + parts.iter().map(min_args).sum::<usize>(),
+    }
+}
+
+/// Returns true if a usage node can consume more than its minimum number of arguments.
+fn varies(arg: &UsageArg) -> bool {
+    let inside = match &arg.kind {
+        ArgKind::OneOf(parts) => {
+            parts.iter().any(|part| varies(part) || min_args(part) != min_args(&parts[0]))
+        }
+        ArgKind::Block(parts) => parts.iter().any(varies),
+        ArgKind::Value(_) | ArgKind::PureToken => false,
+    };
+    arg.optional || arg.multiple || inside
+}
+
+fn has_key(args: &[UsageArg]) -> bool {
+    args.iter().any(|arg| arg.key_spec.is_some() || has_key(arg.parts()))
+}
+
+#[test]
+fn usage_lines_match_arity_and_key_specs() {
+    for command in table().commands().iter().filter(|command| command.subcommands.is_empty()) {
+        let spec = command.spec;
+        let args = usage::parse(spec.usage).unwrap_or_else(|error| panic!("{}: {error}", spec.name));
+        let names = 1 + usize::from(spec.container().is_some());
+        let min_argc = (names + args.iter().map(min_args).sum::<usize>()) as i32;
+        let arity = if args.iter().any(varies) { -min_argc } else { min_argc };
+        let excused = OTHER_ARITY.iter().any(|(name, _)| *name == spec.name);
+        assert_eq!(
+            arity != spec.arity,
+            excused,
+            "{}: arity is {}, usage implies {arity}",
+            spec.name,
+            spec.arity
+        );
+        let args = usage::arguments(spec);
+        let has_key_spec = spec.keys.iter().any(|key_spec| key_spec.access & access::NOT_KEY == 0);
+        assert_eq!(has_key(&args), has_key_spec, "{}: usage and key specs disagree about keys", spec.name);
+    }
+}
+
+#[test]
+fn specs_are_internally_consistent() {
+    let table = table();
+    let mut names = BTreeSet::new();
+    for command in table.commands() {
+        let (spec, flags) = (command.spec, command.spec.flags);
+        let name = spec.name;
+        assert!(names.insert(name), "{name} is declared twice");
+        assert_eq!(name, name.to_lowercase(), "names must be lowercase");
+        assert!(GROUPS.contains(&spec.group), "{name}: group {}", spec.group);
+        assert_eq!(
+            spec.origin().1.split('.').filter(|part| part.parse::<u32>().is_ok()).count(),
+            3,
+            "{name}: since"
+        );
+        assert!(spec.arity != 0 && spec.arity.abs() > i32::from(spec.container().is_some()), "{name}: arity");
+        assert!(
+            spec.summary.ends_with('.') && spec.summary.len() > 10,
+            "{name}: the summary must be a sentence"
+        );
+        assert!(!flags.has(Flags::WRITE | Flags::READONLY), "{name}: both write and readonly");
+        // HIMPORT PREPARE allocates memory in the client, not in the dataset.
+        let takes_memory = flags.has(Flags::WRITE) || name == "himport|prepare";
+        assert!(!flags.has(Flags::DENYOOM) || takes_memory, "{name}: denyoom without write");
+        assert!(!flags.has(Flags::CONTAINER) || !command.subcommands.is_empty(), "{name}: no subcommands");
+        let has_keys = spec.keys.iter().any(|key_spec| key_spec.access & access::NOT_KEY == 0);
+        let on_data = flags.any(Flags::WRITE | Flags::READONLY | Flags::SCRIPT_RUNNER);
+        assert!(
+            !has_keys || on_data || command.spec.group == "transactions",
+            "{name}: has keys, but neither reads nor writes"
+        );
+        for key_spec in spec.keys {
+            let kinds = access::RO | access::RW | access::OW | access::RM;
+            let channel = key_spec.access & access::NOT_KEY != 0;
+            assert!(channel || (key_spec.access & kinds).count_ones() == 1, "{name}: one of RO, RW, OW, RM");
+            let reads =
+                key_spec.access & (kinds | access::INSERT | access::DELETE | access::UPDATE) == access::RO;
+            // PFCOUNT caches its estimate in the key.
+            let only_reads = flags.has(Flags::READONLY) && !flags.has(Flags::MAY_REPLICATE);
+            assert!(!only_reads || reads, "{name}: read-only command has a key spec that writes");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Tests of batched socket I/O. When many clients are served in one event loop iteration, each must receive
+//! exactly its own replies, in order, whatever the other clients do.
+
+use crate::common;
+
+use crate::common::{Reply, ServerProcess, TEST_TIMEOUT};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
+
+/// More clients than fit in one batched system call.
+const CLIENTS: usize = 100;
+
+fn bulk(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
+fn request(args: &[&str]) -> String {
+    format!("*{}\r\n", args.len()) + &args.iter().map(|arg| bulk(arg)).collect::<String>()
+}
+
+/// Returns a request and its expected reply, which is short, long, or too large for the socket buffer.
+fn exchange(client: usize, round: usize, element: &str) -> (String, String) {
+    let text =
+        format!("{client}:{round} ").repeat(if (client + round).is_multiple_of(7) { 100 * round } else { 1 });
+    match client % 50 == round {
+        true => {
+            (request(&["SRANDMEMBER", "set", "-8000"]), format!("*8000\r\n{}", bulk(element).repeat(8000)))
+        }
+        false => (request(&["ECHO", &text]), bulk(&text)),
+    }
+}
+
+#[test]
+fn batched_io_delivers_each_client_its_own_replies() {
+    for io_uring in ["yes", "no"] {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let server = ServerProcess::aikv(dir.path(), &["--io-uring", io_uring]);
+        let element = "0123456789".repeat(100);
+        server.connect().line(&format!("SADD set {element}"));
+        let connect = |_| TcpStream::connect(("127.0.0.1", server.port)).expect("connect");
+        let mut clients: Vec<TcpStream> = (0..CLIENTS).map(connect).collect();
+        for round in 0..10 {
+            // Stop the server, so that it finds all requests at once when it resumes.
+            common::signal(server.child.id(), libc::SIGSTOP);
+            for (number, client) in clients.iter_mut().enumerate() {
+                client.write_all(exchange(number, round, &element).0.as_bytes()).expect("send the request");
+            }
+            drop(clients.pop());
+            common::signal(server.child.id(), libc::SIGCONT);
+            for (number, client) in clients.iter_mut().enumerate().rev() {
+                let expected = exchange(number, round, &element).1;
+                let mut reply = vec![0; expected.len()];
+                client.set_read_timeout(Some(TEST_TIMEOUT)).expect("set the read timeout");
+                client.read_exact(&mut reply).expect("a reply");
+                assert!(reply == expected.as_bytes(), "client {number}, round {round}, io-uring {io_uring}");
+            }
+        }
+    }
+}
+
+#[test]
+fn requests_sent_before_disconnect_are_executed() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let path = dir.path().join("socket");
+    let server = ServerProcess::aikv(dir.path(), &["--unixsocket", path.to_str().expect("a plain path")]);
+    let push = request(&["RPUSH", "list", &"e".repeat(223)]);
+    assert_eq!(push.len(), 256, "some pipelines must end exactly at a buffer boundary");
+    let connect = |pushes: usize| {
+        let mut client = UnixStream::connect(&path).expect("connect");
+        client.write_all(b"PING\r\n").and_then(|()| client.read_exact(&mut [0; 7])).expect("a reply");
+        (client, pushes)
+    };
+    let clients = [1, 7, 8, 9, 16, 40].map(connect);
+    common::signal(server.child.id(), libc::SIGSTOP);
+    for (mut client, pushes) in clients {
+        client.write_all(push.repeat(pushes).as_bytes()).expect("send the pipeline");
+    }
+    common::signal(server.child.id(), libc::SIGCONT);
+    assert_eq!(server.connect().line("LLEN list"), Reply::Int(81));
+}

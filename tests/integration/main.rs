@@ -1,0 +1,22 @@
+//! Tests that start real server processes and connect to them over sockets.
+#![allow(clippy::unwrap_used)] // Test helpers fail by panicking.
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod aof_compat;
+mod backup;
+mod batched_io;
+mod cluster;
+mod crash;
+mod debugger;
+mod defrag;
+mod differential;
+mod fuzz_scripts;
+mod metrics;
+mod migrate;
+mod rdb;
+mod rdb_compat;
+mod replication;
+mod server;
+mod tls;

@@ -1,0 +1,284 @@
+//! Tests of the metrics port: Prometheus metric names, the health check, access control, malformed requests,
+//! the dashboard in a real browser, and hot and big key reporting.
+
+use crate::common::browser;
+
+use crate::common::port::free_port;
+use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, must_have};
+use browser::Browser;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// A server with a metrics port.
+struct MetricsServer {
+    server: ServerProcess,
+    port: u16,
+    dir: TempDir,
+}
+
+impl MetricsServer {
+    fn start(args: &[&str]) -> MetricsServer {
+        let (dir, port) = (TempDir::new().expect("a directory"), free_port());
+        let server = MetricsServer::serve(&dir, port, args);
+        let fixture = MetricsServer { server, port, dir };
+        fixture.wait_for("/health", "200 OK");
+        fixture
+    }
+
+    fn serve(dir: &TempDir, port: u16, args: &[&str]) -> ServerProcess {
+        let port = port.to_string();
+        let mut all = vec!["--metrics-port", port.as_str()];
+        all.extend_from_slice(args);
+        ServerProcess::aikv(dir.path(), &all)
+    }
+
+    /// Sends raw bytes and returns the complete response.
+    fn send_raw(&self, bytes: &[u8]) -> String {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).expect("the port is open");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("set the read timeout");
+        let _closed = stream.write_all(bytes);
+        let mut response = Vec::new();
+        let _closed = stream.read_to_end(&mut response);
+        String::from_utf8_lossy(&response).into_owned()
+    }
+
+    fn get(&self, path: &str) -> String {
+        self.send_raw(format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\n\r\n", self.port).as_bytes())
+    }
+
+    /// Polls `path` until the response contains `text`. The metrics snapshot can be up to a second old.
+    fn wait_for(&self, path: &str, text: &str) -> String {
+        let start = Instant::now();
+        loop {
+            let page = self.get(path);
+            if page.contains(text) {
+                return page;
+            }
+            assert!(start.elapsed() < TEST_TIMEOUT, "{path} has no {text}:\n{page}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+/// Metrics used by the dashboards and alerts of redis_exporter, and other commonly used ones.
+const REQUIRED_METRICS: &[&str] = &[
+    "redis_blocked_clients",
+    "redis_commands_duration_seconds_total",
+    "redis_commands_total",
+    "redis_config_maxclients",
+    "redis_connected_clients",
+    "redis_connected_slaves",
+    "redis_db_keys",
+    "redis_db_keys_expiring",
+    "redis_evicted_keys_total",
+    "redis_expired_keys_total",
+    "redis_exporter_last_scrape_error",
+    "redis_instance_info",
+    "redis_keyspace_hits_total",
+    "redis_keyspace_misses_total",
+    "redis_master_last_io_seconds_ago",
+    "redis_master_link_up",
+    "redis_mem_fragmentation_ratio",
+    "redis_memory_max_bytes",
+    "redis_memory_used_bytes",
+    "redis_memory_used_rss_bytes",
+    "redis_net_input_bytes_total",
+    "redis_net_output_bytes_total",
+    "redis_rdb_last_save_timestamp_seconds",
+    "redis_rejected_connections_total",
+    "redis_start_time_seconds",
+    "redis_total_system_memory_bytes",
+    "redis_up",
+    "redis_uptime_in_seconds",
+    "redis_commands_latencies_usec_bucket",
+    "redis_latency_percentiles_usec",
+    "aikv_longest_turn_seconds",
+    "aikv_fsync_seconds_bucket",
+    "aikv_held_clients",
+];
+
+#[test]
+fn exposition_has_metrics_required_by_dashboards() {
+    // Only a replica exports all of the metrics. Its primary does not have to exist.
+    let fixture = MetricsServer::start(&[]);
+    let mut client = fixture.server.connect();
+    client.line("SET a 1");
+    client.line("GET a");
+    client.line("REPLICAOF 127.0.0.1 1");
+    let text = fixture.wait_for("/metrics", "redis_master_link_up{");
+    for name in REQUIRED_METRICS {
+        let has = |line: &str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
+        assert!(text.lines().any(has), "{name} is missing");
+    }
+    assert!(text.contains("redis_commands_total{cmd=\"set\"} 1\n"), "{text}");
+    assert!(text.contains("redis_db_keys{db=\"db0\"} 1\n"));
+    assert_well_formed(text.split_once("\r\n\r\n").expect("a head").1);
+}
+
+/// Asserts that every line is a comment or `name{labels} number`, that the samples of a family follow its
+/// TYPE line, and that no sample is repeated.
+fn assert_well_formed(text: &str) {
+    let (mut family, mut seen) = (String::new(), std::collections::HashSet::new());
+    for line in text.lines() {
+        if let Some(rest) = line.strip_prefix("# TYPE ") {
+            family = rest.split(' ').next().expect("a name").to_owned();
+            assert!(seen.insert(format!("# {family}")), "{family} is declared twice");
+        } else if !line.starts_with("# HELP ") {
+            let (sample, value) = line.rsplit_once(' ').expect("a value");
+            assert!(value.parse::<f64>().is_ok(), "{line}");
+            assert!(sample.starts_with(&family) && seen.insert(sample.to_owned()), "{line} in {family}");
+        }
+    }
+}
+
+#[test]
+fn malformed_and_idle_requests_do_not_block_others() {
+    let fixture = MetricsServer::start(&[]);
+    // Open more idle connections than the limit allows.
+    let idle: Vec<_> = (0..100).map(|_| TcpStream::connect(("127.0.0.1", fixture.port))).collect();
+    let start = Instant::now();
+    assert!(fixture.get("/health").ends_with("ready\n"));
+    let cases: [(&[u8], &str); 9] = [
+        (b"PING\r\n", "400 Bad Request"),
+        (b"*1\r\n$4\r\nPING\r\n", "400 Bad Request"),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "400 Bad Request"),
+        (b"GET / HTTP/1.1 x\r\n\r\n", "400 Bad Request"),
+        (b"GET \xff\xfe HTTP/1.1\r\n\r\n", "400 Bad Request"),
+        (b"POST /metrics HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello", "405 Method Not Allowed"),
+        (b"GET /../etc/passwd HTTP/1.1\r\n\r\n", "404 Not Found"),
+        (b"HEAD / HTTP/1.0\n\n", "200 OK"),
+        (b"GET /data?since=99999999999999999999999&&=x HTTP/1.1\r\nHost: localhost\r\n\r\n", "200 OK"),
+    ];
+    for (request, response) in cases {
+        let got = fixture.send_raw(request);
+        let shown = String::from_utf8_lossy(request).into_owned();
+        assert!(got.starts_with(&format!("HTTP/1.1 {response}\r\n")), "{shown}: {got:.200}");
+    }
+    let long = [b"GET / HTTP/1.1\r\nX: ".to_vec(), vec![b'x'; 100_000]].concat();
+    assert!(fixture.send_raw(&long).starts_with("HTTP/1.1 431 "));
+    assert!(start.elapsed() < Duration::from_secs(9), "idle connections delayed other requests");
+    assert!(fixture.get("/").contains("<title>AiKv</title>"));
+    assert_eq!(fixture.server.connect().line("PING"), Reply::Text("PONG".to_owned()));
+    drop(idle);
+}
+
+#[test]
+fn password_and_host_check_restrict_access() {
+    let assert_rejects_foreign_host = |fixture: &MetricsServer| {
+        let named = format!("GET /data HTTP/1.1\r\nHost: evil.example:{}\r\n\r\n", fixture.port);
+        assert!(
+            fixture.send_raw(named.as_bytes()).starts_with("HTTP/1.1 403 "),
+            "/data is open to DNS rebinding"
+        );
+    };
+    assert_rejects_foreign_host(&MetricsServer::start(&["--protected-mode", "no"]));
+    let fixture = MetricsServer::start(&[]);
+    assert_rejects_foreign_host(&fixture);
+    assert!(fixture.get("/data").starts_with("HTTP/1.1 200 "));
+    fixture.server.connect().line("CONFIG SET metrics-password open:sesame");
+    fixture.wait_for("/metrics", "401 Unauthorized");
+    assert!(fixture.get("/health").ends_with("ready\n"), "/health needs no password");
+    // `prometheus:open:sesame` and `prometheus:sesame`.
+    let with = |code: &str| {
+        fixture.send_raw(format!("GET /metrics HTTP/1.1\r\nAuthorization: Basic {code}\r\n\r\n").as_bytes())
+    };
+    assert!(with("cHJvbWV0aGV1czpvcGVuOnNlc2FtZQ==").starts_with("HTTP/1.1 200 "));
+    assert!(with("cHJvbWV0aGV1czpzZXNhbWU=").starts_with("HTTP/1.1 401 "));
+}
+
+#[test]
+fn requirepass_hides_keys_unless_metrics_password_is_set() {
+    let fixture = MetricsServer::start(&["--slowlog-log-slower-than", "0"]);
+    let mut client = fixture.server.connect();
+    client.line("SET secret-key hidden-value");
+    fixture.wait_for("/data", "hidden-value");
+    client.line("CONFIG SET requirepass x");
+    let page = fixture.wait_for("/data", "\"keys\":false");
+    assert!(page.contains("\"SET\"") && !page.contains("secret-key") && !page.contains("hidden-value"));
+    client.line("CONFIG SET metrics-password y");
+    fixture.wait_for("/data", "401 Unauthorized");
+}
+
+#[test]
+fn health_reports_stalled_main_thread() {
+    let fixture = MetricsServer::start(&["--enable-debug-command", "yes"]);
+    let mut client = fixture.server.connect();
+    client.send(&[b"DEBUG", b"SLEEP", b"6"]).expect("send the command");
+    fixture.wait_for("/health", "not ready: the server has been busy for");
+    client.read();
+    fixture.wait_for("/health", "200 OK");
+}
+
+#[test]
+fn dashboard_renders_and_recovers_after_restart() {
+    if !must_have("chromium") {
+        return;
+    }
+    let mut fixture = MetricsServer::start(&["--enable-debug-command", "yes"]);
+    let mut client = fixture.server.connect();
+    client.line("CONFIG SET slowlog-log-slower-than 0");
+    client.line("SET <b>busy</b> 1");
+    let profile = TempDir::new().expect("a directory");
+    let mut page = Browser::open(&format!("http://127.0.0.1:{}/", fixture.port), profile.path());
+    page.wait_for("document.getElementById('state').textContent === 'ready'");
+    page.wait_for("document.querySelectorAll('.plot path').length >= 15");
+    // An open dashboard enables hot key sampling. Key names must be rendered as text, not as HTML.
+    let start = Instant::now();
+    let found = "document.getElementById('tables').innerText.includes('<b>busy</b>') && !document.querySelector('td b')";
+    while page.evaluate(found) != "true" {
+        (0..500).for_each(|_| drop(client.line("GET <b>busy</b>")));
+        assert!(start.elapsed() < TEST_TIMEOUT, "the hot key is not shown");
+    }
+    fixture.server.kill();
+    page.wait_for("document.getElementById('state').textContent.startsWith('no answer')");
+    fixture.server = MetricsServer::serve(&fixture.dir, fixture.port, &[]);
+    page.wait_for("document.getElementById('state').textContent === 'ready'");
+    page.wait_for("rows.length > 3 && rows[rows.length - 1].at_ms > Date.now() - 4000");
+}
+
+fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {
+    let Reply::Array(parts) = map else { panic!("a map: {map:?}") };
+    let at = parts.iter().step_by(2).position(|part| *part == Reply::Text(name.to_owned()));
+    &parts[2 * at.unwrap_or_else(|| panic!("{name} in {map:?}")) + 1]
+}
+
+#[test]
+fn hotkeys_and_info_bigkeys_report_expected_keys() {
+    let fixture = MetricsServer::start(&[]);
+    let mut client = fixture.server.connect();
+    assert_eq!(client.line("HOTKEYS GET"), Reply::Nil);
+    assert_eq!(client.line("HOTKEYS STOP"), Reply::Nil);
+    assert!(matches!(client.line("HOTKEYS START METRICS 2 CPU"), Reply::Error(_)));
+    assert_eq!(client.line("HOTKEYS START METRICS 2 CPU NET COUNT 2"), Reply::Text("OK".to_owned()));
+    for i in 0..3000 {
+        client.line(if i % 3 == 0 { "GET cold" } else { "SET hot value" });
+        client.line(&format!("GET other:{i}"));
+    }
+    client.line("MSET a 1 b 1");
+    assert_eq!(client.line("HOTKEYS STOP"), Reply::Text("OK".to_owned()));
+    client.line("SET late 1");
+    let Reply::Array(sessions) = client.line("HOTKEYS GET") else { panic!("an array") };
+    let Reply::Array(by_bytes) = field(&sessions[0], "by-net-bytes") else { panic!("a list") };
+    // SET, hot, value, +OK: 3 + 3 + 5 + 5 bytes, 2,000 times.
+    assert_eq!(by_bytes[..2], [Reply::Text("hot".to_owned()), Reply::Int(32_000)]);
+    assert_eq!(by_bytes.len(), 4);
+    assert_eq!(*field(&sessions[0], "tracking-active"), Reply::Int(0));
+    assert_eq!(client.line("HOTKEYS RESET"), Reply::Text("OK".to_owned()));
+    assert_eq!(client.line("HOTKEYS GET"), Reply::Nil);
+
+    let members: Vec<String> = (0..5000).map(|i| format!("member:{i}")).collect();
+    let mut add: Vec<&[u8]> = vec![b"SADD", b"big"];
+    add.extend(members.iter().map(|member| member.as_bytes()));
+    client.call(&add);
+    let start = Instant::now();
+    loop {
+        let Reply::Text(text) = client.line("INFO bigkeys") else { panic!("a text") };
+        if text.contains("bigkey0:db=0,bytes=") && text.contains("len=5000,type=set,key=\"big\"") {
+            break;
+        }
+        assert!(start.elapsed() < TEST_TIMEOUT, "no big key: {text}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}

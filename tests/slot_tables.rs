@@ -1,0 +1,283 @@
+//! Compares a keyspace with one table per slot, as in cluster mode, against a standalone keyspace. This is a
+//! separate test binary because embedding the slot in key hashes is a process-wide setting that must precede
+//! the first key.
+
+use aikv::config::Config;
+use aikv::keyspace::defrag::KeyspaceDefrag;
+use aikv::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
+use aikv::rdb::read::{ChecksumMode, RejectReason};
+use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions};
+use aikv::value::{EncodingLimits, Entry, ValueType};
+use aikv_collections::entry::NewPayload;
+use aikv_collections::hash::enable_slot_hashes;
+use aikv_sys::background::Background;
+use aikv_sys::defrag::{DefragSelection, Defragger};
+use aikv_sys::util::checksum::{SLOTS, key_slot};
+use aikv_sys::util::rng::{Rng, test_seed};
+use std::collections::{BTreeMap, BTreeSet};
+
+const START_MS: i64 = 1_767_225_600_000;
+
+type Keys = BTreeMap<Vec<u8>, Option<i64>>;
+
+fn keyspace(by_slot: bool) -> Keyspace {
+    enable_slot_hashes();
+    let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, Background::inline());
+    if by_slot {
+        ks.use_slot_tables();
+    }
+    ks.begin(START_MS);
+    ks
+}
+
+fn set(ks: &mut Keyspace, db: usize, name: &str, number: i64, ttl: TtlUpdate) -> bool {
+    ks.set(db, HashedKey::new(name.as_bytes()), ValueType::String, NewPayload::Int(number), ttl)
+}
+
+fn keys(ks: &Keyspace, db: usize) -> Keys {
+    ks.entries(db).map(|entry| (entry.key().to_vec(), entry.expiry())).collect()
+}
+
+fn scanned(ks: &mut Keyspace, db: usize, count: usize) -> Keys {
+    let (mut keys, mut cursor) = (Keys::new(), 0);
+    loop {
+        cursor = ks.scan(db, cursor, count, &mut |entry| {
+            let old = keys.insert(entry.key().to_vec(), entry.expiry());
+            assert!(old.is_none(), "SCAN returned a key twice");
+        });
+        if cursor == 0 {
+            return keys;
+        }
+    }
+}
+
+/// Generates a key name from a small set of hash tags, so that few slots have keys and some have many.
+fn random_key_name(rng: &mut Rng) -> String {
+    let tags = 1 << rng.below(10);
+    format!("{{{}}}:{}", rng.below(tags), rng.below(12))
+}
+
+/// Runs one random operation and returns a description of its result.
+fn random_op(ks: &mut Keyspace, rng: &mut Rng) -> String {
+    let (db, name, other) = (rng.below(2) as usize, random_key_name(rng), random_key_name(rng));
+    let (key, to) = (HashedKey::new(name.as_bytes()), HashedKey::new(other.as_bytes()));
+    let (now_ms, at) = (ks.now_ms(), ks.now_ms() + (1 << rng.below(20)));
+    let number = rng.below(1000) as i64;
+    match rng.below(10) {
+        0..=2 => set(ks, db, &name, number, TtlUpdate::Clear).to_string(),
+        3 => set(ks, db, &name, number, TtlUpdate::At(at)).to_string(),
+        4 => ks.remove(db, key, DeleteReason::User).to_string(),
+        5 if ks.exists(db, key) => {
+            ks.set_expiry(db, key, (number % 2 == 0).then_some(at));
+            String::new()
+        }
+        6 if name != other && ks.exists(db, key) => {
+            ks.move_key((db, key), (1 - db, to));
+            String::new()
+        }
+        7 if !ks.exists(db, to) && ks.exists(db, key) => {
+            ks.copy((db, key), (db, to));
+            String::new()
+        }
+        8 => {
+            ks.begin(now_ms + (1 << rng.below(12)));
+            while ks.next_expiry_ms().is_some_and(|at| at <= ks.now_ms()) {
+                ks.active_expire_cycle();
+            }
+            ks.stats.expired.to_string()
+        }
+        _ => format!("{:?}", ks.read(db, key).map(|entry| entry.expiry())),
+    }
+}
+
+#[test]
+fn slot_tables_behave_like_a_single_table() {
+    let mut rng = Rng::from_seed(test_seed());
+    let (mut standalone, mut slotted) = (keyspace(false), keyspace(true));
+    let (mut walk, mut mover) = (KeyspaceDefrag::default(), Defragger::new(DefragSelection::All));
+    for round in 0..30_000 {
+        let step = rng.next_u64();
+        let expected = random_op(&mut standalone, &mut Rng::from_seed(step));
+        assert_eq!(random_op(&mut slotted, &mut Rng::from_seed(step)), expected, "round {round}");
+        slotted.defrag_step(&mut walk, 100, &mut mover);
+        if round % 300 == 0 {
+            for db in 0..2 {
+                let all = keys(&standalone, db);
+                assert_eq!(keys(&slotted, db), all);
+                assert_eq!(scanned(&mut slotted, db, 1 + round % 50), all);
+                assert_eq!(slotted.db(db).len(), standalone.db(db).len());
+                assert_eq!(slotted.db(db).volatile(), standalone.db(db).volatile());
+                assert_eq!(slotted.random_key(db).is_some(), !all.is_empty());
+                assert!(slotted.random_key(db).is_none_or(|key| all.contains_key(&key)));
+            }
+            slotted.check_invariants();
+        }
+        if round == 20_000 {
+            assert_eq!(slotted.flush(Some(0)).len(), standalone.flush(Some(0)).len());
+        }
+    }
+    assert!(walk.key_hits > 1000);
+}
+
+#[test]
+fn eviction_picks_same_keys_with_slot_tables() {
+    for (scope, order) in
+        [(EvictionScope::AllKeys, EvictionOrder::Idleness), (EvictionScope::Volatile, EvictionOrder::Ttl)]
+    {
+        let mut left = [false, true].map(|by_slot| {
+            let mut ks = keyspace(by_slot);
+            for number in 0..300 {
+                ks.begin(START_MS + 1000 * number);
+                let ttl = if number % 3 == 0 {
+                    TtlUpdate::At(START_MS + 900_000 + number)
+                } else {
+                    TtlUpdate::Clear
+                };
+                set(&mut ks, 0, &format!("k{number}"), number, ttl);
+            }
+            // With as many samples as keys, eviction is exact.
+            (0..50).for_each(|_| assert!(ks.evict_one(scope, order, 300).is_some()));
+            ks.check_invariants();
+            keys(&ks, 0)
+        });
+        assert_eq!(left[0].len(), 250);
+        assert_eq!(std::mem::take(&mut left[0]), left[1], "{scope:?} {order:?}");
+    }
+    let mut ks = keyspace(true);
+    for number in 0..20 {
+        set(&mut ks, 0, &format!("k{number}"), number, TtlUpdate::Clear);
+    }
+    (0..20).for_each(|_| assert!(ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 5).is_some()));
+    assert_eq!(ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 5), None);
+}
+
+#[test]
+fn keys_in_hidden_slots_are_not_evicted() {
+    let mut ks = keyspace(true);
+    for number in 0..2000 {
+        let ttl = if number % 2 == 0 { TtlUpdate::At(START_MS + 1_000_000) } else { TtlUpdate::Clear };
+        set(&mut ks, 0, &format!("k{number}"), number, ttl);
+    }
+    let importing: Vec<u16> = (0..SLOTS).filter(|slot| slot % 50 > 0).collect();
+    ks.set_invisible_slots(&importing);
+    let visible = ks.visible_len(0);
+    assert!(visible > 0);
+    for (scope, order) in
+        [(EvictionScope::Volatile, EvictionOrder::Random), (EvictionScope::AllKeys, EvictionOrder::Idleness)]
+    {
+        while ks.evict_one(scope, order, 5).is_some() {}
+    }
+    assert_eq!((ks.visible_len(0), ks.db(0).len()), (0, 2000 - visible));
+}
+
+#[test]
+fn random_key_is_uniform_across_slots() {
+    let mut ks = keyspace(true);
+    // One slot with 90 keys, and ten slots with one key each.
+    for number in 0..90 {
+        set(&mut ks, 0, &format!("{{big}}{number}"), number, TtlUpdate::Clear);
+    }
+    for number in 0..10 {
+        set(&mut ks, 0, &format!("small{number}"), number, TtlUpdate::Clear);
+    }
+    let drawn = (0..10_000).filter_map(|_| ks.random_key(0));
+    let small = drawn.filter(|key| key.starts_with(b"small")).count();
+    assert!((800..1200).contains(&small), "{small} of 10,000");
+}
+
+#[test]
+fn slots_can_be_counted_listed_and_moved() {
+    let (mut from, mut to) = (keyspace(true), keyspace(true));
+    for number in 0..5_000 {
+        let ttl = if number % 2 == 0 { TtlUpdate::At(START_MS + 1 + number) } else { TtlUpdate::Clear };
+        set(&mut from, 0, &format!("{{{}}}{number}", number % 70), number, ttl);
+    }
+    let all = keys(&from, 0);
+    for slot in 0..SLOTS {
+        let expected: BTreeSet<_> = all.keys().filter(|key| key_slot(key) == slot).cloned().collect();
+        assert_eq!(from.db(0).slot_len(slot), expected.len());
+        let listed = from.db(0).slot_keys(slot, usize::MAX);
+        assert_eq!(listed.into_iter().map(Vec::from).collect::<BTreeSet<_>>(), expected);
+        assert!(from.db(0).slot_keys(slot, 7).len() <= 7);
+        let table = from.db_mut(0).take_slot(slot);
+        assert_eq!((table.len(), from.db(0).slot_len(slot)), (expected.len(), 0));
+        to.db_mut(0).put_slot(slot, table, START_MS);
+    }
+    assert!(from.db(0).is_empty() && from.db(0).volatile() == 0);
+    from.check_invariants();
+    assert_eq!(keys(&to, 0), all);
+    // The expire times moved with the keys, and the stale timers in the source have no effect.
+    for ks in [&mut from, &mut to] {
+        ks.begin(START_MS + 5_001);
+        while ks.next_expiry_ms().is_some_and(|at| at <= ks.now_ms()) {
+            ks.active_expire_cycle();
+        }
+    }
+    assert_eq!((from.stats.expired, to.stats.expired, to.db(0).len()), (0, 2_500, 2_500));
+}
+
+/// Loads RDB entries into a keyspace.
+struct KeyspaceLoader<'a> {
+    ks: &'a mut Keyspace,
+    db: usize,
+}
+
+impl RdbVisitor for KeyspaceLoader<'_> {
+    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
+        self.db = db as usize;
+        Ok(())
+    }
+
+    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
+        self.ks.insert_restored(self.db, entry).map_err(|_| "duplicate".to_string())
+    }
+
+    fn on_empty_key(&mut self, _: &[u8]) {}
+
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
+        Err("no modules".to_string())
+    }
+}
+
+#[test]
+fn rdb_round_trips_between_table_layouts() {
+    let mut rng = Rng::from_seed(3);
+    for by_slot in [false, true] {
+        let (mut from, mut to) = (keyspace(by_slot), keyspace(!by_slot));
+        (0..3000).for_each(|_| drop(random_op(&mut from, &mut rng)));
+        let options = RdbWriteOptions {
+            compression: Compression::Lzf,
+            checksum: true,
+            version: rdb::VersionPolicy::Lowest,
+            purpose: rdb::RdbPurpose::Snapshot,
+            content: rdb::RdbContent::ALL,
+            access_info: rdb::AccessInfoKind::Idle,
+            server_version: "7.4.1",
+            created_s: 1,
+            used_memory: 1,
+            aux_fields: Vec::new(),
+        };
+        let file = std::io::Cursor::new(Vec::new());
+        let file = rdb::write(file, &from, &[], &options, &mut ()).expect("write RDB to memory").0;
+        let limits = EncodingLimits::from_config(&Config::default());
+        let bytes = file.into_inner();
+        let mut loader = RdbLoader::new(&bytes[..], limits, ChecksumMode::Verify);
+        let mut sink = KeyspaceLoader { ks: &mut to, db: 0 };
+        while loader.step(&mut sink, 1000).expect("valid RDB") == RdbLoadStatus::More {}
+        for db in 0..2 {
+            assert!(from.db(db).len() > 50);
+            assert_eq!(keys(&to, db), keys(&from, db));
+        }
+        to.check_invariants();
+    }
+}
