@@ -28,7 +28,7 @@ impl QueueServer {
             .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/benches/compare/queue.js"))
             .arg(server.port.to_string());
         command.env("NODE_PATH", dir.join("node_modules")).stdin(Stdio::piped()).stdout(Stdio::piped());
-        QueueServer { application: command.spawn().expect("start node"), server: server }
+        QueueServer { application: command.spawn().expect("start node"), server }
     }
 
     /// Runs one turn and returns the server's CPU time per job in microseconds.

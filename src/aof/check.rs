@@ -91,12 +91,11 @@ impl<'a> AofChecker<'a> {
     /// could not be found, locked, read or written.
     pub fn run(&mut self, path: &Path) -> io::Result<CheckResult> {
         let path = resolve_path(path)?;
-        match is_manifest(&path)? {
-            true => self.check_multi_part(&path),
-            false => {
-                writeln!(self.out, "Start checking Old-Style AOF")?;
-                self.check_file(&path, FileRole::Legacy, true)
-            }
+        if is_manifest(&path)? {
+            self.check_multi_part(&path)
+        } else {
+            writeln!(self.out, "Start checking Old-Style AOF")?;
+            self.check_file(&path, FileRole::Legacy, true)
         }
     }
 
@@ -258,9 +257,10 @@ impl<'a> AofChecker<'a> {
     ) -> io::Result<CheckResult> {
         let name = path.display();
         let Some(offset) = scan.first_late_offset else {
-            match last {
-                true => writeln!(self.out, "Truncate nothing in AOF {name} to timestamp {seconds}")?,
-                false => writeln!(self.out, "{} {name} is valid", role.title())?,
+            if last {
+                writeln!(self.out, "Truncate nothing in AOF {name} to timestamp {seconds}")?
+            } else {
+                writeln!(self.out, "{} {name} is valid", role.title())?
             }
             return Ok(CheckResult::Valid);
         };
@@ -320,15 +320,16 @@ impl<'a> AofChecker<'a> {
             bad_preamble: false,
             first_late_offset: None,
         };
-        let mut reader = match has_preamble(path)? {
-            false => AofReader::new(file, length, AofChecksumMode::Verify),
-            true => match self.check_preamble(file, length)? {
+        let mut reader = if !has_preamble(path)? {
+            AofReader::new(file, length, AofChecksumMode::Verify)
+        } else {
+            match self.check_preamble(file, length)? {
                 Some(reader) => reader,
                 None => {
                     scan.bad_preamble = true;
                     return Ok(scan);
                 }
-            },
+            }
         };
         let mut args = OwnedArgs::default();
         // File offset and line number of the open `MULTI`, if any.

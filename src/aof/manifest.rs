@@ -193,9 +193,10 @@ impl Manifest {
         let mut out = Vec::new();
         for entry in self.base.iter().chain(&self.history).chain(&self.incrs) {
             out.extend_from_slice(b"file ");
-            match quote::needs_quotes(entry.name.as_bytes()) {
-                true => quote::push_quoted(&mut out, entry.name.as_bytes()),
-                false => out.extend_from_slice(entry.name.as_bytes()),
+            if quote::needs_quotes(entry.name.as_bytes()) {
+                quote::push_quoted(&mut out, entry.name.as_bytes())
+            } else {
+                out.extend_from_slice(entry.name.as_bytes())
             }
             out.extend_from_slice(b" seq ");
             num::push_u64(&mut out, entry.seq);

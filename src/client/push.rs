@@ -127,7 +127,7 @@ impl<'a> EncodedPush<'a> {
 
     /// Encodes the push in both protocols for a checked-out client, whose current command may switch
     /// protocols.
-    pub(super) fn to_pending(&mut self, index: usize) -> PendingPush {
+    pub(super) fn encode_pending(&mut self, index: usize) -> PendingPush {
         let needs_subscription = self.push.needs_subscription();
         let resp2 = self.bytes(Proto::Resp2).clone();
         PendingPush { index, resp2, resp3: self.bytes(Proto::Resp3).clone(), needs_subscription }

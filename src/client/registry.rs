@@ -258,7 +258,7 @@ impl Clients {
     /// written. For a checked-out client, the push is queued until its current command has replied.
     pub fn push(&mut self, index: usize, push: &mut EncodedPush<'_>) -> Option<u64> {
         let Some(mut client) = self.check_out(index) else {
-            let pending = push.to_pending(index);
+            let pending = push.encode_pending(index);
             // Invalidations count toward the normal limit, messages toward the pub/sub limit.
             let output = &self.limits.output;
             let hard = if pending.needs_subscription { output.normal.hard } else { output.pubsub.hard };

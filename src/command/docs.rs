@@ -101,10 +101,7 @@ fn command_section(spec: &Spec) -> String {
     let name = spec.name.to_uppercase().replace('|', " ");
     let usage = format!("{name} {}", spec.usage);
     let mut out = format!("\n### {name}\n\n`{}`\n\n{}\n\n", usage.trim_end(), spec.summary);
-    let names = |names: Vec<&str>| match names.is_empty() {
-        true => "none".to_owned(),
-        false => names.join(", "),
-    };
+    let names = |names: Vec<&str>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     if !spec.complexity.is_empty() {
         out.push_str(&format!("- Time: {}\n", spec.complexity.trim_end_matches('.')));
     }

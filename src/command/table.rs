@@ -101,9 +101,8 @@ impl CommandTable {
     ) -> Result<CommandTable, (String, RenameError)> {
         let data = crate::command::COMMAND_GROUPS.iter().copied().flatten();
         let mut specs: Vec<(&'static Spec, Handler)> = Vec::new();
-        let handler = |spec: &Spec, run: DataFn| match spec.flags.has(Flags::CONTAINER) {
-            true => Handler::Container,
-            false => Handler::Data(run),
+        let handler = |spec: &Spec, run: DataFn| {
+            if spec.flags.has(Flags::CONTAINER) { Handler::Container } else { Handler::Data(run) }
         };
         specs.extend(data.map(|(spec, f)| (spec, handler(spec, *f))));
         specs.extend(server);

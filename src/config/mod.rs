@@ -125,9 +125,12 @@ impl Config {
     /// Returns the name and value of every option that matches any of `patterns`, without duplicates.
     pub fn get_all(&self, patterns: &[&[u8]]) -> Vec<(&'static str, String)> {
         let is_match = |name: &str, hidden: bool| {
-            patterns.iter().any(|pattern| match pattern.iter().any(|byte| b"*?[".contains(byte)) {
-                true => !hidden && matches(pattern, name.as_bytes(), Case::Insensitive),
-                false => pattern.eq_ignore_ascii_case(name.as_bytes()),
+            patterns.iter().any(|pattern| {
+                if pattern.iter().any(|byte| b"*?[".contains(byte)) {
+                    !hidden && matches(pattern, name.as_bytes(), Case::Insensitive)
+                } else {
+                    pattern.eq_ignore_ascii_case(name.as_bytes())
+                }
             })
         };
         let mut found = Vec::new();
@@ -265,9 +268,10 @@ mod tests {
         for option in OPTIONS {
             let mut config = default.clone();
             let text = (option.show)(&default);
-            let args: Vec<&[u8]> = match option.has(MULTI_ARG) && !text.is_empty() {
-                true => text.split(' ').map(str::as_bytes).collect(),
-                false => vec![text.as_bytes()],
+            let args: Vec<&[u8]> = if option.has(MULTI_ARG) && !text.is_empty() {
+                text.split(' ').map(str::as_bytes).collect()
+            } else {
+                vec![text.as_bytes()]
             };
             assert_eq!((option.set)(&mut config, &args, Occurrence::First), Ok(false), "{}", option.name);
             assert!(config == default, "{}", option.name);

@@ -794,9 +794,10 @@ fn aof_dir_name(name: &str) -> Result<(), &'static str> {
 
 /// Validates an IP address or hostname. The value is stored as one token in the topology's text encoding.
 fn address(text: &str) -> Result<(), &'static str> {
-    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.:_%".contains(&byte)) && text != "-" {
-        true => Ok(()),
-        false => Err("argument must be an IP address or a host name"),
+    if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.:_%".contains(&byte)) && text != "-" {
+        Ok(())
+    } else {
+        Err("argument must be an IP address or a host name")
     }
 }
 
@@ -805,17 +806,19 @@ fn host_name(name: &str) -> Result<(), &'static str> {
         return Err("Hostnames must be less than 256 characters");
     }
     // A lone hyphen means "no hostname" in the topology's text encoding.
-    match name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) && name != "-" {
-        true => Ok(()),
-        false => Err("Hostnames may only contain alphanumeric characters, hyphens or dots"),
+    if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) && name != "-" {
+        Ok(())
+    } else {
+        Err("Hostnames may only contain alphanumeric characters, hyphens or dots")
     }
 }
 
 /// Rejects characters that have a special meaning in the output of CLUSTER NODES.
 fn node_name(name: &str) -> Result<(), &'static str> {
-    match name.bytes().any(|byte| b"!#$%&()*+:;<>?@[]^{|}~".contains(&byte)) {
-        true => Err("Announced human node name contained invalid character"),
-        false => Ok(()),
+    if name.bytes().any(|byte| b"!#$%&()*+:;<>?@[]^{|}~".contains(&byte)) {
+        Err("Announced human node name contained invalid character")
+    } else {
+        Ok(())
     }
 }
 

@@ -35,11 +35,13 @@ fn read_at_depth(
             continue;
         }
         let location = Location { line: Some(index + 1), ..location.clone() };
-        let add_source_line =
-            |error: ConfigError| match error.file == location.file && error.line == location.line {
-                true => error.with_source(redact_line(line)),
-                false => error,
-            };
+        let add_source_line = |error: ConfigError| {
+            if error.file == location.file && error.line == location.line {
+                error.with_source(redact_line(line))
+            } else {
+                error
+            }
+        };
         let tokens = split_args(line).ok_or_else(|| {
             add_source_line(ConfigError::at(&location, "Unbalanced quotes in configuration line"))
         })?;
@@ -128,9 +130,10 @@ fn run_directive(
             Ok(())
         }
         _ => {
-            let startup_text = match ["include", "rename-command", "user", "loadmodule"].contains(&name) {
-                true => format!("{name}: wrong number of arguments"),
-                false => unknown_name_message("option", name, option_names()),
+            let startup_text = if ["include", "rename-command", "user", "loadmodule"].contains(&name) {
+                format!("{name}: wrong number of arguments")
+            } else {
+                unknown_name_message("option", name, option_names())
             };
             let reply = "Bad directive or wrong number of arguments".to_owned();
             let error = ValueError { redis_text: reply, startup_text: Some(startup_text) };

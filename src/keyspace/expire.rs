@@ -32,10 +32,7 @@ impl Keyspace {
         let removes = self.expire_policy == ExpirePolicy::Active;
         let next = |database: &Db| {
             let due_ms = database.wheel.as_ref()?.next_due_ms()?;
-            match database.needs_sweep() {
-                true => Some(due_ms.min(self.now_ms)),
-                false => removes.then_some(due_ms),
-            }
+            if database.needs_sweep() { Some(due_ms.min(self.now_ms)) } else { removes.then_some(due_ms) }
         };
         let timed = self
             .dbs

@@ -198,7 +198,7 @@ fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool, path
     }
     let extra_headers = "WWW-Authenticate: Basic realm=\"AiKv\", charset=\"UTF-8\"\r\n";
     Some(Response {
-        extra_headers: extra_headers,
+        extra_headers,
         ..Response::new("401 Unauthorized", "Log in with any username and the metrics-password.\n")
     })
 }

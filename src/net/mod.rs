@@ -232,9 +232,10 @@ impl Reactor {
                 if connection.connecting {
                     // The event is edge-triggered and will not repeat.
                     connection.read_closed |= event.is_read_closed() && connection.is_tls();
-                    return match connection.is_tls() {
-                        true => self.queue_handshake(index),
-                        false => self.finish_connecting(index),
+                    return if connection.is_tls() {
+                        self.queue_handshake(index)
+                    } else {
+                        self.finish_connecting(index)
                     };
                 }
                 if event.is_writable() {
@@ -301,9 +302,10 @@ impl Reactor {
 
     fn accept(&mut self, listener: usize) {
         let config = &self.server.config;
-        let budget = match self.listeners.is_tls(listener) {
-            true => config.max_new_tls_connections_per_cycle,
-            false => config.max_new_connections_per_cycle,
+        let budget = if self.listeners.is_tls(listener) {
+            config.max_new_tls_connections_per_cycle
+        } else {
+            config.max_new_connections_per_cycle
         };
         let budget = budget.max(ACCEPTS_MIN);
         for _ in 0..budget {

@@ -150,11 +150,8 @@ impl Persistence {
         let started = match self.aof.state {
             AofState::Off => {
                 self.backup.has_temp_aof = true;
-                self.start_aof(ctx).and_then(|()| match is_new {
-                    true => mark_temp_aof(&aof_dir).map_err(dir_error),
-                    // The directory holds an older AOF. Do not mark it, or it would be deleted.
-                    false => Ok(()),
-                })
+                self.start_aof(ctx)
+                    .and_then(|()| if is_new { mark_temp_aof(&aof_dir).map_err(dir_error) } else { Ok(()) })
             }
             // A rewrite that is already running produces a suitable base.
             _ if self.aof.rewrite.is_running() => Ok(()),
@@ -263,9 +260,10 @@ impl Persistence {
 
     /// Implements `BACKUP ABORT`.
     pub fn abort_backup(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
-        match self.backup.is_in_progress() {
-            true => self.fail_backup(ctx, "aborted".to_owned()),
-            false => return Err("No backup is in progress".to_owned()),
+        if self.backup.is_in_progress() {
+            self.fail_backup(ctx, "aborted".to_owned())
+        } else {
+            return Err("No backup is in progress".to_owned());
         }
         Ok(())
     }

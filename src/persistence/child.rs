@@ -175,12 +175,11 @@ impl Persistence {
         let (reader, writer) = fork::report_pipe()?;
         let start_ns = ctx.clock.mono_ns();
         let shared_ctx = &*ctx;
-        let (pid, end) = match self.inline_child {
-            false => (fork::fork(|| run_child(shared_ctx, kind, writer, keep_fds, work))?, None),
-            true => {
-                let result = work(shared_ctx, &mut Reporter::new(shared_ctx.config, writer, false));
-                (0, Some(ChildExit::Exited(i32::from(result.is_err()))))
-            }
+        let (pid, end) = if !self.inline_child {
+            (fork::fork(|| run_child(shared_ctx, kind, writer, keep_fds, work))?, None)
+        } else {
+            let result = work(shared_ctx, &mut Reporter::new(shared_ctx.config, writer, false));
+            (0, Some(ChildExit::Exited(i32::from(result.is_err()))))
         };
         self.record_fork(ctx, start_ns);
         let keys = (0..ctx.keyspace.databases()).map(|db| ctx.keyspace.db(db).len() as u64).sum();

@@ -337,9 +337,10 @@ impl PartialValue {
             let name = &self.strings[std::mem::replace(&mut from, member.value_end)..member.name_end];
             if let MemberExtra::Score(score) = member.extra { Some((name, score)) } else { None }
         });
-        match zset::make_tree(&mut self.entry).load(members) {
-            true => Ok(()),
-            false => Err(input.corrupt(ZSET_DUPLICATE_ERROR)),
+        if zset::make_tree(&mut self.entry).load(members) {
+            Ok(())
+        } else {
+            Err(input.corrupt(ZSET_DUPLICATE_ERROR))
         }
     }
 

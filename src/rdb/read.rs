@@ -272,9 +272,10 @@ impl<R: Read> RdbLoader<R> {
     fn read_footer(&mut self) -> RdbResult<()> {
         if self.format.is_some_and(|format| format.version < VERSION_CHECKSUM) {
             // Require EOF here. Otherwise a corrupted version number could disable checksum verification.
-            return match self.input.is_at_end()? {
-                true => Ok(()),
-                false => Err(self.input.corrupt("Trailing bytes after the end of the RDB")),
+            return if self.input.is_at_end()? {
+                Ok(())
+            } else {
+                Err(self.input.corrupt("Trailing bytes after the end of the RDB"))
             };
         }
         let computed = self.input.checksum();

@@ -226,9 +226,10 @@ fn read_group<R: Read>(input: &mut RdbInput<R>, stream: &mut Stream, rdb_type: u
             loaded.map_err(|_| input.corrupt("NACKed entry is not pending or has a consumer"))?;
         }
     }
-    match group.is_fully_assigned() {
-        true => Ok(()),
-        false => Err(input.corrupt("Stream CG PEL entry without consumer")),
+    if group.is_fully_assigned() {
+        Ok(())
+    } else {
+        Err(input.corrupt("Stream CG PEL entry without consumer"))
     }
 }
 

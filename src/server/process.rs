@@ -70,9 +70,10 @@ impl Server {
     }
 
     pub(super) fn apply_jemalloc_thread(&self) -> Result<(), String> {
-        match alloc::set_background_thread(self.config.jemalloc_bg_thread) {
-            true => Ok(()),
-            false => Err("Failed to configure the jemalloc background thread".to_owned()),
+        if alloc::set_background_thread(self.config.jemalloc_bg_thread) {
+            Ok(())
+        } else {
+            Err("Failed to configure the jemalloc background thread".to_owned())
         }
     }
 

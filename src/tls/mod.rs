@@ -47,10 +47,10 @@ impl TlsContext {
         let provider = Arc::new(provider.map_err(|(option, reason)| format!("{option}: {reason}"))?);
         let trust = load_trust_store(config, &provider)?;
         let certified_key = load_identity(config, &provider, TlsRole::Server)?;
-        let client_key = match config.tls_client_cert_file.is_empty() || config.tls_client_key_file.is_empty()
-        {
-            true => certified_key.clone(),
-            false => load_identity(config, &provider, TlsRole::Client)?,
+        let client_key = if config.tls_client_cert_file.is_empty() || config.tls_client_key_file.is_empty() {
+            certified_key.clone()
+        } else {
+            load_identity(config, &provider, TlsRole::Client)?
         };
         let server = server_config(config, &provider, &versions, (trust.clone(), certified_key))?;
         let client = client_config(&provider, &versions, (trust, client_key))?;

@@ -117,9 +117,10 @@ impl TrustStore {
         };
         let mapping = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
         let algorithms = mapping.map(|(_, algorithms)| *algorithms).unwrap_or_default();
-        match certificate.verifies_signature(message, signed.signature(), algorithms) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+        if certificate.verifies_signature(message, signed.signature(), algorithms) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
         }
     }
 

@@ -140,10 +140,7 @@ impl World {
         let any = self.rng.below(self.nodes.len() as u64) as usize;
         let state = &mut self.workers[worker];
         state.attempts += 1;
-        let idx = match World::reads_replicas(worker) {
-            true => any,
-            false => *state.owners.entry(key).or_insert(any),
-        };
+        let idx = if World::reads_replicas(worker) { any } else { *state.owners.entry(key).or_insert(any) };
         let connection = state.connections.get(&idx).copied();
         let (connection, is_new) = match connection {
             Some(connection) => (connection, false),

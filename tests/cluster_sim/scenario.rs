@@ -423,9 +423,10 @@ fn make_cluster(config: &ScenarioConfig, size: usize) -> Result<(), String> {
 fn wait_for_cluster_info(expected: &str, size: usize) -> Result<(), String> {
     let reports =
         |idx: usize| call(idx, &["CLUSTER", "INFO"]).is_ok_and(|info| info.text().contains(expected));
-    match (0..100).any(|_| (0..size).all(reports) || step_until(Duration::from_millis(20), || false)) {
-        true => Ok(()),
-        false => Err(format!("not all nodes report {expected}")),
+    if (0..100).any(|_| (0..size).all(reports) || step_until(Duration::from_millis(20), || false)) {
+        Ok(())
+    } else {
+        Err(format!("not all nodes report {expected}"))
     }
 }
 

@@ -38,7 +38,7 @@ impl FaultProxy {
         let state = Arc::new(state);
         let thread_state = Arc::clone(&state);
         thread::spawn(move || listener.incoming().flatten().for_each(|client| thread_state.accept(client)));
-        FaultProxy { port, state: state }
+        FaultProxy { port, state }
     }
 
     /// Forwards new connections to this port.

@@ -63,9 +63,10 @@ type Fault = (usize, String);
 impl Source {
     fn new(path: &str, text: &str) -> Source {
         let code = code_of(text);
-        let tests_from = match path.ends_with("tests.rs") || path.contains("/tests/") {
-            true => 1,
-            false => code.lines().position(|line| line == "#[cfg(test)]").map_or(usize::MAX, |at| at + 1),
+        let tests_from = if path.ends_with("tests.rs") || path.contains("/tests/") {
+            1
+        } else {
+            code.lines().position(|line| line == "#[cfg(test)]").map_or(usize::MAX, |at| at + 1)
         };
         Source { path: path.to_owned(), text: text.to_owned(), code, tests_from }
     }

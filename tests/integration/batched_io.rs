@@ -23,11 +23,10 @@ fn request(args: &[&str]) -> String {
 fn exchange(client: usize, round: usize, element: &str) -> (String, String) {
     let text =
         format!("{client}:{round} ").repeat(if (client + round).is_multiple_of(7) { 100 * round } else { 1 });
-    match client % 50 == round {
-        true => {
-            (request(&["SRANDMEMBER", "set", "-8000"]), format!("*8000\r\n{}", bulk(element).repeat(8000)))
-        }
-        false => (request(&["ECHO", &text]), bulk(&text)),
+    if client % 50 == round {
+        (request(&["SRANDMEMBER", "set", "-8000"]), format!("*8000\r\n{}", bulk(element).repeat(8000)))
+    } else {
+        (request(&["ECHO", &text]), bulk(&text))
     }
 }
 

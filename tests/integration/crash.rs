@@ -150,9 +150,10 @@ fn disrupt(mut client: Client, seed: u64) {
     loop {
         let line = DISRUPTIONS[rng.next(DISRUPTIONS.len() as u64) as usize];
         let script = line.replace('_', " ");
-        let args: Vec<&[u8]> = match line.starts_with("EVAL") {
-            true => vec![b"EVAL", &script.as_bytes()[5..script.len() - 2], b"0"],
-            false => line.split(' ').map(str::as_bytes).collect(),
+        let args: Vec<&[u8]> = if line.starts_with("EVAL") {
+            vec![b"EVAL", &script.as_bytes()[5..script.len() - 2], b"0"]
+        } else {
+            line.split(' ').map(str::as_bytes).collect()
         };
         if client.try_call(&args).is_none() {
             return;

@@ -513,10 +513,7 @@ fn handshake_storm_does_not_delay_connected_clients() {
                 let stream = TcpStream::connect(("127.0.0.1", server.tls_port)).unwrap();
                 stream.set_nonblocking(true).unwrap();
                 let mut tls = TlsStream::connect(stream, &context, "localhost").unwrap();
-                match tls.handshake().unwrap() {
-                    true => done.push(tls),
-                    false => left.push(tls),
-                }
+                if tls.handshake().unwrap() { done.push(tls) } else { left.push(tls) }
             }
             println!("{CLIENTS} connections after {:?}", start_time.elapsed());
             while !left.is_empty() {

@@ -114,9 +114,10 @@ impl EncodedMessage {
     }
 
     fn push_payload(&mut self, value: &Bytes) {
-        match value.len() >= ZERO_COPY_MIN_BYTES {
-            true => self.large_payloads.push((self.bytes.len(), value.clone())),
-            false => self.bytes.extend_from_slice(value),
+        if value.len() >= ZERO_COPY_MIN_BYTES {
+            self.large_payloads.push((self.bytes.len(), value.clone()))
+        } else {
+            self.bytes.extend_from_slice(value)
         }
     }
 }
@@ -319,10 +320,10 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
     let status = SenderStatus { last_id: last, lost_tail, conf_index, snapshot_index, min_snapshot_index };
     let body = match reader.read_u8()? {
         b'r' => {
-            let message = match reader.0.len() >= ZERO_COPY_MIN_BYTES {
-                // The entry payloads share the receive buffer.
-                true => Message::parse_from_carllerche_bytes(&buffer.slice_ref(reader.0)),
-                false => Message::parse_from_bytes(reader.0),
+            let message = if reader.0.len() >= ZERO_COPY_MIN_BYTES {
+                Message::parse_from_carllerche_bytes(&buffer.slice_ref(reader.0))
+            } else {
+                Message::parse_from_bytes(reader.0)
             };
             let message = message.ok()?;
             // The `raft` crate trusts these IDs, so they must match the envelope.

@@ -79,9 +79,10 @@ pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
         fs::write(default_dir.join(PORT_FILE), port.to_string())?;
         return Ok(default_dir.to_owned());
     }
-    match try_lock(&port_dir)? {
-        true => Ok(port_dir),
-        false => Err(io::Error::other(format!("{} is in use by another server", port_dir.display()))),
+    if try_lock(&port_dir)? {
+        Ok(port_dir)
+    } else {
+        Err(io::Error::other(format!("{} is in use by another server", port_dir.display())))
     }
 }
 
@@ -1050,8 +1051,7 @@ mod tests {
             let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &first).expect("open WAL");
             wal.write(&entries(2..old)).expect("write");
             let last_included = LogId { term: 2, index: 1000 };
-            wal.write_snapshot(&GroupSnapshot { last_included: last_included, ..(*first.snapshot).clone() })
-                .expect("write");
+            wal.write_snapshot(&GroupSnapshot { last_included, ..(*first.snapshot).clone() }).expect("write");
             drop(wal);
             let read =
                 || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;

@@ -111,9 +111,10 @@ fn float(line: &[u8]) -> f64 {
 
 /// Pushes an error reply as an error object, marked as already counted in the error statistics.
 unsafe fn push_reply_error(l: LuaState, line: &[u8]) {
-    match line.contains(&b' ') {
-        true => push_field_table(l, b"err", line),
-        false => crate::lib_redis::push_error_object(l, line),
+    if line.contains(&b' ') {
+        push_field_table(l, b"err", line)
+    } else {
+        crate::lib_redis::push_error_object(l, line)
     }
     ffi::lua_pushboolean(l, 1);
     set_field(l, b"ignore_error_stats_update");
@@ -277,10 +278,7 @@ pub(super) unsafe fn write(
     let end = cursor.bytes.saturating_add(CHUNK_BYTES);
     while cursor.bytes < end {
         if cursor.started && !next_value(l, &mut cursor.frames) {
-            match cursor.frames.is_empty() {
-                true => return WriteProgress::Complete,
-                false => continue,
-            }
+            if cursor.frames.is_empty() { return WriteProgress::Complete } else { continue }
         }
         cursor.started = true;
         write_top(l, resp, out, cursor);

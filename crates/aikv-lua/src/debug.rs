@@ -47,10 +47,7 @@ impl DebugLog {
 
     /// Returns the maximum size in bytes of the next line.
     pub fn remaining(&self) -> usize {
-        match self.is_full {
-            true => 0,
-            false => DEBUG_LOG_BYTES_MAX.saturating_sub(self.bytes + LINE_OVERHEAD_BYTES),
-        }
+        if self.is_full { 0 } else { DEBUG_LOG_BYTES_MAX.saturating_sub(self.bytes + LINE_OVERHEAD_BYTES) }
     }
 
     /// Removes and returns all lines, followed by a hint if any were dropped.

@@ -204,9 +204,10 @@ unsafe extern "C-unwind" fn error_reply(l: LuaState) -> c_int {
 }
 
 unsafe extern "C-unwind" fn status_reply(l: LuaState) -> c_int {
-    match has_one_string_arg(l) {
-        false => push_error(l, b"wrong number or type of arguments"),
-        true => push_field_table(l, b"ok", bytes_at(l, 1)),
+    if !has_one_string_arg(l) {
+        push_error(l, b"wrong number or type of arguments")
+    } else {
+        push_field_table(l, b"ok", bytes_at(l, 1))
     }
     1
 }

@@ -197,9 +197,10 @@ unsafe fn reject_undefined_fields(l: LuaState) {
 /// Redirects the globals proxy to the table at stack index `from`.
 pub(super) unsafe fn set_globals(l: LuaState, from: c_int) {
     for key in [true, false] {
-        match key {
-            true => push(l, b"__index"),
-            false => ffi::lua_pushlightuserdata(l, target_key()),
+        if key {
+            push(l, b"__index")
+        } else {
+            ffi::lua_pushlightuserdata(l, target_key())
         }
         ffi::lua_pushvalue(l, from);
         ffi::lua_rawset(l, place::GLOBALS_META);

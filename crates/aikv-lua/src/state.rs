@@ -218,10 +218,8 @@ pub(super) unsafe extern "C" fn allocate(
     if used > (*ctx).limit && new_size > old_size && (*ctx).enforce_limit && (*ctx).limit > 0 {
         return std::ptr::null_mut();
     }
-    let moved = match block.is_null() {
-        true => pool.alloc(new_size),
-        false => pool.realloc(block.cast(), old_size, new_size),
-    };
+    let moved =
+        if block.is_null() { pool.alloc(new_size) } else { pool.realloc(block.cast(), old_size, new_size) };
     if !moved.is_null() {
         (*ctx).used = used;
     }

@@ -339,10 +339,7 @@ impl Vm {
     /// Resumes after an interrupt or a line event. Returns [`ScriptStep::Done`] if the script has already
     /// ended.
     pub fn proceed(&mut self) -> ScriptStep {
-        match self.is_running() {
-            true => self.resume(ResumeInput::Proceed),
-            false => ScriptStep::Done,
-        }
+        if self.is_running() { self.resume(ResumeInput::Proceed) } else { ScriptStep::Done }
     }
 
     /// Resumes with an error that the script cannot catch. If the script has already ended, the error
@@ -374,10 +371,12 @@ impl Vm {
         // SAFETY: The calling coroutine is alive while its call is pending. The arguments were validated as
         // strings and numbers, and they stay on its stack until the script is resumed.
         let values = unsafe { layout::values((*self.context).calling) };
-        values.iter().map(|value| match value.is_string() {
-            // SAFETY: The value is a string, and the suspended coroutine's stack keeps it alive.
-            true => CallArg::Bytes(unsafe { value.bytes() }),
-            false => CallArg::Number(value.number()),
+        values.iter().map(|value| {
+            if !value.is_string() {
+                return CallArg::Number(value.number());
+            }
+            // SAFETY: The value is a string, and the stack keeps it alive as explained above.
+            CallArg::Bytes(unsafe { value.bytes() })
         })
     }
 

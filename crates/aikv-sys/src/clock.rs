@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+pub use crate::timestamp::{MonoMs, UnixMs};
 use crate::util::text::UtcTime;
 
 /// A point in time for measurements in benchmarks.
@@ -356,7 +357,18 @@ pub struct Now {
 }
 
 impl Now {
+    #[inline]
+    pub fn mono(&self) -> MonoMs {
+        MonoMs::from_ms(self.mono_ms())
+    }
+
+    #[inline]
+    pub fn unix(&self) -> UnixMs {
+        UnixMs::from_ms(self.wall_ms)
+    }
+
     /// Returns the monotonic time in ms.
+    #[inline]
     pub fn mono_ms(&self) -> u64 {
         self.mono_ns / 1_000_000
     }

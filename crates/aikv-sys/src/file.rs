@@ -122,9 +122,10 @@ pub fn append_vectored(
         let batch = &rest[..rest.len().min(SLICES_MAX)];
         let batch_len = batch.iter().map(|slice| slice.len()).sum();
         let result = DiskFault::allowed_write_len(file_len + written as u64, batch_len).and_then(|allowed| {
-            match allowed == batch_len {
-                true => file.write_vectored(batch),
-                false => file.write(&batch[0][..allowed.min(batch[0].len())]),
+            if allowed == batch_len {
+                file.write_vectored(batch)
+            } else {
+                file.write(&batch[0][..allowed.min(batch[0].len())])
             }
         });
         match result {
@@ -404,9 +405,10 @@ impl DiskFault {
             return Ok(());
         }
         let left = NTH.fetch_sub(1, Ordering::AcqRel);
-        match left <= 0 && -left < NTH_COUNT.load(Ordering::Relaxed) {
-            true => Err(io::Error::from_raw_os_error(libc::EIO)),
-            false => Ok(()),
+        if left <= 0 && -left < NTH_COUNT.load(Ordering::Relaxed) {
+            Err(io::Error::from_raw_os_error(libc::EIO))
+        } else {
+            Ok(())
         }
     }
 
@@ -417,9 +419,10 @@ impl DiskFault {
     /// Returns the injected error, if any, for `operation`.
     pub fn maybe_fail(operation: FileOperation) -> io::Result<()> {
         DiskFault::count_operation()?;
-        match DiskFault::is_injected(operation) {
-            true => Err(io::Error::from_raw_os_error(FAULT_ERRNO.load(Ordering::Relaxed))),
-            false => Ok(()),
+        if DiskFault::is_injected(operation) {
+            Err(io::Error::from_raw_os_error(FAULT_ERRNO.load(Ordering::Relaxed)))
+        } else {
+            Ok(())
         }
     }
 

@@ -20,6 +20,7 @@ pub mod prefetch;
 pub mod process;
 pub mod signals;
 pub mod throttle;
+mod timestamp;
 pub mod uring;
 pub mod util;
 pub mod version;

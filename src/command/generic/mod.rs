@@ -307,12 +307,13 @@ fn move_to_db(ctx: &mut Ctx<'_>) -> CmdResult {
     if should_move && replace {
         // Propagate without REPLACE, which Redis and older Valkey versions do not support.
         let (name, to) = (key.bytes, ctx.args.get(2));
-        ctx.propagate = Propagate::As(match dest_exists {
-            false => vec![OwnedArgs::from_slices(&[b"MOVE", name, to])],
-            true => vec![
+        ctx.propagate = Propagate::As(if !dest_exists {
+            vec![OwnedArgs::from_slices(&[b"MOVE", name, to])]
+        } else {
+            vec![
                 OwnedArgs::from_slices(&[b"COPY", name, name, b"DB", to, b"REPLACE"]),
                 OwnedArgs::from_slices(&[b"DEL", name]),
-            ],
+            ]
         });
     }
     if should_move {

@@ -9,7 +9,6 @@ mod write;
 use super::DataFn;
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key, keyword, range};
 use super::string::READS_KEY;
-use crate::value::json::{JsonObjectExt, NodeExt};
 
 const JSON: Spec = Spec {
     flags: Flags::MODULE,

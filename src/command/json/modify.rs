@@ -9,8 +9,8 @@ use crate::command::error::{CmdError, CmdResult};
 use crate::command::{Ctx, Outcome};
 use crate::resp::{Proto, Reply};
 use crate::value::json::print::print_list;
-use crate::value::json::{JsonObjectExt, NodeExt};
 use crate::value::json::{JsonView, Node, PrintOptions, parse, print};
+use crate::value::json::{NodeExt, ObjectExt};
 
 const NOT_FINITE: CmdError = CmdError::new("ERR result is not a number");
 const OVERFLOW: CmdError = CmdError::new("ERR numeric overflow");
@@ -192,9 +192,12 @@ pub(super) fn strappend(ctx: &mut Ctx<'_>) -> CmdResult {
 
 pub(super) fn clear(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
-    let not_clear = |node: &Node| match node.is_container() {
-        true => !node.children().is_empty(),
-        false => node.as_f64().is_some_and(|n| n != 0.0),
+    let not_clear = |node: &Node| {
+        if node.is_container() {
+            !node.children().is_empty()
+        } else {
+            node.as_f64().is_some_and(|n| n != 0.0)
+        }
     };
     let results = modify_matches(ctx, &path_arg, VisitOrder::MatchOrder, "json.clear", not_clear, |node| {
         *node = node.cleared();

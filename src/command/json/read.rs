@@ -10,8 +10,8 @@ use crate::command::{Ctx, Outcome};
 use crate::keyspace::HashedKey;
 use crate::resp::{Proto, Reply};
 use crate::value::json::print::{print_key, print_list, to_json_text};
-use crate::value::json::{JsonObjectExt, NodeExt};
 use crate::value::json::{JsonPath, JsonView, Node, PrintOptions, parse, print};
+use crate::value::json::{NodeExt, ObjectExt};
 use crate::value::module_type::ModuleValue;
 use std::collections::HashSet;
 

@@ -111,9 +111,10 @@ fn finish_claim(ctx: &mut Ctx<'_>, new_consumer: bool, dirty: usize, commands: V
 fn require_group(ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
     let (key, group) = (ctx.key(1), ctx.args.get(2));
     let found = check_type(ctx.ks.read(ctx.db, key), ValueType::Stream)?;
-    match found.is_some_and(|entry| stream::view(&entry).group(group).is_some()) {
-        true => Ok(()),
-        false => Err(no_group(key.bytes, group)),
+    if found.is_some_and(|entry| stream::view(&entry).group(group).is_some()) {
+        Ok(())
+    } else {
+        Err(no_group(key.bytes, group))
     }
 }
 

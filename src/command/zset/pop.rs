@@ -131,7 +131,7 @@ const MAX: End = End {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PopFormat {
     /// ZPOPMIN and ZPOPMAX: members and scores only.
-    WithoutKey(Pairs),
+    MembersOnly(Pairs),
     /// BZPOPMIN and BZPOPMAX: a flat array of key, member and score.
     FlatWithKey,
     /// ZMPOP and BZMPOP: the key, followed by an array of pairs.
@@ -162,11 +162,11 @@ fn pop_key(
         Direction::Backward => len - popped..len,
     };
     let nested = match format {
-        PopFormat::WithoutKey(Pairs::Flat) => {
+        PopFormat::MembersOnly(Pairs::Flat) => {
             reply.array(2 * popped);
             false
         }
-        PopFormat::WithoutKey(Pairs::Nested) => {
+        PopFormat::MembersOnly(Pairs::Nested) => {
             reply.array(popped);
             true
         }
@@ -207,7 +207,7 @@ fn pop(ctx: &mut Ctx<'_>, end: &End) -> CmdResult {
         _ => return Err(error::SYNTAX),
     };
     let key = ctx.key(1);
-    if pop_key(ctx, key, end, count, PopFormat::WithoutKey(pairs))?.is_none() {
+    if pop_key(ctx, key, end, count, PopFormat::MembersOnly(pairs))?.is_none() {
         ctx.reply.array(0);
     }
     Ok(Outcome::Done)
@@ -230,7 +230,7 @@ fn pop_first(
                 let popped = popped.to_string();
                 ctx.propagate_as(&[end.command, key.bytes, popped.as_bytes()]);
             }
-            PopFormat::FlatWithKey | PopFormat::WithoutKey(_) => ctx.propagate_as(&[end.command, key.bytes]),
+            PopFormat::FlatWithKey | PopFormat::MembersOnly(_) => ctx.propagate_as(&[end.command, key.bytes]),
         }
         return Ok(true);
     }

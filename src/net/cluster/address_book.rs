@@ -152,9 +152,8 @@ impl RaftThread {
         let my_ip =
             self.multi_raft.topology().nodes.get(&self.my_id).and_then(|node| node.address.host.parse().ok());
         let listen_ip = self.listen_address.ip();
-        my_ip.is_some_and(|my_ip: IpAddr| match listen_ip.is_unspecified() {
-            true => interfaces::is_local_ip(my_ip),
-            false => my_ip == listen_ip,
+        my_ip.is_some_and(|my_ip: IpAddr| {
+            if listen_ip.is_unspecified() { interfaces::is_local_ip(my_ip) } else { my_ip == listen_ip }
         })
     }
 }

@@ -357,9 +357,10 @@ impl NodeConn {
         if self.input.len() < total_len {
             return Ok(None);
         }
-        let mut frame = match length >= ZERO_COPY_MIN_BYTES && self.input.len() == total_len {
-            true => std::mem::take(&mut self.input).freeze(),
-            false => Bytes::copy_from_slice(&self.input.split_to(total_len)),
+        let mut frame = if length >= ZERO_COPY_MIN_BYTES && self.input.len() == total_len {
+            std::mem::take(&mut self.input).freeze()
+        } else {
+            Bytes::copy_from_slice(&self.input.split_to(total_len))
         };
         let kind = frame[4];
         frame.advance(5);

@@ -351,11 +351,10 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadF
     } else {
         AofChecksumMode::Verify
     };
-    let content = match starts_with_rdb(&file).map_err(|e| cannot_open(&source.path, &e))? {
-        true => Section::Rdb(Box::new(
-            RdbLoad::open(&source.path, ctx).map_err(|e| cannot_open(&source.path, &e))?,
-        )),
-        false => Section::Commands(Box::new(AofReader::new(file, source.length, verify))),
+    let content = if starts_with_rdb(&file).map_err(|e| cannot_open(&source.path, &e))? {
+        Section::Rdb(Box::new(RdbLoad::open(&source.path, ctx).map_err(|e| cannot_open(&source.path, &e))?))
+    } else {
+        Section::Commands(Box::new(AofReader::new(file, source.length, verify)))
     };
     loader.current = Some(OpenFile { source, content });
     loader.opened_any = true;

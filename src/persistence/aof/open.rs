@@ -293,9 +293,10 @@ pub(crate) fn write_base(
     format: BaseFormat,
     observer: &mut dyn SaveObserver,
 ) -> std::io::Result<u64> {
-    let writeback = match ctx.config.aof_rewrite_incremental_fsync {
-        true => WritebackMode::Incremental,
-        false => WritebackMode::AtEnd,
+    let writeback = if ctx.config.aof_rewrite_incremental_fsync {
+        WritebackMode::Incremental
+    } else {
+        WritebackMode::AtEnd
     };
     let mut file = SequentialFile::create(path, writeback)?;
     let libraries = ctx.functions.sources();

@@ -366,9 +366,10 @@ impl Persistence {
         self.prepare_incr(ctx);
         self.wait_for_rewrite_jobs(ctx);
         self.wait_for_threads(ctx);
-        match self.aof.manifest.incrs.len() > before && self.aof.failure.is_none() {
-            true => Ok(()),
-            false => Err("failed to switch to a new AOF incr file; check server logs".to_owned()),
+        if self.aof.manifest.incrs.len() > before && self.aof.failure.is_none() {
+            Ok(())
+        } else {
+            Err("failed to switch to a new AOF incr file; check server logs".to_owned())
         }
     }
 
@@ -550,12 +551,11 @@ impl Persistence {
         self.ack_aof(ctx, SinkAck::Fsynced(fork_offset));
         let aof = &mut self.aof;
         if matches!(aof.failure, Some(AofFailure::Broken(_))) {
-            match aof.file.as_ref().is_some_and(|file| file.is_broken()) {
-                true => aof.rewrite.schedule(),
-                false => {
-                    log::warn!("AOF rewrite replaced the broken file. Writes are accepted again.");
-                    self.clear_aof_failure(ctx);
-                }
+            if aof.file.as_ref().is_some_and(|file| file.is_broken()) {
+                aof.rewrite.schedule()
+            } else {
+                log::warn!("AOF rewrite replaced the broken file. Writes are accepted again.");
+                self.clear_aof_failure(ctx);
             }
         }
         self.link_backup_base(ctx);
@@ -597,9 +597,10 @@ impl Persistence {
 
     /// Queues the reply for the clients blocked in `BGREWRITEAOF`.
     fn notify_rewrite_clients(&mut self) {
-        let status = match self.aof.rewrite.has_child() {
-            true => Some(RewriteStatus::Started),
-            false => self.aof.rewrite.scheduled.then_some(RewriteStatus::Scheduled),
+        let status = if self.aof.rewrite.has_child() {
+            Some(RewriteStatus::Started)
+        } else {
+            self.aof.rewrite.scheduled.then_some(RewriteStatus::Scheduled)
         };
         let clients = std::mem::take(&mut self.aof.rewrite.blocked_clients);
         if !clients.is_empty() {

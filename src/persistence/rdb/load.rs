@@ -51,9 +51,10 @@ impl RdbLoad {
     pub fn open(path: &Path, ctx: &PersistCtx<'_>) -> io::Result<RdbLoad> {
         let file = File::open(path)?;
         let total_bytes = file.metadata()?.len();
-        let verify = match ctx.config.rdbchecksum && !ctx.config.debug.skip_checksums {
-            true => ChecksumMode::Verify,
-            false => ChecksumMode::Skip,
+        let verify = if ctx.config.rdbchecksum && !ctx.config.debug.skip_checksums {
+            ChecksumMode::Verify
+        } else {
+            ChecksumMode::Skip
         };
         let loader = RdbLoader::new(file, EncodingLimits::from_config(ctx.config), verify);
         Ok(RdbLoad::new(RdbSource::File(Box::new(loader)), path.to_owned(), total_bytes, ctx))

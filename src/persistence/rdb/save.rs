@@ -151,10 +151,8 @@ fn write_rdb_file(
     temp: &Path,
     observer: &mut dyn SaveObserver,
 ) -> io::Result<RdbWriteStats> {
-    let writeback = match ctx.config.rdb_save_incremental_fsync {
-        true => WritebackMode::Incremental,
-        false => WritebackMode::AtEnd,
-    };
+    let writeback =
+        if ctx.config.rdb_save_incremental_fsync { WritebackMode::Incremental } else { WritebackMode::AtEnd };
     let written = SequentialFile::create(temp, writeback).and_then(|file| {
         let libraries = ctx.functions.sources();
         let mut options = rdb_options(ctx, RdbPurpose::Snapshot);

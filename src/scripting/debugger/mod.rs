@@ -530,9 +530,10 @@ impl Debugger {
                 Some(line) => {
                     let count = self.breakpoints.len();
                     self.breakpoints.retain(|breakpoint| line.checked_neg() != Some(*breakpoint));
-                    match self.breakpoints.len() < count {
-                        true => b"Breakpoint removed.".to_vec(),
-                        false => b"No breakpoint in the specified line.".to_vec(),
+                    if self.breakpoints.len() < count {
+                        b"Breakpoint removed.".to_vec()
+                    } else {
+                        b"No breakpoint in the specified line.".to_vec()
                     }
                 }
             };

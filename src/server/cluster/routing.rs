@@ -235,9 +235,10 @@ impl Server {
             return Err(NO_OWNER);
         }
         if !cluster.is_primary() {
-            return match owner == cluster.shard {
-                true => self.route_on_replica(cluster, client, slot, access),
-                false => Err(self.redirect_to_owner(cluster, slot, client)),
+            return if owner == cluster.shard {
+                self.route_on_replica(cluster, client, slot, access)
+            } else {
+                Err(self.redirect_to_owner(cluster, slot, client))
             };
         }
         if command.has_flag(Flags::MOVES_KEYS) && cluster.owns_or_imports(slot) {

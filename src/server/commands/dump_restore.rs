@@ -157,9 +157,10 @@ fn read_payload(
     key: &[u8],
     expiry: Option<i64>,
 ) -> Result<Entry, CmdError> {
-    let checksum = match server.config.debug.skip_checksums {
-        true => dump::PayloadChecksum::Skip,
-        false => dump::PayloadChecksum::Verify,
+    let checksum = if server.config.debug.skip_checksums {
+        dump::PayloadChecksum::Skip
+    } else {
+        dump::PayloadChecksum::Verify
     };
     if !dump::verify(payload, checksum) {
         return Err(BAD_PAYLOAD);

@@ -141,9 +141,10 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
         result = job.run(server);
     }
     // Acknowledged keys were deleted, so propagate that even if others failed.
-    ctx.propagate = match removed.is_empty() || !server.is_propagating() {
-        true => Propagate::Never,
-        false => Propagate::As(vec![del(&removed)]),
+    ctx.propagate = if removed.is_empty() || !server.is_propagating() {
+        Propagate::Never
+    } else {
+        Propagate::As(vec![del(&removed)])
     };
     result.map_err(|failure| failure.error)?;
     ctx.client.reply.ok();

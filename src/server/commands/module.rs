@@ -172,9 +172,10 @@ mod tests {
                 assert!(reply(allowed, is_local, request).starts_with(not_allowed), "{request}");
             }
             for (allowed, is_local) in [(YesNoLocal::Yes, false), (YesNoLocal::Local, true)] {
-                let expected = match request.contains("UNLOAD") {
-                    true => "-ERR Error unloading module: no such module with that name\r\n",
-                    false => "-ERR Error loading the extension. Please check the server logs.\r\n",
+                let expected = if request.contains("UNLOAD") {
+                    "-ERR Error unloading module: no such module with that name\r\n"
+                } else {
+                    "-ERR Error loading the extension. Please check the server logs.\r\n"
                 };
                 assert_eq!(reply(allowed, is_local, request), expected, "{request}");
             }

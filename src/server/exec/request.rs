@@ -117,9 +117,10 @@ impl Server {
         };
         // Only admission checks and transactions need the flags that a script declares.
         let needs_flags = self.has_active_checks(client) || client.multi.is_some();
-        let command = match command.has_flag(Flags::SCRIPT_RUNNER) && needs_flags {
-            true => self.script_variant(command, &args),
-            false => command,
+        let command = if command.has_flag(Flags::SCRIPT_RUNNER) && needs_flags {
+            self.script_variant(command, &args)
+        } else {
+            command
         };
         let admitted = self.admit(client, command, &args);
         self.flush_pending_pushes(client);

@@ -178,9 +178,10 @@ impl Server {
         // being replayed.
         let is_normal_client = client.index != usize::MAX && client.role != ClientRole::Primary;
         let can_suspend = (is_normal_client || self.lifecycle.is_replaying()) && !self.is_debugging();
-        match self.drive(step, can_suspend) {
-            true => self.finish_script(client, command, can_suspend),
-            false => Ok(Outcome::Suspend),
+        if self.drive(step, can_suspend) {
+            self.finish_script(client, command, can_suspend)
+        } else {
+            Ok(Outcome::Suspend)
         }
     }
 
@@ -207,11 +208,10 @@ impl Server {
         let has_lost_lease = || self.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_lease());
         self.scripting.scripts.run.as_ref().is_some_and(|run| {
             let ms = (now_ns - run.start_ns) / 1_000_000;
-            match run.busy {
-                true => now_ns >= self.scripting.slice_end_ns,
-                false => {
-                    ms >= self.config.busy_reply_threshold || (ms >= LEASE_CHECK_AFTER_MS && has_lost_lease())
-                }
+            if run.busy {
+                now_ns >= self.scripting.slice_end_ns
+            } else {
+                ms >= self.config.busy_reply_threshold || (ms >= LEASE_CHECK_AFTER_MS && has_lost_lease())
             }
         })
     }

@@ -4,7 +4,6 @@
 //! are modified in place.
 
 use super::text::JsonString;
-use super::{JsonObjectExt, NodeExt};
 use aikv_collections::hash::hash_bytes;
 use aikv_collections::size_class;
 use hashbrown::HashTable;

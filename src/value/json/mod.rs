@@ -55,10 +55,10 @@ pub type JsonView<'a> = json_node::JsonNodeView<'a, Arc<ObjectKeys>>;
 pub type JsonObject<'a> = json_node::JsonObjectView<'a, Arc<ObjectKeys>>;
 
 /// Access to the members of a JSON object by key.
-pub trait JsonObjectExt<'a> {
+pub trait ObjectExt<'a> {
     fn len(self) -> usize;
 
-    fn is_empty(self) -> bool;
+    fn is_empty(&self) -> bool;
 
     fn keys(self) -> &'a [JsonString];
 
@@ -68,12 +68,12 @@ pub trait JsonObjectExt<'a> {
     fn get(self, key: &[u8]) -> Option<&'a Node>;
 }
 
-impl<'a> JsonObjectExt<'a> for JsonObject<'a> {
+impl<'a> ObjectExt<'a> for JsonObject<'a> {
     fn len(self) -> usize {
         self.values.len()
     }
 
-    fn is_empty(self) -> bool {
+    fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
 

@@ -1,9 +1,9 @@
 //! Implements JSON as a module type: the RedisJSON RDB encoding, memory usage, copying and defragmentation.
 
+use super::ObjectExt;
 use super::parse::parse_stored;
 use super::print::to_json_text;
 use super::rdb_formats::{from_cbor, from_v0_fields};
-use super::{JsonObjectExt, NodeExt};
 use super::{JsonView, Node};
 use crate::value::module_type::{ModuleField, ModuleType, ModuleValue};
 use crate::value::{Object, ValueType};

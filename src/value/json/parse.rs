@@ -2,7 +2,6 @@
 
 use super::keys::{KeyBuffer, intern};
 use super::{DEPTH_MAX, JsonError, Node};
-use super::{JsonObjectExt, NodeExt};
 use aikv_collections::thin_vec::ThinVec;
 use serde_json::Deserializer;
 use serde_json::de::StrRead;

@@ -3,7 +3,7 @@
 
 use super::text::JsonString;
 use super::{JsonError, JsonView, Node, path_parser};
-use super::{JsonObjectExt, NodeExt};
+use super::{NodeExt, ObjectExt};
 use regex::bytes::{Regex, RegexBuilder};
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -117,7 +117,7 @@ impl<'t, 'd> PathStack<'t, 'd> {
         PathStack { parent: Some(self), last }
     }
 
-    fn to_location(&self) -> NodeLocation {
+    fn location(&self) -> NodeLocation {
         let mut segments = Vec::new();
         let mut at = Some(self);
         while let Some(stack) = at {
@@ -188,7 +188,7 @@ impl JsonPath {
             if all.len() == LOCATIONS_MAX || work > VISITS_MAX {
                 return Err(TOO_EXPENSIVE);
             }
-            all.push((stack.to_location(), predicate(node)));
+            all.push((stack.location(), predicate(node)));
             Ok(())
         };
         Evaluator { root, budget: VISITS_MAX, on_match: &mut found }.start(&self.steps, root)?;

@@ -5,7 +5,6 @@
 
 use super::path::{Condition, Filter, JsonPath, Operand, Operator, Selector};
 use super::{JsonError, JsonString};
-use super::{JsonObjectExt, NodeExt};
 
 /// Maximum nesting depth of filters and parentheses.
 const NESTED_MAX: usize = 8;
@@ -114,9 +113,10 @@ impl<'t> PathParser<'t> {
         self.tried.sort_unstable();
         self.tried.dedup();
         let names: Vec<&str> = self.tried.iter().map(|rule| rule.name()).collect();
-        let expected = match names.is_empty() {
-            true => "parsing error".to_owned(),
-            false => format!("expected one of the following: {}", names.join(", ")),
+        let expected = if names.is_empty() {
+            "parsing error".to_owned()
+        } else {
+            format!("expected one of the following: {}", names.join(", "))
         };
         let at = self.farthest;
         let (before, after) = text.split_at_checked(at).unwrap_or((text, ""));

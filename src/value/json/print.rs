@@ -1,6 +1,6 @@
 //! Serializes documents to JSON text in the same format as `serde_json`.
 
-use super::{JsonObjectExt, NodeExt};
+use super::ObjectExt;
 use super::{JsonView, Node};
 use aikv_sys::util::num;
 

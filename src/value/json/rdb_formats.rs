@@ -4,7 +4,7 @@
 
 use super::parse::ParseStack;
 use super::{DEPTH_MAX, Node};
-use super::{JsonObjectExt, NodeExt};
+use super::{NodeExt, ObjectExt};
 use crate::value::module_type::ModuleField;
 
 /// Decodes a version 0 value. Returns `None` if the fields are invalid.

@@ -3,7 +3,7 @@
 
 use super::print::to_json_text;
 use super::*;
-use super::{JsonObjectExt, NodeExt};
+use super::{NodeExt, ObjectExt};
 use crate::value::module_type::ModuleValue;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::rng::{Rng, test_seed};

@@ -1,7 +1,6 @@
 //! A compact string for JSON object keys. It takes 16 bytes and stores up to 14 bytes inline. The contents
 //! are always UTF-8, validated on input.
 
-use super::{JsonObjectExt, NodeExt};
 use aikv_collections::element::SetMember;
 use aikv_sys::defrag::Defragger;
 use std::fmt;

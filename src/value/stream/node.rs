@@ -396,10 +396,8 @@ pub fn validate(lp: &[u8], master: StreamId) -> Option<StreamId> {
             return None;
         }
         last = Some(id);
-        let (data, own_count) = match flags & SAME_FIELDS != 0 {
-            true => (fields, 0),
-            false => (reader.count()?.checked_mul(2)?, 1),
-        };
+        let (data, own_count) =
+            if flags & SAME_FIELDS != 0 { (fields, 0) } else { (reader.count()?.checked_mul(2)?, 1) };
         reader.skip(data)?;
         if reader.count()? != FIXED_ELEMENTS + data + own_count {
             return None;

@@ -203,9 +203,10 @@ impl<'a> Iterator for EntryRange<'a> {
         let forward = self.direction == Direction::Forward;
         loop {
             let Some(cursor) = &mut self.cursor else {
-                self.cursor = Some(match forward {
-                    true => self.nodes.next().map(|(id, lp)| NodeCursor::forward(lp, id))?,
-                    false => self.nodes.next_back().map(|(id, lp)| NodeCursor::backward(lp, id))?,
+                self.cursor = Some(if forward {
+                    self.nodes.next().map(|(id, lp)| NodeCursor::forward(lp, id))?
+                } else {
+                    self.nodes.next_back().map(|(id, lp)| NodeCursor::backward(lp, id))?
                 });
                 continue;
             };

@@ -48,9 +48,10 @@ fn compare(stream: &Stream, model: &BTreeMap<StreamId, Pairs>, random: &mut Rand
     let mut backward: Vec<_> =
         stream.range(start, end, Direction::Backward).map(|item| read(&item)).collect();
     backward.reverse();
-    let expected: Vec<_> = match start <= end {
-        true => model.range(start..=end).map(|(id, pairs)| (*id, pairs.clone())).collect(),
-        false => vec![],
+    let expected: Vec<_> = if start <= end {
+        model.range(start..=end).map(|(id, pairs)| (*id, pairs.clone())).collect()
+    } else {
+        vec![]
     };
     assert_eq!(forward, expected);
     assert_eq!(backward, expected);

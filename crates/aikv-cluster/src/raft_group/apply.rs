@@ -494,9 +494,10 @@ impl RaftGroup {
         if last_included.index <= self.log().snapshot.last_included.index {
             return;
         }
-        let conf_state = match self.rules.is_enabled(SafetyRule::SnapshotMembership) {
-            true => self.membership.at_index(last_included.index),
-            false => self.membership.current(),
+        let conf_state = if self.rules.is_enabled(SafetyRule::SnapshotMembership) {
+            self.membership.at_index(last_included.index)
+        } else {
+            self.membership.current()
         };
         let snapshot = Arc::new(GroupSnapshot { last_included, conf_state: conf_state.clone(), data });
         self.apply_state.bytes_since_snapshot = 0;

@@ -241,9 +241,12 @@ impl RaftGroup {
         }
         let (responses, members) = (&self.tally.responses, self.membership.current());
         let local_lost_tail = self.log().lost_tail;
-        let is_recovering = |id: u64| match id == self.id {
-            true => local_lost_tail,
-            false => responses.get(&id).is_some_and(|status| status.lost_tail),
+        let is_recovering = |id: u64| {
+            if id == self.id {
+                local_lost_tail
+            } else {
+                responses.get(&id).is_some_and(|status| status.lost_tail)
+            }
         };
         let has_granted = |id: u64| id == self.id || self.tally.granted.contains(&id);
         let mut result = VoteResult::Safe;

@@ -269,12 +269,11 @@ impl RaftGroup {
         if self.leader_state.as_ref().and_then(|leader_state| leader_state.transfer).is_some_and(is_expired) {
             // A delayed `MsgTimeoutNow` could still start an election at any time, so no lease is safe in
             // this term. Step down to get a new term.
-            match self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
-                true => self.step_down(out),
-                false => {
-                    self.leader_state.as_mut().expect("this member is the leader").transfer = None;
-                    self.apply_state.resume(out);
-                }
+            if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
+                self.step_down(out)
+            } else {
+                self.leader_state.as_mut().expect("this member is the leader").transfer = None;
+                self.apply_state.resume(out);
             }
         }
     }

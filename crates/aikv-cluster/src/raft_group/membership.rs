@@ -166,9 +166,12 @@ impl Membership {
     /// Returns the lowest snapshot index among the data members. `leader` is this member's ID and snapshot
     /// index.
     pub fn min_snapshot_index(&self, leader: (u64, u64)) -> u64 {
-        let snapshot_index = |id: u64| match id == leader.0 {
-            true => leader.1,
-            false => self.statuses.get(&id).map_or(0, |status| status.snapshot_index),
+        let snapshot_index = |id: u64| {
+            if id == leader.0 {
+                leader.1
+            } else {
+                self.statuses.get(&id).map_or(0, |status| status.snapshot_index)
+            }
         };
         self.all_ids().into_iter().filter(|id| !self.is_witness(*id)).map(snapshot_index).min().unwrap_or(0)
     }

@@ -593,10 +593,8 @@ impl RaftGroup {
             queue.push(self.envelope(message));
         }
         if self.pending_write.is_none() {
-            self.pending_write = Some(PendingWrite {
-                ready_number: ready_number,
-                snapshot_index: self.log().snapshot.last_included.index,
-            });
+            self.pending_write =
+                Some(PendingWrite { ready_number, snapshot_index: self.log().snapshot.last_included.index });
             self.reset_disk_stall_timer();
         }
         let installs_snapshot = batch.install_snapshot.is_some();
@@ -720,17 +718,16 @@ impl RaftGroup {
             return;
         }
         let applied = self.raft.raft.raft_log.applied;
-        let index = match self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
-            true => {
-                // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
-                let max_bytes = self.config.max_witness_log_bytes;
-                let keep_bytes =
-                    if self.log().bytes_after(0) > max_bytes { max_bytes - max_bytes / 8 } else { max_bytes };
-                // Keep the last entries even if one of them alone exceeds the limit.
-                let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
-                (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)
-            }
-            false => applied,
+        let index = if self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
+            // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
+            let max_bytes = self.config.max_witness_log_bytes;
+            let keep_bytes =
+                if self.log().bytes_after(0) > max_bytes { max_bytes - max_bytes / 8 } else { max_bytes };
+            // Keep the last entries even if one of them alone exceeds the limit.
+            let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
+            (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)
+        } else {
+            applied
         };
         if index <= self.log().base.index + MIN_COMPACTION_ENTRIES || applied != self.applied_index {
             return;

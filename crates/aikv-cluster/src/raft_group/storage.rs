@@ -218,7 +218,7 @@ impl MemberLog {
         self.base_bytes = self.cumulative_bytes_at(count);
         self.entries.drain(..count);
         self.cumulative_bytes.drain(..count);
-        self.base = LogId { term, index: index };
+        self.base = LogId { term, index };
     }
 
     /// Applies a batch to this log, with the same result as writing it to the WAL and replaying that.

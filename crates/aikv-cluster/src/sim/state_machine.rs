@@ -141,7 +141,7 @@ impl TestStateMachine {
             None => {
                 let reply = Reply::Value(self.lists.get(&key).cloned().unwrap_or_default());
                 let offset = self.last_write.get(&key).copied().unwrap_or(0);
-                self.reads.push(HeldReply { op_id, reply, offset: offset });
+                self.reads.push(HeldReply { op_id, reply, offset });
             }
         }
     }

@@ -2,7 +2,7 @@
 //! topology, and the smaller one then switches to the larger one's metadata group. Shard groups are not
 //! affected.
 
-use super::{JoinTarget, NodeId, Shard, Topology, TopologyChange, TopologyError};
+use super::{JoinTarget, NodeId, Shard, Topology, TopologyError};
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::rng::Rng;
 use std::collections::BTreeMap;
@@ -136,6 +136,7 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::topology::TopologyChange;
     use crate::topology::{JoiningNode, SlotState};
 
     #[test]

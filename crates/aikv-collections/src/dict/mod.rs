@@ -476,9 +476,12 @@ impl<E: DictElement> Dict<E> {
         if depth == self.depth() {
             self.double_directory();
         }
-        let side_of = |table: &Self, word: u64| match segment.is_salted() {
-            true => (table.seeded_hash_of(word) >> (63 - depth) & 1) as usize,
-            false => (slot_window(word) >> (15 - (depth & 3)) & 1) as usize,
+        let side_of = |table: &Self, word: u64| {
+            if segment.is_salted() {
+                (table.seeded_hash_of(word) >> (63 - depth) & 1) as usize
+            } else {
+                (slot_window(word) >> (15 - (depth & 3)) & 1) as usize
+            }
         };
         let mut counts = [0u32; 2];
         segment.for_each(|word| counts[side_of(self, word)] += 1);

@@ -108,9 +108,10 @@ impl<E: DictElement> Dict<E> {
         let mut visited = 0;
         for _ in 0..count.saturating_mul(MAX_SCAN_BUCKETS_PER_ELEMENT) {
             let Some(segment) = self.segment(at << (64 - CURSOR_BITS)) else { return 0 };
-            visited += match segment.is_salted() {
-                true => self.scan_salted(segment, at, visit),
-                false => self.scan_bucket(segment, at, visit),
+            visited += if segment.is_salted() {
+                self.scan_salted(segment, at, visit)
+            } else {
+                self.scan_bucket(segment, at, visit)
             };
             at = if segment.is_salted() {
                 next_segment_cursor(segment, at)

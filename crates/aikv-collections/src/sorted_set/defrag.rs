@@ -63,17 +63,15 @@ impl BTree {
             let (node, at) = pos.path[level].expect("path must cover every level");
             // SAFETY: this is a live inner node of the tree, which is mutably borrowed. Only its parent (or
             // `root`) holds its address, and that is updated below.
-            if let Some(new) =
-                unsafe { defragger.maybe_move(node.cast(), Layout::new::<super::node::Inner>()) }
-            {
+            let moved = unsafe { defragger.maybe_move(node.cast(), Layout::new::<super::node::Inner>()) };
+            if let Some(new) = moved {
                 self.replace_child(&pos, level, new);
                 pos.path[level] = Some((new.cast(), at));
             }
         }
         // SAFETY: as above, for a leaf. Its neighbors also hold its address and are updated below.
-        if let Some(new) =
-            unsafe { defragger.maybe_move(pos.leaf.cast(), Layout::new::<super::node::Leaf>()) }
-        {
+        let moved = unsafe { defragger.maybe_move(pos.leaf.cast(), Layout::new::<super::node::Leaf>()) };
+        if let Some(new) = moved {
             self.replace_child(&pos, self.height, new);
             pos.leaf = new.cast();
             // SAFETY: the moved leaf and its neighbors are live leaves of this tree, which is mutably

@@ -260,9 +260,10 @@ fn id(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn getname(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let client = &mut *ctx.client;
-    match client.name.is_empty() {
-        true => client.reply.null(),
-        false => client.reply.bulk(&client.name),
+    if client.name.is_empty() {
+        client.reply.null()
+    } else {
+        client.reply.bulk(&client.name)
     }
     Ok(Outcome::Done)
 }

@@ -26,9 +26,10 @@ pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdRes
     let Some(cluster) = &mut ctx.server.cluster else { return Err(DISABLED) };
     let proposal_id = if can_block { cluster.add_pending_proposal(id) } else { 0 };
     cluster.send(ClusterRequest::Propose(proposal_id, change));
-    match can_block {
-        true => ctx.server.blocked.block(ctx.client, BlockReason::Cluster),
-        false => ctx.client.reply.ok(),
+    if can_block {
+        ctx.server.blocked.block(ctx.client, BlockReason::Cluster)
+    } else {
+        ctx.client.reply.ok()
     }
     Ok(Outcome::Done)
 }

@@ -101,9 +101,10 @@ pub fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// reply: a resharding tool treats an empty result as the end of the migration, and a replica may be stale.
 fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
     let (cluster, slot) = (cluster_state(ctx)?, parse_slot(ctx.args.get(2))?);
-    match cluster.topology.migrating.contains_key(&slot) && !cluster.is_primary() {
-        true => Err(CmdError::text(format!("TRYAGAIN Slot {slot} is migrating; query its primary"))),
-        false => Ok(slot),
+    if cluster.topology.migrating.contains_key(&slot) && !cluster.is_primary() {
+        Err(CmdError::text(format!("TRYAGAIN Slot {slot} is migrating; query its primary")))
+    } else {
+        Ok(slot)
     }
 }
 

@@ -105,10 +105,10 @@ fn shard_migrations(ctx: &ServerCtx<'_>) -> Result<Vec<(SlotMigration, bool)>, C
 }
 
 fn ranges_text(migration: &SlotMigration) -> String {
-    let ranges = migration.slots.iter().map(|(first, last)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    });
+    let ranges = migration
+        .slots
+        .iter()
+        .map(|(first, last)| if first == last { first.to_string() } else { format!("{first}-{last}") });
     ranges.collect::<Vec<_>>().join(" ")
 }
 

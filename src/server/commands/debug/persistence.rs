@@ -74,16 +74,15 @@ const OPERATIONS: &[(&str, FileOperation)] = &[
 /// `DEBUG DISK-FAULT <none | operation error [bytes]>`: injects an I/O error into file operations, for tests.
 pub(crate) fn disk_fault(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut cursor = ArgCursor::new(ctx.args, 2);
-    let fault = match cursor.take_keyword("none") {
-        true => None,
-        false => {
-            let (operation, errno) = (cursor.take()?, cursor.take()?);
-            let operation = OPERATIONS.iter().find(|(name, _)| is_keyword(operation, name));
-            let errno = ERRORS.iter().find(|(name, _)| is_keyword(errno, name));
-            let after = if cursor.is_done() { 0 } else { args::int(cursor.take()?)?.max(0) as u64 };
-            let ((_, operation), (_, errno)) = operation.zip(errno).ok_or(error::SYNTAX)?;
-            Some(DiskFault { operation: *operation, errno: *errno, after_bytes: after })
-        }
+    let fault = if cursor.take_keyword("none") {
+        None
+    } else {
+        let (operation, errno) = (cursor.take()?, cursor.take()?);
+        let operation = OPERATIONS.iter().find(|(name, _)| is_keyword(operation, name));
+        let errno = ERRORS.iter().find(|(name, _)| is_keyword(errno, name));
+        let after = if cursor.is_done() { 0 } else { args::int(cursor.take()?)?.max(0) as u64 };
+        let ((_, operation), (_, errno)) = operation.zip(errno).ok_or(error::SYNTAX)?;
+        Some(DiskFault { operation: *operation, errno: *errno, after_bytes: after })
     };
     if !cursor.is_done() {
         return Err(error::SYNTAX);

@@ -553,9 +553,10 @@ fn replicas(s: &Server, f: &mut Fields) {
         let lag_secs = if is_streaming { now_ms.saturating_sub(replica.last_ack_ms) / 1000 } else { 0 };
         // A replica that is waiting for its RDB has no offset, and so no lag.
         let reached = acked.max(replica.start_offset);
-        let (lag_bytes, lag_ms) = match reached.0 == 0 {
-            true => (0, 0),
-            false => (s.repl_stream.end_offset() - reached, s.replication.replicas.lag_ms(reached, now_ms)),
+        let (lag_bytes, lag_ms) = if reached.0 == 0 {
+            (0, 0)
+        } else {
+            (s.repl_stream.end_offset() - reached, s.replication.replicas.lag_ms(reached, now_ms))
         };
         f.add(
             format_args!("slave{i}"),

@@ -320,9 +320,10 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     };
     let (old, object_count) = ctx.server.scripting.scripts.cache.flush();
-    match is_async {
-        true => ctx.server.keyspace.background().drop_later(old, object_count),
-        false => drop(old),
+    if is_async {
+        ctx.server.keyspace.background().drop_later(old, object_count)
+    } else {
+        drop(old)
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)

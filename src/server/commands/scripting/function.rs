@@ -253,9 +253,10 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     };
     let (old, object_count) = ctx.server.scripting.scripts.functions.flush();
-    match is_async {
-        true => ctx.server.keyspace.background().drop_later(old, object_count),
-        false => drop(old),
+    if is_async {
+        ctx.server.keyspace.background().drop_later(old, object_count)
+    } else {
+        drop(old)
     }
     ctx.server.libraries_changed();
     ctx.propagate = Propagate::Always;
@@ -264,10 +265,7 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn dump_all(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let compression = match ctx.server.config.rdbcompression {
-        true => Compression::Lzf,
-        false => Compression::Off,
-    };
+    let compression = if ctx.server.config.rdbcompression { Compression::Lzf } else { Compression::Off };
     let payload = ctx.server.scripting.scripts.functions.dump(compression);
     ctx.client.reply.bulk(&payload);
     Ok(Outcome::Done)
@@ -293,9 +291,10 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
     };
     let payload = ctx.args.get(2);
-    let checksum = match ctx.server.config.debug.skip_checksums {
-        true => dump::PayloadChecksum::Skip,
-        false => dump::PayloadChecksum::Verify,
+    let checksum = if ctx.server.config.debug.skip_checksums {
+        dump::PayloadChecksum::Skip
+    } else {
+        dump::PayloadChecksum::Verify
     };
     if !dump::verify(payload, checksum) {
         return Err(CmdError::new("ERR DUMP payload version or checksum are wrong"));

@@ -396,11 +396,10 @@ impl Server {
         let is_waiting = |replica: &Replica| replica.is_waiting_for_rdb(RdbTarget::File);
         let waiting = self.replication.replicas.iter().filter(|(_, r)| is_waiting(r)).map(|(id, _)| id);
         for id in waiting.collect::<Vec<_>>() {
-            let opened = match saved {
-                true => {
-                    File::open(&self.config.dbfilename).and_then(|file| Ok((file.metadata()?.len(), file)))
-                }
-                false => Err(io::Error::other("BGSAVE child returned an error")),
+            let opened = if saved {
+                File::open(&self.config.dbfilename).and_then(|file| Ok((file.metadata()?.len(), file)))
+            } else {
+                Err(io::Error::other("BGSAVE child returned an error"))
             };
             match opened {
                 Ok((length, file)) => {
@@ -431,12 +430,13 @@ impl Server {
             log::info!("RDB transfer completed, rdb only replica ({name}) should be disconnected asap");
             return self.close_replica(id, CloseMode::AfterReply);
         }
-        match streaming {
-            true => log::info!("Synchronization with replica {name} succeeded"),
-            false => log::info!(
+        if streaming {
+            log::info!("Synchronization with replica {name} succeeded")
+        } else {
+            log::info!(
                 "Streamed RDB transfer with replica {name} succeeded (socket). Waiting for REPLCONF ACK from \
-                 replica to enable streaming"
-            ),
+             replica to enable streaming"
+            )
         }
     }
 

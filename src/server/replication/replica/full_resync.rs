@@ -235,13 +235,12 @@ impl Server {
             input: LoadInput::Diskless(DisklessLoadState { rdb_load, temp_keyspace }),
             requester: LoadRequester::FullResync,
         };
-        match swap && same_replid {
-            true => {
-                self.load = Some(load);
-                self.lifecycle.start_async_loading();
-                self.refresh_derived_state();
-            }
-            false => self.start_load(LoadSource::FullResync, load),
+        if swap && same_replid {
+            self.load = Some(load);
+            self.lifecycle.start_async_loading();
+            self.refresh_derived_state();
+        } else {
+            self.start_load(LoadSource::FullResync, load)
         }
         LinkStep::Continue
     }
