@@ -9,6 +9,7 @@
 //! - `failover`: the `FAILOVER` command.
 
 pub mod failover;
+pub mod handshake;
 pub mod primary_link;
 pub mod rdb_pipe;
 pub mod rdb_receiver;

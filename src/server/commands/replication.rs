@@ -13,7 +13,7 @@ use crate::replication::replicas::SyncFilter;
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::exec::blocking::deadline_ms;
 use crate::server::replication::failover;
-use crate::server::replication::primary::PENDING_OUTPUT;
+use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_sys::log;
 use aikv_sys::util::{num, quote};

@@ -1,8 +1,10 @@
 //! The replica's side of replication: role changes through `REPLICAOF`, the connection to the primary,
-//! acknowledgments, and the expiry of keys written locally. The `full_resync` and `apply` modules process the
-//! primary's data.
+//! acknowledgments, and the expiry of keys written locally. `process_primary_input` in `input` passes the
+//! primary's data to `full_resync` or `apply`.
 
+pub mod apply;
 pub mod full_resync;
+mod input;
 
 use super::primary::new_repl_id;
 use crate::client::state::{BlockReason, Client, ClientId, ClientRole, CloseMode, ConnInfo};
@@ -11,7 +13,8 @@ use crate::config::PrimaryAddress;
 use crate::persistence::{AofState, Persistence};
 use crate::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
 use crate::replication::PrimaryLink;
-use crate::replication::primary_link::{HandshakeParams, LinkState, RECONNECT_INTERVAL_MS};
+use crate::replication::handshake::HandshakeParams;
+use crate::replication::primary_link::{LinkState, RECONNECT_INTERVAL_MS};
 use crate::server::Server;
 use crate::server::environment::{NetOp, RemoteAddress};
 use aikv_sys::log;

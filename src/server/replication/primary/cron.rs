@@ -1,0 +1,181 @@
+//! The primary's periodic tasks: pinging replicas, handling slow or unresponsive ones, and freeing the backlog.
+
+use crate::aof::catch_up::AofCatchUp;
+use crate::client::state::{ClientId, CloseMode};
+use crate::propagation::SinkAck;
+use crate::replication::replicas::{RdbTarget, Replica, ReplicaState};
+use crate::server::Server;
+use aikv_sys::log;
+
+/// The lag at which the first warning is logged.
+const LAG_WARNING_BYTES: u64 = 16 << 20;
+
+impl Server {
+    /// Runs the primary's periodic tasks: failover progress, pings, replica timeouts and limits, and freeing
+    /// an unused backlog.
+    pub(crate) fn replicas_cron(&mut self) {
+        let now_ms = self.time.now.mono_ms();
+        self.failover_cron();
+        let needs_file = |replica: &Replica| {
+            matches!(
+                replica.state,
+                ReplicaState::WaitBgsaveStart(_)
+                    | ReplicaState::WaitBgsaveEnd(_)
+                    | ReplicaState::SendBulk(..)
+            )
+        };
+        if self.replication.rdb_is_for_sync && !self.replication.replicas.iter().any(|(_, r)| needs_file(r)) {
+            self.replication.rdb_is_for_sync = false;
+            self.remove_sync_file();
+        }
+        if self.replication.replicas.is_empty() {
+            self.replication.last_ping_ms = now_ms;
+            return self.maybe_free_backlog(now_ms);
+        }
+        self.replication.no_replicas_since_ms = now_ms;
+        self.replication.replicas.sample_offset(now_ms, self.repl_stream.end_offset());
+        let ping_ms = u64::from(self.config.repl_ping_replica_period) * 1000;
+        if !self.lifecycle.is_replica()
+            && self.replication.failover.is_none()
+            && now_ms - self.replication.last_ping_ms >= ping_ms
+        {
+            self.replication.last_ping_ms = now_ms;
+            self.repl_stream.append_control_command(&[b"PING"]);
+        }
+        for id in self.replication.replicas.ids() {
+            self.replica_cron(id, now_ms);
+        }
+    }
+
+    fn replica_cron(&mut self, id: ClientId, now_ms: u64) {
+        let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
+        let end = self.repl_stream.end_offset();
+        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
+        let Some(client) = self.clients.get(replica.client_index) else { return };
+        let pending = client.reply.pending_bytes() as u64;
+        if replica.last_input.0 != client.bytes_in {
+            replica.last_input = (client.bytes_in, now_ms);
+        }
+        let timed_out = match replica.state {
+            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_) if replica.pre_psync => None,
+            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_)
+                if now_ms.saturating_sub(replica.last_input.1.max(replica.last_ack_ms)) > timeout_ms =>
+            {
+                Some("streaming sync")
+            }
+            ReplicaState::WaitBgsaveEnd(RdbTarget::Sockets) | ReplicaState::SendBulk(..) => {
+                let stuck = pending > 0 && now_ms.saturating_sub(client.last_active_ms) > timeout_ms;
+                stuck.then_some("full sync")
+            }
+            _ => None,
+        };
+        // A replica receives nothing while it waits for the RDB, so send a newline as a keepalive.
+        let needs_keepalive = matches!(
+            replica.state,
+            ReplicaState::WaitBgsaveStart(_) | ReplicaState::WaitBgsaveEnd(RdbTarget::File)
+        );
+        if needs_keepalive && now_ms.saturating_sub(client.last_active_ms.max(replica.last_ack_ms)) >= 1000 {
+            replica.last_ack_ms = now_ms;
+            replica.psync_reply.push(b'\n');
+        }
+        if let Some(phase) = timed_out {
+            log::warn!("Disconnecting timedout replica ({phase}): {}", replica.name());
+            return self.close_replica(id, CloseMode::Now);
+        }
+        let read_offset = replica.sink.map(|sink| self.repl_stream.read_offset(sink));
+        let lag_bytes = read_offset.map_or(0, |taken| end - taken) + pending;
+        let limit = self.config.client_output_buffer_limit.replica;
+        // A lag within the backlog size costs no extra memory.
+        let backlog_size = self.config.repl_backlog_size;
+        let from_disk = matches!(replica.state, ReplicaState::AofCatchUp(_));
+        let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size) && !from_disk;
+        replica.over_soft_limit_since_ms =
+            exceeds(limit.soft).then(|| replica.over_soft_limit_since_ms.unwrap_or(now_ms));
+        let too_long = replica
+            .over_soft_limit_since_ms
+            .is_some_and(|ms| now_ms - ms > limit.soft_seconds.saturating_mul(1000));
+        if exceeds(limit.hard) || too_long {
+            if let Some(catch_up) =
+                read_offset.and_then(|taken| self.persistence.aof.offset_index.catch_up_from(taken.0))
+            {
+                return self.switch_to_aof_catch_up(id, catch_up);
+            }
+            log::warn!(
+                "Replica {} closed for overcoming of output buffer limits: it lags by {lag_bytes} bytes.",
+                replica.name()
+            );
+            self.clients.limit_stats.output_limit_disconnects += 1;
+            return self.close_replica(id, CloseMode::Now);
+        }
+        self.log_replica_lag(id, now_ms);
+    }
+
+    /// Switches a replica that exceeded its output buffer limit to AOF catch-up, and releases the stream
+    /// bytes retained for it.
+    fn switch_to_aof_catch_up(&mut self, id: ClientId, catch_up: AofCatchUp) {
+        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
+        log::warn!(
+            "Replica {} exceeded its output buffer limit; serving it from the AOF until it catches up.",
+            replica.name()
+        );
+        (replica.pending_catch_up, replica.over_soft_limit_since_ms) = (Some(Box::new(catch_up)), None);
+        let was_streaming = matches!(replica.state, ReplicaState::Online { streaming: true });
+        if was_streaming {
+            replica.start_streaming();
+        }
+        if let Some(sink) = replica.sink.take() {
+            if was_streaming {
+                replica.start_offset = self.repl_stream.written_offset(sink);
+            }
+            self.repl_stream.ack(sink, SinkAck::Closed);
+            self.repl_stream.trim();
+        }
+    }
+
+    /// Logs when a replica's lag reaches [`LAG_WARNING_BYTES`], each time the lag doubles, and when the
+    /// replica has caught up.
+    fn log_replica_lag(&mut self, id: ClientId, now_ms: u64) {
+        let end = self.repl_stream.end_offset();
+        let Some(replica) = self.replication.replicas.get(id).filter(|replica| replica.is_online()) else {
+            return;
+        };
+        let acked = replica.acked_offset(&self.repl_stream).max(replica.start_offset);
+        let (lag_bytes, lag_ms) = (end - acked, self.replication.replicas.lag_ms(acked, now_ms));
+        let (name, logged) = (replica.name(), replica.logged_lag_bytes);
+        let new_logged = if lag_bytes >= LAG_WARNING_BYTES.max(2 * logged) {
+            log::warn!("Replica {name} lags by {lag_bytes} bytes, {lag_ms} ms");
+            lag_bytes
+        } else if logged > 0 && lag_bytes < LAG_WARNING_BYTES / 2 {
+            log::info!("Replica {name} has caught up");
+            0
+        } else {
+            return;
+        };
+        if let Some(replica) = self.replication.replicas.get_mut(id) {
+            replica.logged_lag_bytes = new_logged;
+        }
+    }
+
+    /// Frees the backlog of a primary that has had no replicas for `repl-backlog-ttl` seconds.
+    fn maybe_free_backlog(&mut self, now_ms: u64) {
+        let ttl_ms = self.config.repl_backlog_ttl.saturating_mul(1000);
+        let idle_ms = now_ms - self.replication.no_replicas_since_ms;
+        if self.repl_stream.backlog_size() == 0
+            || ttl_ms == 0
+            || idle_ms <= ttl_ms
+            || self.lifecycle.is_replica()
+        {
+            return;
+        }
+        self.repl_stream.set_backlog_size(0);
+        if !self.repl_stream.has_sinks() {
+            // Writes are no longer recorded in the stream, so its ID must not be used for a partial resync.
+            self.change_repl_id();
+        }
+        self.refresh_change_observers();
+        log::info!(
+            "Replication backlog freed after {} seconds without connected replicas.",
+            self.config.repl_backlog_ttl
+        );
+    }
+}

@@ -1,0 +1,272 @@
+//! Feeds the replicas and processes their acknowledgments.
+//!
+//! Replica output buffers are filled only here, at the end of each event-loop iteration, from the diskless
+//! pipe, the RDB file, the AOF or the in-memory stream. All replicas receive the same stream bytes.
+
+use crate::aof::catch_up::AofCatchUp;
+use crate::client::state::{Client, ClientId};
+use crate::config::Appendfsync;
+use crate::persistence::Aof;
+use crate::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkKind};
+use crate::replication::replicas::{Replica, ReplicaState};
+use crate::server::Server;
+use aikv_sys::log;
+use bytes::Bytes;
+use std::fs::File;
+use std::io::{self, Read};
+
+/// A replica's output buffer is refilled only while it holds fewer bytes than this.
+pub(super) const OUTPUT_HIGH_WATER_BYTES: usize = 1 << 20;
+/// Maximum number of bytes taken from the stream or a file at once.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Chunks of at least this size are shared between output buffers instead of copied.
+const MIN_SHARED_CHUNK_BYTES: usize = 8 * 1024;
+
+impl Server {
+    /// Fills the output buffers of all replicas. Called once per event-loop iteration, before output is sent.
+    pub(crate) fn feed_replicas(&mut self) {
+        if self.repl_stream.backlog_size() == 0 {
+            return;
+        }
+        if self.replication.getack_pending {
+            self.request_replica_acks();
+        }
+        self.maybe_start_full_resync();
+        self.pump_rdb_pipe();
+        for id in self.replication.replicas.ids() {
+            self.feed_replica(id);
+        }
+        self.repl_stream.trim();
+    }
+
+    /// Returns true if there are replicas, or if the last one disconnected less than `repl-timeout` ago and
+    /// may return with a partial resync.
+    pub(crate) fn has_recent_replicas(&self) -> bool {
+        let idle_ms = self.time.now.mono_ms() - self.replication.no_replicas_since_ms;
+        let no_replicas = self.replication.replicas.is_empty();
+        self.repl_stream.backlog_size() > 0
+            && (!no_replicas || idle_ms < u64::from(self.config.repl_timeout).saturating_mul(1000))
+    }
+
+    /// Propagates `REPLCONF GETACK *`, so that replicas acknowledge immediately. Does nothing on a replica or
+    /// while clients are paused.
+    pub(crate) fn request_replica_acks(&mut self) {
+        if !self.lifecycle.is_replica()
+            && self.lifecycle.current_pause().is_none()
+            && !self.replication.replicas.is_empty()
+        {
+            self.replication.getack_pending = false;
+            self.repl_stream.append_control_command(&[b"REPLCONF", b"GETACK", b"*"]);
+            // The command is part of the stream, so the AOF must receive it too.
+            self.flush_propagated();
+        }
+    }
+
+    /// Returns the number of replicas that have not acknowledged the entire stream.
+    pub(crate) fn lagging_replicas(&self) -> usize {
+        let end = self.repl_stream.end_offset();
+        self.replication
+            .replicas
+            .iter()
+            .filter(|(_, replica)| replica.acked_offset(&self.repl_stream) != end)
+            .count()
+    }
+
+    /// Logs the lag of the replicas at shutdown.
+    pub(crate) fn log_replica_lag_at_shutdown(&self) {
+        let (all, now_ms) = (self.replication.replicas.len(), self.time.now.mono_ms());
+        for (_, replica) in self.replication.replicas.iter() {
+            let lag = self.repl_stream.end_offset() - replica.acked_offset(&self.repl_stream);
+            if lag > 0 {
+                log::info!(
+                    "Lagging replica {} reported offset {lag} behind master, lag={}, state={}.",
+                    replica.name(),
+                    now_ms.saturating_sub(replica.last_ack_ms) / 1000,
+                    replica.state_name()
+                );
+            }
+        }
+        if all > 0 {
+            let in_sync = all - self.lagging_replicas();
+            log::info!("{in_sync} of {all} replicas are in sync when shutting down.");
+        }
+    }
+
+    /// Returns true if a replica has unsent data and free output buffer space.
+    pub(crate) fn has_pending_replica_output(&self) -> bool {
+        let end = self.repl_stream.end_offset();
+        let has_unsent_data = |replica: &Replica| match &replica.state {
+            _ if !replica.psync_reply.is_empty() => true,
+            ReplicaState::SendBulk(..) => true,
+            ReplicaState::AofCatchUp(catch_up) => {
+                catch_up.offset() < self.persistence.aof.written_offset(&self.repl_stream).0
+            }
+            ReplicaState::Online { streaming: true } => {
+                replica.sink.is_some_and(|sink| self.repl_stream.read_offset(sink) < end)
+            }
+            _ => false,
+        };
+        let has_space = |replica: &Replica| {
+            let client = self.clients.get(replica.client_index);
+            client.is_some_and(|c| c.close.is_none() && c.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
+        };
+        self.replication.replicas.iter().any(|(_, replica)| has_unsent_data(replica) && has_space(replica))
+            || self.can_read_rdb_pipe()
+    }
+
+    pub(super) fn feed_replica(&mut self, id: ClientId) {
+        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
+        let has_unread = replica
+            .sink
+            .is_some_and(|sink| self.repl_stream.read_offset(sink) < self.repl_stream.end_offset());
+        let reads_file = matches!(replica.state, ReplicaState::SendBulk(..) | ReplicaState::AofCatchUp(_));
+        if replica.psync_reply.is_empty() && !has_unread && !reads_file {
+            return;
+        }
+        let Some(mut client) = self.clients.check_out(replica.client_index) else { return };
+        if client.close.is_some() {
+            return self.clients.check_in(client);
+        }
+        client.reply.raw(&std::mem::take(&mut replica.psync_reply));
+        let mut complete = false;
+        match &mut replica.state {
+            ReplicaState::SendBulk(file, left) => match fill_from_file(&mut client, file, left) {
+                Ok(()) => complete = *left == 0,
+                Err(error) => {
+                    log::warn!("Read error sending DB to replica: {error}");
+                    client.close_now();
+                }
+            },
+            ReplicaState::AofCatchUp(catch_up) => {
+                let from = ReplOffset(catch_up.offset());
+                if let Err(error) =
+                    fill_from_aof(&mut client, &self.persistence.aof, &self.repl_stream, catch_up)
+                {
+                    log::warn!("AOF catch-up for a replica failed: {error}");
+                    self.replication.min_catch_up_offset = from + 1;
+                    client.close_now();
+                } else if let Some(sink) =
+                    self.repl_stream.add_sink(SinkKind::Replica, ReplOffset(catch_up.offset()))
+                {
+                    (replica.sink, replica.state) = (Some(sink), ReplicaState::Online { streaming: true });
+                }
+            }
+            ReplicaState::Online { streaming: true } => {
+                let Some(sink) = replica.sink else { unreachable!("a streaming replica has a sink") };
+                while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES
+                    && let Some(chunk) = self.repl_stream.read_chunk(sink, CHUNK_BYTES)
+                {
+                    if chunk.bytes.len() < MIN_SHARED_CHUNK_BYTES {
+                        client.reply.raw(&chunk.bytes);
+                    } else {
+                        client.reply.encoded(&Bytes::from_owner(chunk.bytes));
+                    }
+                }
+            }
+            _ => {}
+        }
+        self.clients.check_in(client);
+        if complete {
+            self.put_replica_online(id, true);
+        }
+    }
+
+    pub(super) fn write_to_replica(&mut self, id: ClientId, write: impl FnOnce(&mut Client)) {
+        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
+        let Some(mut client) = self.clients.check_out(replica.client_index) else { return };
+        if client.close.is_none() {
+            client.reply.raw(&std::mem::take(&mut replica.psync_reply));
+            write(&mut client);
+        }
+        self.clients.check_in(client);
+    }
+
+    /// Handles `REPLCONF ACK`, with the fsynced offset from `FACK` if present. Disconnects a replica that
+    /// acknowledges bytes that it was never sent.
+    pub(crate) fn handle_replica_ack(
+        &mut self,
+        client: &mut Client,
+        written: ReplOffset,
+        fsynced: Option<ReplOffset>,
+    ) {
+        let now_ms = self.time.now.mono_ms();
+        let Some(replica) = self.replication.replicas.get_mut(client.id) else { return };
+        replica.last_ack_ms = now_ms;
+        if replica.is_online() {
+            replica.start_streaming();
+        }
+        let Some(sink) = replica.sink else {
+            if let ReplicaState::AofCatchUp(catch_up) = &replica.state {
+                replica.start_offset = replica.start_offset.max(written.min(ReplOffset(catch_up.offset())));
+            }
+            return;
+        };
+        if written > self.repl_stream.read_offset(sink).max(replica.start_offset) {
+            log::warn!(
+                "Replica {} acknowledged offset {}, which was never sent to it; disconnecting",
+                replica.name(),
+                written.0
+            );
+            return client.close_now();
+        }
+        self.repl_stream.ack(sink, SinkAck::Written(written));
+        if let Some(fsynced) = fsynced {
+            self.repl_stream.ack(sink, SinkAck::Fsynced(fsynced.min(written)));
+        }
+        self.process_replica_waits();
+    }
+
+    /// Counts the replicas that have acknowledged `offset` with the given durability, for `WAIT` and
+    /// `WAITAOF`. In a cluster, this includes the shard's Raft followers, which count as fsynced only under
+    /// `appendfsync always`.
+    pub(crate) fn count_replicas_at(&self, offset: ReplOffset, durability: Durability) -> usize {
+        let has_acked = |replica: &Replica| {
+            let acked = |sink| match durability {
+                Durability::Fsynced => self.repl_stream.fsynced_offset(sink),
+                _ => self.repl_stream.written_offset(sink),
+            };
+            replica.is_online() && replica.sink.is_some_and(|sink| acked(sink) >= offset)
+        };
+        let psync_replicas =
+            self.replication.replicas.iter().filter(|(_, replica)| has_acked(replica)).count();
+        let always_fsyncs = || self.config.appendfsync == Appendfsync::Always;
+        if self.cluster.is_none() || (matches!(durability, Durability::Fsynced) && !always_fsyncs()) {
+            return psync_replicas;
+        }
+        let followers = self.shard_replicas();
+        psync_replicas
+            + followers.iter().filter(|replica| replica.is_online && replica.offset >= offset).count()
+    }
+}
+
+/// Fills a replica's output buffer from the RDB file.
+fn fill_from_file(client: &mut Client, file: &mut File, left: &mut u64) -> io::Result<()> {
+    while *left > 0 && client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES {
+        let mut chunk = vec![0; CHUNK_BYTES.min(usize::try_from(*left).unwrap_or(CHUNK_BYTES))];
+        let n = file.read(&mut chunk)?;
+        if n == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        chunk.truncate(n);
+        *left -= n as u64;
+        client.reply.encoded(&chunk.into());
+    }
+    Ok(())
+}
+
+/// Fills a replica's output buffer from the AOF.
+fn fill_from_aof(
+    client: &mut Client,
+    aof: &Aof,
+    repl_stream: &ReplStream,
+    catch_up: &mut AofCatchUp,
+) -> Result<(), String> {
+    while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES {
+        let chunk = aof.read_for_catch_up(repl_stream, catch_up, CHUNK_BYTES)?;
+        if chunk.is_empty() {
+            break;
+        }
+        client.reply.encoded(&chunk.into());
+    }
+    Ok(())
+}

@@ -1,0 +1,287 @@
+//! The primary's side of a full resync: starts the RDB child and sends its output to the waiting replicas,
+//! either from the RDB file or through the diskless pipe.
+
+use super::feed::OUTPUT_HIGH_WATER_BYTES;
+use super::new_repl_id;
+use crate::client::state::{ClientId, CloseMode};
+use crate::persistence::Persistence;
+use crate::persistence::child::ChildKind;
+use crate::propagation::{ReplOffset, SinkKind};
+use crate::rdb::RdbContent;
+use crate::replication::rdb_pipe::{PipeRead, RdbPipe};
+use crate::replication::replicas::{RdbTarget, Replica, ReplicaState, SyncFilter};
+use crate::server::Server;
+use crate::server::environment::NetOp;
+use aikv_sys::file;
+use aikv_sys::log;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+/// Maximum number of reads from the diskless pipe per event-loop iteration.
+const MAX_PIPE_READS_PER_ITERATION: usize = 4;
+
+impl Server {
+    /// Attaches a replica to a running `BGSAVE` that serves another replica with the same filter. Returns
+    /// true if a `BGSAVE` is running, even if the replica has to wait for the next one.
+    pub(super) fn try_attach_to_bgsave(&mut self, id: ClientId) -> bool {
+        if self.persistence.child.as_ref().is_none_or(|child| child.kind != ChildKind::Rdb) {
+            return false;
+        }
+        let Some(replica) = self.replication.replicas.get(id) else { return false };
+        let is_compatible = |other: &Replica| {
+            other.is_waiting_for_rdb(RdbTarget::File)
+                && other.filter == replica.filter
+                && other.sink.is_some()
+        };
+        let start_offset = self
+            .replication
+            .replicas
+            .iter()
+            .find(|(_, other)| is_compatible(other))
+            .map(|(_, r)| r.start_offset);
+        match start_offset {
+            Some(offset) => {
+                log::info!("Waiting for end of BGSAVE for SYNC");
+                self.setup_full_resync(id, RdbTarget::File, offset);
+                true
+            }
+            None => {
+                log::info!(
+                    "Can't attach the replica to the current BGSAVE. Waiting for next BGSAVE for SYNC"
+                );
+                true
+            }
+        }
+    }
+
+    /// Assigns a replica to the RDB being written at `offset`: registers its sink and queues `+FULLRESYNC`.
+    fn setup_full_resync(&mut self, id: ClientId, target: RdbTarget, offset: ReplOffset) {
+        let replid = self.repl_stream.repl_ids().replid.clone();
+        let header = self.replication.rdb_pipe.as_ref().filter(|_| target == RdbTarget::Sockets);
+        let header = header.map_or(String::new(), RdbPipe::header);
+        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
+        if replica.filter.stream {
+            replica.sink = self.repl_stream.add_sink(SinkKind::Replica, offset);
+        }
+        (replica.state, replica.start_offset) = (ReplicaState::WaitBgsaveEnd(target), offset);
+        if !replica.pre_psync {
+            replica
+                .psync_reply
+                .extend_from_slice(format!("+FULLRESYNC {replid} {}\r\n", offset.0).as_bytes());
+        }
+        replica.psync_reply.extend_from_slice(header.as_bytes());
+    }
+
+    /// Starts the RDB child for the waiting replicas once no other child is running and any diskless sync
+    /// delay has passed.
+    pub(super) fn maybe_start_full_resync(&mut self) {
+        let is_waiting = |replica: &Replica| matches!(replica.state, ReplicaState::WaitBgsaveStart(_));
+        let Some(filter) =
+            self.replication.replicas.iter().find(|(_, r)| is_waiting(r)).map(|(_, r)| r.filter)
+        else {
+            return;
+        };
+        // A fork during a busy script or a load would capture an inconsistent dataset.
+        let inconsistent = self.scripting.is_suspended() || self.is_loading();
+        if self.persistence.has_child() || self.replication.rdb_pipe.is_some() || inconsistent {
+            return;
+        }
+        let now_ms = self.time.now.mono_ms();
+        let (mut ids, mut waited_ms, mut diskless) = (Vec::new(), 0, true);
+        for (id, replica) in self.replication.replicas.iter() {
+            let ReplicaState::WaitBgsaveStart(since_ms) = replica.state else { continue };
+            if replica.filter == filter {
+                ids.push(id);
+                waited_ms = waited_ms.max(now_ms.saturating_sub(since_ms));
+                diskless &= replica.capa.eof;
+            }
+        }
+        let config = &self.config;
+        let diskless = diskless && (config.repl_diskless_sync || !filter.is_unfiltered());
+        let max_replicas = config.repl_diskless_sync_max_replicas;
+        let due = !diskless
+            || (max_replicas > 0 && ids.len() >= max_replicas as usize)
+            || waited_ms >= u64::from(config.repl_diskless_sync_delay) * 1000;
+        if due {
+            self.start_bgsave_for_replication(
+                &ids,
+                filter,
+                if diskless { RdbTarget::Sockets } else { RdbTarget::File },
+            );
+        }
+    }
+
+    fn start_bgsave_for_replication(&mut self, ids: &[ClientId], filter: SyncFilter, target: RdbTarget) {
+        let to = if target == RdbTarget::File { "disk" } else { "replicas sockets" };
+        log::info!("Starting BGSAVE for SYNC with target: {to}");
+        self.repl_stream.mark_shared();
+        let started = match target {
+            RdbTarget::File => {
+                self.replication.rdb_is_for_sync = !self.is_persistence_enabled();
+                self.with_persistence(Persistence::save_in_background)
+            }
+            RdbTarget::Sockets => self.start_rdb_pipe(filter),
+        };
+        let offset = self.repl_stream.end_offset();
+        for id in ids {
+            match &started {
+                Ok(()) => self.setup_full_resync(*id, target, offset),
+                Err(_) => {
+                    let text = b"-ERR BGSAVE failed, replication can't continue\r\n";
+                    if let Some(replica) = self.replication.replicas.get_mut(*id) {
+                        replica.psync_reply.extend_from_slice(text);
+                    }
+                    self.feed_replica(*id);
+                    self.close_replica(*id, CloseMode::AfterReply);
+                }
+            }
+        }
+    }
+
+    /// Returns true if save points or the AOF are enabled.
+    fn is_persistence_enabled(&self) -> bool {
+        self.persistence.has_save_points(&self.config) || self.config.appendonly
+    }
+
+    /// Deletes the RDB file of a full resync if `rdb-del-sync-files` is set and persistence is disabled.
+    pub(crate) fn remove_sync_file(&mut self) {
+        if self.config.rdb_del_sync_files && !self.is_persistence_enabled() {
+            log::info!("Removing the RDB file that was used for replication");
+            if let Err(error) = file::remove(Path::new(&self.config.dbfilename)) {
+                log::warn!("Failed to remove {}: {error}", self.config.dbfilename);
+            }
+        }
+    }
+
+    fn start_rdb_pipe(&mut self, filter: SyncFilter) -> io::Result<()> {
+        let eof_mark = new_repl_id();
+        let content = RdbContent { keys: filter.keys, functions: filter.functions };
+        let pipe = self
+            .with_persistence(|persist, world| persist.start_diskless_transfer(world, content, &eof_mark))?;
+        let rdb_pipe = RdbPipe::new(pipe, eof_mark);
+        self.env.request(NetOp::WatchFd(rdb_pipe.fd()));
+        self.replication.rdb_pipe = Some(rdb_pipe);
+        Ok(())
+    }
+
+    /// Marks the diskless pipe as readable. The network layer calls this on a readiness event.
+    pub fn on_rdb_pipe_readable(&mut self) {
+        if let Some(rdb_pipe) = &mut self.replication.rdb_pipe {
+            rdb_pipe.readable = true;
+        }
+    }
+
+    /// Copies chunks from the diskless pipe to all receiving replicas, at the pace of the slowest one.
+    pub(super) fn pump_rdb_pipe(&mut self) {
+        for _ in 0..MAX_PIPE_READS_PER_ITERATION {
+            if !self.can_read_rdb_pipe() {
+                return;
+            }
+            let Some(rdb_pipe) = &mut self.replication.rdb_pipe else { return };
+            match rdb_pipe.read() {
+                Ok(PipeRead::Data(chunk)) => {
+                    let complete = rdb_pipe.is_complete();
+                    for id in self.diskless_replicas() {
+                        self.write_to_replica(id, |client| client.reply.encoded(&chunk));
+                    }
+                    if complete {
+                        return self.finish_rdb_pipe(true);
+                    }
+                }
+                Ok(PipeRead::WouldBlock) => return,
+                Ok(PipeRead::Closed) => return self.finish_rdb_pipe(false),
+                Err(error) => {
+                    let what = "read error sending DB to replicas";
+                    log::warn!("Diskless rdb transfer, {what}: {error}");
+                    return self.finish_rdb_pipe(false);
+                }
+            }
+        }
+    }
+
+    /// Returns the replicas that take part in the diskless transfer.
+    fn diskless_replicas(&self) -> Vec<ClientId> {
+        let receives = |replica: &Replica| replica.is_waiting_for_rdb(RdbTarget::Sockets);
+        self.replication.replicas.iter().filter(|(_, r)| receives(r)).map(|(id, _)| id).collect()
+    }
+
+    /// Returns true if the pipe is readable and every receiving replica has output buffer space.
+    pub(super) fn can_read_rdb_pipe(&self) -> bool {
+        let Some(rdb_pipe) = &self.replication.rdb_pipe else { return false };
+        let has_space = |replica: &Replica| {
+            let client = self.clients.get(replica.client_index);
+            client.is_none_or(|client| client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
+        };
+        let mut receivers =
+            self.replication.replicas.iter().filter(|(_, r)| r.is_waiting_for_rdb(RdbTarget::Sockets));
+        rdb_pipe.readable && receivers.all(|(_, replica)| has_space(replica))
+    }
+
+    /// Ends the diskless transfer. Puts the replicas online if the RDB was complete, and otherwise
+    /// disconnects them.
+    pub(super) fn finish_rdb_pipe(&mut self, complete: bool) {
+        self.replication.rdb_pipe = None;
+        let receivers = self.diskless_replicas();
+        let up = receivers.len();
+        log::info!("Diskless rdb transfer, done reading from pipe, {up} replicas still up.");
+        for id in receivers {
+            if complete {
+                self.put_replica_online(id, false);
+            } else {
+                log::warn!("SYNC failed. BGSAVE child returned an error");
+                self.close_replica(id, CloseMode::Now);
+            }
+        }
+    }
+
+    /// Handles the end of a `BGSAVE`: starts sending the file to the waiting replicas, or disconnects them if
+    /// the save failed.
+    pub(crate) fn on_bgsave_done(&mut self, saved: bool) {
+        let is_waiting = |replica: &Replica| replica.is_waiting_for_rdb(RdbTarget::File);
+        let waiting = self.replication.replicas.iter().filter(|(_, r)| is_waiting(r)).map(|(id, _)| id);
+        for id in waiting.collect::<Vec<_>>() {
+            let opened = if saved {
+                File::open(&self.config.dbfilename).and_then(|file| Ok((file.metadata()?.len(), file)))
+            } else {
+                Err(io::Error::other("BGSAVE child returned an error"))
+            };
+            match opened {
+                Ok((length, file)) => {
+                    let Some(replica) = self.replication.replicas.get_mut(id) else { continue };
+                    replica.psync_reply.extend_from_slice(format!("${length}\r\n").as_bytes());
+                    replica.state = ReplicaState::SendBulk(file, length);
+                }
+                Err(error) => {
+                    log::warn!("SYNC failed. {error}");
+                    self.close_replica(id, CloseMode::Now);
+                }
+            }
+        }
+    }
+
+    /// Puts a replica online after the entire RDB was queued. If `streaming` is false, the stream starts only
+    /// after the replica's first acknowledgment.
+    pub(super) fn put_replica_online(&mut self, id: ClientId, streaming: bool) {
+        let now_ms = self.time.now.mono_ms();
+        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
+        let name = replica.name();
+        replica.last_ack_ms = now_ms;
+        replica.state = ReplicaState::Online { streaming };
+        if streaming {
+            replica.start_streaming();
+        }
+        if !replica.filter.stream {
+            log::info!("RDB transfer completed, rdb only replica ({name}) should be disconnected asap");
+            return self.close_replica(id, CloseMode::AfterReply);
+        }
+        if streaming {
+            log::info!("Synchronization with replica {name} succeeded")
+        } else {
+            log::info!(
+                "Streamed RDB transfer with replica {name} succeeded (socket). Waiting for REPLCONF ACK from \
+             replica to enable streaming"
+            )
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Serves `PSYNC` and `SYNC`: turns a client into a replica and chooses between a partial and a full resync.
+
+use super::new_repl_id;
+use crate::client::admission_flags;
+use crate::client::state::{Client, ClientRole, ReplyMode};
+use crate::command::error::CmdError;
+use crate::propagation::{ReplIds, ReplOffset, SinkId, SinkKind};
+use crate::replication::replicas::{Replica, ReplicaState};
+use crate::server::Server;
+use crate::server::environment::NetOp;
+use aikv_sys::log;
+
+/// The error for `SYNC` or `PSYNC` while replies are unsent. The replica would mistake them for replication
+/// data.
+pub(crate) const PENDING_OUTPUT: CmdError =
+    CmdError::new("ERR SYNC and PSYNC are invalid with pending output");
+
+impl Server {
+    /// Turns a client into a replica. `from` holds the replication ID and offset of `PSYNC`, or `None` for
+    /// `SYNC`. Falls back to a full resync if a partial resync is not possible.
+    pub(crate) fn attach_replica(&mut self, client: &mut Client, from: Option<(&[u8], i64)>) {
+        self.ensure_backlog();
+        let name = self.replica_name(client);
+        log::info!("Replica {name} asks for synchronization");
+        let now_ms = self.time.now.mono_ms();
+        if let Some((id, offset)) = from {
+            if let Some(start) = self.resolve_psync_offset(&name, id, offset)
+                && let Some((state, sink)) = self.try_partial_resync(start)
+            {
+                self.replication.stats.sync_partial_ok += 1;
+                let missing_bytes = self.repl_stream.end_offset() - start;
+                let source = if sink.is_some() { "backlog" } else { "AOF" };
+                log::info!(
+                    "Partial resynchronization request from {name} accepted. Sending {missing_bytes} bytes of \
+                     {source} starting from offset {offset}."
+                );
+                let id = self.repl_stream.repl_ids().replid.clone();
+                let replica = self.make_replica(client, state);
+                let id_suffix = if replica.capa.psync2 { format!(" {id}") } else { String::new() };
+                replica.psync_reply = format!("+CONTINUE{id_suffix}\r\n").into_bytes();
+                (replica.sink, replica.start_offset) = (sink, start);
+                return self.refresh_derived_state();
+            }
+            self.replication.stats.sync_partial_err += u64::from(!id.starts_with(b"?"));
+        }
+        self.replication.stats.sync_full += 1;
+        self.make_replica(client, ReplicaState::WaitBgsaveStart(now_ms)).pre_psync = from.is_none();
+        if !self.try_attach_to_bgsave(client.id) && self.config.repl_diskless_sync_delay > 0 {
+            log::info!("Delay next BGSAVE for diskless SYNC");
+        }
+        self.refresh_derived_state();
+    }
+
+    /// Returns the state and sink for a partial resync from the backlog or, failing that, from the AOF.
+    /// Returns `None` if neither contains the offset.
+    fn try_partial_resync(&mut self, offset: ReplOffset) -> Option<(ReplicaState, Option<SinkId>)> {
+        if let Some(sink) = self.repl_stream.add_sink(SinkKind::Replica, offset) {
+            return Some((ReplicaState::Online { streaming: true }, Some(sink)));
+        }
+        let in_range =
+            offset <= self.repl_stream.end_offset() && offset >= self.replication.min_catch_up_offset;
+        let catch_up = self.persistence.aof.offset_index.catch_up_from(offset.0).filter(|_| in_range)?;
+        Some((ReplicaState::AofCatchUp(Box::new(catch_up)), None))
+    }
+
+    /// Creates the backlog if there is none. If the stream had no sink, earlier writes were not recorded, so
+    /// the replication ID changes as well.
+    pub(crate) fn ensure_backlog(&mut self) {
+        if self.repl_stream.backlog_size() > 0 {
+            return;
+        }
+        if !self.repl_stream.has_sinks() {
+            self.change_repl_id();
+            let id = &self.repl_stream.repl_ids().replid;
+            log::info!("Replication backlog created, my new replication ID is '{id}'");
+        }
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
+        self.refresh_change_observers();
+    }
+
+    /// Assigns a new random replication ID and clears the previous one, which rules out partial resyncs.
+    pub(crate) fn change_repl_id(&mut self) {
+        let id = new_repl_id();
+        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, self.repl_stream.end_offset());
+    }
+
+    /// Converts the arguments of `PSYNC` to a stream offset, and logs why a partial resync may fail. Returns
+    /// `None` if the ID and offset do not belong to this server's history. The caller checks whether the
+    /// bytes are still available.
+    fn resolve_psync_offset(&self, name: &str, id: &[u8], offset: i64) -> Option<ReplOffset> {
+        let repl_ids = self.repl_stream.repl_ids();
+        let requested = ReplOffset(u64::try_from(offset.checked_sub(1)?).ok()?);
+        let matches_id = |known: &str| known.as_bytes().eq_ignore_ascii_case(id);
+        let previous = repl_ids.previous.as_ref().filter(|(known, _)| matches_id(known));
+        if !matches_id(&repl_ids.replid) && previous.is_none_or(|(_, end)| requested > *end) {
+            let id = String::from_utf8_lossy(id);
+            match previous {
+                Some((_, end)) => log::info!(
+                    "Partial resynchronization not accepted: Requested offset for second ID was \
+                     {offset}, but I can reply up to {}",
+                    end.0 + 1
+                ),
+                None if id == "?" => {
+                    log::info!("Full resync requested by replica {name}");
+                }
+                None => log::info!(
+                    "Partial resynchronization not accepted: Replication ID mismatch (Replica asked for \
+                     '{id}', my replication ID is '{}')",
+                    repl_ids.replid
+                ),
+            }
+            return None;
+        }
+        if requested > self.repl_stream.end_offset() {
+            log::warn!(
+                "Warning: replica {name} tried to PSYNC with an offset that is greater than the master \
+                 replication offset."
+            );
+        } else if requested < self.repl_stream.start_offset() {
+            log::info!(
+                "Unable to partial resync with replica {name} for lack of backlog (Replica request was: \
+                 {offset})."
+            );
+        }
+        Some(requested)
+    }
+
+    fn make_replica(&mut self, client: &mut Client, state: ReplicaState) -> &mut Replica {
+        self.end_subscriptions(client);
+        self.end_tracking(client);
+        self.blocked.unwatch(client.id);
+        client.role = ClientRole::Replica;
+        client.reply_mode = ReplyMode::Replica;
+        client.set_check(admission_flags::MONITORS, true);
+        if self.config.repl_disable_tcp_nodelay {
+            self.env.request(NetOp::Coalesce(client.index));
+        }
+        let replica = self.replication.replicas.attach(client.id, state);
+        replica.client_index = client.index;
+        replica.peer_addr = client.conn.addr.clone();
+        replica.last_ack_ms = self.time.now.mono_ms();
+        replica
+    }
+
+    pub(crate) fn replica_name(&mut self, client: &Client) -> String {
+        let replica = self.replication.replicas.get_or_insert(client.id);
+        replica.peer_addr = client.conn.addr.clone();
+        replica.name()
+    }
+}

@@ -1,0 +1,196 @@
+//! Applies the primary's replication stream on a replica.
+//!
+//! Commands from the primary execute through the normal `call` path, with expiry ignored. Their bytes are
+//! then forwarded unchanged, so that every server in a replication chain has the same stream and offsets.
+
+use super::input::LinkStep;
+use crate::client::admission_flags;
+use crate::client::state::{Client, ClientRole};
+use crate::command::Outcome;
+use crate::command::args::{db_index, is_keyword};
+use crate::command::error::DB_OUT_OF_RANGE;
+use crate::command::spec::Flags;
+use crate::config::PropagationErrorBehavior;
+use crate::resp::request::RequestLimits;
+use crate::resp::{Args, QueryBuffer};
+use crate::server::Server;
+use crate::server::exec::state::ResolvedCommand;
+use aikv_sys::log;
+
+impl Server {
+    /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
+    /// GETACK`.
+    pub(super) fn apply_repl_stream(&mut self, client: &mut Client) -> LinkStep {
+        let mut input = std::mem::take(&mut client.query_buf);
+        let complete_len = self.apply_replicated_batch(client, &mut input);
+        let taken = input.taken_bytes();
+        self.replication.stats.input_bytes += taken.len() as u64;
+        self.forward_repl_bytes(client.db, &taken[..complete_len], &taken[complete_len..]);
+        if let Some(error) = input.take_error() {
+            log::warn!("Protocol error from the primary: {}", error.0);
+            client.close_now();
+        }
+        client.query_buf = input;
+        if self.replication.link.as_ref().is_some_and(|link| link.ack_requested) {
+            client.reply.raw(&self.encode_replconf_ack());
+            if let Some(link) = &mut self.replication.link {
+                link.ack_requested = false;
+            }
+        }
+        LinkStep::Stop
+    }
+
+    /// Applies one batch of replicated commands. Returns the number of input bytes up to the end of the last
+    /// complete execution unit.
+    pub(crate) fn apply_replicated_batch(&mut self, client: &mut Client, input: &mut QueryBuffer) -> usize {
+        input.parse(RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
+        let mut batch = std::mem::take(&mut self.batch);
+        batch.clear();
+        self.set_applying(true);
+        if self.active_checks & admission_flags::MEMORY != 0 {
+            self.perform_evictions();
+        }
+        let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
+        let mut complete_len = 0;
+        for index in 0.. {
+            let Some((resolved, request)) = self.next_resolved(client.db, input, &mut batch, index) else {
+                break;
+            };
+            if !self.apply_replicated_command(client, resolved, input.args(request)) {
+                client.close_now();
+                break;
+            }
+            if client.multi.is_none() {
+                complete_len = input.taken_bytes().len();
+            }
+            if client.close.is_some() {
+                break;
+            }
+        }
+        self.unit.deny_blocking = outer;
+        self.set_applying(false);
+        self.batch = batch;
+        complete_len
+    }
+
+    /// Appends complete execution units to this server's stream unchanged. An incomplete transaction is
+    /// buffered until its `EXEC`, so that the offset never points inside one.
+    fn forward_repl_bytes(&mut self, db: usize, complete: &[u8], partial: &[u8]) {
+        let Some(link) = &mut self.replication.link else { return };
+        if !complete.is_empty() {
+            if link.partial_unit.is_empty() {
+                self.repl_stream.forward(complete, db);
+            } else {
+                let mut unit = std::mem::take(&mut link.partial_unit);
+                unit.extend_from_slice(complete);
+                self.repl_stream.forward(&unit, db);
+            }
+            self.repl_stream.trim();
+        }
+        link.partial_unit.extend_from_slice(partial);
+    }
+
+    /// Applies one replicated command. Returns false if the rest of the stream cannot be applied safely.
+    fn apply_replicated_command(
+        &mut self,
+        client: &mut Client,
+        resolved: ResolvedCommand,
+        args: Args<'_>,
+    ) -> bool {
+        // Fall back to the original name of a renamed or disabled command. The primary generates such
+        // commands itself, for example `DEL` when a key expires.
+        let command = resolved.command.or_else(|| self.table.resolve_original(&args));
+        client.last_command = command;
+        client.commands += 1;
+        let Some(command) = command.filter(|command| self.is_runnable(command, &args)) else {
+            self.report_unknown_command(ClientRole::Primary, &String::from_utf8_lossy(args.get(0)));
+            return true;
+        };
+        if let Some(multi) = &mut client.multi
+            && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
+        {
+            let db_exists = !self.selects_missing_db(&args);
+            if db_exists {
+                multi.queue.push(command, &args, resolved.hash_hint);
+            } else {
+                self.on_missing_db();
+            }
+            return db_exists;
+        }
+        let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
+        // Replicated commands never block, so only the lazy-free outcome needs handling.
+        if let Outcome::FreeThenReply(garbage) = self.call(client, command, args, resolved.hash_hint) {
+            self.keyspace.background().drop_later(garbage.value, garbage.free_effort);
+        }
+        if self.clients.has_monitors() {
+            self.feed_monitors(client, command, args);
+        }
+        let mut db_exists = true;
+        if errors != self.stats.counters.error_replies
+            && let Some(error) = first_error(&client.reply.copy_since(call_start.mark))
+        {
+            self.report_divergence(ClientRole::Primary, &error, command.spec.name);
+            db_exists = error.as_bytes() != DB_OUT_OF_RANGE.as_bytes();
+        }
+        client.reply.rewind(call_start.mark);
+        self.finish_command(client, command, Some(&args), call_start);
+        if !db_exists {
+            self.on_missing_db();
+        }
+        db_exists
+    }
+
+    /// Returns true for a `SELECT` of a database that does not exist here. Continuing after it would apply
+    /// the following commands to the wrong database.
+    pub(crate) fn selects_missing_db(&self, args: &Args<'_>) -> bool {
+        is_keyword(args.get(0), "select") && db_index(args.get(1), self.keyspace.databases()).is_err()
+    }
+
+    /// Logs that the primary selected a database that does not exist here, and delays the reconnect.
+    fn on_missing_db(&mut self) {
+        log::error!("The primary selected a database that does not exist here; raise `databases`");
+        if let Some(link) = &mut self.replication.link {
+            link.back_off();
+        }
+    }
+
+    /// Reports an unknown command from the primary or the AOF as a divergence.
+    pub(crate) fn report_unknown_command(&mut self, role: ClientRole, name: &str) {
+        self.report_divergence(role, &format!("ERR unknown command '{name}'"), name);
+    }
+
+    /// Reports that a command from the primary or the AOF failed, so that the dataset may have diverged.
+    /// Exits if `propagation-error-behavior` requires it.
+    #[cold]
+    pub(crate) fn report_divergence(&mut self, role: ClientRole, error: &str, command: &str) {
+        let (this_role, other) = match role {
+            ClientRole::Primary => ("replica", "master"),
+            _ => ("server", "AOF-loading-client"),
+        };
+        self.stats.counters.unexpected_error_replies += 1;
+        let after = format!("'{error}' after processing the command '{command}'");
+        log::warn!("== CRITICAL == This {this_role} is sending an error to its {other}: {after}");
+        let should_exit = match self.config.propagation_error_behavior {
+            PropagationErrorBehavior::Ignore => false,
+            PropagationErrorBehavior::Panic => role != ClientRole::Primary || self.config.replica_read_only,
+            PropagationErrorBehavior::PanicOnReplicas => {
+                role == ClientRole::Primary && self.config.replica_read_only
+            }
+        };
+        if should_exit {
+            self.exit_with_error(format!(
+                "This {this_role} panicked sending an error to its {other} after {after}"
+            ));
+        }
+    }
+}
+
+/// Limit on the logged part of an error reply. A script can produce errors of any length.
+const MAX_LOGGED_ERROR_BYTES: usize = 4096;
+
+/// Returns the first error in a reply, including one nested in the reply to `EXEC`.
+pub(crate) fn first_error(reply: &[u8]) -> Option<String> {
+    let line = reply.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"-"))?;
+    let logged = &line[..line.len().min(MAX_LOGGED_ERROR_BYTES)];
+    Some(String::from_utf8_lossy(logged).trim_end().to_owned())
+}

@@ -1,0 +1,144 @@
+//! Dispatches the input from the primary according to the state of the link, and handles handshake replies.
+
+use crate::client::admission_flags;
+use crate::client::state::{BlockReason, Client};
+use crate::propagation::{ReplId, ReplIds};
+use crate::replication::handshake::HandshakeEvent;
+use crate::replication::primary_link::LinkState;
+use crate::server::Server;
+use crate::server::exec::request::BatchResult;
+use aikv_sys::log;
+
+/// Length limit for a handshake reply or RDB header.
+const MAX_LINE_BYTES: usize = 64 * 1024;
+
+/// Whether `process_primary_input` should take another step with the buffered input.
+#[derive(PartialEq, Eq)]
+pub(super) enum LinkStep {
+    Continue,
+    Stop,
+}
+
+impl Server {
+    /// Processes the buffered input of the client that represents the primary.
+    #[cold]
+    pub(crate) fn process_primary_input(&mut self, mut client: Box<Client>) -> BatchResult {
+        client.last_active_ms = self.time.now.mono_ms();
+        self.keyspace.touch_on_access = true;
+        if self.scripting.is_suspended() {
+            // Nothing else may access the keyspace while a script is busy.
+            client.query_buf.set_read_paused(true);
+            self.clients.check_in(client);
+            return BatchResult::More;
+        }
+        while client.close.is_none()
+            && client.blocked.is_none()
+            && self.step_primary_link(&mut client) == LinkStep::Continue
+        {}
+        let is_stalled = self.replication.link.as_ref().is_some_and(|link| link.stalled_on_disk);
+        let can_continue = client.close.is_none() && client.blocked.is_none() && !is_stalled;
+        let more = can_continue && client.query_buf.has_more();
+        self.clients.check_in(client);
+        if more { BatchResult::More } else { BatchResult::Done }
+    }
+
+    fn step_primary_link(&mut self, client: &mut Client) -> LinkStep {
+        let now_ms = self.time.now.mono_ms();
+        let has_disk_error = self.is_replica_stalled_on_disk();
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        if link.client != Some(client.id) {
+            return LinkStep::Stop;
+        }
+        link.last_io_ms = now_ms;
+        match &link.state {
+            LinkState::Handshake(_) => self.handle_handshake_reply(client),
+            LinkState::Receiving(_) => self.receive_rdb(client),
+            LinkState::Up if self.lifecycle.current_pause().is_some() => {
+                client.query_buf.set_read_paused(true);
+                self.blocked.block(client, BlockReason::Postponed);
+                LinkStep::Stop
+            }
+            LinkState::Up if has_disk_error => {
+                if !std::mem::replace(&mut link.stalled_on_disk, true) {
+                    log::warn!(
+                        "Replica is unable to write to disk. Replication is paused until the error is \
+                         resolved (see replica-ignore-disk-write-errors)"
+                    );
+                }
+                client.query_buf.set_read_paused(true);
+                LinkStep::Stop
+            }
+            LinkState::Up => self.apply_repl_stream(client),
+            // Any input after the RDB stays buffered until loading has finished.
+            LinkState::Loading | LinkState::Down(_) | LinkState::Connecting => {
+                client.query_buf.set_read_paused(true);
+                LinkStep::Stop
+            }
+        }
+    }
+
+    /// Returns true if a persistence error must stop the replica from applying the primary's writes.
+    pub(crate) fn is_replica_stalled_on_disk(&self) -> bool {
+        self.active_checks & admission_flags::DISK != 0 && !self.config.replica_ignore_disk_write_errors
+    }
+
+    fn handle_handshake_reply(&mut self, client: &mut Client) -> LinkStep {
+        let Some(line) = take_line(client) else { return LinkStep::Stop };
+        let params = self.handshake_params();
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        match link.handle_reply(&line, &params) {
+            HandshakeEvent::Pending => {}
+            HandshakeEvent::Send(bytes) => client.reply.raw(&bytes),
+            HandshakeEvent::Continue(id) => {
+                self.on_failover_psync_result(true);
+                client.db = self.repl_stream.selected_db();
+                self.finish_partial_resync(id);
+                self.repl_stream.forward(&[], client.db);
+            }
+            HandshakeEvent::FullResync => self.on_failover_psync_result(true),
+            HandshakeEvent::Failed(reason) => {
+                log::warn!("{reason}");
+                client.close_now();
+                self.on_failover_psync_result(false);
+            }
+        }
+        LinkStep::Continue
+    }
+
+    /// Completes a partial resync after `+CONTINUE`. `id` is the primary's replication ID, if the reply
+    /// included one.
+    fn finish_partial_resync(&mut self, id: Option<ReplId>) {
+        let Some(link) = &mut self.replication.link else { return };
+        let Some((requested_id, offset)) = link.resume_from.clone() else { return };
+        (link.state, link.down_since_s) = (LinkState::Up, None);
+        let id = id.unwrap_or_else(|| requested_id.clone());
+        if id != self.repl_stream.repl_ids().replid {
+            log::info!("Master replication ID changed to {id}");
+            // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
+            self.close_replicas();
+            let previous = (requested_id != id).then_some((requested_id, offset));
+            self.repl_stream.set_repl_ids(ReplIds { replid: id, previous }, offset);
+        }
+        self.repl_stream.mark_shared();
+        self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
+        log::info!("MASTER <-> REPLICA sync: Master accepted a Partial Resynchronization.");
+        self.refresh_derived_state();
+        self.restart_aof_if_stopped();
+    }
+}
+
+/// Consumes one line of input and returns it without the line ending, or `None` if it is incomplete. Closes
+/// the connection if the line exceeds [`MAX_LINE_BYTES`].
+pub(super) fn take_line(client: &mut Client) -> Option<Vec<u8>> {
+    let bytes = client.query_buf.unparsed();
+    let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else {
+        if bytes.len() > MAX_LINE_BYTES {
+            log::warn!("The primary sent an overlong reply line; disconnecting");
+            client.close_now();
+        }
+        return None;
+    };
+    let line = bytes[..end].strip_suffix(b"\r").unwrap_or(&bytes[..end]).to_vec();
+    client.query_buf.consume(end + 1);
+    Some(line)
+}
