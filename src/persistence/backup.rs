@@ -132,10 +132,10 @@ impl Persistence {
         }
         // The previous backup's temporary AOF may still exist.
         self.stop_temp_aof_if_unused(ctx);
-        if self.aof.state == AofState::Off && ctx.config.cluster_enabled {
+        if self.aof.state() == AofState::Off && ctx.config.cluster_enabled {
             return Err("BACKUP requires an AOF, which is not available in cluster mode".to_owned());
         }
-        let dir = self.aof.dir.data_dir.join(&ctx.config.backupdirname);
+        let dir = self.aof.files().dir().data_dir.join(&ctx.config.backupdirname);
         let name = dir.display().to_string();
         let dir_error = |error: io::Error| format!("{name}: {}", io_error_text(&error));
         std::fs::create_dir_all(&dir).map_err(dir_error)?;
@@ -147,7 +147,7 @@ impl Persistence {
         let is_new = std::fs::read_dir(aof_dir.path()).map_or(true, |mut all| all.next().is_none());
         let started_s = ctx.now.wall_ms / 1000;
         self.backup = Backup { phase: BackupState::Snapshotting, dir, started_s, ..Backup::default() };
-        let started = match self.aof.state {
+        let started = match self.aof.state() {
             AofState::Off => {
                 self.backup.has_temp_aof = true;
                 self.start_aof(ctx)
@@ -169,17 +169,17 @@ impl Persistence {
         if ctx.config.appendonly {
             return;
         }
-        if self.aof.state != AofState::Off {
+        if self.aof.state() != AofState::Off {
             self.stop_aof(ctx);
         }
-        if let Err(error) = remove_temp_aof(&self.aof.dir) {
+        if let Err(error) = remove_temp_aof(self.aof.files().dir()) {
             log::warn!("Failed to remove the temporary AOF of the backup: {}", io_error_text(&error));
         }
     }
 
     /// Makes the temporary AOF permanent by removing its marker. Called for `CONFIG SET appendonly yes`.
     pub(super) fn make_temp_aof_permanent(&mut self) -> Result<(), String> {
-        let aof_dir = self.aof.dir.path();
+        let aof_dir = self.aof.files().dir().path();
         let removed = match file::remove(&aof_dir.join(TEMP_AOF_MARKER)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| file::fsync_dir(&aof_dir)),
@@ -194,8 +194,9 @@ impl Persistence {
             return;
         }
         let dir = self.backup.dir.clone();
-        let name = self.aof.manifest.base.as_ref().map_or_else(String::new, |entry| entry.name.clone());
-        match self.backup.link(&self.aof.dir.file(&name), &dir) {
+        let name =
+            self.aof.files().manifest().base.as_ref().map_or_else(String::new, |entry| entry.name.clone());
+        match self.backup.link(&self.aof.files().dir().file(&name), &dir) {
             Ok(()) => self.backup.phase = BackupState::Incrementing(name),
             Err(error) => self.fail_backup(ctx, format!("{}: {error}", dir.display())),
         }
@@ -224,9 +225,9 @@ impl Persistence {
         if ctx.in_execution_unit {
             return Err("BACKUP SEAL is not allowed in a transaction".to_owned());
         }
-        let has_base = self.aof.manifest.base.as_ref().is_some_and(|entry| entry.name == *base);
+        let has_base = self.aof.files().manifest().base.as_ref().is_some_and(|entry| entry.name == *base);
         let result = match () {
-            () if !has_base || self.aof.state != AofState::On || self.aof.rewrite.is_running() => {
+            () if !has_base || self.aof.state() != AofState::On || self.aof.rewrite.is_running() => {
                 Err("the AOF was rewritten or disabled during the backup".to_owned())
             }
             () => {
@@ -245,8 +246,8 @@ impl Persistence {
 
     /// Links all incr files except the open one, and writes the backup's manifest.
     fn link_sealed(&mut self) -> io::Result<()> {
-        let (dir, aof_dir) = (self.backup.dir.clone(), &self.aof.dir);
-        let mut manifest = self.aof.manifest.clone();
+        let (dir, aof_dir) = (self.backup.dir.clone(), self.aof.files().dir());
+        let mut manifest = self.aof.files().manifest().clone();
         manifest.incrs.pop();
         manifest.history.clear();
         for entry in &manifest.incrs {

@@ -278,7 +278,7 @@ impl Persistence {
         match kind {
             ChildKind::Rdb => self.events.push(PersistEvent::RdbSaved(false)),
             ChildKind::RaftSnapshot => self.events.push(PersistEvent::RaftSnapshotSaved(false)),
-            ChildKind::AofRewrite => self.aof.rewrite.on_child_killed(self.aof.state != AofState::Off),
+            ChildKind::AofRewrite => self.aof.rewrite.on_child_killed(self.aof.state() != AofState::Off),
             ChildKind::RdbToReplicas => {}
         }
     }

@@ -107,7 +107,7 @@ impl Persistence {
     /// Returns true if a persistence error requires rejecting writes with `MISCONF`.
     #[inline]
     pub fn should_reject_writes(&self, config: &Config) -> bool {
-        self.is_stopped_by_bgsave_error(config) || self.aof.failure.is_some() || self.is_aof_missing(config)
+        self.is_stopped_by_bgsave_error(config) || self.aof.failure().is_some() || self.is_aof_missing(config)
     }
 
     /// Returns the `MISCONF` error for rejected writes, or `None` if there is no persistence error.

@@ -59,7 +59,7 @@ impl Server {
             mono_ns: start_ns,
             commands,
             durations,
-            fsync_durations: self.persistence.aof.fsync_durations.clone(),
+            fsync_durations: self.persistence.aof.stats.fsync_durations.clone(),
             held_clients: self.clients.held_count(),
             longest_iteration_us: recent.longest_iteration_us,
             expiry_lag_ms: recent.expiry_lag_ms,

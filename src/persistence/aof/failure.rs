@@ -8,9 +8,6 @@ use crate::persistence::{PersistCtx, PersistEvent, Persistence};
 use aikv_sys::log;
 use std::io;
 
-/// Interval between retries of a failed AOF write.
-const WRITE_RETRY_INTERVAL_MS: u64 = 1000;
-
 /// The error for writes while the AOF is enabled but could not be created.
 pub(crate) const AOF_START_FAILED: &str =
     "MISCONF Errors writing to the AOF file: it could not be created and will be retried. Check server logs.";
@@ -57,8 +54,8 @@ impl Persistence {
             ),
         }
         if matches!(failure, AofFailure::Broken(_)) {
-            if self.aof.file.as_ref().is_some_and(|file| file.is_broken()) {
-                self.aof.buffer.clear();
+            if self.aof.files.is_writer_broken() {
+                self.aof.queue.clear();
             }
             self.aof.rewrite.schedule();
         }
@@ -68,7 +65,7 @@ impl Persistence {
         if should_replace {
             self.aof.failure = Some(failure);
         }
-        self.aof.last_fsync_ms = ctx.now.mono_ms();
+        self.aof.fsync.restart_retry_timer(ctx.now.mono());
         if let Some(sink) = self.aof.sink {
             let (durable, written) = (ctx.repl_stream.durable_offset(), ctx.repl_stream.written_offset(sink));
             self.events.push(PersistEvent::AofFailed { durable, written });
@@ -77,20 +74,20 @@ impl Persistence {
         self.update_durability(ctx);
     }
 
-    /// Retries a failed write, at most once per [`WRITE_RETRY_INTERVAL_MS`].
+    /// Retries a failed write, at most once per second.
     pub(crate) fn maybe_retry_write(&mut self, ctx: &mut PersistCtx<'_>) {
-        if ctx.now.mono_ms().saturating_sub(self.aof.last_fsync_ms) >= WRITE_RETRY_INTERVAL_MS {
+        if self.aof.fsync.is_write_retry_due(ctx.now.mono()) {
             self.retry_write(ctx);
         }
     }
 
     /// Retries a failed write now, unless the fsync thread still has AOF jobs.
     pub(crate) fn retry_write(&mut self, ctx: &mut PersistCtx<'_>) {
-        if !matches!(self.aof.failure, Some(AofFailure::Write(_))) || !self.aof.jobs.is_empty() {
+        if !matches!(self.aof.failure, Some(AofFailure::Write(_))) || !self.aof.fsync.is_idle() {
             return;
         }
-        self.aof.last_fsync_ms = ctx.now.mono_ms();
-        if let Some(file) = &self.aof.file {
+        self.aof.fsync.restart_retry_timer(ctx.now.mono());
+        if let Some(file) = self.aof.files.writer() {
             file.resume();
         }
         match self.try_write_aof(ctx) {

@@ -285,7 +285,12 @@ impl Persistence {
                 Ok(AofItem::Eof) => {
                     let (length, checksum) = (reader.position(), reader.checksum());
                     loader.done_bytes += source.length;
-                    self.record_loaded_file(source, length, checksum, std::mem::take(&mut loader.offsets));
+                    self.aof.files.record_loaded_file(
+                        source,
+                        length,
+                        checksum,
+                        std::mem::take(&mut loader.offsets),
+                    );
                     loader.current = None;
                     return Ok(false);
                 }
@@ -321,10 +326,10 @@ impl Persistence {
             );
             loader.done_bytes += source.length;
             let offsets = std::mem::take(&mut loader.offsets);
-            self.record_loaded_file(&source, offset, checksum_of(&source.path).ok(), offsets);
+            self.aof.files.record_loaded_file(&source, offset, checksum_of(&source.path).ok(), offsets);
             return Ok(());
         }
-        let manifest = self.aof.dir.manifest_path();
+        let manifest = self.aof.files.dir().manifest_path();
         let repair =
             format!("Make a backup of the AOF, then run aikv --check-aof --fix {}", manifest.display());
         match error.kind {

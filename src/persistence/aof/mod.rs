@@ -2,7 +2,8 @@
 //! reads the new commands, inserts annotations between execution units, writes them and acknowledges its
 //! progress. The file formats are in `crate::aof`.
 //!
-//! The write path depends on `appendfsync`:
+//! [`Aof`] consists of [`AofFiles`], a `WriteQueue` for the bytes that are not written yet, and an `FsyncState`
+//! for the jobs on the fsync thread. The write path depends on `appendfsync`:
 //!
 //! - `always`: the fsync thread writes and fsyncs one batch while the next one accumulates, and replies are
 //!   held until their batch is durable (group commit). Clients usually write again right after a reply, so
@@ -19,28 +20,26 @@
 //!   would prove nothing. Only a rewrite, which is scheduled automatically, clears this state.
 
 pub mod failure;
+mod files;
 mod fsync;
+mod fsync_state;
 pub mod load;
 pub mod open;
 pub mod rewrite;
 pub mod toggle;
+mod write_queue;
 
 use super::{AofFailure, PersistCtx, PersistEvent, Persistence};
-use crate::aof::catch_up::{AofCatchUp, AofOffsetIndex};
-use crate::aof::manifest::{AofDir, Manifest};
-use crate::aof::reader::ReplAnnotation;
-use crate::aof::writer::{Annotator, AofBuffer, AofWriter, CHECKSUM_INTERVAL_BYTES};
+use crate::aof::catch_up::AofCatchUp;
 use crate::config::Appendfsync;
 use crate::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use crate::stats::histogram::Durations;
 use aikv_sys::log;
-use fsync::{FsyncJob, GroupCommitDelay};
+pub use files::AofFiles;
+use fsync_state::FsyncState;
 use rewrite::AofRewrite;
-use std::collections::VecDeque;
-use std::sync::Arc;
+use write_queue::WriteQueue;
 
-/// Maximum time for which a write is postponed while an fsync is running.
-const MAX_POSTPONE_MS: u64 = 2000;
 /// Idle time after which a checksum annotation is appended to cover the latest commands.
 const IDLE_CHECKSUM_DELAY_MS: u64 = 1000;
 /// Under `always`, the event loop blocks on the disk while more than this many bytes are buffered.
@@ -57,74 +56,62 @@ pub enum AofState {
     WaitRewrite,
 }
 
-/// The state of the append-only file.
+/// AOF counters for `INFO` and the metrics.
 #[derive(Default)]
-pub struct Aof {
-    pub state: AofState,
-    pub dir: AofDir,
-    pub manifest: Manifest,
-    /// The current error. Writes are rejected while it is set.
-    pub failure: Option<AofFailure>,
-    /// True if the AOF is enabled but the last attempt to create it failed.
-    pub(super) start_failed: bool,
-    pub rewrite: AofRewrite,
-    /// True if the dataset contains writes that are not in the AOF and that the next rewrite must capture.
-    pub(super) has_unlogged_writes: bool,
+pub struct AofStats {
     /// Number of writes that stopped waiting for a slow fsync (`aof_delayed_fsync` in `INFO`).
     pub delayed_fsyncs: u64,
     /// Total main-thread time spent flushing the AOF.
     pub flush_us: u64,
     /// Durations of the jobs run by the fsync thread.
     pub fsync_durations: Durations,
-    /// Size of the base file in bytes.
-    pub base_size: u64,
-    /// Total size in bytes after the last rewrite or load: the baseline for `auto-aof-rewrite-percentage`.
-    pub rewrite_base_size: u64,
-    /// Total size in bytes of all files except the open incr file.
-    pub closed_files_size: u64,
-    /// The database selected in the stream at this sink's read offset.
-    pub(super) selected_db: usize,
-    /// The stream generation for which the open file already has an `#AT` annotation.
-    pub(super) annotated_generation: Option<u64>,
+}
+
+/// The state of the append-only file.
+#[derive(Default)]
+pub struct Aof {
+    state: AofState,
+    failure: Option<AofFailure>,
+    /// True if the AOF is enabled but the last attempt to create it failed.
+    start_failed: bool,
+    /// True if the dataset contains writes that are not in the AOF and that the next rewrite must capture.
+    has_unlogged_writes: bool,
     /// The AOF's registration with the replication stream, set while a file is open.
-    pub(super) sink: Option<SinkId>,
-    pub(super) file: Option<Arc<AofWriter>>,
-    pub(super) annotator: Option<Annotator>,
-    /// Maps replication offsets to file offsets, for AOF catch-up.
-    pub offset_index: AofOffsetIndex,
-    /// Bytes read from the stream but not yet written or submitted.
-    pub(super) buffer: AofBuffer,
-    /// Number of clients with a write in `buffer`.
-    pub writers: u64,
-    group_commit: GroupCommitDelay,
-    /// True while `buffer` is held back for group commit.
-    pub(super) delaying_batch: bool,
-    pub(super) jobs: VecDeque<FsyncJob>,
-    pub(super) next_token: u64,
-    /// Monotonic time of the last scheduled fsync, failure or write retry.
-    pub(super) last_fsync_ms: u64,
-    /// Monotonic time since which a write has been postponed behind a running fsync.
-    pub(super) postponed_since_ms: Option<u64>,
-    /// The offset up to which replies were sent although their write was postponed.
-    pub(super) replied_offset: ReplOffset,
-    pub(super) last_append_ms: u64,
-    pub(super) last_path_check_ms: u64,
-    /// True if `WAITAOF` needs an fsync that the policy would not perform by itself.
-    pub(super) fsync_requested: bool,
+    sink: Option<SinkId>,
+    files: AofFiles,
+    queue: WriteQueue,
+    fsync: FsyncState,
+    pub rewrite: AofRewrite,
+    pub stats: AofStats,
 }
 
 impl Aof {
+    #[inline]
+    pub fn state(&self) -> AofState {
+        self.state
+    }
+
+    /// Returns the current error. Writes are rejected while there is one.
+    #[inline]
+    pub fn failure(&self) -> Option<&AofFailure> {
+        self.failure.as_ref()
+    }
+
+    pub fn files(&self) -> &AofFiles {
+        &self.files
+    }
+
     /// Returns true if an incr file is open for appending.
     #[inline]
     pub fn is_open(&self) -> bool {
-        self.file.is_some()
+        self.files.writer().is_some()
     }
 
     /// Returns true if any propagated command or annotation still has to be written or fsynced.
     #[inline]
     pub fn has_work(&self, repl_stream: &ReplStream) -> bool {
         let Some(sink) = self.sink else { return false };
-        !self.buffer.is_empty() || repl_stream.fsynced_offset(sink) != repl_stream.end_offset()
+        !self.queue.is_empty() || repl_stream.fsynced_offset(sink) != repl_stream.end_offset()
     }
 
     /// Returns the offset up to which commands have been moved to the buffer. Commands of the current
@@ -135,17 +122,17 @@ impl Aof {
 
     /// Returns true if a write was acknowledged to a client but has not reached the file.
     pub fn has_unwritten_acked_writes(&self, repl_stream: &ReplStream) -> bool {
-        self.sink.is_some_and(|sink| repl_stream.written_offset(sink) < self.replied_offset)
+        self.sink.is_some_and(|sink| repl_stream.written_offset(sink) < self.queue.replied_offset())
     }
 
     /// Returns the number of buffered bytes, excluding submitted batches.
     pub fn buffered_bytes(&self) -> usize {
-        self.buffer.len()
+        self.queue.buffer().len()
     }
 
     /// Returns the number of bytes not yet in the file, including submitted batches.
     pub fn unwritten_bytes(&self) -> usize {
-        self.buffer.len() + self.jobs.iter().map(|job| job.bytes).sum::<usize>()
+        self.queue.buffer().len() + self.fsync.bytes_in_flight()
     }
 
     /// Returns true if the files on disk are missing data until a rewrite succeeds: the AOF has no base yet,
@@ -165,17 +152,12 @@ impl Aof {
 
     /// Returns true until a rewrite has captured the writes that are missing from the AOF.
     pub(super) fn is_missing_writes(&self) -> bool {
-        self.has_unlogged_writes || self.rewrite.captures_unlogged_writes
+        self.has_unlogged_writes || self.rewrite.captures_unlogged_writes()
     }
 
     /// Returns the number of unfinished AOF jobs on the fsync thread.
     pub fn pending_fsyncs(&self) -> usize {
-        self.jobs.len()
-    }
-
-    /// Returns the total size in bytes of the base and incr files.
-    pub fn current_size(&self) -> u64 {
-        self.closed_files_size + self.annotator.as_ref().map_or(0, |a| a.length)
+        self.fsync.job_count()
     }
 
     /// Returns the replication offset up to which the stream can be read back from the files.
@@ -197,88 +179,49 @@ impl Aof {
         if self.sink.is_none() {
             return Err("the AOF was disabled".to_owned());
         }
-        self.offset_index.update_limit(catch_up);
+        self.files.offset_index().update_limit(catch_up);
         if catch_up.is_at_limit() {
-            *catch_up = self.offset_index.catch_up_from(catch_up.offset()).ok_or("the AOF was rewritten")?;
+            *catch_up =
+                self.files.offset_index().catch_up_from(catch_up.offset()).ok_or("the AOF was rewritten")?;
         }
         catch_up.read(self.written_offset(repl_stream).0, max)
     }
 
     /// Requests an fsync regardless of `appendfsync`.
     pub fn request_fsync(&mut self) {
-        self.fsync_requested = true;
+        self.fsync.request_fsync();
     }
 
     /// Returns true while a batch is delayed for group commit. The delay is shorter than the event loop's
     /// usual sleep.
     #[inline]
     pub fn is_delaying_batch(&self) -> bool {
-        self.delaying_batch
+        self.queue.is_delaying_batch()
     }
 
-    /// Returns true while the fsync thread has a batch to write. Later bytes must not be written before it.
-    pub(super) fn has_write_in_flight(&self) -> bool {
-        self.jobs.iter().any(|job| job.bytes > 0)
+    /// Returns the number of clients counted toward group commit.
+    #[cfg(test)]
+    pub fn writers(&self) -> u64 {
+        self.queue.writers()
+    }
+
+    #[cfg(test)]
+    pub fn reset_writers(&mut self) {
+        self.queue.take_writers();
     }
 
     /// Buffers a checksum annotation if any bytes were appended since the last one.
-    pub(super) fn append_checksum(&mut self) {
-        if let Some(annotator) = &mut self.annotator {
-            self.buffer.push_annotation(annotator.checksum_line());
-        }
+    fn append_checksum(&mut self) {
+        self.files.queue_checksum(&mut self.queue);
     }
 }
 
 impl Persistence {
-    /// Moves new commands from the replication stream to the buffer. Annotations are inserted only between
-    /// execution units.
-    pub(super) fn fill_aof_buffer(&mut self, ctx: &mut PersistCtx<'_>) {
-        let Aof {
-            sink: Some(sink),
-            annotator: Some(annotator),
-            buffer,
-            file: Some(file),
-            offset_index: places,
-            annotated_generation: named,
-            selected_db: selected,
-            ..
-        } = &mut self.aof
-        else {
-            return;
-        };
-        if ctx.repl_stream.read_offset(*sink) == ctx.repl_stream.end_offset() {
-            return;
+    /// Moves new commands from the replication stream to the write queue.
+    fn fill_aof_buffer(&mut self, ctx: &mut PersistCtx<'_>) {
+        if let Some(sink) = self.aof.sink {
+            self.aof.files.queue_commands(ctx, sink, &mut self.aof.queue);
         }
-        if file.is_broken() {
-            // Drop the commands. The base of the next rewrite will contain their result.
-            places.clear();
-            ctx.repl_stream.skip_to_end(*sink);
-        } else if ctx.config.aof_timestamp_enabled {
-            buffer.push_annotation(annotator.timestamp_line(ctx.now.wall_ms / 1000));
-        }
-        let offset = ctx.repl_stream.read_offset(*sink).0;
-        let needs_annotation = ctx.repl_stream.is_shared() && *named != Some(ctx.repl_stream.generation());
-        if needs_annotation {
-            // Record the replication ID and offset, so that a partial resync is possible after a restart.
-            *named = Some(ctx.repl_stream.generation());
-            let db = ctx.repl_stream.is_forwarding().then_some(*selected);
-            let annotation = ReplAnnotation { replid: ctx.repl_stream.repl_ids().replid.clone(), offset, db };
-            buffer.push_annotation(annotator.custom_line(annotation.encode()));
-        }
-        places.record(offset, annotator.length, file, needs_annotation);
-        while let Some(chunk) = ctx.repl_stream.read_chunk(*sink, usize::MAX) {
-            annotator.update(&chunk.bytes);
-            buffer.push_commands(chunk.bytes);
-            if chunk.ends_unit
-                && ctx.config.aof_checksum
-                && annotator.bytes_since_checksum() >= CHECKSUM_INTERVAL_BYTES
-            {
-                buffer.push_annotation(annotator.checksum_line());
-            }
-        }
-        *selected = ctx.repl_stream.selected_db();
-        self.aof.last_append_ms = ctx.now.mono_ms();
-        ctx.repl_stream.trim();
     }
 
     /// Reports the AOF's progress to the replication stream.
@@ -333,7 +276,7 @@ impl Persistence {
         while self.aof.buffered_bytes() > MAX_BUFFER_BYTES
             && ctx.config.appendfsync == Appendfsync::Always
             && self.aof.failure.is_none()
-            && !self.aof.jobs.is_empty()
+            && !self.aof.fsync.is_idle()
         {
             ctx.keyspace.background().wait_synced();
             self.handle_completions(ctx);
@@ -347,7 +290,7 @@ impl Persistence {
         let suspended = self.is_fsync_suspended(ctx);
         match ctx.config.appendfsync {
             Appendfsync::Always if !suspended => self.maybe_submit_batch(ctx),
-            _ if self.aof.has_write_in_flight() => {}
+            _ if self.aof.fsync.has_write_in_flight() => {}
             policy => {
                 if self.should_write_now(ctx, policy) {
                     self.write_aof(ctx);
@@ -355,26 +298,23 @@ impl Persistence {
                 self.maybe_fsync(ctx, policy, suspended);
             }
         }
-        self.aof.flush_us += (ctx.clock.mono_ns() - started_ns) / 1000;
+        self.aof.stats.flush_us += (ctx.clock.mono_ns() - started_ns) / 1000;
     }
 
     /// Returns false if the write should be postponed. Under `everysec`, a write waits for a running fsync
-    /// for up to [`MAX_POSTPONE_MS`].
+    /// for up to two seconds.
     fn should_write_now(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync) -> bool {
-        let now_ms = ctx.now.mono_ms();
         let aof = &mut self.aof;
         let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();
-        if !can_postpone || aof.jobs.is_empty() || aof.buffer.is_empty() {
-            aof.postponed_since_ms = None;
+        if !can_postpone || aof.fsync.is_idle() || aof.queue.is_empty() {
+            aof.queue.stop_postponing();
             return true;
         }
-        let since_ms = *aof.postponed_since_ms.get_or_insert(now_ms);
-        if now_ms - since_ms < MAX_POSTPONE_MS {
-            aof.replied_offset = aof.buffered_offset(ctx.repl_stream);
+        let end_offset = aof.buffered_offset(ctx.repl_stream);
+        if aof.queue.try_postpone(ctx.now.mono(), end_offset) {
             return false;
         }
-        aof.postponed_since_ms = None;
-        aof.delayed_fsyncs += 1;
+        aof.stats.delayed_fsyncs += 1;
         log::info!(
             "Asynchronous AOF fsync is taking too long (disk is busy?). Writing the AOF buffer without \
              waiting for fsync to complete, this may slow down the server."
@@ -385,7 +325,7 @@ impl Persistence {
     /// Writes the buffer on the main thread and handles any error.
     pub(super) fn write_aof(&mut self, ctx: &mut PersistCtx<'_>) {
         let started_ns = ctx.clock.mono_ns();
-        if ctx.config.debug.aof_flush_sleep_us > 0 && !self.aof.buffer.is_empty() {
+        if ctx.config.debug.aof_flush_sleep_us > 0 && !self.aof.queue.is_empty() {
             ctx.clock.sleep(ctx.config.debug.aof_flush_sleep_us * 1000);
         }
         if let Err(failure) = self.try_write_aof(ctx) {
@@ -398,11 +338,12 @@ impl Persistence {
     /// Writes the buffer on the main thread. On failure, the buffer is kept for a retry.
     pub(super) fn try_write_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), AofFailure> {
         let aof = &mut self.aof;
-        let Some(file) = &aof.file else { return Ok(()) };
-        if !aof.buffer.is_empty() {
-            file.write(&aof.buffer).map_err(|error| AofFailure::from_write_error(Some(file), error))?;
+        let Some(file) = aof.files.writer() else { return Ok(()) };
+        if !aof.queue.is_empty() {
+            file.write(aof.queue.buffer())
+                .map_err(|error| AofFailure::from_write_error(Some(file), error))?;
         }
-        aof.buffer.clear();
+        aof.queue.clear();
         let end_offset = self.aof.buffered_offset(ctx.repl_stream);
         self.ack_aof(ctx, SinkAck::Written(end_offset));
         Ok(())
@@ -415,11 +356,11 @@ impl Persistence {
             return;
         }
         self.fill_aof_buffer(ctx);
-        let is_idle = ctx.now.mono_ms().saturating_sub(self.aof.last_append_ms) >= IDLE_CHECKSUM_DELAY_MS;
+        let is_idle = ctx.now.mono().ms_since(self.aof.files.last_append()) >= IDLE_CHECKSUM_DELAY_MS;
         if is_idle && ctx.config.aof_checksum && self.aof.failure.is_none() {
-            let before = self.aof.buffer.len();
+            let before = self.aof.buffered_bytes();
             self.aof.append_checksum();
-            if self.aof.buffer.len() > before {
+            if self.aof.buffered_bytes() > before {
                 self.flush_aof_buffer(ctx);
             }
         }
@@ -434,7 +375,7 @@ impl Persistence {
     /// Writes and fsyncs everything, blocking until done. Used before shutdown, reloading or disabling the
     /// AOF. Returns false on failure.
     pub fn flush_aof_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
-        if self.aof.file.is_none() {
+        if !self.aof.is_open() {
             return true;
         }
         self.wait_for_aof_jobs(ctx);

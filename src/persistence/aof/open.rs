@@ -2,23 +2,21 @@
 //! the first base if needed and opens the last incr file for appending.
 
 use super::load::{AofSource, LoadFailure, sources};
-use crate::aof::manifest::{self, AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
+use crate::aof::manifest::{AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
 use crate::aof::reader::ReplAnnotation;
-use crate::aof::rewrite as commands;
-use crate::aof::writer::{Annotator, AofWriter};
+use crate::aof::rewrite::{self, RewriteOptions};
 use crate::config::Config;
 use crate::keyspace::Db;
+use crate::persistence::AofState;
 use crate::persistence::backup::remove_temp_aof;
 use crate::persistence::rdb::save::{rdb_options, repl_aux_fields};
-use crate::persistence::{Aof, AofState};
 use crate::persistence::{PersistCtx, Persistence};
-use crate::propagation::{ReplOffset, SinkAck, SinkKind};
+use crate::propagation::{SinkAck, SinkKind};
 use crate::rdb::{self, RdbPurpose, SaveObserver};
 use aikv_sys::file::{self, SequentialFile, WritebackMode};
 use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// The result of looking for an AOF at startup.
 #[derive(Debug)]
@@ -37,14 +35,14 @@ pub fn aof_dir_in(data_dir: PathBuf, config: &Config) -> AofDir {
 impl Persistence {
     /// Reads the manifest and returns the files to load. Called once at startup if `appendonly` is set.
     pub fn find_aof_at_startup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<StartupAof, LoadFailure> {
-        self.aof.dir = self.configured_aof_dir(ctx)?;
+        self.aof.files.set_dir(self.configured_aof_dir(ctx)?);
         self.aof.state = AofState::On;
-        self.aof.manifest = self.load_or_init_manifest(ctx)?;
-        if self.aof.manifest.is_empty() {
+        self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
+        if self.aof.files.manifest().is_empty() {
             self.upgrade_legacy_aof()?;
         }
         self.finish_upgrade()?;
-        if self.aof.manifest.is_empty() {
+        if self.aof.files.manifest().is_empty() {
             return Ok(StartupAof::NotFound);
         }
         Ok(StartupAof::Files(self.aof_sources()?))
@@ -57,7 +55,7 @@ impl Persistence {
     }
 
     fn read_manifest(&self) -> Result<Option<Manifest>, LoadFailure> {
-        let path = self.aof.dir.manifest_path();
+        let path = self.aof.files.dir().manifest_path();
         match Manifest::load(&path) {
             Ok(manifest) => Ok(manifest),
             Err(ManifestLoadError::Io(error)) => {
@@ -77,11 +75,11 @@ impl Persistence {
     /// Reads the manifest. If there is none, archives any existing AOF files, so that new files cannot
     /// overwrite them, and returns an empty manifest.
     pub(crate) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadFailure> {
-        remove_temp_aof(&self.aof.dir).map_err(|e| io_error_text(&e))?;
+        remove_temp_aof(self.aof.files.dir()).map_err(|e| io_error_text(&e))?;
         if let Some(manifest) = self.read_manifest()? {
             return Ok(manifest);
         }
-        let archived = self.aof.dir.archive_orphans(ctx.now.wall_ms / 1000);
+        let archived = self.aof.files.dir().archive_orphans(ctx.now.wall_ms / 1000);
         archived.map_err(|e| format!("renaming AOF files that have no manifest: {}", io_error_text(&e)))?;
         Ok(Manifest::default())
     }
@@ -90,10 +88,10 @@ impl Persistence {
     /// Returns false on failure.
     pub fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
         let archived = self.configured_aof_dir(ctx).and_then(|aof_dir| {
-            if aof_dir != self.aof.dir {
+            if aof_dir != *self.aof.files.dir() {
                 // `dir` was changed. The RDB file is in the new directory, and an AOF there may belong to
                 // another server.
-                let own = self.aof.dir.data_dir.display();
+                let own = self.aof.files.dir().data_dir.display();
                 return Err(format!("the AOF is in {own}; set `dir` to that path, or use SHUTDOWN FORCE"));
             }
             let all = [aof_dir.manifest_path(), aof_dir.legacy_file()];
@@ -110,7 +108,7 @@ impl Persistence {
     /// Starts the upgrade of a pre-Redis 7 single-file AOF by writing a manifest that lists it as the base.
     /// The manifest is written first, so that `finish_upgrade` can resume after a crash.
     fn upgrade_legacy_aof(&mut self) -> Result<(), LoadFailure> {
-        let aof_dir = &self.aof.dir;
+        let aof_dir = self.aof.files.dir();
         if !aof_dir.legacy_file().is_file() {
             return Ok(());
         }
@@ -118,16 +116,16 @@ impl Persistence {
         let failed = |e: std::io::Error| format!("upgrading {}: {}", aof_dir.aof_name, io_error_text(&e));
         aof_dir.create().map_err(failed)?;
         manifest.store(&aof_dir.manifest_path()).map_err(failed)?;
-        self.aof.manifest = manifest;
+        self.aof.files.set_manifest(manifest);
         Ok(())
     }
 
     /// Moves a single-file AOF into the AOF directory, if the manifest already lists it.
     fn finish_upgrade(&mut self) -> Result<(), LoadFailure> {
-        let aof_dir = &self.aof.dir;
+        let aof_dir = self.aof.files.dir();
         let is_legacy = |entry: &crate::aof::manifest::AofFile| entry.name == aof_dir.aof_name;
         let (old, new) = (aof_dir.legacy_file(), aof_dir.file(&aof_dir.aof_name));
-        if !self.aof.manifest.base.as_ref().is_some_and(is_legacy) || new.exists() || !old.is_file() {
+        if !self.aof.files.manifest().base.as_ref().is_some_and(is_legacy) || new.exists() || !old.is_file() {
             return Ok(());
         }
         file::rename_durably(&old, &new)
@@ -142,31 +140,11 @@ impl Persistence {
     }
 
     fn aof_sources(&self) -> Result<Vec<AofSource>, LoadFailure> {
-        let sources = sources(self.aof.manifest.files(), |name| self.aof.dir.file(name))?;
+        let sources = sources(self.aof.files.manifest().files(), |name| self.aof.files.dir().file(name))?;
         if sources.iter().all(|source| source.length == 0) {
             return Ok(Vec::new());
         }
         Ok(sources)
-    }
-
-    /// Records a loaded file, whose valid length is `length`. For the last incr file, keeps the checksum and
-    /// the offset index so that appending can continue.
-    pub(crate) fn record_loaded_file(
-        &mut self,
-        source: &AofSource,
-        length: u64,
-        checksum: Option<u64>,
-        offsets: Vec<(u64, u64)>,
-    ) {
-        if source.kind == manifest::AofFileKind::Base {
-            self.aof.base_size = length;
-        }
-        if self.aof.file.is_none() && source.kind == manifest::AofFileKind::Incr && source.last {
-            self.aof.annotator = Some(Annotator::new(length, checksum));
-            self.aof.offset_index.set_loaded(offsets);
-        } else if self.aof.file.is_none() {
-            self.aof.closed_files_size += length;
-        }
     }
 
     /// Opens the AOF for appending after loading. A new AOF first receives a base, so that it is complete
@@ -177,36 +155,35 @@ impl Persistence {
         }
         let failed =
             |e: std::io::Error| format!("Failed to persist data: opening the AOF: {}", io_error_text(&e));
-        let loaded = self.aof.manifest.clone();
+        let loaded = self.aof.files.manifest().clone();
         if loaded.is_empty() {
-            self.aof.dir.create().map_err(failed)?;
+            self.aof.files.dir().create().map_err(failed)?;
             self.create_first_base(ctx).map_err(failed)?;
         }
         self.open_last_incr(ctx, &loaded).map_err(failed)?;
         self.delete_history(ctx);
         if !ctx.config.aof_disable_auto_gc {
-            self.aof.dir.remove_orphans(&self.aof.manifest);
+            self.aof.files.dir().remove_orphans(self.aof.files.manifest());
         }
         if loaded.is_empty() && Path::new(&ctx.config.dbfilename).is_file() {
-            self.aof.dir.remove_archived();
+            self.aof.files.dir().remove_archived();
         }
-        self.aof.rewrite_base_size = self.aof.current_size();
+        self.aof.files.reset_rewrite_base_size();
         self.update_durability(ctx);
         Ok(())
     }
 
     fn create_first_base(&mut self, ctx: &mut PersistCtx<'_>) -> std::io::Result<()> {
         let format = self.base_format(ctx);
-        let aof_dir = &self.aof.dir;
-        let name = self.aof.manifest.new_base(&aof_dir.aof_name, format);
+        let name = self.aof.files.add_first_base(format);
+        let aof_dir = self.aof.files.dir();
         // Write under a temporary name: a partial base under its final name would later be archived as lost
         // data and never deleted.
         let temporary = aof_dir.temporary_base();
         let size = write_base(ctx, &temporary, format, &mut ())
             .and_then(|size| file::rename(&temporary, &aof_dir.file(&name)).map(|()| size))
             .inspect_err(|_| file::remove_if_exists(&temporary))?;
-        self.aof.base_size = size;
-        self.aof.closed_files_size = size;
+        self.aof.files.on_first_base_written(size);
         log::info!("Creating AOF base file {name} on server start");
         Ok(())
     }
@@ -216,35 +193,10 @@ impl Persistence {
         if ctx.config.aof_use_rdb_preamble { BaseFormat::Rdb } else { BaseFormat::Commands }
     }
 
-    /// Opens the last incr file, or creates the first one. The manifest is written only if it changed, so
-    /// that the server can start on a full disk.
+    /// Opens the last incr file, or creates the first one, and starts reading the replication stream.
     fn open_last_incr(&mut self, ctx: &mut PersistCtx<'_>, loaded: &Manifest) -> std::io::Result<()> {
-        let aof = &mut self.aof;
-        let name = match aof.manifest.incrs.last() {
-            Some(entry) => entry.name.clone(),
-            None => {
-                let name = aof.manifest.new_incr(&aof.dir.aof_name);
-                log::info!("Creating AOF incr file {name} on server start");
-                // Truncate any file of this name left by a crashed server.
-                drop(file::create(&aof.dir.file(&name))?);
-                name
-            }
-        };
-        let path = aof.dir.file(&name);
-        let annotator = match aof.annotator.take() {
-            Some(annotator) => annotator,
-            None => {
-                let length = std::fs::metadata(&path).map_or(0, |m| m.len());
-                Annotator::new(length, (length == 0).then_some(0))
-            }
-        };
-        let file = Arc::new(AofWriter::open(&path, annotator.length)?);
-        aof.offset_index.attach_loaded(&file);
-        aof.set_file(file, annotator);
-        if aof.manifest != *loaded {
-            file::fsync_dir(&aof.dir.path())?;
-            aof.manifest.store(&aof.dir.manifest_path())?;
-        }
+        assert!(self.aof.queue.is_empty(), "buffered commands belong to the previous file");
+        let name = self.aof.files.open_last_incr(loaded)?;
         self.attach_aof_sink(ctx);
         log::info!("Opening AOF incr file {name} on server start");
         Ok(())
@@ -261,14 +213,14 @@ impl Persistence {
             self.flush_aof_blocking(ctx);
         }
         if self.aof.state == AofState::Off {
-            self.aof.dir = self.configured_aof_dir(ctx)?;
+            self.aof.files.set_dir(self.configured_aof_dir(ctx)?);
         }
         self.rdb.mark_reloading();
         let flushed = ctx.keyspace.flush(None);
         let weight = flushed.iter().map(Db::len).sum();
         ctx.keyspace.drop_later(Box::new(flushed), weight);
         drop(ctx.functions.flush());
-        self.aof.manifest = self.read_manifest()?.unwrap_or_default();
+        self.aof.files.set_manifest(self.read_manifest()?.unwrap_or_default());
         self.delete_history(ctx);
         self.aof_sources()
     }
@@ -309,7 +261,7 @@ pub(crate) fn write_base(
             written.bytes
         }
         BaseFormat::Commands => {
-            let options = commands::RewriteOptions {
+            let options = RewriteOptions {
                 repl_position: ReplAnnotation {
                     replid: ctx.repl_stream.repl_ids().replid.clone(),
                     offset: ctx.repl_stream.end_offset().0,
@@ -318,7 +270,7 @@ pub(crate) fn write_base(
                 unix_seconds: ctx.config.aof_timestamp_enabled.then_some(ctx.now.wall_ms / 1000),
                 checksums: ctx.config.aof_checksum,
             };
-            commands::write(&mut file, ctx.keyspace, &libraries, options, observer)?
+            rewrite::write(&mut file, ctx.keyspace, &libraries, options, observer)?
         }
     };
     file.finish()?;
@@ -328,7 +280,7 @@ pub(crate) fn write_base(
 impl Persistence {
     /// Registers the AOF as a sink at the end of the replication stream.
     pub(crate) fn attach_aof_sink(&mut self, ctx: &mut PersistCtx<'_>) {
-        (self.aof.selected_db, self.aof.annotated_generation) = (ctx.repl_stream.selected_db(), None);
+        self.aof.files.on_sink_attached(ctx.repl_stream.selected_db());
         self.aof.sink = Some(
             ctx.repl_stream
                 .add_sink(SinkKind::Aof, ctx.repl_stream.end_offset())
@@ -339,25 +291,12 @@ impl Persistence {
     /// Closes the incr file and removes the AOF sink. Unwritten commands are discarded.
     pub(crate) fn detach_aof_sink(&mut self, ctx: &mut PersistCtx<'_>) {
         let aof = &mut self.aof;
-        aof.file.iter().for_each(|file| file.unlock());
-        (aof.file, aof.annotator) = (None, None);
-        aof.offset_index.clear();
-        aof.buffer.clear();
-        // Ignore jobs that are still running: their offsets would be wrong for a later sink.
-        aof.jobs.clear();
-        (aof.delaying_batch, aof.replied_offset) = (false, ReplOffset::default());
+        aof.files.close_incr();
+        aof.queue.on_sink_detached();
+        aof.fsync.forget_jobs();
         ctx.repl_stream.set_aof_write_deferred(false);
         if let Some(sink) = aof.sink.take() {
             ctx.repl_stream.ack(sink, SinkAck::Closed);
         }
-    }
-}
-
-impl Aof {
-    /// Directs all further commands to `file`. The buffer must be empty.
-    pub fn set_file(&mut self, file: Arc<AofWriter>, annotator: Annotator) {
-        assert!(self.buffer.is_empty(), "buffered commands belong to the previous file");
-        self.file = Some(file);
-        self.annotator = Some(annotator);
     }
 }

@@ -12,12 +12,13 @@
 //! In [`AofState::WaitRewrite`] there is no valid base yet. Commands then go to a temporary incr file, which
 //! enters the manifest together with the base.
 
+use super::files::remove_history;
 use super::open::write_base;
-use crate::aof::manifest::{AofDir, AofFileKind, BaseFormat, Manifest};
-use crate::aof::writer::{Annotator, AofWriter};
+use crate::aof::manifest::{BaseFormat, Manifest};
+use crate::aof::writer::AofWriter;
 use crate::config::{Appendfsync, Engine};
 use crate::persistence::child::{self, ChildKind};
-use crate::persistence::{Aof, AofFailure, AofState, LOCK_FILE, PersistCtx, PersistEvent, Persistence};
+use crate::persistence::{AofFailure, AofState, LOCK_FILE, PersistCtx, PersistEvent, Persistence};
 use crate::propagation::{ReplOffset, SinkAck};
 use aikv_sys::fork::{ChildExit, Pid};
 use aikv_sys::log;
@@ -37,10 +38,10 @@ const URGENT_RETRY_INTERVAL_S: u64 = 10;
 /// The scheduling state, progress and statistics of AOF rewrites.
 pub struct AofRewrite {
     /// True if a rewrite should start as soon as possible.
-    pub scheduled: bool,
+    scheduled: bool,
     /// True if the running or next rewrite captures writes that are missing from the AOF: those that clients
     /// made while this server was a writable replica.
-    pub(crate) captures_unlogged_writes: bool,
+    captures_unlogged_writes: bool,
     /// True if the last rewrite succeeded.
     pub last_ok: bool,
     /// Duration of the last rewrite.
@@ -121,6 +122,24 @@ impl AofRewrite {
     /// Requests a rewrite as soon as possible.
     pub fn schedule(&mut self) {
         self.scheduled = true;
+    }
+
+    pub fn is_scheduled(&self) -> bool {
+        self.scheduled
+    }
+
+    pub(super) fn unschedule(&mut self) {
+        self.scheduled = false;
+    }
+
+    pub(super) fn captures_unlogged_writes(&self) -> bool {
+        self.captures_unlogged_writes
+    }
+
+    /// Drops all reasons for another rewrite after the AOF was disabled.
+    pub(super) fn on_aof_disabled(&mut self) {
+        self.captures_unlogged_writes = false;
+        self.scheduled = false;
     }
 
     /// Clears the failure count, so that the next rewrite is not delayed.
@@ -234,7 +253,7 @@ impl Persistence {
     /// Re-enters the data directory if it was deleted and recreated while the server was running. Fails if
     /// another server has locked the new directory.
     fn reenter_data_dir(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
-        let dir = &self.aof.dir.data_dir;
+        let dir = &self.aof.files.dir().data_dir;
         if std::env::current_dir().is_ok() || dir.as_os_str().is_empty() {
             return Ok(());
         }
@@ -263,21 +282,21 @@ impl Persistence {
     pub(crate) fn prepare_aof_dir(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         let aof_dir = self.configured_aof_dir(ctx)?;
         aof_dir.check_unused().map_err(|e| e.to_string())?;
-        self.aof.dir = aof_dir;
-        self.aof.manifest = self.load_or_init_manifest(ctx)?;
-        self.aof.dir.create().map_err(|e| e.to_string())
+        self.aof.files.set_dir(aof_dir);
+        self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
+        self.aof.files.dir().create().map_err(|e| e.to_string())
     }
 
     /// Has the fsync thread create the next incr file and add it to the manifest.
     fn prepare_incr(&mut self, ctx: &mut PersistCtx<'_>) {
         let aof = &mut self.aof;
-        let mut manifest = aof.manifest.clone();
-        let name = manifest.new_incr(&aof.dir.aof_name);
-        let (path, manifest_path) = (aof.dir.file(&name), aof.dir.manifest_path());
+        let mut manifest = aof.files.manifest().clone();
+        let name = manifest.new_incr(&aof.files.dir().aof_name);
+        let (path, manifest_path) = (aof.files.dir().file(&name), aof.files.dir().manifest_path());
         log::info!("Creating AOF incr file {name} on background rewrite");
         let opened: SharedWriter = Arc::default();
         let (shared_writer, new_manifest) = (Arc::clone(&opened), manifest.clone());
-        let aof_dir = aof.dir.clone();
+        let aof_dir = aof.files.dir().clone();
         let work = move || {
             aof_dir.create()?;
             let file = AofWriter::create(&path)?;
@@ -293,8 +312,7 @@ impl Persistence {
             *shared_writer.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
             Ok(())
         };
-        aof.next_token += 1;
-        let token = aof.next_token;
+        let token = aof.fsync.new_token();
         aof.rewrite.phase = RewritePhase::Preparing { token, manifest, file: opened };
         self.submit_file_job(ctx, Box::new(work), token);
     }
@@ -324,7 +342,7 @@ impl Persistence {
                 let file = file.lock().unwrap_or_else(PoisonError::into_inner).take();
                 let started = match (result, file) {
                     (Ok(()), Some(file)) => {
-                        self.aof.manifest = manifest;
+                        self.aof.files.set_manifest(manifest);
                         let is_broken = file.is_broken();
                         self.switch_file(ctx, file);
                         if is_broken {
@@ -348,8 +366,8 @@ impl Persistence {
                 match result {
                     Ok(()) => self.rewrite_succeeded(ctx, manifest, position, size),
                     Err(error) => {
-                        if manifest.is_stored_at(&self.aof.dir.manifest_path()) {
-                            self.aof.manifest = manifest;
+                        if manifest.is_stored_at(&self.aof.files.dir().manifest_path()) {
+                            self.aof.files.set_manifest(manifest);
                         }
                         self.rewrite_failed(ctx, &format!("installing the new files: {error}"));
                     }
@@ -362,11 +380,11 @@ impl Persistence {
     /// Switches to a new incr file without a rewrite, and blocks until the previous file is fsynced.
     pub(crate) fn rotate_incr(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         self.require_successful_write(ctx)?;
-        let before = self.aof.manifest.incrs.len();
+        let before = self.aof.files.manifest().incrs.len();
         self.prepare_incr(ctx);
         self.wait_for_rewrite_jobs(ctx);
         self.wait_for_threads(ctx);
-        if self.aof.manifest.incrs.len() > before && self.aof.failure.is_none() {
+        if self.aof.files.manifest().incrs.len() > before && self.aof.failure.is_none() {
             Ok(())
         } else {
             Err("failed to switch to a new AOF incr file; check server logs".to_owned())
@@ -381,43 +399,41 @@ impl Persistence {
         }
         let broken = matches!(self.aof.failure, Some(AofFailure::Broken(_)));
         let always = ctx.config.appendfsync == Appendfsync::Always && !self.is_fsync_suspended(ctx);
-        match () {
-            () if broken || self.aof.file.is_none() => {}
-            () if always || self.aof.has_write_in_flight() => self.submit_batch(ctx),
-            () => {
+        if !broken && self.aof.is_open() {
+            if always || self.aof.fsync.has_write_in_flight() {
+                self.submit_batch(ctx);
+            } else {
                 self.write_aof(ctx);
                 self.submit_fsync(ctx);
             }
         }
         let aof = &mut self.aof;
-        if !aof.buffer.is_empty() {
+        if !aof.queue.is_empty() {
             // The old file could not be written. Only the new base will contain these writes.
-            aof.buffer.clear();
-            aof.offset_index.clear();
+            aof.queue.clear();
+            aof.files.on_commands_dropped();
             match aof.failure.take() {
                 Some(AofFailure::Write(error)) => self.on_aof_failure(ctx, AofFailure::Broken(error)),
                 failure => aof.failure = failure,
             }
         }
         let aof = &mut self.aof;
-        aof.closed_files_size += aof.annotator.as_ref().map_or(0, |a| a.length);
-        aof.set_file(Arc::new(file), Annotator::new(0, Some(0)));
+        assert!(aof.queue.is_empty(), "buffered commands belong to the previous file");
+        aof.files.switch_incr(file);
         ctx.repl_stream.reset_selected_db();
-        self.aof.annotated_generation = None;
     }
 
     /// Creates the temporary incr file that a newly enabled AOF uses until it has a base.
     fn open_temporary_incr(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         // A killed rewrite may have left one open.
         self.drop_temporary_incr(ctx);
-        let aof_dir = &self.aof.dir;
+        let aof_dir = self.aof.files.dir();
         let path = aof_dir.temporary_incr();
         let file = aof_dir.create().and_then(|()| AofWriter::create(&path));
         let file = file.map_err(|e| format!("{}: {e}", path.display()))?;
         log::info!("Creating the temp incr aof file {}", path.display());
-        self.aof.closed_files_size = 0;
-        self.aof.buffer.clear();
-        self.aof.set_file(Arc::new(file), Annotator::new(0, Some(0)));
+        self.aof.queue.clear();
+        self.aof.files.start_temporary_incr(file);
         self.attach_aof_sink(ctx);
         self.update_durability(ctx);
         Ok(())
@@ -434,7 +450,7 @@ impl Persistence {
         }
         let format = self.base_format(ctx);
         // Do not use the working directory: `dir` may have changed since the AOF was opened.
-        let data_dir = self.aof.dir.data_dir.clone();
+        let data_dir = self.aof.files.dir().data_dir.clone();
         let temp_path_for = |pid| data_dir.join(temp_base_path(pid));
         let started = self.start_child(ctx, ChildKind::AofRewrite, temp_path_for, &[], |ctx, reporter| {
             let path = temp_path_for(process::pid() as Pid);
@@ -484,12 +500,12 @@ impl Persistence {
     /// Has the fsync thread install the new base, store the manifest and delete the history files.
     fn finish_rewrite(&mut self, ctx: &mut PersistCtx<'_>, pending: PendingBase) {
         let aof = &mut self.aof;
-        let aof_dir = aof.dir.clone();
-        let mut manifest = aof.manifest.clone();
+        let aof_dir = aof.files.dir().clone();
+        let mut manifest = aof.files.manifest().clone();
         let base = aof_dir.file(&manifest.new_base(&aof_dir.aof_name, pending.format));
         let mut incr = None;
         if aof.state == AofState::WaitRewrite {
-            let file = Arc::clone(aof.file.as_ref().expect("the temporary incr file is open"));
+            let file = Arc::clone(aof.files.writer().expect("the temporary incr file is open"));
             incr =
                 Some((file, aof_dir.temporary_incr(), aof_dir.file(&manifest.new_incr(&aof_dir.aof_name))));
         }
@@ -519,8 +535,7 @@ impl Persistence {
             }
             Ok(())
         };
-        aof.next_token += 1;
-        let token = aof.next_token;
+        let token = aof.fsync.new_token();
         aof.rewrite.phase =
             RewritePhase::Finishing { token, manifest, fork_offset: pending.fork_offset, size };
         self.submit_file_job(ctx, Box::new(work), token);
@@ -534,9 +549,7 @@ impl Persistence {
         size: u64,
     ) {
         let aof = &mut self.aof;
-        aof.manifest = manifest;
-        aof.offset_index.retain_file(aof.file.as_ref());
-        (aof.base_size, aof.closed_files_size) = (size, size);
+        aof.files.on_rewrite_installed(manifest, size);
         let rewrite = &mut aof.rewrite;
         (rewrite.failures, rewrite.captures_unlogged_writes) = (0, false);
         rewrite.count += 1;
@@ -545,13 +558,11 @@ impl Persistence {
         if aof.state == AofState::WaitRewrite {
             (aof.state, aof.start_failed) = (AofState::On, false);
         }
-        // Automatic rewrites measure growth from this size.
-        aof.rewrite_base_size = aof.current_size();
         log::info!("Background AOF rewrite finished successfully");
         self.ack_aof(ctx, SinkAck::Fsynced(fork_offset));
         let aof = &mut self.aof;
         if matches!(aof.failure, Some(AofFailure::Broken(_))) {
-            if aof.file.as_ref().is_some_and(|file| file.is_broken()) {
+            if aof.files.is_writer_broken() {
                 aof.rewrite.schedule()
             } else {
                 log::warn!("AOF rewrite replaced the broken file. Writes are accepted again.");
@@ -586,10 +597,10 @@ impl Persistence {
     /// Closes and deletes the temporary incr file, if any. The next base will contain its writes.
     pub(crate) fn drop_temporary_incr(&mut self, ctx: &mut PersistCtx<'_>) {
         let aof = &mut self.aof;
-        if aof.state != AofState::WaitRewrite || aof.file.is_none() {
+        if aof.state != AofState::WaitRewrite || !aof.is_open() {
             return;
         }
-        let path = aof.dir.temporary_incr();
+        let path = aof.files.dir().temporary_incr();
         self.detach_aof_sink(ctx);
         log::info!("Removing the temp incr aof file {} in the background", path.display());
         drop(file::remove(&path));
@@ -647,7 +658,7 @@ impl Persistence {
 
     fn has_aof_outgrown_limit(&self, ctx: &PersistCtx<'_>) -> bool {
         let (aof, config) = (&self.aof, &ctx.config);
-        let size = aof.current_size();
+        let size = aof.files.current_size();
         let percentage = u64::from(config.auto_aof_rewrite_percentage);
         if self.backup.blocks_rewrite()
             || aof.state != AofState::On
@@ -656,7 +667,7 @@ impl Persistence {
         {
             return false;
         }
-        let base = aof.rewrite_base_size.max(1);
+        let base = aof.files.rewrite_base_size().max(1);
         let growth = (size as i128 * 100 / i128::from(base)) - 100;
         let due = growth >= i128::from(percentage);
         if due && aof.rewrite.retry_at_s.is_none() {
@@ -689,33 +700,12 @@ impl Persistence {
 
     /// Deletes the history files, unless `aof-disable-auto-gc` is set or a rewrite is running.
     pub fn delete_history(&mut self, ctx: &mut PersistCtx<'_>) {
-        let Aof { manifest, dir: folder, rewrite, .. } = &mut self.aof;
-        if !ctx.config.aof_disable_auto_gc && !rewrite.is_running() {
-            remove_history(manifest, folder);
+        if !ctx.config.aof_disable_auto_gc && !self.aof.rewrite.is_running() {
+            self.aof.files.delete_history();
         }
     }
 }
 
 fn error_text_of(result: io::Result<()>) -> String {
     result.err().map_or_else(String::new, |error| io_error_text(&error))
-}
-
-/// Removes the history files from the manifest, then deletes them.
-fn remove_history(manifest: &mut Manifest, aof_dir: &AofDir) {
-    if manifest.history.is_empty() {
-        return;
-    }
-    let history = std::mem::take(&mut manifest.history);
-    if let Err(error) = manifest.store(&aof_dir.manifest_path()) {
-        log::warn!("Failed to write the AOF manifest: {error}");
-        manifest.history = history;
-        return;
-    }
-    for entry in history {
-        debug_assert_eq!(entry.kind, AofFileKind::History);
-        log::info!("Removing the history file {} in the background", entry.name);
-        if let Err(error) = file::remove(&aof_dir.file(&entry.name)) {
-            log::warn!("Failed to remove AOF history file {}: {error}", entry.name);
-        }
-    }
 }

@@ -55,7 +55,7 @@ impl Persistence {
         if self.start_rewrite(ctx).is_err() {
             self.aof.start_failed = failed_before;
             self.aof.state = AofState::Off;
-            self.aof.rewrite.scheduled = false;
+            self.aof.rewrite.unschedule();
             return Err("Unable to turn on AOF. Check server logs.".to_owned());
         }
         Ok(())
@@ -96,8 +96,8 @@ impl Persistence {
         let aof = &mut self.aof;
         aof.state = AofState::Off;
         (aof.failure, aof.start_failed) = (None, false);
-        (aof.has_unlogged_writes, aof.rewrite.captures_unlogged_writes, aof.rewrite.scheduled) =
-            (false, false, false);
+        aof.has_unlogged_writes = false;
+        aof.rewrite.on_aof_disabled();
         self.update_durability(ctx);
     }
 }

@@ -293,7 +293,7 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     if ctx.server.cluster.is_some() {
         // Forward the message directly. From the Raft log, each shard member would publish it again.
         ctx.server.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
-    } else if ctx.server.has_recent_replicas() && ctx.server.persistence.aof.failure.is_none() {
+    } else if ctx.server.has_recent_replicas() && ctx.server.persistence.aof.failure().is_none() {
         // Propagate it for the subscribers on replicas. It then also reaches the AOF, so skip this after an
         // AOF failure, when it would accumulate in memory.
         ctx.propagate = Propagate::Always;

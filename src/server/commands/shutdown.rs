@@ -197,7 +197,7 @@ impl Server {
         // If the AOF is enabled but incomplete, the next start would load old data or none.
         let aof_incomplete = self.config.appendonly && self.persistence.aof.is_incomplete();
         // The next start loads the AOF if it is enabled, and the RDB file otherwise.
-        let has_aof = self.config.appendonly && self.persistence.aof.state == AofState::On;
+        let has_aof = self.config.appendonly && self.persistence.aof.state() == AofState::On;
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
         let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && !self.is_loading();
@@ -237,7 +237,7 @@ impl Server {
         let is_complete = self.with_persistence(Persistence::flush_aof_blocking);
         let aof = &self.persistence.aof;
         is_complete
-            || (matches!(aof.failure, Some(AofFailure::Write(_)))
+            || (matches!(aof.failure(), Some(AofFailure::Write(_)))
                 && !aof.has_unwritten_acked_writes(&self.repl_stream))
     }
 
@@ -256,7 +256,7 @@ impl Server {
     /// made while it was a replica. An RDB file can stand in for it, but not under NOSAVE: a script may be
     /// half done, or the dataset may be worse than the AOF.
     fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
-        let is_first = self.persistence.aof.state == AofState::WaitRewrite;
+        let is_first = self.persistence.aof.state() == AofState::WaitRewrite;
         let is_needed = self.config.appendonly && self.persistence.aof.is_incomplete();
         let is_rewriting =
             self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::AofRewrite);

@@ -256,8 +256,8 @@ impl Server {
 
     /// Returns true if the local AOF is healthy and fsynced up to `offset`.
     fn is_fsynced(&self, offset: ReplOffset) -> bool {
-        self.persistence.aof.state == AofState::On
-            && self.persistence.aof.failure.is_none()
+        self.persistence.aof.state() == AofState::On
+            && self.persistence.aof.failure().is_none()
             && self.fsynced_offset() >= offset
     }
 
@@ -311,7 +311,7 @@ impl Server {
     /// Unblocks the clients whose writes are now fsynced. If the AOF was turned off, all clients waiting for
     /// it get an error.
     pub(crate) fn process_aof_waits(&mut self) {
-        let aof_off = self.persistence.aof.state == AofState::Off;
+        let aof_off = self.persistence.aof.state() == AofState::Off;
         let reached = if aof_off { ReplOffset::MAX } else { self.fsynced_offset() };
         for id in self.blocked.aof_waiters_up_to(reached) {
             let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));

@@ -122,7 +122,7 @@ impl TestEnv {
         for _ in 0..1000 {
             self.advance_time(100);
             if !self.server.persistence.aof.rewrite.is_running()
-                && !self.server.persistence.aof.rewrite.scheduled
+                && !self.server.persistence.aof.rewrite.is_scheduled()
             {
                 return;
             }
@@ -406,7 +406,7 @@ fn full_disk_rejects_writes_until_retry_succeeds() {
         inject_fault(FileOperation::Write, libc::ENOSPC);
         env.send(writer, &["SET k 2"]);
         env.drain_background();
-        assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Write(_))), "{policy}");
+        assert!(matches!(env.server.persistence.aof.failure(), Some(AofFailure::Write(_))), "{policy}");
         let disconnected = env.server.clients.get(writer).is_none_or(|c| c.close.is_some());
         assert!(disconnected, "{policy}: the writer must be disconnected");
         env.send(reader, &["SET k 3", "GET k"]);
@@ -414,10 +414,10 @@ fn full_disk_rejects_writes_until_retry_succeeds() {
         assert!(replies.starts_with("-MISCONF Errors writing to the AOF file: No space"), "{replies}");
         assert!(replies.ends_with("$1\r\n2\r\n"), "reads must continue: {replies}");
         env.advance_time(1100);
-        assert!(env.server.persistence.aof.failure.is_some(), "the disk is still full");
+        assert!(env.server.persistence.aof.failure().is_some(), "the disk is still full");
         DiskFault::inject(None);
         env.advance_time(1100);
-        assert!(env.server.persistence.aof.failure.is_none(), "{policy}");
+        assert!(env.server.persistence.aof.failure().is_none(), "{policy}");
         env.send(reader, &["SET k 4"]);
         env.drain_background();
         assert_eq!(text(env.take_output(reader)), "+OK\r\n");
@@ -457,7 +457,7 @@ fn failed_fsync_rejects_writes_until_rewrite() {
         inject_fault(FileOperation::Sync, libc::EIO);
         env.send(writer, &["SET k 2"]);
         env.advance_time(1100);
-        assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Broken(_))), "{policy}");
+        assert!(matches!(env.server.persistence.aof.failure(), Some(AofFailure::Broken(_))), "{policy}");
         let synced = |env: &TestEnv| {
             env.server.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
         };
@@ -471,7 +471,7 @@ fn failed_fsync_rejects_writes_until_rewrite() {
         // Automatic rewrites have failed and are backing off. A manual rewrite starts immediately.
         env.send(reader, &["BGREWRITEAOF"]);
         env.wait_for_rewrite();
-        assert!(env.server.persistence.aof.failure.is_none(), "{policy}");
+        assert!(env.server.persistence.aof.failure().is_none(), "{policy}");
         env.take_output(reader);
         env.send(reader, &["SET j 4"]);
         env.drain_background();
@@ -584,11 +584,11 @@ fn enabling_aof_saves_dataset_and_disabling_keeps_files() {
     let mut env = TestEnv::new(&[("appendonly", "no")]);
     let client = env.client();
     env.send(client, &["SET a 1", "CONFIG SET appendonly yes", "SET b 2"]);
-    assert_eq!(env.server.persistence.aof.state, AofState::WaitRewrite);
+    assert_eq!(env.server.persistence.aof.state(), AofState::WaitRewrite);
     env.wait_for_rewrite();
-    assert_eq!(env.server.persistence.aof.state, AofState::On);
+    assert_eq!(env.server.persistence.aof.state(), AofState::On);
     env.send(client, &["SET c 3", "CONFIG SET appendonly no", "SET d 4"]);
-    assert_eq!(env.server.persistence.aof.state, AofState::Off);
+    assert_eq!(env.server.persistence.aof.state(), AofState::Off);
     let some = |text: &str| Some(text.as_bytes().to_vec());
     assert_eq!(reloaded(&["a", "b", "c", "d"]), [some("1"), some("2"), some("3"), None]);
 }
@@ -609,7 +609,7 @@ fn failed_aof_restart_after_resync_rejects_writes_until_retry() {
             env.advance_time(10_000);
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
-        assert_ne!(env.server.persistence.aof.state, AofState::On, "{operation:?}");
+        assert_ne!(env.server.persistence.aof.state(), AofState::On, "{operation:?}");
         env.send(client, &["SET a 2", "GET a"]);
         let replies = text(env.take_output(client));
         assert!(replies.starts_with("-MISCONF") && replies.ends_with("$1\r\n1\r\n"), "{replies}");
@@ -622,7 +622,7 @@ fn failed_aof_restart_after_resync_rejects_writes_until_retry() {
         DiskFault::inject(None);
         env.advance_time(10_000);
         env.wait_for_rewrite();
-        assert_eq!(env.server.persistence.aof.state, AofState::On, "{operation:?}");
+        assert_eq!(env.server.persistence.aof.state(), AofState::On, "{operation:?}");
         env.send(client, &["SET a 2"]);
         env.drain_background();
         assert_eq!(text(env.take_output(client)), "+OK\r\n");
@@ -876,11 +876,11 @@ fn group_commit_counts_clients_not_commands() {
             }
         };
         feed(&mut env, busy, 100);
-        assert_eq!(env.server.persistence.aof.writers, 1);
+        assert_eq!(env.server.persistence.aof.writers(), 1);
         feed(&mut env, other, 1);
         feed(&mut env, busy, 10);
-        assert_eq!(env.server.persistence.aof.writers, 2);
-        env.server.persistence.aof.writers = 0;
+        assert_eq!(env.server.persistence.aof.writers(), 2);
+        env.server.persistence.aof.reset_writers();
         env.server.before_sleep();
     }
 }
@@ -894,7 +894,7 @@ fn aof_load_does_not_republish_messages() {
     query(&mut env.server, "PUBLISH news old");
     assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     let aof = &env.server.persistence.aof;
-    let path = aof.dir.file(&aof.manifest.incrs.last().unwrap().name);
+    let path = aof.files().dir().file(&aof.files().manifest().incrs.last().unwrap().name);
     let mut written = std::fs::read(&path).unwrap();
     assert!(!text(written.clone()).contains("PUBLISH"), "PUBLISH must not be propagated without replicas");
     // With replicas, the AOF would contain the message.
@@ -930,7 +930,7 @@ fn failed_write_retry_does_not_disconnect_readers() {
     env.server.process_input(reader);
     env.server.run_cron();
     env.server.before_sleep();
-    assert!(env.server.persistence.aof.failure.is_some());
+    assert!(env.server.persistence.aof.failure().is_some());
     assert_eq!(text(env.take_output(reader)), "$-1\r\n");
     DiskFault::inject(None);
 }

@@ -218,8 +218,13 @@ fn enabling_aof_fails_while_another_server_uses_it() {
     }
     assert_eq!(std::fs::read(MANIFEST).unwrap(), manifest);
     // A replica in AOF catch-up may keep the file open.
-    let catch_up =
-        env.server.persistence.aof.offset_index.catch_up_from(env.server.repl_stream.end_offset().0);
+    let catch_up = env
+        .server
+        .persistence
+        .aof
+        .files()
+        .offset_index()
+        .catch_up_from(env.server.repl_stream.end_offset().0);
     assert!(catch_up.is_some());
     env.send(client, &["CONFIG SET appendonly no"]);
     assert_eq!(query(&mut other, "CONFIG SET appendonly yes"), "+OK\r\n");
@@ -247,7 +252,7 @@ fn deleted_aof_dir_rejects_writes_until_rewrite() {
         }
         env.advance_time(1100);
         env.advance_time(1100);
-        assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Broken(_))), "{policy}");
+        assert!(matches!(env.server.persistence.aof.failure(), Some(AofFailure::Broken(_))), "{policy}");
         env.send(other, &["SET c 3"]);
         let rejection = String::from_utf8(env.take_output(other)).unwrap();
         assert!(rejection.starts_with("-MISCONF Errors writing to the AOF file"), "{policy}: {rejection}");
@@ -296,7 +301,7 @@ fn full_disk_does_not_prevent_shutdown_or_startup() {
         DiskFault::inject(Some(full));
         env.send(client, &["SET a 2"]);
         env.advance_time(100);
-        assert_eq!(env.server.persistence.aof.state, AofState::On);
+        assert_eq!(env.server.persistence.aof.state(), AofState::On);
         env.server.shutdown_by_signal(Signal::Terminate);
         env.server.run_cron();
         assert!(env.server.env.take_net_requests().contains(&NetOp::Exit(0)), "{policy}");
@@ -321,7 +326,7 @@ fn shutdown_fails_until_postponed_write_is_persisted() {
         after_bytes: 0,
     }));
     env.drain_background();
-    assert!(matches!(env.server.persistence.aof.failure, Some(AofFailure::Write(_))));
+    assert!(matches!(env.server.persistence.aof.failure(), Some(AofFailure::Write(_))));
     query(&mut env.server, "SHUTDOWN");
     assert_eq!(
         env.server.env.take_net_requests(),

@@ -71,7 +71,7 @@ fn restarted(options: &[(&str, &str)]) -> Server {
 /// Returns the path of the open incr file.
 fn incr_path(server: &Server) -> PathBuf {
     let aof = &server.persistence.aof;
-    aof.dir.file(&aof.manifest.incrs.last().unwrap().name)
+    aof.files().dir().file(&aof.files().manifest().incrs.last().unwrap().name)
 }
 
 fn has_key(server: &Server, db: usize, key: &str) -> bool {
@@ -195,7 +195,7 @@ fn fsync_from_before_full_resync_does_not_ack_new_stream() {
     env.drain_background();
     let end = env.server.repl_stream.end_offset();
     assert!(env.server.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)) <= end);
-    assert!(env.server.persistence.aof.failure.is_none());
+    assert!(env.server.persistence.aof.failure().is_none());
 }
 
 /// Returns a promoted replica that accepted a local write before its promotion.
@@ -222,7 +222,7 @@ fn shutdown_before_aof_rewrite_preserves_local_writes() {
     // The event loop finishes its iteration after `SHUTDOWN`.
     env.advance_time(200);
     assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n100\r\n");
-    let aof = env.server.persistence.aof.dir.path();
+    let aof = env.server.persistence.aof.files().dir().path();
     let names = std::fs::read_dir(aof).unwrap().map(|entry| entry.unwrap().file_name());
     let is_leftover = |name: &str| ["lost-", "old-", "replaced"].iter().any(|marker| name.contains(marker));
     let left: Vec<_> = names.filter(|name| is_leftover(&name.to_string_lossy())).collect();
@@ -235,7 +235,7 @@ fn shutdown_nosave_before_aof_rewrite_needs_force_and_keeps_aof() {
     // Remove the file left by the full resync.
     std::fs::remove_file("dump.rdb").unwrap();
     query(&mut env.server, "FLUSHALL");
-    let manifest = env.server.persistence.aof.dir.manifest_path();
+    let manifest = env.server.persistence.aof.files().dir().manifest_path();
     for (command, exits) in [("SHUTDOWN NOSAVE", false), ("SHUTDOWN NOSAVE FORCE", true)] {
         query(&mut env.server, command);
         assert_eq!(env.server.env.take_net_requests().contains(&NetOp::Exit(0)), exits, "{command}");
@@ -252,7 +252,7 @@ fn shutdown_before_aof_rewrite_preserves_aof_in_other_dir() {
     std::fs::write(&other, "file appendonly.aof.1.incr.aof seq 1 type i\n").unwrap();
     assert_eq!(query(&mut env.server, "CONFIG SET dir other"), "+OK\r\n");
     assert!(query(&mut env.server, "SHUTDOWN").starts_with("-ERR"));
-    assert!(other.exists() && env.server.persistence.aof.dir.manifest_path().exists());
+    assert!(other.exists() && env.server.persistence.aof.files().dir().manifest_path().exists());
     assert_eq!(query(&mut env.server, &format!("CONFIG SET dir {}", home.display())), "+OK\r\n");
     query(&mut env.server, "SHUTDOWN");
     assert_eq!(query(&mut restarted(&[]), "GET count"), "$3\r\n100\r\n");

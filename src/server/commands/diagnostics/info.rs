@@ -324,28 +324,28 @@ fn loading(s: &Server, f: &mut Fields) {
 
 fn aof(s: &Server, f: &mut Fields) {
     let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
-    let on = aof.state != crate::persistence::AofState::Off;
+    let on = aof.state() != crate::persistence::AofState::Off;
     let ok = |ok: bool| if ok { "ok" } else { "err" };
     f.add("aof_enabled", u8::from(on));
     f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
-    f.add("aof_rewrite_scheduled", u8::from(rewrite.scheduled));
+    f.add("aof_rewrite_scheduled", u8::from(rewrite.is_scheduled()));
     f.add("backup_in_progress", u8::from(s.persistence.backup.is_in_progress()));
     f.add("aof_last_rewrite_time_sec", rewrite.last_seconds.unwrap_or(-1));
     f.add("aof_current_rewrite_time_sec", rewrite.elapsed_seconds(s.time.now.wall_ms).unwrap_or(-1));
     f.add("aof_last_bgrewrite_status", ok(rewrite.last_ok));
     f.add("aof_rewrites", rewrite.count);
     f.add("aof_rewrites_consecutive_failures", rewrite.failures());
-    f.add("aof_last_write_status", ok(aof.failure.is_none()));
+    f.add("aof_last_write_status", ok(aof.failure().is_none()));
     f.add("aof_last_cow_size", rewrite.last_cow_bytes);
     f.add("module_fork_in_progress", 0);
     f.add("module_fork_last_cow_size", 0);
     if on {
-        f.add("aof_current_size", aof.current_size());
-        f.add("aof_base_size", aof.rewrite_base_size);
+        f.add("aof_current_size", aof.files().current_size());
+        f.add("aof_base_size", aof.files().rewrite_base_size());
         f.add("aof_pending_rewrite", 0);
         f.add("aof_buffer_length", aof.buffered_bytes());
         f.add("aof_pending_bio_fsync", aof.pending_fsyncs());
-        f.add("aof_delayed_fsync", aof.delayed_fsyncs);
+        f.add("aof_delayed_fsync", aof.stats.delayed_fsyncs);
     }
 }
 
@@ -468,7 +468,7 @@ fn quote_key(key: &[u8]) -> String {
 /// Adds event-loop statistics for developers.
 fn debug(s: &Server, f: &mut Fields) {
     let c = &s.stats.counters;
-    f.add("eventloop_duration_aof_sum", s.persistence.aof.flush_us);
+    f.add("eventloop_duration_aof_sum", s.persistence.aof.stats.flush_us);
     f.add("eventloop_duration_cron_sum", c.cron_us);
     f.add("eventloop_duration_max", c.loop_us_max);
     f.add("eventloop_cmd_per_cycle_max", c.loop_commands_max);

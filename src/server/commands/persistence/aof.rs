@@ -75,7 +75,7 @@ fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.lifecycle.is_replica() {
         return Err(IS_REPLICA);
     }
-    if local && ctx.server.persistence.aof.state == AofState::Off {
+    if local && ctx.server.persistence.aof.state() == AofState::Off {
         return Err(crate::server::exec::blocking::WAITAOF_WITHOUT_AOF);
     }
     let local_offset = local.then_some(ctx.client.write_offset);

@@ -95,8 +95,8 @@ impl Server {
             .over_soft_limit_since_ms
             .is_some_and(|ms| now_ms - ms > limit.soft_seconds.saturating_mul(1000));
         if exceeds(limit.hard) || too_long {
-            if let Some(catch_up) =
-                read_offset.and_then(|taken| self.persistence.aof.offset_index.catch_up_from(taken.0))
+            if let Some(catch_up) = read_offset
+                .and_then(|taken| self.persistence.aof.files().offset_index().catch_up_from(taken.0))
             {
                 return self.switch_to_aof_catch_up(id, catch_up);
             }

@@ -59,7 +59,8 @@ impl Server {
         }
         let in_range =
             offset <= self.repl_stream.end_offset() && offset >= self.replication.min_catch_up_offset;
-        let catch_up = self.persistence.aof.offset_index.catch_up_from(offset.0).filter(|_| in_range)?;
+        let catch_up =
+            self.persistence.aof.files().offset_index().catch_up_from(offset.0).filter(|_| in_range)?;
         Some((ReplicaState::AofCatchUp(Box::new(catch_up)), None))
     }
 

@@ -93,7 +93,7 @@ impl Server {
         self.on_repl_role_change();
         self.restart_aof_if_stopped();
         if std::mem::take(&mut self.replication.has_local_writes)
-            && self.persistence.aof.state != AofState::Off
+            && self.persistence.aof.state() != AofState::Off
         {
             self.persistence.aof.rewrite_for_unlogged_writes();
         }
@@ -275,7 +275,7 @@ impl Server {
         let mut args: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
         let synced =
             self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)).0.to_string();
-        if self.persistence.aof.state == AofState::On {
+        if self.persistence.aof.state() == AofState::On {
             args.extend([&b"FACK"[..], synced.as_bytes()]);
         }
         let mut bytes = Vec::new();
@@ -286,7 +286,7 @@ impl Server {
     /// Restarts the AOF from the current dataset if a full resync stopped it.
     pub(crate) fn restart_aof_if_stopped(&mut self) {
         if self.config.appendonly
-            && self.persistence.aof.state == AofState::Off
+            && self.persistence.aof.state() == AofState::Off
             && !self.with_persistence(Persistence::restart_aof_after_resync)
         {
             log::warn!("Failed enabling the AOF after successful master synchronization! Will retry.");

@@ -1,0 +1,150 @@
+//! The bytes that wait to be written to the AOF, and the two reasons for holding them back: group commit under
+//! `appendfsync always`, and a running fsync under `everysec`.
+
+use crate::aof::writer::AofBuffer;
+use crate::propagation::ReplOffset;
+use aikv_collections::append_block::BlockView;
+use aikv_sys::clock::MonoMs;
+
+/// Approximate event-loop time needed to serve one client's next write.
+const WRITER_COST_NS: u64 = 10_000;
+/// Maximum time for which a write is postponed while an fsync is running.
+const MAX_POSTPONE_MS: u64 = 2000;
+
+/// The condition on which the next batch is submitted under `appendfsync always`.
+#[derive(Clone, Copy, Default)]
+struct GroupCommitDelay {
+    /// Submit as soon as this many clients have written.
+    writers: u64,
+    /// Submit at this time at the latest, in monotonic nanoseconds.
+    deadline_ns: u64,
+}
+
+impl GroupCommitDelay {
+    /// Computes the delay after a job that took `job_ns`. `writers` counts the clients that wrote in that job
+    /// or since it started. Serving each one again takes about [`WRITER_COST_NS`]. Waiting for all of them
+    /// yields more throughput than two alternating groups with an fsync each, but the delay never exceeds
+    /// twice the job's duration.
+    fn after(writers: u64, job_ns: u64, now_ns: u64) -> GroupCommitDelay {
+        GroupCommitDelay { writers, deadline_ns: now_ns + 2 * (writers * WRITER_COST_NS).min(job_ns) }
+    }
+}
+
+/// Bytes that were read from the replication stream but are not yet written or submitted to the fsync thread.
+#[derive(Default)]
+pub(super) struct WriteQueue {
+    buffer: AofBuffer,
+    /// Number of clients with a write in `buffer`.
+    writers: u64,
+    group_commit: GroupCommitDelay,
+    /// True while `buffer` is held back for group commit.
+    delaying_batch: bool,
+    /// The time since which the write has been postponed behind a running fsync.
+    postponed_since: Option<MonoMs>,
+    /// The offset up to which replies were sent although their write was postponed.
+    replied_offset: ReplOffset,
+}
+
+impl WriteQueue {
+    #[inline]
+    pub(super) fn buffer(&self) -> &AofBuffer {
+        &self.buffer
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.buffer.is_empty()
+    }
+
+    pub(super) fn push_commands(&mut self, bytes: BlockView) {
+        self.buffer.push_commands(bytes);
+    }
+
+    pub(super) fn push_annotation(&mut self, line: Option<Vec<u8>>) {
+        self.buffer.push_annotation(line);
+    }
+
+    /// Empties the buffer after its bytes were written or given up.
+    pub(super) fn clear(&mut self) {
+        self.buffer.clear();
+    }
+
+    /// Discards the buffer and all offsets, which would be wrong for a later sink.
+    pub(super) fn on_sink_detached(&mut self) {
+        self.buffer.clear();
+        self.delaying_batch = false;
+        self.replied_offset = ReplOffset::default();
+    }
+
+    // ---- group commit ----
+
+    /// Counts a client's write toward group commit if it is that client's first one in the buffer.
+    #[inline]
+    pub(super) fn count_write(&mut self, is_first: bool) {
+        self.writers += u64::from(is_first);
+    }
+
+    #[cfg(test)]
+    pub(super) fn writers(&self) -> u64 {
+        self.writers
+    }
+
+    /// Returns the number of writers counted so far, and restarts the count.
+    pub(super) fn take_writers(&mut self) -> u64 {
+        std::mem::take(&mut self.writers)
+    }
+
+    #[inline]
+    pub(super) fn is_delaying_batch(&self) -> bool {
+        self.delaying_batch
+    }
+
+    /// Decides whether the buffer waits for more writers. The delay applies only while the fsync thread has no
+    /// AOF job.
+    pub(super) fn update_batch_delay(&mut self, is_fsync_idle: bool, now_ns: u64) {
+        self.delaying_batch = is_fsync_idle
+            && !self.buffer.is_empty()
+            && self.writers < self.group_commit.writers
+            && now_ns < self.group_commit.deadline_ns;
+    }
+
+    /// Removes the buffer for the fsync thread to write.
+    pub(super) fn take_batch(&mut self) -> AofBuffer {
+        self.delaying_batch = false;
+        std::mem::take(&mut self.buffer)
+    }
+
+    /// Computes the delay of the next batch after one with `batch_writers` clients became durable.
+    pub(super) fn on_batch_fsynced(&mut self, batch_writers: u64, job_ns: u64, now_ns: u64) {
+        self.group_commit = GroupCommitDelay::after(self.writers + batch_writers, job_ns, now_ns);
+    }
+
+    /// Puts a batch that could not be written back in front of the bytes buffered since.
+    pub(super) fn put_back(&mut self, mut batch: AofBuffer) {
+        batch.append(&mut self.buffer);
+        self.buffer = batch;
+    }
+
+    // ---- postponed writes ----
+
+    /// Postpones the write of the buffer, which ends at `end_offset`, while its replies are sent. Returns false
+    /// if it has already been postponed for [`MAX_POSTPONE_MS`] and must be written now.
+    pub(super) fn try_postpone(&mut self, now: MonoMs, end_offset: ReplOffset) -> bool {
+        let since = *self.postponed_since.get_or_insert(now);
+        if now.ms_since(since) < MAX_POSTPONE_MS {
+            self.replied_offset = end_offset;
+            return true;
+        }
+        self.stop_postponing();
+        false
+    }
+
+    pub(super) fn stop_postponing(&mut self) {
+        self.postponed_since = None;
+    }
+
+    /// Returns the offset up to which replies were sent although their write was postponed.
+    pub(super) fn replied_offset(&self) -> ReplOffset {
+        self.replied_offset
+    }
+}
