@@ -4,8 +4,8 @@
 use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
 use crate::keyspace::change_log::{KeyspaceEvent, class};
+use crate::value::json::NodeExt;
 use crate::value::json::{self, DEPTH_MAX, JsonError, JsonPath, Node, NodeLocation};
-use crate::value::json::{NodeExt, ObjectExt};
 use crate::value::module_type::ModuleValue;
 use crate::value::{Entry, Object};
 use aikv_collections::entry::{Payload, PayloadMut};

@@ -8,9 +8,9 @@ use super::read::{expand, parse_index, reply_text};
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::{Ctx, Outcome};
 use crate::resp::{Proto, Reply};
+use crate::value::json::NodeExt;
 use crate::value::json::print::print_list;
 use crate::value::json::{JsonView, Node, PrintOptions, parse, print};
-use crate::value::json::{NodeExt, ObjectExt};
 
 const NOT_FINITE: CmdError = CmdError::new("ERR result is not a number");
 const OVERFLOW: CmdError = CmdError::new("ERR numeric overflow");

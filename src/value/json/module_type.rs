@@ -1,6 +1,5 @@
 //! Implements JSON as a module type: the RedisJSON RDB encoding, memory usage, copying and defragmentation.
 
-use super::ObjectExt;
 use super::parse::parse_stored;
 use super::print::to_json_text;
 use super::rdb_formats::{from_cbor, from_v0_fields};

@@ -2,9 +2,9 @@
 //! as separate module fields. Version 4 (Redis 8.8) is CBOR (RFC 8949) with typed arrays for numbers (RFC
 //! 8746).
 
+use super::NodeExt;
 use super::parse::ParseStack;
 use super::{DEPTH_MAX, Node};
-use super::{NodeExt, ObjectExt};
 use crate::value::module_type::ModuleField;
 
 /// Decodes a version 0 value. Returns `None` if the fields are invalid.

@@ -1,9 +1,9 @@
 //! Model tests of parsing, updates and paths against `serde_json::Value`, and tests of hostile input: deep
 //! documents, expensive paths and invalid paths.
 
+use super::NodeExt;
 use super::print::to_json_text;
 use super::*;
-use super::{NodeExt, ObjectExt};
 use crate::value::module_type::ModuleValue;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::rng::{Rng, test_seed};
