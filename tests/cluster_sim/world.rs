@@ -15,9 +15,9 @@ use aikv_cluster::message::{ClusterMessage, is_meta_group};
 use aikv_cluster::multi_raft::{
     ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, RecoveredMember, SharedRaftStatus,
 };
+use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftConfig, RaftMessage, WalBatch};
-use aikv_cluster::wal::NodeIdentity;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
 use std::cell::RefCell;

@@ -16,6 +16,7 @@
 pub mod linearizability;
 pub mod message;
 pub mod multi_raft;
+pub mod node_file;
 pub mod raft_group;
 #[cfg(test)]
 mod sim;

@@ -23,10 +23,10 @@ use aikv_cluster::message::{ClusterMessage, is_meta_group};
 use aikv_cluster::multi_raft::{
     ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, RecoveredMember, SharedRaftStatus,
 };
+use aikv_cluster::node_file::{self, NodeIdentity};
 use aikv_cluster::raft_group::RaftMessage;
 use aikv_cluster::topology::JoinTarget;
 use aikv_cluster::topology::NodeId;
-use aikv_cluster::wal::{self, NodeIdentity};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
 use aikv_sys::{alloc, background};
@@ -165,7 +165,7 @@ impl RaftThreadHandle {
         let thread_sender = RaftThreadSender { sender: sender.clone(), waker: Arc::clone(&waker) };
         let writer = wal_writer::start(&params, thread_sender.clone())?;
         params.identity.write(&params.dir)?;
-        wal::save_cluster_port(&params.dir, params.listening.address.port())?;
+        node_file::save_cluster_port(&params.dir, params.listening.address.port())?;
         let mut thread = RaftThread {
             poll,
             inbox,

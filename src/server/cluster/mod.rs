@@ -29,10 +29,11 @@ use aikv_cluster::multi_raft::{
     ClusterEvent, ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, SharedRaftStatus,
     bootstrap_members, recover_topology,
 };
+use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{self, ApplyResult, ApplyTask, GroupSnapshot, RaftConfig, SnapshotSource};
 use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology, TopologyChange};
-use aikv_cluster::wal::{self, DiskIntegrity, NodeIdentity};
+use aikv_cluster::wal;
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
 use aikv_sys::util::checksum::{SLOTS, hex};
@@ -83,7 +84,7 @@ impl Server {
     /// cluster node when it last ran and is not configured as a replica.
     pub(super) fn should_start_in_cluster_mode(&self) -> bool {
         self.config.cluster_enabled
-            || (self.config.replicaof.is_none() && wal::has_node_file(self.identifying_port()))
+            || (self.config.replicaof.is_none() && node_file::has_node_file(self.identifying_port()))
     }
 
     /// Claims the cluster directory and recovers its contents. `is_configured` is true if `cluster-enabled`
@@ -92,12 +93,12 @@ impl Server {
     /// This is the only step of entering cluster mode that can fail. After an error, the server keeps its
     /// previous mode, including at its next start.
     pub fn prepare_node_bootstrap(&mut self, is_configured: bool) -> Result<NodeBootstrap, String> {
-        let was_node = wal::has_node_file(self.identifying_port());
-        let dir = wal::lock_node_dir(self.identifying_port(), is_configured);
+        let was_node = node_file::has_node_file(self.identifying_port());
+        let dir = node_file::lock_node_dir(self.identifying_port(), is_configured);
         let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
         self.recover_node_bootstrap(dir.clone()).inspect_err(|_| {
             if !is_configured && !was_node {
-                wal::remove_node_file(&dir);
+                node_file::remove_node_file(&dir);
             }
         })
     }
@@ -246,7 +247,7 @@ impl Server {
         // Older versions did not persist the port, so fall back to the topology. An announced port there may
         // differ from the listening port and cannot be used.
         let recorded = recorded.filter(|_| self.config.cluster_announce_bus_port == 0);
-        let last_port = wal::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
+        let last_port = node_file::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
         let (plain, tls) = self.client_ports();
         let is_derived = |candidate: &u16| {
             [plain, tls].iter().any(|port| *port > 0 && default_cluster_port(*port) == *candidate)

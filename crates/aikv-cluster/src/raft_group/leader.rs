@@ -1,4 +1,4 @@
-//! Leader duties: checking for a quorum, maintaining the read lease and transferring leadership.
+//! Leader duties: checking for a quorum and transferring leadership.
 
 use super::backpressure::FailoverCandidate;
 use super::safety_rules::SafetyRule;
@@ -18,9 +18,9 @@ pub struct LeaderState {
     /// The tick at which this member was elected.
     elected_tick: u64,
     /// Send time of the newest heartbeat round that a quorum acknowledged, or 0 if there is none.
-    lease_start_us: u64,
+    pub lease_start_us: u64,
     /// Send time of the newest heartbeat round.
-    round_sent_us: u64,
+    pub round_sent_us: u64,
     /// The commit index that was last broadcast on a tick.
     broadcast_commit: u64,
     /// The commit index at the previous and at the latest heartbeat. 0 until an entry of this term is
@@ -102,11 +102,7 @@ impl RaftGroup {
                 leader_state.recent_commits.1,
                 if committed >= leader_state.first_index { committed } else { 0 },
             );
-            // Start a lease round. The send time is the ReadIndex context, so it must be unique.
-            leader_state.round_sent_us = now_us.max(leader_state.round_sent_us + 1);
-            let mut context = leader_state.round_sent_us.to_le_bytes().to_vec();
-            context.extend(leader_state.term.to_le_bytes());
-            self.raft.read_index(context);
+            self.start_lease_round(now_us);
             self.min_snapshot_index = self
                 .min_snapshot_index
                 .max(self.membership.min_snapshot_index((self.id, self.durable_snapshot_index)));
@@ -165,46 +161,6 @@ impl RaftGroup {
             candidates.map(|(id, progress)| (progress.matched, *id)).collect();
         candidates.sort_unstable_by(|a, b| b.cmp(a));
         candidates
-    }
-
-    // ---- lease ----
-
-    /// Extends the lease after a quorum has acknowledged a heartbeat round. Those members will not vote for
-    /// another candidate until their election timeout has passed. `context` holds the round's send time and
-    /// term.
-    pub(super) fn on_heartbeat_quorum(&mut self, context: &[u8], now_us: u64) {
-        let read_u64 = |offset: usize| {
-            let bytes = context.get(offset..offset + 8)?;
-            Some(u64::from_le_bytes(bytes.try_into().ok()?))
-        };
-        if let (Some(round_sent_us), Some(term), Some(leader_state)) =
-            (read_u64(0), read_u64(8), &mut self.leader_state)
-            && term == leader_state.term
-        {
-            let start_us =
-                if self.rules.is_enabled(SafetyRule::LeaseFromSendTime) { round_sent_us } else { now_us };
-            leader_state.lease_start_us = leader_state.lease_start_us.max(start_us);
-        }
-    }
-
-    /// Returns when the leader lease expires, in microseconds on the clock passed to `tick`. Until then,
-    /// reads need no quorum.
-    ///
-    /// The lease starts when the last quorum-acknowledged heartbeat was sent and lasts one tick less than the
-    /// election timeout, minus 6% for clock drift (Raft dissertation, section 6.4.1). Returns 0 if this
-    /// member is not serving as primary, has no such heartbeat, or tried a leadership transfer in this term.
-    pub fn lease_expiry_us(&self) -> u64 {
-        let lease_us = (self.config.election_ticks as u64 - 1) * self.config.tick_us * 94 / 100;
-        match &self.leader_state {
-            Some(leader_state)
-                if self.apply_state.is_primary()
-                    && leader_state.lease_start_us > 0
-                    && leader_state.term != self.no_lease_term =>
-            {
-                leader_state.lease_start_us + lease_us
-            }
-            _ => 0,
-        }
     }
 
     // ---- leadership transfer ----

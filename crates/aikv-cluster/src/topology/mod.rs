@@ -6,6 +6,8 @@
 pub mod codec;
 pub mod merge;
 pub mod slot_migration;
+#[cfg(test)]
+mod tests;
 
 use aikv_sys::util::checksum::SLOTS;
 use slot_migration::{Cutover, SlotMigration};

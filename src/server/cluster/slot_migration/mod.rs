@@ -548,10 +548,10 @@ mod tests {
     use crate::resp::push_request;
     use crate::server::cluster::NodeBootstrap;
     use crate::server::cluster::state::ShardRole;
+    use aikv_cluster::node_file::NodeIdentity;
     use aikv_cluster::raft_group::RaftConfig;
     use aikv_cluster::raft_group::safety_rules::SafetyRules;
     use aikv_cluster::topology::slot_migration::MigrationState;
-    use aikv_cluster::wal::NodeIdentity;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
     use aikv_sys::util::checksum::SLOTS;

@@ -1,5 +1,5 @@
-//! Persistent state of a cluster node: the node file and, for each Raft member, a write-ahead log (WAL). At
-//! run time only the WAL thread calls [`Wal`], so the Raft thread and the main thread never wait for its I/O.
+//! The write-ahead log (WAL) of each Raft member, with its state and snapshot files. At run time only the WAL
+//! thread calls [`Wal`], so the Raft thread and the main thread never wait for its I/O.
 //!
 //! ```text
 //! cluster/<group>-<member>/state                   member kind, term, vote, lost-tail flag
@@ -12,7 +12,11 @@
 //! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
 //! commands, so AOF tools can read a shard's segments.
 
+#[cfg(test)]
+mod tests;
+
 use crate::multi_raft::RecoveredMember;
+use crate::node_file::{DiskIntegrity, LOCK_FILE, PORT_FILE, corruption_error, mark_possible_loss};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use aikv_sys::log;
@@ -21,204 +25,11 @@ use aikv_sys::{file, mmap};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 use std::ffi::OsStr;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, IoSlice, Write as _};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// Default node directory, relative to the data directory.
-const DEFAULT_DIR: &str = "cluster";
-/// Lock file that keeps other processes out of the node directory.
-const LOCK_FILE: &str = "lock";
-/// Stored instead of the boot ID until every member has persisted that its unsynced WAL tail may be lost.
-const LOST_MARKER: &str = "lost";
-/// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
-const COPIED_MARKER: &str = "copied";
-/// File in the default directory that holds the client port of the server that owns it.
-const PORT_FILE: &str = "port";
-/// File that holds the cluster port on which the node last listened.
-const CLUSTER_PORT_FILE: &str = "link-port";
-
-/// Returns the port-specific node directory, used when the server cannot or may not use the default one.
-fn dir_for_port(port: u16) -> PathBuf {
-    PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
-}
-
-/// Returns true if the port-specific directory has a node file. This is how a server that became a cluster
-/// node at run time, without `cluster-enabled yes`, detects that after a restart.
-pub fn has_node_file(port: u16) -> bool {
-    dir_for_port(port).join("node").exists()
-}
-
-/// Removes the node file after a failed attempt to become a cluster node, so that the next start is
-/// standalone.
-pub fn remove_node_file(dir: &Path) {
-    file::remove_if_exists(&dir.join("node"));
-}
-
-/// Chooses a node directory, locks it for the life of the process and returns its path.
-///
-/// Several servers may share one data directory. A server with `cluster_enabled` uses the default directory
-/// unless that belongs to another server. In all other cases the server uses the port-specific directory.
-///
-/// # Errors
-/// Fails if another process has locked the port-specific directory.
-pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
-    let try_lock = |dir: &Path| {
-        fs::create_dir_all(dir)?;
-        file::lock_until_exit(&dir.join(LOCK_FILE))
-    };
-    let (port_dir, default_dir) = (dir_for_port(port), Path::new(DEFAULT_DIR));
-    if cluster_enabled
-        && !port_dir.exists()
-        && can_use_default_dir(default_dir, port)?
-        && try_lock(default_dir)?
-    {
-        fs::write(default_dir.join(PORT_FILE), port.to_string())?;
-        return Ok(default_dir.to_owned());
-    }
-    if try_lock(&port_dir)? {
-        Ok(port_dir)
-    } else {
-        Err(io::Error::other(format!("{} is in use by another server", port_dir.display())))
-    }
-}
-
-/// Returns true if the server on `port` may use the default directory: it has no recorded owner, this port
-/// owns it, or no port-specific directory exists. In the last case the only server is assumed to have changed
-/// its port.
-fn can_use_default_dir(default_dir: &Path, port: u16) -> io::Result<bool> {
-    let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
-    if last_port.is_empty() || last_port == port.to_string() {
-        return Ok(true);
-    }
-    let prefix = format!("{DEFAULT_DIR}-");
-    let is_other = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
-    Ok(!fs::read_dir(".")?.flatten().any(is_other))
-}
-
-/// Returns the cluster port on which this node last listened, or `None` if none is recorded.
-pub fn last_cluster_port(dir: &Path) -> Option<u16> {
-    fs::read_to_string(dir.join(CLUSTER_PORT_FILE)).ok()?.parse().ok()
-}
-
-/// Records the cluster port on which this node now listens.
-pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
-    if last_cluster_port(dir) == Some(port) {
-        return Ok(());
-    }
-    file::write_atomically(&dir.join(CLUSTER_PORT_FILE), port.to_string().as_bytes())
-}
-
-/// The persistent identity of this node, stored in the node file `cluster/node`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeIdentity {
-    /// 40 hexadecimal digits.
-    pub node_id: String,
-    /// Secret shared by all nodes of the cluster. It authenticates node-to-node connections.
-    pub cluster_secret: String,
-    /// 1 on the first start. Strictly increases with every later start.
-    pub incarnation: u64,
-    /// The kernel's boot ID while the node runs. Empty after a clean shutdown that synced everything.
-    pub boot_id: String,
-}
-
-/// How much of the node's acknowledged state the node directory is known to contain at startup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskIntegrity {
-    /// Everything: the node shut down cleanly, or the page cache survived because the host did not reboot.
-    Intact,
-    /// Only fsynced data: the host rebooted without a clean shutdown, or an fsync failed.
-    PowerLoss,
-    /// No guarantee: the directory is a copy or a restored backup of unknown age.
-    Copied,
-}
-
-impl NodeIdentity {
-    /// Reads the node file and advances the incarnation. If the file is missing, creates it with the node ID
-    /// and cluster secret that `generate_ids` returns. `wall_ms` is the Unix time in milliseconds.
-    pub fn open(
-        dir: &Path,
-        wall_ms: i64,
-        generate_ids: impl FnOnce() -> (String, String),
-    ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
-        fs::create_dir_all(dir)?;
-        let path = dir.join("node");
-        let boot_id =
-            fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
-        let text = match fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let (node_id, cluster_secret) = generate_ids();
-                let identity = NodeIdentity { node_id, cluster_secret, incarnation: 1, boot_id };
-                identity.write(dir)?;
-                return Ok((identity, DiskIntegrity::Intact));
-            }
-            text => text?,
-        };
-        let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
-        // Older versions did not record the birth time.
-        let [node_id, cluster_secret, incarnation, last_boot_id, inode, ref birth @ ..] = fields[..] else {
-            return Err(corruption_error(
-                &path,
-                "invalid node file: fields are missing; restore it from a backup",
-            ));
-        };
-        let (Ok(incarnation), Ok(inode)) = (incarnation.parse::<u64>(), inode.parse::<u64>()) else {
-            return Err(corruption_error(&path, "invalid node file: bad number; restore it from a backup"));
-        };
-        let actual_birth = file::creation_time_ns(&File::open(&path)?)?.to_string();
-        let integrity = match last_boot_id {
-            _ if inode != inode_of(dir)? || birth.first().is_some_and(|birth| *birth != actual_birth) => {
-                DiskIntegrity::Copied
-            }
-            COPIED_MARKER => DiskIntegrity::Copied,
-            "" => DiskIntegrity::Intact,
-            old if old == boot_id => DiskIntegrity::Intact,
-            _ => DiskIntegrity::PowerLoss,
-        };
-        // A restored backup has an old counter. The wall clock keeps the incarnation above those in use
-        // since.
-        let incarnation = (incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
-        let mut identity = NodeIdentity {
-            node_id: node_id.to_owned(),
-            cluster_secret: cluster_secret.to_owned(),
-            incarnation,
-            boot_id,
-        };
-        // Keep the marker on disk until every member has persisted its lost-tail flag. `NodeIdentity::write`
-        // then replaces it with the boot ID.
-        let marker = match integrity {
-            DiskIntegrity::Intact => identity.boot_id.clone(),
-            DiskIntegrity::PowerLoss => LOST_MARKER.to_owned(),
-            DiskIntegrity::Copied => COPIED_MARKER.to_owned(),
-        };
-        let current_boot_id = std::mem::replace(&mut identity.boot_id, marker);
-        identity.write(dir)?;
-        identity.boot_id = current_boot_id;
-        Ok((identity, integrity))
-    }
-
-    /// Writes the node file. At startup, call this only after the WALs of all members are open, because it
-    /// clears the marker that [`NodeIdentity::open`] may have left.
-    pub fn write(&self, dir: &Path) -> io::Result<()> {
-        let NodeIdentity { node_id, cluster_secret, incarnation, boot_id, .. } = self;
-        write_node_file(dir, [node_id, cluster_secret, &incarnation.to_string(), boot_id])
-    }
-
-    /// Marks a clean shutdown, to be persisted by [`NodeIdentity::write`]. All WALs must already be synced.
-    pub fn mark_clean_shutdown(&mut self) {
-        self.boot_id.clear();
-    }
-}
-
-/// Returns the inode number of a directory. A copy usually has a different one, but file systems reuse inode
-/// numbers, so the birth time of the node file is checked as well.
-fn inode_of(dir: &Path) -> io::Result<u64> {
-    use std::os::unix::fs::MetadataExt;
-    Ok(fs::metadata(dir)?.ino())
-}
 
 /// Record types in WAL header lines: a normal entry, a configuration change and a commit index update.
 const RECORD_NORMAL: &str = "did";
@@ -267,10 +78,6 @@ pub struct Wal {
 
 fn member_dir_path(dir: &Path, group: u64, member: u64) -> PathBuf {
     dir.join(format!("{group:x}-{member:x}"))
-}
-
-fn corruption_error(path: &Path, reason: &str) -> io::Error {
-    io::Error::other(format!("{}: {reason}", path.display()))
 }
 
 fn kind_name(kind: MemberKind) -> &'static str {
@@ -822,29 +629,6 @@ pub fn sync_or_exit(segment: &File, dir: &Path) {
     }
 }
 
-/// Marks the node file so that the next start assumes that unsynced data was lost.
-fn mark_possible_loss(dir: &Path) -> io::Result<()> {
-    let path = dir.join("node");
-    let text = fs::read_to_string(&path)?;
-    let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
-    let [node_id, cluster_secret, incarnation, ..] = fields[..] else {
-        return Err(corruption_error(&path, "invalid node file"));
-    };
-    write_node_file(dir, [node_id, cluster_secret, incarnation, LOST_MARKER])
-}
-
-/// Atomically writes the node file. `fields` are the node ID, cluster secret, incarnation and boot ID. The
-/// inode of the directory and the birth time of the file are appended in order to detect copies.
-fn write_node_file(dir: &Path, fields: [&str; 4]) -> io::Result<()> {
-    let inode = inode_of(dir)?;
-    file::replace_atomically(&dir.join("node"), |node| {
-        // The file contains the cluster secret.
-        node.set_permissions(Permissions::from_mode(0o600))?;
-        let line = format!("{} {inode} {}\n", fields.join(" "), file::creation_time_ns(node)?);
-        file::append(node, 0, line.as_bytes()).1
-    })
-}
-
 /// Atomically writes a member's state file: kind, term, vote and lost-tail flag.
 fn store_state(
     member_dir: &Path,
@@ -859,207 +643,4 @@ fn create_segment(member_dir: &Path, existing: &[Segment], prev: LogId) -> io::R
     let seq = existing.last().map_or(1, |segment| segment.seq + 1);
     let path = member_dir.join(format!("log.{seq}.{}.{}", prev.index, prev.term));
     Ok((file::open_append(&path)?, Segment { seq, prev, path }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn power_loss_marker_persists_until_node_file_is_rewritten() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let open =
-            || NodeIdentity::open(dir.path(), 0, || ("name".into(), "key".into())).expect("open node file");
-        let (mut identity, integrity) = open();
-        assert_eq!((integrity, open().1), (DiskIntegrity::Intact, DiskIntegrity::Intact));
-        identity.boot_id = "earlier".into();
-        identity.write(dir.path()).expect("write");
-        assert_eq!(open().1, DiskIntegrity::PowerLoss);
-        // The previous process exited before its members had persisted the loss.
-        let (identity, integrity) = open();
-        assert_eq!(integrity, DiskIntegrity::PowerLoss);
-        identity.write(dir.path()).expect("write");
-        assert_eq!(open().1, DiskIntegrity::Intact);
-        // Simulate a failed fsync.
-        mark_possible_loss(dir.path()).expect("mark node file");
-        assert_eq!(open().1, DiskIntegrity::PowerLoss);
-    }
-
-    /// Restoring in place keeps the directory's inode, so only the birth time reveals the copy.
-    #[test]
-    fn restored_node_file_is_detected_as_copy() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let open = |wall_ms: i64| {
-            let new = || ("name".into(), "key".into());
-            let (identity, integrity) = NodeIdentity::open(dir.path(), wall_ms, new).expect("open node file");
-            (identity.incarnation, integrity)
-        };
-        let node = dir.path().join("node");
-        assert_eq!(open(1000), (1, DiskIntegrity::Intact));
-        let backup = fs::read(&node).expect("read file");
-        assert_eq!((open(2000), open(2000)), ((2000, DiskIntegrity::Intact), (2001, DiskIntegrity::Intact)));
-        fs::write(&node, &backup).expect("restore backup");
-        // The incarnation must still increase, because other nodes have seen the earlier ones.
-        assert_eq!((open(3000), open(0)), ((3000, DiskIntegrity::Copied), (3001, DiskIntegrity::Copied)));
-        // A node file from an older version has no birth time.
-        let text = String::from_utf8(backup).expect("text");
-        let old = text.trim_end().rsplit_once(' ').expect("last field").0;
-        fs::write(&node, format!("{old}\n")).expect("write");
-        assert_eq!(open(0), (2, DiskIntegrity::Intact));
-    }
-
-    #[test]
-    fn shared_rdb_file_is_removed_with_last_member() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let file = dir.path().join("saved.rdb");
-        fs::write(&file, "data").expect("write");
-        let data = file.as_os_str().as_encoded_bytes().to_vec().into();
-        let mut log = MemberLog::bootstrap(&[1]);
-        log.snapshot = Arc::new(GroupSnapshot { data, ..(*log.snapshot).clone() });
-        for member in [1, 2] {
-            Wal::open(dir.path(), 7, member, MemberKind::Data, &log).expect("open WAL");
-        }
-        let exists_after_removing = |member| {
-            remove_member_files(dir.path(), 7, member).expect("remove member");
-            file.exists()
-        };
-        assert_eq!((exists_after_removing(1), exists_after_removing(2)), (true, false));
-    }
-
-    fn entries(range: std::ops::Range<u64>) -> WalBatch {
-        let entries = range.map(|index| Entry { index, term: 1, ..Entry::default() }).collect();
-        WalBatch { entries, ..WalBatch::default() }
-    }
-
-    #[test]
-    fn replay_skips_superseded_segment_and_flags_truncated_tail() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let mut wal =
-            Wal::open(dir.path(), 1, 1, MemberKind::Witness, &MemberLog::bootstrap(&[1])).expect("open WAL");
-        wal.write(&entries(2..50)).expect("write");
-        let old = wal.segments.last().expect("active segment").path.clone();
-        let bytes = fs::read(&old).expect("read file");
-        let last_included = LogId { term: 1, index: 1000 };
-        let snapshot =
-            Some(Arc::new(GroupSnapshot { last_included, ..(*MemberLog::bootstrap(&[1]).snapshot).clone() }));
-        wal.write(&WalBatch { install_snapshot: snapshot, ..WalBatch::default() }).expect("write");
-        fs::write(&old, bytes).expect("restore old segment");
-        wal.write(&entries(1001..1003)).expect("write");
-        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-        assert_eq!((log.base, log.last_id().index, log.lost_tail), (last_included, 1002, false));
-        // The truncated record may have been acknowledged.
-        let last = wal.segments.last().expect("active segment").path.clone();
-        let bytes = fs::read(&last).expect("read file");
-        fs::write(&last, &bytes[..bytes.len() - 3]).expect("truncate segment");
-        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-        assert_eq!((log.last_id().index, log.lost_tail), (1001, true));
-        // Once the member has recovered, the old truncation must not set the flag again.
-        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Witness, &log).expect("open WAL");
-        wal.write(&entries(1002..1003)).expect("write");
-        wal.write(&WalBatch { lost_tail: Some(false), ..WalBatch::default() }).expect("write");
-        let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-        assert_eq!((log.last_id().index, log.lost_tail), (1002, false));
-    }
-
-    /// A new leader may truncate the log to an index before the start of the last segment.
-    #[test]
-    fn replay_restores_log_truncated_across_segments() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let reopen = |log: &MemberLog| Wal::open(dir.path(), 1, 1, MemberKind::Data, log).expect("open WAL");
-        let read = || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-        reopen(&MemberLog::bootstrap(&[1])).write(&entries(2..101)).expect("write");
-        let later = |range: std::ops::Range<u64>| {
-            let entries = range.map(|index| Entry { index, term: 2, ..Entry::default() }).collect();
-            WalBatch { entries, ..WalBatch::default() }
-        };
-        reopen(&read()).write(&later(90..96)).expect("write");
-        reopen(&read()).write(&later(96..97)).expect("write");
-        let log = read();
-        assert_eq!(
-            (log.last_id(), log.term_of(89), log.term_of(90)),
-            (LogId { term: 2, index: 96 }, Some(1), Some(2))
-        );
-        // Compaction deletes the first segment, and with it the entry that the second segment follows.
-        let mut wal = reopen(&log);
-        wal.write(&later(97..151)).expect("write");
-        let last_included = LogId { term: 2, index: 150 };
-        let snapshot = Some(Arc::new(GroupSnapshot { last_included, ..(*log.snapshot).clone() }));
-        wal.write(&WalBatch { snapshot, compact_index: 120, ..WalBatch::default() }).expect("write");
-        let log = read();
-        assert_eq!((log.base.term, log.last_id()), (2, last_included));
-    }
-
-    #[test]
-    fn offloaded_entries_use_no_heap_and_stay_readable() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let mut log = MemberLog::bootstrap(&[1]);
-        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &log).expect("open WAL");
-        let data = |index: u64| Bytes::from(vec![index as u8; 1000]);
-        let write = |range: std::ops::Range<u64>, term: u64| {
-            let entry = |index| Entry { index, term, data: data(index), ..Entry::default() };
-            WalBatch { entries: range.map(entry).collect(), ..WalBatch::default() }
-        };
-        let mut offloaded = Vec::new();
-        for first in (2..20_002).step_by(100) {
-            let write = write(first..first + 100, 1);
-            log.apply_batch(&write);
-            wal.write(&write).expect("write");
-            offloaded.extend(wal.take_offloaded());
-        }
-        // Starting a new segment offloads the rest of the previous one.
-        wal.start_segment(log.last_id()).expect("write");
-        offloaded.extend(wal.take_offloaded());
-        assert_eq!(offloaded.last().map(|(log_id, _)| *log_id), Some(log.last_id()));
-        let all = log.heap_bytes();
-        // A new leader overwrites some of the entries before they are offloaded.
-        log.apply_batch(&write(10_000..20_002, 2));
-        log.offload(offloaded);
-        assert!(all > 20_000_000 && log.heap_bytes() < 13_000_000, "{} of {all}", log.heap_bytes());
-        let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-        assert!(
-            reloaded.heap_bytes() < 5_000_000
-                && reloaded.entry(20_001).is_some_and(|e| e.data == data(20_001))
-        );
-        // The mappings stay readable after the files are deleted.
-        remove_member_files(dir.path(), 1, 1).expect("remove member");
-        assert!((2..20_002).all(|index| log.entry(index).is_some_and(|entry| entry.data == data(index))));
-    }
-
-    /// On a full disk, even the truncation after a failed write can fail.
-    #[test]
-    fn torn_write_is_truncated_before_next_append() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let mut wal =
-            Wal::open(dir.path(), 1, 1, MemberKind::Data, &MemberLog::bootstrap(&[1])).expect("open WAL");
-        let entry = |index| Entry { index, term: 1, data: vec![index as u8; 9].into(), ..Entry::default() };
-        let write = |index| WalBatch { entries: vec![entry(index)], ..WalBatch::default() };
-        wal.write(&write(2)).expect("write");
-        (&*wal.file).write_all(b"#RAFT:did").expect("write");
-        wal.has_torn_write = true;
-        wal.write(&write(3)).expect("write");
-        let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-        assert_eq!((reloaded.last_id().index, reloaded.lost_tail), (3, false));
-    }
-
-    /// The crash happens after the snapshot file is written and before the next segment is created.
-    #[test]
-    fn crash_during_snapshot_install_is_completed_on_open() {
-        // The old log either ends before the snapshot or conflicts with it.
-        for old in [50, 2000] {
-            let dir = tempfile::tempdir().expect("temp dir");
-            let first = MemberLog::bootstrap(&[1]);
-            let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &first).expect("open WAL");
-            wal.write(&entries(2..old)).expect("write");
-            let last_included = LogId { term: 2, index: 1000 };
-            wal.write_snapshot(&GroupSnapshot { last_included, ..(*first.snapshot).clone() }).expect("write");
-            drop(wal);
-            let read =
-                || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-            let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &read()).expect("open WAL");
-            let entry = Entry { index: 1001, term: 2, ..Entry::default() };
-            wal.write(&WalBatch { entries: vec![entry], ..WalBatch::default() }).expect("write");
-            let log = read();
-            assert_eq!((log.base, log.last_id()), (last_included, LogId { term: 2, index: 1001 }), "{old}");
-        }
-    }
 }

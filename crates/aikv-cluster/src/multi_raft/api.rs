@@ -1,0 +1,126 @@
+//! The interface between [`MultiRaft`](super::MultiRaft) and the server: requests from the main thread, events
+//! for it, the work for the Raft thread, and the status that both threads share.
+
+use crate::message::ClusterMessage;
+use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
+use crate::topology::slot_migration::MigrationChunk;
+use crate::topology::{JoinTarget, NodeId, Topology, TopologyChange, TopologyError};
+use bytes::Bytes;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
+
+/// The variant of `CLUSTER FAILOVER`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailoverMode {
+    /// No option: requests a leadership transfer from the primary.
+    Graceful,
+    /// `FORCE`: also starts an election.
+    Force,
+    /// `TAKEOVER`: like `FORCE`, and replaces the shard or the metadata group if it has no quorum. The field
+    /// is the proposal ID under which the result is reported.
+    Takeover(u64),
+}
+
+/// A message from the main thread to the Raft thread.
+#[derive(Clone, Debug)]
+pub enum ClusterRequest {
+    /// `(member_id, result)`: a report from the state machine of that member.
+    ApplyResult(u64, ApplyResult),
+    /// `(proposal_id, change)`: proposes a topology change. The result arrives as
+    /// [`ClusterEvent::ProposalResult`], unless the ID is 0.
+    Propose(u64, TopologyChange),
+    /// This single node has agreed to join another cluster. Its proposals are withheld for a while, because
+    /// changes to its old topology would be lost.
+    JoinPending,
+    /// A new `cluster-node-timeout`, in microseconds.
+    SetNodeTimeout(u64),
+    /// Makes this node the primary of its shard (`CLUSTER FAILOVER`).
+    Failover(FailoverMode),
+    /// Forwards a Pub/Sub message to other nodes.
+    Publish {
+        channel: Vec<u8>,
+        message: Vec<u8>,
+        /// True for `SPUBLISH`, which reaches only the nodes of this shard.
+        is_sharded: bool,
+    },
+    /// `(node_id, message)`: sends a message to the main thread of another node.
+    Send(NodeId, ClusterMessage),
+}
+
+/// A message from the Raft thread to the main thread.
+#[derive(Clone, Debug)]
+pub enum ClusterEvent {
+    /// The topology has changed.
+    Topology(Arc<Topology>),
+    /// `(proposal_id, response)`: the other server's response to `CLUSTER MEET`, or the error that prevented
+    /// one.
+    MeetResponse(u64, Result<String, String>),
+    /// `(member_id, task)`: a task for the state machine of that member.
+    ApplyTask(u64, ApplyTask),
+    /// This cluster is merging into another one, and this node must switch over now.
+    JoinCluster(JoinTarget),
+    /// `(proposal_id, result)`: a proposal was applied, was rejected or timed out.
+    ProposalResult(u64, Result<(), TopologyError>),
+    /// Another node reached this node at the given host, which differs from the one in the topology.
+    ObservedAddress(String),
+    /// `(channel, message, is_sharded)`: a Pub/Sub message from another node.
+    Publish(Vec<u8>, Bytes, bool),
+    /// `(source_node_id, chunk)`: data of a slot migration to this shard.
+    MigrationChunk(NodeId, MigrationChunk),
+    /// `(migration_id, stream_id, offset)`: the target's acknowledgment; see
+    /// [`ClusterMessage::MigrationAck`].
+    MigrationAck(u64, u64, u64),
+    /// [`SharedRaftStatus::followers`] changed while the main thread was watching.
+    FollowersAdvanced,
+    /// Client writes must pause (`true`) or may resume (`false`). See `RaftGroup::should_stall_writes`.
+    WriteStall(bool),
+}
+
+/// The work that `MultiRaft` produced. Each list must be processed in order.
+#[derive(Debug, Default)]
+pub struct MultiRaftReady {
+    /// Messages to send, with the destination node.
+    pub messages: Vec<(NodeId, ClusterMessage)>,
+    /// `(group_id, member_id, kind, batch)` to persist. Report each completion to
+    /// [`MultiRaft::on_persisted`](super::MultiRaft::on_persisted).
+    pub wal_batches: Vec<(u64, u64, MemberKind, WalBatch)>,
+    /// `(group_id, member_id)` of members whose files must be deleted, after `wal_batches` are written.
+    pub dropped_members: Vec<(u64, u64)>,
+    /// Paths of RDB files to delete.
+    pub obsolete_files: Vec<Bytes>,
+    /// Events for the main thread.
+    pub events: Vec<ClusterEvent>,
+    /// Lines for the server log.
+    pub log_lines: Vec<String>,
+}
+
+/// Status that the Raft thread and the main thread share without exchanging messages. The Raft thread writes
+/// all fields unless noted otherwise.
+#[derive(Debug, Default)]
+pub struct SharedRaftStatus {
+    /// When the leader lease expires, on a clock that both threads read. 0 if there is no lease.
+    pub lease_expiry_us: AtomicU64,
+    /// Size of the last snapshot of this node's data. Written by the main thread.
+    pub snapshot_bytes: AtomicU64,
+    /// Heap memory used by the Raft logs of all groups.
+    pub log_bytes: AtomicU64,
+    /// This node is a voter in its shard.
+    pub is_voter: AtomicBool,
+    /// Member ID of the shard's leader, or 0 if no leader is in contact.
+    pub leader_id: AtomicU64,
+    /// No node has been in contact for an election timeout, so the others may have elected a new primary.
+    pub is_partitioned: AtomicBool,
+    /// The metadata group has had no reachable leader for seconds, so the topology may be outdated.
+    pub is_topology_stale: AtomicBool,
+    /// The shard has had no reachable leader for seconds, so the data may be outdated.
+    pub is_stale: AtomicBool,
+    /// This node is the leader, or its data lags the primary's by at most a few seconds.
+    pub has_caught_up: AtomicBool,
+    /// The cluster has removed this node (`CLUSTER FORGET`).
+    pub is_forgotten: AtomicBool,
+    /// The shard's other data members, if this node is the leader. May be a few milliseconds old unless
+    /// `watch_followers` is set.
+    pub followers: Mutex<Vec<Follower>>,
+    /// Set by the main thread to receive [`ClusterEvent::FollowersAdvanced`].
+    pub watch_followers: AtomicBool,
+}

@@ -1,0 +1,275 @@
+//! The node directory and the node file, which holds the node's identity. At startup, the node file also shows
+//! whether the Raft logs in the directory may have lost data.
+
+use aikv_sys::file;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+/// Default node directory, relative to the data directory.
+const DEFAULT_DIR: &str = "cluster";
+/// Lock file that keeps other processes out of the node directory.
+pub(crate) const LOCK_FILE: &str = "lock";
+/// Stored instead of the boot ID until every member has persisted that its unsynced WAL tail may be lost.
+const LOST_MARKER: &str = "lost";
+/// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
+const COPIED_MARKER: &str = "copied";
+/// File in the default directory that holds the client port of the server that owns it.
+pub(crate) const PORT_FILE: &str = "port";
+/// File that holds the cluster port on which the node last listened.
+const CLUSTER_PORT_FILE: &str = "link-port";
+
+/// Returns the port-specific node directory, used when the server cannot or may not use the default one.
+fn dir_for_port(port: u16) -> PathBuf {
+    PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
+}
+
+/// Returns true if the port-specific directory has a node file. This is how a server that became a cluster
+/// node at run time, without `cluster-enabled yes`, detects that after a restart.
+pub fn has_node_file(port: u16) -> bool {
+    dir_for_port(port).join("node").exists()
+}
+
+/// Removes the node file after a failed attempt to become a cluster node, so that the next start is
+/// standalone.
+pub fn remove_node_file(dir: &Path) {
+    file::remove_if_exists(&dir.join("node"));
+}
+
+/// Chooses a node directory, locks it for the life of the process and returns its path.
+///
+/// Several servers may share one data directory. A server with `cluster_enabled` uses the default directory
+/// unless that belongs to another server. In all other cases the server uses the port-specific directory.
+///
+/// # Errors
+/// Fails if another process has locked the port-specific directory.
+pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
+    let try_lock = |dir: &Path| {
+        fs::create_dir_all(dir)?;
+        file::lock_until_exit(&dir.join(LOCK_FILE))
+    };
+    let (port_dir, default_dir) = (dir_for_port(port), Path::new(DEFAULT_DIR));
+    if cluster_enabled
+        && !port_dir.exists()
+        && can_use_default_dir(default_dir, port)?
+        && try_lock(default_dir)?
+    {
+        fs::write(default_dir.join(PORT_FILE), port.to_string())?;
+        return Ok(default_dir.to_owned());
+    }
+    if try_lock(&port_dir)? {
+        Ok(port_dir)
+    } else {
+        Err(io::Error::other(format!("{} is in use by another server", port_dir.display())))
+    }
+}
+
+/// Returns true if the server on `port` may use the default directory: it has no recorded owner, this port
+/// owns it, or no port-specific directory exists. In the last case the only server is assumed to have changed
+/// its port.
+fn can_use_default_dir(default_dir: &Path, port: u16) -> io::Result<bool> {
+    let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
+    if last_port.is_empty() || last_port == port.to_string() {
+        return Ok(true);
+    }
+    let prefix = format!("{DEFAULT_DIR}-");
+    let is_other = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
+    Ok(!fs::read_dir(".")?.flatten().any(is_other))
+}
+
+/// Returns the cluster port on which this node last listened, or `None` if none is recorded.
+pub fn last_cluster_port(dir: &Path) -> Option<u16> {
+    fs::read_to_string(dir.join(CLUSTER_PORT_FILE)).ok()?.parse().ok()
+}
+
+/// Records the cluster port on which this node now listens.
+pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
+    if last_cluster_port(dir) == Some(port) {
+        return Ok(());
+    }
+    file::write_atomically(&dir.join(CLUSTER_PORT_FILE), port.to_string().as_bytes())
+}
+
+/// The persistent identity of this node, stored in the node file `cluster/node`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeIdentity {
+    /// 40 hexadecimal digits.
+    pub node_id: String,
+    /// Secret shared by all nodes of the cluster. It authenticates node-to-node connections.
+    pub cluster_secret: String,
+    /// 1 on the first start. Strictly increases with every later start.
+    pub incarnation: u64,
+    /// The kernel's boot ID while the node runs. Empty after a clean shutdown that synced everything.
+    pub boot_id: String,
+}
+
+/// How much of the node's acknowledged state the node directory is known to contain at startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskIntegrity {
+    /// Everything: the node shut down cleanly, or the page cache survived because the host did not reboot.
+    Intact,
+    /// Only fsynced data: the host rebooted without a clean shutdown, or an fsync failed.
+    PowerLoss,
+    /// No guarantee: the directory is a copy or a restored backup of unknown age.
+    Copied,
+}
+
+impl NodeIdentity {
+    /// Reads the node file and advances the incarnation. If the file is missing, creates it with the node ID
+    /// and cluster secret that `generate_ids` returns. `wall_ms` is the Unix time in milliseconds.
+    pub fn open(
+        dir: &Path,
+        wall_ms: i64,
+        generate_ids: impl FnOnce() -> (String, String),
+    ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
+        fs::create_dir_all(dir)?;
+        let path = dir.join("node");
+        let boot_id =
+            fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let (node_id, cluster_secret) = generate_ids();
+                let identity = NodeIdentity { node_id, cluster_secret, incarnation: 1, boot_id };
+                identity.write(dir)?;
+                return Ok((identity, DiskIntegrity::Intact));
+            }
+            text => text?,
+        };
+        let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
+        // Older versions did not record the birth time.
+        let [node_id, cluster_secret, incarnation, last_boot_id, inode, ref birth @ ..] = fields[..] else {
+            return Err(corruption_error(
+                &path,
+                "invalid node file: fields are missing; restore it from a backup",
+            ));
+        };
+        let (Ok(incarnation), Ok(inode)) = (incarnation.parse::<u64>(), inode.parse::<u64>()) else {
+            return Err(corruption_error(&path, "invalid node file: bad number; restore it from a backup"));
+        };
+        let actual_birth = file::creation_time_ns(&File::open(&path)?)?.to_string();
+        let integrity = match last_boot_id {
+            _ if inode != inode_of(dir)? || birth.first().is_some_and(|birth| *birth != actual_birth) => {
+                DiskIntegrity::Copied
+            }
+            COPIED_MARKER => DiskIntegrity::Copied,
+            "" => DiskIntegrity::Intact,
+            old if old == boot_id => DiskIntegrity::Intact,
+            _ => DiskIntegrity::PowerLoss,
+        };
+        // A restored backup has an old counter. The wall clock keeps the incarnation above those in use
+        // since.
+        let incarnation = (incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
+        let mut identity = NodeIdentity {
+            node_id: node_id.to_owned(),
+            cluster_secret: cluster_secret.to_owned(),
+            incarnation,
+            boot_id,
+        };
+        // Keep the marker on disk until every member has persisted its lost-tail flag. `NodeIdentity::write`
+        // then replaces it with the boot ID.
+        let marker = match integrity {
+            DiskIntegrity::Intact => identity.boot_id.clone(),
+            DiskIntegrity::PowerLoss => LOST_MARKER.to_owned(),
+            DiskIntegrity::Copied => COPIED_MARKER.to_owned(),
+        };
+        let current_boot_id = std::mem::replace(&mut identity.boot_id, marker);
+        identity.write(dir)?;
+        identity.boot_id = current_boot_id;
+        Ok((identity, integrity))
+    }
+
+    /// Writes the node file. At startup, call this only after the WALs of all members are open, because it
+    /// clears the marker that [`NodeIdentity::open`] may have left.
+    pub fn write(&self, dir: &Path) -> io::Result<()> {
+        let NodeIdentity { node_id, cluster_secret, incarnation, boot_id, .. } = self;
+        write_node_file(dir, [node_id, cluster_secret, &incarnation.to_string(), boot_id])
+    }
+
+    /// Marks a clean shutdown, to be persisted by [`NodeIdentity::write`]. All WALs must already be synced.
+    pub fn mark_clean_shutdown(&mut self) {
+        self.boot_id.clear();
+    }
+}
+
+/// Returns the inode number of a directory. A copy usually has a different one, but file systems reuse inode
+/// numbers, so the birth time of the node file is checked as well.
+fn inode_of(dir: &Path) -> io::Result<u64> {
+    use std::os::unix::fs::MetadataExt;
+    Ok(fs::metadata(dir)?.ino())
+}
+
+pub(crate) fn corruption_error(path: &Path, reason: &str) -> io::Error {
+    io::Error::other(format!("{}: {reason}", path.display()))
+}
+
+/// Marks the node file so that the next start assumes that unsynced data was lost.
+pub(crate) fn mark_possible_loss(dir: &Path) -> io::Result<()> {
+    let path = dir.join("node");
+    let text = fs::read_to_string(&path)?;
+    let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
+    let [node_id, cluster_secret, incarnation, ..] = fields[..] else {
+        return Err(corruption_error(&path, "invalid node file"));
+    };
+    write_node_file(dir, [node_id, cluster_secret, incarnation, LOST_MARKER])
+}
+
+/// Atomically writes the node file. `fields` are the node ID, cluster secret, incarnation and boot ID. The
+/// inode of the directory and the birth time of the file are appended in order to detect copies.
+fn write_node_file(dir: &Path, fields: [&str; 4]) -> io::Result<()> {
+    let inode = inode_of(dir)?;
+    file::replace_atomically(&dir.join("node"), |node| {
+        // The file contains the cluster secret.
+        node.set_permissions(Permissions::from_mode(0o600))?;
+        let line = format!("{} {inode} {}\n", fields.join(" "), file::creation_time_ns(node)?);
+        file::append(node, 0, line.as_bytes()).1
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn power_loss_marker_persists_until_node_file_is_rewritten() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let open =
+            || NodeIdentity::open(dir.path(), 0, || ("name".into(), "key".into())).expect("open node file");
+        let (mut identity, integrity) = open();
+        assert_eq!((integrity, open().1), (DiskIntegrity::Intact, DiskIntegrity::Intact));
+        identity.boot_id = "earlier".into();
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::PowerLoss);
+        // The previous process exited before its members had persisted the loss.
+        let (identity, integrity) = open();
+        assert_eq!(integrity, DiskIntegrity::PowerLoss);
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::Intact);
+        // Simulate a failed fsync.
+        mark_possible_loss(dir.path()).expect("mark node file");
+        assert_eq!(open().1, DiskIntegrity::PowerLoss);
+    }
+
+    /// Restoring in place keeps the directory's inode, so only the birth time reveals the copy.
+    #[test]
+    fn restored_node_file_is_detected_as_copy() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let open = |wall_ms: i64| {
+            let new = || ("name".into(), "key".into());
+            let (identity, integrity) = NodeIdentity::open(dir.path(), wall_ms, new).expect("open node file");
+            (identity.incarnation, integrity)
+        };
+        let node = dir.path().join("node");
+        assert_eq!(open(1000), (1, DiskIntegrity::Intact));
+        let backup = fs::read(&node).expect("read file");
+        assert_eq!((open(2000), open(2000)), ((2000, DiskIntegrity::Intact), (2001, DiskIntegrity::Intact)));
+        fs::write(&node, &backup).expect("restore backup");
+        // The incarnation must still increase, because other nodes have seen the earlier ones.
+        assert_eq!((open(3000), open(0)), ((3000, DiskIntegrity::Copied), (3001, DiskIntegrity::Copied)));
+        // A node file from an older version has no birth time.
+        let text = String::from_utf8(backup).expect("text");
+        let old = text.trim_end().rsplit_once(' ').expect("last field").0;
+        fs::write(&node, format!("{old}\n")).expect("write");
+        assert_eq!(open(0), (2, DiskIntegrity::Intact));
+    }
+}

@@ -1,0 +1,55 @@
+//! The leader lease, which lets a primary serve reads without contacting a quorum (Raft dissertation, section
+//! 6.4.1).
+
+use super::RaftGroup;
+use super::safety_rules::SafetyRule;
+
+impl RaftGroup {
+    /// Starts a heartbeat round whose acknowledgment by a quorum will extend the lease.
+    pub(super) fn start_lease_round(&mut self, now_us: u64) {
+        let Some(leader_state) = &mut self.leader_state else { return };
+        // The send time is the ReadIndex context, so it must be unique.
+        leader_state.round_sent_us = now_us.max(leader_state.round_sent_us + 1);
+        let mut context = leader_state.round_sent_us.to_le_bytes().to_vec();
+        context.extend(leader_state.term.to_le_bytes());
+        self.raft.read_index(context);
+    }
+
+    /// Extends the lease after a quorum has acknowledged a heartbeat round. Those members will not vote for
+    /// another candidate until their election timeout has passed. `context` holds the round's send time and
+    /// term.
+    pub(super) fn on_heartbeat_quorum(&mut self, context: &[u8], now_us: u64) {
+        let read_u64 = |offset: usize| {
+            let bytes = context.get(offset..offset + 8)?;
+            Some(u64::from_le_bytes(bytes.try_into().ok()?))
+        };
+        if let (Some(round_sent_us), Some(term), Some(leader_state)) =
+            (read_u64(0), read_u64(8), &mut self.leader_state)
+            && term == leader_state.term
+        {
+            let start_us =
+                if self.rules.is_enabled(SafetyRule::LeaseFromSendTime) { round_sent_us } else { now_us };
+            leader_state.lease_start_us = leader_state.lease_start_us.max(start_us);
+        }
+    }
+
+    /// Returns when the leader lease expires, in microseconds on the clock passed to `tick`. Until then,
+    /// reads need no quorum.
+    ///
+    /// The lease starts when the last quorum-acknowledged heartbeat was sent and lasts one tick less than the
+    /// election timeout, minus 6% for clock drift (Raft dissertation, section 6.4.1). Returns 0 if this
+    /// member is not serving as primary, has no such heartbeat, or tried a leadership transfer in this term.
+    pub fn lease_expiry_us(&self) -> u64 {
+        let lease_us = (self.config.election_ticks as u64 - 1) * self.config.tick_us * 94 / 100;
+        match &self.leader_state {
+            Some(leader_state)
+                if self.apply_state.is_primary()
+                    && leader_state.lease_start_us > 0
+                    && leader_state.term != self.no_lease_term =>
+            {
+                leader_state.lease_start_us + lease_us
+            }
+            _ => 0,
+        }
+    }
+}
