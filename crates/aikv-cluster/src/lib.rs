@@ -12,6 +12,8 @@
 //! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
 #![forbid(unsafe_code)]
 
+#[cfg(test)]
+mod format_tests;
 #[cfg(any(test, feature = "test-util"))]
 pub mod linearizability;
 pub mod message;

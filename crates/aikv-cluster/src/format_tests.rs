@@ -1,0 +1,189 @@
+//! Pins the encodings that are stored on disk or sent to other nodes. A change that fails these tests breaks
+//! compatibility with existing node directories and with older nodes.
+
+use crate::message::ClusterMessage;
+use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
+use crate::topology::slot_migration::{ACK_REJECTED, ACK_RESTART};
+use crate::topology::slot_migration::{Cutover, MigrationChunk, MigrationState, SlotMigration};
+use crate::topology::{JoinTarget, JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+const RETIRED_REPLACE_MEMBER_TEXT: &str = "anew 10 9 11";
+const RETIRED_NO_FAILOVER_VERB: &str = "reluctant";
+const RETIRED_SEEDED_FROM_RECORD: &str = "heir 11 100";
+
+fn node(id: &str) -> String {
+    id.to_owned()
+}
+
+fn migration() -> SlotMigration {
+    SlotMigration {
+        id: 7,
+        source: (11, node("a")),
+        target: (20, node("b")),
+        slots: vec![(0, 1), (3, 3)],
+        attempt: 2,
+        state: MigrationState::InProgress,
+        start_ms: 5,
+        end_ms: 6,
+    }
+}
+
+fn join_target() -> JoinTarget {
+    JoinTarget { cluster_secret: "key".to_owned(), node_id: node("x"), host: "h".to_owned(), cluster_port: 9 }
+}
+
+fn assert_change(change: TopologyChange, text: &str) {
+    assert_eq!(change.encode(), text);
+    assert_eq!(TopologyChange::decode(text), Some(change));
+}
+
+#[test]
+fn node_and_shard_change_encodings_are_stable() {
+    let joining = JoiningNode::example("b", 2, vec![(0, 5), (7, 7)]);
+    assert_change(TopologyChange::AddNode(joining), "join b 10.0.0.1 7000 50672 - 2 20 200 0-5,7-7");
+    assert_change(TopologyChange::MergeIn(Box::default()), "unite map 0\n");
+    assert_change(TopologyChange::JoinCluster(join_target(), 77), "joins key x h 9 77");
+    assert_change(TopologyChange::ForgetNode(node("a")), "forget a");
+    assert_change(TopologyChange::SetPrimary(10, 100, 7), "lead 10 100 7");
+    assert_change(TopologyChange::AddReplica(node("a"), node("b"), 9), "follow a b 9");
+    assert_change(TopologyChange::ForceNewShard(node("a"), 10, (11, 13)), "alone a 10 11 13");
+    assert_change(TopologyChange::AddWitness(10, node("b"), 8), "witness 10 b 8");
+    assert_change(TopologyChange::RemoveWitness(10, 8), "dismiss 10 8");
+    assert_change(TopologyChange::NOOP, "dismiss 0 0");
+    assert_change(TopologyChange::ReplaceMember(10, 9, 11), RETIRED_REPLACE_MEMBER_TEXT);
+    assert_change(TopologyChange::SetFailed(node("a"), true), "failed a 1");
+    assert_change(
+        TopologyChange::SetNoFailover(node("a"), false),
+        &format!("{RETIRED_NO_FAILOVER_VERB} a 0"),
+    );
+    let address =
+        NodeAddress { host: String::new(), port: 1, tls_port: 2, cluster_port: 3, hostname: "h".to_owned() };
+    assert_change(TopologyChange::SetAddress(node("a"), address), "move a - 1+2 3 h");
+}
+
+#[test]
+fn slot_change_encodings_are_stable() {
+    assert_change(TopologyChange::AddSlots(10, vec![(100, 200)]), "add 10 100-200");
+    assert_change(TopologyChange::DelSlots(10, vec![]), "remove 10 -");
+    let set_slot = |state| TopologyChange::SetSlot(5, node("a"), state);
+    assert_change(set_slot(SlotState::Migrating(node("b"))), "slot 5 a migrating b");
+    assert_change(set_slot(SlotState::Importing(node("b"))), "slot 5 a importing b");
+    assert_change(set_slot(SlotState::Owner(node("b"))), "slot 5 a owner b");
+    assert_change(set_slot(SlotState::Stable), "slot 5 a stable -");
+    let start = TopologyChange::StartMigrations(vec![migration()]);
+    assert_change(start, "carry 1 7 11 a 20 b 0-1,3-3 2 moving 5 6");
+    assert_change(TopologyChange::BeginImport(7), "take 7");
+    let cutover = Cutover { attempt: 3, member: 100, term: 8 };
+    assert_change(TopologyChange::Cutover(7, cutover, -1), "hand 7 3 100 8 -1");
+    assert_change(TopologyChange::NewCutoverAttempt(7, 3), "attempt 7 3");
+    assert_change(TopologyChange::CancelMigrations(vec![2, 3], 9), "cancel 9 2,3");
+}
+
+#[test]
+fn topology_encoding_is_stable() {
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+    let changes = [
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(101, 200)])),
+        TopologyChange::AddNode(JoiningNode::example("c", 3, vec![])),
+        TopologyChange::ForgetNode(node("c")),
+        TopologyChange::ForceNewShard(node("a"), 10, (11, 13)),
+        TopologyChange::SetPrimary(11, 13, 4),
+        TopologyChange::AddWitness(11, node("b"), 15),
+        TopologyChange::SetFailed(node("b"), true),
+        TopologyChange::SetNoFailover(node("b"), true),
+        TopologyChange::SetSlot(100, node("a"), SlotState::Owner(node("b"))),
+        TopologyChange::SetSlot(50, node("a"), SlotState::Migrating(node("b"))),
+        TopologyChange::SetSlot(50, node("b"), SlotState::Importing(node("a"))),
+        TopologyChange::StartMigrations(vec![migration()]),
+    ];
+    for change in changes {
+        topology.apply(topology.version + 1, &change).expect("valid change");
+    }
+    topology.merging_into = Some(join_target());
+    let text = format!(
+        "map 13\n\
+         node a 10.0.0.1 7000 50672 - 1 11 0 1 0\n\
+         node b 10.0.0.1 7000 50672 - 2 20 1 2 0\n\
+         {RETIRED_NO_FAILOVER_VERB} b\n\
+         shard 11 13 4 0-99\n\
+         epoch 11 6\n\
+         {RETIRED_SEEDED_FROM_RECORD}\n\
+         copies 11 100-100\n\
+         member 11 13 a\n\
+         witness 11 15 b\n\
+         shard 20 200 0 100-200\n\
+         epoch 20 2\n\
+         member 20 200 b\n\
+         migrating 50 b\n\
+         importing 50 b a\n\
+         carry 7 11 a 20 b 0-1,3-3 2 moving 5 6\n\
+         forgotten c\n\
+         joins key x h 9\n"
+    );
+    assert_eq!(topology.encode(), text);
+    assert_eq!(Topology::decode(&text), Some(topology));
+}
+
+fn u64s(numbers: &[u64]) -> Vec<u8> {
+    numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
+}
+
+fn assert_message(message: ClusterMessage, parts: &[&[u8]]) {
+    let bytes = Bytes::from(parts.concat());
+    assert_eq!(message.encode().to_vec(), bytes);
+    assert_eq!(format!("{:?}", ClusterMessage::decode(&bytes)), format!("{:?}", Some(message)));
+}
+
+#[test]
+fn raft_message_encodings_are_stable() {
+    let assert_body = |body, bytes: &[u8]| {
+        let status = SenderStatus {
+            last_id: LogId { term: 4, index: 5 },
+            lost_tail: true,
+            conf_index: 6,
+            snapshot_index: 7,
+            min_snapshot_index: 8,
+        };
+        let message = ClusterMessage::Raft(77, RaftMessage { from: 3, to: 2, status, body });
+        assert_message(message, &[b"l", &u64s(&[77, 3, 2, 4, 5, 1, 6, 7, 8]), bytes]);
+    };
+    let mut append = Message { from: 3, to: 2, term: 9, ..Message::default() };
+    append.set_msg_type(MessageType::MsgAppend);
+    append.entries.push(Entry { index: 6, term: 9, data: Bytes::from_static(b"SET"), ..Entry::default() });
+    let bytes = b"r\x08\x03\x10\x02\x18\x03\x20\x09\x3a\x09\x10\x09\x18\x06\x22\x03SET";
+    assert_body(MessageBody::Raft(Box::new(append)), bytes);
+    assert_body(MessageBody::RecoveryRequest(5), &[&b"h"[..], &u64s(&[5])].concat());
+    let response = MessageBody::RecoveryResponse { request_id: 1, term: 2, last_index: 3 };
+    assert_body(response, &[&b"w"[..], &u64s(&[1, 2, 3])].concat());
+    assert_body(MessageBody::MemberRemoved, b"f");
+}
+
+#[test]
+fn cluster_message_encodings_are_stable() {
+    assert_message(ClusterMessage::Propose("a 1 take 7".to_owned()), &[b"aa 1 take 7"]);
+    let probe = ClusterMessage::LeaderProbe(node("a"), "bc".to_owned());
+    assert_message(probe, &[b"h", &u64s(&[1]), b"a", &u64s(&[2]), b"bc"]);
+    assert_message(ClusterMessage::TransferLeadership(1, 2), &[b"t", &u64s(&[1, 2])]);
+    assert_message(ClusterMessage::TakeoverIntent, &[b"o"]);
+    assert_message(ClusterMessage::ObservedAddress("::1".to_owned()), &[b"w::1"]);
+    let publish = ClusterMessage::Publish(b"c".to_vec(), Bytes::from_static(b"text"), true);
+    assert_message(publish, &[b"p\x01", &u64s(&[1]), b"c", &u64s(&[4]), b"text"]);
+    let chunk = |cutover| {
+        let bytes = b"DEL".to_vec();
+        ClusterMessage::MigrationChunk(MigrationChunk {
+            migration_id: 1,
+            stream_id: 2,
+            offset: 7,
+            bytes,
+            cutover,
+        })
+    };
+    assert_message(chunk(None), &[b"c\x00", &u64s(&[1, 2, 7, 0, 0, 0, 3]), b"DEL"]);
+    let cutover = Cutover { attempt: 4, member: 5, term: 6 };
+    assert_message(chunk(Some(cutover)), &[b"c\x01", &u64s(&[1, 2, 7, 4, 5, 6, 3]), b"DEL"]);
+    for (ack, number) in [(3, 3), (ACK_RESTART, u64::MAX), (ACK_REJECTED, u64::MAX - 1)] {
+        assert_message(ClusterMessage::MigrationAck(1, 2, ack), &[b"d", &u64s(&[1, 2, number])]);
+    }
+}
