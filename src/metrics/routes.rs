@@ -6,6 +6,8 @@ use super::dashboard;
 use super::history::MetricsHistory;
 use super::prometheus::render;
 use super::{HttpAccess, MetricsSnapshot};
+use base64ct::{Base64Unpadded, Encoding};
+use subtle::ConstantTimeEq;
 
 /// Maximum size of a request head in bytes. Request bodies are ignored.
 pub const REQUEST_MAX: usize = 8 * 1024;
@@ -41,47 +43,70 @@ impl Response {
         Response { status, content_type: TEXT, extra_headers: "", body: body.into() }
     }
 
-    fn into_bytes(self, with_body: bool) -> Vec<u8> {
-        let Response { status, content_type: kind, extra_headers: more, body } = self;
-        let mut out = format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nCache-Control: no-store\r\n\
-             X-Content-Type-Options: nosniff\r\n{more}Connection: close\r\n\r\n",
+    /// Returns the status line and the headers.
+    fn head(&self) -> String {
+        let Response { status, content_type, extra_headers, body } = self;
+        format!(
+            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n\
+             Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n\
+             {extra_headers}Connection: close\r\n\r\n",
             body.len()
-        );
-        if with_body {
-            out.push_str(&body);
-        }
-        out.into_bytes()
+        )
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        (self.head() + &self.body).into_bytes()
     }
 }
 
 /// The parts of an HTTP request head that routing needs.
-#[derive(Default)]
 struct Request<'a> {
     method: &'a str,
     path: &'a str,
+    /// The `Host` header, or an empty string.
     host: &'a str,
+    /// The `Authorization` header, or an empty string.
     authorization: &'a str,
 }
 
+/// Why the bytes received so far are not a request.
+#[derive(Debug, PartialEq, Eq)]
+enum ParseError {
+    Incomplete,
+    TooLarge,
+    Malformed,
+}
+
 impl<'a> Request<'a> {
-    /// Returns `None` if `head` does not start with a valid HTTP/1.x request line.
-    fn parse(head: &'a str) -> Option<Request<'a>> {
-        let mut lines = head.split("\r\n").flat_map(|line| line.split('\n'));
-        let mut tokens = lines.next()?.split(' ');
-        let (method, path) = (tokens.next()?, tokens.next()?);
-        if !tokens.next()?.starts_with("HTTP/1.") || tokens.next().is_some() || !path.starts_with('/') {
-            return None;
+    /// Parses the HTTP/1.x request head at the start of `received`. Invalid header lines are ignored.
+    fn parse(received: &'a [u8]) -> Result<Request<'a>, ParseError> {
+        // `httparse` would skip empty lines and keep waiting.
+        if matches!(received, [b'\r' | b'\n', ..]) {
+            return Err(ParseError::Malformed);
         }
-        let mut request = Request { method, path, ..Request::default() };
-        for (name, value) in lines.filter_map(|line| line.split_once(':')) {
-            match name {
-                _ if name.eq_ignore_ascii_case("host") => request.host = value.trim(),
-                _ if name.eq_ignore_ascii_case("authorization") => request.authorization = value.trim(),
-                _ => {}
-            }
+        // One slot per line, so that only `REQUEST_MAX` limits the number of headers.
+        let lines = received.iter().filter(|byte| **byte == b'\n').count();
+        let mut headers = vec![httparse::EMPTY_HEADER; lines];
+        let mut head = httparse::Request::new(&mut headers);
+        let status = httparse::ParserConfig::default()
+            .ignore_invalid_headers_in_requests(true)
+            .parse_request(&mut head, received)
+            .map_err(|_| ParseError::Malformed)?;
+        if status.is_partial() {
+            let has_room = received.len() < REQUEST_MAX;
+            return Err(if has_room { ParseError::Incomplete } else { ParseError::TooLarge });
         }
-        Some(request)
+        let header = |name: &str| {
+            let found = head.headers.iter().rfind(|header| header.name.eq_ignore_ascii_case(name));
+            found
+                .map_or(Ok(""), |header| std::str::from_utf8(header.value).map_err(|_| ParseError::Malformed))
+        };
+        Ok(Request {
+            method: head.method.ok_or(ParseError::Malformed)?,
+            path: head.path.filter(|path| path.starts_with('/')).ok_or(ParseError::Malformed)?,
+            host: header("host")?,
+            authorization: header("authorization")?,
+        })
     }
 }
 
@@ -101,27 +126,18 @@ impl Router {
     /// Returns the encoded response to the bytes received so far, or `None` if the request head is
     /// incomplete. `is_local` is true for a loopback connection.
     pub fn respond(&mut self, received: &[u8], is_local: bool, now_ns: u64) -> Option<Vec<u8>> {
-        let end = [&b"\r\n\r\n"[..], b"\n\n"].iter().filter_map(|end| find_subslice(received, end)).min();
-        let line = received.iter().position(|byte| *byte == b'\n').map(|end| &received[..end]);
-        let is_http = |line: &[u8]| find_subslice(line, b" HTTP/1.").is_some();
-        let is_malformed = line.is_some_and(|line| !is_http(line))
-            || received.first().is_some_and(|b| !b.is_ascii_graphic());
-        let request = match end {
-            _ if is_malformed => None,
-            Some(end) => std::str::from_utf8(&received[..end]).ok().and_then(Request::parse),
-            None if received.len() < REQUEST_MAX => return None,
-            None => {
-                let response = Response::new(
-                    "431 Request Header Fields Too Large",
-                    "The request headers are too large.\n",
-                );
-                return Some(response.into_bytes(true));
+        let request = match Request::parse(received) {
+            Ok(request) => request,
+            Err(ParseError::Incomplete) => return None,
+            Err(ParseError::TooLarge) => {
+                let text = "The request headers are too large.\n";
+                return Some(Response::new("431 Request Header Fields Too Large", text).encode());
             }
-        };
-        let Some(request) = request else {
-            let text =
-                "This is the HTTP port (/, /metrics, /health). Redis clients must use the `port` option.\n";
-            return Some(Response::new("400 Bad Request", text).into_bytes(true));
+            Err(ParseError::Malformed) => {
+                let text = "This is the HTTP port (/, /metrics, /health). Redis clients must use the `port` \
+                            option.\n";
+                return Some(Response::new("400 Bad Request", text).encode());
+            }
         };
         let response = match request.method {
             "GET" | "HEAD" => self.get(&request, is_local, now_ns),
@@ -130,7 +146,7 @@ impl Router {
                 ..Response::new("405 Method Not Allowed", "Only GET and HEAD are supported.\n")
             },
         };
-        Some(response.into_bytes(request.method != "HEAD"))
+        Some(if request.method == "HEAD" { response.head().into_bytes() } else { response.encode() })
     }
 
     fn get(&mut self, request: &Request<'_>, is_local: bool, now_ns: u64) -> Response {
@@ -191,9 +207,8 @@ fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool, path
         let text = "Open the dashboard by IP address or localhost. Hostnames require metrics-password.\n";
         return is_untrusted_host.then(|| Response::new("403 Forbidden", text));
     }
-    if path == "/health"
-        || basic_auth_password(request.authorization).is_some_and(|given| constant_time_eq(&given, password))
-    {
+    let is_correct = |given: Vec<u8>| bool::from(given.ct_eq(password.as_bytes()));
+    if path == "/health" || basic_auth_password(request.authorization).is_some_and(is_correct) {
         return None;
     }
     let extra_headers = "WWW-Authenticate: Basic realm=\"AiKv\", charset=\"UTF-8\"\r\n";
@@ -215,37 +230,53 @@ fn is_ip_or_localhost(host: &str) -> bool {
 /// Extracts the password from a Basic `Authorization` header. The username is ignored.
 fn basic_auth_password(authorization: &str) -> Option<Vec<u8>> {
     let (scheme, code) = authorization.split_once(' ')?;
-    let text = decode_base64(code.trim()).filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    // Padding is optional.
+    let text = Base64Unpadded::decode_vec(code.trim().trim_end_matches('=')).ok()?;
     let colon = text.iter().position(|byte| *byte == b':')?;
     Some(text[colon + 1..].to_vec())
 }
 
-fn decode_base64(code: &str) -> Option<Vec<u8>> {
-    let (mut out, mut bits, mut bit_count) = (Vec::new(), 0u32, 0);
-    for byte in code.trim_end_matches('=').bytes() {
-        let sextet = match byte {
-            b'A'..=b'Z' => byte - b'A',
-            b'a'..=b'z' => byte - b'a' + 26,
-            b'0'..=b'9' => byte - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        };
-        (bits, bit_count) = (bits << 6 | u32::from(sextet), bit_count + 6);
-        if bit_count >= 8 {
-            bit_count -= 8;
-            out.push((bits >> bit_count) as u8);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_incomplete_until_its_head_ends() {
+        let head = b"GET /data?since=1 HTTP/1.1\r\nno colon\r\nHOST:  localhost \r\nAuthorization: x\r\n\r\n";
+        for len in 0..head.len() {
+            assert_eq!(Request::parse(&head[..len]).err(), Some(ParseError::Incomplete), "{len}");
+        }
+        let Request { method, path, host, authorization } = Request::parse(head).unwrap();
+        assert_eq!([method, path, host, authorization], ["GET", "/data?since=1", "localhost", "x"]);
+    }
+
+    #[test]
+    fn only_size_limits_the_number_of_headers() {
+        let unfinished = |headers| format!("GET / HTTP/1.0\n{}", "a:\n".repeat(headers));
+        assert!(Request::parse((unfinished(2_000) + "\n").as_bytes()).is_ok());
+        assert_eq!(Request::parse(unfinished(3_000).as_bytes()).err(), Some(ParseError::TooLarge));
+    }
+
+    #[test]
+    fn other_protocols_are_rejected_after_one_line() {
+        for line in
+            ["PING\r\n", "*1\r\n", "GET key\r\n", "SET a b\r\n", "\r\n", "\x16\x03", "GET / HTTP/2.0\n"]
+        {
+            assert_eq!(Request::parse(line.as_bytes()).err(), Some(ParseError::Malformed), "{line:?}");
         }
     }
-    Some(out)
-}
 
-/// Compares in a time that does not depend on where the inputs differ.
-fn constant_time_eq(given: &[u8], expected: &str) -> bool {
-    let differences = given.iter().zip(expected.as_bytes()).fold(0, |all, (a, b)| all | (a ^ b));
-    given.len() == expected.len() && differences == 0
-}
-
-fn find_subslice(bytes: &[u8], needle: &[u8]) -> Option<usize> {
-    bytes.windows(needle.len()).position(|window| window == needle)
+    #[test]
+    fn basic_auth_accepts_optional_padding() {
+        // The encoding of `u:p:`.
+        for header in ["Basic dTpwOg==", "basic dTpwOg"] {
+            assert_eq!(basic_auth_password(header).unwrap(), b"p:");
+        }
+        for header in ["Bearer dTpwOg==", "Basic dTpw*g==", "Basic dQ==", ""] {
+            assert_eq!(basic_auth_password(header), None);
+        }
+    }
 }
