@@ -1,43 +1,87 @@
 //! The built-in dashboard: a self-contained HTML page and the JSON that it polls from `/data`.
 
 use super::history::{MetricsHistory, Row};
-use super::{MetricsSnapshot, info_fields, json};
+use super::{MetricsSnapshot, info_fields};
 use crate::stats::slowlog::SlowLogEntry;
-use std::fmt::Write;
+use serde::{Serialize, Serializer};
+use std::borrow::Cow;
 
 pub const HTML: &str = include_str!("dashboard.html");
+
+/// The body of `/data`.
+#[derive(Serialize)]
+struct DashboardData<'a> {
+    /// When the snapshot was taken, as Unix time.
+    now: i64,
+    /// The names of the values in each row.
+    names: &'static [&'static str],
+    rows: Vec<&'a Row>,
+    keys: bool,
+    trouble: &'a str,
+    slow: Vec<SlowCommand<'a>>,
+    /// The INFO fields, as an object that keeps their order.
+    #[serde(serialize_with = "serialize_info")]
+    info: &'a str,
+}
+
+/// An entry of the slow log.
+#[derive(Serialize)]
+struct SlowCommand<'a> {
+    id: u64,
+    at: i64,
+    us: u64,
+    /// The arguments. Invalid UTF-8 is replaced with U+FFFD.
+    args: Vec<Cow<'a, str>>,
+    client: &'a str,
+}
+
+impl<'a> SlowCommand<'a> {
+    fn new(entry: &'a SlowLogEntry) -> SlowCommand<'a> {
+        SlowCommand {
+            id: entry.id,
+            at: entry.unix_seconds,
+            us: entry.value,
+            args: entry.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect(),
+            client: &entry.client_addr,
+        }
+    }
+}
+
+fn serialize_info<S: Serializer>(info: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(info_fields(info).map(|(_, name, value)| (name, value)))
+}
 
 /// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time), the slow log and the
 /// current INFO fields.
 pub fn render_data(snapshot: &MetricsSnapshot, history: &MetricsHistory, since_ms: i64) -> String {
-    let mut out = String::with_capacity(32 * 1024);
-    write!(out, "{{\"now\":{},\"names\":", snapshot.wall_ms).expect("writing to a String cannot fail");
-    json::list(&mut out, Row::NAMES, |out, name| json::string(out, name));
-    out.push_str(",\"rows\":");
-    history.write_json(since_ms, &mut out);
-    write!(out, ",\"keys\":{}", snapshot.access.show_keys).expect("writing to a String cannot fail");
-    out.push_str(",\"trouble\":");
-    json::string(&mut out, snapshot.unhealthy_reason.as_deref().unwrap_or_default());
-    out.push_str(",\"slow\":");
-    json::list(&mut out, &snapshot.slowlog, write_slowlog_entry);
-    out.push_str(",\"info\":{");
-    for (i, (_, name, value)) in info_fields(&snapshot.info).enumerate() {
-        if i > 0 {
-            out.push(',');
-        }
-        json::string(&mut out, name);
-        out.push(':');
-        json::string(&mut out, value);
-    }
-    out.push_str("}}");
-    out
+    let data = DashboardData {
+        now: snapshot.wall_ms,
+        names: Row::NAMES,
+        rows: history.rows_since(since_ms).collect(),
+        keys: snapshot.access.show_keys,
+        trouble: snapshot.unhealthy_reason.as_deref().unwrap_or_default(),
+        slow: snapshot.slowlog.iter().map(SlowCommand::new).collect(),
+        info: &snapshot.info,
+    };
+    serde_json::to_string(&data).expect("all map keys are strings")
 }
 
-fn write_slowlog_entry(out: &mut String, entry: &SlowLogEntry) {
-    write!(out, "{{\"id\":{},\"at\":{},\"us\":{},\"args\":", entry.id, entry.unix_seconds, entry.value)
-        .expect("writing to a String cannot fail");
-    json::list(out, &entry.args, |out, arg| json::bytes(out, arg));
-    out.push_str(",\"client\":");
-    json::string(out, &entry.client_addr);
-    out.push('}');
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arbitrary_bytes_are_escaped() {
+        let entry = SlowLogEntry {
+            id: 0,
+            unix_seconds: 0,
+            value: 0,
+            args: vec![b"a\"\\\n\x00\xff\xc3\xa4</script>".to_vec()],
+            argc: 1,
+            client_addr: String::new(),
+            client_name: Vec::new(),
+        };
+        let json = serde_json::to_string(&SlowCommand::new(&entry).args[0]).unwrap();
+        assert_eq!(json, "\"a\\\"\\\\\\n\\u0000\u{fffd}\u{e4}</script>\"");
+    }
 }

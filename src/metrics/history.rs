@@ -2,15 +2,16 @@
 
 use super::{MetricsSnapshot, info_fields, info_subfield};
 use crate::stats::histogram::Durations;
+use serde::ser::{Serialize, SerializeSeq, Serializer};
 use std::collections::VecDeque;
-use std::fmt::Write;
 
 /// Number of rows kept: ten minutes.
 const ROWS_MAX: usize = 600;
 /// Number of rows that [`MetricsHistory::recent_max`] scans: one minute.
 const RECENT_ROWS: usize = 60;
 
-/// Defines [`Row`] together with the list of its field names. The dashboard uses these names as JSON keys.
+/// Defines [`Row`] together with the list of its field names, which the dashboard uses. A row is serialized
+/// as an array, so that a response with hundreds of rows contains the names only once.
 macro_rules! row {
     ($( $(#[$doc:meta])* $name:ident: $type:ty, )+) => {
         /// The metrics of one second. Counters are rates per second.
@@ -20,9 +21,13 @@ macro_rules! row {
         impl Row {
             /// Field names, in the order in which the values are serialized.
             pub const NAMES: &[&str] = &[$( stringify!($name), )+];
+        }
 
-            fn write(&self, out: &mut String) {
-                $( write!(out, "{},", self.$name).expect("writing to a String cannot fail"); )+
+        impl Serialize for Row {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let mut values = serializer.serialize_seq(Some(Row::NAMES.len()))?;
+                $( values.serialize_element(&self.$name)?; )+
+                values.end()
             }
         }
     };
@@ -120,19 +125,9 @@ impl MetricsHistory {
         self.rows.iter().rev().take(RECENT_ROWS).map(value).fold(0.0, f64::max)
     }
 
-    /// Appends the rows newer than `since_ms` (Unix time) to `out` as a JSON array of arrays.
-    pub fn write_json(&self, since_ms: i64, out: &mut String) {
-        out.push('[');
-        for row in self.rows.iter().filter(|row| row.at_ms > since_ms) {
-            out.push('[');
-            row.write(out);
-            out.pop();
-            out.push_str("],");
-        }
-        if out.ends_with(',') {
-            out.pop();
-        }
-        out.push(']');
+    /// Iterates over the rows newer than `since_ms` (Unix time), oldest first.
+    pub fn rows_since(&self, since_ms: i64) -> impl Iterator<Item = &Row> {
+        self.rows.iter().filter(move |row| row.at_ms > since_ms)
     }
 }
 

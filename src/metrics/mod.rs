@@ -4,7 +4,6 @@
 
 mod dashboard;
 pub mod history;
-mod json;
 pub mod prometheus;
 mod prometheus_names;
 pub mod routes;
