@@ -4,8 +4,8 @@
 
 mod dashboard;
 pub mod history;
+mod info_metrics;
 pub mod prometheus;
-mod prometheus_names;
 pub mod routes;
 
 use crate::config::Secret;

@@ -2,7 +2,7 @@
 //! Metrics that only AiKv has use the prefix `aikv_`.
 
 use super::history::MetricsHistory;
-use super::prometheus_names::INFO_METRICS;
+use super::info_metrics::{INFO_METRICS, InfoMetric};
 use super::{CommandMetrics, MetricsSnapshot, info_fields, info_subfield};
 use crate::stats::histogram::Durations;
 use std::collections::BTreeMap;
@@ -123,7 +123,8 @@ impl MetricsWriter {
 
 /// Number of histogram buckets. Their bounds are the powers of two from 1 µs to about 1 second.
 const BUCKETS: u32 = 21;
-const FROM_INFO: &str = "A field of INFO.";
+/// The time to take a snapshot. The name predates the current terminology and stays for existing dashboards.
+const RETIRED_SNAPSHOT_METRIC: &str = "aikv_figures_seconds";
 
 /// Renders the body of the `/metrics` response.
 pub fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
@@ -137,10 +138,8 @@ pub fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
             "Keyspace" => add_database(&mut text, name, value),
             _ => {}
         }
-        if let Some((_, metric_name, kind)) = INFO_METRICS.iter().find(|(field, ..)| *field == name) {
-            add_info_field(&mut text, &format!("redis_{metric_name}"), *kind, value);
-        } else if name.starts_with("cluster_") {
-            add_info_field(&mut text, &format!("redis_{name}"), MetricType::Gauge, value);
+        if let Some(metric) = INFO_METRICS.iter().find(|metric| metric.field == name) {
+            add_info_field(&mut text, metric, value);
         }
     }
     add_instance(&mut text, snapshot);
@@ -152,15 +151,15 @@ pub fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
 
 /// Adds an INFO field whose value is a number or a status word such as `ok`. If INFO repeats a field, the
 /// first value wins.
-fn add_info_field(text: &mut MetricsWriter, name: &str, kind: MetricType, value: &str) {
-    if text.families.contains_key(name) {
-        return;
-    }
-    match value {
-        "ok" | "true" => text.add(name, kind, FROM_INFO, &[], 1),
-        "err" | "fail" | "false" => text.add(name, kind, FROM_INFO, &[], 0),
-        _ if value.parse::<f64>().is_ok() => text.add(name, kind, FROM_INFO, &[], value),
-        _ => {}
+fn add_info_field(text: &mut MetricsWriter, metric: &InfoMetric, value: &str) {
+    let name = format!("redis_{}", metric.name);
+    let number = match value {
+        "ok" | "true" => "1",
+        "err" | "fail" | "false" => "0",
+        _ => value,
+    };
+    if !text.families.contains_key(&name) && number.parse::<f64>().is_ok() {
+        text.add(&name, metric.kind, metric.help, &[], number);
     }
 }
 
@@ -176,24 +175,56 @@ fn add_replication(text: &mut MetricsWriter, primary: &mut (String, String), nam
         "master_host" => primary.0 = value.to_owned(),
         "master_port" => primary.1 = value.to_owned(),
         "master_link_status" => {
-            link("redis_master_link_up", "Whether the primary is connected.", &u8::from(value == "up"));
+            link(
+                "redis_master_link_up",
+                "1 if the link to the primary is up, otherwise 0.",
+                &u8::from(value == "up"),
+            );
         }
         "master_last_io_seconds_ago" => {
-            link("redis_master_last_io_seconds_ago", "Seconds since the primary was heard.", &value);
+            link(
+                "redis_master_last_io_seconds_ago",
+                "Time since the primary last sent data in seconds, or -1 if the link is down.",
+                &value,
+            );
         }
         "master_sync_in_progress" => {
-            link("redis_master_sync_in_progress", "Whether all data is being copied.", &value);
+            link(
+                "redis_master_sync_in_progress",
+                "1 if a full resync from the primary is in progress, otherwise 0.",
+                &value,
+            );
         }
-        "slave_repl_offset" => link("redis_slave_repl_offset", "How far this replica is.", &value),
+        "slave_repl_offset" => link(
+            "redis_slave_repl_offset",
+            "Replication offset that this replica has applied, in bytes.",
+            &value,
+        ),
         _ if name.strip_prefix("slave").is_some_and(|n| n.parse::<u32>().is_ok()) => {
             let get = |part_name| info_subfield(value, part_name).unwrap_or_default();
             let labels =
                 [("slave_ip", get("ip")), ("slave_port", get("port")), ("slave_state", get("state"))];
             let mut add = |name, help, value| text.add(name, MetricType::Gauge, help, &labels, value);
-            add("redis_connected_slave_offset_bytes", "How far a replica is.", get("offset"));
-            add("redis_connected_slave_lag_seconds", "Seconds since a replica was heard.", get("lag"));
-            add("aikv_replica_lag_bytes", "Bytes that a replica lacks.", get("lag_bytes"));
-            add("aikv_replica_lag_milliseconds", "Age of what a replica lacks.", get("lag_ms"));
+            add(
+                "redis_connected_slave_offset_bytes",
+                "Replication offset that the replica has acknowledged, in bytes.",
+                get("offset"),
+            );
+            add(
+                "redis_connected_slave_lag_seconds",
+                "Time since the replica's last acknowledgment, in seconds.",
+                get("lag"),
+            );
+            add(
+                "aikv_replica_lag_bytes",
+                "Replication data that the replica has not acknowledged, in bytes.",
+                get("lag_bytes"),
+            );
+            add(
+                "aikv_replica_lag_milliseconds",
+                "Age of the oldest unacknowledged write (in a cluster: idle time), in milliseconds.",
+                get("lag_ms"),
+            );
         }
         _ => {}
     }
@@ -205,10 +236,18 @@ fn add_command_stats(text: &mut MetricsWriter, name: &str, value: &str) {
     let seconds = get("usec").parse::<f64>().unwrap_or_default() / 1e6;
     let labels = [("cmd", command)];
     let mut add = |name, help, value: &dyn Display| text.add(name, MetricType::Counter, help, &labels, value);
-    add("redis_commands_total", "Calls of a command.", &get("calls"));
-    add("redis_commands_duration_seconds_total", "Time spent in a command.", &seconds);
-    add("redis_commands_rejected_calls_total", "Calls refused before they ran.", &get("rejected_calls"));
-    add("redis_commands_failed_calls_total", "Calls that ran and failed.", &get("failed_calls"));
+    add("redis_commands_total", "Number of executed calls per command.", &get("calls"));
+    add("redis_commands_duration_seconds_total", "Total execution time per command, in seconds.", &seconds);
+    add(
+        "redis_commands_rejected_calls_total",
+        "Number of calls per command that were rejected before execution.",
+        &get("rejected_calls"),
+    );
+    add(
+        "redis_commands_failed_calls_total",
+        "Number of calls per command that were executed and returned an error.",
+        &get("failed_calls"),
+    );
 }
 
 fn add_error_stats(text: &mut MetricsWriter, name: &str, value: &str) {
@@ -216,7 +255,7 @@ fn add_error_stats(text: &mut MetricsWriter, name: &str, value: &str) {
         text.add(
             "redis_errors_total",
             MetricType::Counter,
-            "Error replies by their code.",
+            "Number of error replies per error code.",
             &[("err", code)],
             count,
         );
@@ -227,10 +266,10 @@ fn add_database(text: &mut MetricsWriter, name: &str, value: &str) {
     let get = |name| info_subfield(value, name).unwrap_or("0");
     let labels = [("db", name)];
     let mut add = |name, help, value: &dyn Display| text.add(name, MetricType::Gauge, help, &labels, value);
-    add("redis_db_keys", "Keys of a database.", &get("keys"));
-    add("redis_db_keys_expiring", "Keys with a deadline.", &get("expires"));
+    add("redis_db_keys", "Number of keys per database.", &get("keys"));
+    add("redis_db_keys_expiring", "Number of keys with a TTL per database.", &get("expires"));
     let ttl_s = get("avg_ttl").parse::<f64>().unwrap_or_default() / 1000.0;
-    add("redis_db_avg_ttl_seconds", "Mean time to live of keys with a deadline.", &ttl_s);
+    add("redis_db_avg_ttl_seconds", "Mean remaining TTL of the keys that have one, in seconds.", &ttl_s);
 }
 
 /// Adds the instance-wide metrics that redis_exporter derives from INFO, the slow log and the latency
@@ -251,73 +290,129 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
         "master_replid",
     ];
     let labels = INSTANCE_LABELS.map(|name| (name, get(name)));
-    text.add("redis_instance_info", MetricType::Gauge, "What this server is.", &labels, 1);
+    text.add(
+        "redis_instance_info",
+        MetricType::Gauge,
+        "Always 1. The labels identify the server, its version and its role.",
+        &labels,
+        1,
+    );
     if get("role") == "slave" {
         let labels = [
             ("master_host", get("master_host")),
             ("master_port", get("master_port")),
             ("read_only", get("slave_read_only")),
         ];
-        text.add("redis_slave_info", MetricType::Gauge, "What this replica is.", &labels, 1);
+        text.add(
+            "redis_slave_info",
+            MetricType::Gauge,
+            "Always 1. The labels identify the primary of this replica.",
+            &labels,
+            1,
+        );
     }
     let up_s: i64 = get("uptime_in_seconds").parse().unwrap_or_default();
     text.gauge(
         "redis_start_time_seconds",
-        "Seconds since 1970 of the start.",
+        "Unix time at which the server started, in seconds.",
         snapshot.wall_ms / 1000 - up_s,
     );
     let fork_us: f64 = get("latest_fork_usec").parse().unwrap_or_default();
-    text.gauge("redis_latest_fork_seconds", "How long the last fork took.", fork_us / 1e6);
-    text.gauge("redis_up", "Whether the server answers.", 1);
+    text.gauge("redis_latest_fork_seconds", "Duration of the last fork call, in seconds.", fork_us / 1e6);
+    text.gauge("redis_up", "Always 1. See aikv_ready for the server's health.", 1);
     text.gauge(
         "redis_exporter_last_scrape_duration_seconds",
-        "What this cost.",
+        "Time spent collecting the latest metrics, in seconds.",
         snapshot.collection_ns as f64 / 1e9,
     );
-    text.add("redis_exporter_last_scrape_error", MetricType::Gauge, "None.", &[("err", "")], 0);
-    text.gauge("redis_slowlog_length", "Entries of the slow log.", snapshot.slowlog_len);
+    text.add(
+        "redis_exporter_last_scrape_error",
+        MetricType::Gauge,
+        "Always 0: the server exports its own metrics.",
+        &[("err", "")],
+        0,
+    );
+    text.gauge("redis_slowlog_length", "Number of entries in the slow log.", snapshot.slowlog_len);
     let last = snapshot.slowlog.first();
-    text.gauge("redis_slowlog_last_id", "Number of the newest slow command.", last.map_or(0, |e| e.id));
+    text.gauge(
+        "redis_slowlog_last_id",
+        "ID of the newest slow log entry, or 0 if the log is empty.",
+        last.map_or(0, |e| e.id),
+    );
     let last_s = last.map_or(0.0, |entry| entry.value as f64 / 1e6);
-    text.gauge("redis_last_slow_execution_duration_seconds", "How long the last slow command took.", last_s);
+    text.gauge(
+        "redis_last_slow_execution_duration_seconds",
+        "Execution time of the newest slow log entry, in seconds.",
+        last_s,
+    );
     for (event, unix_s, ms) in &snapshot.latency_spikes {
         let labels = [("event_name", *event)];
-        text.add("redis_latency_spike_last", MetricType::Gauge, "When it was last slow.", &labels, unix_s);
+        text.add(
+            "redis_latency_spike_last",
+            MetricType::Gauge,
+            "Unix time of the event's latest latency spike, in seconds.",
+            &labels,
+            unix_s,
+        );
         let seconds = *ms as f64 / 1000.0;
         let name = "redis_latency_spike_duration_seconds";
-        text.add(name, MetricType::Gauge, "How slow it was last.", &labels, seconds);
+        text.add(
+            name,
+            MetricType::Gauge,
+            "Duration of the event's latest latency spike, in seconds.",
+            &labels,
+            seconds,
+        );
+    }
+}
+
+/// Returns the help text if `name` is one of the numeric [`super::EXPORTED_OPTIONS`].
+fn numeric_option_help(name: &str) -> Option<&'static str> {
+    match name {
+        "maxclients" => Some("Value of the maxclients option, in connections."),
+        "maxmemory" => Some("Value of the maxmemory option, in bytes."),
+        "repl-backlog-size" => Some("Value of the repl-backlog-size option, in bytes."),
+        "io-threads" => Some("Value of the io-threads option, in threads."),
+        _ => None,
     }
 }
 
 fn add_options(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
     for (name, value) in &snapshot.options {
-        if value.parse::<f64>().is_ok() {
-            text.gauge(&format!("redis_config_{}", name.replace('-', "_")), "An option.", value);
+        if let Some(help) = numeric_option_help(name) {
+            text.gauge(&format!("redis_config_{}", name.replace('-', "_")), help, value);
             continue;
         }
+        // `client-output-buffer-limit` consists of groups of class, hard limit, soft limit and seconds.
         let tokens: Vec<&str> = value.split(' ').collect();
         for group in tokens.chunks_exact(4) {
             let mut add = |name, help, limit, value| {
                 text.add(name, MetricType::Gauge, help, &[("class", group[0]), ("limit", limit)], value);
             };
             let bytes = "redis_config_client_output_buffer_limit_bytes";
-            add(bytes, "Most bytes that wait for a client.", "hard", group[1]);
-            add(bytes, "Most bytes that wait for a client.", "soft", group[2]);
+            let help = "Output buffer limit per client class in bytes, or 0 if there is none.";
+            add(bytes, help, "hard", group[1]);
+            add(bytes, help, "soft", group[2]);
             let seconds = "redis_config_client_output_buffer_limit_overcome_seconds";
-            add(seconds, "How long they may wait above the soft limit.", "soft", group[3]);
+            add(
+                seconds,
+                "Time that an output buffer may stay above the soft limit, in seconds.",
+                "soft",
+                group[3],
+            );
         }
     }
 }
 
 fn add_latencies(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
     for CommandMetrics { name, total_us: us, buckets_us: up_to_us, .. } in &snapshot.commands {
-        let help = "Microseconds that calls of a command took.";
+        let help = "Execution time per command, in microseconds.";
         text.histogram("redis_commands_latencies_usec", help, &[("cmd", name)], 1.0, up_to_us, *us as f64);
     }
     for (_, name, value) in info_fields(&snapshot.info).filter(|(section, ..)| *section == "Latencystats") {
         let Some(command) = name.strip_prefix("latency_percentiles_usec_") else { continue };
         let family = "redis_latency_percentiles_usec";
-        let help = "Microseconds that calls of a command took.";
+        let help = "Percentiles of the execution time per command, in microseconds.";
         for (percent, us) in value.split(',').filter_map(|part| part.strip_prefix('p')?.split_once('=')) {
             let labels = [("cmd", command), ("quantile", percent)];
             text.add(family, MetricType::Summary, help, &labels, us);
@@ -334,30 +429,43 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
     let iteration_s = history.recent_max(|row| row.longest_turn_us as f64) / 1e6;
     text.gauge(
         "aikv_longest_turn_seconds",
-        "Longest turn of the event loop in the last minute.",
+        "Longest event loop iteration in the last minute, in seconds.",
         iteration_s,
     );
     let lag_s = history.recent_max(|row| row.expiry_lag_ms as f64) / 1000.0;
-    text.gauge("aikv_expiry_lag_seconds", "Latest removal of an expired key in the last minute.", lag_s);
-    text.gauge("aikv_held_clients", "Clients whose replies wait for the disk.", snapshot.held_clients);
+    text.gauge(
+        "aikv_expiry_lag_seconds",
+        "Longest delay in deleting an expired key in the last minute, in seconds.",
+        lag_s,
+    );
+    text.gauge(
+        "aikv_held_clients",
+        "Number of clients whose replies are held until a write is durable.",
+        snapshot.held_clients,
+    );
     text.gauge(
         "aikv_ready",
-        "Whether the server is ready, as /health tells.",
+        "0 while loading, shutting down or rejecting writes after a disk error, otherwise 1.",
         u8::from(snapshot.unhealthy_reason.is_none()),
     );
     text.gauge(
-        "aikv_figures_seconds",
-        "What these figures cost the loop.",
+        RETIRED_SNAPSHOT_METRIC,
+        "Main thread time spent taking the latest metrics snapshot, in seconds.",
         snapshot.collection_ns as f64 / 1e9,
     );
     let copied = info_fields(&snapshot.info).find(|(_, name, _)| *name == "current_cow_size");
-    let help = "Bytes copied on write since the running child was forked.";
+    let help = "Memory copied on write since the running child process was forked, in bytes.";
     text.gauge("aikv_copied_on_write_bytes", help, copied.map_or("0", |found| found.2));
-    add_seconds_histogram(text, "aikv_command_seconds", "How long commands took.", &snapshot.durations);
+    add_seconds_histogram(
+        text,
+        "aikv_command_seconds",
+        "Execution time of all commands, in seconds.",
+        &snapshot.durations,
+    );
     add_seconds_histogram(
         text,
         "aikv_fsync_seconds",
-        "How long the log took to get to the disk.",
+        "Duration of AOF jobs on the fsync thread, in seconds.",
         &snapshot.fsync_durations,
     );
 }
@@ -365,4 +473,74 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
 fn add_seconds_histogram(text: &mut MetricsWriter, name: &str, help: &'static str, durations: &Durations) {
     let sum_s = durations.sum_ns as f64 / 1e9;
     text.histogram(name, help, &[], 1e-6, &durations.counts.powers_of_two_us(), sum_s);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::metrics::{EXPORTED_OPTIONS, HttpAccess};
+    use std::collections::HashSet;
+
+    /// The INFO fields that become metrics with labels.
+    const LABELED_FIELDS: &str = "# Replication\nrole:slave\nmaster_link_status:up\n\
+        master_last_io_seconds_ago:0\nmaster_sync_in_progress:0\nslave_repl_offset:1\n\
+        slave0:offset=1,lag=0,lag_bytes=0,lag_ms=0\n# Commandstats\ncmdstat_get:calls=1\n\
+        # Errorstats\nerrorstat_ERR:count=1\n# Latencystats\nlatency_percentiles_usec_get:p50=1\n\
+        # Keyspace\ndb0:keys=1\n";
+
+    fn render_all_metrics() -> String {
+        let fields: String = INFO_METRICS.iter().map(|metric| format!("{}:1\n", metric.field)).collect();
+        let snapshot = MetricsSnapshot {
+            info: fields + LABELED_FIELDS,
+            unhealthy_reason: None,
+            access: HttpAccess::default(),
+            wall_ms: 0,
+            mono_ns: 0,
+            collection_ns: 0,
+            commands: vec![CommandMetrics { name: "get", calls: 1, total_us: 1, buckets_us: Vec::new() }],
+            durations: Durations::default(),
+            fsync_durations: Durations::default(),
+            held_clients: 0,
+            longest_iteration_us: 0,
+            expiry_lag_ms: 0,
+            latency_spikes: vec![("command", 1, 1)],
+            slowlog: Vec::new(),
+            slowlog_len: 0,
+            options: Config::default().get_all(EXPORTED_OPTIONS),
+        };
+        render(&snapshot, &MetricsHistory::default())
+    }
+
+    #[test]
+    fn every_metric_has_its_own_help_text_with_a_unit() {
+        const UNITS: [(&str, &str); 6] = [
+            ("bytes", "bytes"),
+            ("seconds", " seconds"),
+            ("sec", " second"),
+            ("ms", "milliseconds"),
+            ("milliseconds", "milliseconds"),
+            ("usec", "microseconds"),
+        ];
+        let text = render_all_metrics();
+        let mut seen = HashSet::new();
+        for (name, help) in text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' ')) {
+            assert!(help.len() > 20 && help.ends_with('.') && !help.contains('\\'), "{name}: {help}");
+            assert!(seen.insert(help), "{name} repeats the help text of another metric");
+            for (word, unit) in UNITS {
+                assert!(!name.split('_').any(|part| part == word) || help.contains(unit), "{name}: {help}");
+            }
+        }
+        assert_eq!(seen.len(), text.matches("# TYPE ").count());
+        assert!(seen.len() > INFO_METRICS.len());
+    }
+
+    #[test]
+    fn every_exported_option_has_a_metric() {
+        let text = render_all_metrics();
+        for option in EXPORTED_OPTIONS {
+            let name = String::from_utf8_lossy(option).replace('-', "_");
+            assert!(text.contains(&format!("# HELP redis_config_{name}")), "{name}");
+        }
+    }
 }
