@@ -12,13 +12,13 @@ pub const HTML: &str = include_str!("dashboard.html");
 #[derive(Serialize)]
 struct DashboardData<'a> {
     /// When the snapshot was taken, as Unix time.
-    now: i64,
+    timestamp_ms: i64,
     /// The names of the values in each row.
-    names: &'static [&'static str],
+    columns: &'static [&'static str],
     rows: Vec<&'a Row>,
-    keys: bool,
-    trouble: &'a str,
-    slow: Vec<SlowCommand<'a>>,
+    show_keys: bool,
+    unhealthy_reason: Option<&'a str>,
+    slowlog: Vec<SlowCommand<'a>>,
     /// The INFO fields, as an object that keeps their order.
     #[serde(serialize_with = "serialize_info")]
     info: &'a str,
@@ -28,8 +28,8 @@ struct DashboardData<'a> {
 #[derive(Serialize)]
 struct SlowCommand<'a> {
     id: u64,
-    at: i64,
-    us: u64,
+    timestamp_s: i64,
+    duration_us: u64,
     /// The arguments. Invalid UTF-8 is replaced with U+FFFD.
     args: Vec<Cow<'a, str>>,
     client: &'a str,
@@ -39,8 +39,8 @@ impl<'a> SlowCommand<'a> {
     fn new(entry: &'a SlowLogEntry) -> SlowCommand<'a> {
         SlowCommand {
             id: entry.id,
-            at: entry.unix_seconds,
-            us: entry.value,
+            timestamp_s: entry.unix_seconds,
+            duration_us: entry.value,
             args: entry.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect(),
             client: &entry.client_addr,
         }
@@ -55,12 +55,12 @@ fn serialize_info<S: Serializer>(info: &str, serializer: S) -> Result<S::Ok, S::
 /// current INFO fields.
 pub fn render_data(snapshot: &MetricsSnapshot, history: &MetricsHistory, since_ms: i64) -> String {
     let data = DashboardData {
-        now: snapshot.wall_ms,
-        names: Row::NAMES,
+        timestamp_ms: snapshot.wall_ms,
+        columns: Row::NAMES,
         rows: history.rows_since(since_ms).collect(),
-        keys: snapshot.access.show_keys,
-        trouble: snapshot.unhealthy_reason.as_deref().unwrap_or_default(),
-        slow: snapshot.slowlog.iter().map(SlowCommand::new).collect(),
+        show_keys: snapshot.access.show_keys,
+        unhealthy_reason: snapshot.unhealthy_reason.as_deref(),
+        slowlog: snapshot.slowlog.iter().map(SlowCommand::new).collect(),
         info: &snapshot.info,
     };
     serde_json::to_string(&data).expect("all map keys are strings")

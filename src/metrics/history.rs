@@ -35,7 +35,7 @@ macro_rules! row {
 
 row! {
     /// Unix time in ms.
-    at_ms: i64,
+    timestamp_ms: i64,
     /// Commands per second.
     commands: u64,
     /// Median command latency.
@@ -43,23 +43,22 @@ row! {
     p99_us: f64,
     p999_us: f64,
     /// `used_memory` from INFO.
-    used_bytes: u64,
+    used_memory_bytes: u64,
     /// Resident set size (RSS).
-    resident_bytes: u64,
+    rss_bytes: u64,
     clients: u64,
-    /// Number of blocked clients.
-    blocked: u64,
+    blocked_clients: u64,
     keys: u64,
     /// Number of keys with a TTL.
-    volatile: u64,
+    keys_with_ttl: u64,
     /// Keyspace hits per second.
     hits: u64,
     /// Keyspace misses per second.
     misses: u64,
     /// Keys evicted per second.
-    evicted: u64,
+    evicted_keys: u64,
     /// Keys expired per second.
-    expired: u64,
+    expired_keys: u64,
     /// Bytes received from clients per second.
     input_bytes: u64,
     /// Bytes sent to clients per second.
@@ -67,7 +66,7 @@ row! {
     /// CPU time of the process, in percent of one core.
     cpu_percent: f64,
     /// Longest event loop iteration.
-    longest_turn_us: u64,
+    longest_iteration_us: u64,
     /// Longest delay between a key's expire time and its removal.
     expiry_lag_ms: u64,
 }
@@ -79,8 +78,8 @@ struct Totals {
     commands: u64,
     hits: u64,
     misses: u64,
-    evicted: u64,
-    expired: u64,
+    evicted_keys: u64,
+    expired_keys: u64,
     input_bytes: u64,
     output_bytes: u64,
     cpu_us: u64,
@@ -104,8 +103,8 @@ impl MetricsHistory {
             row.commands = rate(totals.commands, before.commands);
             row.hits = rate(totals.hits, before.hits);
             row.misses = rate(totals.misses, before.misses);
-            row.evicted = rate(totals.evicted, before.evicted);
-            row.expired = rate(totals.expired, before.expired);
+            row.evicted_keys = rate(totals.evicted_keys, before.evicted_keys);
+            row.expired_keys = rate(totals.expired_keys, before.expired_keys);
             row.input_bytes = rate(totals.input_bytes, before.input_bytes);
             row.output_bytes = rate(totals.output_bytes, before.output_bytes);
             row.cpu_percent = rate(totals.cpu_us, before.cpu_us) as f64 / 1e4;
@@ -127,15 +126,15 @@ impl MetricsHistory {
 
     /// Iterates over the rows newer than `since_ms` (Unix time), oldest first.
     pub fn rows_since(&self, since_ms: i64) -> impl Iterator<Item = &Row> {
-        self.rows.iter().filter(move |row| row.at_ms > since_ms)
+        self.rows.iter().filter(move |row| row.timestamp_ms > since_ms)
     }
 }
 
 /// Extracts the gauges and the cumulative counters from a snapshot.
 fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
     let mut row = Row {
-        at_ms: snapshot.wall_ms,
-        longest_turn_us: snapshot.longest_iteration_us,
+        timestamp_ms: snapshot.wall_ms,
+        longest_iteration_us: snapshot.longest_iteration_us,
         expiry_lag_ms: snapshot.expiry_lag_ms,
         ..Row::default()
     };
@@ -143,15 +142,15 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
     for (section, name, value) in info_fields(&snapshot.info) {
         let number = || value.parse::<u64>().unwrap_or_default();
         match name {
-            "used_memory" => row.used_bytes = number(),
-            "used_memory_rss" => row.resident_bytes = number(),
+            "used_memory" => row.used_memory_bytes = number(),
+            "used_memory_rss" => row.rss_bytes = number(),
             "connected_clients" => row.clients = number(),
-            "blocked_clients" => row.blocked = number(),
+            "blocked_clients" => row.blocked_clients = number(),
             "total_commands_processed" => totals.commands = number(),
             "keyspace_hits" => totals.hits = number(),
             "keyspace_misses" => totals.misses = number(),
-            "evicted_keys" => totals.evicted = number(),
-            "expired_keys" => totals.expired = number(),
+            "evicted_keys" => totals.evicted_keys = number(),
+            "expired_keys" => totals.expired_keys = number(),
             "total_net_input_bytes" => totals.input_bytes = number(),
             "total_net_output_bytes" => totals.output_bytes = number(),
             "used_cpu_sys" | "used_cpu_user" => {
@@ -161,7 +160,7 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
                 let count =
                     |name| info_subfield(value, name).and_then(|n| n.parse::<u64>().ok()).unwrap_or_default();
                 row.keys += count("keys");
-                row.volatile += count("expires");
+                row.keys_with_ttl += count("expires");
             }
             _ => {}
         }

@@ -426,7 +426,7 @@ fn add_latencies(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
 
 /// Adds the `aikv_*` metrics, which have no redis_exporter counterpart.
 fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, history: &MetricsHistory) {
-    let iteration_s = history.recent_max(|row| row.longest_turn_us as f64) / 1e6;
+    let iteration_s = history.recent_max(|row| row.longest_iteration_us as f64) / 1e6;
     text.gauge(
         "aikv_longest_turn_seconds",
         "Longest event loop iteration in the last minute, in seconds.",

@@ -195,7 +195,7 @@ fn requirepass_hides_keys_unless_metrics_password_is_set() {
     client.line("SET secret-key hidden-value");
     fixture.wait_for("/data", "hidden-value");
     client.line("CONFIG SET requirepass x");
-    let page = fixture.wait_for("/data", "\"keys\":false");
+    let page = fixture.wait_for("/data", "\"show_keys\":false");
     assert!(page.contains("\"SET\"") && !page.contains("secret-key") && !page.contains("hidden-value"));
     client.line("CONFIG SET metrics-password y");
     fixture.wait_for("/data", "401 Unauthorized");
@@ -232,10 +232,10 @@ fn dashboard_renders_and_recovers_after_restart() {
         assert!(start.elapsed() < TEST_TIMEOUT, "the hot key is not shown");
     }
     fixture.server.kill();
-    page.wait_for("document.getElementById('state').textContent.startsWith('no answer')");
+    page.wait_for("document.getElementById('state').textContent.startsWith('disconnected')");
     fixture.server = MetricsServer::serve(&fixture.dir, fixture.port, &[]);
     page.wait_for("document.getElementById('state').textContent === 'ready'");
-    page.wait_for("rows.length > 3 && rows[rows.length - 1].at_ms > Date.now() - 4000");
+    page.wait_for("rows.length > 3 && rows[rows.length - 1].timestamp_ms > Date.now() - 4000");
 }
 
 fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {
