@@ -127,7 +127,9 @@ fn select_tls13_suites(names: &str) -> Result<Vec<SupportedCipherSuite>, String>
 /// moves them to the end.
 fn select_tls12_suites(list: &str) -> Result<Vec<SupportedCipherSuite>, String> {
     let list = if list.is_empty() { "DEFAULT" } else { list };
-    let (mut chosen, mut banned, mut unsupported): (Vec<usize>, Vec<usize>, Vec<&str>) = Default::default();
+    let mut chosen: Vec<usize> = Vec::new();
+    let mut banned: Vec<usize> = Vec::new();
+    let mut unsupported: Vec<&str> = Vec::new();
     for entry in list.split([':', ',', ' ']).filter(|entry| !entry.is_empty() && !entry.starts_with('@')) {
         let (sign, name) = match entry.strip_prefix(['!', '-', '+']) {
             Some(name) => (entry.as_bytes()[0], name),

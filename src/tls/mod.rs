@@ -11,6 +11,7 @@ mod verify;
 mod x509;
 
 use crate::config::{Config, TlsAuthClients};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use pem::PemFile;
 use rustls::crypto::CryptoProvider;
@@ -52,15 +53,22 @@ impl TlsContext {
         } else {
             load_identity(config, &provider, TlsRole::Client)?
         };
-        let server = server_config(config, &provider, &versions, (trust.clone(), certified_key))?;
-        let client = client_config(&provider, &versions, (trust, client_key))?;
+        let server = server_config(config, &provider, &versions, trust.clone(), certified_key)?;
+        let client = client_config(&provider, &versions, trust, client_key)?;
         Ok(Some(TlsContext { server: Arc::new(server), client: Arc::new(client) }))
     }
 }
 
-/// The ctime (seconds, nanoseconds) and inode of each configured certificate or key file; `None` if the file
-/// is missing. The ctime also changes with the file's permissions.
-pub type FileVersions = Vec<Option<(i64, i64, u64)>>;
+/// Identifies the contents of a file. The ctime also changes with the file's permissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileVersion {
+    ctime_s: i64,
+    ctime_ns: i64,
+    inode: u64,
+}
+
+/// The version of each configured certificate or key file, or `None` if the file is missing.
+pub type FileVersions = Vec<Option<FileVersion>>;
 
 /// Reads the current versions of the configured files.
 pub fn file_versions(config: &Config) -> FileVersions {
@@ -73,7 +81,7 @@ pub fn file_versions(config: &Config) -> FileVersions {
     ];
     let version = |name: &String| {
         let file = std::fs::metadata(name.as_str()).ok()?;
-        Some((file.ctime(), file.ctime_nsec(), file.ino()))
+        Some(FileVersion { ctime_s: file.ctime(), ctime_ns: file.ctime_nsec(), inode: file.ino() })
     };
     names.into_iter().map(version).collect()
 }
@@ -81,21 +89,26 @@ pub fn file_versions(config: &Config) -> FileVersions {
 /// Detects changed certificate files, for `tls-auto-reload-interval`.
 #[derive(Default)]
 pub struct CertWatcher {
-    checked_ms: u64,
+    last_check: MonoMs,
     /// Versions of the files when they were last loaded.
-    pub loaded: FileVersions,
+    loaded: FileVersions,
     /// Versions seen by the previous check, so that a broken file triggers only one reload attempt.
     last_seen: FileVersions,
 }
 
 impl CertWatcher {
+    /// Records the versions that were read just before a successful load.
+    pub fn mark_loaded(&mut self, versions: FileVersions) {
+        self.loaded = versions;
+    }
+
     /// Returns true if the files differ from those in use and from the previous check. Checks at most once
     /// per `period_ms`; 0 disables checking.
-    pub fn poll_changed(&mut self, config: &Config, period_ms: u64, now_ms: u64) -> bool {
-        if period_ms == 0 || now_ms < self.checked_ms + period_ms {
+    pub fn poll_changed(&mut self, config: &Config, period_ms: u64, now: MonoMs) -> bool {
+        if period_ms == 0 || now < self.last_check.plus_ms(period_ms) {
             return false;
         }
-        self.checked_ms = now_ms;
+        self.last_check = now;
         let current = file_versions(config);
         let is_new = current != self.loaded && current != self.last_seen;
         self.last_seen = current;
@@ -114,25 +127,27 @@ enum TlsRole {
 fn load_identity(
     config: &Config,
     provider: &CryptoProvider,
-    side: TlsRole,
+    role: TlsRole,
 ) -> Result<Arc<CertifiedKey>, String> {
-    let (certificate, key, password) = match side {
+    let (certificate, key, password_option, password) = match role {
         TlsRole::Server => (
             PemFile { option: "tls-cert-file", path: &config.tls_cert_file },
             PemFile { option: "tls-key-file", path: &config.tls_key_file },
-            ("tls-key-file-pass", config.tls_key_file_pass.reveal()),
+            "tls-key-file-pass",
+            config.tls_key_file_pass.reveal(),
         ),
         TlsRole::Client => (
             PemFile { option: "tls-client-cert-file", path: &config.tls_client_cert_file },
             PemFile { option: "tls-client-key-file", path: &config.tls_client_key_file },
-            ("tls-client-key-file-pass", config.tls_client_key_file_pass.reveal()),
+            "tls-client-key-file-pass",
+            config.tls_client_key_file_pass.reveal(),
         ),
     };
     if let Some(file) = [certificate, key].into_iter().find(|file| file.path.is_empty()) {
         return Err(format!("{} is not set: TLS requires a certificate and its private key", file.option));
     }
     let chain = certificate.certificates()?;
-    let private = provider.key_provider.load_private_key(key.key(password)?);
+    let private = provider.key_provider.load_private_key(key.key(password_option, password)?);
     let private = private.map_err(|error| {
         key.error(
             &format!("unsupported private key ({error})"),
@@ -185,7 +200,8 @@ fn server_config(
     config: &Config,
     provider: &Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
-    (trust, certified_key): (Option<TrustStore>, Arc<CertifiedKey>),
+    trust: Option<TrustStore>,
+    certified_key: Arc<CertifiedKey>,
 ) -> Result<ServerConfig, String> {
     let builder = ServerConfig::builder_with_provider(provider.clone());
     let builder = builder.with_protocol_versions(versions).map_err(|error| no_ciphers_error(&error))?;
@@ -211,7 +227,8 @@ fn server_config(
 fn client_config(
     provider: &Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
-    (trust, certified_key): (Option<TrustStore>, Arc<CertifiedKey>),
+    trust: Option<TrustStore>,
+    certified_key: Arc<CertifiedKey>,
 ) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(provider.clone());
     let builder = builder.with_protocol_versions(versions).map_err(|error| no_ciphers_error(&error))?;

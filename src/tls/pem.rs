@@ -33,9 +33,9 @@ impl PemFile<'_> {
         }
     }
 
-    /// Returns the private key in the file. The argument is the name of the password option and its value,
-    /// which is used for encrypted PKCS#8 keys.
-    pub fn key(&self, (option, password): (&str, &str)) -> Result<PrivateKeyDer<'static>, String> {
+    /// Returns the private key in the file. `password` decrypts an encrypted PKCS#8 key, and errors refer to
+    /// it as `password_option`.
+    pub fn key(&self, password_option: &str, password: &str) -> Result<PrivateKeyDer<'static>, String> {
         let text = self.read()?;
         let text = String::from_utf8_lossy(&text);
         if text.contains("Proc-Type: 4,ENCRYPTED") {
@@ -43,12 +43,14 @@ impl PemFile<'_> {
             return Err(self.error("key uses insecure legacy PEM encryption", &advice));
         }
         if text.contains(ENCRYPTED) {
-            let error_message = |reason| self.error(reason, &format!("set its password with {option}"));
+            let error_message =
+                |reason| self.error(reason, &format!("set its password with {password_option}"));
             if password.is_empty() {
                 return Err(error_message("key is encrypted"));
             }
             // Relabel the section, so that the PEM parser accepts it as an ordinary private key.
-            let sections = sections(text.replace(ENCRYPTED, "PRIVATE KEY").as_bytes(), true);
+            let sections =
+                sections(text.replace(ENCRYPTED, "PRIVATE KEY").as_bytes(), SectionKind::PrivateKey);
             let der = sections.ok().and_then(|all| all.into_iter().next()).unwrap_or_default();
             let key =
                 EncryptedPrivateKeyInfoRef::try_from(der.as_slice()).and_then(|key| key.decrypt(password));
@@ -75,13 +77,11 @@ fn read(option: &str, path: &Path) -> Result<Vec<u8>, String> {
 
 /// Returns the certificates in a PEM text.
 fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    Ok(sections(text, false)?.into_iter().map(CertificateDer::from).collect())
+    Ok(sections(text, SectionKind::Certificate)?.into_iter().map(CertificateDer::from).collect())
 }
 
-/// Returns the DER contents of the private key sections if `keys` is set, and otherwise of the certificate
-/// sections.
-fn sections(text: &[u8], keys: bool) -> Result<Vec<Vec<u8>>, String> {
-    let wanted = if keys { SectionKind::PrivateKey } else { SectionKind::Certificate };
+/// Returns the DER contents of all sections of one kind.
+fn sections(text: &[u8], wanted: SectionKind) -> Result<Vec<Vec<u8>>, String> {
     let mut found = Vec::new();
     for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(text) {
         let (kind, der) = section.map_err(|error| format!("invalid PEM data ({error:?})"))?;

@@ -266,7 +266,8 @@ fn load_errors_name_option_and_problem() {
     other.tls_client_key_file_pass = "1234".into();
     assert!(TlsContext::load(&other).is_ok());
     let mut other = good.clone();
-    (other.tls_ca_cert_file, other.tls_ca_cert_dir) = (String::new(), dir.path().display().to_string());
+    other.tls_ca_cert_file.clear();
+    other.tls_ca_cert_dir = dir.path().display().to_string();
     assert!(TlsContext::load(&other).unwrap().is_some(), "other files in the directory are ignored");
     other.tls_port = 0;
     other.tls_cert_file.clear();

@@ -90,13 +90,13 @@ impl TrustStore {
             let key = &root.subject_public_key_info;
             root.subject.as_ref() == certificate.issuer && certificate.is_signed_by(key, self.algorithms.all)
         };
-        match () {
-            () if self.certificates.contains(der) => {}
-            () if !certificate.is_v1 => return Err(rejection),
-            () if !self.roots(now).roots.iter().any(signed) => {
+        if !self.certificates.contains(der) {
+            if !certificate.is_v1 {
+                return Err(rejection);
+            }
+            if !self.roots(now).roots.iter().any(signed) {
                 return Err(CertificateError::UnknownIssuer.into());
             }
-            () => {}
         }
         match certificate.validity.compare(now.as_secs()) {
             Ordering::Less => Err(CertificateError::NotValidYet.into()),

@@ -288,7 +288,7 @@ impl Server {
         // Record the file versions first, so that a change during loading triggers another reload.
         let versions = tls::file_versions(&self.config);
         self.env.tls = TlsContext::load(&self.config)?;
-        self.env.tls_watch.loaded = versions;
+        self.env.tls_watch.mark_loaded(versions);
         // Cached MIGRATE connections use the old certificates or no TLS.
         self.env.migrate_conns = Default::default();
         self.env.request(NetOp::ReloadClusterTls);
@@ -308,8 +308,9 @@ impl Server {
 
     /// Reloads certificates and keys if their files have changed (`tls-auto-reload-interval`).
     pub fn maybe_reload_certificates(&mut self) {
-        let (period_ms, now_ms) = (self.config.tls_auto_reload_interval * 1000, self.time.now.mono_ms());
-        if self.env.tls.is_some() && self.env.tls_watch.poll_changed(&self.config, period_ms, now_ms) {
+        let period_ms = self.config.tls_auto_reload_interval * 1000;
+        let now = self.time.now.mono();
+        if self.env.tls.is_some() && self.env.tls_watch.poll_changed(&self.config, period_ms, now) {
             self.reload_certificates();
         }
     }
