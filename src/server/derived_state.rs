@@ -89,7 +89,7 @@ impl Server {
         let needs_all_commands = c.commandlog_request_larger_than >= 0
             || c.commandlog_reply_larger_than >= 0
             || (c.cluster_slot_stats_enabled && self.cluster.is_some());
-        if self.stats.hot_keys.tracking || needs_all_commands {
+        if self.stats.hot_keys.is_tracking() || needs_all_commands {
             return 0;
         }
         let slowlog_ns = match self.config.slowlog_log_slower_than {

@@ -15,6 +15,7 @@ use crate::stats::histogram::Durations;
 use crate::stats::hotkeys::CommandUsage;
 use crate::stats::slots::SlotUsage;
 use crate::stats::slowlog::SlowLogEntry;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::util::checksum::key_slot;
 
 /// Maximum number of slow log entries in a snapshot. Also limits the keys of a slow command that are checked
@@ -26,7 +27,7 @@ impl Server {
     /// hot keys.
     pub fn metrics_snapshot(&mut self, dashboard_open: bool) -> MetricsSnapshot {
         let start_ns = self.time.clock.mono_ns();
-        self.stats.hot_keys.set_sampling(dashboard_open, start_ns / 1_000_000);
+        self.stats.hot_keys.set_sampling(dashboard_open, MonoMs::from_ms(start_ns / 1_000_000));
         self.slow_threshold_ns = self.compute_slow_threshold_ns();
         let recent = std::mem::take(&mut self.stats.recent);
         let mut durations = Durations::default();
@@ -110,7 +111,7 @@ impl Server {
         if client.role != ClientRole::Script && !command.has_flag(Flags::EXEC) {
             let bytes: usize = args.iter().map(<[u8]>::len).sum();
             let bytes = (bytes + client.reply.bytes_since(mark)) as u64;
-            if self.stats.hot_keys.count(ns, bytes, self.time.now.mono_ms()) {
+            if self.stats.hot_keys.count(ns, bytes, self.time.now.mono()) {
                 self.record_key_usage(client.db, command, args, ns, bytes);
             }
         }

@@ -3,6 +3,7 @@
 //! log's hook, so they cost nothing when off.
 
 use super::top_k::{TopK, WeightedKey};
+use aikv_sys::clock::{MonoMs, Now, UnixMs};
 use aikv_sys::util::checksum::key_slot;
 use aikv_sys::util::rng::Rng;
 
@@ -42,25 +43,49 @@ pub struct CommandUsage<'a> {
     pub bytes: u64,
 }
 
+/// The total cost of a set of commands.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CommandCost {
+    /// Execution time.
+    pub ns: u64,
+    /// Size of the requests plus the replies.
+    pub bytes: u64,
+}
+
+impl CommandCost {
+    fn add(&mut self, ns: u64, bytes: u64) {
+        self.ns += ns;
+        self.bytes += bytes;
+    }
+}
+
+/// The running totals of a HOTKEYS session.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SessionTotals {
+    pub all: CommandCost,
+    /// The commands on the selected slots.
+    pub selected: CommandCost,
+    /// The sampled commands on the selected slots.
+    pub sampled: CommandCost,
+}
+
+/// CPU time of the process.
+#[derive(Clone, Copy, Debug)]
+pub struct CpuTime {
+    pub user_us: u64,
+    pub sys_us: u64,
+}
+
 /// A HOTKEYS tracking session and its results.
 #[derive(Debug)]
 pub struct HotkeysSession {
-    pub options: HotkeysOptions,
-    /// Start time, as Unix time in ms.
-    pub started_ms: i64,
-    started_mono_ms: u64,
-    ended_ms: Option<u64>,
-    /// User and system CPU time: the process total at the start while the session runs, and the session's
-    /// usage after it has ended.
-    cpu_us: (u64, u64),
-    /// Total execution time of all commands.
-    pub all_ns: u64,
-    /// Total request and reply size of all commands.
-    pub all_bytes: u64,
-    /// Nanoseconds and bytes of the commands on the selected slots.
-    pub selected: (u64, u64),
-    /// Nanoseconds and bytes of the sampled commands on the selected slots.
-    pub sampled: (u64, u64),
+    options: HotkeysOptions,
+    started_unix: UnixMs,
+    started: MonoMs,
+    ended: Option<MonoMs>,
+    /// While the session runs, the process total at its start. Afterwards, the session's usage.
+    cpu_time: CpuTime,
+    totals: SessionTotals,
     by_ns: TopK,
     by_bytes: TopK,
     rng: Rng,
@@ -69,53 +94,63 @@ pub struct HotkeysSession {
 }
 
 impl HotkeysSession {
-    /// Starts a session. `now_ms` is monotonic, and `cpu_us` is the user and system CPU time of the process.
-    pub fn new(options: HotkeysOptions, wall_ms: i64, now_ms: u64, cpu_us: (u64, u64)) -> HotkeysSession {
+    fn new(options: HotkeysOptions, now: Now, cpu_time: CpuTime) -> HotkeysSession {
         let capacity = (options.count * COUNTERS_PER_KEY).max(SAMPLE_COUNTERS);
         HotkeysSession {
-            started_ms: wall_ms,
-            started_mono_ms: now_ms,
-            ended_ms: None,
-            cpu_us,
-            all_ns: 0,
-            all_bytes: 0,
-            selected: (0, 0),
-            sampled: (0, 0),
+            started_unix: now.unix(),
+            started: now.mono(),
+            ended: None,
+            cpu_time,
+            totals: SessionTotals::default(),
             by_ns: TopK::new(capacity),
             by_bytes: TopK::new(capacity),
-            rng: Rng::from_seed(wall_ms as u64),
+            rng: Rng::from_seed(now.wall_ms as u64),
             in_sample: false,
             options,
         }
     }
 
+    pub fn options(&self) -> &HotkeysOptions {
+        &self.options
+    }
+
+    pub fn start_time(&self) -> UnixMs {
+        self.started_unix
+    }
+
+    pub fn totals(&self) -> SessionTotals {
+        self.totals
+    }
+
     /// Returns true if the session is running. Ends it first if its duration has elapsed.
-    pub fn is_active(&mut self, now_ms: u64, cpu_us: (u64, u64)) -> bool {
-        let ends_ms = self.started_mono_ms + self.options.duration_s * 1000;
-        if self.ended_ms.is_none() && self.options.duration_s > 0 && now_ms >= ends_ms {
-            self.end(ends_ms, cpu_us);
+    fn is_active(&mut self, now: MonoMs, cpu_time: CpuTime) -> bool {
+        let deadline = self.started.plus_ms(self.options.duration_s * 1000);
+        if self.ended.is_none() && self.options.duration_s > 0 && now >= deadline {
+            self.end(deadline, cpu_time);
         }
-        self.ended_ms.is_none()
+        self.ended.is_none()
     }
 
     /// Ends the session and keeps its results.
-    pub fn end(&mut self, now_ms: u64, cpu_us: (u64, u64)) {
-        self.cpu_us = self.used_us(cpu_us);
-        self.ended_ms = Some(now_ms);
+    fn end(&mut self, now: MonoMs, cpu_time: CpuTime) {
+        self.cpu_time = self.cpu_time_used(cpu_time);
+        self.ended = Some(now);
     }
 
-    /// Returns the user and system CPU time used during the session.
-    pub fn used_us(&self, now: (u64, u64)) -> (u64, u64) {
-        let since = |now: u64, then: u64| now.saturating_sub(then);
-        match self.ended_ms {
-            Some(_) => self.cpu_us,
-            None => (since(now.0, self.cpu_us.0), since(now.1, self.cpu_us.1)),
+    /// Returns the CPU time used during the session, given the current total of the process.
+    pub fn cpu_time_used(&self, current: CpuTime) -> CpuTime {
+        if self.ended.is_some() {
+            return self.cpu_time;
+        }
+        CpuTime {
+            user_us: current.user_us.saturating_sub(self.cpu_time.user_us),
+            sys_us: current.sys_us.saturating_sub(self.cpu_time.sys_us),
         }
     }
 
     /// Returns how long the session has been running, or ran.
-    pub fn duration_ms(&self, now_ms: u64) -> u64 {
-        self.ended_ms.unwrap_or(now_ms).saturating_sub(self.started_mono_ms)
+    pub fn duration_ms(&self, now: MonoMs) -> u64 {
+        self.ended.unwrap_or(now).ms_since(self.started)
     }
 
     fn record(&mut self, usage: &CommandUsage<'_>) {
@@ -124,10 +159,9 @@ impl HotkeysSession {
             if self.options.slots.binary_search(&key_slot(first)).is_err() {
                 return;
             }
-            let add = |(ns, bytes): &mut (u64, u64)| (*ns, *bytes) = (*ns + usage.ns, *bytes + usage.bytes);
-            add(&mut self.selected);
+            self.totals.selected.add(usage.ns, usage.bytes);
             if self.in_sample {
-                add(&mut self.sampled);
+                self.totals.sampled.add(usage.ns, usage.bytes);
             }
         }
         if !self.in_sample {
@@ -157,7 +191,7 @@ impl HotkeysSession {
 
     /// Returns the bytes attributed to all keys together.
     pub fn key_bytes(&self) -> u64 {
-        self.by_bytes.total
+        self.by_bytes.total()
     }
 }
 
@@ -165,15 +199,53 @@ impl HotkeysSession {
 #[derive(Debug, Default)]
 pub struct HotKeys {
     /// The current or most recent HOTKEYS session.
-    pub session: Option<HotkeysSession>,
+    session: Option<HotkeysSession>,
     /// The keys sampled for the dashboard. `None` while sampling is off.
     samples: Option<TopK>,
-    decayed_ms: u64,
+    last_decay: MonoMs,
     /// Whether a session is running, and so needs every command.
-    pub tracking: bool,
+    tracking: bool,
 }
 
 impl HotKeys {
+    /// Returns true while a HOTKEYS session needs every command. The server caches this in its derived state,
+    /// which must be refreshed after a session is started or stopped.
+    #[inline]
+    pub fn is_tracking(&self) -> bool {
+        self.tracking
+    }
+
+    /// Returns the current or most recent session.
+    pub fn session(&self) -> Option<&HotkeysSession> {
+        self.session.as_ref()
+    }
+
+    /// Returns true if a session is running. Ends it first if its duration has elapsed.
+    pub fn has_active_session(&mut self, now: MonoMs, cpu_time: CpuTime) -> bool {
+        self.session.as_mut().is_some_and(|session| session.is_active(now, cpu_time))
+    }
+
+    /// Starts a session and discards the results of the previous one.
+    pub fn start_session(&mut self, options: HotkeysOptions, now: Now, cpu_time: CpuTime) {
+        self.session = Some(HotkeysSession::new(options, now, cpu_time));
+        self.tracking = true;
+    }
+
+    /// Stops tracking and keeps the results. Returns false if no session was running.
+    pub fn stop_session(&mut self, now: MonoMs, cpu_time: CpuTime) -> bool {
+        self.tracking = false;
+        let was_active = self.has_active_session(now, cpu_time);
+        if was_active && let Some(session) = &mut self.session {
+            session.end(now, cpu_time);
+        }
+        was_active
+    }
+
+    /// Discards the results of a session that has ended.
+    pub fn discard_session(&mut self) {
+        self.session = None;
+    }
+
     /// Returns true while sampling for the dashboard is on.
     #[inline]
     pub fn is_sampling(&self) -> bool {
@@ -181,29 +253,31 @@ impl HotKeys {
     }
 
     /// Turns sampling for the dashboard on or off. While it is on, also applies the periodic decay.
-    pub fn set_sampling(&mut self, on: bool, now_ms: u64) {
+    pub fn set_sampling(&mut self, on: bool, now: MonoMs) {
         match (on, &mut self.samples) {
             (false, samples) => *samples = None,
-            (true, None) => (self.samples, self.decayed_ms) = (Some(TopK::new(SAMPLE_COUNTERS)), now_ms),
-            (true, Some(samples)) if now_ms.saturating_sub(self.decayed_ms) >= DECAY_INTERVAL_MS => {
+            (true, None) => {
+                self.samples = Some(TopK::new(SAMPLE_COUNTERS));
+                self.last_decay = now;
+            }
+            (true, Some(samples)) if now.ms_since(self.last_decay) >= DECAY_INTERVAL_MS => {
                 samples.decay();
-                self.decayed_ms = now_ms;
+                self.last_decay = now;
             }
             _ => {}
         }
     }
 
     /// Counts a command. Returns true if the caller must also pass its keys to `record_keys`.
-    pub fn count(&mut self, ns: u64, bytes: u64, now_ms: u64) -> bool {
+    pub fn count(&mut self, ns: u64, bytes: u64, now: MonoMs) -> bool {
         let Some(session) = self.session.as_mut().filter(|_| self.tracking) else {
             return self.is_sampling();
         };
-        session.all_ns += ns;
-        session.all_bytes += bytes;
+        session.totals.all.add(ns, bytes);
         session.in_sample = session.options.sample == 1 || session.rng.below(session.options.sample) == 0;
         // Only stop counting here. `is_active` records the end of the session.
         let max_duration_ms = session.options.duration_s * 1000;
-        self.tracking = max_duration_ms == 0 || session.duration_ms(now_ms) < max_duration_ms;
+        self.tracking = max_duration_ms == 0 || session.duration_ms(now) < max_duration_ms;
         session.in_sample || !session.options.slots.is_empty() || self.samples.is_some()
     }
 
@@ -221,7 +295,7 @@ impl HotKeys {
     pub fn hottest(&self) -> Vec<(WeightedKey, f64)> {
         let Some(samples) = &self.samples else { return Vec::new() };
         let share = |entry: WeightedKey| {
-            let percent = entry.weight as f64 * 100.0 / samples.total.max(1) as f64;
+            let percent = entry.weight as f64 * 100.0 / samples.total().max(1) as f64;
             (entry, percent)
         };
         samples.top(SAMPLE_TOP_KEYS).into_iter().map(share).collect()

@@ -3,10 +3,17 @@
 /// Number of samples averaged. One is taken about every 100 ms.
 const SAMPLES: usize = 16;
 
+/// The value of a counter at one point in time.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    mono_ns: u64,
+    value: u64,
+}
+
 /// The recent rate of one counter.
 #[derive(Clone, Debug, Default)]
 pub struct Rate {
-    last: Option<(u64, u64)>,
+    last: Option<Reading>,
     samples: [u64; SAMPLES],
     next: usize,
 }
@@ -14,16 +21,16 @@ pub struct Rate {
 impl Rate {
     /// Samples a monotonically increasing counter.
     pub fn sample(&mut self, now_ns: u64, value: u64) {
-        if let Some((then_ns, then)) = self.last {
-            let elapsed = now_ns.saturating_sub(then_ns);
+        if let Some(last) = self.last {
+            let elapsed = now_ns.saturating_sub(last.mono_ns);
             if elapsed == 0 {
                 return;
             }
-            let grown = u128::from(value.saturating_sub(then)) * 1_000_000_000;
+            let grown = u128::from(value.saturating_sub(last.value)) * 1_000_000_000;
             self.samples[self.next] = (grown / u128::from(elapsed)) as u64;
             self.next = (self.next + 1) % SAMPLES;
         }
-        self.last = Some((now_ns, value));
+        self.last = Some(Reading { mono_ns: now_ns, value });
     }
 
     /// Returns the mean rate per second over the recent samples.

@@ -17,22 +17,35 @@ pub struct WeightedKey {
     pub weight: u64,
 }
 
+/// The key that owns a counter.
+#[derive(Clone, Debug)]
+struct KeyName {
+    /// Hash of the database and the complete name.
+    hash: u64,
+    db: usize,
+    key: Box<[u8]>,
+}
+
 /// Estimates the keys with the highest total weight in bounded memory.
 #[derive(Clone, Debug, Default)]
 pub struct TopK {
     /// Stored separately from `names`, so that the scan for the minimum is fast.
     weights: Vec<u64>,
-    names: Vec<(u64, usize, Box<[u8]>)>,
+    names: Vec<KeyName>,
     indexes: HashMap<u64, usize>,
     capacity: usize,
-    /// The sum of all weights added.
-    pub total: u64,
+    total: u64,
 }
 
 impl TopK {
     /// Creates a sketch with `capacity` counters.
     pub fn new(capacity: usize) -> TopK {
         TopK { capacity, ..TopK::default() }
+    }
+
+    /// Returns the sum of all weights added, after decay.
+    pub fn total(&self) -> u64 {
+        self.total
     }
 
     /// Adds to the weight of a key.
@@ -43,7 +56,7 @@ impl TopK {
             self.weights[*index] += weight;
             return;
         }
-        let name = (hash, db, key[..key.len().min(NAME_MAX)].into());
+        let name = KeyName { hash, db, key: key[..key.len().min(NAME_MAX)].into() };
         let index = if self.weights.len() < self.capacity {
             self.weights.push(weight);
             self.names.push(name);
@@ -52,7 +65,7 @@ impl TopK {
             let smallest = self.weights.iter().enumerate().min_by_key(|(_, weight)| **weight);
             let Some((index, _)) = smallest else { return };
             self.weights[index] += weight;
-            self.indexes.remove(&std::mem::replace(&mut self.names[index], name).0);
+            self.indexes.remove(&std::mem::replace(&mut self.names[index], name).hash);
             index
         };
         self.indexes.insert(hash, index);
@@ -64,7 +77,7 @@ impl TopK {
             (0..self.weights.len()).filter(|index| self.weights[*index] > 0).collect();
         order.sort_by_key(|index| std::cmp::Reverse(self.weights[*index]));
         let to_entry = |index: usize| {
-            let (_, db, key) = &self.names[index];
+            let KeyName { db, key, .. } = &self.names[index];
             WeightedKey { db: *db, key: key.clone(), weight: self.weights[index] }
         };
         order.into_iter().take(count).map(to_entry).collect()

@@ -203,7 +203,7 @@ impl Server {
         mark: ReplyMark,
         ns: u64,
     ) {
-        if self.stats.hot_keys.tracking || self.stats.hot_keys.is_sampling() {
+        if self.stats.hot_keys.is_tracking() || self.stats.hot_keys.is_sampling() {
             self.record_hot_keys(client, command, args, mark, ns);
         }
         if self.cluster.is_some() && self.config.cluster_slot_stats_enabled {

@@ -9,7 +9,7 @@ use crate::resp::Reply;
 use crate::server::cluster::state::ClusterState;
 use crate::server::commands::cluster::parse_slot;
 use crate::server::{ServerCtx, ServerHandler};
-use crate::stats::hotkeys::{HotkeysOptions, HotkeysSession};
+use crate::stats::hotkeys::{CpuTime, HotkeysOptions};
 use crate::stats::top_k::WeightedKey;
 use aikv_sys::process;
 use aikv_sys::util::checksum::SLOTS;
@@ -66,16 +66,13 @@ const MAX_DURATION_S: i64 = 1_000_000;
 const MAX_SAMPLE_RATIO: i64 = 1 << 20;
 
 fn start(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
-    let running =
-        ctx.server.stats.hot_keys.session.as_mut().is_some_and(|session| session.is_active(now_ms, cpu_us));
-    if running {
+    let (now, cpu_time) = (ctx.server.time.now, cpu_time());
+    if ctx.server.stats.hot_keys.has_active_session(now.mono(), cpu_time) {
         return Err(RUNNING);
     }
     let options = parse_options(&mut ArgCursor::new(ctx.args, 2), ctx.server.cluster.as_deref())?;
-    let session = HotkeysSession::new(options, ctx.server.time.now.wall_ms, now_ms, cpu_us);
-    ctx.server.stats.hot_keys.session = Some(session);
-    set_tracking(ctx, true);
+    ctx.server.stats.hot_keys.start_session(options, now, cpu_time);
+    ctx.server.refresh_derived_state();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -152,23 +149,10 @@ fn parse_metrics(cursor: &mut ArgCursor<'_>, options: &mut HotkeysOptions) -> Re
     if options.cpu || options.net { Ok(()) } else { Err(METRICS_UNKNOWN) }
 }
 
-/// Enables or disables passing every command to the hot-key tracker.
-fn set_tracking(ctx: &mut ServerCtx<'_>, on: bool) {
-    ctx.server.stats.hot_keys.tracking = on;
-    ctx.server.refresh_derived_state();
-}
-
 /// Replies null instead of an error if no session is active, because clients send STOP unconditionally.
 fn stop(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
-    let running = ctx.server.stats.hot_keys.session.as_mut().is_some_and(|session| {
-        let running = session.is_active(now_ms, cpu_us);
-        if running {
-            session.end(now_ms, cpu_us);
-        }
-        running
-    });
-    set_tracking(ctx, false);
+    let running = ctx.server.stats.hot_keys.stop_session(ctx.server.time.now.mono(), cpu_time());
+    ctx.server.refresh_derived_state();
     if running {
         ctx.client.reply.ok()
     } else {
@@ -178,34 +162,33 @@ fn stop(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
-    let hot = &mut ctx.server.stats.hot_keys;
-    if hot.session.as_mut().is_some_and(|session| session.is_active(now_ms, cpu_us)) {
+    let hot_keys = &mut ctx.server.stats.hot_keys;
+    if hot_keys.has_active_session(ctx.server.time.now.mono(), cpu_time()) {
         return Err(STILL_RUNNING);
     }
-    hot.session = None;
+    hot_keys.discard_session();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
-/// Returns the user and system CPU time of the process.
-fn cpu_us() -> (u64, u64) {
+fn cpu_time() -> CpuTime {
     let usage = process::cpu_usage();
-    (usage.user_us, usage.sys_us)
+    CpuTime { user_us: usage.user_us, sys_us: usage.sys_us }
 }
 
 fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let (now_ms, cpu_us) = (ctx.server.time.now.mono_ms(), cpu_us());
+    let (now, cpu_time) = (ctx.server.time.now.mono(), cpu_time());
+    let active = ctx.server.stats.hot_keys.has_active_session(now, cpu_time);
     let reply = &mut ctx.client.reply;
-    let Some(session) = &mut ctx.server.stats.hot_keys.session else {
+    let Some(session) = ctx.server.stats.hot_keys.session() else {
         reply.null();
         return Ok(Outcome::Done);
     };
-    let active = session.is_active(now_ms, cpu_us);
-    let (user_us, sys_us) = session.used_us(cpu_us);
-    let (cpu, net) = (session.options.cpu, session.options.net);
-    let has_slot_filter = !session.options.slots.is_empty();
-    let is_sampled = has_slot_filter && session.options.sample > 1;
+    let CpuTime { user_us, sys_us } = session.cpu_time_used(cpu_time);
+    let (options, totals) = (session.options(), session.totals());
+    let (cpu, net) = (options.cpu, options.net);
+    let has_slot_filter = !options.slots.is_empty();
+    let is_sampled = has_slot_filter && options.sample > 1;
     reply.array(1);
     let slot_fields = 2 * (usize::from(has_slot_filter) + usize::from(is_sampled));
     reply.map(7 + slot_fields + 3 * usize::from(cpu) + 2 * usize::from(net));
@@ -214,19 +197,19 @@ fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.int(value as i64);
     };
     int("tracking-active", u64::from(active));
-    int("sample-ratio", session.options.sample);
+    int("sample-ratio", options.sample);
     if is_sampled {
-        int("sampled-commands-selected-slots-us", session.sampled.0 / 1000);
-        int("net-bytes-sampled-commands-selected-slots", session.sampled.1);
+        int("sampled-commands-selected-slots-us", totals.sampled.ns / 1000);
+        int("net-bytes-sampled-commands-selected-slots", totals.sampled.bytes);
     }
     if has_slot_filter {
-        int("all-commands-selected-slots-us", session.selected.0 / 1000);
-        int("net-bytes-all-commands-selected-slots", session.selected.1);
+        int("all-commands-selected-slots-us", totals.selected.ns / 1000);
+        int("net-bytes-all-commands-selected-slots", totals.selected.bytes);
     }
-    int("all-commands-all-slots-us", session.all_ns / 1000);
-    int("net-bytes-all-commands-all-slots", session.all_bytes);
-    int("collection-start-time-unix-ms", session.started_ms as u64);
-    int("collection-duration-ms", session.duration_ms(now_ms));
+    int("all-commands-all-slots-us", totals.all.ns / 1000);
+    int("net-bytes-all-commands-all-slots", totals.all.bytes);
+    int("collection-start-time-unix-ms", session.start_time().as_ms() as u64);
+    int("collection-duration-ms", session.duration_ms(now));
     if cpu {
         int("total-cpu-time-user-ms", user_us / 1000);
         int("total-cpu-time-sys-ms", sys_us / 1000);
@@ -238,7 +221,7 @@ fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref();
     let is_local = |slot: &u16| cluster.is_none_or(|cluster| cluster.owns_or_imports(*slot));
     if has_slot_filter {
-        reply_slots(reply, session.options.slots.iter().copied());
+        reply_slots(reply, options.slots.iter().copied());
     } else {
         reply_slots(reply, (0..SLOTS).filter(is_local));
     }

@@ -431,8 +431,8 @@ fn kilobytes(bytes: u64) -> String {
 
 /// Lists the hot keys sampled for the dashboard, and those of the last HOTKEYS session.
 fn hot_keys(s: &Server, f: &mut Fields) {
-    let session = s.stats.hot_keys.session.as_ref();
-    f.add("hotkeys_tracking", u8::from(s.stats.hot_keys.tracking));
+    let session = s.stats.hot_keys.session();
+    f.add("hotkeys_tracking", u8::from(s.stats.hot_keys.is_tracking()));
     for (i, (hot, percent)) in s.stats.hot_keys.hottest().iter().enumerate() {
         let key = quote_key(&hot.key);
         f.add(format_args!("hotkey{i}"), format_args!("db={},percent={percent:.2},key={key}", hot.db));
