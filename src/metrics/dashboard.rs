@@ -48,14 +48,14 @@ impl<'a> SlowCommand<'a> {
 }
 
 fn serialize_info<S: Serializer>(info: &str, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(info_fields(info).map(|(_, name, value)| (name, value)))
+    serializer.collect_map(info_fields(info).map(|field| (field.name, field.value)))
 }
 
 /// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time), the slow log and the
 /// current INFO fields.
 pub fn render_data(snapshot: &MetricsSnapshot, history: &MetricsHistory, since_ms: i64) -> String {
     let data = DashboardData {
-        timestamp_ms: snapshot.wall_ms,
+        timestamp_ms: snapshot.timestamp.as_ms(),
         columns: Row::NAMES,
         rows: history.rows_since(since_ms).collect(),
         show_keys: snapshot.access.show_keys,

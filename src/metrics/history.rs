@@ -1,6 +1,6 @@
 //! Time series for the dashboard's charts: one [`Row`] per second, computed from consecutive snapshots.
 
-use super::{MetricsSnapshot, info_fields, info_subfield};
+use super::{InfoField, MetricsSnapshot, info_fields, info_subfield};
 use crate::stats::histogram::Durations;
 use serde::ser::{Serialize, SerializeSeq, Serializer};
 use std::collections::VecDeque;
@@ -110,7 +110,9 @@ impl MetricsHistory {
             row.cpu_percent = rate(totals.cpu_us, before.cpu_us) as f64 / 1e4;
             let recent = snapshot.durations.counts.since(&durations.counts);
             let us = |percent| recent.percentile(percent) as f64 / 1000.0;
-            (row.p50_us, row.p99_us, row.p999_us) = (us(50.0), us(99.0), us(99.9));
+            row.p50_us = us(50.0);
+            row.p99_us = us(99.0);
+            row.p999_us = us(99.9);
             self.rows.push_back(row);
         }
         self.last = Some((totals, snapshot.durations.clone()));
@@ -133,13 +135,13 @@ impl MetricsHistory {
 /// Extracts the gauges and the cumulative counters from a snapshot.
 fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
     let mut row = Row {
-        timestamp_ms: snapshot.wall_ms,
+        timestamp_ms: snapshot.timestamp.as_ms(),
         longest_iteration_us: snapshot.longest_iteration_us,
         expiry_lag_ms: snapshot.expiry_lag_ms,
         ..Row::default()
     };
     let mut totals = Totals { mono_ns: snapshot.mono_ns, ..Totals::default() };
-    for (section, name, value) in info_fields(&snapshot.info) {
+    for InfoField { section, name, value } in info_fields(&snapshot.info) {
         let number = || value.parse::<u64>().unwrap_or_default();
         match name {
             "used_memory" => row.used_memory_bytes = number(),

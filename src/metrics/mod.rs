@@ -10,7 +10,9 @@ pub mod routes;
 
 use crate::config::Secret;
 use crate::stats::histogram::Durations;
+use crate::stats::latency::LatencySample;
 use crate::stats::slowlog::SlowLogEntry;
+use aikv_sys::clock::UnixMs;
 
 /// A point-in-time copy of the server's statistics, passed from the main thread to the HTTP thread.
 pub struct MetricsSnapshot {
@@ -19,8 +21,8 @@ pub struct MetricsSnapshot {
     /// Why the server is not ready for clients, or `None` if it is ready.
     pub unhealthy_reason: Option<String>,
     pub access: HttpAccess,
-    /// When the snapshot was taken, as Unix time in ms.
-    pub wall_ms: i64,
+    /// When the snapshot was taken.
+    pub timestamp: UnixMs,
     /// When the snapshot was taken, in monotonic nanoseconds.
     pub mono_ns: u64,
     /// Main thread time spent taking the snapshot.
@@ -37,8 +39,8 @@ pub struct MetricsSnapshot {
     pub longest_iteration_us: u64,
     /// Longest delay between a key's expire time and its removal since the previous snapshot.
     pub expiry_lag_ms: u64,
-    /// The latest spike of each latency monitor event: event name, Unix time in seconds, duration in ms.
-    pub latency_spikes: Vec<(&'static str, i64, u64)>,
+    /// The latest spike of each latency monitor event, by event name.
+    pub latency_spikes: Vec<(&'static str, LatencySample)>,
     /// The newest slow log entries, newest first.
     pub slowlog: Vec<SlowLogEntry>,
     /// Total length of the slow log.
@@ -73,14 +75,21 @@ pub struct CommandMetrics {
 pub const EXPORTED_OPTIONS: &[&[u8]] =
     &[b"maxclients", b"maxmemory", b"repl-backlog-size", b"io-threads", b"client-output-buffer-limit"];
 
-/// Iterates over the fields of an INFO text as `(section, name, value)`.
-pub(crate) fn info_fields(info: &str) -> impl Iterator<Item = (&str, &str, &str)> {
+/// One `name:value` line of an INFO text.
+pub(crate) struct InfoField<'a> {
+    pub section: &'a str,
+    pub name: &'a str,
+    pub value: &'a str,
+}
+
+/// Iterates over the fields of an INFO text.
+pub(crate) fn info_fields(info: &str) -> impl Iterator<Item = InfoField<'_>> {
     let mut section = "";
     info.lines().filter_map(move |line| {
         if let Some(name) = line.strip_prefix("# ") {
             section = name;
         }
-        line.split_once(':').map(|(name, value)| (section, name, value))
+        line.split_once(':').map(|(name, value)| InfoField { section, name, value })
     })
 }
 

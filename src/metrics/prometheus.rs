@@ -3,7 +3,7 @@
 
 use super::history::MetricsHistory;
 use super::info_metrics::{INFO_METRICS, InfoMetric};
-use super::{CommandMetrics, MetricsSnapshot, info_fields, info_subfield};
+use super::{CommandMetrics, InfoField, MetricsSnapshot, info_fields, info_subfield};
 use crate::stats::histogram::Durations;
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -129,8 +129,8 @@ const RETIRED_SNAPSHOT_METRIC: &str = "aikv_figures_seconds";
 /// Renders the body of the `/metrics` response.
 pub fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory) -> String {
     let mut text = MetricsWriter::default();
-    let mut primary = (String::new(), String::new());
-    for (section, name, value) in info_fields(&snapshot.info) {
+    let mut primary = PrimaryLabels::default();
+    for InfoField { section, name, value } in info_fields(&snapshot.info) {
         match section {
             "Replication" => add_replication(&mut text, &mut primary, name, value),
             "Commandstats" => add_command_stats(&mut text, name, value),
@@ -163,17 +163,24 @@ fn add_info_field(text: &mut MetricsWriter, metric: &InfoMetric, value: &str) {
     }
 }
 
-fn add_replication(text: &mut MetricsWriter, primary: &mut (String, String), name: &str, value: &str) {
-    let primary_labels =
-        |(host, port): &(String, String)| [("master_host", host.clone()), ("master_port", port.clone())];
-    let mut link = |name: &str, help, value: &dyn Display| {
-        let labels = primary_labels(primary);
-        let labels = labels.each_ref().map(|(label, value)| (*label, value.as_str()));
-        text.add(name, MetricType::Gauge, help, &labels, value);
-    };
+/// The primary's address, which INFO lists before the fields that describe the link.
+#[derive(Default)]
+struct PrimaryLabels<'a> {
+    host: &'a str,
+    port: &'a str,
+}
+
+fn add_replication<'a>(
+    text: &mut MetricsWriter,
+    primary: &mut PrimaryLabels<'a>,
+    name: &str,
+    value: &'a str,
+) {
+    let labels = [("master_host", primary.host), ("master_port", primary.port)];
+    let mut link = |name, help, value: &dyn Display| text.add(name, MetricType::Gauge, help, &labels, value);
     match name {
-        "master_host" => primary.0 = value.to_owned(),
-        "master_port" => primary.1 = value.to_owned(),
+        "master_host" => primary.host = value,
+        "master_port" => primary.port = value,
         "master_link_status" => {
             link(
                 "redis_master_link_up",
@@ -275,8 +282,9 @@ fn add_database(text: &mut MetricsWriter, name: &str, value: &str) {
 /// Adds the instance-wide metrics that redis_exporter derives from INFO, the slow log and the latency
 /// monitor.
 fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
-    let get =
-        |wanted| info_fields(&snapshot.info).find(|(_, name, _)| *name == wanted).map_or("", |found| found.2);
+    let get = |wanted| {
+        info_fields(&snapshot.info).find(|field| field.name == wanted).map_or("", |found| found.value)
+    };
     const INSTANCE_LABELS: [&str; 10] = [
         "role",
         "redis_version",
@@ -315,7 +323,7 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
     text.gauge(
         "redis_start_time_seconds",
         "Unix time at which the server started, in seconds.",
-        snapshot.wall_ms / 1000 - up_s,
+        snapshot.timestamp.as_secs() - up_s,
     );
     let fork_us: f64 = get("latest_fork_usec").parse().unwrap_or_default();
     text.gauge("redis_latest_fork_seconds", "Duration of the last fork call, in seconds.", fork_us / 1e6);
@@ -345,16 +353,16 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
         "Execution time of the newest slow log entry, in seconds.",
         last_s,
     );
-    for (event, unix_s, ms) in &snapshot.latency_spikes {
+    for (event, spike) in &snapshot.latency_spikes {
         let labels = [("event_name", *event)];
         text.add(
             "redis_latency_spike_last",
             MetricType::Gauge,
             "Unix time of the event's latest latency spike, in seconds.",
             &labels,
-            unix_s,
+            spike.unix_seconds,
         );
-        let seconds = *ms as f64 / 1000.0;
+        let seconds = spike.ms as f64 / 1000.0;
         let name = "redis_latency_spike_duration_seconds";
         text.add(
             name,
@@ -405,11 +413,20 @@ fn add_options(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
 }
 
 fn add_latencies(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
-    for CommandMetrics { name, total_us: us, buckets_us: up_to_us, .. } in &snapshot.commands {
+    for CommandMetrics { name, total_us, buckets_us, .. } in &snapshot.commands {
         let help = "Execution time per command, in microseconds.";
-        text.histogram("redis_commands_latencies_usec", help, &[("cmd", name)], 1.0, up_to_us, *us as f64);
+        text.histogram(
+            "redis_commands_latencies_usec",
+            help,
+            &[("cmd", name)],
+            1.0,
+            buckets_us,
+            *total_us as f64,
+        );
     }
-    for (_, name, value) in info_fields(&snapshot.info).filter(|(section, ..)| *section == "Latencystats") {
+    for InfoField { name, value, .. } in
+        info_fields(&snapshot.info).filter(|field| field.section == "Latencystats")
+    {
         let Some(command) = name.strip_prefix("latency_percentiles_usec_") else { continue };
         let family = "redis_latency_percentiles_usec";
         let help = "Percentiles of the execution time per command, in microseconds.";
@@ -453,9 +470,9 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
         "Main thread time spent taking the latest metrics snapshot, in seconds.",
         snapshot.collection_ns as f64 / 1e9,
     );
-    let copied = info_fields(&snapshot.info).find(|(_, name, _)| *name == "current_cow_size");
+    let copied = info_fields(&snapshot.info).find(|field| field.name == "current_cow_size");
     let help = "Memory copied on write since the running child process was forked, in bytes.";
-    text.gauge("aikv_copied_on_write_bytes", help, copied.map_or("0", |found| found.2));
+    text.gauge("aikv_copied_on_write_bytes", help, copied.map_or("0", |found| found.value));
     add_seconds_histogram(
         text,
         "aikv_command_seconds",
@@ -480,6 +497,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::metrics::{EXPORTED_OPTIONS, HttpAccess};
+    use crate::stats::latency::LatencySample;
     use std::collections::HashSet;
 
     /// The INFO fields that become metrics with labels.
@@ -495,7 +513,7 @@ mod tests {
             info: fields + LABELED_FIELDS,
             unhealthy_reason: None,
             access: HttpAccess::default(),
-            wall_ms: 0,
+            timestamp: Default::default(),
             mono_ns: 0,
             collection_ns: 0,
             commands: vec![CommandMetrics { name: "get", calls: 1, total_us: 1, buckets_us: Vec::new() }],
@@ -504,7 +522,7 @@ mod tests {
             held_clients: 0,
             longest_iteration_us: 0,
             expiry_lag_ms: 0,
-            latency_spikes: vec![("command", 1, 1)],
+            latency_spikes: vec![("command", LatencySample { unix_seconds: 1, ms: 1 })],
             slowlog: Vec::new(),
             slowlog_len: 0,
             options: Config::default().get_all(EXPORTED_OPTIONS),

@@ -6,6 +6,7 @@ use super::dashboard;
 use super::history::MetricsHistory;
 use super::prometheus::render;
 use super::{HttpAccess, MetricsSnapshot};
+use aikv_sys::clock::MonoMs;
 use base64ct::{Base64Unpadded, Encoding};
 use subtle::ConstantTimeEq;
 
@@ -19,8 +20,8 @@ const STALL_THRESHOLD_NS: u64 = 3_000_000_000;
 pub struct Router {
     snapshot: Option<MetricsSnapshot>,
     history: MetricsHistory,
-    /// When the dashboard last polled `/data`, in monotonic milliseconds.
-    last_poll_ms: Option<u64>,
+    /// When the dashboard last polled `/data`.
+    last_poll: Option<MonoMs>,
 }
 
 /// The dashboard counts as closed if it has not polled for this long.
@@ -118,9 +119,8 @@ impl Router {
     }
 
     /// Returns true if a dashboard has polled recently.
-    pub fn is_dashboard_open(&self, now_ms: u64) -> bool {
-        self.last_poll_ms
-            .is_some_and(|last_poll_ms| now_ms.saturating_sub(last_poll_ms) < DASHBOARD_IDLE_TIMEOUT_MS)
+    pub fn is_dashboard_open(&self, now: MonoMs) -> bool {
+        self.last_poll.is_some_and(|last_poll| now.ms_since(last_poll) < DASHBOARD_IDLE_TIMEOUT_MS)
     }
 
     /// Returns the encoded response to the bytes received so far, or `None` if the request head is
@@ -173,7 +173,7 @@ impl Router {
                 Response { content_type, ..Response::new("200 OK", render(snapshot, &self.history)) }
             }
             "/data" => {
-                self.last_poll_ms = Some(now_ns / 1_000_000);
+                self.last_poll = Some(MonoMs::from_ms(now_ns / 1_000_000));
                 let since = query.split('&').find_map(|part| part.strip_prefix("since=")?.parse().ok());
                 let body = dashboard::render_data(snapshot, &self.history, since.unwrap_or(0));
                 Response { content_type: "application/json", ..Response::new("200 OK", body) }

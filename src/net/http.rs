@@ -9,7 +9,7 @@
 use crate::config::Config;
 use crate::metrics::MetricsSnapshot;
 use crate::metrics::routes::Router;
-use aikv_sys::clock::Clock;
+use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::log;
 use aikv_sys::{alloc, background};
 use mio::net::{TcpListener, TcpStream};
@@ -78,7 +78,7 @@ impl MetricsHandle {
             shared: thread_shared,
             request_tx,
             clock,
-            requested_ms: None,
+            requested_at: None,
         };
         background::spawn_thread("aikv-http", move || server.run())?;
         Ok(MetricsHandle { request_rx, shared, address })
@@ -110,7 +110,7 @@ impl MetricsHandle {
 struct HttpConn {
     stream: TcpStream,
     is_local: bool,
-    accepted_ms: u64,
+    accepted_at: MonoMs,
     request: Vec<u8>,
     /// The encoded response and the number of bytes already sent.
     response: Option<(Vec<u8>, usize)>,
@@ -134,17 +134,21 @@ struct HttpServer {
     shared: Arc<Shared>,
     request_tx: pipe::Sender,
     clock: Clock,
-    /// When the last snapshot was requested, in monotonic milliseconds.
-    requested_ms: Option<u64>,
+    /// When the last snapshot was requested.
+    requested_at: Option<MonoMs>,
 }
 
 impl HttpServer {
+    fn now(&self) -> MonoMs {
+        MonoMs::from_ms(self.clock.mono_ns() / 1_000_000)
+    }
+
     fn run(mut self) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX + 2);
         loop {
-            let now_ms = self.clock.mono_ns() / 1_000_000;
-            self.maybe_request_snapshot(now_ms);
-            let elapsed_ms = self.requested_ms.map_or(0, |requested_ms| now_ms.saturating_sub(requested_ms));
+            let now = self.now();
+            self.maybe_request_snapshot(now);
+            let elapsed_ms = self.requested_at.map_or(0, |requested_at| now.ms_since(requested_at));
             let wait = Duration::from_millis(SNAPSHOT_INTERVAL_MS.saturating_sub(elapsed_ms).max(1));
             if let Err(error) = self.poll.poll(&mut events, Some(wait))
                 && error.kind() != io::ErrorKind::Interrupted
@@ -167,13 +171,10 @@ impl HttpServer {
 
     /// Requests a snapshot once per interval. Requests that pile up while the main thread is busy produce a
     /// single snapshot.
-    fn maybe_request_snapshot(&mut self, now_ms: u64) {
-        if self
-            .requested_ms
-            .is_none_or(|requested_ms| now_ms.saturating_sub(requested_ms) >= SNAPSHOT_INTERVAL_MS)
-        {
-            self.requested_ms = Some(now_ms);
-            self.shared.dashboard_open.store(self.router.is_dashboard_open(now_ms), Ordering::Relaxed);
+    fn maybe_request_snapshot(&mut self, now: MonoMs) {
+        if self.requested_at.is_none_or(|requested_at| now.ms_since(requested_at) >= SNAPSHOT_INTERVAL_MS) {
+            self.requested_at = Some(now);
+            self.shared.dashboard_open.store(self.router.is_dashboard_open(now), Ordering::Relaxed);
             // If the pipe is full, a request is already pending.
             let _full = self.request_tx.write(&[1]);
         }
@@ -201,18 +202,18 @@ impl HttpServer {
     fn admit(&mut self, mut stream: TcpStream, peer: SocketAddr) {
         let free = self.connections.iter().position(Option::is_none);
         let oldest = || {
-            (0..CONNECTIONS_MAX).min_by_key(|index| self.connections[*index].as_ref().map(|g| g.accepted_ms))
+            (0..CONNECTIONS_MAX)
+                .min_by_key(|index| self.connections[*index].as_ref().map(|conn| conn.accepted_at))
         };
         let index = free.or_else(oldest).expect("CONNECTIONS_MAX is not zero");
         self.connections[index] = None;
         let interest = Interest::READABLE | Interest::WRITABLE;
         if self.poll.registry().register(&mut stream, Token(index), interest).is_ok() {
-            let (is_local, accepted_ms) =
-                (peer.ip().to_canonical().is_loopback(), self.clock.mono_ns() / 1_000_000);
+            let is_local = peer.ip().to_canonical().is_loopback();
             self.connections[index] = Some(HttpConn {
                 stream,
                 is_local,
-                accepted_ms,
+                accepted_at: self.now(),
                 request: Vec::new(),
                 response: None,
                 trailing_bytes: 0,
@@ -230,9 +231,9 @@ impl HttpServer {
     }
 
     fn close_timed_out(&mut self) {
-        let now_ms = self.clock.mono_ns() / 1_000_000;
+        let now = self.now();
         for conn in &mut self.connections {
-            let _slow = conn.take_if(|conn| now_ms.saturating_sub(conn.accepted_ms) >= REQUEST_TIMEOUT_MS);
+            let _slow = conn.take_if(|conn| now.ms_since(conn.accepted_at) >= REQUEST_TIMEOUT_MS);
         }
     }
 }

@@ -13,9 +13,10 @@ use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapsh
 use crate::resp::{Args, ReplyMark, request_len};
 use crate::stats::histogram::Durations;
 use crate::stats::hotkeys::CommandUsage;
+use crate::stats::latency::LatencySeries;
 use crate::stats::slots::SlotUsage;
 use crate::stats::slowlog::SlowLogEntry;
-use aikv_sys::clock::MonoMs;
+use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::checksum::key_slot;
 
 /// Maximum number of slow log entries in a snapshot. Also limits the keys of a slow command that are checked
@@ -41,8 +42,8 @@ impl Server {
             let (calls, total_us) = (stats.calls, stats.ns / 1000);
             commands.push(CommandMetrics { name: command.spec.name, calls, total_us, buckets_us });
         }
-        let spike = |(event, series): (&'static str, &crate::stats::latency::LatencySeries)| {
-            series.samples.back().map(|last| (event, last.unix_seconds, last.ms))
+        let spike = |(event, series): (&'static str, &LatencySeries)| {
+            series.samples.back().map(|last| (event, *last))
         };
         let access = HttpAccess {
             password: self.config.metrics_password.clone(),
@@ -56,7 +57,7 @@ impl Server {
         MetricsSnapshot {
             info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
             unhealthy_reason: self.unhealthy_reason(),
-            wall_ms: self.time.clock.wall_ms(),
+            timestamp: UnixMs::from_ms(self.time.clock.wall_ms()),
             mono_ns: start_ns,
             commands,
             durations,
