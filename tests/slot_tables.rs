@@ -14,7 +14,7 @@ use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::enable_slot_hashes;
 use aikv_sys::background::Background;
 use aikv_sys::defrag::{DefragSelection, Defragger};
-use aikv_sys::util::checksum::{SLOTS, key_slot};
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,7 +7,7 @@ use super::{Denial, RuleError};
 use crate::command::spec::Spec;
 use crate::pubsub::{SubscriptionKind, Subscriptions};
 use crate::resp::Args;
-use aikv_sys::util::checksum::sha256_hex;
+use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::split_args;
 
 /// An ACL user: credentials and one or more selectors.

@@ -112,3 +112,24 @@ impl<'a> ArgCursor<'a> {
         float(self.take()?)
     }
 }
+
+/// Maximum number of elements for a negative count. Clients cannot read longer arrays.
+const MAX_REPEATED_PICKS: u64 = u32::MAX as u64;
+
+/// Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER. Rejects `i64::MIN`, which cannot be negated.
+pub fn parse_random_count(bytes: &[u8]) -> Result<i64, CmdError> {
+    match int(bytes)? {
+        i64::MIN => Err(RANDOM_COUNT),
+        count => Ok(count),
+    }
+}
+
+const RANDOM_COUNT: CmdError = CmdError::new(
+    "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
+);
+
+/// Returns the number of elements to pick for a negative count, which allows duplicates.
+pub fn repeated_count(count: i64) -> Result<usize, CmdError> {
+    let picks = count.unsigned_abs();
+    if picks > MAX_REPEATED_PICKS { Err(error::OUT_OF_RANGE) } else { Ok(picks as usize) }
+}

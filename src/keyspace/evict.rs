@@ -8,7 +8,7 @@ use super::{Db, Keyspace, free_entry, removal_command};
 use crate::value::Entry;
 use aikv_collections::hash::hash_key;
 use aikv_sys::alloc::used_memory;
-use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
 
 /// Number of candidates kept between evictions (`EVPOOL_SIZE` in Redis).

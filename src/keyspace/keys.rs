@@ -6,7 +6,7 @@ use super::{Db, DeleteReason, ExpirePolicy, HashedKey, Keyspace};
 use crate::value::{Entry, duplicate};
 use aikv_collections::dict::DictRef;
 use aikv_collections::hash::slot_of_hash;
-use aikv_sys::util::checksum::{SLOTS, key_slot};
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
 /// Number of random draws before giving up on finding a visible, unexpired key. As in Redis, RANDOMKEY then
 /// returns an expired key under [`ExpirePolicy::Hide`], because there may be no other.

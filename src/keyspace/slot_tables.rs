@@ -5,7 +5,7 @@
 use crate::value::{Entry, next_field_expiry};
 use aikv_collections::dict::{Dict, DictRef, DictStats};
 use aikv_collections::hash::slot_of_hash;
-use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
 
 const SLOT_COUNT: usize = SLOTS as usize;

@@ -5,7 +5,7 @@ use crate::command::error::CmdError;
 use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
 use aikv_lua::{FunctionRef, Vm, VmRole};
 use aikv_sys::defrag::Defragger;
-use aikv_sys::util::checksum::sha1;
+use aikv_sys::util::digest::sha1;
 use foldhash::fast::RandomState;
 use slab::Slab;
 use std::collections::HashMap;

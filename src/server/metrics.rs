@@ -17,7 +17,7 @@ use crate::stats::latency::LatencySeries;
 use crate::stats::slots::SlotUsage;
 use crate::stats::slowlog::SlowLogEntry;
 use aikv_sys::clock::{MonoMs, UnixMs};
-use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::hash_slot::key_slot;
 
 /// Maximum number of slow log entries in a snapshot. Also limits the keys of a slow command that are checked
 /// for size.

@@ -4,7 +4,7 @@
 
 use super::top_k::{TopK, WeightedKey};
 use aikv_sys::clock::{MonoMs, Now, UnixMs};
-use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::rng::Rng;
 
 /// Sketch counters per reported key.

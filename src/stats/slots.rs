@@ -1,6 +1,6 @@
 //! CPU time and network bytes per hash slot, collected while `cluster-slot-stats-enabled` is on.
 
-use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::hash_slot::SLOTS;
 
 /// The resources used by the commands on one slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use super::stream::{Stream, StreamId};
 use super::string::{self, Digits};
 use super::{Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, zset};
 use aikv_collections::listpack;
-use aikv_sys::util::checksum::sha1;
+use aikv_sys::util::digest::sha1;
 use aikv_sys::util::num::push_f64;
 
 /// A SHA-1 digest.
@@ -152,11 +152,8 @@ mod tests {
         // From redis-server 7.0: DEBUG DIGEST-VALUE of `SET k 12`, and the same with an expiry.
         let digest =
             |expiry| value_digest(&Entry::new(b"k", ValueType::String as u8, NewPayload::Int(12), expiry));
-        assert_eq!(aikv_sys::util::checksum::hex(&digest(None)), "655ac46b180ad2f61a3cee25f0b1780fa2ec879a");
-        assert_eq!(
-            aikv_sys::util::checksum::hex(&digest(Some(5))),
-            "83df3a94c43338a2db2a05ddb5dbb794b842c619"
-        );
+        assert_eq!(aikv_sys::util::digest::hex(&digest(None)), "655ac46b180ad2f61a3cee25f0b1780fa2ec879a");
+        assert_eq!(aikv_sys::util::digest::hex(&digest(Some(5))), "83df3a94c43338a2db2a05ddb5dbb794b842c619");
         assert_eq!(digest(Some(5)), digest(Some(6)));
     }
 

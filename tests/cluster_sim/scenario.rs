@@ -8,7 +8,7 @@ use crate::world::{self, ConnOwner, Network, SimEvent, SimStats, World, step_unt
 use aikv_cluster::linearizability::{Op, Reply, check_key};
 use aikv_cluster::multi_raft::MultiRaft;
 use aikv_cluster::topology::Topology;
-use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::hash_slot::key_slot;
 use std::sync::Arc;
 use std::time::Duration;
 

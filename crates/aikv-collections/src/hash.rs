@@ -6,7 +6,7 @@
 //! the timing wheel, can find the slot's table. This does not skew the tables, because each table remixes
 //! hashes with its own seed.
 
-use aikv_sys::util::checksum::{SLOTS, key_slot};
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
 use std::cell::Cell;

@@ -2,7 +2,7 @@
 //! becomes a reply. As in Redis, returned numbers are truncated to integers.
 
 use crate::state::{LuaState, bytes_at, push, push_field_table, reserve_stack, set_field, set_string};
-use crate::vm::{ScriptError, place};
+use crate::vm::{ScriptError, base_slot};
 use mlua::ffi;
 use std::ffi::c_int;
 
@@ -29,10 +29,10 @@ pub trait ReplyWriter {
     fn set(&mut self, len: usize);
 }
 
-/// Stack indexes of the field names in [`place::NAMES`].
+/// Stack indexes of the field names in [`base_slot::NAMES`].
 mod name {
-    use super::{c_int, place};
-    pub const ERR: c_int = place::FIRST_NAME;
+    use super::{base_slot, c_int};
+    pub const ERR: c_int = base_slot::FIRST_NAME;
     pub const OK: c_int = ERR + 1;
     pub const DOUBLE: c_int = ERR + 2;
     pub const BIG_NUMBER: c_int = ERR + 3;

@@ -6,7 +6,7 @@
 //! others) are replaced by proxy-aware versions in `lib_base`.
 
 use crate::state::{LuaState, OriginalFn, error, push, set_field, set_function, set_string};
-use crate::vm::{VmRole, place};
+use crate::vm::{VmRole, base_slot};
 use crate::{lib_base, lib_bit, lib_cjson, lib_cmsgpack, lib_redis, lib_struct, register};
 use mlua::ffi;
 use std::ffi::{c_int, c_void};
@@ -74,10 +74,10 @@ pub(super) unsafe fn set_up(l: LuaState, role: VmRole) {
     push_load_globals(l, role);
     push(l, b"KEYS");
     push(l, b"ARGV");
-    for name in place::NAMES {
+    for name in base_slot::NAMES {
         push(l, name);
     }
-    debug_assert_eq!(ffi::lua_gettop(l), place::TOP, "the stack base matches the `place` constants");
+    debug_assert_eq!(ffi::lua_gettop(l), base_slot::TOP, "the stack base matches the `place` constants");
     release_standard_libraries(l, original);
     protect_strings(l);
     ffi::lua_gc(l, ffi::LUA_GCCOLLECT, 0);
@@ -151,7 +151,7 @@ unsafe fn push_globals(l: LuaState, role: VmRole) {
 /// Installs a proxy as the globals table and pushes its metatable.
 unsafe fn push_scripts_globals(l: LuaState) {
     ffi::lua_createtable(l, 0, 0);
-    ffi::lua_pushvalue(l, place::GLOBALS);
+    ffi::lua_pushvalue(l, base_slot::GLOBALS);
     make_proxy(l, -2);
     // The metatable stays on the stack so that `set_globals` can change its `__index`.
     ffi::lua_getmetatable(l, -1);
@@ -160,7 +160,7 @@ unsafe fn push_scripts_globals(l: LuaState) {
     ffi::lua_replace(l, ffi::LUA_GLOBALSINDEX);
     push(l, b"_G");
     ffi::lua_insert(l, -2);
-    ffi::lua_rawset(l, place::GLOBALS);
+    ffi::lua_rawset(l, base_slot::GLOBALS);
 }
 
 /// Pushes the globals for FUNCTION LOAD, which allow little more than registering functions. Pushes nil in
@@ -203,7 +203,7 @@ pub(super) unsafe fn set_globals(l: LuaState, from: c_int) {
             ffi::lua_pushlightuserdata(l, target_key())
         }
         ffi::lua_pushvalue(l, from);
-        ffi::lua_rawset(l, place::GLOBALS_META);
+        ffi::lua_rawset(l, base_slot::GLOBALS_META);
     }
 }
 
@@ -257,7 +257,7 @@ unsafe fn protect_strings(l: LuaState) {
     push(l, b"");
     ffi::lua_getmetatable(l, -1);
     push(l, b"string");
-    ffi::lua_rawget_(l, place::GLOBALS);
+    ffi::lua_rawget_(l, base_slot::GLOBALS);
     ffi::lua_pushvalue(l, -1);
     ffi::lua_insert(l, -3);
     set_field(l, b"__index");
@@ -267,7 +267,7 @@ unsafe fn protect_strings(l: LuaState) {
     set_field(l, b"__index");
     protect(l);
     set_field(l, b"__metatable");
-    ffi::lua_settop(l, place::TOP);
+    ffi::lua_settop(l, base_slot::TOP);
 }
 
 /// Pushes the underlying table of the proxy at `index`. Returns false and pushes nothing if the value is not

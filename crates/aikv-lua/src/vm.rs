@@ -27,7 +27,7 @@ const COMPILES_PER_GC_STEP: u32 = 50;
 const GC_STEP_KIB: c_int = 200;
 
 /// Indexes of the values that stay permanently at the base of the main coroutine's stack.
-pub(super) mod place {
+pub(super) mod base_slot {
     use std::ffi::c_int;
     /// The message handler that records error locations.
     pub const ON_ERROR: c_int = 1;
@@ -254,8 +254,8 @@ impl Vm {
         // slots.
         let arguments = unsafe {
             if self.role == VmRole::Scripts {
-                set_global_array(l, place::KEYS, keys);
-                set_global_array(l, place::ARGV, args);
+                set_global_array(l, base_slot::KEYS, keys);
+                set_global_array(l, base_slot::ARGV, args);
                 ffi::lua_rawgeti_(l, ffi::LUA_REGISTRYINDEX, function.0);
                 // Restore the globals, because an earlier run may have changed the environment with
                 // `setfenv`.
@@ -269,7 +269,7 @@ impl Vm {
                 2
             }
         };
-        self.set_ready(arguments, 1, place::ON_ERROR);
+        self.set_ready(arguments, 1, base_slot::ON_ERROR);
     }
 
     /// Prepares to run a library's code, with the restricted globals of FUNCTION LOAD.
@@ -279,7 +279,7 @@ impl Vm {
         // slots.
         unsafe {
             (*self.context).registered = Some(Vec::new());
-            sandbox::set_globals(l, place::LOAD_GLOBALS);
+            sandbox::set_globals(l, base_slot::LOAD_GLOBALS);
             ffi::lua_rawgeti_(l, ffi::LUA_REGISTRYINDEX, chunk.0);
         }
         self.set_ready(0, 0, 0);
@@ -411,7 +411,7 @@ impl Vm {
         // SAFETY: The finished run left its result or error above the stack base. The memory limit is
         // disabled, so nothing can raise.
         unsafe {
-            let is_table = ffi::lua_gettop(l) > place::TOP && ffi::lua_type(l, -1) == ffi::LUA_TTABLE;
+            let is_table = ffi::lua_gettop(l) > base_slot::TOP && ffi::lua_type(l, -1) == ffi::LUA_TTABLE;
             match (status, is_table) {
                 (ffi::LUA_OK, true) if convert::is_error(l) => ScriptOutcome::Error(convert::to_error(l)),
                 (ffi::LUA_OK, _) => ScriptOutcome::Value,
@@ -441,7 +441,7 @@ impl Vm {
         // SAFETY: The state is live, and the assertion above shows that no script is running on it.
         unsafe {
             let l = self.main();
-            ffi::lua_settop(l, place::TOP);
+            ffi::lua_settop(l, base_slot::TOP);
             (self.cursor, self.kill_reason) = (ReplyCursor::default(), None);
             state::trim_buffer(self.context);
             // No object outlives an EVAL script, but function libraries can retain large objects.
@@ -452,12 +452,12 @@ impl Vm {
             let (used, limit) = ((*self.context).used, (*self.context).limit);
             if limit > 0 && used > limit / 2 {
                 if self.role == VmRole::Scripts {
-                    ffi::lua_pushvalue(l, place::KEYS);
+                    ffi::lua_pushvalue(l, base_slot::KEYS);
                     ffi::lua_pushnil(l);
-                    ffi::lua_rawset(l, place::GLOBALS);
-                    ffi::lua_pushvalue(l, place::ARGV);
+                    ffi::lua_rawset(l, base_slot::GLOBALS);
+                    ffi::lua_pushvalue(l, base_slot::ARGV);
                     ffi::lua_pushnil(l);
-                    ffi::lua_rawset(l, place::GLOBALS);
+                    ffi::lua_rawset(l, base_slot::GLOBALS);
                 }
                 ffi::lua_gc(l, ffi::LUA_GCCOLLECT, 0);
             }
@@ -470,7 +470,7 @@ impl Vm {
         self.reset();
         // SAFETY: The state is live, and it is idle after `reset`.
         unsafe {
-            sandbox::set_globals(self.main(), place::GLOBALS);
+            sandbox::set_globals(self.main(), base_slot::GLOBALS);
             (*self.context).registered.take().unwrap_or_default()
         }
     }
@@ -523,7 +523,7 @@ pub(super) unsafe fn suspend(ctx: *mut VmContext, step: ScriptStep) -> ResumeInp
 /// reference to the table exists.
 unsafe fn set_global_array<'a>(l: LuaState, name: c_int, items: impl ExactSizeIterator<Item = &'a [u8]>) {
     ffi::lua_pushvalue(l, name);
-    ffi::lua_rawget_(l, place::GLOBALS);
+    ffi::lua_rawget_(l, base_slot::GLOBALS);
     if layout::is_array_on_top(l, items.len()) {
         fill_array(l, items);
         return ffi::lua_pop(l, 1);
@@ -531,7 +531,7 @@ unsafe fn set_global_array<'a>(l: LuaState, name: c_int, items: impl ExactSizeIt
     ffi::lua_pop(l, 1);
     ffi::lua_pushvalue(l, name);
     push_array(l, items);
-    ffi::lua_rawset(l, place::GLOBALS);
+    ffi::lua_rawset(l, base_slot::GLOBALS);
 }
 
 unsafe fn push_array<'a>(l: LuaState, items: impl ExactSizeIterator<Item = &'a [u8]>) {

@@ -1,5 +1,8 @@
-//! Operating system interfaces: memory, clocks, processes, signals, files and logging. `unsafe` code is
-//! confined to this layer, the collections and the Lua bindings.
+//! The lowest layer of AiKv: safe interfaces to the operating system, jemalloc and the C library, and the
+//! small helpers in [`util`].
+//!
+//! It covers memory, clocks, files, sockets, background threads, fork, signals, crash reports and logging.
+//! Linking this crate installs the global allocator in [`alloc`].
 
 pub mod alloc;
 pub mod background;
@@ -11,16 +14,15 @@ pub mod file;
 pub mod fork;
 pub mod interfaces;
 pub mod locale;
-pub mod log;
 pub mod logging;
 pub mod longdouble;
 pub mod mmap;
-pub mod panic;
 pub mod prefetch;
 pub mod process;
 pub mod signals;
 pub mod throttle;
-mod timestamp;
 pub mod uring;
 pub mod util;
 pub mod version;
+
+pub use logging::macros as log;

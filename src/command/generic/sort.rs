@@ -16,7 +16,7 @@ use crate::value::{
     string, zset,
 };
 use aikv_sys::locale::Collation;
-use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::num;
 use std::cmp::Ordering;
 use std::ops::Range;

@@ -4,7 +4,9 @@
 //! skip expired fields, and only HLEN still counts them.
 
 pub mod expire;
+pub mod incr;
 pub mod random;
+pub mod scan;
 
 use super::error::{CmdError, CmdResult, wrong_arity};
 use super::spec::{Acl, Deprecated, Flags, KeySpec, SPEC, Spec, access, key};

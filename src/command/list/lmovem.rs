@@ -1,8 +1,12 @@
 //! LMOVEM and BLMOVEM, which move several elements between lists at once. Both are propagated as a pop
 //! followed by a push.
 
-use super::lmove::{BAD_COUNT, GROUP, MOVE_KEYS, WRITE_OOM, block_on_lists, parse_end};
-use super::{Removal, finish_removal, pop_command, pop_event, push_command, push_event};
+use super::blocking::block_on_lists;
+use super::lmove::BAD_COUNT;
+use super::{
+    GROUP, MOVE_KEYS, Removal, WRITE_OOM, finish_removal, parse_end, pop_command, pop_event, push_command,
+    push_event,
+};
 use crate::command::args::{ArgCursor, int_in, timeout_ms};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, OnTimeout, SPEC, Spec};

@@ -1,12 +1,13 @@
 //! Commands on a single list: push, pop, read, modify and search. The encodings are implemented in
 //! `value::list`.
 
+pub mod blocking;
 pub mod lmove;
 pub mod lmovem;
 
 use super::args::{ArgCursor, int, int_in, is_keyword, non_negative};
 use super::error::{self, CmdError, CmdResult};
-use super::spec::{Acl, Flags, SPEC, Spec, access, key};
+use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
 use super::{Ctx, DataFn, Outcome, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};
 use crate::keyspace::{DeleteReason, HashedKey};
@@ -24,6 +25,9 @@ const LTRIM: KeyspaceEvent = KeyspaceEvent::new(class::LIST, "ltrim");
 const LREM: KeyspaceEvent = KeyspaceEvent::new(class::LIST, "lrem");
 
 const GROUP: &str = "list";
+const POPPED: u32 = access::RW | access::ACCESS | access::DELETE;
+const MOVE_KEYS: &[KeySpec] = &[key(1, POPPED), key(2, access::RW | access::INSERT)];
+const WRITE_OOM: Flags = Flags::WRITE.with(Flags::DENYOOM);
 const PUSHES: Flags = Flags::WRITE.with(Flags::DENYOOM).with(Flags::FAST);
 const POPS: Flags = Flags::WRITE.with(Flags::FAST);
 const VARIADIC: &[(&str, &str)] = &[("2.4.0", "Accepts multiple `element` arguments.")];
@@ -403,14 +407,9 @@ pub(super) fn pop_elements(
 }
 
 /// Records the removal of elements and deletes the key if the list is now empty.
-pub(super) fn finish_removal(
-    ctx: &mut Ctx<'_>,
-    key: HashedKey<'_>,
-    event: KeyspaceEvent,
-    finish_removal: Removal,
-) {
-    ctx.ks.record_writes(ctx.db, key.bytes, event, finish_removal.count);
-    if finish_removal.remaining == 0 {
+pub(super) fn finish_removal(ctx: &mut Ctx<'_>, key: HashedKey<'_>, event: KeyspaceEvent, removal: Removal) {
+    ctx.ks.record_writes(ctx.db, key.bytes, event, removal.count);
+    if removal.remaining == 0 {
         ctx.ks.remove(ctx.db, key, DeleteReason::Server);
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
@@ -637,4 +636,12 @@ fn lpos(ctx: &mut Ctx<'_>) -> CmdResult {
         None => {}
     }
     Ok(Outcome::Done)
+}
+
+fn parse_end(bytes: &[u8]) -> Result<ListEnd, CmdError> {
+    match bytes {
+        _ if is_keyword(bytes, "left") => Ok(ListEnd::Front),
+        _ if is_keyword(bytes, "right") => Ok(ListEnd::Back),
+        _ => Err(error::SYNTAX),
+    }
 }

@@ -2,10 +2,9 @@
 
 pub mod ops;
 
-use super::args::{ArgCursor, int, is_keyword};
+use super::args::{ArgCursor, int, is_keyword, parse_random_count, repeated_count};
 use super::error::{self, CmdError, CmdResult};
 use super::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
-use super::hash::random::{parse_random_count, repeated_count};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};
 use crate::keyspace::change_log::{KeyspaceEvent, class, event};

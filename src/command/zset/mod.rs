@@ -6,10 +6,9 @@ pub mod pop;
 pub mod range;
 pub mod zmove;
 
-use super::args::is_keyword;
+use super::args::{is_keyword, parse_random_count, repeated_count};
 use super::error::{self, CmdError, CmdResult, wrong_arity};
 use super::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_scan};
-use super::hash::random::{parse_random_count, repeated_count};
 use super::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
 use super::string::{READS_FAST, READS_KEY, WRITE_DENYOOM};
 use super::{Ctx, DataFn, Outcome, Propagate, check_type};

@@ -17,7 +17,7 @@ use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_C
 use aikv_cluster::topology::NodeId;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::process::os_random;
-use aikv_sys::util::checksum::{hex, hmac_sha256_hex};
+use aikv_sys::util::digest::{hex, hmac_sha256_hex};
 use bytes::{Buf, Bytes, BytesMut};
 use mio::net::TcpStream;
 use std::io::{self, ErrorKind};

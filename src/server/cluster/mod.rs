@@ -36,7 +36,8 @@ use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology, TopologyChange}
 use aikv_cluster::wal;
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
-use aikv_sys::util::checksum::{SLOTS, hex};
+use aikv_sys::util::digest::hex;
+use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
 use bytes::Bytes;
 use std::path::{Path, PathBuf};

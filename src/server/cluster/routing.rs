@@ -16,7 +16,7 @@ use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
 use crate::server::exec::admission::{Rejection, queued_commands};
 use aikv_cluster::topology::NodeAddress;
-use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::hash_slot::key_slot;
 use std::iter::once;
 use std::sync::atomic::Ordering;
 

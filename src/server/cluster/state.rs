@@ -10,7 +10,7 @@ use aikv_cluster::topology::slot_migration::ranges_contain;
 use aikv_cluster::topology::{
     JoinTarget, JoiningNode, NodeAddress, NodeId, Topology, TopologyChange, TopologyError,
 };
-use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
 use std::collections::VecDeque;
 use std::path::PathBuf;

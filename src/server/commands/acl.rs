@@ -378,7 +378,7 @@ fn genpass(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let digits = (bits as usize).div_ceil(4);
     let mut random = vec![0; digits.div_ceil(2)];
     aikv_sys::process::os_random(&mut random);
-    ctx.client.reply.bulk(&aikv_sys::util::checksum::hex(&random).as_bytes()[..digits]);
+    ctx.client.reply.bulk(&aikv_sys::util::digest::hex(&random).as_bytes()[..digits]);
     Ok(Outcome::Done)
 }
 

@@ -16,7 +16,7 @@ use crate::pubsub::{ChannelName, SubscriptionKind};
 use crate::resp::Args;
 use crate::tracking::{ClientId, TrackingMode};
 use aikv_sys::log;
-use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::quote::push_quoted;
 
 /// Prefetch distances, in receivers, for client structs and for their output buffers.

@@ -743,7 +743,7 @@ fn load() -> Result<Vec<u8>, String> {
     let mut digest = vec![0; 20];
     for entry in server.keyspace.entries(0) {
         let value = crate::value::digest::value_digest(&entry);
-        let one = aikv_sys::util::checksum::sha1(&[entry.key(), &value].concat());
+        let one = aikv_sys::util::digest::sha1(&[entry.key(), &value].concat());
         digest.iter_mut().zip(one).for_each(|(a, b)| *a ^= b);
     }
     Ok(digest)

@@ -25,7 +25,7 @@ use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, TopologyChange};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
-use aikv_sys::util::checksum::{SLOTS, key_slot};
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

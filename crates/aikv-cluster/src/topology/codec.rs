@@ -25,7 +25,7 @@ impl Tokens<'_> {
     }
 
     fn slot(&mut self) -> Option<u16> {
-        self.number().filter(|slot| *slot < aikv_sys::util::checksum::SLOTS)
+        self.number().filter(|slot| *slot < aikv_sys::util::hash_slot::SLOTS)
     }
 
     fn address(&mut self) -> Option<NodeAddress> {
@@ -40,7 +40,7 @@ impl Tokens<'_> {
         let range = |range: &str| {
             let (first, last) = range.split_once('-')?;
             let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
-            (first <= last && last < aikv_sys::util::checksum::SLOTS).then_some((first, last))
+            (first <= last && last < aikv_sys::util::hash_slot::SLOTS).then_some((first, last))
         };
         text.split(',').filter(|range| !range.is_empty()).map(range).collect()
     }

@@ -9,7 +9,7 @@ pub mod slot_migration;
 #[cfg(test)]
 mod tests;
 
-use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::hash_slot::SLOTS;
 use slot_migration::{Cutover, SlotMigration};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,11 @@
 //! Stateless helpers: bit operations, number parsing and formatting, glob matching, quoting, checksums,
-//! compression and random numbers.
+//! digests, hash slots, compression and random numbers.
 
 pub mod bits;
 pub mod checksum;
+pub mod digest;
 pub mod glob;
+pub mod hash_slot;
 pub mod lzf;
 pub mod memsize;
 pub mod num;

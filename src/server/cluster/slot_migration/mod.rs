@@ -554,7 +554,7 @@ mod tests {
     use aikv_cluster::topology::slot_migration::MigrationState;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
-    use aikv_sys::util::checksum::SLOTS;
+    use aikv_sys::util::hash_slot::SLOTS;
     use std::collections::VecDeque;
     use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use crate::propagation::ReplOffset;
 use crate::resp::{QueryBuffer, push_request};
 use aikv_cluster::topology::NodeId;
 use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
-use aikv_sys::util::checksum::key_slot;
+use aikv_sys::util::hash_slot::key_slot;
 use bytes::BytesMut;
 use std::collections::{BTreeSet, VecDeque};
 

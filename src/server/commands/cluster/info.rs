@@ -10,7 +10,7 @@ use crate::resp::Reply;
 use crate::server::cluster::state::ClusterState;
 use crate::server::{Server, ServerCtx};
 use aikv_cluster::topology::{ClusterNode, NodeAddress, Shard, Topology};
-use aikv_sys::util::checksum::{self, SLOTS};
+use aikv_sys::util::hash_slot::{self, SLOTS};
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
@@ -93,7 +93,7 @@ pub fn parse_slot(arg: &[u8]) -> Result<u16, CmdError> {
 
 pub fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cluster_state(ctx)?;
-    ctx.client.reply.int(i64::from(checksum::key_slot(ctx.args.get(2))));
+    ctx.client.reply.int(i64::from(hash_slot::key_slot(ctx.args.get(2))));
     Ok(Outcome::Done)
 }
 

@@ -8,7 +8,7 @@ use crate::command::error::{self, CmdError, CmdResult};
 use crate::resp::Args;
 use crate::server::ServerCtx;
 use crate::stats::slots::SlotUsage;
-use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::hash_slot::SLOTS;
 
 const NO_METRIC: CmdError = CmdError::new("ERR Unrecognized sort metric for ORDERBY.");
 const BAD_LIMIT: CmdError =

@@ -17,7 +17,7 @@ use aikv_collections::entry::Payload;
 use aikv_collections::quicklist::QuicklistNode;
 use aikv_sys::alloc;
 use aikv_sys::log;
-use aikv_sys::util::checksum::hex;
+use aikv_sys::util::digest::hex;
 use aikv_sys::util::glob::{self, Case};
 use std::ffi::CString;
 

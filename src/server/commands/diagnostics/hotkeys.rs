@@ -12,7 +12,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use crate::stats::hotkeys::{CpuTime, HotkeysOptions};
 use crate::stats::top_k::WeightedKey;
 use aikv_sys::process;
-use aikv_sys::util::checksum::SLOTS;
+use aikv_sys::util::hash_slot::SLOTS;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 

@@ -1,4 +1,4 @@
-//! The macros for writing to the server log.
+//! The macros for writing to the server log. Callers import this module as `aikv_sys::log`.
 //!
 //! They wrap those of the `log` crate and set the target to `aikv`, so that the format of a line does not
 //! depend on the module that wrote it. [`crate::logging`] formats the lines and owns the log file.

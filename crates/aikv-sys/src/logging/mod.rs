@@ -3,11 +3,13 @@
 //!
 //! `2026-11-22T13:18:30.874Z INFO  aikv: Starting AiKv server on 127.0.0.1:6379`
 //!
-//! Other code logs through the macros of the `log` crate, and this module handles filtering and output. The
+//! Other code logs through the [`macros`], and this module handles filtering and output. The
 //! logger is registered through `simplelog`. Its built-in writers print brackets and cannot reopen files, so
 //! formatting and file handling are implemented here.
 //!
 //! A fork child may log: it takes none of the locks below and writes to the inherited descriptors.
+
+pub mod macros;
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -2,13 +2,15 @@
 //! (SIGALRM). The handlers run in signal context, so they only call write(2) and never lock or allocate.
 //! Resolve the addresses in a stack trace with `addr2line -e aikv ADDRESS`.
 
+pub mod panic;
+
 use std::ffi::{c_int, c_void};
 use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::logging;
 use crate::process::check;
-use crate::{logging, panic};
 
 const FATAL_SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT];
 

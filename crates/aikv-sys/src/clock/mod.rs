@@ -2,12 +2,14 @@
 //! time is used for durations, timers and latencies; wall time is used for expiry and logs. Tests and
 //! simulations use a fake clock that moves only when it is advanced.
 
+mod timestamp;
+
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-pub use crate::timestamp::{MonoMs, UnixMs};
 use crate::util::text::UtcTime;
+pub use timestamp::{MonoMs, UnixMs};
 
 /// A point in time for measurements in benchmarks.
 pub type Moment = std::time::Instant;
