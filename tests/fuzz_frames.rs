@@ -341,7 +341,7 @@ fn random_frames_get_well_formed_replies() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "takes minutes; run with make fuzz"]
 fn random_frames_get_well_formed_replies_long() {
     fuzz(FRAMES_LONG);
 }

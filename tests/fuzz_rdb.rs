@@ -183,9 +183,11 @@ fn run(default_rounds: u64) {
     let mut rng = Rng::from_seed(seed);
     let default_limits = EncodingLimits::from_config(&Config::default());
     let mut tight_limits = default_limits;
-    (tight_limits.hash.max_listpack_entries, tight_limits.zset.max_listpack_entries) = (4, 4);
-    (tight_limits.set.max_listpack_entries, tight_limits.set.max_intset_entries, tight_limits.list.fill) =
-        (4, 4, 4);
+    tight_limits.hash.max_listpack_entries = 4;
+    tight_limits.zset.max_listpack_entries = 4;
+    tight_limits.set.max_listpack_entries = 4;
+    tight_limits.set.max_intset_entries = 4;
+    tight_limits.list.fill = 4;
     let before = used_memory();
     let (mut accepted, mut rejected) = (0, 0);
     for round in 0..rounds {
@@ -221,7 +223,7 @@ fn corrupted_rdbs_and_payloads_load_safely() {
 }
 
 #[test]
-#[ignore = "long run"]
+#[ignore = "takes minutes; run with make fuzz"]
 fn corrupted_rdbs_and_payloads_load_safely_long() {
     run(ROUNDS_LONG);
 }

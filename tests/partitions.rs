@@ -3,14 +3,14 @@
 //! primary acknowledged would show up as lost. Requires root, `ip`, `nft` and `redis-cli`.
 //!
 //! Run with `AIKV_SECONDS=3600 cargo test --release --test partitions -- --ignored --nocapture`. Set
-//! `AIKV_PEER=redis-server` to test another server instead.
+//! `AIKV_PEER` to the absolute path of another server, or its name on `PATH`, to test that one instead.
 
 mod common;
 
-use common::{Client, Reply};
+use common::{AIKV, Client, Reply, ServerProcess};
 use std::collections::HashSet;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -133,37 +133,21 @@ impl Drop for Network {
     }
 }
 
-/// A server process. `ip netns exec` replaces itself with the server, so signals reach it directly.
-struct Server(Child);
-
-impl Server {
-    fn start(program: &str, dir: &Path, idx: usize) -> Server {
-        Server::start_at(program, dir, idx, &host(idx))
-    }
-
-    fn start_at(program: &str, dir: &Path, idx: usize, host: &str) -> Server {
-        let (port, dir) = (PORT.to_string(), dir.join(idx.to_string()));
-        std::fs::create_dir_all(&dir).expect("create directory");
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("log")).expect("a log");
-        let netns = namespace(idx);
-        let args = ["netns", "exec", &netns, program, "--port", &port, "--bind", host, "--appendonly", "yes"];
-        let mut command = Command::new("ip");
-        command.args(args).args(["--cluster-enabled", "yes", "--protected-mode", "no", "--save", ""]);
-        command.args(["--cluster-node-timeout", "2000", "--dir", &dir.display().to_string()]);
-        command.stdout(log.try_clone().expect("clone log handle")).stderr(log).stdin(Stdio::null());
-        Server(command.spawn().expect("run ip"))
-    }
-
-    fn signal(&self, name: &str) {
-        assert!(run(&format!("kill -{name} {}", self.0.id())), "kill failed");
-    }
+/// Starts node `idx` on its default address, without waiting for it.
+fn start_node(program: &str, dir: &Path, idx: usize) -> ServerProcess {
+    start_node_at(program, dir, idx, &host(idx))
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ended_already = self.0.kill();
-        let _ended_already = self.0.wait();
-    }
+/// `ip netns exec` replaces itself with the server, so signals reach the server directly.
+fn start_node_at(program: &str, dir: &Path, idx: usize, host: &str) -> ServerProcess {
+    let dir = dir.join(idx.to_string());
+    std::fs::create_dir_all(&dir).expect("create directory");
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", &namespace(idx), program]);
+    command.args(["--port", &PORT.to_string(), "--bind", host, "--appendonly", "yes"]);
+    command.args(["--cluster-enabled", "yes", "--protected-mode", "no", "--save", ""]);
+    command.args(["--cluster-node-timeout", "2000", "--dir", &dir.display().to_string()]);
+    ServerProcess::spawn(&mut command, &dir, PORT)
 }
 
 /// The observations of one worker.
@@ -267,19 +251,19 @@ fn inject_fault(
     kind: usize,
     idx: usize,
     network: &Network,
-    servers: &mut [Server],
-    start_server: &dyn Fn(usize) -> Server,
+    servers: &mut [ServerProcess],
+    start_server: &dyn Fn(usize) -> ServerProcess,
 ) {
     match kind {
         0 => {
-            servers[idx].signal("KILL");
+            servers[idx].signal(libc::SIGKILL);
             std::thread::sleep(Duration::from_secs(2));
             servers[idx] = start_server(idx);
         }
         1 => {
-            servers[idx].signal("STOP");
+            servers[idx].signal(libc::SIGSTOP);
             std::thread::sleep(Duration::from_secs(5));
-            servers[idx].signal("CONT");
+            servers[idx].signal(libc::SIGCONT);
         }
         _ => {
             if kind != 3 {
@@ -332,11 +316,11 @@ fn longest_gap(stats: &[Arc<Mutex<WorkerStats>>], from: Instant, to: Instant) ->
 #[ignore = "needs root; AIKV_SECONDS sets the duration"]
 fn acknowledged_writes_survive_kills_pauses_and_partitions() {
     let seconds = std::env::var("AIKV_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(90);
-    let program = other_program().unwrap_or_else(|| env!("CARGO_BIN_EXE_aikv").to_owned());
+    let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
     let network = Network::new();
-    let start_server = |idx: usize| Server::start(&program, dir.path(), idx);
-    let mut servers: Vec<Server> = (0..NODES).map(start_server).collect();
+    let start_server = |idx: usize| start_node(&program, dir.path(), idx);
+    let mut servers: Vec<ServerProcess> = (0..NODES).map(start_server).collect();
     create_cluster(&program);
     let stop = Arc::new(AtomicBool::new(false));
     let stats: Vec<Arc<Mutex<WorkerStats>>> = (0..WORKERS).map(|_| Arc::default()).collect();
@@ -373,10 +357,10 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
 #[test]
 #[ignore = "needs root"]
 fn large_value_on_slow_link_causes_no_failover() {
-    let program = other_program().unwrap_or_else(|| env!("CARGO_BIN_EXE_aikv").to_owned());
+    let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
     let _network = Network::new();
-    let _servers: Vec<Server> = (0..NODES).map(|idx| Server::start(&program, dir.path(), idx)).collect();
+    let _servers: Vec<ServerProcess> = (0..NODES).map(|idx| start_node(&program, dir.path(), idx)).collect();
     create_cluster(&program);
     for idx in 0..NODES {
         let rule = "qdisc add dev eth0 root tbf rate 200mbit burst 256k latency 50ms";
@@ -425,18 +409,20 @@ fn wait_for_addresses(node_ids: &[String], hosts: &[String]) {
 #[test]
 #[ignore = "needs root"]
 fn nodes_rejoin_after_address_change() {
-    let (program, dir, network) =
-        (env!("CARGO_BIN_EXE_aikv"), tempfile::tempdir().expect("create directory"), Network::new());
-    let mut servers: Vec<Server> = (0..NODES).map(|idx| Server::start(program, dir.path(), idx)).collect();
+    let program = AIKV;
+    let dir = tempfile::tempdir().expect("create directory");
+    let network = Network::new();
+    let mut servers: Vec<ServerProcess> =
+        (0..NODES).map(|idx| start_node(program, dir.path(), idx)).collect();
     create_cluster(program);
     let mut hosts: Vec<String> = (0..NODES).map(host).collect();
     let node_ids: Vec<String> = hosts.iter().map(|host| text_reply(host, &["CLUSTER", "MYID"])).collect();
     wait_for_addresses(&node_ids, &hosts);
-    let move_all = |servers: &mut Vec<Server>, hosts: &[String], bind: Option<&str>| {
+    let move_all = |servers: &mut Vec<ServerProcess>, hosts: &[String], bind: Option<&str>| {
         servers.clear();
         hosts.iter().enumerate().for_each(|(idx, host)| network.set_address(idx, host));
         let start =
-            |(idx, host): (usize, &String)| Server::start_at(program, dir.path(), idx, bind.unwrap_or(host));
+            |(idx, host): (usize, &String)| start_node_at(program, dir.path(), idx, bind.unwrap_or(host));
         servers.extend(hosts.iter().enumerate().map(start));
     };
     // Rotate the addresses, as when containers restart in a different order.
@@ -447,7 +433,7 @@ fn nodes_rejoin_after_address_change() {
     drop(servers.remove(0));
     hosts[0] = host(50);
     network.set_address(0, &hosts[0]);
-    servers.insert(0, Server::start_at(program, dir.path(), 0, "0.0.0.0"));
+    servers.insert(0, start_node_at(program, dir.path(), 0, "0.0.0.0"));
     wait_for_addresses(&node_ids, &hosts);
     // Move all nodes to unknown addresses, which requires CLUSTER MEET.
     hosts = (100..100 + NODES).map(host).collect();
@@ -491,7 +477,8 @@ fn report(program: &str, stats: &[Arc<Mutex<WorkerStats>>], mut gaps: Vec<(Durat
         all += worker.acknowledged.len();
         lost += worker.acknowledged.iter().filter(|number| !present.contains(number)).count();
         duplicated += found.len() - present.len();
-        (stale, unknown) = (stale + worker.stale, unknown + worker.unknown);
+        stale += worker.stale;
+        unknown += worker.unknown;
     }
     for (kind, name) in FAULTS.iter().enumerate() {
         let is_kind = |gap: &&(Duration, usize)| gap.1 == kind;

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The first port and the number of ports to use. The range is below the kernel's ephemeral ports (32768 and
 /// up, `ip_local_port_range`), so that an outgoing connection cannot take a port between the check and the
-/// server's start. Override it with `AIKV_PORTS=first:count` on a shared machine.
+/// server's start. Override it with `AIKV_PORTS=first:count` on a shared machine. A full run of the
+/// integration tests takes several thousand ports, and must not wrap around while a server restarts.
 const PORTS: (u32, u32) = (11_000, 21_000);
 
 /// Returns a free port, a different one on each call. Each process starts at a different offset in the range.

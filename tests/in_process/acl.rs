@@ -5,8 +5,6 @@
 use aikv::client::state::{CloseMode, ConnInfo};
 use aikv::config::Config;
 use aikv::server::Server;
-use aikv_sys::background::Background;
-use aikv_sys::clock::Clock;
 use std::collections::BTreeMap;
 
 const START_MS: i64 = 1_767_225_600_000;
@@ -20,8 +18,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        aikv_collections::hash::seed_hashes(7);
-        let server = Server::new(Config::default(), Clock::fake(START_MS), 7, Background::inline());
+        let server = crate::new_server(Config::default(), START_MS);
         let mut server = server.expect("the server starts");
         let mut accept = || {
             server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted")
@@ -466,8 +463,7 @@ fn pile_up_output(require_password: &[&str]) {
 // ---- Users from the configuration and from ACL files ----
 
 fn start(config: Config) -> Result<Fixture, String> {
-    aikv_collections::hash::seed_hashes(7);
-    let mut server = Server::new(config, Clock::fake(START_MS), 7, Background::inline())?;
+    let mut server = crate::new_server(config, START_MS)?;
     let mut accept =
         || server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted");
     let (admin, user) = (accept(), accept());

@@ -1,8 +1,7 @@
 //! Checks that the generated files are up to date. With `AIKV_UPDATE_DOCS=1`, the tests regenerate them
 //! instead of failing.
 
-use crate::common::plot;
-
+use crate::plot;
 use aikv::command::docs::commands_markdown;
 use aikv::config::{CommandLine, Config, Engine, completion, docs};
 use aikv::server::command_table;
@@ -15,11 +14,7 @@ fn assert_up_to_date(path: &str, wanted: &str) {
     if std::fs::read_to_string(&path).is_ok_and(|present| present == wanted) {
         return;
     }
-    assert!(
-        std::env::var_os("AIKV_UPDATE_DOCS").is_some(),
-        "{} is stale: run AIKV_UPDATE_DOCS=1 cargo test --test docs",
-        path.display()
-    );
+    assert!(std::env::var_os("AIKV_UPDATE_DOCS").is_some(), "{} is stale: run make docs", path.display());
     std::fs::create_dir_all(path.parent().expect("a file has a directory")).expect("create directory");
     std::fs::write(&path, wanted).expect("write generated file");
 }

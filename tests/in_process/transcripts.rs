@@ -1,8 +1,9 @@
 //! Runs the golden transcripts in `tests/transcripts/` against a complete server, without sockets and with a
 //! manually advanced clock.
 //!
-//! To add a test, write the requests, run with `AIKV_UPDATE_CASES=1` to fill in the replies, and review every
-//! reply. `AIKV_CASES=string` runs only the files whose name contains `string`.
+//! To add a test, write the requests, run `AIKV_UPDATE_CASES=1 cargo test --test in_process transcripts` to
+//! fill in the replies, and review every reply. `AIKV_CASES=string` runs only the files whose name contains
+//! `string`.
 //!
 //! Each file starts with an empty server. The line types are:
 //!
@@ -34,8 +35,6 @@ use aikv::resp::QueryBuffer;
 use aikv::resp::request::RequestLimits;
 use aikv::server::Server;
 use aikv::server::exec::request::BatchResult;
-use aikv_sys::background::Background;
-use aikv_sys::clock::Clock;
 use aikv_sys::util::quote::{push_quoted, split_args};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -43,8 +42,6 @@ use std::path::{Path, PathBuf};
 
 /// The initial clock value of each transcript: 2026-01-01T00:00:00Z as Unix time in ms.
 const START_MS: i64 = 1_767_225_600_000;
-/// The random seed of each server.
-const SEED: u64 = 7;
 /// The pseudo client number under which propagated commands are collected.
 const PROPAGATION: usize = usize::MAX;
 /// Maximum number of event-loop iterations per step. Exceeding it means that the server never becomes idle.
@@ -279,10 +276,7 @@ struct TestServer {
 
 impl TestServer {
     fn new() -> TestServer {
-        // KEYS and SCAN return keys in hash order, which must be the same in every run.
-        aikv_collections::hash::seed_hashes(SEED);
-        let clock = Clock::fake(START_MS);
-        let server = Server::new(Config::default(), clock, SEED, Background::inline());
+        let server = crate::new_server(Config::default(), START_MS);
         let server = server.expect("the default configuration is valid");
         TestServer { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
     }

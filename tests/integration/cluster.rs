@@ -3,7 +3,7 @@
 //! itself is tested by the simulator in `aikv-cluster`, which can time faults more precisely.
 
 use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT};
+use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
 use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,15 +17,6 @@ struct Cluster {
     nodes: Vec<ServerProcess>,
     /// Explicit cluster ports, because outgoing connections may occupy the default ones.
     cluster_ports: Vec<String>,
-}
-
-/// Polls `condition` until it is true, and panics on timeout.
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start_time = Instant::now();
-    while !condition() {
-        assert!(start_time.elapsed() < TEST_TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 fn text(reply: Reply) -> String {
@@ -399,6 +390,7 @@ fn append(ports: &[u16], key: &str, stop: &AtomicBool, longest: &Mutex<Duration>
 
 #[test]
 fn acknowledged_writes_survive_killed_primaries() {
+    let _serial = serial_guard();
     let mut cluster = Cluster::with_replicas(2);
     let (ports, stop) = (cluster.ports(), Arc::new(AtomicBool::new(false)));
     let longest = Arc::new(Mutex::new(Duration::ZERO));

@@ -6,11 +6,12 @@
 //! Transactions must be atomic.
 //!
 //! A second test runs under `always` while another client changes the policy, pauses clients, rewrites the
-//! AOF and runs slow scripts. The long variants (`--ignored`) kill the server 210 and 300 times.
+//! AOF and runs slow scripts. The long variants kill the server 210 and 300 times. Run them with
+//! `cargo test --test integration crash:: -- --ignored`.
 
 use crate::common;
 
-use crate::common::{Client, Reply, ServerProcess};
+use crate::common::{Client, Reply, ServerProcess, serial_guard};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -177,7 +178,16 @@ fn check_files(dir: &Path) {
     assert!(unknown.is_empty() && unfinished.len() <= 1, "{unknown:?} {unfinished:?}\n{manifest}");
 }
 
-fn run_kill_rounds(policy: &str, count: usize, seed: u64, with_disruptions: bool) {
+#[derive(Clone, Copy, PartialEq)]
+enum Workload {
+    WritesOnly,
+    /// Another client runs [`disrupt`] during the writes.
+    WithDisruptions,
+}
+
+fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
+    let _serial = serial_guard();
+    let with_disruptions = workload == Workload::WithDisruptions;
     let dir = tempfile::TempDir::new().expect("a directory");
     let mut rng = Lcg(seed);
     let mut all = vec![vec![History::default(); KEYS]; WORKERS];
@@ -227,7 +237,7 @@ fn start(dir: &Path, policy: &str) -> ServerProcess {
 #[test]
 fn acknowledged_writes_survive_kills() {
     for (policy, seed) in [("always", 1), ("everysec", 2), ("no", 3)] {
-        run_kill_rounds(policy, 7, seed, false);
+        run_kill_rounds(policy, 7, seed, Workload::WritesOnly);
     }
 }
 
@@ -235,19 +245,19 @@ fn acknowledged_writes_survive_kills() {
 #[ignore = "takes some minutes"]
 fn acknowledged_writes_survive_many_kills() {
     for (policy, seed) in [("always", 11), ("everysec", 12), ("no", 13)] {
-        run_kill_rounds(policy, 70, seed, false);
+        run_kill_rounds(policy, 70, seed, Workload::WritesOnly);
     }
 }
 
 #[test]
 fn acknowledged_writes_survive_kills_during_config_changes() {
-    run_kill_rounds("always", 12, 4, true);
+    run_kill_rounds("always", 12, 4, Workload::WithDisruptions);
 }
 
 #[test]
 #[ignore = "takes some minutes"]
 fn acknowledged_writes_survive_300_kills_during_config_changes() {
-    run_kill_rounds("always", 300, 14, true);
+    run_kill_rounds("always", 300, 14, Workload::WithDisruptions);
 }
 
 #[test]
@@ -290,16 +300,16 @@ fn second_server_cannot_use_locked_aof() {
     for engine in ["memory", "aidb", "memory"] {
         let mut second = spawn_server(engine, "one");
         let rejected = exits_by_itself(&mut second);
-        second.kill().expect("it is our child");
-        let output = second.wait_with_output().expect("it ends");
+        second.kill().expect("poll the server process");
+        let output = second.wait_with_output().expect("wait for the server");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(rejected && error.contains("is in use by a running server"), "{engine}: {error}");
     }
     let mut other = spawn_server("memory", "other");
     wait_for_file(&aof_dir.join("other.1.incr.aof"));
     for server in [&mut first, &mut other] {
-        server.kill().expect("it runs");
-        server.wait().expect("it ends");
+        server.kill().expect("kill the server");
+        server.wait().expect("wait for the server");
     }
 }
 
@@ -307,7 +317,7 @@ fn second_server_cannot_use_locked_aof() {
 fn exits_by_itself(process: &mut std::process::Child) -> bool {
     let started = std::time::Instant::now();
     while started.elapsed() < std::time::Duration::from_secs(10) {
-        if process.try_wait().expect("it is our child").is_some() {
+        if process.try_wait().expect("poll the server process").is_some() {
             return true;
         }
         std::thread::sleep(std::time::Duration::from_millis(10));

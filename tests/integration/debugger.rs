@@ -1,10 +1,12 @@
 //! Tests of Lua debugger sessions against a real server: which writes persist, whether other clients are
 //! served, how sessions end, and that the output matches redis-server.
 
-use crate::common::{Client, Reply, ServerProcess, TEST_TIMEOUT, must_have, must_have_redis, signal};
+use crate::common::{
+    Client, Reply, ServerProcess, TEST_TIMEOUT, must_have, must_have_redis, signal, wait_until,
+};
 use std::io::{Read, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const SCRIPT: &str = "redis.call('set', KEYS[1], ARGV[1])\nlocal v = redis.call('get', KEYS[1])\nreturn v";
 const NO_SAVING: &[&str] = &["--save", ""];
@@ -36,15 +38,6 @@ fn start_session(server: &ServerProcess, mode: &str, script: &str) -> Client {
 fn send_command(client: &mut Client, line: &str) -> Vec<String> {
     let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     lines(client.try_call(&args))
-}
-
-/// Polls `condition` until it holds, and panics with `what` on timeout.
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TEST_TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Returns the number of child processes of `pid`.

@@ -5,7 +5,7 @@
 //! The seed is printed. `AIKV_SEED` reproduces a run, `AIKV_SCRIPTS` sets the number of scripts, and `make
 //! fuzz` starts the long run.
 
-use crate::common::{Client, Reply, ServerProcess};
+use crate::common::{Client, Reply, ServerProcess, serial_guard};
 use aikv_sys::util::rng::Rng;
 use std::time::{Duration, Instant};
 
@@ -216,11 +216,13 @@ fn run(caller: &mut Client, other: &mut Client, code: &str) -> Result<bool, Stri
 
 #[test]
 fn scripts() {
+    let _serial = serial_guard();
     fuzz(SCRIPTS);
 }
 
 #[test]
-#[ignore = "takes long"]
+#[ignore = "takes minutes; run with make fuzz"]
 fn scripts_long() {
+    let _serial = serial_guard();
     fuzz(SCRIPTS_LONG);
 }

@@ -4,7 +4,7 @@
 use crate::common::browser;
 
 use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, must_have};
+use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, must_have, serial_guard};
 use browser::Browser;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -135,6 +135,7 @@ fn assert_well_formed(text: &str) {
 
 #[test]
 fn malformed_and_idle_requests_do_not_block_others() {
+    let _serial = serial_guard();
     let fixture = MetricsServer::start(&[]);
     // Open more idle connections than the limit allows.
     let idle: Vec<_> = (0..100).map(|_| TcpStream::connect(("127.0.0.1", fixture.port))).collect();
@@ -203,6 +204,7 @@ fn requirepass_hides_keys_unless_metrics_password_is_set() {
 
 #[test]
 fn health_reports_stalled_main_thread() {
+    let _serial = serial_guard();
     let fixture = MetricsServer::start(&["--enable-debug-command", "yes"]);
     let mut client = fixture.server.connect();
     client.send(&[b"DEBUG", b"SLEEP", b"6"]).expect("send the command");
@@ -213,6 +215,7 @@ fn health_reports_stalled_main_thread() {
 
 #[test]
 fn dashboard_renders_and_recovers_after_restart() {
+    let _serial = serial_guard();
     if !must_have("chromium") {
         return;
     }

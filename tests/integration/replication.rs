@@ -5,13 +5,13 @@
 //! write acknowledged by one replica is on the replica with the highest offset, and a write acknowledged by
 //! both is on both.
 //!
-//! The seed is printed and can be set with `AIKV_SEED`. The long variant (`--ignored`) runs `AIKV_ROUNDS`
-//! rounds (default 200).
+//! The seed is printed and can be set with `AIKV_SEED`. The long variant runs `AIKV_ROUNDS` rounds (default
+//! 200). Run it with `cargo test --test integration replication:: -- --ignored`.
 
 use crate::common;
 
 use crate::common::fault_proxy::FaultProxy;
-use crate::common::{Client, Reply, ServerProcess};
+use crate::common::{Client, Reply, ServerProcess, wait_until};
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::io::Write;
 use std::sync::Arc;
@@ -286,7 +286,7 @@ impl Trio {
         let mut primary = trio.nodes[0].client();
         let value = vec![b'v'; 1000];
         for number in 0..2_000 {
-            primary.send(&[b"SET", format!("old:{number}").as_bytes(), &value]).expect("it is there");
+            primary.send(&[b"SET", format!("old:{number}").as_bytes(), &value]).expect("send SET");
         }
         (0..2_000).for_each(|_| drop(primary.read()));
         trio.attach_replicas();
@@ -298,13 +298,13 @@ impl Trio {
     }
 
     fn start_node(&mut self, node: usize, more: &[&str]) {
-        let Node { dir, running, proxy: door } = &mut self.nodes[node];
-        let port = door.port.to_string();
+        let Node { dir, running, proxy } = &mut self.nodes[node];
+        let port = proxy.port.to_string();
         let options = self.options.iter().map(String::as_str);
         let args: Vec<&str> =
             options.chain(["--replica-announce-port", &port]).chain(more.iter().copied()).collect();
         let server = ServerProcess::aikv(dir.path(), &args);
-        door.set_target(server.port);
+        proxy.set_target(server.port);
         *running = Some(server);
     }
 
@@ -634,14 +634,6 @@ fn start_all(dirs: &[tempfile::TempDir; NODES]) -> [ServerProcess; NODES] {
         let args: Vec<&str> = args.split(' ').chain([backlog, "--save", ""]).collect();
         ServerProcess::aikv(dirs[node].path(), &args)
     })
-}
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 fn replicate_from(server: &ServerProcess, port: u16) {

@@ -1,159 +1,37 @@
 //! End-to-end tests of the `aikv` binary: startup, shutdown, listeners, limits and socket behavior. Each test
 //! starts its own server in a temporary directory.
 
-use crate::common;
-
-use crate::common::TEST_TIMEOUT;
 use crate::common::port::free_port;
-use std::io::{BufRead, BufReader, Read, Write};
+use crate::common::{AIKV, Client, Readiness, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
+use std::io::Write;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// A running server process, which is killed on drop.
-struct Server {
-    child: Child,
-    port: u16,
-    dir: TempDir,
-}
-
-impl Server {
-    /// Starts a server on a free port and waits until it is ready.
-    fn start(args: &[&str]) -> Server {
-        let dir = TempDir::new().expect("a directory");
-        Server::start_in(dir, None, args)
-    }
-
-    fn start_in(dir: TempDir, fixed_port: Option<u16>, args: &[&str]) -> Server {
-        let port = fixed_port.unwrap_or_else(free_port);
-        let mut command = command(&dir, port, args);
-        command.stdout(Stdio::piped()).stderr(Stdio::inherit());
-        let mut child = command.spawn().expect("the server starts");
-        let mut log = BufReader::new(child.stdout.take().expect("piped"));
-        let mut text = String::new();
-        while !text.contains("Ready to accept connections") {
-            let read = log.read_line(&mut text).expect("text");
-            if read == 0 && fixed_port.is_none() && TcpStream::connect(("127.0.0.1", port)).is_ok() {
-                // Another process took the port after it was chosen.
-                child.wait().expect("wait succeeds");
-                return Server::start_in(dir, None, args);
-            }
-            assert!(read > 0, "the server exited before it was ready: {args:?}\n{text}");
-        }
-        // Drain the rest of the log, so that the server never blocks on the pipe.
-        std::thread::spawn(move || std::io::copy(&mut log, &mut std::io::sink()));
-        Server { child, port, dir }
-    }
-
-    fn connect(&self) -> Client<TcpStream> {
-        Client::to(SocketAddr::new([127, 0, 0, 1].into(), self.port))
-    }
-
-    fn signal(&self, signal: i32) {
-        common::signal(self.child.id(), signal);
-    }
-
-    /// Waits for the process to exit and returns its status, or `None` if a signal killed it.
-    fn wait(&mut self) -> Option<i32> {
-        eventually("the server exits", || self.child.try_wait().expect("wait succeeds").is_some());
-        self.child.wait().expect("wait succeeds").code()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _already_exited = self.child.kill();
-        let _already_exited = self.child.wait();
-    }
+/// Starts a server and waits for it without connecting, because tests count connections and set limits.
+fn start(args: &[&str]) -> ServerProcess {
+    let bind: &[&str] = if args.contains(&"--bind") { &[] } else { &["--bind", "127.0.0.1"] };
+    ServerProcess::start_in_temp_dir(AIKV, &[args, bind].concat(), Readiness::Logged)
 }
 
 fn command(dir: &TempDir, port: u16, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aikv"));
-    command.current_dir(dir.path()).args(["--port", &port.to_string()]).args(args);
-    if !args.contains(&"--bind") {
-        command.args(["--bind", "127.0.0.1"]);
-    }
+    let mut command = Command::new(AIKV);
+    command
+        .current_dir(dir.path())
+        .args(["--port", &port.to_string()])
+        .args(args)
+        .args(["--bind", "127.0.0.1"]);
     command
 }
 
 /// Runs the binary with these arguments until it exits.
 fn run(args: &[&str]) -> Output {
     let dir = TempDir::new().expect("a directory");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aikv"));
+    let mut command = Command::new(AIKV);
     command.current_dir(dir.path()).args(args).output().expect("the binary runs")
-}
-
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..TEST_TIMEOUT.as_millis() / 10 {
-        if condition() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    panic!("{what}: not within {TEST_TIMEOUT:?}");
-}
-
-/// A minimal client that works with raw RESP bytes.
-struct Client<S> {
-    stream: S,
-}
-
-impl Client<TcpStream> {
-    fn to(address: SocketAddr) -> Self {
-        let stream = TcpStream::connect(address).expect("the server listens");
-        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("a time limit");
-        stream.set_write_timeout(Some(TEST_TIMEOUT)).expect("a time limit");
-        Client { stream }
-    }
-}
-
-impl<S: Read + Write> Client<S> {
-    fn send(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("the server reads");
-    }
-
-    /// Sends a request and asserts the exact reply.
-    fn assert_reply(&mut self, bytes: &[u8], reply: &str) {
-        self.send(bytes);
-        self.expect(reply);
-    }
-
-    fn expect(&mut self, reply: &str) {
-        let mut got = vec![0; reply.len()];
-        self.stream.read_exact(&mut got).expect("the server replies");
-        assert_eq!(String::from_utf8_lossy(&got), reply);
-    }
-
-    /// Sends a request and returns one line of the reply.
-    fn line(&mut self, bytes: &[u8]) -> String {
-        self.send(bytes);
-        let (mut line, mut byte) = (Vec::new(), [0]);
-        while !line.ends_with(b"\r\n") {
-            self.stream.read_exact(&mut byte).expect("the server replies");
-            line.push(byte[0]);
-        }
-        String::from_utf8_lossy(&line).trim_end().to_string()
-    }
-
-    /// Sends a request and returns its bulk string reply.
-    fn bulk(&mut self, bytes: &[u8]) -> String {
-        let head = self.line(bytes);
-        let len: usize = head.strip_prefix('$').and_then(|len| len.parse().ok()).expect("a string");
-        let mut body = vec![0; len + 2];
-        self.stream.read_exact(&mut body).expect("the server replies");
-        String::from_utf8_lossy(&body[..len]).into_owned()
-    }
-
-    /// Reads until the server closes the connection.
-    fn rest(&mut self) -> String {
-        let mut rest = Vec::new();
-        // The connection may end with a reset.
-        let _end = self.stream.read_to_end(&mut rest);
-        String::from_utf8_lossy(&rest).into_owned()
-    }
 }
 
 fn field(text: &str, name: &str) -> String {
@@ -167,43 +45,42 @@ fn field(text: &str, name: &str) -> String {
 #[test]
 fn sigterm_and_sigint_shut_down_cleanly() {
     for (signal, name) in [(libc::SIGTERM, "SIGTERM"), (libc::SIGINT, "SIGINT")] {
-        let mut server = Server::start(&["--logfile", "log", "--log-console", "yes", "--pidfile", "pid"]);
+        let mut server = start(&["--logfile", "log", "--log-console", "yes", "--pidfile", "pid"]);
         server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
-        let pid = std::fs::read_to_string(server.dir.path().join("pid")).expect("a pid file");
+        let pid = std::fs::read_to_string(server.dir().join("pid")).expect("a pid file");
         assert_eq!(pid.trim(), server.child.id().to_string());
         server.signal(signal);
-        assert_eq!(server.wait(), Some(0));
-        let log = std::fs::read_to_string(server.dir.path().join("log")).expect("a log");
+        assert_eq!(server.wait_for_exit().code(), Some(0));
+        let log = std::fs::read_to_string(server.dir().join("log")).expect("a log");
         assert!(log.contains(&format!("Received {name} scheduling shutdown")), "{log}");
-        assert!(!server.dir.path().join("pid").exists());
+        assert!(!server.dir().join("pid").exists());
     }
 }
 
 #[test]
 fn shutdown_exits_and_closes_connections() {
-    let mut server = Server::start(&[]);
+    let mut server = start(&[]);
     let (mut one, mut other) = (server.connect(), server.connect());
     other.assert_reply(b"PING\r\n", "+PONG\r\n");
-    one.send(b"SHUTDOWN NOSAVE\r\n");
-    assert_eq!((one.rest(), other.rest()), (String::new(), String::new()));
-    assert_eq!(server.wait(), Some(0));
+    one.send_raw(b"SHUTDOWN NOSAVE\r\n");
+    assert_eq!((one.read_until_closed(), other.read_until_closed()), (String::new(), String::new()));
+    assert_eq!(server.wait_for_exit().code(), Some(0));
 }
 
 #[test]
 fn killed_server_restarts_on_the_same_port() {
-    let mut server = Server::start(&[]);
+    let mut server = start(&[]);
     let mut client = server.connect();
     client.assert_reply(b"SET k v\r\n", "+OK\r\n");
     server.signal(libc::SIGKILL);
-    assert_eq!(server.wait(), None);
-    let port = server.port;
-    let again = Server::start_in(TempDir::new().expect("a directory"), Some(port), &[]);
+    assert_eq!(server.wait_for_exit().code(), None);
+    let again = start(&["--port", &server.port.to_string()]);
     again.connect().assert_reply(b"GET k\r\n", "$-1\r\n");
 }
 
 #[test]
 fn port_in_use_is_reported() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let output = run(&["--port", &server.port.to_string(), "--bind", "127.0.0.1"]);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1));
@@ -212,13 +89,13 @@ fn port_in_use_is_reported() {
 
 #[test]
 fn startup_failure_is_written_to_log_file() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let dir = TempDir::new().expect("a directory");
     for args in [&["--logfile", "a.log"][..], &["--logfile", "b.log", "--daemonize", "yes"]] {
         let started = command(&dir, server.port, args).output().expect("the binary runs");
         assert_eq!(started.status.success(), args.contains(&"--daemonize"));
         let log = dir.path().join(args[1]);
-        eventually("the reason is in the log", || {
+        wait_until("the reason is in the log", || {
             std::fs::read_to_string(&log).is_ok_and(|text| text.contains("Address already in use"))
         });
     }
@@ -230,7 +107,7 @@ fn startup_failure_is_written_to_log_file() {
 #[test]
 fn closed_stdout_does_not_change_exit_status() {
     for (args, status) in [(&["--help"][..], 0), (&["--version"], 0), (&["--port", "x"], 1)] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_aikv"));
+        let mut command = Command::new(AIKV);
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         command.stdout(writer.try_clone().expect("a descriptor")).stderr(writer);
@@ -285,11 +162,11 @@ fn version_and_check_config_flags() {
 
 #[test]
 fn sighup_reopens_rotated_log_file() {
-    let server = Server::start(&["--logfile", "log", "--log-console", "yes", "--loglevel", "debug"]);
-    let (log, moved) = (server.dir.path().join("log"), server.dir.path().join("log.1"));
+    let server = start(&["--logfile", "log", "--log-console", "yes", "--loglevel", "debug"]);
+    let (log, moved) = (server.dir().join("log"), server.dir().join("log.1"));
     std::fs::rename(&log, &moved).expect("there is a log");
     server.signal(libc::SIGHUP);
-    eventually("a new log", || {
+    wait_until("a new log", || {
         server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
         log.exists() && std::fs::read_to_string(&log).is_ok_and(|text| text.contains("connection"))
     });
@@ -300,43 +177,43 @@ fn sighup_reopens_rotated_log_file() {
 
 #[test]
 fn unix_socket_serves_and_is_removed_on_exit() {
-    let mut server = Server::start(&["--unixsocket", "socket", "--unixsocketperm", "700"]);
-    let path = server.dir.path().join("socket");
-    let mut client = Client { stream: UnixStream::connect(&path).expect("it listens") };
+    let mut server = start(&["--unixsocket", "socket", "--unixsocketperm", "700"]);
+    let path = server.dir().join("socket");
+    let mut client = Client::new(UnixStream::connect(&path).expect("connect to the Unix socket"));
     client.assert_reply(b"PING\r\n", "+PONG\r\n");
-    let info = client.bulk(b"CLIENT INFO\r\n");
+    let info = client.request_bulk(b"CLIENT INFO\r\n");
     assert!(field(&info, "flags").contains('U') && field(&info, "addr").ends_with("socket:0"), "{info}");
     use std::os::unix::fs::PermissionsExt;
-    assert_eq!(std::fs::metadata(&path).expect("it is there").permissions().mode() & 0o777, 0o700);
+    assert_eq!(std::fs::metadata(&path).expect("the socket file exists").permissions().mode() & 0o777, 0o700);
     drop(client);
     server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
     server.signal(libc::SIGTERM);
-    assert_eq!(server.wait(), Some(0));
+    assert_eq!(server.wait_for_exit().code(), Some(0));
     assert!(!path.exists());
 }
 
 #[test]
 fn listens_on_multiple_addresses() {
-    let server = Server::start(&["--bind", "127.0.0.1 127.0.0.2 -::1"]);
+    let server = start(&["--bind", "127.0.0.1 127.0.0.2 -::1"]);
     for address in [IpAddr::from([127, 0, 0, 1]), IpAddr::from([127, 0, 0, 2])] {
-        Client::to(SocketAddr::new(address, server.port)).assert_reply(b"PING\r\n", "+PONG\r\n");
+        Client::connect(SocketAddr::new(address, server.port)).assert_reply(b"PING\r\n", "+PONG\r\n");
     }
 }
 
 #[test]
 fn config_set_port_rebinds_listener() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let (free, taken) = (free_port(), TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let taken = taken.local_addr().map(|address| (taken, address.port())).expect("it is bound");
+    let taken = taken.local_addr().map(|address| (taken, address.port())).expect("a local address");
     let mut client = server.connect();
     client.assert_reply(format!("CONFIG SET port {free}\r\n").as_bytes(), "+OK\r\n");
     let at = |port: u16| SocketAddr::new([127, 0, 0, 1].into(), port);
-    Client::to(at(free)).assert_reply(b"PING\r\n", "+PONG\r\n");
+    Client::connect(at(free)).assert_reply(b"PING\r\n", "+PONG\r\n");
     assert!(TcpStream::connect(at(server.port)).is_err());
-    let error = client.line(format!("CONFIG SET port {}\r\n", taken.1).as_bytes());
+    let error = client.request_line(format!("CONFIG SET port {}\r\n", taken.1).as_bytes());
     assert!(error.contains("Unable to listen on this port"), "{error}");
-    assert!(client.line(b"CONFIG SET bind 203.0.113.1\r\n").contains("Failed to bind"));
-    Client::to(at(free)).assert_reply(b"PING\r\n", "+PONG\r\n");
+    assert!(client.request_line(b"CONFIG SET bind 203.0.113.1\r\n").contains("Failed to bind"));
+    Client::connect(at(free)).assert_reply(b"PING\r\n", "+PONG\r\n");
 }
 
 /// Returns a non-loopback address of this host, if it has one.
@@ -350,24 +227,24 @@ fn external_address() -> Option<IpAddr> {
 #[test]
 fn protected_mode_rejects_remote_clients() {
     let Some(external) = external_address() else { return };
-    let server = Server::start(&["--bind", "*"]);
+    let server = start(&["--bind", "*"]);
     let at = SocketAddr::new(external, server.port);
-    let rejection = Client::to(at).rest();
+    let rejection = Client::connect(at).read_until_closed();
     assert!(rejection.starts_with("-DENIED ") && rejection.ends_with("\r\n"), "{rejection}");
     server.connect().assert_reply(b"CONFIG SET protected-mode no\r\n", "+OK\r\n");
-    Client::to(at).assert_reply(b"PING\r\n", "+PONG\r\n");
+    Client::connect(at).assert_reply(b"PING\r\n", "+PONG\r\n");
     server.connect().assert_reply(b"CONFIG SET protected-mode yes requirepass secret\r\n", "+OK\r\n");
-    assert!(Client::to(at).line(b"PING\r\n").starts_with("-NOAUTH "));
+    assert!(Client::connect(at).request_line(b"PING\r\n").starts_with("-NOAUTH "));
 }
 
 // ---- Limits ----
 
 #[test]
 fn requirepass_requires_auth() {
-    let server = Server::start(&["--requirepass", "secret"]);
+    let server = start(&["--requirepass", "secret"]);
     let mut client = server.connect();
-    assert!(client.line(b"GET k\r\n").starts_with("-NOAUTH "));
-    assert!(client.line(b"AUTH wrong\r\n").starts_with("-WRONGPASS "));
+    assert!(client.request_line(b"GET k\r\n").starts_with("-NOAUTH "));
+    assert!(client.request_line(b"AUTH wrong\r\n").starts_with("-WRONGPASS "));
     client.assert_reply(b"AUTH secret\r\n", "+OK\r\n");
     client.assert_reply(b"GET k\r\n", "$-1\r\n");
     // Requests pipelined after AUTH are not subject to the limits for unauthenticated clients.
@@ -376,66 +253,66 @@ fn requirepass_requires_auth() {
     frames.extend_from_slice(&many.as_bytes()[5..]);
     frames.extend_from_slice(b"PING\r\n");
     let mut other = server.connect();
-    other.send(&frames);
-    other.expect(&format!("+OK\r\n$20000\r\n{}\r\n+PONG\r\n", "x".repeat(20_000)));
+    other.send_raw(&frames);
+    other.assert_receives(&format!("+OK\r\n$20000\r\n{}\r\n+PONG\r\n", "x".repeat(20_000)));
     // Without AUTH, those limits apply.
     let mut third = server.connect();
-    third.send(b"*100\r\n");
-    assert_eq!(third.rest(), "-ERR Protocol error: unauthenticated multibulk length\r\n");
+    third.send_raw(b"*100\r\n");
+    assert_eq!(third.read_until_closed(), "-ERR Protocol error: unauthenticated multibulk length\r\n");
 }
 
 #[test]
 fn maxclients_rejects_extra_connections() {
-    let server = Server::start(&["--maxclients", "2"]);
+    let server = start(&["--maxclients", "2"]);
     let (mut one, mut two) = (server.connect(), server.connect());
     one.assert_reply(b"PING\r\n", "+PONG\r\n");
     two.assert_reply(b"PING\r\n", "+PONG\r\n");
-    assert_eq!(server.connect().rest(), "-ERR max number of clients reached\r\n");
+    assert_eq!(server.connect().read_until_closed(), "-ERR max number of clients reached\r\n");
     drop(two);
-    eventually("a connection is accepted", || {
+    wait_until("a connection is accepted", || {
         let mut client = server.connect();
-        let _may_be_closed = client.stream.write_all(b"PING\r\n");
-        let mut reply = [0; 5];
-        client.stream.read_exact(&mut reply).is_ok() && &reply == b"+PONG"
+        let _may_be_closed = client.try_send_raw(b"PING\r\n");
+        client.read_bytes(5).is_ok_and(|reply| reply == b"+PONG")
     });
 }
 
 #[test]
 fn idle_clients_are_closed() {
-    let server = Server::start(&["--timeout", "1"]);
+    let server = start(&["--timeout", "1"]);
     let mut idle = server.connect();
     idle.assert_reply(b"PING\r\n", "+PONG\r\n");
-    assert_eq!(idle.rest(), "");
+    assert_eq!(idle.read_until_closed(), "");
     server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
 }
 
 #[test]
 fn slow_upload_of_big_argument_is_not_idle() {
-    let server = Server::start(&["--timeout", "1"]);
+    let _serial = serial_guard();
+    let server = start(&["--timeout", "1"]);
     let mut slow = server.connect();
-    slow.send(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n");
+    slow.send_raw(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n");
     for _ in 0..50 {
         std::thread::sleep(Duration::from_millis(100));
-        slow.send(b"some");
+        slow.send_raw(b"some");
     }
-    slow.send(&vec![b'v'; 1_000_000 - 200]);
+    slow.send_raw(&vec![b'v'; 1_000_000 - 200]);
     slow.assert_reply(b"\r\n", "+OK\r\n");
 }
 
 #[test]
 fn mass_expiry_is_recorded_as_latency_spike() {
-    let server = Server::start(&["--latency-monitor-threshold", "1", "--save", ""]);
+    let server = start(&["--latency-monitor-threshold", "1", "--save", ""]);
     let mut client = server.connect();
     let script = "local fields = {} for i = 1, 2000 do fields[i] = i end \
                   for key = 1, 400 do redis.call('HSET', key, unpack(fields)) end \
                   for key = 1, 400 do redis.call('PEXPIRE', key, 100) end";
     client.assert_reply(format!("EVAL \"{script}\" 0\r\n").as_bytes(), "$-1\r\n");
-    eventually("the spike is seen", || client.bulk(b"LATENCY DOCTOR\r\n").contains("expire-cycle:"));
+    wait_until("the spike is seen", || client.request_bulk(b"LATENCY DOCTOR\r\n").contains("expire-cycle:"));
 }
 
 #[test]
 fn non_reading_client_is_closed_at_output_limit() {
-    let server = Server::start(&["--client-output-buffer-limit", "normal 3mb 0 0"]);
+    let server = start(&["--client-output-buffer-limit", "normal 3mb 0 0"]);
     let mut client = server.connect();
     let value = "v".repeat(1 << 20);
     client.assert_reply(
@@ -443,16 +320,16 @@ fn non_reading_client_is_closed_at_output_limit() {
         "+OK\r\n",
     );
     let mut non_reader = server.connect();
-    let _closed_in_between = non_reader.stream.write_all(&b"GET k\r\n".repeat(64));
-    eventually("the client is closed", || {
-        let info = client.bulk(b"INFO clients\r\n");
+    let _closed_in_between = non_reader.try_send_raw(&b"GET k\r\n".repeat(64));
+    wait_until("the client is closed", || {
+        let info = client.request_bulk(b"INFO clients\r\n");
         field(&info, "connected_clients") == "1"
     });
 }
 
 #[test]
 fn unbounded_replies_stop_at_output_limit() {
-    let server = Server::start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
+    let server = start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
     let mut admin = server.connect();
     admin.assert_reply(b"HSET h f v\r\nSADD s a\r\nZADD z 1 a\r\n", ":1\r\n:1\r\n:1\r\n");
     for request in [
@@ -464,39 +341,39 @@ fn unbounded_replies_stop_at_output_limit() {
     ] {
         let mut greedy = server.connect();
         let begin = std::time::Instant::now();
-        greedy.send(format!("{request}\r\n").as_bytes());
-        let reply = greedy.rest();
+        greedy.send_raw(format!("{request}\r\n").as_bytes());
+        let reply = greedy.read_until_closed();
         assert!(reply.len() < 100, "{request}: {}", reply.len());
         assert!(begin.elapsed() < TEST_TIMEOUT, "{request}");
     }
-    let peak = field(&admin.bulk(b"INFO memory\r\n"), "used_memory_peak");
+    let peak = field(&admin.request_bulk(b"INFO memory\r\n"), "used_memory_peak");
     assert!(peak.parse::<u64>().is_ok_and(|bytes| bytes < 64 << 20), "{peak}");
 }
 
 #[test]
 fn transactions_and_pipelines_stop_at_the_output_limit() {
-    let server = Server::start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
+    let server = start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
     let mut admin = server.connect();
     let value = "v".repeat(100_000);
     admin
         .assert_reply(format!("*3\r\n$5\r\nRPUSH\r\n$1\r\nl\r\n$100000\r\n{value}\r\n").as_bytes(), ":1\r\n");
-    let before: u64 = field(&admin.bulk(b"INFO memory\r\n"), "used_memory_peak").parse().unwrap();
+    let before: u64 = field(&admin.request_bulk(b"INFO memory\r\n"), "used_memory_peak").parse().unwrap();
     let many = "LRANGE l 0 -1\r\n".repeat(1000);
     for request in [format!("MULTI\r\n{many}INCR n\r\nEXEC\r\n"), many] {
         let mut greedy = server.connect();
-        greedy.send(request.as_bytes());
-        eventually("the client is closed", || {
-            field(&admin.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
+        greedy.send_raw(request.as_bytes());
+        wait_until("the client is closed", || {
+            field(&admin.request_bulk(b"INFO clients\r\n"), "connected_clients") == "1"
         });
     }
     admin.assert_reply(b"GET n\r\n", "$1\r\n1\r\n");
-    let peak: u64 = field(&admin.bulk(b"INFO memory\r\n"), "used_memory_peak").parse().unwrap();
+    let peak: u64 = field(&admin.request_bulk(b"INFO memory\r\n"), "used_memory_peak").parse().unwrap();
     assert!(peak < before + (8 << 20), "{before} {peak}");
 }
 
 #[test]
 fn a_client_sees_its_own_writes_to_watched_keys_within_a_pipeline() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let mut client = server.connect();
     client.assert_reply(b"WATCH h\r\nSET h 2\r\nMULTI\r\nEXEC\r\n", "+OK\r\n+OK\r\n+OK\r\n*-1\r\n");
     client.assert_reply(b"WATCH w\r\nSET w 7\r\nUNWATCH\r\nWATCH w\r\n", &"+OK\r\n".repeat(4));
@@ -505,17 +382,17 @@ fn a_client_sees_its_own_writes_to_watched_keys_within_a_pipeline() {
 
 #[test]
 fn oversized_requests_hit_query_buffer_limit() {
-    let server = Server::start(&["--client-query-buffer-limit", "1mb"]);
+    let server = start(&["--client-query-buffer-limit", "1mb"]);
     let mut client = server.connect();
     let request = [&b"*1\r\n$20000000\r\n"[..], &vec![b'x'; 4 << 20]].concat();
-    let _closed_in_between = client.stream.write_all(&request);
-    assert_eq!(client.rest(), "");
+    let _closed_in_between = client.try_send_raw(&request);
+    assert_eq!(client.read_until_closed(), "");
     // Commands queued by MULTI also count toward the limit.
     let mut client = server.connect();
     let set = [&b"SET k "[..], &vec![b'x'; 50_000], b"\r\n"].concat();
-    client.send(b"MULTI\r\n");
-    let _closed_in_between = (0..100).try_for_each(|_| client.stream.write_all(&set));
-    let queued = client.rest().matches("+QUEUED").count();
+    client.send_raw(b"MULTI\r\n");
+    let _closed_in_between = (0..100).try_for_each(|_| client.try_send_raw(&set));
+    let queued = client.read_until_closed().matches("+QUEUED").count();
     assert!(queued < 25, "{queued} were queued");
     server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
 }
@@ -524,13 +401,13 @@ fn oversized_requests_hit_query_buffer_limit() {
 
 #[test]
 fn long_pipelines_get_all_replies() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let mut client = server.connect();
     for requests in [63, 64, 65, 100, 1_000, 100_000] {
-        let mut writer = client.stream.try_clone().expect("a second handle");
+        let mut writer = client.stream().try_clone().expect("a second handle");
         let sender = std::thread::spawn(move || writer.write_all(&b"PING\r\n".repeat(requests)));
-        client.expect(&"+PONG\r\n".repeat(requests));
-        sender.join().expect("it ends").expect("the server reads");
+        client.assert_receives(&"+PONG\r\n".repeat(requests));
+        sender.join().expect("the sender must not panic").expect("the server reads");
     }
     let set = |len: usize| format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${len}\r\n{}\r\n", "v".repeat(len));
     let mixed =
@@ -544,32 +421,33 @@ fn long_pipelines_get_all_replies() {
 
 #[test]
 fn big_argument_is_read_in_few_calls() {
-    let server = Server::start(&[]);
+    let _serial = serial_guard();
+    let server = start(&[]);
     let (mut client, mut other) = (server.connect(), server.connect());
-    let reads = |other: &mut Client<TcpStream>| -> u32 {
-        field(&other.bulk(b"INFO stats\r\n"), "total_reads_processed").parse().expect("a number")
+    let reads = |other: &mut Client| -> u32 {
+        field(&other.request_bulk(b"INFO stats\r\n"), "total_reads_processed").parse().expect("a number")
     };
     let before = reads(&mut other);
-    client.send(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048576\r\n");
+    client.send_raw(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048576\r\n");
     for _ in 0..64 {
-        client.send(&[b'v'; 16 * 1024]);
+        client.send_raw(&[b'v'; 16 * 1024]);
         std::thread::sleep(Duration::from_millis(1));
     }
     client.assert_reply(b"\r\nPING\r\n", "+OK\r\n+PONG\r\n");
     let reads = reads(&mut other) - before;
     assert!(reads < 32, "{reads} reads");
     // A disconnect in the middle of an argument is still detected.
-    client.send(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048576\r\nbut");
+    client.send_raw(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048576\r\nbut");
     std::thread::sleep(Duration::from_millis(10));
     drop(client);
-    eventually("the client is closed", || {
-        field(&other.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
+    wait_until("the client is closed", || {
+        field(&other.request_bulk(b"INFO clients\r\n"), "connected_clients") == "1"
     });
 }
 
 #[test]
 fn slow_reader_gets_all_replies_without_blocking_others() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let mut slow = server.connect();
     let value = "v".repeat(1 << 20);
     slow.assert_reply(
@@ -580,84 +458,85 @@ fn slow_reader_gets_all_replies_without_blocking_others() {
         format!("*3\r\n$3\r\nSET\r\n$1\r\ns\r\n$10000\r\n{}\r\n", &value[..10_000]).as_bytes(),
         "+OK\r\n",
     );
-    slow.send(&[b"GET k\r\n".repeat(40), b"GET s\r\n".repeat(500), b"PING\r\n".to_vec()].concat());
+    slow.send_raw(&[b"GET k\r\n".repeat(40), b"GET s\r\n".repeat(500), b"PING\r\n".to_vec()].concat());
     let mut other = server.connect();
     for _ in 0..100 {
         other.assert_reply(b"PING\r\n", "+PONG\r\n");
     }
     for _ in 0..40 {
-        slow.expect(&format!("$1048576\r\n{value}\r\n"));
+        slow.assert_receives(&format!("$1048576\r\n{value}\r\n"));
     }
     for _ in 0..500 {
-        slow.expect(&format!("$10000\r\n{}\r\n", &value[..10_000]));
+        slow.assert_receives(&format!("$10000\r\n{}\r\n", &value[..10_000]));
     }
-    slow.expect("+PONG\r\n");
+    slow.assert_receives("+PONG\r\n");
 }
 
 #[test]
 fn info_counts_the_time_above_maxmemory() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let mut client = server.connect();
     client.assert_reply(b"CONFIG SET maxmemory 1\r\n", "+OK\r\n");
     for _ in 0..20 {
         // The timer restarts when INFO itself is admitted.
         client.assert_reply(b"CONFIG RESETSTAT\r\nINFO stats\r\n", "+OK\r\n");
-        let ms = field(&client.bulk(b""), "current_eviction_exceeded_time");
+        let ms = field(&client.request_bulk(b""), "current_eviction_exceeded_time");
         assert!(ms.parse::<u64>().is_ok_and(|ms| ms < 20_000), "{ms}");
     }
 }
 
 #[test]
 fn a_half_closed_connection_gets_its_replies() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let mut client = server.connect();
-    client.send(&b"PING\r\n".repeat(500));
-    client.stream.shutdown(std::net::Shutdown::Write).expect("half a connection");
-    assert_eq!(client.rest(), "+PONG\r\n".repeat(500));
+    client.send_raw(&b"PING\r\n".repeat(500));
+    client.stream().shutdown(std::net::Shutdown::Write).expect("half a connection");
+    assert_eq!(client.read_until_closed(), "+PONG\r\n".repeat(500));
     // This also holds for a reply that is held for an fsync.
-    let server = Server::start(&["--appendonly", "yes", "--appendfsync", "always"]);
+    let server = start(&["--appendonly", "yes", "--appendfsync", "always"]);
     for _ in 0..20 {
         let mut client = server.connect();
-        client.send(b"SET k v\r\n");
-        client.stream.shutdown(std::net::Shutdown::Write).expect("half a connection");
-        assert_eq!(client.rest(), "+OK\r\n");
+        client.send_raw(b"SET k v\r\n");
+        client.stream().shutdown(std::net::Shutdown::Write).expect("half a connection");
+        assert_eq!(client.read_until_closed(), "+OK\r\n");
     }
 }
 
 #[test]
 fn disconnect_while_postponed_is_detected() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let mut client = server.connect();
     client.assert_reply(b"CLIENT PAUSE 1000000 WRITE\r\n", "+OK\r\n");
     for last in [&b"SET k v\r\n"[..], b"SET k v\r\nPING\r\nPING\r\nPI"] {
         let mut waiting = server.connect();
-        waiting.send(last);
-        eventually("the client blocks", || {
-            field(&client.bulk(b"INFO clients\r\n"), "blocked_clients") == "1"
+        waiting.send_raw(last);
+        wait_until("the client blocks", || {
+            field(&client.request_bulk(b"INFO clients\r\n"), "blocked_clients") == "1"
         });
         drop(waiting);
-        eventually("the client is closed", || {
-            field(&client.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
+        wait_until("the client is closed", || {
+            field(&client.request_bulk(b"INFO clients\r\n"), "connected_clients") == "1"
         });
-        assert_eq!(field(&client.bulk(b"INFO clients\r\n"), "blocked_clients"), "0");
+        assert_eq!(field(&client.request_bulk(b"INFO clients\r\n"), "blocked_clients"), "0");
     }
     client.assert_reply(b"CLIENT UNPAUSE\r\nGET k\r\n", "+OK\r\n$-1\r\n");
 }
 
 #[test]
 fn disconnect_before_blocking_is_detected() {
-    let server = Server::start(&["--enable-debug-command", "yes"]);
+    let _serial = serial_guard();
+    let server = start(&["--enable-debug-command", "yes"]);
     let mut admin = server.connect();
     for (count, blocking) in (2..).zip(["BLPOP k 0", "XREAD BLOCK 0 STREAMS s $", "WAIT 1 0"]) {
         // The request and the disconnect arrive in one event, and no later event reports the disconnect.
-        admin.send(b"DEBUG SLEEP 0.2\r\n");
+        admin.send_raw(b"DEBUG SLEEP 0.2\r\n");
         std::thread::sleep(Duration::from_millis(50));
         let mut gone = server.connect();
-        gone.send(format!("{blocking}\r\nPING\r\n").as_bytes());
+        gone.send_raw(format!("{blocking}\r\nPING\r\n").as_bytes());
         drop(gone);
-        admin.expect("+OK\r\n");
-        eventually(blocking, || {
-            let (all, now) = (admin.bulk(b"INFO stats\r\n"), admin.bulk(b"INFO clients\r\n"));
+        admin.assert_receives("+OK\r\n");
+        wait_until(blocking, || {
+            let (all, now) = (admin.request_bulk(b"INFO stats\r\n"), admin.request_bulk(b"INFO clients\r\n"));
             field(&all, "total_connections_received") == format!("{count}")
                 && field(&now, "connected_clients") == "1"
         });
@@ -667,13 +546,13 @@ fn disconnect_before_blocking_is_detected() {
 
 #[test]
 fn tiny_maxmemory_clients_still_allows_config_set() {
-    let server = Server::start(&["--maxmemory-clients", "1"]);
+    let server = start(&["--maxmemory-clients", "1"]);
     server.connect().assert_reply(b"CONFIG SET maxmemory-clients 0\r\n", "+OK\r\n");
 }
 
 #[test]
 fn quit_and_protocol_errors_close_after_reply() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     for (sent, reply) in [
         (&b"PING\r\nQUIT\r\nPING\r\n"[..], "+PONG\r\n+OK\r\n"),
         (b"PING\r\n*1\r\n$-1\r\nPING\r\n", "+PONG\r\n-ERR Protocol error: invalid bulk length\r\n"),
@@ -681,32 +560,34 @@ fn quit_and_protocol_errors_close_after_reply() {
         (b"POST / HTTP/1.1\r\nHost: x\r\n", ""),
     ] {
         let mut client = server.connect();
-        client.send(sent);
-        assert_eq!(client.rest(), reply);
+        client.send_raw(sent);
+        assert_eq!(client.read_until_closed(), reply);
     }
     let mut client = server.connect();
-    assert_eq!(field(&client.bulk(b"INFO clients\r\n"), "connected_clients"), "1");
+    assert_eq!(field(&client.request_bulk(b"INFO clients\r\n"), "connected_clients"), "1");
 }
 
 #[test]
 fn two_thousand_connections() {
+    let _serial = serial_guard();
     // Leave descriptors for the other tests in this process.
     let files = aikv_sys::process::raise_open_files(3_000);
     let count = 2_000.min(files.saturating_sub(1_000)) as usize;
-    let server = Server::start(&["--maxclients", "2100"]);
+    let server = start(&["--maxclients", "2100"]);
     let mut clients: Vec<_> = (0..count).map(|_| server.connect()).collect();
     for client in &mut clients {
-        client.send(b"PING\r\nPING\r\n");
+        client.send_raw(b"PING\r\nPING\r\n");
     }
-    clients.iter_mut().for_each(|client| client.expect("+PONG\r\n+PONG\r\n"));
+    clients.iter_mut().for_each(|client| client.assert_receives("+PONG\r\n+PONG\r\n"));
     let mut one = server.connect();
-    assert_eq!(field(&one.bulk(b"INFO clients\r\n"), "connected_clients"), (count + 1).to_string());
+    assert_eq!(field(&one.request_bulk(b"INFO clients\r\n"), "connected_clients"), (count + 1).to_string());
     drop(clients);
-    eventually("all are gone", || field(&one.bulk(b"INFO clients\r\n"), "connected_clients") == "1");
+    wait_until("all are gone", || field(&one.request_bulk(b"INFO clients\r\n"), "connected_clients") == "1");
 }
 
 #[test]
 fn ten_thousand_subscribers_get_a_message() {
+    let _serial = serial_guard();
     const WANTED: u64 = 10_000;
     // Leave descriptors for the other tests in this process.
     let files = aikv_sys::process::raise_open_files(WANTED + 4_000);
@@ -714,11 +595,11 @@ fn ten_thousand_subscribers_get_a_message() {
     if count < WANTED {
         println!("only {count} subscribers: the limit on open files is {files}");
     }
-    let server = Server::start(&["--maxclients", "10100"]);
+    let server = start(&["--maxclients", "10100"]);
     let mut subscribers: Vec<_> = (0..count).map(|_| server.connect()).collect();
-    subscribers.iter_mut().for_each(|client| client.send(b"SUBSCRIBE news\r\n"));
+    subscribers.iter_mut().for_each(|client| client.send_raw(b"SUBSCRIBE news\r\n"));
     for client in &mut subscribers {
-        client.expect("*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n");
+        client.assert_receives("*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n");
     }
     let mut publisher = server.connect();
     for text in ["short".to_owned(), "m".repeat(20_000)] {
@@ -727,20 +608,22 @@ fn ten_thousand_subscribers_get_a_message() {
             &format!(":{count}\r\n"),
         );
         let message = format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n${}\r\n{text}\r\n", text.len());
-        subscribers.iter_mut().for_each(|client| client.expect(&message));
+        subscribers.iter_mut().for_each(|client| client.assert_receives(&message));
     }
 }
 
 // ---- Clients that disconnect while blocked or running a script ----
 
 /// Waits until `blocked_clients` equals `count`.
-fn until_blocked(admin: &mut Client<TcpStream>, count: &str) {
-    eventually("clients wait", || field(&admin.bulk(b"INFO clients\r\n"), "blocked_clients") == count);
+fn until_blocked(admin: &mut Client, count: &str) {
+    wait_until("clients wait", || {
+        field(&admin.request_bulk(b"INFO clients\r\n"), "blocked_clients") == count
+    });
 }
 
 #[test]
 fn killed_blocked_clients_consume_nothing() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let mut admin = server.connect();
     for (blocking, write, len) in [
         ("BLPOP k other 0", "RPUSH k a", "LLEN k"),
@@ -753,25 +636,25 @@ fn killed_blocked_clients_consume_nothing() {
             admin.assert_reply(b"XGROUP CREATE k g $ MKSTREAM\r\n", "+OK\r\n");
         }
         let mut victims = [server.connect(), server.connect()];
-        victims.iter_mut().for_each(|victim| victim.send(format!("{blocking}\r\n").as_bytes()));
+        victims.iter_mut().for_each(|victim| victim.send_raw(format!("{blocking}\r\n").as_bytes()));
         until_blocked(&mut admin, "2");
         // Kill the clients in the transaction that also makes their key ready.
-        admin.send(format!("MULTI\r\nCLIENT KILL TYPE normal\r\n{write}\r\nEXEC\r\n").as_bytes());
-        admin.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:2\r\n");
-        assert!(!admin.line(b"").starts_with('-'), "{write}");
+        admin.send_raw(format!("MULTI\r\nCLIENT KILL TYPE normal\r\n{write}\r\nEXEC\r\n").as_bytes());
+        admin.assert_receives("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:2\r\n");
+        assert!(!admin.request_line(b"").starts_with('-'), "{write}");
         if write.starts_with("XADD") {
-            admin.expect("1-1\r\n");
+            admin.assert_receives("1-1\r\n");
         }
-        victims.iter_mut().for_each(|victim| assert_eq!(victim.rest(), "", "{blocking}"));
+        victims.iter_mut().for_each(|victim| assert_eq!(victim.read_until_closed(), "", "{blocking}"));
         admin.assert_reply(format!("{len}\r\nDEL k\r\n").as_bytes(), ":1\r\n:1\r\n");
         until_blocked(&mut admin, "0");
-        assert_eq!(field(&admin.bulk(b"INFO clients\r\n"), "connected_clients"), "1");
+        assert_eq!(field(&admin.request_bulk(b"INFO clients\r\n"), "connected_clients"), "1");
     }
 }
 
 #[test]
 fn client_disconnects_during_its_busy_script() {
-    let server = Server::start(&["--busy-reply-threshold", "20"]);
+    let server = start(&["--busy-reply-threshold", "20"]);
     let mut admin = server.connect();
     let script = |code: &str| format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{code}\r\n$1\r\n0\r\n", code.len());
     let endless = script("while true do end");
@@ -785,22 +668,22 @@ fn client_disconnects_during_its_busy_script() {
         (format!("MULTI\r\n{slow}{slow}{last}EXEC\r\n"), false, "3", "3"),
     ] {
         let mut victim = server.connect();
-        victim.send(sent.as_bytes());
-        eventually("the script is busy", || admin.line(b"PING\r\n").starts_with("-BUSY"));
+        victim.send_raw(sent.as_bytes());
+        wait_until("the script is busy", || admin.request_line(b"PING\r\n").starts_with("-BUSY"));
         // CLIENT KILL is rejected during a busy script, but a client can still disconnect.
-        assert!(admin.line(b"CLIENT KILL TYPE normal\r\n").starts_with("-BUSY"));
+        assert!(admin.request_line(b"CLIENT KILL TYPE normal\r\n").starts_with("-BUSY"));
         drop(victim);
         std::thread::sleep(Duration::from_millis(30));
         if needs_kill {
             admin.assert_reply(b"SCRIPT KILL\r\n", "+OK\r\n");
         }
-        eventually("the script ends", || admin.line(b"PING\r\n") == "+PONG");
-        eventually("the client is closed", || {
-            field(&admin.bulk(b"INFO clients\r\n"), "connected_clients") == "1"
+        wait_until("the script ends", || admin.request_line(b"PING\r\n") == "+PONG");
+        wait_until("the client is closed", || {
+            field(&admin.request_bulk(b"INFO clients\r\n"), "connected_clients") == "1"
         });
         for (key, value) in [("k", k), ("last", last_value)] {
-            let got = admin.line(format!("GET {key}\r\n").as_bytes());
-            let got = if got == "$-1" { got } else { admin.line(b"") };
+            let got = admin.request_line(format!("GET {key}\r\n").as_bytes());
+            let got = if got == "$-1" { got } else { admin.request_line(b"") };
             assert_eq!(got, value, "{key} after {sent}");
         }
         admin.assert_reply(b"EVAL 'return 1' 0\r\n", ":1\r\n");
@@ -809,25 +692,25 @@ fn client_disconnects_during_its_busy_script() {
 
 #[test]
 fn pending_shutdown_does_not_wait_for_busy_script() {
-    let mut server = Server::start(&["--busy-reply-threshold", "20", "--shutdown-timeout", "2"]);
+    let mut server = start(&["--busy-reply-threshold", "20", "--shutdown-timeout", "2"]);
     let (mut client, mut replica) = (server.connect(), server.connect());
     // This replica never sends an acknowledgment.
-    assert!(replica.line(b"PSYNC ? -1\r\n").starts_with("+FULLRESYNC"));
+    assert!(replica.request_line(b"PSYNC ? -1\r\n").starts_with("+FULLRESYNC"));
     client.assert_reply(b"SET k 1\r\n", "+OK\r\n");
     server.signal(libc::SIGTERM);
-    eventually("the shutdown is pending", || {
-        client.bulk(b"INFO server\r\n").contains("shutdown_in_milliseconds")
+    wait_until("the shutdown is pending", || {
+        client.request_bulk(b"INFO server\r\n").contains("shutdown_in_milliseconds")
     });
-    client.send(b"EVAL_RO 'while true do end' 0\r\n");
-    assert_eq!(server.wait(), Some(0));
+    client.send_raw(b"EVAL_RO 'while true do end' 0\r\n");
+    assert_eq!(server.wait_for_exit().code(), Some(0));
 }
 
 #[test]
 fn nothing_is_pushed_into_the_reply_of_a_busy_script() {
-    let server = Server::start(&["--busy-reply-threshold", "20"]);
+    let server = start(&["--busy-reply-threshold", "20"]);
     let mut client = server.connect();
     client.assert_reply(b"HELLO 3\r\nSUBSCRIBE c\r\nCONFIG SET save ''\r\n", "%7\r\n");
-    while client.line(b"") != "+OK" {}
+    while client.request_line(b"") != "+OK" {}
     let slow =
         "local c = os.clock() while os.clock() < c + 0.1 do end redis.call('publish', 'c', 'm') return 2";
     let queue = format!("MULTI\r\nEVAL \"{slow}\" 0\r\nEVAL \"{slow}\" 0\r\nEXEC\r\n");
@@ -838,7 +721,7 @@ fn nothing_is_pushed_into_the_reply_of_a_busy_script() {
 
 #[test]
 fn time_advances_inside_busy_script() {
-    let server = Server::start(&["--busy-reply-threshold", "20"]);
+    let server = start(&["--busy-reply-threshold", "20"]);
     let mut client = server.connect();
     let code = "local function us() local t = redis.call('time') return t[1] * 1000000 + t[2] end \
                 local begin = us() while us() < begin + 100000 do end return 'late'";
@@ -847,11 +730,12 @@ fn time_advances_inside_busy_script() {
 
 #[test]
 fn script_time_is_not_attributed_to_its_commands() {
-    let server = Server::start(&[]);
+    let _serial = serial_guard();
+    let server = start(&[]);
     let mut client = server.connect();
     let code = "local s = string.rep('x', 200000000) redis.call('get', 'k') return 1";
     client.assert_reply(format!("EVAL \"{code}\" 0\r\n").as_bytes(), ":1\r\n");
-    let stats = client.bulk(b"INFO commandstats\r\n");
+    let stats = client.request_bulk(b"INFO commandstats\r\n");
     let us = |name: &str| {
         let stat = field(&stats, name);
         let text = stat.split(',').find_map(|part| part.strip_prefix("usec=")).expect("the time");
@@ -862,11 +746,11 @@ fn script_time_is_not_attributed_to_its_commands() {
 
 #[test]
 fn monitors_see_other_connections() {
-    let server = Server::start(&[]);
+    let server = start(&[]);
     let (mut monitor, mut client) = (server.connect(), server.connect());
     monitor.assert_reply(b"MONITOR\r\n", "+OK\r\n");
     client.assert_reply(b"SET k 'a b'\r\n", "+OK\r\n");
-    let line = monitor.line(b"");
+    let line = monitor.request_line(b"");
     assert!(line.starts_with('+') && line.ends_with("] \"SET\" \"k\" \"a b\""), "{line}");
     assert!(line.contains(" [0 127.0.0.1:"), "{line}");
 }
@@ -874,6 +758,7 @@ fn monitors_see_other_connections() {
 /// A port returned by `free_port` can be bound immediately, even while other threads spawn processes.
 #[test]
 fn a_free_port_can_be_taken_at_once() {
+    let _serial = serial_guard();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..4 {

@@ -3,14 +3,16 @@
 //! [`TlsStream`], and with Redis if it is installed.
 
 use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, has, signal};
+use crate::common::{
+    AIKV, Client, Reply, ServerProcess, TEST_TIMEOUT, has, read_log, serial_guard, wait_until,
+};
 use aikv::config::{Config, TlsAuthClients};
 use aikv::tls::{TlsContext, TlsStream, describe_error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 // ---- certificates ----
@@ -50,8 +52,9 @@ fn certificate_dir() -> (tempfile::TempDir, Issuer) {
 
 // ---- servers and clients ----
 
-struct Server {
-    running: ServerProcess,
+/// A server with a plaintext port and a TLS port.
+struct TlsServer {
+    process: ServerProcess,
     tls_port: u16,
 }
 
@@ -66,25 +69,12 @@ fn tls_options(port: u16) -> Vec<String> {
     options.iter().flat_map(|(name, value)| [(*name).to_owned(), (*value).to_owned()]).collect()
 }
 
-fn start(dir: &Path, more: &[&str]) -> Server {
+fn start(dir: &Path, more: &[&str]) -> TlsServer {
     let tls_port = free_port();
     let mut options = tls_options(tls_port);
     options.extend(more.iter().map(|option| (*option).to_owned()));
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
-    Server { running: ServerProcess::aikv(dir, &options), tls_port }
-}
-
-fn log_of(dir: &Path) -> String {
-    std::fs::read_to_string(dir.join("server.log")).unwrap()
-}
-
-/// Polls `condition` until it is true, and panics on timeout.
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start_time = Instant::now();
-    while !condition() {
-        assert!(start_time.elapsed() < TEST_TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    TlsServer { process: ServerProcess::aikv(dir, &options), tls_port }
 }
 
 /// Returns a client context that trusts the given CA and presents the given certificate.
@@ -101,66 +91,48 @@ fn client_context(dir: &Path, ca: &str, certificate_name: &str) -> TlsContext {
     TlsContext::load(&config).unwrap().unwrap()
 }
 
-struct Client(TlsStream<TcpStream>);
+/// Adapts [`TlsStream`] on a blocking socket to the standard I/O traits.
+struct TlsSocket(TlsStream<TcpStream>);
 
-impl Client {
-    fn try_connect(port: u16, context: &TlsContext) -> io::Result<Client> {
-        let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(TEST_TIMEOUT))?;
-        let mut client = Client(TlsStream::connect(stream, context, "localhost")?);
-        assert!(client.0.handshake()?);
-        // In TLS 1.3, the client learns that its certificate was rejected only on the first read.
-        client.request("PING")?;
-        Ok(client)
-    }
-
-    fn connect(port: u16, context: &TlsContext) -> Client {
-        Client::try_connect(port, context).unwrap_or_else(|error| panic!("{}", describe_error(&error)))
-    }
-
-    fn send(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            bytes = &bytes[self.0.write(bytes)?..];
-        }
-        Ok(())
-    }
-
-    fn read(&mut self, length: usize) -> io::Result<Vec<u8>> {
-        let mut all = vec![0; length];
-        let mut filled = 0;
-        while filled < length {
-            match self.0.read(&mut all[filled..])? {
-                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                n => filled += n,
-            }
-        }
-        Ok(all)
-    }
-
-    fn line(&mut self) -> io::Result<String> {
-        let mut line = Vec::new();
-        while !line.ends_with(b"\r\n") {
-            line.extend(self.read(1)?);
-        }
-        Ok(String::from_utf8_lossy(&line[..line.len() - 2]).into_owned())
-    }
-
-    /// Sends an inline request. Returns the payload of a bulk reply, or the first line of any other reply.
-    fn request(&mut self, request: &str) -> io::Result<String> {
-        self.send(format!("{request}\r\n").as_bytes())?;
-        let line = self.line()?;
-        match line.strip_prefix('$').and_then(|length| length.parse::<usize>().ok()) {
-            None => Ok(line),
-            Some(length) => {
-                let text = self.read(length + 2)?;
-                Ok(String::from_utf8_lossy(&text[..length]).into_owned())
-            }
-        }
+impl Read for TlsSocket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer)
     }
 }
 
+impl Write for TlsSocket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+type TlsClient = Client<TlsSocket>;
+
+fn handshake(port: u16, context: &TlsContext, server_name: &str) -> io::Result<TlsClient> {
+    let socket = TcpStream::connect(("127.0.0.1", port))?;
+    socket.set_read_timeout(Some(TEST_TIMEOUT))?;
+    let mut stream = TlsStream::connect(socket, context, server_name)?;
+    assert!(stream.handshake()?);
+    Ok(Client::new(TlsSocket(stream)))
+}
+
+fn try_connect_tls(port: u16, context: &TlsContext) -> io::Result<TlsClient> {
+    let mut client = handshake(port, context, "localhost")?;
+    // In TLS 1.3, the client learns that its certificate was rejected only on the first read.
+    client.try_inline("PING")?;
+    Ok(client)
+}
+
+fn connect_tls(port: u16, context: &TlsContext) -> TlsClient {
+    try_connect_tls(port, context).unwrap_or_else(|error| panic!("{}", describe_error(&error)))
+}
+
 fn rejection_reason(port: u16, context: &TlsContext) -> String {
-    match Client::try_connect(port, context) {
+    match try_connect_tls(port, context) {
         Ok(_) => panic!("the connection was accepted"),
         Err(error) => describe_error(&error),
     }
@@ -176,9 +148,9 @@ fn tls_and_plaintext_ports_serve_and_appear_in_info() {
             dir.path(),
             &["--tls-protocols", protocols, "--appendfsync", "always", "--appendonly", "yes"],
         );
-        let mut client = Client::connect(server.tls_port, &client_context(dir.path(), "ca", "client"));
-        let mut plain = server.running.connect();
-        assert_eq!(client.request("SET key value").unwrap(), "+OK");
+        let mut client = connect_tls(server.tls_port, &client_context(dir.path(), "ca", "client"));
+        let mut plain = server.process.connect();
+        assert_eq!(client.inline("SET key value"), "+OK");
         assert_eq!(plain.line("GET key"), Reply::Text("value".into()));
         // A large pipeline in both directions covers shared values, replies held for the AOF and requests
         // queued after them.
@@ -186,22 +158,17 @@ fn tls_and_plaintext_ports_serve_and_appear_in_info() {
         let requests = format!("SET big {big}\r\nGET big\r\nINCR n\r\nGET big\r\nPING\r\n");
         let set = requests.replace(&format!("SET big {big}\r\n"), "");
         let head = format!("*3\r\n$3\r\nSET\r\n$3\r\nbig\r\n${}\r\n{big}\r\n", big.len());
-        client.send(format!("{head}{set}").as_bytes()).unwrap();
+        client.send_raw(format!("{head}{set}").as_bytes());
         let wanted = format!("+OK\r\n${0}\r\n{big}\r\n:1\r\n${0}\r\n{big}\r\n+PONG\r\n", big.len());
-        assert!(client.read(wanted.len()).unwrap() == wanted.as_bytes());
-        let info = client.request("INFO server").unwrap();
-        let port = server.running.port;
+        assert!(client.read_bytes(wanted.len()).unwrap() == wanted.as_bytes());
+        let info = client.inline("INFO server");
+        let port = server.process.port;
         assert!(info.contains(&format!("tcp_port:{port}\r\nserver_time")), "{info}");
         assert!(info.contains(&format!("listener0:name=tcp,bind=127.0.0.1,port={port}\r\n")), "{info}");
         let line = format!("listener1:name=tls,bind=127.0.0.1,port={}\r\n", server.tls_port);
         assert!(info.contains(&line), "{info}");
-        assert!(
-            client
-                .request("CLIENT INFO")
-                .unwrap()
-                .contains(&format!(" laddr=127.0.0.1:{} ", server.tls_port))
-        );
-        assert_eq!(client.request("HELLO 3").unwrap(), "%7");
+        assert!(client.inline("CLIENT INFO").contains(&format!(" laddr=127.0.0.1:{} ", server.tls_port)));
+        assert_eq!(client.inline("HELLO 3"), "%7");
         std::fs::remove_dir_all(dir.path().join("appendonlydir")).unwrap();
     }
 }
@@ -210,26 +177,24 @@ fn tls_and_plaintext_ports_serve_and_appear_in_info() {
 fn tls_only_server_can_swap_ports_at_runtime() {
     let (dir, _) = certificate_dir();
     let port = free_port();
-    let log = std::fs::File::create(dir.path().join("server.log")).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aikv"));
-    command.args(["--port", "0", "--bind", "127.0.0.1"]).args(tls_options(port)).current_dir(dir.path());
-    let child = command.stdout(log.try_clone().unwrap()).stderr(log).stdin(Stdio::null()).spawn().unwrap();
-    let _running = ServerProcess { child, port };
+    let mut command = Command::new(AIKV);
+    command.args(["--port", "0", "--bind", "127.0.0.1"]).args(tls_options(port));
+    let _server = ServerProcess::spawn(&mut command, dir.path(), port);
     let context = client_context(dir.path(), "ca", "client");
     wait_until("the server to start", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-    let mut client = Client::connect(port, &context);
-    assert!(client.request("INFO server").unwrap().contains(&format!("tcp_port:{port}\r\n")));
-    let both = client.request(&format!("CONFIG SET port {port}")).unwrap();
+    let mut client = connect_tls(port, &context);
+    assert!(client.inline("INFO server").contains(&format!("tcp_port:{port}\r\n")));
+    let both = client.inline(&format!("CONFIG SET port {port}"));
     assert!(both.starts_with("-ERR CONFIG SET failed"), "{both}");
-    assert_eq!(client.request(&format!("CONFIG SET port {port} tls-port 0")).unwrap(), "+OK");
+    assert_eq!(client.inline(&format!("CONFIG SET port {port} tls-port 0")), "+OK");
     let mut plain = TcpStream::connect(("127.0.0.1", port)).unwrap();
     plain.write_all(b"PING\r\n").unwrap();
     let mut pong = [0; 7];
     plain.read_exact(&mut pong).unwrap();
     assert_eq!(&pong, b"+PONG\r\n");
     // The connection that changed the ports stays open.
-    assert_eq!(client.request(&format!("CONFIG SET tls-port {port} port 0")).unwrap(), "+OK");
-    assert_eq!(Client::connect(port, &context).request("PING").unwrap(), "+PONG");
+    assert_eq!(client.inline(&format!("CONFIG SET tls-port {port} port 0")), "+OK");
+    assert_eq!(connect_tls(port, &context).inline("PING"), "+PONG");
 }
 
 #[test]
@@ -237,36 +202,36 @@ fn certificate_reload_keeps_connections_open() {
     let (dir, issuer) = certificate_dir();
     let server = start(dir.path(), &[]);
     let context = client_context(dir.path(), "ca", "client");
-    let mut first = Client::connect(server.tls_port, &context);
-    let name = |client: &Client| String::from_utf8(client.0.peer_common_name().unwrap()).unwrap();
+    let mut first = connect_tls(server.tls_port, &context);
+    let name = |client: &TlsClient| String::from_utf8(client.stream().0.peer_common_name().unwrap()).unwrap();
     assert_eq!(name(&first), "server");
     certificate(dir.path(), &issuer, "second", &params("second"));
     let set = "CONFIG SET tls-cert-file second.crt tls-key-file second.key";
-    assert_eq!(first.request(set).unwrap(), "+OK");
-    assert_eq!(name(&Client::connect(server.tls_port, &context)), "second");
+    assert_eq!(first.inline(set), "+OK");
+    assert_eq!(name(&connect_tls(server.tls_port, &context)), "second");
     // Overwrite the files and reload them with SIGHUP.
     certificate(dir.path(), &issuer, "second", &params("third"));
-    let hang_up = || signal(server.running.child.id(), libc::SIGHUP);
+    let hang_up = || server.process.signal(libc::SIGHUP);
     hang_up();
-    wait_until("the new certificate", || name(&Client::connect(server.tls_port, &context)) == "third");
+    wait_until("the new certificate", || name(&connect_tls(server.tls_port, &context)) == "third");
     // Automatic reload also picks up files that changed before it was enabled.
     certificate(dir.path(), &issuer, "second", &params("fourth"));
-    assert_eq!(first.request("CONFIG SET tls-auto-reload-interval 1").unwrap(), "+OK");
-    wait_until("the automatic reload", || name(&Client::connect(server.tls_port, &context)) == "fourth");
-    assert_eq!(first.request("CONFIG SET tls-auto-reload-interval 0").unwrap(), "+OK");
+    assert_eq!(first.inline("CONFIG SET tls-auto-reload-interval 1"), "+OK");
+    wait_until("the automatic reload", || name(&connect_tls(server.tls_port, &context)) == "fourth");
+    assert_eq!(first.inline("CONFIG SET tls-auto-reload-interval 0"), "+OK");
     // An invalid file leaves the current certificate in use.
     std::fs::write(dir.path().join("second.crt"), "nothing").unwrap();
     hang_up();
     wait_until("the reload error", || {
-        log_of(dir.path()).contains("second.crt: no certificate found; use a PEM file")
+        read_log(dir.path()).contains("second.crt: no certificate found; use a PEM file")
     });
-    assert_eq!(name(&Client::connect(server.tls_port, &context)), "fourth");
-    let error = first.request("CONFIG SET maxclients 77 tls-cert-file second.crt").unwrap();
+    assert_eq!(name(&connect_tls(server.tls_port, &context)), "fourth");
+    let error = first.inline("CONFIG SET maxclients 77 tls-cert-file second.crt");
     let start = "-ERR CONFIG SET failed (possibly related to argument 'tls-cert-file') - Unable to update TLS \
                  configuration: tls-cert-file /";
     assert!(error.starts_with(start), "{error}");
-    assert_eq!(server.running.connect().line("CONFIG GET maxclients"), reply(&["maxclients", "10000"]));
-    assert_eq!(first.request("PING").unwrap(), "+PONG");
+    assert_eq!(server.process.connect().line("CONFIG GET maxclients"), reply(&["maxclients", "10000"]));
+    assert_eq!(first.inline("PING"), "+PONG");
 }
 
 fn reply(args: &[&str]) -> Reply {
@@ -278,8 +243,7 @@ fn mismatched_key_fails_startup_with_one_line_error() {
     let (dir, _) = certificate_dir();
     let mut options = tls_options(free_port());
     options.extend(["--port", "0", "--tls-key-file", "client.key"].map(str::to_owned));
-    let output =
-        Command::new(env!("CARGO_BIN_EXE_aikv")).args(options).current_dir(dir.path()).output().unwrap();
+    let output = Command::new(AIKV).args(options).current_dir(dir.path()).output().unwrap();
     assert!(!output.status.success());
     let text = String::from_utf8(output.stderr).unwrap();
     let wanted = "/client.key: key does not match the certificate in server.crt; use a matching";
@@ -294,7 +258,8 @@ fn invalid_client_certificates_are_rejected_and_logged() {
     let other = create_ca(dir.path(), "other");
     certificate(dir.path(), &other, "foreign", &params("client"));
     let mut old = params("client");
-    (old.not_before, old.not_after) = (date_time_ymd(2001, 1, 1), date_time_ymd(2002, 1, 1));
+    old.not_before = date_time_ymd(2001, 1, 1);
+    old.not_after = date_time_ymd(2002, 1, 1);
     certificate(dir.path(), &issuer, "expired", &old);
     rejection_reason(server.tls_port, &client_context(dir.path(), "ca", "foreign"));
     rejection_reason(server.tls_port, &client_context(dir.path(), "ca", "expired"));
@@ -307,11 +272,11 @@ fn invalid_client_certificates_are_rejected_and_logged() {
     ];
     for text in wanted {
         let text = format!("failed: {text}");
-        wait_until(&text, || log_of(dir.path()).contains(&text));
+        wait_until(&text, || read_log(dir.path()).contains(&text));
     }
-    let mut plain = server.running.connect();
+    let mut plain = server.process.connect();
     assert_eq!(plain.line("CONFIG SET tls-auth-clients no"), Reply::Text("OK".into()));
-    Client::connect(server.tls_port, &client_context(dir.path(), "ca", "foreign"));
+    connect_tls(server.tls_port, &client_context(dir.path(), "ca", "foreign"));
     assert_eq!(plain.line("CONFIG SET tls-auth-clients optional"), Reply::Text("OK".into()));
     rejection_reason(server.tls_port, &client_context(dir.path(), "ca", "foreign"));
     assert!(
@@ -331,14 +296,15 @@ fn only_valid_cas_can_sign_client_certificates() {
     certificate(dir.path(), &alice, "admin", &params("admin"));
     let mut old = params("old");
     old.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    (old.not_before, old.not_after) = (date_time_ymd(2001, 1, 1), date_time_ymd(2002, 1, 1));
+    old.not_before = date_time_ymd(2001, 1, 1);
+    old.not_after = date_time_ymd(2002, 1, 1);
     let old = CertifiedIssuer::self_signed(old, KeyPair::generate().unwrap()).unwrap();
     certificate(dir.path(), &old, "late", &params("client"));
     let trusted = std::fs::read_to_string(file("ca")).unwrap() + &alice.pem() + &old.pem();
     std::fs::write(file("trusted"), trusted).unwrap();
     let server = start(dir.path(), &["--tls-ca-cert-file", "trusted.crt"]);
     for certificate_name in ["client", "alice"] {
-        Client::connect(server.tls_port, &client_context(dir.path(), "ca", certificate_name));
+        connect_tls(server.tls_port, &client_context(dir.path(), "ca", certificate_name));
     }
     for certificate_name in ["admin", "late"] {
         rejection_reason(server.tls_port, &client_context(dir.path(), "ca", certificate_name));
@@ -352,18 +318,15 @@ fn certificate_common_name_selects_acl_user() {
     for (file, name) in [("alice", "alice"), ("unknown", "unknown"), ("zero", "alice\0x"), ("off", "off")] {
         certificate(dir.path(), &issuer, file, &params(name));
     }
-    let mut plain = server.running.connect();
+    let mut plain = server.process.connect();
     for line in
         ["ACL SETUSER alice on +@all ~a*", "ACL SETUSER off off +@all", "CONFIG SET requirepass secret"]
     {
         assert_eq!(plain.line(line), Reply::Text("OK".into()));
     }
     let whoami = |file: &str| {
-        let stream = TcpStream::connect(("127.0.0.1", server.tls_port)).unwrap();
-        let mut client =
-            Client(TlsStream::connect(stream, &client_context(dir.path(), "ca", file), "x").unwrap());
-        assert!(client.0.handshake().unwrap());
-        client.request("ACL WHOAMI").unwrap()
+        let mut client = handshake(server.tls_port, &client_context(dir.path(), "ca", file), "x").unwrap();
+        client.inline("ACL WHOAMI")
     };
     assert_eq!(whoami("alice"), "alice");
     for unknown in ["unknown", "zero", "off"] {
@@ -390,17 +353,17 @@ fn wrong_port_and_incomplete_handshakes_are_closed() {
     let mut response = Vec::new();
     let _reset = plain.read_to_end(&mut response);
     assert_eq!(response, b"", "a plaintext client must not receive anything that resembles a reply");
-    let reason = rejection_reason(server.running.port, &context);
+    let reason = rejection_reason(server.process.port, &context);
     assert!(reason.contains("the peer is not using TLS"), "{reason}");
-    let log = || log_of(dir.path());
+    let log = || read_log(dir.path());
     wait_until("the plaintext client's log line", || log().contains("failed: the peer is not using TLS"));
     wait_until("the TLS client's log line", || log().contains("TLS handshake on a plaintext port"));
-    assert_eq!(Client::connect(server.tls_port, &context).request("PING").unwrap(), "+PONG");
+    assert_eq!(connect_tls(server.tls_port, &context).inline("PING"), "+PONG");
     for stream in [&mut half, &mut silent] {
         let _reset = stream.read_to_end(&mut response);
     }
     assert!(log().contains("failed: timed out"), "{}", log());
-    assert_eq!(server.running.connect().info("connected_clients"), "1");
+    assert_eq!(server.process.connect().info("connected_clients"), "1");
 }
 
 #[test]
@@ -412,7 +375,7 @@ fn replication_and_migrate_use_tls() {
     }
     let secure = ["--tls-replication", "yes", "--tls-cluster", "yes", "--repl-diskless-sync-delay", "0"];
     let (one, two) = (start(dir.path(), &secure), start(other.path(), &secure));
-    let (mut first, mut second) = (one.running.connect(), two.running.connect());
+    let (mut first, mut second) = (one.process.connect(), two.process.connect());
     let big = vec![b'x'; 3_000_000];
     first.call(&[b"SET", b"big", &big]);
     first.line("SET key value");
@@ -420,7 +383,7 @@ fn replication_and_migrate_use_tls() {
     assert_eq!(first.line(&migrate), Reply::Text("OK".into()));
     assert_eq!(second.line("STRLEN big"), Reply::Int(3_000_000));
     assert_eq!(first.line("EXISTS big"), Reply::Int(0));
-    let plain = format!("MIGRATE 127.0.0.1 {} key 0 5000", two.running.port);
+    let plain = format!("MIGRATE 127.0.0.1 {} key 0 5000", two.process.port);
     assert!(matches!(first.line(&plain), Reply::Error(_)), "the target port is plaintext");
     second.line(&format!("REPLICAOF 127.0.0.1 {}", one.tls_port));
     wait_until("the replication link", || second.info("master_link_status") == "up");
@@ -458,7 +421,7 @@ fn tls_interoperates_with_redis_server_and_cli() {
         ["--tls-replication", "yes"],
     ];
     let redis = ServerProcess::redis(theirs.path(), options.as_flattened());
-    let (mut ours, mut theirs) = (server.running.connect(), redis.connect());
+    let (mut ours, mut theirs) = (server.process.connect(), redis.connect());
     // Replicate in each direction in turn.
     theirs.line(&format!("REPLICAOF 127.0.0.1 {}", server.tls_port));
     wait_until("Redis to replicate", || theirs.line("GET a") == Reply::Text("1".into()));
@@ -471,12 +434,12 @@ fn tls_interoperates_with_redis_server_and_cli() {
 
 /// Sends requests while `keep_running` returns true, and at least 2,000. Returns the p99 latency in
 /// milliseconds and the number of requests.
-fn p99_latency(clients: &mut [Client], keep_running: impl Fn() -> bool) -> (f64, usize) {
+fn p99_latency(clients: &mut [TlsClient], keep_running: impl Fn() -> bool) -> (f64, usize) {
     let mut times = Vec::new();
     while keep_running() || times.len() < 2_000 {
         for client in &mut *clients {
             let start_time = Instant::now();
-            assert_eq!(client.request("GET key").unwrap(), "$-1");
+            assert_eq!(client.inline("GET key"), "$-1");
             times.push(start_time.elapsed().as_secs_f64() * 1000.0);
         }
     }
@@ -484,11 +447,13 @@ fn p99_latency(clients: &mut [Client], keep_running: impl Fn() -> bool) -> (f64,
     (times[times.len() * 99 / 100], times.len())
 }
 
+/// Run with `cargo test --release --test integration tls:: -- --ignored --nocapture`.
 /// Set `AIKV_CERTS` to a directory with another server.crt, server.key and ca.crt to test other key types.
 /// RSA is the slowest.
 #[test]
 #[ignore = "needs two idle CPUs"]
 fn handshake_storm_does_not_delay_connected_clients() {
+    let _serial = serial_guard();
     const CLIENTS: usize = 5_000;
     aikv_sys::process::raise_open_files(CLIENTS as u64 + 100);
     let (dir, _) = certificate_dir();
@@ -502,7 +467,7 @@ fn handshake_storm_does_not_delay_connected_clients() {
     }
     let server = start(dir.path(), &["--tls-auth-clients", "no", "--tcp-backlog", "5000"]);
     let context = client_context(dir.path(), "ca", "client");
-    let mut connected: Vec<Client> = (0..5).map(|_| Client::connect(server.tls_port, &context)).collect();
+    let mut connected: Vec<TlsClient> = (0..5).map(|_| connect_tls(server.tls_port, &context)).collect();
     let (before, _) = p99_latency(&mut connected, || false);
     let (during, all) = std::thread::scope(|scope| {
         let storm = scope.spawn(|| {
@@ -529,7 +494,7 @@ fn handshake_storm_does_not_delay_connected_clients() {
 }
 
 /// Starts a cluster node in `dir` with the certificates in `certificates`.
-fn node(certificates: &Path, dir: &Path, more: &[&str]) -> Server {
+fn node(certificates: &Path, dir: &Path, more: &[&str]) -> TlsServer {
     let (tls_port, cluster_port) = (free_port(), free_port().to_string());
     let mut options = tls_options(tls_port);
     for option in options.iter_mut().filter(|option| option.ends_with(".crt") || option.ends_with(".key")) {
@@ -537,7 +502,7 @@ fn node(certificates: &Path, dir: &Path, more: &[&str]) -> Server {
     }
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     let cluster = ["--cluster-enabled", "yes", "--cluster-port", &cluster_port];
-    Server { running: ServerProcess::aikv(dir, &[&options[..], &cluster, more].concat()), tls_port }
+    TlsServer { process: ServerProcess::aikv(dir, &[&options[..], &cluster, more].concat()), tls_port }
 }
 
 #[test]
@@ -545,47 +510,46 @@ fn tls_cluster_encrypts_node_connections() {
     let (certificates, _) = certificate_dir();
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let start = |dir: &tempfile::TempDir| node(certificates.path(), dir.path(), &["--tls-cluster", "yes"]);
-    let nodes: Vec<Server> = dirs.iter().map(start).collect();
+    let nodes: Vec<TlsServer> = dirs.iter().map(start).collect();
     let context = client_context(certificates.path(), "ca", "client");
-    let mut clients: Vec<Client> =
-        nodes.iter().map(|node| Client::connect(node.tls_port, &context)).collect();
+    let mut clients: Vec<TlsClient> = nodes.iter().map(|node| connect_tls(node.tls_port, &context)).collect();
     for node in &nodes[1..] {
         let meet = format!("CLUSTER MEET 127.0.0.1 {}", node.tls_port);
-        assert_eq!(clients[0].request(&meet).unwrap(), "+OK", "{}", log_of(dirs[0].path()));
+        assert_eq!(clients[0].inline(&meet), "+OK", "{}", read_log(dirs[0].path()));
     }
-    assert_eq!(clients[0].request("CLUSTER ADDSLOTSRANGE 0 9999").unwrap(), "+OK");
-    assert_eq!(clients[1].request("CLUSTER ADDSLOTSRANGE 10000 16383").unwrap(), "+OK");
-    wait_until("cluster_state:ok", || {
-        clients[0].request("CLUSTER INFO").unwrap().contains("cluster_state:ok")
-    });
+    assert_eq!(clients[0].inline("CLUSTER ADDSLOTSRANGE 0 9999"), "+OK");
+    assert_eq!(clients[1].inline("CLUSTER ADDSLOTSRANGE 10000 16383"), "+OK");
+    wait_until("cluster_state:ok", || clients[0].inline("CLUSTER INFO").contains("cluster_state:ok"));
     // `foo` is in slot 12182. TLS clients are redirected to the TLS port.
     let moved = |port: u16| format!("MOVED 12182 127.0.0.1:{port}");
-    assert_eq!(clients[0].request("SET foo bar").unwrap(), format!("-{}", moved(nodes[1].tls_port)));
-    let plain = nodes[0].running.connect().line("SET foo bar");
-    assert_eq!(plain, Reply::Error(moved(nodes[1].running.port)));
-    assert_eq!(clients[1].request("SET foo bar").unwrap(), "+OK");
+    assert_eq!(clients[0].inline("SET foo bar"), format!("-{}", moved(nodes[1].tls_port)));
+    let plain = nodes[0].process.connect().line("SET foo bar");
+    assert_eq!(plain, Reply::Error(moved(nodes[1].process.port)));
+    assert_eq!(clients[1].inline("SET foo bar"), "+OK");
     // The new replica receives the data as a snapshot over a separate connection.
-    let primary = clients[1].request("CLUSTER MYID").unwrap();
-    assert_eq!(clients[2].request(&format!("CLUSTER REPLICATE {primary}")).unwrap(), "+OK");
-    assert_eq!(clients[2].request("READONLY").unwrap(), "+OK");
-    wait_until("the data to replicate", || clients[2].request("GET foo").is_ok_and(|value| value == "bar"));
+    let primary = clients[1].inline("CLUSTER MYID");
+    assert_eq!(clients[2].inline(&format!("CLUSTER REPLICATE {primary}")), "+OK");
+    assert_eq!(clients[2].inline("READONLY"), "+OK");
+    wait_until("the data to replicate", || {
+        clients[2].try_inline("GET foo").is_ok_and(|value| value == "bar")
+    });
     // Plaintext connections to the cluster port are rejected.
-    let nodes_text = clients[0].request("CLUSTER NODES").unwrap();
+    let nodes_text = clients[0].inline("CLUSTER NODES");
     let port = nodes_text.split_once('@').unwrap().1.split(' ').next().unwrap().parse().unwrap();
     let mut plaintext = TcpStream::connect(("127.0.0.1", port)).unwrap();
     plaintext.write_all(b"AIKV someone 1 2\n").unwrap();
     assert!(matches!(plaintext.read(&mut [0; 16]), Ok(0) | Err(_)));
     wait_until("the warning", || {
-        dirs.iter().any(|dir| log_of(dir.path()).contains("tls-cluster requires TLS"))
+        dirs.iter().any(|dir| read_log(dir.path()).contains("tls-cluster requires TLS"))
     });
     // Reloading certificates keeps connections open, so `tls-cluster` can be turned off and on node by node.
     for wanted in ["no", "yes"] {
         for client in &mut clients {
-            assert_eq!(client.request(&format!("CONFIG SET tls-cluster {wanted}")).unwrap(), "+OK");
-            wait_until("writes", || matches!(nodes[1].running.connect().line("INCR {foo}n"), Reply::Int(_)));
+            assert_eq!(client.inline(&format!("CONFIG SET tls-cluster {wanted}")), "+OK");
+            wait_until("writes", || matches!(nodes[1].process.connect().line("INCR {foo}n"), Reply::Int(_)));
         }
     }
-    assert_eq!(clients[1].request("GET {foo}n").unwrap(), "6");
+    assert_eq!(clients[1].inline("GET {foo}n"), "6");
 }
 
 /// The announced port can differ from the listening port, for example behind NAT.
@@ -607,7 +571,7 @@ fn enabling_tls_cluster_keeps_cluster_port() {
         wait_until("a write", || matches!(client.line("INCR n"), Reply::Int(_)));
         node.kill();
     }
-    let log = log_of(dir.path());
+    let log = read_log(dir.path());
     let addresses = log.lines().filter_map(|line| line.split_once("Listening for cluster connections on "));
     let addresses: Vec<&str> = addresses.map(|(_, address)| address).collect();
     // The kernel may have assigned the port to an outgoing connection.

@@ -4,7 +4,7 @@
 //! Set `AIKV_REJSON=PROGRAM:MODULE` to a `redis-server` 7.2 or later and the RedisJSON module. Redis Stack
 //! has both.
 
-use super::{Server, format_command, from_env};
+use super::{Session, format_command, from_env};
 use aikv_sys::util::rng::{Rng, test_seed};
 
 fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
@@ -90,9 +90,16 @@ fn filter(rng: &mut Rng, depth: u64) -> String {
     }
 }
 
+/// The kind of command that a generated path is for.
+#[derive(Clone, Copy, PartialEq)]
+enum Access {
+    Read,
+    Write,
+}
+
 /// Generates one path segment. Filters are used only in reads, because RedisJSON 2.8 cannot modify values
 /// that a filter selects in an object.
-fn path_segment(rng: &mut Rng, for_read: bool) -> String {
+fn path_segment(rng: &mut Rng, access: Access) -> String {
     match rng.below(20) {
         0..6 => format!(".{}", pick(rng, &["a", "b", "c", "ab", "10", "0"])),
         6..8 => format!("[{}]", rng.below(9) as i64 - 4),
@@ -101,8 +108,8 @@ fn path_segment(rng: &mut Rng, for_read: bool) -> String {
         11 | 12 => pick(rng, &["..a", "..b", "..*", "..[0]", "..[*]"]).to_owned(),
         13 => pick(rng, &["[1:]", "[:2]", "[0:3:2]", "[-2:]", "[::2]", "[0,1]", "[-1,1]", "[\"a\",\"b\"]"])
             .to_owned(),
-        14..18 if for_read => format!("[?({})]", filter(rng, 0)),
-        18 if for_read => {
+        14..18 if access == Access::Read => format!("[?({})]", filter(rng, 0)),
+        18 if access == Access::Read => {
             pick(rng, &[".", "[", "[a]", ". a", "[ 0 ]", "[?@.a]", "[1:0:0]", "..", "[0,]", "[?()]"])
                 .to_owned()
         }
@@ -110,8 +117,8 @@ fn path_segment(rng: &mut Rng, for_read: bool) -> String {
     }
 }
 
-fn path(rng: &mut Rng, for_read: bool) -> String {
-    let steps: String = (0..1 + rng.below(3)).map(|_| path_segment(rng, for_read)).collect();
+fn path(rng: &mut Rng, access: Access) -> String {
+    let steps: String = (0..1 + rng.below(3)).map(|_| path_segment(rng, access)).collect();
     match rng.below(10) {
         0 => "$".to_owned(),
         1 => ".".to_owned(),
@@ -123,7 +130,7 @@ fn path(rng: &mut Rng, for_read: bool) -> String {
 /// Generates a random command. Array commands never match nested arrays, which RedisJSON mishandles.
 fn command(rng: &mut Rng) -> Vec<String> {
     let key = format!("doc:{}", rng.below(3));
-    let (read_path, write_path) = (path(rng, true), path(rng, false));
+    let (read_path, write_path) = (path(rng, Access::Read), path(rng, Access::Write));
     // Avoid recursive descent. When a value and its descendant are both replaced, RedisJSON treats array
     // indexes as member names or crashes.
     let outer = write_path.replace("..", ".");
@@ -179,8 +186,8 @@ fn json_commands_match_redisjson() {
         return;
     };
     let (program, module) = setting.split_once(':').expect("a program and a module");
-    let mut redis = Server::start_with(program, &["--loadmodule", module]).expect("start redis-server");
-    let mut aikv = Server::start(env!("CARGO_BIN_EXE_aikv")).expect("start aikv");
+    let mut redis = Session::start_with(program, &["--loadmodule", module]);
+    let mut aikv = Session::start(env!("CARGO_BIN_EXE_aikv"));
     let seed = test_seed();
     let mut rng = Rng::from_seed(seed);
     let count = from_env("AIKV_DIFF_COMMANDS").unwrap_or(20_000);

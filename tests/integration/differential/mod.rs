@@ -14,14 +14,8 @@ mod replicas;
 mod stream;
 mod zset;
 
-use crate::common::must_have_redis;
-use crate::common::port::free_port;
+use crate::common::{AIKV, Client, Readiness, ServerProcess, must_have_redis};
 use aikv_sys::util::rng::{Rng, test_seed};
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 /// An intentional difference: the command, the reason, and a predicate on the two replies (Redis, AiKv).
 type KnownDifference = (&'static str, &'static str, fn(&[u8], &[u8]) -> bool);
@@ -338,83 +332,33 @@ fn value(rng: &mut Rng) -> Vec<u8> {
     }
 }
 
-struct Server {
-    child: Child,
-    port: u16,
-    stream: BufReader<TcpStream>,
-    dir: tempfile::TempDir,
+/// One side of a comparison: a server process and the connection that receives the generated commands.
+struct Session {
+    process: ServerProcess,
+    client: Client,
 }
 
-impl Server {
-    fn start(program: &str) -> Option<Server> {
-        Server::start_with(program, &[])
+impl Session {
+    fn start(program: &str) -> Session {
+        Session::start_with(program, &[])
     }
 
-    fn start_with(program: &str, args: &[&str]) -> Option<Server> {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let port = free_port();
-        let child = Command::new(program)
-            .args(["--port", &port.to_string(), "--save", "", "--enable-debug-command", "yes"])
-            .args(args)
-            .current_dir(dir.path())
-            .stdin(Stdio::null())
-            .stdout(File::create(dir.path().join("server.log")).expect("a log file"))
-            .stderr(Stdio::null())
-            .spawn()
-            .ok()?;
-        let start = Instant::now();
-        loop {
-            if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
-                stream.set_nodelay(true).expect("a TCP option");
-                return Some(Server { child, port, stream: BufReader::new(stream), dir });
-            }
-            assert!(start.elapsed() < Duration::from_secs(20), "{program} did not start in time");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+    fn start_with(program: &str, args: &[&str]) -> Session {
+        let base = ["--save", "", "--enable-debug-command", "yes"];
+        let process = ServerProcess::start_in_temp_dir(program, &[&base, args].concat(), Readiness::Logged);
+        Session { client: process.connect(), process }
     }
 
     /// Returns the end of the server log.
     fn log(&self) -> String {
-        let log = std::fs::read(self.dir.path().join("server.log")).unwrap_or_default();
-        String::from_utf8_lossy(&log[log.len().saturating_sub(14_000)..]).into_owned()
+        let log = self.process.log();
+        log[log.ceil_char_boundary(log.len().saturating_sub(14_000))..].to_owned()
     }
 
+    /// Runs a command and returns the encoded reply.
     fn call(&mut self, args: &[Vec<u8>]) -> Vec<u8> {
-        let mut request = format!("*{}\r\n", args.len()).into_bytes();
-        for arg in args {
-            request.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
-            request.extend_from_slice(arg);
-            request.extend_from_slice(b"\r\n");
-        }
-        self.stream.get_mut().write_all(&request).expect("send request");
-        let is_open = self.stream.fill_buf().is_ok_and(|first| !first.is_empty());
-        assert!(is_open, "{} closed the connection\n{}", format_command(args), self.log());
-        let mut reply = Vec::new();
-        self.read_reply(&mut reply);
-        reply
-    }
-
-    fn read_reply(&mut self, out: &mut Vec<u8>) {
-        let start = out.len();
-        self.stream.read_until(b'\n', out).expect("read reply");
-        let line = String::from_utf8_lossy(&out[start..]).trim_end().to_string();
-        let number = || line[1..].parse::<i64>().expect("a number");
-        match line.as_bytes()[0] {
-            b'$' if number() >= 0 => {
-                let mut body = vec![0; number() as usize + 2];
-                self.stream.read_exact(&mut body).expect("read bulk string");
-                out.extend_from_slice(&body);
-            }
-            b'*' => (0..number()).for_each(|_| self.read_reply(out)),
-            _ => {}
-        }
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ended = self.child.kill();
-        let _reaped = self.child.wait();
+        let reply = self.client.try_call_raw(args);
+        reply.unwrap_or_else(|error| panic!("no reply to {}: {error}\n{}", format_command(args), self.log()))
     }
 }
 
@@ -458,7 +402,7 @@ fn normalize(name: &str, reply: Vec<u8>) -> Vec<u8> {
 
 /// Returns true for a `DEBUG DIGEST-VALUE` of a sorted set. Its digest depends on the formatting of
 /// non-integer scores, which changed in Redis 7.2.
-fn digests_may_differ(aikv: &mut Server, args: &[Vec<u8>]) -> bool {
+fn digests_may_differ(aikv: &mut Session, args: &[Vec<u8>]) -> bool {
     args[0] == b"DEBUG" && aikv.call(&[b"TYPE".to_vec(), args[2].clone()]) == b"+zset\r\n"
 }
 
@@ -469,7 +413,7 @@ fn from_env(name: &str) -> Option<u64> {
 #[test]
 fn replies_match_redis() {
     if must_have_redis("redis-server", "7.0.") {
-        let mut redis = Server::start("redis-server").expect("start redis-server");
+        let mut redis = Session::start("redis-server");
         compare(&mut redis, COMMAND_GROUPS, is_known_difference, |_| false);
     }
 }
@@ -478,12 +422,12 @@ fn replies_match_redis() {
 /// difference. `is_known` accepts intentional differences, and `should_skip` filters out commands that
 /// `redis` cannot handle.
 fn compare(
-    redis: &mut Server,
+    redis: &mut Session,
     groups: &[&[&[Arg]]],
     is_known: fn(&str, &[u8], &[u8]) -> bool,
     should_skip: fn(&[Vec<u8>]) -> bool,
 ) {
-    let mut aikv = Server::start(env!("CARGO_BIN_EXE_aikv")).expect("start aikv");
+    let mut aikv = Session::start(AIKV);
     let seed = test_seed();
     let mut rng = Rng::from_seed(seed);
     let mut history: Vec<String> = Vec::new();

@@ -4,7 +4,7 @@
 //! The test runs if `redis-server` is installed; `AIKV_REFERENCE` selects another binary. The seed is printed
 //! and can be set with `AIKV_SEED`. `AIKV_SESSION_STEPS` sets the number of steps (default 1,500).
 
-use crate::common::{ServerProcess, must_have_redis};
+use crate::common::{Reply, ServerProcess, encode_request, must_have_redis, serial_guard};
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -109,12 +109,6 @@ struct TestServer {
     control: TcpStream,
 }
 
-fn frame(args: &[String]) -> Vec<u8> {
-    let mut frame = format!("*{}\r\n", args.len()).into_bytes();
-    args.iter().for_each(|arg| frame.extend(format!("${}\r\n{arg}\r\n", arg.len()).into_bytes()));
-    frame
-}
-
 /// Reads all available bytes without blocking.
 fn received(stream: &mut TcpStream) -> Vec<u8> {
     stream.set_nonblocking(true).expect("a socket option");
@@ -143,15 +137,9 @@ impl TestServer {
     }
 
     fn connect(&mut self) {
-        let mut stream = self.server.connect().into_stream();
-        stream.write_all(b"CLIENT ID\r\n").expect("the server reads");
-        let (mut line, mut byte) = (Vec::new(), [0]);
-        while !line.ends_with(b"\r\n") {
-            stream.read_exact(&mut byte).expect("read from the server");
-            line.push(byte[0]);
-        }
-        let id = String::from_utf8_lossy(&line[1..line.len() - 2]).parse().expect("a number");
-        self.clients.push((id, stream));
+        let mut client = self.server.connect();
+        let Reply::Int(id) = client.line("CLIENT ID") else { panic!("CLIENT ID must return an integer") };
+        self.clients.push((id, client.into_stream()));
     }
 
     /// Sends `PING` on the control connection and waits for the reply.
@@ -172,7 +160,7 @@ impl TestServer {
         let substitute_id = |arg: &String| if arg == "I" { id.clone() } else { arg.clone() };
         let bytes: Vec<u8> = requests
             .iter()
-            .flat_map(|args| frame(&args.iter().map(substitute_id).collect::<Vec<_>>()))
+            .flat_map(|args| encode_request(&args.iter().map(substitute_id).collect::<Vec<_>>()))
             .collect();
         self.clients[client].1.write_all(&bytes).expect("the server reads");
         self.wait_until_idle();
@@ -209,6 +197,7 @@ impl TestServer {
 
 #[test]
 fn concurrent_clients_receive_same_bytes_as_from_redis() {
+    let _serial = serial_guard();
     let reference = std::env::var("AIKV_REFERENCE").unwrap_or_else(|_| "redis-server".to_owned());
     if !must_have_redis(&reference, "") {
         return;

@@ -2,7 +2,7 @@
 //! Valkey 9.1 binaries to compare with. The older commands are also compared with Redis 8.2.
 
 use super::Arg::{self, Field, Fixed, Generated, Int, Key, OneOf, Value};
-use super::{COMMAND_GROUPS, Server, compare, is_known_difference, stream};
+use super::{COMMAND_GROUPS, Session, compare, is_known_difference, stream};
 
 const S: Arg = Generated(stream::key);
 const I: Arg = Generated(stream::id);
@@ -106,7 +106,7 @@ fn newer_commands_match_redis_8_and_valkey() {
     };
     for program in programs.split(':') {
         println!("{program}");
-        let mut server = Server::start(program).expect("start the other server");
+        let mut server = Session::start(program);
         let version = server.call(&[b"INFO".to_vec(), b"server".to_vec()]);
         let is_valkey = version.windows(15).any(|part| part == b"valkey_version:");
         let specific = if is_valkey { VALKEY } else { REDIS };

@@ -3,7 +3,8 @@
 //! DUMP payloads differ between versions, so values are compared by content.
 
 use super::Arg::{self, Field, Fixed, Key, OneOf, Value};
-use super::{COMMAND_GROUPS, Server, format_command, from_env};
+use super::{COMMAND_GROUPS, Session, format_command, from_env};
+use crate::common::has;
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::time::{Duration, Instant};
 
@@ -53,11 +54,11 @@ fn scalars(reply: &[u8]) -> Vec<Vec<u8>> {
     found
 }
 
-fn call(server: &mut Server, args: &[&[u8]]) -> Vec<Vec<u8>> {
+fn call(server: &mut Session, args: &[&[u8]]) -> Vec<Vec<u8>> {
     scalars(&server.call(&args.iter().map(|arg| arg.to_vec()).collect::<Vec<_>>()))
 }
 
-fn call_line(server: &mut Server, line: &str) -> Vec<Vec<u8>> {
+fn call_line(server: &mut Session, line: &str) -> Vec<Vec<u8>> {
     call(server, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
 }
 
@@ -68,7 +69,7 @@ fn sort_groups(scalars: Vec<Vec<u8>>, group_len: usize) -> Vec<Vec<u8>> {
 }
 
 /// Returns a key's type, content and expire time in a server-independent form.
-fn content(server: &mut Server, key: &[u8], field_ttls: bool) -> Vec<Vec<u8>> {
+fn content(server: &mut Session, key: &[u8], field_ttls: bool) -> Vec<Vec<u8>> {
     let kind = call(server, &[b"TYPE", key]).remove(0);
     let mut content = match &kind[..] {
         b"string" => {
@@ -109,7 +110,7 @@ fn content(server: &mut Server, key: &[u8], field_ttls: bool) -> Vec<Vec<u8>> {
 }
 
 /// Returns a description of the first difference between two servers, and the key that it concerns.
-fn difference(primary: &mut Server, replica: &mut Server, field_ttls: bool) -> Option<(String, String)> {
+fn difference(primary: &mut Session, replica: &mut Session, field_ttls: bool) -> Option<(String, String)> {
     let [ours, theirs] = [&mut *primary, &mut *replica]
         .map(|server| sort_groups(call_line(server, "FUNCTION LIST WITHCODE"), 1));
     if ours != theirs {
@@ -144,7 +145,7 @@ fn difference(primary: &mut Server, replica: &mut Server, field_ttls: bool) -> O
     None
 }
 
-fn info(server: &mut Server, field: &str) -> String {
+fn info(server: &mut Session, field: &str) -> String {
     let text = String::from_utf8_lossy(&call_line(server, "INFO all")[0]).into_owned();
     let prefix = format!("{field}:");
     text.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or_default().to_owned()
@@ -164,7 +165,7 @@ struct KnownBugs {
 }
 
 impl KnownBugs {
-    fn detect(primary: &mut Server, replica_servers: &mut [Server]) -> KnownBugs {
+    fn detect(primary: &mut Session, replica_servers: &mut [Session]) -> KnownBugs {
         let mut found =
             KnownBugs { overflow: info(primary, "aikv_version").is_empty(), ..KnownBugs::default() };
         for server in std::iter::once(primary).chain(replica_servers) {
@@ -185,7 +186,7 @@ impl KnownBugs {
 /// Attaches replicas to a primary during a random workload, then compares each replica with the primary.
 fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: u64) {
     let rng = &mut Rng::from_seed(seed);
-    let start = |program: &&str| Server::start(program).expect("start server");
+    let start = |program: &&str| Session::start(program);
     let (mut primary_server, mut replica_servers) =
         (start(&primary), replicas.iter().map(start).collect::<Vec<_>>());
     call_line(&mut primary_server, "CONFIG SET repl-diskless-sync-delay 0");
@@ -194,9 +195,9 @@ fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: 
         &format!("CONFIG SET repl-diskless-sync {}", ["yes", "no"][rng.below(2) as usize]),
     );
     let has_field_ttls =
-        |server: &mut Server| !call_line(server, "COMMAND INFO hpexpire").contains(&b"-1".to_vec());
+        |server: &mut Session| !call_line(server, "COMMAND INFO hpexpire").contains(&b"-1".to_vec());
     let loads_field_ttls =
-        |server: &mut Server| has_field_ttls(server) && info(server, "server_name") != "valkey";
+        |server: &mut Session| has_field_ttls(server) && info(server, "server_name") != "valkey";
     let field_ttls = has_field_ttls(&mut primary_server) && replica_servers.iter_mut().all(loads_field_ttls);
     if !replica_servers.iter_mut().all(has_field_ttls) {
         // Redis 7.0 cannot load newer RDB versions. Only AiKv has this option.
@@ -210,7 +211,7 @@ fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: 
         // Replicate the first third through a full resync and the rest through the replication stream.
         if number == commands / 3 {
             for replica in &mut replica_servers {
-                call_line(replica, &format!("REPLICAOF 127.0.0.1 {}", primary_server.port));
+                call_line(replica, &format!("REPLICAOF 127.0.0.1 {}", primary_server.process.port));
             }
         }
         let group = groups[rng.below(groups.len() as u64) as usize];
@@ -225,7 +226,7 @@ fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: 
     call_line(&mut primary_server, "SET last 1");
     let all = replica_servers.len().to_string();
     let acked = call_line(&mut primary_server, &format!("WAIT {all} {}", SYNC_TIMEOUT.as_millis()));
-    let logs = || replica_servers.iter().map(Server::log).collect::<Vec<_>>().join("\n----\n");
+    let logs = || replica_servers.iter().map(Session::log).collect::<Vec<_>>().join("\n----\n");
     assert_eq!(
         acked,
         [all.into_bytes()],
@@ -256,7 +257,7 @@ fn replicas_match_primary_across_server_versions() {
     let extra = std::env::var("AIKV_PEERS").unwrap_or_default();
     let programs =
         std::iter::once("redis-server").chain(extra.split(':').filter(|program| !program.is_empty()));
-    let programs: Vec<&str> = programs.filter(|program| Server::start(program).is_some()).collect();
+    let programs: Vec<&str> = programs.filter(|program| has(program)).collect();
     assert!(!programs.is_empty() || std::env::var_os("CI").is_none(), "redis-server is missing");
     let seed = test_seed();
     let commands = from_env("AIKV_DIFF_COMMANDS").unwrap_or(5_000);

@@ -1,0 +1,234 @@
+//! A blocking RESP2 client. It works with parsed replies or, for tests of the protocol, with raw bytes.
+
+use super::TEST_TIMEOUT;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+/// A RESP2 reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// A simple or bulk string.
+    Text(String),
+    Error(String),
+    Int(i64),
+    Nil,
+    Array(Vec<Reply>),
+}
+
+/// Encodes a request as a RESP array of bulk strings.
+pub fn encode_request(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut request = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args {
+        request.extend_from_slice(format!("${}\r\n", arg.as_ref().len()).as_bytes());
+        request.extend_from_slice(arg.as_ref());
+        request.extend_from_slice(b"\r\n");
+    }
+    request
+}
+
+/// A client connection over any byte stream.
+pub struct Client<S = TcpStream> {
+    reader: BufReader<S>,
+}
+
+impl Client {
+    /// Connects with [`TEST_TIMEOUT`] as the limit for each read and write.
+    pub fn try_connect(address: SocketAddr) -> io::Result<Client> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(TEST_TIMEOUT))?;
+        stream.set_write_timeout(Some(TEST_TIMEOUT))?;
+        stream.set_nodelay(true)?;
+        Ok(Client::new(stream))
+    }
+
+    /// Like [`Client::try_connect`], but panics on failure.
+    pub fn connect(address: SocketAddr) -> Client {
+        Client::try_connect(address).expect("connect to the server")
+    }
+
+    /// Connects to any host. `timeout` applies to connecting and to each read. Returns `None` on failure.
+    pub fn connect_timeout(host: &str, port: u16, timeout: Duration) -> Option<Client> {
+        let address = format!("{host}:{port}").parse().expect("an IP address");
+        let stream = TcpStream::connect_timeout(&address, timeout).ok()?;
+        stream.set_read_timeout(Some(timeout)).ok()?;
+        stream.set_nodelay(true).ok()?;
+        Some(Client::new(stream))
+    }
+}
+
+/// Requests as argument lists, and parsed replies.
+impl<S: Read + Write> Client<S> {
+    pub fn new(stream: S) -> Self {
+        Client { reader: BufReader::new(stream) }
+    }
+
+    pub fn stream(&self) -> &S {
+        self.reader.get_ref()
+    }
+
+    /// Returns the stream. Buffered input is discarded, so all expected replies must have been read.
+    pub fn into_stream(self) -> S {
+        self.reader.into_inner()
+    }
+
+    /// Sends a request. Returns `None` if the write fails.
+    pub fn send(&mut self, args: &[&[u8]]) -> Option<()> {
+        self.try_send_raw(&encode_request(args)).ok()
+    }
+
+    /// Reads one reply. Returns `None` if the connection was closed or the read timed out.
+    pub fn read(&mut self) -> Option<Reply> {
+        let line = self.read_line().ok()?;
+        let (kind, rest) = line.split_at(1);
+        let number = || rest.parse::<i64>().ok();
+        Some(match kind {
+            "+" => Reply::Text(rest.to_owned()),
+            "-" => Reply::Error(rest.to_owned()),
+            ":" => Reply::Int(number()?),
+            "$" | "*" if number()? < 0 => Reply::Nil,
+            "$" => Reply::Text(self.read_bulk_payload(number()? as usize).ok()?),
+            "*" => Reply::Array((0..number()?).map(|_| self.read()).collect::<Option<_>>()?),
+            _ => panic!("unexpected RESP type {kind}"),
+        })
+    }
+
+    /// Sends a request and reads the reply. Returns `None` if no reply arrives.
+    pub fn try_call(&mut self, args: &[&[u8]]) -> Option<Reply> {
+        self.send(args)?;
+        self.read()
+    }
+
+    /// Like [`Client::try_call`], but panics if no reply arrives.
+    pub fn call(&mut self, args: &[&[u8]]) -> Reply {
+        self.try_call(args).expect("the server replies")
+    }
+
+    /// Splits a line at whitespace and calls it as a command.
+    pub fn line(&mut self, line: &str) -> Reply {
+        let args: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
+        self.call(&args)
+    }
+
+    /// Returns the value of an INFO field, or an empty string if it is missing.
+    pub fn info(&mut self, field: &str) -> String {
+        let Reply::Text(text) = self.line("INFO everything") else { panic!("INFO must return a string") };
+        let prefix = format!("{field}:");
+        let found = text.lines().find_map(|line| line.strip_prefix(&prefix));
+        found.unwrap_or_default().to_owned()
+    }
+}
+
+/// Requests and replies as they appear on the wire.
+impl<S: Read + Write> Client<S> {
+    pub fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.reader.get_mut().write_all(bytes)
+    }
+
+    /// Like [`Client::try_send_raw`], but panics on failure.
+    pub fn send_raw(&mut self, bytes: &[u8]) {
+        self.try_send_raw(bytes).expect("send the request");
+    }
+
+    /// Sends a request and returns the encoded bytes of its reply.
+    pub fn try_call_raw(&mut self, args: &[impl AsRef<[u8]>]) -> io::Result<Vec<u8>> {
+        self.try_send_raw(&encode_request(args))?;
+        self.read_frame()
+    }
+
+    /// Sends an inline command. Returns the payload of a bulk string, or the first line of any other reply.
+    pub fn try_inline(&mut self, command: &str) -> io::Result<String> {
+        self.try_send_raw(format!("{command}\r\n").as_bytes())?;
+        let line = self.read_line()?;
+        match bulk_len(&line) {
+            Some(len) => self.read_bulk_payload(len),
+            None => Ok(line),
+        }
+    }
+
+    /// Like [`Client::try_inline`], but panics if no reply arrives.
+    #[track_caller]
+    pub fn inline(&mut self, command: &str) -> String {
+        self.try_inline(command).expect("the server replies")
+    }
+
+    /// Sends raw bytes and returns the next line of input.
+    pub fn request_line(&mut self, request: &[u8]) -> String {
+        self.send_raw(request);
+        self.read_line().expect("the server replies")
+    }
+
+    /// Sends raw bytes and returns the payload of the next reply, which must be a bulk string.
+    pub fn request_bulk(&mut self, request: &[u8]) -> String {
+        let header = self.request_line(request);
+        let len = bulk_len(&header).unwrap_or_else(|| panic!("expected a bulk string, got {header}"));
+        self.read_bulk_payload(len).expect("the server replies")
+    }
+
+    /// Sends raw bytes and asserts that the next input is exactly `reply`.
+    #[track_caller]
+    pub fn assert_reply(&mut self, request: &[u8], reply: &str) {
+        self.send_raw(request);
+        self.assert_receives(reply);
+    }
+
+    /// Asserts that the next input is exactly `expected`.
+    #[track_caller]
+    pub fn assert_receives(&mut self, expected: &str) {
+        let received = self.read_bytes(expected.len()).expect("the server replies");
+        assert_eq!(String::from_utf8_lossy(&received), expected);
+    }
+
+    /// Reads exactly `len` bytes.
+    pub fn read_bytes(&mut self, len: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        self.reader.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Reads until the server closes the connection.
+    pub fn read_until_closed(&mut self) -> String {
+        let mut bytes = Vec::new();
+        let _may_end_with_reset = self.reader.read_to_end(&mut bytes);
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// Reads one line and returns it without trailing whitespace.
+    fn read_line(&mut self) -> io::Result<String> {
+        Ok(String::from_utf8_lossy(&self.read_raw_line()?).trim_end().to_owned())
+    }
+
+    /// Reads up to and including the next CRLF.
+    fn read_raw_line(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = Vec::new();
+        while !line.ends_with(b"\r\n") {
+            if self.reader.read_until(b'\n', &mut line)? == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(line)
+    }
+
+    fn read_bulk_payload(&mut self, len: usize) -> io::Result<String> {
+        Ok(String::from_utf8_lossy(&self.read_bytes(len + 2)?[..len]).into_owned())
+    }
+
+    /// Reads the encoded bytes of one reply, including nested replies.
+    fn read_frame(&mut self) -> io::Result<Vec<u8>> {
+        let mut frame = self.read_raw_line()?;
+        let header = String::from_utf8_lossy(&frame).trim_end().to_owned();
+        if let Some(len) = bulk_len(&header) {
+            frame.extend(self.read_bytes(len + 2)?);
+        } else if let Some(count) = header.strip_prefix('*') {
+            for _ in 0..count.parse::<i64>().expect("an array length") {
+                frame.extend(self.read_frame()?);
+            }
+        }
+        Ok(frame)
+    }
+}
+
+/// Returns the length in the header of a bulk string, or `None` for a null or another type.
+fn bulk_len(header: &str) -> Option<usize> {
+    header.strip_prefix('$')?.parse().ok()
+}

@@ -1,0 +1,169 @@
+//! Starts, observes and stops server processes.
+
+use super::client::{Client, Reply};
+use super::port::free_port;
+use super::{TEST_TIMEOUT, signal, wait_until};
+use std::fs::{self, OpenOptions};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// The path of the binary under test.
+pub const AIKV: &str = env!("CARGO_BIN_EXE_aikv");
+
+/// The file in a server's directory that receives its standard output and standard error.
+pub const LOG_FILE: &str = "server.log";
+
+/// How [`ServerProcess::start`] detects that a server is ready.
+#[derive(Clone, Copy)]
+pub enum Readiness {
+    /// The server has loaded its data and replies to PING.
+    Serving,
+    /// The server has printed "Ready to accept connections". This needs no connection, so it works with a
+    /// password or tight limits, and leaves the server's counters at zero.
+    Logged,
+    /// The port accepts connections. The server may still be loading.
+    Listening,
+}
+
+/// A server process that is killed when dropped.
+pub struct ServerProcess {
+    pub child: Child,
+    /// The client port.
+    pub port: u16,
+    dir: PathBuf,
+    /// Set if the directory is removed together with the process.
+    temp_dir: Option<TempDir>,
+}
+
+impl ServerProcess {
+    /// Starts AiKv in `dir` and waits until it has loaded its data.
+    pub fn aikv(dir: &Path, args: &[&str]) -> ServerProcess {
+        let base = ["--bind", "127.0.0.1", "--dir", dir.to_str().expect("a UTF-8 path")];
+        ServerProcess::start(AIKV, dir, &[&base, args].concat(), Readiness::Serving)
+    }
+
+    /// Starts `redis-server` in `dir` and waits until it has loaded its data.
+    pub fn redis(dir: &Path, args: &[&str]) -> ServerProcess {
+        ServerProcess::program("redis-server", dir, args)
+    }
+
+    /// Starts any server that accepts Redis options, and waits until it has loaded its data.
+    pub fn program(program: &str, dir: &Path, args: &[&str]) -> ServerProcess {
+        let base = ["--dir", dir.to_str().expect("a UTF-8 path"), "--daemonize", "no"];
+        ServerProcess::start(program, dir, &[&base, args].concat(), Readiness::Serving)
+    }
+
+    /// Like [`ServerProcess::start`], in a new directory that is removed when the server is dropped.
+    pub fn start_in_temp_dir(program: &str, args: &[&str], readiness: Readiness) -> ServerProcess {
+        let dir = TempDir::new().expect("create a temporary directory");
+        let mut server = ServerProcess::start(program, dir.path(), args, readiness);
+        server.temp_dir = Some(dir);
+        server
+    }
+
+    /// Starts a server in `dir` and waits until it is ready. Uses a free port, unless `args` has `--port`.
+    pub fn start(program: &str, dir: &Path, args: &[&str], readiness: Readiness) -> ServerProcess {
+        let fixed_port =
+            args.iter().position(|arg| *arg == "--port").and_then(|pos| args.get(pos + 1)?.parse().ok());
+        let port = fixed_port.unwrap_or_else(free_port);
+        let log_start = read_log(dir).len();
+        let mut command = Command::new(program);
+        let mut server =
+            ServerProcess::spawn(command.args(["--port", &port.to_string()]).args(args), dir, port);
+        let started = Instant::now();
+        while !server.is_ready(readiness, log_start) {
+            let exit_status = server.child.try_wait().expect("poll the server process");
+            if exit_status.is_some() && fixed_port.is_none() && ServerProcess::try_connect(port).is_some() {
+                // Another process took the port after it was found to be free. Try a new one.
+                return ServerProcess::start(program, dir, args, readiness);
+            }
+            assert!(exit_status.is_none(), "{program} {args:?} exited: {exit_status:?}\n{}", server.log());
+            assert!(started.elapsed() < TEST_TIMEOUT, "{program} {args:?} is not ready\n{}", server.log());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        server
+    }
+
+    /// Runs `command` in `dir` and appends its output to [`LOG_FILE`]. Does not wait for the server.
+    pub fn spawn(command: &mut Command, dir: &Path, port: u16) -> ServerProcess {
+        let log =
+            OpenOptions::new().create(true).append(true).open(dir.join(LOG_FILE)).expect("open the log");
+        command.current_dir(dir).stdin(Stdio::null());
+        command.stdout(log.try_clone().expect("clone the log handle")).stderr(log);
+        let child = command.spawn().expect("start the server");
+        ServerProcess { child, port, dir: dir.to_owned(), temp_dir: None }
+    }
+
+    /// The log before `log_start` belongs to earlier servers in the same directory.
+    fn is_ready(&self, readiness: Readiness, log_start: usize) -> bool {
+        match readiness {
+            // Check the process ID, because another server could be listening on the port.
+            Readiness::Serving => ServerProcess::try_connect(self.port).is_some_and(|mut client| {
+                client.try_call(&[b"PING"]) == Some(Reply::Text("PONG".into()))
+                    && client.info("process_id") == self.child.id().to_string()
+            }),
+            Readiness::Logged => self.log()[log_start..].contains("Ready to accept connections"),
+            Readiness::Listening => ServerProcess::try_connect(self.port).is_some(),
+        }
+    }
+
+    /// Connects to a local port. Returns `None` if the connection fails.
+    pub fn try_connect(port: u16) -> Option<Client> {
+        Client::try_connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).ok()
+    }
+
+    pub fn connect(&self) -> Client {
+        Client::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)))
+    }
+
+    /// Returns the directory in which the server was started.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the output of all servers that have run in this server's directory.
+    pub fn log(&self) -> String {
+        read_log(&self.dir)
+    }
+
+    /// Sends a signal (`libc::SIGTERM`, ...) to the server.
+    pub fn signal(&self, number: i32) {
+        signal(self.child.id(), number);
+    }
+
+    /// Waits until the server exits, and panics after [`TEST_TIMEOUT`].
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        wait_until("the server to exit", || {
+            self.child.try_wait().expect("poll the server process").is_some()
+        });
+        self.child.wait().expect("wait for the server")
+    }
+
+    /// Kills the server with SIGKILL and waits for it.
+    pub fn kill(&mut self) {
+        self.child.kill().expect("kill the server");
+        self.child.wait().expect("wait for the server");
+    }
+
+    /// Sends `SHUTDOWN <mode>` and checks that the server exits successfully.
+    pub fn shut_down(&mut self, mode: &[u8]) {
+        let _closed_without_reply = self.connect().try_call(&[b"SHUTDOWN", mode]);
+        let status = self.wait_for_exit();
+        assert!(status.success(), "{status}");
+    }
+}
+
+impl Drop for ServerProcess {
+    fn drop(&mut self) {
+        let _already_exited = self.child.kill();
+        let _already_exited = self.child.wait();
+    }
+}
+
+/// Returns the contents of [`LOG_FILE`] in `dir`, or an empty string if there is none.
+pub fn read_log(dir: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(dir.join(LOG_FILE)).unwrap_or_default()).into_owned()
+}
