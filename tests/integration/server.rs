@@ -2,7 +2,7 @@
 //! starts its own server in a temporary directory.
 
 use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Readiness, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
+use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
@@ -742,6 +742,15 @@ fn script_time_is_not_attributed_to_its_commands() {
         text.parse::<u64>().expect("a number")
     };
     assert!(us("cmdstat_get") * 4 < us("cmdstat_eval"), "{stats}");
+}
+
+/// The replacement depends on link order, so only the final binary can show that it works. The Tcl tests run
+/// the same script against the release binary.
+#[test]
+fn own_lua_string_table_is_linked() {
+    let server = start(&[]);
+    let script = include_bytes!("../fixtures/lua-string-hash.lua");
+    assert_eq!(server.connect().call(&[b"EVAL", script, b"0"]), Reply::Int(1));
 }
 
 #[test]

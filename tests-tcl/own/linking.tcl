@@ -1,0 +1,8 @@
+# Checks properties that depend on how the binary was linked, and so can differ between builds.
+
+test "AiKv's string table replaces Lua's lstring.c" {
+    set server [start_server]
+    set reply [cli $server --eval $here/../tests/fixtures/lua-string-hash.lua]
+    stop_server $server
+    assert_equal 1 $reply
+}
