@@ -32,6 +32,15 @@ const JOBS: &[CronJob] = &[
     (1000, |server| server.env.migrate_conns.close_unused(server.time.now.mono_ms())),
 ];
 
+/// Scheduling state of the periodic jobs.
+#[derive(Default)]
+pub struct CronState {
+    /// Monotonic time of each job's last run, indexed like [`JOBS`].
+    last_run_ms: Vec<u64>,
+    /// Number of cron runs, for INFO and tests.
+    pub runs: u64,
+}
+
 impl Server {
     /// Runs the jobs that are due.
     pub fn run_cron(&mut self) {

@@ -3,8 +3,9 @@
 use super::Server;
 use super::cluster::slot_migration::state::SlotMigrationState;
 use super::commands::registry;
+use super::cron::CronState;
 use super::environment::Environment;
-use super::exec::state::{CronState, ExecutionUnit};
+use super::exec::state::ExecutionUnit;
 use super::lifecycle::Lifecycle;
 use super::scripting::state::ScriptState;
 use crate::acl::{Acl, CommandCatalog};

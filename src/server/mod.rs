@@ -19,10 +19,12 @@ mod persistence;
 mod process;
 pub mod replication;
 pub mod scripting;
+mod shutdown;
 #[cfg(test)]
 mod tests;
+mod tls;
 
-use self::exec::state::{CronState, ExecutionUnit, ResolvedCommand};
+use self::exec::state::{ExecutionUnit, ResolvedCommand};
 use crate::acl::Acl;
 use crate::client::{BlockedClients, Client, Clients};
 use crate::command::table::{Command, CommandTable, ScriptSource};
@@ -41,6 +43,7 @@ use crate::tracking::Tracking;
 use aikv_sys::clock::CachedClock;
 use cluster::slot_migration::state::SlotMigrationState;
 pub use commands::registry::command_table;
+use cron::CronState;
 use environment::Environment;
 use lifecycle::Lifecycle;
 use persistence::state::LoadJob;

@@ -3,13 +3,12 @@
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
-use crate::config::{ApplyHook, ConfigCaller, ConfigSyntax, Engine, PendingApply, RewriteScope, SetError};
+use crate::config::{ApplyHook, ConfigCaller, ConfigSyntax, Engine, RewriteScope, SetError};
 use crate::keyspace::LazyFreeOptions;
 use crate::keyspace::lru_lfu::AccessPolicy;
 use crate::persistence::Persistence;
 use crate::server::environment::NetOp;
 use crate::server::{Server, ServerCtx, ServerHandler};
-use crate::tls::{self, TlsContext};
 use aikv_sys::log;
 use aikv_sys::process;
 use std::path::Path;
@@ -283,38 +282,6 @@ impl Server {
         }
     }
 
-    /// Loads the configured certificates and keys. Established connections keep their old TLS context.
-    pub fn load_tls(&mut self) -> Result<(), String> {
-        // Record the file versions first, so that a change during loading triggers another reload.
-        let versions = tls::file_versions(&self.config);
-        self.env.tls = TlsContext::load(&self.config)?;
-        self.env.tls_watch.mark_loaded(versions);
-        // Cached MIGRATE connections use the old certificates or no TLS.
-        self.env.migrate_conns = Default::default();
-        self.env.request(NetOp::ReloadClusterTls);
-        Ok(())
-    }
-
-    /// Reloads certificates and keys, and keeps the old ones on failure.
-    pub fn reload_certificates(&mut self) {
-        match self.load_tls() {
-            Ok(()) if self.env.tls.is_none() => {}
-            Ok(()) => log::info!("Reloaded TLS certificates and keys"),
-            Err(error) => {
-                log::error!("Failed to reload TLS certificates, keeping the old ones: {error}");
-            }
-        }
-    }
-
-    /// Reloads certificates and keys if their files have changed (`tls-auto-reload-interval`).
-    pub fn maybe_reload_certificates(&mut self) {
-        let period_ms = self.config.tls_auto_reload_interval * 1000;
-        let now = self.time.now.mono();
-        if self.env.tls.is_some() && self.env.tls_watch.poll_changed(&self.config, period_ms, now) {
-            self.reload_certificates();
-        }
-    }
-
     /// Changes the working directory to `dir`. This is rejected for the `aidb` engine, whose directory is
     /// locked and contains the open AOF.
     fn apply_dir(&mut self) -> Result<(), String> {
@@ -356,6 +323,3 @@ fn tls_error(reason: String) -> String {
 
 /// File descriptors reserved for data files, listeners and other internal use.
 pub const RESERVED_FILES: u64 = 32;
-
-/// Keeps the `PendingApply` import in use; the code above only accesses its fields.
-const _: fn(&PendingApply) -> ApplyHook = |pending| pending.apply;

@@ -65,12 +65,3 @@ pub struct ResolvedCommand {
     /// The precomputed hash of the first key.
     pub(crate) hash_hint: KeyHashHint,
 }
-
-/// Scheduling state of the periodic jobs.
-#[derive(Default)]
-pub struct CronState {
-    /// Monotonic time of each job's last run, indexed like `cron::JOBS`.
-    pub(crate) last_run_ms: Vec<u64>,
-    /// Number of cron runs, for INFO and tests.
-    pub runs: u64,
-}

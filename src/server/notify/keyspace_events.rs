@@ -1,0 +1,67 @@
+//! Publishes keyspace events (`notify-keyspace-events`) on their pub/sub channels.
+
+use crate::config::NotifyFlags;
+use crate::keyspace::change_log::KeyspaceEvent;
+use crate::pubsub::SubscriptionKind;
+use crate::server::Server;
+
+impl Server {
+    /// Publishes a keyspace event on the channels enabled by `notify-keyspace-events`.
+    pub(crate) fn notify_keyspace_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+        let flags = self.config.notify_keyspace_events;
+        if flags.published() & event.class == 0 {
+            return;
+        }
+        let name = event.name.as_bytes();
+        if flags.contains(NotifyFlags::KEYSPACE) {
+            let channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
+            self.publish(SubscriptionKind::Channel, &channel, name);
+        }
+        if flags.contains(NotifyFlags::KEYEVENT) {
+            let channel = [format!("__keyevent@{db}__:").as_bytes(), name].concat();
+            self.publish(SubscriptionKind::Channel, &channel, key);
+        }
+    }
+
+    /// Publishes an event for hash fields on the four kinds of subkey channels.
+    pub(crate) fn notify_field_event(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        event: KeyspaceEvent,
+        fields: &[Box<[u8]>],
+    ) {
+        let flags = self.config.notify_keyspace_events;
+        let name = event.name.as_bytes();
+        let with_len = |text: &[u8]| [text.len().to_string().as_bytes(), b":", text].concat();
+        let all = fields.iter().map(|field| with_len(field)).collect::<Vec<_>>().join(&b',');
+        let channel = |kind: &str, rest: &[u8]| [format!("__{kind}@{db}__:").as_bytes(), rest].concat();
+        if flags.contains(NotifyFlags::SUBKEYSPACE) {
+            self.publish(
+                SubscriptionKind::Channel,
+                &channel("subkeyspace", key),
+                &[name, b"|", &all].concat(),
+            );
+        }
+        if flags.contains(NotifyFlags::SUBKEYEVENT) {
+            let payload = [&*with_len(key), b"|", &all].concat();
+            self.publish(SubscriptionKind::Channel, &channel("subkeyevent", name), &payload);
+        }
+        if flags.contains(NotifyFlags::SUBKEYSPACEITEM) {
+            for field in fields {
+                self.publish(
+                    SubscriptionKind::Channel,
+                    &channel("subkeyspaceitem", &[key, b"\n", field].concat()),
+                    name,
+                );
+            }
+        }
+        if flags.contains(NotifyFlags::SUBKEYSPACEEVENT) {
+            self.publish(
+                SubscriptionKind::Channel,
+                &channel("subkeyspaceevent", &[name, b"|", key].concat()),
+                &all,
+            );
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Formats commands for MONITOR and sends them to the monitors.
+
+use crate::client::state::{Client, ClientRole};
+use crate::command::redact::redact;
+use crate::command::spec::Flags;
+use crate::command::table::Command;
+use crate::resp::Args;
+use crate::server::Server;
+use aikv_sys::util::quote::push_quoted;
+
+impl Server {
+    /// Turns a monitor back into a normal client.
+    pub(crate) fn end_monitoring(&mut self, client: &mut Client) {
+        if client.role == ClientRole::Monitor {
+            self.clients.set_monitor(client, false);
+            self.refresh_derived_state();
+        }
+    }
+
+    /// Sends a command to all monitors as `+time [db address] "name" "argument" ...`. Admin commands are
+    /// skipped and secrets are redacted.
+    #[cold]
+    pub(crate) fn feed_monitors(&mut self, client: &mut Client, command: &Command, args: Args<'_>) {
+        if !command.has_flag(Flags::SKIP_MONITOR) {
+            self.show_to_monitors(client, command, args);
+        }
+    }
+
+    /// Like `feed_monitors`, but ignores SKIP_MONITOR. EVAL and FCALL call this before the script starts, so
+    /// that they appear before its commands.
+    pub(crate) fn show_to_monitors(&mut self, client: &mut Client, command: &Command, args: Args<'_>) {
+        if command.has_flag(Flags::ADMIN) || self.is_loading() {
+            return;
+        }
+        let us = self.time.clock.wall_us();
+        let mut line = format!("+{}.{:06} [{} ", us / 1_000_000, us % 1_000_000, client.db).into_bytes();
+        line.extend_from_slice(monitor_source(client).as_bytes());
+        line.push(b']');
+        for arg in redact(command, args) {
+            line.push(b' ');
+            push_quoted(&mut line, &arg);
+        }
+        line.extend_from_slice(b"\r\n");
+        for index in self.clients.monitors() {
+            if index != client.index {
+                self.clients.send(index, &line);
+            } else if client.close.is_none() {
+                client.reply.raw(&line);
+            }
+        }
+    }
+}
+
+/// Returns the client address for a MONITOR line.
+fn monitor_source(client: &Client) -> String {
+    match client.role {
+        ClientRole::Internal | ClientRole::Script => "lua".to_owned(),
+        _ if client.conn.is_unix => format!("unix:{}", client.conn.addr.trim_end_matches(":0")),
+        _ => client.conn.addr.clone(),
+    }
+}

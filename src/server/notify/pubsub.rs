@@ -1,0 +1,91 @@
+//! Delivers pub/sub messages and ends subscriptions.
+
+use crate::client::admission_flags;
+use crate::client::push::{EncodedPush, Push};
+use crate::client::state::Client;
+use crate::pubsub::{ChannelName, SubscriptionKind};
+use crate::server::Server;
+use aikv_sys::util::hash_slot::key_slot;
+
+impl Server {
+    /// Publishes a message and returns the number of deliveries. A client with several matching subscriptions
+    /// gets one for each.
+    pub(crate) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) -> usize {
+        // Pushing modifies clients but never subscriptions, so the registry can be taken out.
+        let pubsub = std::mem::take(&mut self.pubsub);
+        let mut receivers = 0;
+        if let Some(subscribers) = pubsub.get(kind, channel) {
+            let mut message = EncodedPush::new(Push::Message { kind, pattern: None, channel, text });
+            self.push_to_all(subscribers.indexes(), &mut message);
+            receivers += subscribers.len();
+        }
+        if kind == SubscriptionKind::Channel {
+            for (pattern, subscribers) in pubsub.matching(channel) {
+                let pattern = Some(&**pattern);
+                let mut message = EncodedPush::new(Push::Message { kind, pattern, channel, text });
+                self.push_to_all(subscribers.indexes(), &mut message);
+                receivers += subscribers.len();
+            }
+        }
+        self.pubsub = pubsub;
+        receivers
+    }
+
+    /// Publishes a client's message. At top level, delivery waits only for that client's writes. In a
+    /// transaction or script it waits for the whole unit, because the message may contain data read there.
+    pub(crate) fn publish_from_client(
+        &mut self,
+        client: &Client,
+        kind: SubscriptionKind,
+        channel: &[u8],
+        text: &[u8],
+    ) -> usize {
+        let receivers = self.publish(kind, channel, text);
+        if !self.unit.deny_blocking {
+            self.hold_pushes(client.write_offset);
+        }
+        receivers
+    }
+
+    /// Publishes a message forwarded by another cluster node. It cannot reveal local writes, so it is never
+    /// held.
+    pub(crate) fn publish_from_node(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) {
+        let held_before = self.unit.pushes_to_hold.len();
+        self.enter_unit();
+        self.publish(kind, channel, text);
+        self.unit.pushes_to_hold.truncate(held_before);
+        self.leave_unit();
+    }
+
+    /// Unsubscribes clients from shard channels whose slot has moved to another shard. Each client gets a
+    /// `sunsubscribe` push, so that it can resubscribe there.
+    pub(crate) fn end_moved_subscriptions(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        let has_moved =
+            |name: &&ChannelName| cluster.topology.slot_owners[usize::from(key_slot(name))] != cluster.shard;
+        let moved = self.pubsub.active(SubscriptionKind::Shard, None).into_iter().filter(has_moved);
+        for name in moved.cloned().collect::<Vec<_>>() {
+            let subscribers = self.pubsub.get(SubscriptionKind::Shard, &name);
+            for index in subscribers.map_or(Vec::new(), |subscribers| subscribers.indexes().collect()) {
+                let Some(client) = self.clients.get_mut(index) else { continue };
+                let Some(subscriptions) = &mut client.subscriptions else { continue };
+                self.pubsub.unsubscribe(subscriptions, index, SubscriptionKind::Shard, &name);
+                let remaining = subscriptions.reply_count(SubscriptionKind::Shard);
+                if subscriptions.is_empty() {
+                    client.subscriptions = None;
+                    client.set_check(admission_flags::SUBSCRIBED, false);
+                }
+                self.push_to(index, &mut EncodedPush::new(Push::Moved { channel: &name, remaining }));
+            }
+        }
+        self.refresh_change_observers();
+    }
+
+    /// Removes all subscriptions of a client without notifying it.
+    pub(crate) fn end_subscriptions(&mut self, client: &mut Client) {
+        let Some(mut subscriptions) = client.subscriptions.take() else { return };
+        self.pubsub.unsubscribe_all(&mut subscriptions, client.index);
+        client.set_check(admission_flags::SUBSCRIBED, false);
+        self.refresh_change_observers();
+    }
+}

@@ -1,0 +1,164 @@
+//! Client-side caching: records the keys that tracking clients read, and sends invalidations.
+
+use crate::client::push::{EncodedPush, Push};
+use crate::client::state::Client;
+use crate::command::key_specs::find_keys;
+use crate::command::spec::{Flags, access};
+use crate::command::table::Command;
+use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, event};
+use crate::resp::Args;
+use crate::server::Server;
+use crate::tracking::{ClientId, TrackingMode};
+
+/// The receiver of an invalidation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InvalidationTarget {
+    /// The tracking client.
+    Direct,
+    /// The client named by its REDIRECT option.
+    Redirected,
+}
+
+/// One invalidation, encoded for direct and for redirected delivery.
+struct Invalidation<'a> {
+    direct: EncodedPush<'a>,
+    redirected: EncodedPush<'a>,
+}
+
+impl<'a> Invalidation<'a> {
+    fn new(keys: Option<&'a [&'a [u8]]>) -> Self {
+        let push = |redirected| EncodedPush::new(Push::Invalidate { keys, redirected });
+        Invalidation { direct: push(false), redirected: push(true) }
+    }
+}
+
+impl Server {
+    /// Records the keys that a tracking client's command has read.
+    #[cold]
+    pub(crate) fn remember_reads(&mut self, command: &Command, args: Args<'_>) {
+        let id = self.unit.client_id;
+        let should_track = self.tracking.get(id).is_some_and(|tracker| tracker.should_track_reads());
+        // A script's reads are recorded by the commands that it calls.
+        if !should_track || !command.has_flag(Flags::READONLY) || command.has_flag(Flags::SCRIPT_RUNNER) {
+            return;
+        }
+        // Notify earlier changes first, so that they do not invalidate this read.
+        self.notify_pending_changes();
+        let mut keys = Vec::new();
+        find_keys(command.spec, &args, &mut keys);
+        for (index, _) in keys.iter().filter(|(_, flags)| flags & access::NOT_KEY == 0) {
+            self.tracking.remember(id, args.get(*index));
+        }
+    }
+
+    /// Clears CLIENT CACHING, which applies to one command or one transaction.
+    #[cold]
+    pub(crate) fn end_caching(&mut self, client: &Client, command: Option<&Command>) {
+        if client.multi.is_none()
+            && !command.is_some_and(|command| command.has_flag(Flags::KEEPS_CACHING))
+            && let Some(tracker) = self.tracking.get_mut(client.id)
+        {
+            tracker.caching = false;
+        }
+    }
+
+    /// Sends the invalidations for one change.
+    pub(crate) fn track_change(&mut self, change: &KeyspaceChange) {
+        match change {
+            KeyspaceChange::Key { key, kind: effect, event, .. }
+                if !matches!(effect, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
+            {
+                // An expiry is not attributed to any client, so NOLOOP does not suppress it.
+                let expired = *effect == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
+                let writer = if expired { 0 } else { self.unit.client_id };
+                self.tracking.record_change(key, writer);
+                let ids = self.tracking.take(key);
+                self.invalidate(key, ids, writer);
+            }
+            KeyspaceChange::Key { .. } | KeyspaceChange::Fields { .. } => {}
+            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {
+                self.tracking.clear();
+                let mut all = Invalidation::new(None);
+                self.tracking.ids().into_iter().for_each(|id| self.send_invalidation(id, &mut all));
+            }
+        }
+    }
+
+    /// Invalidates a key for the listed clients, except those in BCAST mode. `writer` is the client that
+    /// changed the key, or 0.
+    fn invalidate(&mut self, key: &[u8], ids: impl IntoIterator<Item = ClientId>, writer: ClientId) {
+        let keys = [key];
+        let mut message = Invalidation::new(Some(&keys));
+        for id in ids {
+            match self.tracking.get(id) {
+                None => {}
+                Some(tracker) if tracker.mode == TrackingMode::Broadcast => {}
+                // A NOLOOP client knows its own write, but must be notified of the next one.
+                Some(tracker) if tracker.noloop && id == writer => self.tracking.remember(id, key),
+                Some(_) => self.send_invalidation(id, &mut message),
+            }
+        }
+    }
+
+    fn send_invalidation(&mut self, id: ClientId, message: &mut Invalidation<'_>) {
+        let Some(tracker) = self.tracking.get_mut(id) else { return };
+        let (target, to) = match tracker.redirect {
+            None => (id, InvalidationTarget::Direct),
+            Some(other) => (other, InvalidationTarget::Redirected),
+        };
+        match (self.clients.index_of(target), to) {
+            (Some(index), InvalidationTarget::Direct) => self.push_to(index, &mut message.direct),
+            (Some(index), InvalidationTarget::Redirected) => self.push_to(index, &mut message.redirected),
+            (None, _) => {
+                tracker.redirect_broken = true;
+                if let Some(index) = self.clients.index_of(id) {
+                    self.push_to(index, &mut EncodedPush::new(Push::RedirectBroken(target)));
+                }
+            }
+        }
+    }
+
+    /// Sends the keys changed in this iteration to clients in BCAST mode, in one message per prefix.
+    pub(crate) fn broadcast_invalidations(&mut self) {
+        if self.tracking.prefix_count() == 0 {
+            return;
+        }
+        for broadcast in self.tracking.take_broadcasts() {
+            let all: Vec<&[u8]> = broadcast.keys.iter().map(|(key, _)| &**key).collect();
+            let mut to_all = Invalidation::new(Some(&all));
+            for id in broadcast.clients {
+                if !self.tracking.get(id).is_some_and(|tracker| tracker.noloop) {
+                    self.send_invalidation(id, &mut to_all);
+                    continue;
+                }
+                let others = broadcast.keys.iter().filter(|(_, changed_by)| *changed_by != id);
+                let others: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
+                if !others.is_empty() {
+                    self.send_invalidation(id, &mut Invalidation::new(Some(&others)));
+                }
+            }
+        }
+    }
+
+    /// Enforces `tracking-table-max-keys` by invalidating random keys.
+    pub(crate) fn limit_tracking_table(&mut self) {
+        let max = self.config.tracking_table_max_keys;
+        if self.tracking.key_count() <= max {
+            // Evicts nothing here, but resets the effort counter.
+            self.tracking.shrink(max, &mut self.keyspace.rng);
+            return;
+        }
+        for (key, ids) in self.tracking.shrink(max, &mut self.keyspace.rng) {
+            self.invalidate(&key, ids, 0);
+        }
+    }
+
+    /// Disables tracking for a client.
+    pub(crate) fn end_tracking(&mut self, client: &mut Client) {
+        if client.is_tracking {
+            client.is_tracking = false;
+            self.tracking.disable(client.id);
+            self.refresh_derived_state();
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Graceful shutdown, requested by SHUTDOWN, SIGTERM or SIGINT: waits for replicas, persists the dataset and
+//! requests the process exit.
+
+use super::Server;
+use super::environment::NetOp;
+use super::lifecycle::{Pause, PauseReason, PendingShutdown};
+use crate::client::state::{BlockReason, Client, ClientId};
+use crate::command::error::CmdError;
+use crate::config::ShutdownFlags;
+use crate::persistence::child::ChildKind;
+use crate::persistence::{AofFailure, AofState, Persistence};
+use aikv_sys::log;
+use aikv_sys::signals::{self, Signal, SignalMode};
+
+pub(super) const SHUTDOWN_FAILED: CmdError = CmdError::new("ERR Errors trying to SHUTDOWN. Check logs.");
+
+/// The result of starting a shutdown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShutdownResult {
+    /// The process exits now.
+    Exiting,
+    /// The process exits once the replicas have caught up.
+    Waiting,
+    /// The server keeps running.
+    Failed,
+}
+
+impl Server {
+    /// Records a shutdown signal. The next cron run acts on it.
+    pub fn shutdown_by_signal(&mut self, signal: Signal) {
+        log::warn!("Received {} scheduling shutdown...", signal_name(signal));
+        self.lifecycle.request_shutdown(signal);
+    }
+
+    /// Starts the shutdown that a signal requested, or continues one that is waiting for replicas.
+    pub(crate) fn shutdown_cron(&mut self) {
+        if self.lifecycle.pending_shutdown.is_some() {
+            return self.continue_shutdown();
+        }
+        let Some(signal) = self.lifecycle.take_shutdown_signal() else { return };
+        let flags = match signal {
+            Signal::Interrupt => self.config.shutdown_on_sigint,
+            _ => self.config.shutdown_on_sigterm,
+        };
+        if self.begin_shutdown(flags) == ShutdownResult::Failed {
+            let name = signal_name(signal);
+            log::warn!(
+                "{name} received but errors trying to shut down the server, check the logs for more \
+                 information"
+            );
+        }
+    }
+
+    /// Shuts down now, or pauses writes and waits for lagging replicas first, like `prepareForShutdown` in
+    /// Redis.
+    pub(super) fn begin_shutdown(&mut self, flags: ShutdownFlags) -> ShutdownResult {
+        if self.lifecycle.pending_shutdown.is_some() {
+            return ShutdownResult::Waiting;
+        }
+        log::warn!("User requested shutdown...");
+        let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
+        if flags.contains(ShutdownFlags::NOW) || wait_ms == 0 || self.lagging_replicas() == 0 {
+            return if self.finish_shutdown(flags) {
+                ShutdownResult::Exiting
+            } else {
+                ShutdownResult::Failed
+            };
+        }
+        self.request_replica_acks();
+        let until_ms = self.time.now.mono_ms() + wait_ms;
+        self.lifecycle.pending_shutdown = Some(PendingShutdown { flags, until_ms });
+        self.begin_pause(PauseReason::Shutdown, Pause { all: false, until_ms: u64::MAX });
+        log::info!("Waiting for replicas before shutting down.");
+        ShutdownResult::Waiting
+    }
+
+    /// Finishes a pending shutdown once the replicas have caught up or `shutdown-timeout` has passed.
+    fn continue_shutdown(&mut self) {
+        let Some(pending) = self.lifecycle.pending_shutdown else { return };
+        if self.time.now.mono_ms() < pending.until_ms && self.lagging_replicas() > 0 {
+            return;
+        }
+        if !self.finish_shutdown(pending.flags) {
+            log::warn!(
+                "Errors trying to shut down the server. Check the logs for more \
+            information."
+            );
+            self.cancel_shutdown();
+        }
+    }
+
+    /// Cancels a pending shutdown and fails the clients blocked in SHUTDOWN. Returns false if none was
+    /// pending.
+    pub(super) fn cancel_shutdown(&mut self) -> bool {
+        if self.lifecycle.pending_shutdown.take().is_none() {
+            return false;
+        }
+        let is_waiting = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Shutdown));
+        let waiting: Vec<ClientId> = self.clients.iter().filter(is_waiting).map(|client| client.id).collect();
+        for id in waiting {
+            let predicate = |reason: &BlockReason| matches!(reason, BlockReason::Shutdown);
+            self.unblock_with_reply(id, predicate, |server, client, _| {
+                server.reply_error(client, &SHUTDOWN_FAILED)
+            });
+        }
+        self.end_pause(PauseReason::Shutdown);
+        true
+    }
+
+    /// Persists the dataset as required and requests the process exit, like `finishShutdown` in Redis.
+    /// Returns false if persisting failed and the server keeps running.
+    fn finish_shutdown(&mut self, flags: ShutdownFlags) -> bool {
+        signals::set_mode(SignalMode::ShuttingDown);
+        self.log_replica_lag_at_shutdown();
+        if self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
+            log::warn!("There is a child saving an .rdb. Killing it!");
+        }
+        if !self.can_abort_rewrite(flags) {
+            signals::set_mode(SignalMode::Normal);
+            return false;
+        }
+        self.persistence.kill_child_now();
+        self.kill_debug_sessions();
+        let aof_flushed = self.final_aof_flush();
+        // If the AOF is enabled but incomplete, the next start would load old data or none.
+        let aof_incomplete = self.config.appendonly && self.persistence.aof.is_incomplete();
+        // The next start loads the AOF if it is enabled, and the RDB file otherwise.
+        let has_aof = self.config.appendonly && self.persistence.aof.state() == AofState::On;
+        let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
+            && (self.persistence.has_save_points(&self.config) || aof_incomplete);
+        let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && !self.is_loading();
+        // Do not archive an AOF that will still be written because this shutdown fails.
+        let archives_aof =
+            aof_incomplete && (!has_aof || aof_flushed || flags.contains(ShutdownFlags::FORCE));
+        let saved = !should_save
+            || (self.final_rdb_save()
+                && (!archives_aof || self.with_persistence(Persistence::archive_incomplete_aof)));
+        let (persisted, action) = match has_aof {
+            true if aof_flushed && aof_incomplete => (saved, "save the DB"),
+            true => (aof_flushed, "write the AOF"),
+            false => (saved, "save the DB"),
+        };
+        if !persisted && !flags.contains(ShutdownFlags::FORCE) {
+            log::error!("Error trying to {action}, can't exit.");
+            signals::set_mode(SignalMode::Normal);
+            return false;
+        }
+        log::warn!("AiKv is now ready to exit, bye bye...");
+        // Commands later in this iteration would be acknowledged but not persisted.
+        self.begin_pause(PauseReason::Shutdown, Pause { all: true, until_ms: u64::MAX });
+        self.lifecycle.is_exiting = true;
+        self.env.request(NetOp::Exit(0));
+        true
+    }
+
+    /// Flushes and fsyncs the AOF. Returns true if it contains every acknowledged write. That can hold
+    /// despite a write error, because the missing writes were rejected or never acknowledged, unless the
+    /// flush had been postponed.
+    fn final_aof_flush(&mut self) -> bool {
+        if self.persistence.aof.is_open() {
+            log::info!("Calling fsync() on the AOF file.");
+        }
+        let is_complete = self.with_persistence(Persistence::flush_aof_blocking);
+        let aof = &self.persistence.aof;
+        is_complete
+            || (matches!(aof.failure(), Some(AofFailure::Write(_)))
+                && !aof.has_unwritten_acked_writes(&self.repl_stream))
+    }
+
+    fn final_rdb_save(&mut self) -> bool {
+        log::info!("Saving the final RDB snapshot before exiting.");
+        let saved = self.with_persistence(Persistence::save_blocking).is_ok();
+        if !saved {
+            log::error!("Error trying to save the DB.");
+        }
+        saved
+    }
+
+    /// Returns true if the shutdown may kill or skip an AOF rewrite.
+    ///
+    /// The rewrite is needed if the AOF has no base file yet, or if it is missing writes that this server
+    /// made while it was a replica. An RDB file can stand in for it, but not under NOSAVE: a script may be
+    /// half done, or the dataset may be worse than the AOF.
+    fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
+        let is_first = self.persistence.aof.state() == AofState::WaitRewrite;
+        let is_needed = self.config.appendonly && self.persistence.aof.is_incomplete();
+        let is_rewriting =
+            self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::AofRewrite);
+        let no_fallback = flags.contains(ShutdownFlags::NOSAVE) || (is_first && is_rewriting);
+        if !is_needed || self.lifecycle.is_replica() || !no_fallback {
+            if is_rewriting {
+                log::warn!("There is a child rewriting the AOF. Killing it!");
+            }
+            return true;
+        }
+        let force = flags.contains(ShutdownFlags::FORCE);
+        let outcome = if force { "Exit anyway." } else { "can't exit." };
+        let problem =
+            if is_first { "Writing initial AOF" } else { "The AOF is incomplete until it is rewritten" };
+        log::warn!("{problem}, {outcome}");
+        force
+    }
+}
+
+fn signal_name(signal: Signal) -> &'static str {
+    match signal {
+        Signal::Interrupt => "SIGINT",
+        _ => "SIGTERM",
+    }
+}
