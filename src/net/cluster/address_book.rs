@@ -3,7 +3,7 @@
 //! there and not at its recorded address. The node is then dialed at the new address and sent an
 //! `ObservedAddress` message, so that it proposes the topology change.
 
-use super::{RaftThread, RaftThreadMsg, snapshot_transfer};
+use super::{RaftThread, RaftThreadMsg, blocking};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::topology::NodeId;
 use aikv_sys::log;
@@ -119,9 +119,9 @@ impl RaftThread {
             (self.dial_params(&node_id, recorded), self.dial_params(&node_id, observed));
         let thread_sender = self.thread_sender.clone();
         let work = move || {
-            if snapshot_transfer::probe(&old_target) {
+            if blocking::probe(&old_target) {
                 thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, recorded));
-            } else if snapshot_transfer::probe(&new_target) && !snapshot_transfer::probe(&old_target) {
+            } else if blocking::probe(&new_target) && !blocking::probe(&old_target) {
                 // The recorded address is probed twice. The node may have just started, and clients may be
                 // able to reach it only there.
                 thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, observed));

@@ -1,24 +1,19 @@
-//! Blocking exchanges with another node: the `CLUSTER MEET` request, snapshot transfers and address probes.
-//! Each runs on its own thread.
+//! Sends and receives Raft snapshots. Each transfer has its own thread and connection.
 
-use super::connection::{self, auth_tag, new_nonce};
-use super::{FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_END};
-use crate::net::blocking_conn::dial;
-use crate::server::environment::RemoteAddress;
-use crate::server::migrate_conn::MigrateTransport;
-use crate::tls::TlsContext;
+use super::blocking::{DialParams, connect_authenticated};
+use super::connection::NodeConn;
+use super::{FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_END, RaftThread, RaftThreadMsg, WARNING_LOG_INTERVAL_US};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::raft_group::RaftMessage;
+use aikv_cluster::topology::NodeId;
+use aikv_sys::clock::boot_time_us;
+use aikv_sys::{background, log};
+use bytes::Bytes;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::SocketAddr;
+use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
-/// Timeout for each step of a `CLUSTER MEET` request.
-const MEET_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for each step of an address probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for transferring one chunk of a snapshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the sender waits for the receiver to fsync a snapshot.
@@ -26,93 +21,64 @@ const FSYNC_TIMEOUT: Duration = Duration::from_secs(600);
 /// Size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A blocking connection and the timeout for each read or write.
-struct BlockingConn(Box<dyn MigrateTransport>, Duration);
-
-impl BlockingConn {
-    fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.send(bytes, self.1)
+impl RaftThread {
+    /// Moves a connection on which a snapshot has started to a separate thread, because disk writes can be
+    /// slow.
+    pub(super) fn receive_snapshot(&mut self, id: usize, first: Bytes) -> io::Result<()> {
+        let Some(mut conn) = self.connections.remove(&id) else { return Ok(()) };
+        self.poll.registry().deregister(conn.stream.source())?;
+        self.snapshots_received += 1;
+        let path = self.dir.join(format!("received-{}-{}.rdb", boot_time_us(), self.snapshots_received));
+        let (thread_sender, should_warn) = (self.thread_sender.clone(), self.should_warn_about_snapshot());
+        let work = move || match receive_snapshot(&mut conn, &first, &path) {
+            Ok(message) => thread_sender.send(RaftThreadMsg::SnapshotReceived(Box::new(conn), message)),
+            Err(error) => {
+                if should_warn {
+                    let (from, path) = (&conn.node_id, path.display());
+                    log::warn!("Receiving snapshot from node {from} into {path}: {error}");
+                }
+                let _left_for_the_next_start = std::fs::remove_file(&path);
+            }
+        };
+        background::spawn_thread("aikv-snapshot", work)
     }
 
-    fn send_frame(&mut self, kind: u8, bytes: &[u8]) -> io::Result<()> {
-        let length = (bytes.len() as u32 + 1).to_le_bytes();
-        self.send(&[&length[..], &[kind]].concat())?;
-        self.send(bytes)
+    /// Rate-limits warnings about snapshot transfers. A failed transfer is retried at once, possibly for
+    /// hours.
+    fn should_warn_about_snapshot(&mut self) -> bool {
+        let now_us = boot_time_us();
+        let is_allowed = now_us > self.last_snapshot_warning_us + WARNING_LOG_INTERVAL_US;
+        if is_allowed {
+            self.last_snapshot_warning_us = now_us;
+        }
+        is_allowed
     }
-}
 
-impl Read for BlockingConn {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.receive(buffer, self.1)
-    }
-}
-
-/// Sends a pipeline that produces `replies` single-line replies to a server's client port, and returns the
-/// last reply.
-///
-/// # Errors
-/// Returns the first error reply, or a description of the I/O error.
-pub fn send_meet_request(
-    to: &RemoteAddress,
-    tls: Option<&TlsContext>,
-    request: &[u8],
-    replies: usize,
-) -> Result<String, String> {
-    let describe = |error: io::Error| aikv_sys::util::text::io_error_text(&error);
-    let mut conn = BlockingConn(dial(&to.host, to.port, MEET_TIMEOUT, tls).map_err(describe)?, MEET_TIMEOUT);
-    conn.send(request).map_err(describe)?;
-    let mut lines = BufReader::new(conn).lines();
-    for left in (0..replies).rev() {
-        let line = lines.next().ok_or("the peer closed the connection")?.map_err(describe)?;
-        match (line.strip_prefix('-'), left) {
-            (Some(error), _) => return Err(error.to_owned()),
-            (None, 0) => return Ok(line.trim_start_matches('+').to_owned()),
-            (None, _) => {}
+    /// Sends a Raft snapshot on a separate thread and connection, because the transfer can take a long time.
+    pub(super) fn send_snapshot(&mut self, node_id: &NodeId, group: u64, message: RaftMessage) {
+        let (from, to, thread_sender) = (message.from, message.to, self.thread_sender.clone());
+        let Some(address) = self.address_of(node_id) else {
+            return thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, false));
+        };
+        let params = self.dial_params(node_id, address);
+        let should_warn = self.should_warn_about_snapshot();
+        let work = move || {
+            let sent = send_snapshot(&params, group, message);
+            if let Err(error) = sent.as_ref()
+                && should_warn
+            {
+                log::warn!("Failed to send snapshot to node at {address}: {error}");
+            }
+            thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, sent.is_ok()));
+        };
+        if background::spawn_thread("aikv-snapshot", work).is_err() {
+            self.thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, false));
         }
     }
-    Err("no reply received".to_owned())
-}
-
-/// Everything needed to open an authenticated connection to a node.
-pub struct DialParams {
-    pub my_id: String,
-    /// ID of the node that is expected at `address`.
-    pub node_id: String,
-    pub address: SocketAddr,
-    pub cluster_secret: String,
-    /// `None` for a plaintext connection.
-    pub tls: Option<TlsContext>,
-}
-
-/// Opens a one-way connection to a node and performs the node handshake.
-fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Result<BlockingConn> {
-    let DialParams { my_id: me, node_id: name, address: to, cluster_secret: key, tls } = params;
-    let nonce = new_nonce();
-    let socket = dial(&to.ip().to_string(), to.port(), timeout, tls.as_ref())?;
-    let mut conn = BufReader::new(BlockingConn(socket, timeout));
-    conn.get_mut().send(format!("AIKV {me} {nonce} -\n").as_bytes())?;
-    let mut line = String::new();
-    conn.read_line(&mut line)?;
-    let tokens: Vec<&str> = line.trim_end().split(' ').collect();
-    let ["AIKV", their_id, other_nonce, their_tag] = tokens[..] else {
-        return Err(io::Error::other("the peer is not an AiKv cluster node"));
-    };
-    let (nonces, node_ids) = ((&nonce[..], other_nonce), (&me[..], &name[..]));
-    if their_id != name || their_tag != auth_tag(key, "accept", nonces, node_ids) {
-        return Err(io::Error::other("authentication failed: the peer does not belong to this cluster"));
-    }
-    let mut conn = conn.into_inner();
-    conn.send(format!("{}\n", auth_tag(key, "dial", nonces, node_ids)).as_bytes())?;
-    Ok(conn)
-}
-
-/// Returns true if the expected node completes the handshake at the given address.
-pub fn probe(params: &DialParams) -> bool {
-    connect_authenticated(params, PROBE_TIMEOUT).is_ok()
 }
 
 /// Sends the snapshot file that `message` refers to, followed by the message itself.
-pub fn send_snapshot(params: &DialParams, group: u64, message: RaftMessage) -> io::Result<()> {
+fn send_snapshot(params: &DialParams, group: u64, message: RaftMessage) -> io::Result<()> {
     let path = String::from_utf8_lossy(message.snapshot_data().expect("the message carries a snapshot"))
         .into_owned();
     let mut file = File::open(path)?;
@@ -127,18 +93,14 @@ pub fn send_snapshot(params: &DialParams, group: u64, message: RaftMessage) -> i
     conn.send_frame(FRAME_SNAPSHOT_END, &ClusterMessage::Raft(group, message).encode().to_vec())?;
     // The receiver closes the connection once the snapshot is on disk. Wait for that before reporting
     // completion, because the receiver could not use further entries until then.
-    conn.1 = FSYNC_TIMEOUT;
+    conn.timeout = FSYNC_TIMEOUT;
     while conn.read(&mut chunk).is_ok_and(|n| n > 0) {}
     Ok(())
 }
 
 /// Receives the rest of a snapshot after its `first` chunk, writes it to `path` and fsyncs it. Returns the
 /// Raft message that followed the file, changed to refer to `path`.
-pub fn receive_snapshot(
-    conn: &mut connection::NodeConn,
-    first: &[u8],
-    path: &Path,
-) -> io::Result<ClusterMessage> {
+fn receive_snapshot(conn: &mut NodeConn, first: &[u8], path: &Path) -> io::Result<ClusterMessage> {
     conn.set_blocking(CHUNK_TIMEOUT)?;
     let mut file = File::create(path)?;
     file.write_all(first)?;

@@ -5,11 +5,8 @@ use crate::config::PrimaryAddress;
 use crate::propagation::{ReplOffset, SinkId};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::raft_group::ApplyTask;
-use aikv_cluster::topology::merge::JOIN_IN_PROGRESS;
 use aikv_cluster::topology::slot_migration::ranges_contain;
-use aikv_cluster::topology::{
-    JoinTarget, JoiningNode, NodeAddress, NodeId, Topology, TopologyChange, TopologyError,
-};
+use aikv_cluster::topology::{NodeId, Topology, TopologyChange};
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
 use std::collections::VecDeque;
@@ -383,94 +380,6 @@ impl ClusterState {
         self.pending_proposals.extract_if(.., is_complete).map(|pending| pending.client).collect()
     }
 
-    /// Handles the other server's response in a `CLUSTER MEET` handshake (see `server::cluster::meet`).
-    /// Returns the node that the Raft thread must connect to, with the secret of its cluster, if there is
-    /// one.
-    ///
-    /// # Errors
-    /// Returns an error reply for the client if the response is malformed.
-    pub fn handle_meet_response(
-        &mut self,
-        proposal_id: u64,
-        response: &str,
-        host: &str,
-        deadline_ms: u64,
-    ) -> Result<Option<JoinTarget>, TopologyError> {
-        let invalid = || format!("ERR Invalid CLUSTER MEET response from {host}");
-        let (verb, rest) = response.split_once(' ').ok_or_else(invalid)?;
-        let joining;
-        let node = match verb {
-            "join" => {
-                let (observed_host, text) = rest.split_once(' ').ok_or_else(invalid)?;
-                let mut joining_node = JoiningNode::decode(text).ok_or_else(invalid)?;
-                if joining_node.address.host.is_empty() {
-                    joining_node.address.host = host.to_owned();
-                }
-                self.learn_my_host(observed_host);
-                self.send(ClusterRequest::Propose(proposal_id, TopologyChange::AddNode(joining_node)));
-                return Ok(None);
-            }
-            "come" => {
-                let tokens: Vec<&str> = rest.split(' ').collect();
-                let [cluster_secret, node, cluster_port, checksum] = tokens[..] else {
-                    return Err(invalid());
-                };
-                let cluster_port = cluster_port.parse().map_err(|_| invalid())?;
-                let (cluster_secret, host) = (cluster_secret.to_owned(), host.to_owned());
-                let target = JoinTarget { cluster_secret, node_id: node.to_owned(), host, cluster_port };
-                if self.topology.nodes.len() > 1 {
-                    let checksum = checksum.parse().map_err(|_| invalid())?;
-                    self.send(ClusterRequest::Propose(
-                        proposal_id,
-                        TopologyChange::JoinCluster(target, checksum),
-                    ));
-                    return Ok(None);
-                }
-                self.cluster_secret.clone_from(&target.cluster_secret);
-                joining = Some(target);
-                node
-            }
-            "unite" => {
-                let incoming_topology = Topology::decode(&rest.replace('\t', "\n")).ok_or_else(invalid)?;
-                self.send(ClusterRequest::Propose(
-                    proposal_id,
-                    TopologyChange::MergeIn(Box::new(incoming_topology)),
-                ));
-                return Ok(None);
-            }
-            "known" => {
-                // The node may have moved to an address that the topology does not have yet.
-                let (name, cluster_port) = rest.split_once(' ').ok_or_else(invalid)?;
-                let (cluster_secret, node, host) =
-                    (self.cluster_secret.clone(), name.to_owned(), host.to_owned());
-                let cluster_port = cluster_port.parse().map_err(|_| invalid())?;
-                let is_other = name != self.my_id && self.topology.nodes.contains_key(name);
-                joining =
-                    is_other.then_some(JoinTarget { cluster_secret, node_id: node, host, cluster_port });
-                name
-            }
-            _ => return Err(invalid()),
-        };
-        let pending = self.pending_proposals.iter_mut().find(|pending| pending.id == proposal_id);
-        pending.into_iter().for_each(|pending| pending.awaited_node = Some((node.to_owned(), deadline_ms)));
-        Ok(joining)
-    }
-
-    /// Proposes `observed_host`, the address at which another node sees this one, if the topology has no host
-    /// for this node yet.
-    pub fn learn_my_host(&mut self, observed_host: &str) {
-        if let Some(node) = self
-            .topology
-            .nodes
-            .get(&self.my_id)
-            .filter(|node| node.address.host.is_empty() && !observed_host.is_empty())
-        {
-            let address = NodeAddress { host: observed_host.to_owned(), ..node.address.clone() };
-            let change = TopologyChange::SetAddress(self.my_id.clone(), address);
-            self.send(ClusterRequest::Propose(0, change));
-        }
-    }
-
     /// Returns the IDs of pending proposals whose deadline has passed and cancels their `CLUSTER MEET`
     /// handshakes. The caller must reply to the clients.
     pub fn take_timed_out(&mut self, now_ms: u64) -> Vec<u64> {
@@ -489,61 +398,5 @@ impl ClusterState {
     /// Returns this cluster's topology in the form that another cluster needs for a merge.
     pub fn topology_for_merge(&mut self) -> Topology {
         self.topology.with_new_meta_ids(&mut self.rng)
-    }
-
-    /// Returns the description that this node presents when it joins another cluster as `member`.
-    pub fn to_joining_node(&self, member: u64) -> Result<JoiningNode, TopologyError> {
-        let (id, shard) = self
-            .topology
-            .shard_of(&self.my_id)
-            .ok_or("ERR This node is missing from its cluster topology")?;
-        let shard_member = shard
-            .members
-            .iter()
-            .find(|(_, name)| **name == self.my_id)
-            .map_or(0, |(shard_member, _)| *shard_member);
-        let address = self.topology.nodes[&self.my_id].address.clone();
-        Ok(JoiningNode {
-            node_id: self.my_id.clone(),
-            address,
-            meta_member_id: member,
-            shard: (id, shard_member),
-            slots: self.topology.slot_ranges(id),
-        })
-    }
-}
-
-impl ClusterState {
-    /// Handles a meet request from another multi-node cluster and returns the response.
-    ///
-    /// The requester retries until both steps of the merge are done: the larger cluster copies the smaller
-    /// one's topology, and once that copy is current, the smaller cluster commits to joining. `requester`
-    /// identifies the other cluster, and `come` is the response that directs its nodes to this node.
-    pub fn handle_merge_request(
-        &mut self,
-        theirs: Topology,
-        requester: JoinTarget,
-        come: &str,
-    ) -> Result<String, TopologyError> {
-        if self.topology.merging_into.is_some() || theirs.merging_into.is_some() {
-            return Err(JOIN_IN_PROGRESS.to_owned());
-        }
-        if self.topology.merge_rank() < theirs.merge_rank() {
-            theirs.check_merge(&self.topology)?;
-            if !theirs.includes(&self.topology) {
-                return Ok(format!("unite {}", self.topology_for_merge().encode().replace('\n', "\t")));
-            }
-            self.send(ClusterRequest::Propose(
-                0,
-                TopologyChange::JoinCluster(requester, self.topology.checksum()),
-            ));
-            return Err(JOIN_IN_PROGRESS.to_owned());
-        }
-        self.topology.check_merge(&theirs)?;
-        if self.topology.includes(&theirs) {
-            return Ok(format!("{come} {}", theirs.checksum()));
-        }
-        self.send(ClusterRequest::Propose(0, TopologyChange::MergeIn(Box::new(theirs))));
-        Err(JOIN_IN_PROGRESS.to_owned())
     }
 }

@@ -1,0 +1,100 @@
+//! Blocking connections to other servers, for the helper threads that send `CLUSTER MEET` requests, transfer
+//! snapshots and probe addresses.
+
+use super::RaftThread;
+use super::connection::{auth_tag, new_nonce};
+use crate::net::blocking_conn::dial;
+use crate::server::migrate_conn::MigrateTransport;
+use crate::tls::TlsContext;
+use aikv_cluster::topology::NodeId;
+use std::io::{self, BufRead, BufReader, Read};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Timeout for each step of an address probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A blocking connection and the timeout for each read or write.
+pub struct BlockingConn {
+    transport: Box<dyn MigrateTransport>,
+    pub timeout: Duration,
+}
+
+impl BlockingConn {
+    pub fn dial(
+        host: &str,
+        port: u16,
+        timeout: Duration,
+        tls: Option<&TlsContext>,
+    ) -> io::Result<BlockingConn> {
+        Ok(BlockingConn { transport: dial(host, port, timeout, tls)?, timeout })
+    }
+
+    pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.transport.send(bytes, self.timeout)
+    }
+
+    pub fn send_frame(&mut self, kind: u8, bytes: &[u8]) -> io::Result<()> {
+        let length = (bytes.len() as u32 + 1).to_le_bytes();
+        self.send(&[&length[..], &[kind]].concat())?;
+        self.send(bytes)
+    }
+}
+
+impl Read for BlockingConn {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.transport.receive(buffer, self.timeout)
+    }
+}
+
+/// Everything needed to open an authenticated connection to a node.
+pub struct DialParams {
+    pub my_id: String,
+    /// ID of the node that is expected at `address`.
+    pub node_id: String,
+    pub address: SocketAddr,
+    pub cluster_secret: String,
+    /// `None` for a plaintext connection.
+    pub tls: Option<TlsContext>,
+}
+
+/// Opens a one-way connection to a node and performs the node handshake.
+pub fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Result<BlockingConn> {
+    let DialParams { my_id: me, node_id: name, address: to, cluster_secret: key, tls } = params;
+    let nonce = new_nonce();
+    let conn = BlockingConn::dial(&to.ip().to_string(), to.port(), timeout, tls.as_ref())?;
+    let mut conn = BufReader::new(conn);
+    conn.get_mut().send(format!("AIKV {me} {nonce} -\n").as_bytes())?;
+    let mut line = String::new();
+    conn.read_line(&mut line)?;
+    let tokens: Vec<&str> = line.trim_end().split(' ').collect();
+    let ["AIKV", their_id, other_nonce, their_tag] = tokens[..] else {
+        return Err(io::Error::other("the peer is not an AiKv cluster node"));
+    };
+    let (nonces, node_ids) = ((&nonce[..], other_nonce), (&me[..], &name[..]));
+    if their_id != name || their_tag != auth_tag(key, "accept", nonces, node_ids) {
+        return Err(io::Error::other("authentication failed: the peer does not belong to this cluster"));
+    }
+    let mut conn = conn.into_inner();
+    conn.send(format!("{}\n", auth_tag(key, "dial", nonces, node_ids)).as_bytes())?;
+    Ok(conn)
+}
+
+/// Returns true if the expected node completes the handshake at the given address.
+pub fn probe(params: &DialParams) -> bool {
+    connect_authenticated(params, PROBE_TIMEOUT).is_ok()
+}
+
+impl RaftThread {
+    /// Returns the parameters that a helper thread needs to open its own connection to a node.
+    pub(super) fn dial_params(&self, node_id: &NodeId, to: SocketAddr) -> DialParams {
+        let (my_id, cluster_secret) = (self.my_id.clone(), self.identity.cluster_secret.clone());
+        DialParams {
+            my_id,
+            node_id: node_id.clone(),
+            address: to,
+            cluster_secret,
+            tls: self.tls.outgoing().cloned(),
+        }
+    }
+}

@@ -1,0 +1,334 @@
+//! Connects the keyspace to the shard's Raft log. A primary submits the writes that it has executed, and a
+//! replica applies committed entries. Role changes and Raft snapshots are handled here too.
+
+use crate::client::Clients;
+use crate::client::state::{Client, ClientRole, CloseMode, HeldReply};
+use crate::command::table::Command;
+use crate::config::WriteAcks;
+use crate::persistence::rdb::load::RdbLoad;
+use crate::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
+use crate::resp::QueryBuffer;
+use crate::server::Server;
+use crate::server::cluster::state::ShardRole;
+use crate::server::exec::held_replies::reveals_data;
+use crate::server::lifecycle::{LoadSource, Pause, PauseReason};
+use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
+use crate::server::replication::primary::new_repl_id;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::raft_group::{ApplyResult, ApplyTask, GroupSnapshot, SnapshotSource};
+use aikv_sys::log;
+use aikv_sys::util::hash_slot::SLOTS;
+use bytes::Bytes;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+/// Target size of a Raft entry. Entries are split only between execution units, so they can be larger.
+const ENTRY_BYTES: usize = 1 << 20;
+/// Maximum time for which clients are paused during a leadership transfer.
+const LEADER_TRANSFER_PAUSE_MS: u64 = 2_000;
+
+impl Server {
+    /// Runs the queued apply tasks. Stops while data is loading or a busy script is suspended.
+    pub(crate) fn run_apply_tasks(&mut self) {
+        while !self.lifecycle.is_loading()
+            && !self.scripting.is_suspended()
+            && let Some(task) = self.cluster.as_mut().and_then(|cluster| cluster.apply_queue.pop_front())
+        {
+            match task {
+                ApplyTask::Apply(entries, index) => {
+                    entries.iter().for_each(|entry| self.apply_entry(entry));
+                    // Earlier local writes are now known to be committed. Otherwise a snapshot would have
+                    // been loaded first.
+                    self.with_cluster(|cluster| {
+                        (cluster.applied_index, cluster.has_uncommitted_writes) = (Some(index), false)
+                    });
+                }
+                ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
+                ApplyTask::BecomePrimary(term) => {
+                    if self.cluster.as_mut().is_some_and(|cluster| !cluster.propose_promotion(term)) {
+                        self.become_shard_primary(term);
+                    }
+                }
+                ApplyTask::Pause(term) => {
+                    self.with_cluster(|cluster| cluster.role = ShardRole::Transferring(term));
+                    let until_ms = self.time.now.mono_ms() + LEADER_TRANSFER_PAUSE_MS;
+                    self.begin_pause(PauseReason::Failover, Pause { all: true, until_ms });
+                    self.submit_executed_writes();
+                    self.send_apply_result(ApplyResult::Paused(term));
+                }
+                ApplyTask::StepDown(term) => self.step_down(Some(term)),
+                ApplyTask::LoadSnapshot(snapshot) => self.load_raft_snapshot(&snapshot),
+                ApplyTask::SaveSnapshot(request_id) => {
+                    self.with_cluster(|cluster| cluster.pending_snapshot = Some(request_id))
+                }
+            }
+        }
+    }
+
+    fn send_apply_result(&mut self, result: ApplyResult) {
+        self.with_cluster(|cluster| cluster.send(ClusterRequest::ApplyResult(cluster.member, result)));
+    }
+
+    // ---- primary ----
+
+    pub(super) fn become_shard_primary(&mut self, term: u64) {
+        let is_new = self.cluster.as_ref().is_some_and(|cluster| cluster.term() != Some(term));
+        if is_new {
+            self.lifecycle.set_replica(false);
+            let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
+            self.close_replicas();
+            self.repl_stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous: Some((old, end)) }, end);
+            let sink = self.add_sink(SinkKind::RaftGroup);
+            self.with_cluster(|cluster| {
+                (cluster.sink, cluster.term_start_offset, cluster.applied_index) = (Some(sink), end, None)
+            });
+            self.update_quorum_durability();
+        }
+        self.with_cluster(|cluster| {
+            (cluster.role, cluster.leaderless_since_ms, cluster.has_uncommitted_writes) =
+                (ShardRole::Primary(term), None, false);
+        });
+        if is_new {
+            self.find_slots_to_trim();
+        }
+        self.refresh_derived_state();
+        self.end_pause(PauseReason::Failover);
+        self.resume_postponed_clients();
+        self.send_apply_result(ApplyResult::BecamePrimary(term));
+    }
+
+    /// Makes replies to writes wait for a quorum if this node is primary and `cluster-write-acks` is
+    /// `quorum`.
+    pub(crate) fn update_quorum_durability(&mut self) {
+        let has_sink = self.cluster.as_ref().is_some_and(|cluster| cluster.sink.is_some());
+        self.repl_stream.set_quorum_required(has_sink && self.config.cluster_write_acks == WriteAcks::Quorum);
+    }
+
+    /// Schedules trimming of migrated slots whose keys a previous primary may have left behind.
+    fn find_slots_to_trim(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let is_migrated = |slot: &u16| {
+            cluster.topology.can_trim_slot(*slot, cluster.shard) && !cluster.may_hold_keys(*slot)
+        };
+        let keyspace = &self.keyspace;
+        let migrated = (0..SLOTS).filter(|slot| keyspace.db(0).slot_len(*slot) > 0).filter(is_migrated);
+        cluster.slots_to_trim = migrated.collect();
+        cluster.propose_trim_barrier();
+    }
+
+    /// Deletes the remaining keys of migrated slots if the given proposal is the applied trim barrier.
+    pub(super) fn trim_migrated_slots(&mut self, proposal_id: u64, is_applied: bool) {
+        let slots = self
+            .cluster
+            .as_mut()
+            .map_or(Vec::new(), |cluster| cluster.take_slots_to_trim(proposal_id, is_applied));
+        if slots.is_empty() {
+            return;
+        }
+        slots.iter().for_each(|slot| self.stats.slots.reset_slot(*slot));
+        let keys: usize = slots.iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum();
+        if keys > 0 {
+            let count = slots.len();
+            log::info!("Deleting {keys} keys in {count} slots now owned by another shard");
+        }
+        self.trim_slots(&slots);
+        self.reconcile_slot_migrations();
+    }
+
+    /// Makes this node a replica. Clients with held replies are disconnected, because it is unknown whether
+    /// their writes will commit. If `term` is given, the Raft thread is notified that this node has stopped
+    /// executing in that term.
+    pub(crate) fn step_down(&mut self, term: Option<u64>) {
+        self.submit_executed_writes();
+        self.reset_slot_migrations();
+        let Some(cluster) = &mut self.cluster else { return };
+        cluster.has_uncommitted_writes |= cluster.term().is_some();
+        (cluster.pending_promotion, cluster.leaderless_since_ms) = (None, None);
+        cluster.role = ShardRole::Replica;
+        if let Some(sink) = cluster.sink.take() {
+            for index in self.clients.held_indexes() {
+                self.close_client(index, CloseMode::Now);
+            }
+            self.repl_stream.ack(sink, SinkAck::Closed);
+            self.update_quorum_durability();
+        }
+        self.lifecycle.set_replica(true);
+        self.refresh_derived_state();
+        self.unblock_clients_on_role_change();
+        if let Some(term) = term {
+            self.send_apply_result(ApplyResult::SteppedDown(term));
+        }
+        // Clients paused for a leadership transfer are now redirected to the new primary.
+        self.end_pause(PauseReason::Failover);
+    }
+
+    /// Submits newly executed writes to the Raft thread as log entries, and starts a requested Raft snapshot.
+    /// Called once per event loop iteration.
+    pub(crate) fn submit_executed_writes(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        if let (Some(sink), Some(term)) = (cluster.sink, cluster.term()) {
+            let mut entry = Vec::new();
+            while let Some(chunk) = self.repl_stream.read_chunk(sink, usize::MAX) {
+                entry.extend_from_slice(&chunk.bytes);
+                let offset = self.repl_stream.read_offset(sink);
+                if (chunk.ends_unit && entry.len() >= ENTRY_BYTES) || offset == self.repl_stream.end_offset()
+                {
+                    let effects = Bytes::from(std::mem::take(&mut entry));
+                    self.track_writes_for_export(&effects);
+                    self.send_apply_result(ApplyResult::Executed {
+                        term,
+                        commands: effects,
+                        end_offset: offset.0,
+                    });
+                }
+            }
+            self.repl_stream.trim();
+        }
+        let is_snapshot_requested =
+            self.cluster.as_ref().is_some_and(|cluster| cluster.pending_snapshot.is_some());
+        if is_snapshot_requested && !self.persistence.has_child() && !self.scripting.is_suspended() {
+            self.start_raft_snapshot();
+        }
+    }
+
+    /// Releases the replies that were waiting for the replication stream to commit up to `offset`.
+    fn on_writes_committed(&mut self, offset: ReplOffset) {
+        if let Some(sink) = self.cluster.as_ref().and_then(|cluster| cluster.sink) {
+            self.repl_stream.ack(sink, SinkAck::Fsynced(offset));
+            self.clients.release_held_replies(self.repl_stream.durable_offset());
+            self.process_aof_waits();
+            self.maybe_propose_cutover();
+        }
+    }
+
+    /// Holds the client's replies from output offset `start` if they depend on data and the leader lease has
+    /// expired. Without a lease, another node may already be primary, and the replies could be stale. They
+    /// are released once a later entry commits; a PING is appended if no uncommitted entry exists.
+    pub(crate) fn hold_reply_without_lease(
+        &mut self,
+        client: &mut Client,
+        start: u64,
+        mut commands: impl Iterator<Item = &'static Command>,
+    ) {
+        let Some(cluster) =
+            self.cluster.as_ref().filter(|_| self.config.cluster_write_acks == WriteAcks::Quorum)
+        else {
+            return;
+        };
+        if !cluster.is_primary()
+            || client.output_end() <= start
+            || cluster.has_valid_lease(self.time.clock.boot_time_us())
+        {
+            return;
+        }
+        // Commands that do not depend on data, such as CLUSTER INFO, must work during an outage.
+        if !commands.any(reveals_data) {
+            return;
+        }
+        if self.repl_stream.durable_offset() >= self.repl_stream.end_offset() {
+            self.repl_stream.append_control_command(&[b"PING"]);
+        }
+        let position = self.repl_stream.end_offset();
+        self.clients.hold(client, HeldReply { output_offset: start, repl_offset: position, wrote: false });
+    }
+
+    // ---- replica ----
+
+    /// Applies the commands in a committed Raft entry and forwards them to this node's replication stream.
+    fn apply_entry(&mut self, entry: &Bytes) {
+        let mut client = Clients::internal(self.time.now.mono_ms());
+        client.role = ClientRole::Primary;
+        let mut input = QueryBuffer::new();
+        input.feed(entry);
+        loop {
+            self.apply_replicated_batch(&mut client, &mut input);
+            if client.close.is_some() || !input.has_more() {
+                break;
+            }
+        }
+        self.repl_stream.forward(entry, client.db);
+        self.repl_stream.trim();
+    }
+
+    // ---- snapshots ----
+
+    fn load_raft_snapshot(&mut self, snapshot: &GroupSnapshot) {
+        self.empty_for_full_resync();
+        self.with_cluster(|cluster| {
+            (cluster.applied_index, cluster.has_uncommitted_writes) =
+                (Some(snapshot.last_included.index), false)
+        });
+        if snapshot.data.is_empty() {
+            self.restart_aof_if_stopped();
+            return self.send_apply_result(ApplyResult::SnapshotLoaded);
+        }
+        let path = PathBuf::from(String::from_utf8_lossy(&snapshot.data).into_owned());
+        match self.with_persistence(|_, world| RdbLoad::open(&path, world)) {
+            Ok(loading) => {
+                let load =
+                    LoadJob { input: LoadInput::Rdb(Box::new(loading)), requester: LoadRequester::RaftGroup };
+                self.start_load(LoadSource::FullResync, load);
+                // Start loading now, so that a small snapshot finishes before any client sees `LOADING`.
+                self.step_load();
+            }
+            Err(error) => {
+                self.exit_with_error(format!("Failed to load the Raft snapshot {}: {error}", path.display()))
+            }
+        }
+    }
+
+    /// Resumes normal operation after a Raft snapshot has been loaded. The argument is the snapshot's
+    /// replication ID and offset.
+    pub(crate) fn on_raft_snapshot_loaded(&mut self, (id, offset): (String, u64)) {
+        let id = if id.is_empty() { new_repl_id() } else { id };
+        self.reset_repl_stream(id, ReplOffset(offset));
+        self.repl_stream.mark_shared();
+        self.restart_aof_if_stopped();
+        self.refresh_derived_state();
+        self.serve_blocked_after_load();
+        self.send_apply_result(ApplyResult::SnapshotLoaded);
+        self.run_apply_tasks();
+    }
+
+    fn start_raft_snapshot(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let Some(request_id) = cluster.pending_snapshot.take() else { return };
+        let source = cluster
+            .term()
+            .map(SnapshotSource::Primary)
+            .or(cluster.applied_index.map(SnapshotSource::Applied));
+        cluster.snapshot_count += 1;
+        let name = format!("saved-{}-{}.rdb", self.time.clock.boot_time_us(), cluster.snapshot_count);
+        let file = cluster.dir.join(name);
+        self.repl_stream.mark_shared();
+        let started = source.filter(|_| {
+            let saving = self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file));
+            if let Err(error) = &saving {
+                log::warn!("Failed to start a Raft snapshot: {error}");
+            }
+            saving.is_ok()
+        });
+        match started {
+            Some(source) => {
+                self.send_apply_result(ApplyResult::SnapshotStarted(request_id, source));
+                self.with_cluster(|cluster| cluster.snapshot_in_progress = Some((request_id, file)));
+            }
+            None => self.send_apply_result(ApplyResult::SnapshotFinished(request_id, None)),
+        }
+    }
+
+    /// Reports to the Raft thread that the child process writing a Raft snapshot has exited.
+    pub(crate) fn on_raft_snapshot_saved(&mut self, saved: bool) {
+        if let Some(cluster) = &mut self.cluster
+            && let Some((request_id, file)) = cluster.snapshot_in_progress.take()
+        {
+            if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
+                cluster.raft_status.snapshot_bytes.store(metadata.len(), Ordering::Relaxed);
+            }
+            self.send_apply_result(ApplyResult::SnapshotFinished(
+                request_id,
+                saved.then(|| file.into_os_string().into_encoded_bytes().into()),
+            ));
+        }
+    }
+}

@@ -1,0 +1,310 @@
+//! Starts a cluster node: recovers its identity and Raft members from disk, chooses its cluster port and
+//! announces its address.
+
+use crate::server::Server;
+use crate::server::cluster::state::ClusterState;
+use crate::server::environment::{NetOp, RaftStartParams};
+use crate::server::lifecycle::PauseReason;
+use aikv_cluster::multi_raft::{
+    ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, SharedRaftStatus, bootstrap_members,
+    recover_topology,
+};
+use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
+use aikv_cluster::raft_group::safety_rules::SafetyRules;
+use aikv_cluster::raft_group::{self, RaftConfig};
+use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology, TopologyChange};
+use aikv_cluster::wal;
+use aikv_sys::log;
+use aikv_sys::process::{os_random, os_random_u64};
+use aikv_sys::util::digest::hex;
+use aikv_sys::util::rng::Rng;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The default cluster port is the client port plus this offset, so 6379 maps to 50051. If the sum is too
+/// high, [`REDIS_BUS_PORT_OFFSET`] is used instead.
+const CLUSTER_PORT_OFFSET: u32 = 43_672;
+/// The offset of the cluster bus port in Redis.
+const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
+
+/// Returns the default cluster port for a client port.
+pub fn default_cluster_port(port: u16) -> u16 {
+    let port = u32::from(port);
+    let fits = |port: &u32| *port <= u32::from(u16::MAX);
+    let first_fit = [port + CLUSTER_PORT_OFFSET, port + REDIS_BUS_PORT_OFFSET].into_iter().find(fits);
+    first_fit.map_or(port.saturating_sub(REDIS_BUS_PORT_OFFSET) as u16, |port| port as u16)
+}
+
+/// Everything that a server needs to start as a cluster node.
+pub struct NodeBootstrap {
+    pub identity: NodeIdentity,
+    /// The members recovered from disk. If empty, the node bootstraps a single-node cluster.
+    pub recovered: Vec<RecoveredMember>,
+    /// Directory that holds the node file, the WAL and the Raft snapshots.
+    pub dir: PathBuf,
+    pub settings: RaftConfig,
+    /// The enabled safety rules. Only tests disable any.
+    pub rules: SafetyRules,
+    /// Seed for the node's random choices, so that simulations are reproducible.
+    pub seed: u64,
+}
+
+impl Server {
+    /// Returns true if the server must start in cluster mode: either `cluster-enabled` is set, or it was a
+    /// cluster node when it last ran and is not configured as a replica.
+    pub(crate) fn should_start_in_cluster_mode(&self) -> bool {
+        self.config.cluster_enabled
+            || (self.config.replicaof.is_none() && node_file::has_node_file(self.identifying_port()))
+    }
+
+    /// Claims the cluster directory and recovers its contents. `is_configured` is true if `cluster-enabled`
+    /// requested cluster mode, and false if a command did.
+    ///
+    /// This is the only step of entering cluster mode that can fail. After an error, the server keeps its
+    /// previous mode, including at its next start.
+    pub fn prepare_node_bootstrap(&mut self, is_configured: bool) -> Result<NodeBootstrap, String> {
+        let was_node = node_file::has_node_file(self.identifying_port());
+        let dir = node_file::lock_node_dir(self.identifying_port(), is_configured);
+        let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
+        self.recover_node_bootstrap(dir.clone()).inspect_err(|_| {
+            if !is_configured && !was_node {
+                node_file::remove_node_file(&dir);
+            }
+        })
+    }
+
+    /// Switches this server to cluster mode.
+    pub fn enable_cluster_mode(&mut self, bootstrap: NodeBootstrap) {
+        self.partition_keyspace_by_slot();
+        // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
+        self.persistence.rdb.automatic = false;
+        self.start_cluster_node(bootstrap);
+    }
+
+    /// Recovers the node identity and Raft members from `dir`. Creates a new identity if the directory has
+    /// none.
+    pub(crate) fn recover_node_bootstrap(&mut self, dir: PathBuf) -> Result<NodeBootstrap, String> {
+        let describe = |error: std::io::Error| format!("{}: {error}", self.config.dir.join(&dir).display());
+        let random = |length: usize| {
+            let mut bytes = vec![0; length];
+            os_random(&mut bytes);
+            hex(&bytes)
+        };
+        let (wall_ms, new) = (self.time.clock.wall_ms(), || (random(20), random(32)));
+        let (identity, durability) = NodeIdentity::open(&dir, wall_ms, new).map_err(describe)?;
+        let mut recovered = wal::load_members(&dir, durability).map_err(describe)?;
+        let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
+        let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
+        if !recovered.is_empty() && !is_complete {
+            log::warn!("Discarding cluster state of an interrupted first start or reset");
+            wal::reset_cluster_state(&dir, false).map_err(describe)?;
+            recovered.clear();
+        }
+        wal::remove_orphan_snapshots(&dir, &recovered).map_err(describe)?;
+        if durability != DiskIntegrity::Intact && !recovered.is_empty() {
+            log::warn!(
+                "Detected a power loss or a copied data directory. This node will recover committed entries \
+                from other nodes before it votes again"
+            );
+        }
+        let (settings, rules, seed) = (RaftConfig::default(), SafetyRules::default(), os_random_u64());
+        Ok(NodeBootstrap { identity, recovered, dir, settings, rules, seed })
+    }
+
+    /// Creates the [`ClusterState`] and the Raft groups, and requests that the network layer start the Raft
+    /// thread. The node starts as a replica.
+    pub fn start_cluster_node(&mut self, bootstrap: NodeBootstrap) {
+        let NodeBootstrap { identity, recovered: found, dir, settings, rules, seed } = bootstrap;
+        let (name, incarnation) = (identity.node_id.clone(), identity.incarnation);
+        let mut rng = Rng::from_seed(seed);
+        let last_topology = recover_topology(&found).filter(|topology| topology.nodes.contains_key(&name));
+        self.restore_cluster_port(
+            &dir,
+            last_topology.as_ref().map(|topology| &topology.nodes[&name].address),
+        );
+        let cluster_port = self.cluster_port();
+        let mut random_id = || rng.next_u64() | 1;
+        let single_node = Topology::single_node(JoiningNode {
+            node_id: name.clone(),
+            address: self.my_address(),
+            meta_member_id: random_id(),
+            shard: (random_id(), random_id()),
+            slots: Vec::new(),
+        });
+        let node_timeout_us = self.node_timeout_us();
+        let recovered = if found.is_empty() { bootstrap_members(&name, &single_node) } else { found };
+        let params = MultiRaftParams {
+            node_id: name.clone(),
+            incarnation,
+            members: recovered.clone(),
+            config: settings,
+            node_timeout_us,
+            rules,
+            seed: rng.next_u64(),
+            now_us: self.time.clock.boot_time_us(),
+        };
+        let (multi_raft, raft_status) = (MultiRaft::new(params), Arc::<SharedRaftStatus>::default());
+        let credentials = (name.clone(), identity.cluster_secret.clone());
+        let mut cluster = ClusterState::new(
+            credentials,
+            Arc::new(single_node),
+            Arc::clone(&raft_status),
+            (dir.clone(), rng),
+        );
+        cluster.member = multi_raft.data_member_id();
+        // Serve the last persisted topology to clients that arrive before the Raft groups have started.
+        if let Some(mut topology) = last_topology {
+            let myself = topology.nodes.get_mut(&name).expect("the topology contains this node");
+            myself.address.hostname.clone_from(&self.config.cluster_announce_hostname);
+            cluster.topology = Arc::new(topology);
+        }
+        let fsync_always = Arc::clone(&cluster.fsync_always);
+        log::info!("Starting in cluster mode with node ID {name}");
+        self.cluster = Some(Box::new(cluster));
+        // End any write stall left from before a CLUSTER RESET.
+        self.end_pause(PauseReason::Backpressure);
+        self.lifecycle.set_replica(true);
+        self.refresh_derived_state();
+        self.env.request(NetOp::StartRaftThread(Box::new(RaftStartParams {
+            multi_raft,
+            identity,
+            recovered,
+            dir,
+            cluster_port,
+            status: raft_status,
+            fsync_always,
+        })));
+    }
+
+    /// Returns the plaintext and TLS client ports. 0 means disabled.
+    fn client_ports(&self) -> (u16, u16) {
+        let (config, process) = (&self.config, &self.env.process);
+        (process.port.max(config.port), process.tls_port.max(config.tls_port))
+    }
+
+    /// Returns the port that identifies this server among those that share a data directory.
+    fn identifying_port(&self) -> u16 {
+        let (plain, tls) = self.client_ports();
+        if plain == 0 { tls } else { plain }
+    }
+
+    fn cluster_port(&self) -> u16 {
+        match (self.config.cluster_port, self.env.process.cluster_port) {
+            (0, 0) => {
+                let (plain, tls) = self.client_ports();
+                let uses_tls_port = plain == 0 || (self.config.tls_cluster && tls > 0);
+                default_cluster_port(if uses_tls_port { tls } else { plain })
+            }
+            (0, port) | (port, _) => port,
+        }
+    }
+
+    /// Keeps the previous default cluster port if it derives from either current client port. The default
+    /// would otherwise change with `tls-cluster`, and after a restart of all nodes none of them could find
+    /// the others.
+    fn restore_cluster_port(&mut self, dir: &Path, recorded: Option<&NodeAddress>) {
+        // Older versions did not persist the port, so fall back to the topology. An announced port there may
+        // differ from the listening port and cannot be used.
+        let recorded = recorded.filter(|_| self.config.cluster_announce_bus_port == 0);
+        let last_port = node_file::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
+        let (plain, tls) = self.client_ports();
+        let is_derived = |candidate: &u16| {
+            [plain, tls].iter().any(|port| *port > 0 && default_cluster_port(*port) == *candidate)
+        };
+        if let Some(port) = last_port.filter(is_derived) {
+            self.env.process.cluster_port = port;
+        }
+    }
+
+    fn node_timeout_us(&self) -> u64 {
+        self.config.cluster_node_timeout.max(1000).saturating_mul(1000)
+    }
+
+    /// Applies changed cluster options.
+    pub fn apply_cluster_options(&mut self) {
+        let timeout_us = self.node_timeout_us();
+        self.with_cluster(|cluster| cluster.send(ClusterRequest::SetNodeTimeout(timeout_us)));
+        self.announce();
+        self.update_quorum_durability();
+    }
+
+    /// Proposes a topology update if this node's address or `cluster-replica-no-failover` has changed.
+    pub fn announce(&mut self) {
+        self.announce_at(None);
+    }
+
+    /// Like [`Server::announce`], but `observed_host` is the host at which other nodes have found this one.
+    /// `cluster-announce-ip` takes precedence.
+    pub(super) fn announce_at(&mut self, observed_host: Option<String>) {
+        let mut address = self.my_address();
+        let Some(cluster) = &mut self.cluster else { return };
+        let Some(node) = cluster.topology.nodes.get(&cluster.my_id) else { return };
+        let (recorded, no_failover) = (&node.address, self.config.cluster_replica_no_failover);
+        let no_failover_changed = node.no_failover != no_failover;
+        if address.host.is_empty() {
+            // No IP address is configured, so use the one that other nodes observed.
+            address.host = observed_host.unwrap_or_else(|| recorded.host.clone());
+        }
+        if *recorded != address {
+            let change = TopologyChange::SetAddress(cluster.my_id.clone(), address.clone());
+            cluster.send(ClusterRequest::Propose(0, change));
+            // Update the local copy now, without waiting for the proposal.
+            let name = cluster.my_id.clone();
+            if let Some(node) = Arc::make_mut(&mut cluster.topology).nodes.get_mut(&name) {
+                node.address = address;
+            }
+        }
+        if no_failover_changed {
+            let name = cluster.my_id.clone();
+            cluster
+                .send(ClusterRequest::Propose(0, TopologyChange::SetNoFailover(name.clone(), no_failover)));
+            if let Some(node) = Arc::make_mut(&mut cluster.topology).nodes.get_mut(&name) {
+                node.no_failover = no_failover;
+            }
+        }
+    }
+
+    /// Returns the address that this node announces. The host is empty unless `cluster-announce-ip` is set.
+    pub(crate) fn my_address(&self) -> NodeAddress {
+        let (config, (plain, tls)) = (&self.config, self.client_ports());
+        let or = |announced: u16, actual: u16| if announced == 0 { actual } else { announced };
+        NodeAddress {
+            host: config.cluster_announce_ip.clone(),
+            port: or(config.cluster_announce_port, plain),
+            tls_port: or(config.cluster_announce_tls_port, tls),
+            cluster_port: or(config.cluster_announce_bus_port, self.cluster_port()),
+            hostname: config.cluster_announce_hostname.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use aikv_sys::background::Background;
+    use aikv_sys::clock::Clock;
+
+    /// `tls-cluster` was enabled at runtime on all nodes. After a restart, they must listen on the same
+    /// ports.
+    #[test]
+    fn cluster_port_survives_enabling_tls_cluster() {
+        let name = "a".repeat(40);
+        let port_of = |tls_cluster: bool, recovered: Vec<RecoveredMember>| {
+            let config = Config { port: 7000, tls_port: 7100, tls_cluster, ..Config::default() };
+            let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();
+            let (key, machine) = (String::new(), String::new());
+            let identity =
+                NodeIdentity { node_id: name.clone(), cluster_secret: key, incarnation: 1, boot_id: machine };
+            let (settings, rules, dir) = (RaftConfig::default(), SafetyRules::default(), PathBuf::new());
+            server.start_cluster_node(NodeBootstrap { identity, recovered, dir, settings, rules, seed: 7 });
+            (server.cluster_port(), bootstrap_members(&name, &server.cluster.unwrap().topology))
+        };
+        let (port, recovered) = port_of(false, Vec::new());
+        assert_eq!(
+            (port, port_of(true, recovered).0),
+            (default_cluster_port(7000), default_cluster_port(7000))
+        );
+        assert_eq!(port_of(true, Vec::new()).0, default_cluster_port(7100));
+    }
+}

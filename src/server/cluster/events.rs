@@ -1,0 +1,109 @@
+//! Handles events from the Raft thread, and replies to the clients that wait for a proposal.
+
+use crate::client::state::{BlockReason, Client, ClientId};
+use crate::command::error::CmdError;
+use crate::pubsub::SubscriptionKind as Subscribed;
+use crate::server::Server;
+use crate::server::environment::NetOp;
+use crate::server::lifecycle::{Pause, PauseReason};
+use aikv_cluster::multi_raft::ClusterEvent;
+use aikv_cluster::raft_group::ApplyTask;
+
+/// The error for a busy script that is aborted because this node becomes or stops being the primary.
+const PRIMARY_CHANGED: &str = "Script aborted: the primary of this shard has changed";
+
+impl Server {
+    /// Handles one event from the Raft thread.
+    pub fn handle_cluster_event(&mut self, event: ClusterEvent) {
+        match event {
+            ClusterEvent::Topology(topology) => {
+                self.with_cluster(|cluster| {
+                    cluster.set_topology(topology);
+                    cluster.propose_trim_barrier();
+                });
+                self.reconcile_slot_migrations();
+                self.announce();
+                self.end_moved_subscriptions();
+                self.redirect_blocked_clients();
+                self.complete_proposals(None, &Ok(()));
+                self.resume_postponed_clients();
+            }
+            ClusterEvent::ProposalResult(proposal_id, result) => {
+                if let Some(term) = self
+                    .cluster
+                    .as_mut()
+                    .and_then(|cluster| cluster.on_promotion_result(proposal_id, result.is_ok()))
+                {
+                    self.become_shard_primary(term);
+                }
+                self.trim_migrated_slots(proposal_id, result.is_ok());
+                self.on_migration_proposal_result(proposal_id, &result);
+                if !self.maybe_retry_meet(proposal_id, &result) {
+                    self.complete_proposals(Some(proposal_id), &result);
+                }
+            }
+            ClusterEvent::JoinCluster(joining) => {
+                self.with_cluster(|cluster| cluster.cluster_secret.clone_from(&joining.cluster_secret));
+                self.env.request(NetOp::JoinCluster(joining));
+            }
+            ClusterEvent::MeetResponse(proposal_id, result) => self.on_meet_response(proposal_id, result),
+            ClusterEvent::ObservedAddress(host) => self.announce_at(Some(host)),
+            ClusterEvent::Publish(channel, message, is_sharded) => {
+                let kind = if is_sharded { Subscribed::Shard } else { Subscribed::Channel };
+                self.publish_from_node(kind, &channel, &message);
+            }
+            ClusterEvent::MigrationChunk(from, chunk) => self.handle_import_chunk(&from, chunk),
+            ClusterEvent::MigrationAck(id, stream_id, offset) => {
+                self.handle_import_ack(id, stream_id, offset)
+            }
+            ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
+            ClusterEvent::WriteStall(true) => {
+                self.begin_pause(PauseReason::Backpressure, Pause { all: false, until_ms: u64::MAX });
+            }
+            ClusterEvent::WriteStall(false) => self.end_pause(PauseReason::Backpressure),
+            ClusterEvent::ApplyTask(member, task) => {
+                let Some(cluster) = &mut self.cluster else { return };
+                let changes_primary = match task {
+                    ApplyTask::BecomePrimary(_) => !cluster.is_primary(),
+                    ApplyTask::StepDown(_) | ApplyTask::LoadSnapshot(_) => true,
+                    _ => false,
+                };
+                if cluster.member != member || changes_primary {
+                    self.scripting.kill_suspended(PRIMARY_CHANGED);
+                }
+                if cluster.member != member {
+                    // The node has joined another shard, so queued tasks for the old member are obsolete.
+                    (cluster.member, cluster.applied_index) = (member, None);
+                    cluster.apply_queue.clear();
+                    self.step_down(None);
+                }
+                if let Some(cluster) = &mut self.cluster {
+                    if let ApplyTask::LoadSnapshot(_) = task {
+                        // The snapshot supersedes these tasks, and an older snapshot file may already be
+                        // deleted.
+                        cluster
+                            .apply_queue
+                            .retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply(..)));
+                    }
+                    cluster.apply_queue.push_back(task);
+                }
+                self.run_apply_tasks();
+            }
+        }
+    }
+
+    /// Replies to the clients that were waiting for the given proposal, or for a node that is now in the
+    /// topology.
+    pub(crate) fn complete_proposals(&mut self, proposal_id: Option<u64>, result: &Result<(), String>) {
+        let clients = self.cluster.as_mut().map_or(Vec::new(), |cluster| cluster.take_completed(proposal_id));
+        clients.into_iter().for_each(|id| self.reply_to_proposer(id, result));
+    }
+
+    pub(crate) fn reply_to_proposer(&mut self, id: ClientId, result: &Result<(), String>) {
+        let write = |server: &mut Server, client: &mut Client, _: &BlockReason| match result {
+            Ok(()) => client.reply.ok(),
+            Err(error) => server.reply_error(client, &CmdError::text(error.clone())),
+        };
+        self.unblock_with_reply(id, |reason| matches!(reason, BlockReason::Cluster), write);
+    }
+}

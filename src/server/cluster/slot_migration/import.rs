@@ -1,0 +1,136 @@
+//! The target side of an atomic slot migration: applies the stream and proposes the cutover.
+
+use super::state::SlotImport;
+use crate::client::Clients;
+use crate::client::state::ClientRole;
+use crate::resp::QueryBuffer;
+use crate::server::Server;
+use crate::server::lifecycle::PauseReason;
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::topology::slot_migration::{ACK_REJECTED, ACK_RESTART, MigrationChunk};
+use aikv_sys::log;
+
+impl Server {
+    /// Applies a chunk of a migration stream from node `from` and acknowledges it.
+    pub(crate) fn handle_import_chunk(&mut self, from: &str, chunk: MigrationChunk) {
+        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_primary()) else { return };
+        let migration =
+            cluster.topology.active_migrations().find(|migration| migration.target.0 == cluster.shard);
+        let Some(migration) = migration.filter(|migration| migration.id == chunk.migration_id) else {
+            return;
+        };
+        if self.scripting.is_suspended() || self.lifecycle.is_paused_for(PauseReason::Backpressure) {
+            // The source will retransmit the chunk.
+            return;
+        }
+        let is_same_stream =
+            |import: &SlotImport| (import.id, import.stream_id) == (chunk.migration_id, chunk.stream_id);
+        if !self.slot_migrations.import.as_deref().is_some_and(is_same_stream) {
+            if cluster.import_cutover_pending {
+                // The cutover may already have succeeded. Do not restart the import until its result is
+                // known.
+                return;
+            }
+            let slots: Vec<u16> = migration.iter_slots().collect();
+            let is_new = |slot: &u16| !cluster.topology.can_trim_slot(*slot, cluster.shard);
+            let new_slots: Vec<u16> = slots.iter().copied().filter(is_new).collect();
+            if !new_slots.is_empty() {
+                return self.propose_begin_import(from, chunk, &new_slots);
+            }
+            if chunk.offset > 0 {
+                return self.send_import_ack(from, &chunk, ACK_RESTART);
+            }
+            self.trim_slots(&slots);
+            self.start_slot_import(&chunk);
+        }
+        let Some(mut import) = self.slot_migrations.import.take() else { return };
+        if chunk.offset == import.received_offset {
+            let errors = self.stats.counters.unexpected_error_replies;
+            import.received_offset += chunk.bytes.len() as u64;
+            import.input.feed(&chunk.bytes);
+            while !chunk.bytes.is_empty() {
+                self.apply_replicated_batch(&mut import.client, &mut import.input);
+                if import.client.close.is_some() || !import.input.has_more() {
+                    break;
+                }
+            }
+            if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
+                // Reject the migration. After a cutover, the source would delete keys that are missing here.
+                return self.send_import_ack(from, &chunk, ACK_REJECTED);
+            }
+            if chunk.cutover.is_some() && import.proposed_cutover.is_none() {
+                import.pending_cutover =
+                    chunk.cutover.map(|cutover| (self.repl_stream.end_offset(), cutover));
+            }
+        }
+        self.send_import_ack(from, &chunk, import.received_offset);
+        self.slot_migrations.import = Some(import);
+        self.maybe_propose_cutover();
+    }
+
+    /// Proposes `BeginImport` and buffers chunks until it is applied. Imported keys are deleted if the
+    /// migration fails or restarts, so the topology must first record that they are only copies. The
+    /// migration is rejected if `new_slots` already have keys here, because those may exist nowhere else.
+    fn propose_begin_import(&mut self, from: &str, chunk: MigrationChunk, new_slots: &[u16]) {
+        if chunk.offset == 0 {
+            self.slot_migrations.early_chunks.clear();
+            if let Some(slot) = new_slots.iter().find(|slot| self.keyspace.db(0).slot_len(**slot) > 0) {
+                log::error!(
+                    "Cannot import slot {slot}: this node has keys in it that may exist nowhere else. Move \
+                    them to the slot's owner first (see Moving slots in docs/cluster.md)"
+                );
+                return self.send_import_ack(from, &chunk, ACK_REJECTED);
+            }
+            if let Some(cluster) = &mut self.cluster {
+                cluster.send(ClusterRequest::Propose(0, TopologyChange::BeginImport(chunk.migration_id)));
+            }
+        } else if self.slot_migrations.early_chunks.is_empty() {
+            // The first chunk is missing. The source will retransmit both in order.
+            return;
+        }
+        self.slot_migrations.early_chunks.push((from.to_owned(), chunk));
+    }
+
+    pub(super) fn start_slot_import(&mut self, chunk: &MigrationChunk) {
+        let mut client = Clients::internal(self.time.now.mono_ms());
+        client.role = ClientRole::Primary;
+        let (id, stream_id) = (chunk.migration_id, chunk.stream_id);
+        let import = SlotImport {
+            id,
+            stream_id,
+            received_offset: 0,
+            client,
+            input: QueryBuffer::new(),
+            pending_cutover: None,
+            proposed_cutover: None,
+        };
+        self.slot_migrations.import = Some(Box::new(import));
+    }
+
+    fn send_import_ack(&mut self, to: &str, chunk: &MigrationChunk, offset: u64) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.send(ClusterRequest::Send(
+                to.to_owned(),
+                ClusterMessage::MigrationAck(chunk.migration_id, chunk.stream_id, offset),
+            ));
+        }
+    }
+
+    /// Proposes the cutover once this shard has committed all imported keys.
+    pub(crate) fn maybe_propose_cutover(&mut self) {
+        let (Some(cluster), Some(import)) = (&mut self.cluster, &mut self.slot_migrations.import) else {
+            return;
+        };
+        let Some(committed) = cluster.sink.map(|sink| self.repl_stream.fsynced_offset(sink)) else { return };
+        if let Some((_, cutover)) = import.pending_cutover.take_if(|(offset, _)| *offset <= committed) {
+            let proposal_id = cluster.next_proposal_id();
+            (import.proposed_cutover, cluster.import_cutover_pending) = (Some((proposal_id, cutover)), true);
+            cluster.send(ClusterRequest::Propose(
+                proposal_id,
+                TopologyChange::Cutover(import.id, cutover, self.time.now.wall_ms),
+            ));
+        }
+    }
+}

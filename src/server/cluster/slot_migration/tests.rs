@@ -1,0 +1,250 @@
+//! Tests of atomic slot migration on one server, with the other side simulated by the test.
+
+use super::export::CUTOVER_TIMEOUT_MS;
+use super::state::{ExportState, SlotExport};
+use crate::client::Clients;
+use crate::client::state::ClientRole;
+use crate::config::{Config, WriteAcks};
+use crate::keyspace::HashedKey;
+use crate::propagation::{SinkAck, SinkKind};
+use crate::resp::{QueryBuffer, push_request};
+use crate::server::Server;
+use crate::server::cluster::NodeBootstrap;
+use crate::server::cluster::state::ShardRole;
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::node_file::NodeIdentity;
+use aikv_cluster::raft_group::RaftConfig;
+use aikv_cluster::raft_group::safety_rules::SafetyRules;
+use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::topology::slot_migration::{
+    ACK_REJECTED, ACK_RESTART, Cutover, MigrationChunk, MigrationState, SlotMigration,
+};
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
+use aikv_sys::util::hash_slot::SLOTS;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+fn node(config: Config) -> Server {
+    let clock = Clock::fake(1_767_225_600_000);
+    let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
+    let identity = NodeIdentity {
+        node_id: "a".to_owned(),
+        cluster_secret: String::new(),
+        incarnation: 1,
+        boot_id: String::new(),
+    };
+    let (settings, rules, dir) = (RaftConfig::default(), SafetyRules::default(), "none".into());
+    server.start_cluster_node(NodeBootstrap {
+        identity,
+        recovered: Vec::new(),
+        dir,
+        settings,
+        rules,
+        seed: 7,
+    });
+    server
+}
+
+fn requests(lines: &[&str]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let args = |line: &&str| line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
+    for args in lines.iter().map(args) {
+        push_request(&mut bytes, args.iter().map(Vec::as_slice));
+    }
+    bytes
+}
+
+/// Returns a migration of all slots between two shards.
+fn all_slots_migration(from: u64, to: u64) -> SlotMigration {
+    let (from, to, slots) = ((from, "a".to_owned()), (to, "b".to_owned()), vec![(0, SLOTS - 1)]);
+    SlotMigration {
+        id: 1,
+        source: from,
+        target: to,
+        slots,
+        attempt: 0,
+        state: MigrationState::InProgress,
+        start_ms: 0,
+        end_ms: 0,
+    }
+}
+
+/// Makes the server a primary that is the target of a migration of all slots.
+fn prepare_import(server: &mut Server) -> SlotMigration {
+    let cluster = server.cluster.as_mut().unwrap();
+    let migration = all_slots_migration(cluster.shard + 2, cluster.shard);
+    let topology = Arc::make_mut(&mut cluster.topology);
+    topology.slot_owners.fill(migration.source.0);
+    topology.migrations.push(migration.clone());
+    cluster.role = ShardRole::Primary(1);
+    migration
+}
+
+/// Applies `BeginImport` to the topology.
+fn apply_begin_import(server: &mut Server) {
+    let topology = Arc::make_mut(&mut server.cluster.as_mut().unwrap().topology);
+    topology
+        .apply(topology.version + 1, &TopologyChange::BeginImport(1))
+        .expect("the migration is in progress");
+    server.reconcile_slot_migrations();
+}
+
+fn has_acked(server: &mut Server, offset: u64) -> bool {
+    let outbox = server.cluster.as_mut().unwrap().take_outbox();
+    outbox.iter().any(|request| matches!(request, ClusterRequest::Send(_, ClusterMessage::MigrationAck(1, _, at)) if *at == offset))
+}
+
+#[test]
+fn import_waits_for_begin_import_in_topology() {
+    let mut server = node(Config::default());
+    prepare_import(&mut server);
+    let bytes = requests(&["SET a 1", "SET b 1"]);
+    let chunk = |from: usize, upto: usize| MigrationChunk {
+        migration_id: 1,
+        stream_id: 1,
+        offset: from as u64,
+        bytes: bytes[from..upto].to_vec(),
+        cutover: None,
+    };
+    server.handle_import_chunk("b", chunk(10, bytes.len()));
+    assert!(server.cluster.as_mut().unwrap().take_outbox().is_empty(), "the first chunk is missing");
+    server.handle_import_chunk("b", chunk(0, 10));
+    server.handle_import_chunk("b", chunk(10, bytes.len()));
+    let outbox = server.cluster.as_mut().unwrap().take_outbox();
+    assert!(matches!(outbox[..], [ClusterRequest::Propose(_, TopologyChange::BeginImport(1))]), "{outbox:?}");
+    assert!(server.slot_migrations.import.is_none());
+    apply_begin_import(&mut server);
+    assert!(has_acked(&mut server, bytes.len() as u64));
+    assert!(server.keyspace.peek(0, HashedKey::new(b"b")).is_some());
+}
+
+/// The larger cluster copied the topology before the smaller one recorded `BeginImport`.
+#[test]
+fn begin_import_is_proposed_again_after_cluster_merge() {
+    let mut server = node(Config::default());
+    prepare_import(&mut server);
+    apply_begin_import(&mut server);
+    server.handle_import_chunk(
+        "b",
+        MigrationChunk {
+            migration_id: 1,
+            stream_id: 1,
+            offset: 0,
+            bytes: requests(&["SET a 1"]),
+            cutover: None,
+        },
+    );
+    let proposes = |server: &mut Server| {
+        server.reconcile_slot_migrations();
+        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        outbox
+            .iter()
+            .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::BeginImport(1))))
+    };
+    assert!(!proposes(&mut server));
+    let cluster = server.cluster.as_mut().unwrap();
+    Arc::make_mut(&mut cluster.topology).shards.get_mut(&cluster.shard).unwrap().migrated_slots.clear();
+    assert!(proposes(&mut server));
+    apply_begin_import(&mut server);
+    assert!(!proposes(&mut server));
+}
+
+#[test]
+fn cutover_is_proposed_only_after_keys_are_committed() {
+    let mut server = node(Config { cluster_write_acks: WriteAcks::Local, ..Config::default() });
+    let sink = server.add_sink(SinkKind::RaftGroup);
+    server.start_slot_import(&MigrationChunk {
+        migration_id: 1,
+        stream_id: 1,
+        offset: 0,
+        bytes: Vec::new(),
+        cutover: None,
+    });
+    server.repl_stream.append_control_command(&[b"SET", b"key", b"value"]);
+    let end = server.repl_stream.end_offset();
+    server.cluster.as_mut().unwrap().sink = Some(sink);
+    server.slot_migrations.import.as_mut().unwrap().pending_cutover = Some((end, Cutover::default()));
+    let proposes = |server: &mut Server| {
+        server.maybe_propose_cutover();
+        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        outbox
+            .iter()
+            .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::Cutover(..))))
+    };
+    assert!(!proposes(&mut server), "the key is not committed yet");
+    server.repl_stream.ack(sink, SinkAck::Fsynced(end));
+    assert!(proposes(&mut server));
+}
+
+#[test]
+fn rejected_key_cancels_migration() {
+    let mut server = node(Config::default());
+    let migration = prepare_import(&mut server);
+    apply_begin_import(&mut server);
+    for (stream_id, payload, is_rejected) in
+        [(1, "SET key 1", false), (2, "RESTORE key 0 damaged REPLACE", true)]
+    {
+        let bytes = requests(&[payload]);
+        let (upto, last) = (bytes.len() as u64, Some(Cutover::default()));
+        server.handle_import_chunk(
+            "b",
+            MigrationChunk { migration_id: 1, stream_id, offset: 0, bytes, cutover: last },
+        );
+        assert!(has_acked(&mut server, if is_rejected { ACK_REJECTED } else { upto }), "{payload}");
+        assert_eq!(server.slot_migrations.import.is_none(), is_rejected);
+    }
+    // The source does not resend the stream and cancels the migration.
+    let export = SlotExport::new(&migration, 2, 0);
+    server.slot_migrations.export = Some(Box::new(export));
+    server.handle_import_ack(1, 2, ACK_REJECTED);
+    // The response to a chunk that was still in flight.
+    server.handle_import_ack(1, 2, ACK_RESTART);
+    server.advance_slot_export();
+    let outbox = server.cluster.as_mut().unwrap().take_outbox();
+    assert!(
+        outbox.iter().any(|request| matches!(
+            request,
+            ClusterRequest::Propose(_, TopologyChange::CancelMigrations(..))
+        )),
+        "{outbox:?}"
+    );
+}
+
+/// Without backoff, requests for the slots would be postponed every other second.
+#[test]
+fn aborted_cutover_backs_off_exponentially() {
+    let mut server = node(Config::default());
+    server.slot_migrations.export = Some(Box::new(SlotExport::new(&all_slots_migration(1, 3), 1, 0)));
+    let now_ms = server.time.now.mono_ms();
+    let pauses = (1..9).map(|proposal_id| {
+        let export = server.slot_migrations.export.as_mut().unwrap();
+        export.state = ExportState::Aborting(proposal_id);
+        server.on_migration_proposal_result(proposal_id, &Ok(()));
+        match server.slot_migrations.export.as_ref().unwrap().state {
+            ExportState::Streaming(from_ms) => (from_ms - now_ms) / CUTOVER_TIMEOUT_MS,
+            _ => 0,
+        }
+    });
+    assert_eq!(pauses.collect::<Vec<_>>(), [2, 4, 8, 16, 32, 64, 64, 64]);
+}
+
+/// The server itself propagates DEL when a key expires, even if `rename-command` has disabled it.
+#[test]
+fn disabled_commands_are_still_applied_and_forwarded() {
+    let renamed_commands = vec![("DEL".to_owned(), String::new())];
+    let mut server = node(Config { renamed_commands, ..Config::default() });
+    let mut client = Clients::internal(0);
+    client.role = ClientRole::Primary;
+    let mut input = QueryBuffer::new();
+    input.feed(&requests(&["SET a 1", "SET b 1", "DEL a"]));
+    server.apply_replicated_batch(&mut client, &mut input);
+    let has = |key: &[u8]| server.keyspace.peek(0, HashedKey::new(key)).is_some();
+    assert!(!has(b"a") && has(b"b"));
+    let export =
+        SlotExport { pending_slots: VecDeque::new(), ..SlotExport::new(&all_slots_migration(1, 3), 1, 0) };
+    server.slot_migrations.export = Some(Box::new(export));
+    server.track_writes_for_export(&requests(&["DEL a"]));
+    assert_eq!(server.slot_migrations.export.unwrap().stream, requests(&["DEL a"]));
+}
