@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
-use aikv::client::state::ConnInfo;
+use aikv::client::ConnInfo;
 use aikv::config::Config;
 use aikv::server::Server;
 use aikv_collections::hash::seed_hashes;

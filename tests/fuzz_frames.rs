@@ -3,7 +3,7 @@
 //! repeat a run and `AIKV_FRAMES` to change its length. For the long run, use `cargo test --test fuzz_frames
 //! -- --ignored`.
 
-use aikv::client::state::{CloseMode, ConnInfo};
+use aikv::client::{CloseMode, ConnInfo};
 use aikv::command::spec::Flags;
 use aikv::config::Config;
 use aikv::server::Server;

@@ -2,7 +2,7 @@
 //! commands and WATCH share one index of keys. Removing a client costs O(log n) per key, where n is the
 //! number of clients on that key.
 
-use super::state::{BlockReason, BlockedOnKeys, Client, ClientId};
+use super::{BlockReason, BlockedOnKeys, Client, ClientId};
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::propagation::ReplOffset;

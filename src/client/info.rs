@@ -2,7 +2,7 @@
 //! meaning follow Redis 7.4, with the counters of Redis 8.0 at the end.
 
 use super::blocked::WatchedKeys;
-use super::state::{BlockReason, Client, ClientRole, CloseMode};
+use super::{BlockReason, Client, ClientRole, CloseMode};
 use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
 use crate::pubsub::SubscriptionKind;

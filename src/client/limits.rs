@@ -1,7 +1,6 @@
 //! Client limits (output buffer, query buffer, idle timeout and `maxmemory-clients`) and buffer resizing.
 
-use super::state::{Client, ClientRole, CloseMode};
-use super::{BlockedClients, Clients};
+use super::{BlockedClients, Client, ClientRole, Clients, CloseMode};
 use crate::config::{BufferLimits, Config, MemoryOrPercent};
 use crate::tracking::Tracking;
 use aikv_sys::log;

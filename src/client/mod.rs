@@ -1,5 +1,8 @@
 //! Client state: connections, blocking, transactions, pushes and buffer limits. Socket I/O is in `net`, and
 //! command execution is in `server`.
+//!
+//! State that few clients need, such as a transaction or subscriptions, is boxed in an `Option` of [`Client`]
+//! whose presence also serves as the flag.
 
 pub mod admission_flags;
 pub mod blocked;
@@ -9,8 +12,467 @@ pub mod limits;
 pub mod multi;
 pub mod push;
 pub mod registry;
-pub mod state;
 
 pub use blocked::BlockedClients;
 pub use registry::Clients;
-pub use state::{BlockReason, Client, ClientRole, CloseMode, ConnInfo, ReplyMode};
+
+use self::blocked::BlockSeq;
+use self::fieldsets::Fieldsets;
+use self::limits::UNLIMITED_OUTPUT_BYTES;
+use self::multi::MultiQueue;
+use crate::acl::User;
+use crate::command::BlockOn;
+use crate::command::table::Command;
+use crate::config::{BufferLimit, BufferLimits};
+use crate::propagation::{Durability, ReplOffset};
+use crate::pubsub::Subscriptions;
+use crate::resp::{OwnedArgs, QueryBuffer, Reply};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// A client's ID (CLIENT ID). IDs increase and are never reused.
+pub type ClientId = u64;
+
+/// The index of internal clients, which have no connection.
+pub const NO_INDEX: usize = usize::MAX;
+
+/// The state of one connection, or of an internal client.
+pub struct Client {
+    pub id: ClientId,
+    /// Index in [`Clients`]. Reused after the client is removed.
+    pub index: usize,
+    /// Selected database.
+    pub db: usize,
+    /// Received bytes that have not been executed yet.
+    pub query_buf: QueryBuffer,
+    /// The output buffer, which also holds the protocol version.
+    pub reply: Reply,
+    pub conn: ConnInfo,
+    /// True if the client has authenticated or does not need to.
+    pub authenticated: bool,
+    /// The ACL user. `None` has all permissions.
+    pub user: Option<Arc<User>>,
+    /// Bit mask of the admission checks that apply to this client, in addition to the server-wide ones.
+    pub active_checks: u32,
+    /// Whether CLIENT TRACKING is on.
+    pub is_tracking: bool,
+    pub subscriptions: Option<Box<Subscriptions>>,
+    /// CLIENT SETNAME.
+    pub name: Vec<u8>,
+    /// CLIENT SETINFO LIB-NAME.
+    pub lib_name: Vec<u8>,
+    /// CLIENT SETINFO LIB-VER.
+    pub lib_version: Vec<u8>,
+    pub role: ClientRole,
+    /// The open transaction, if any.
+    pub multi: Option<Box<MultiState>>,
+    /// Whether this client is an import source, which can see expired keys in import mode.
+    pub is_import_source: bool,
+    /// Field sets prepared with HIMPORT.
+    pub fieldsets: Option<Box<Fieldsets>>,
+    /// Why the client is blocked. Managed by `BlockedClients`.
+    pub blocked: Option<Box<BlockReason>>,
+    /// Set when the client is unblocked, so that `Clients::check_in` schedules its buffered requests.
+    pub woken: bool,
+    pub close: Option<CloseMode>,
+    /// CLIENT REPLY.
+    pub reply_mode: ReplyMode,
+    /// SCRIPT DEBUG.
+    pub debug: DebugMode,
+    /// CLIENT NO-EVICT.
+    pub no_evict: bool,
+    /// CLIENT NO-TOUCH.
+    pub no_touch: bool,
+    /// Connection time on the monotonic clock.
+    pub created_ms: u64,
+    /// Monotonic time of the last request.
+    pub last_active_ms: u64,
+    /// The last command received. `None` if it was unknown.
+    pub last_command: Option<&'static Command>,
+    /// Number of commands admitted.
+    pub commands: u64,
+    /// Total bytes received.
+    pub bytes_in: u64,
+    /// Total bytes sent.
+    pub bytes_out: u64,
+    /// Length and capacity of the query buffer, saved while it is taken out to run requests.
+    pub saved_query_buf_size: (usize, usize),
+    /// Recent capacity of the private or shared query buffer (`qbuf` + `qbuf-free` in CLIENT LIST).
+    pub query_buf_capacity: usize,
+    /// Peak query buffer capacity since the last cron visit.
+    pub query_buf_capacity_peak: usize,
+    /// Peak pending output since the last reset. Determines the size of the output buffer.
+    pub reply_peak: usize,
+    /// Monotonic time of that reset.
+    pub reply_peak_since_ms: u64,
+    /// Monotonic time at which the output went over the soft limit. `None` while it is below.
+    pub soft_limit_since_ms: Option<u64>,
+    /// Ranges of output that wait for a replication offset to become durable, in output order.
+    pub held: VecDeque<HeldReply>,
+    /// The replication offset just past this client's last write (`woff` in Redis).
+    pub write_offset: ReplOffset,
+    /// Whether the client has sent READONLY, which allows reads on a replica.
+    pub readonly: bool,
+    /// ASKING applies as long as `commands` does not exceed this value.
+    pub asking_until: u64,
+    /// The memory currently counted for this client in the total of all clients.
+    pub accounted_bytes: usize,
+}
+
+/// A range of a client's output that must not be sent until a replication offset is durable. The range
+/// extends to the next `HeldReply`, or to the end of the output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldReply {
+    /// The first held byte, counted in all bytes ever written to the client.
+    pub output_offset: u64,
+    /// The replication offset that must be durable.
+    pub repl_offset: ReplOffset,
+    /// Whether the output acknowledges the client's own write, as opposed to only revealing a write.
+    pub wrote: bool,
+}
+
+/// The state of an open MULTI.
+#[derive(Default)]
+pub struct MultiState {
+    pub queue: MultiQueue,
+    /// Set if a command was rejected while queuing. EXEC then fails with EXECABORT.
+    pub aborted: bool,
+}
+
+/// The reason why a client is blocked, like `btype` in Redis.
+pub enum BlockReason {
+    /// A command such as BLPOP is waiting for keys and will be retried.
+    Keys(BlockedOnKeys),
+    /// The next request was postponed, for example by CLIENT PAUSE.
+    Postponed,
+    /// The command's garbage is being freed in the background. The reply will be OK.
+    LazyFree,
+    /// The client's own script is busy and suspended.
+    Script,
+    /// The dataset is being reloaded (DEBUG LOADAOF).
+    Loading,
+    /// BGREWRITEAOF is waiting for the rewrite to start.
+    AofRewrite,
+    /// A topology change is pending.
+    Cluster,
+    /// SHUTDOWN is waiting for the process to exit or for the shutdown to be aborted.
+    Shutdown,
+    /// WAIT or WAITAOF is waiting for acknowledgments.
+    Acks(AckWait),
+}
+
+impl BlockReason {
+    /// Returns the monotonic time of the timeout, if there is one.
+    pub fn deadline_ms(&self) -> Option<u64> {
+        match self {
+            BlockReason::Keys(blocked) => blocked.deadline_ms,
+            BlockReason::Acks(wait) => wait.deadline_ms,
+            _ => None,
+        }
+    }
+
+    /// Returns the approximate memory usage, including the entries in the index of blocked keys.
+    pub fn memory_bytes(&self) -> usize {
+        const KEY_BYTES: usize = 200;
+        let BlockReason::Keys(blocked) = self else { return size_of::<BlockReason>() };
+        let key = |key: &Vec<u8>| 2 * key.len() + KEY_BYTES;
+        let args_bytes =
+            blocked.args.memory_bytes() + blocked.on.args.as_ref().map_or(0, |args| args.memory_bytes());
+        size_of::<BlockReason>() + args_bytes + blocked.on.keys.iter().map(key).sum::<usize>()
+    }
+
+    /// Returns true if the wait depends on other clients or servers and may never end, as opposed to work
+    /// that this server is doing.
+    pub fn is_indefinite(&self) -> bool {
+        matches!(self, BlockReason::Keys(_) | BlockReason::Postponed | BlockReason::Acks(_))
+    }
+
+    /// Returns true if the client counts toward `blocked_clients` in INFO: its command blocks by design, not
+    /// because of the server's state.
+    pub fn counts_as_blocked(&self) -> bool {
+        matches!(
+            self,
+            BlockReason::Keys(_) | BlockReason::LazyFree | BlockReason::Shutdown | BlockReason::Acks(_)
+        )
+    }
+}
+
+/// A command that is blocked on keys, stored so that it can be retried.
+pub struct BlockedOnKeys {
+    pub command: &'static Command,
+    pub args: OwnedArgs,
+    /// The keys and the value type that wake the client.
+    pub on: BlockOn,
+    /// Database of the keys.
+    pub db: usize,
+    /// Monotonic time of the timeout. `None` blocks forever.
+    pub deadline_ms: Option<u64>,
+    /// Monotonic time at which the command is retried even if no key is ready.
+    pub retry_at_ms: Option<u64>,
+    /// Position in the FIFO order, assigned by `BlockedClients`.
+    pub seq: BlockSeq,
+}
+
+/// The condition that WAIT or WAITAOF blocks on.
+#[derive(Clone, Copy, Debug)]
+pub struct AckWait {
+    /// The offset that must be fsynced to the local AOF. `None` if no local fsync is required.
+    pub local_offset: Option<ReplOffset>,
+    /// The offset of the client's last write, which replicas must acknowledge.
+    pub replica_offset: ReplOffset,
+    /// Required number of replicas.
+    pub replicas: u64,
+    /// Monotonic time of the timeout. `None` blocks forever.
+    pub deadline_ms: Option<u64>,
+    pub kind: AckWaitKind,
+}
+
+/// Distinguishes WAIT from WAITAOF.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckWaitKind {
+    /// Counts fsyncs, and replies with a local and a replica count.
+    WaitAof,
+    /// Replies with the number of replicas that have received the writes.
+    Wait,
+}
+
+impl AckWaitKind {
+    /// Returns the durability that a replica must report in order to be counted.
+    pub fn durability(self) -> Durability {
+        if self == AckWaitKind::Wait { Durability::Written } else { Durability::Fsynced }
+    }
+}
+
+/// The addresses and transport of a client connection.
+#[derive(Clone, Debug, Default)]
+pub struct ConnInfo {
+    /// Remote address, as `ip:port` or `path:0`.
+    pub addr: String,
+    /// Local address.
+    pub laddr: String,
+    /// File descriptor, for CLIENT LIST. -1 if there is none.
+    pub fd: i32,
+    pub is_unix: bool,
+    pub is_tls: bool,
+    /// Whether the connection comes from this host.
+    pub is_local: bool,
+}
+
+/// The kind of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum ClientRole {
+    /// An ordinary client.
+    #[default]
+    Normal,
+    /// Receives all commands (MONITOR).
+    Monitor,
+    /// A replica of this server, which receives the replication stream and sends acknowledgments.
+    Replica,
+    /// This server's primary, which sends the replication stream.
+    Primary,
+    /// Has no connection. Runs commands for the server itself, for example from the AOF.
+    Internal,
+    /// Has no connection. Runs the commands called by scripts.
+    Script,
+}
+
+/// When a client's connection is closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CloseMode {
+    /// As soon as possible, discarding pending output.
+    Now,
+    /// After the pending output has been sent.
+    AfterReply,
+}
+
+/// Whether replies are sent (CLIENT REPLY).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// CLIENT REPLY SKIP is running. Becomes `Skip` for the next command.
+    SkipNext,
+    /// The current command's reply is dropped.
+    Skip,
+    /// The client is a replica, which would mistake a reply for the replication stream.
+    Replica,
+}
+
+/// The Lua debugger mode set by SCRIPT DEBUG.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum DebugMode {
+    #[default]
+    Off,
+    /// EVAL is debugged in a forked process.
+    Forked,
+    /// EVAL is debugged in the server process, which blocks all clients.
+    Sync,
+}
+
+impl Client {
+    pub fn new(id: u64, index: usize, conn: ConnInfo, now_ms: u64) -> Self {
+        Client {
+            id,
+            index,
+            db: 0,
+            query_buf: QueryBuffer::new(),
+            reply: Reply::default(),
+            conn,
+            authenticated: false,
+            user: None,
+            active_checks: 0,
+            is_tracking: false,
+            subscriptions: None,
+            name: Vec::new(),
+            lib_name: Vec::new(),
+            lib_version: Vec::new(),
+            role: ClientRole::Normal,
+            multi: None,
+            fieldsets: None,
+            is_import_source: false,
+            blocked: None,
+            woken: false,
+            close: None,
+            reply_mode: ReplyMode::On,
+            debug: DebugMode::Off,
+            no_evict: false,
+            no_touch: false,
+            created_ms: now_ms,
+            last_active_ms: now_ms,
+            last_command: None,
+            commands: 0,
+            bytes_in: 0,
+            bytes_out: 0,
+            saved_query_buf_size: (0, 0),
+            query_buf_capacity: 0,
+            query_buf_capacity_peak: 0,
+            reply_peak: 0,
+            reply_peak_since_ms: now_ms,
+            soft_limit_since_ms: None,
+            held: VecDeque::new(),
+            write_offset: ReplOffset::default(),
+            readonly: false,
+            asking_until: 0,
+            accounted_bytes: 0,
+        }
+    }
+
+    /// Returns true if ASKING applies to the current command.
+    pub fn is_asking(&self) -> bool {
+        self.commands <= self.asking_until
+    }
+
+    /// Opens a transaction. A preceding ASKING applies until the transaction ends.
+    pub fn begin_multi(&mut self, queue: MultiQueue) {
+        if self.is_asking() {
+            self.asking_until = u64::MAX;
+        }
+        self.multi = Some(Box::new(MultiState { queue, aborted: false }));
+    }
+
+    /// Closes and returns the open transaction, if any.
+    pub fn end_multi(&mut self) -> Option<Box<MultiState>> {
+        self.asking_until = self.asking_until.min(self.commands);
+        self.multi.take()
+    }
+
+    /// Marks the client for immediate closing, overriding a close after the reply.
+    pub fn close_now(&mut self) {
+        self.close = Some(CloseMode::Now);
+    }
+
+    /// Enables or disables an admission check for this client.
+    pub fn set_check(&mut self, bit: u32, on: bool) {
+        if on {
+            self.active_checks |= bit;
+        } else {
+            self.active_checks &= !bit;
+        }
+    }
+
+    /// Sets the ACL user. The ACL check is enabled only if the user has restrictions.
+    pub fn set_user(&mut self, user: Arc<User>) {
+        self.set_check(admission_flags::ACL, !user.is_unrestricted());
+        self.user = Some(user);
+    }
+
+    /// Sets the authentication state and updates the matching admission check.
+    pub fn set_authenticated(&mut self, authenticated: bool) {
+        self.authenticated = authenticated;
+        self.set_check(admission_flags::AUTH, !authenticated);
+    }
+
+    /// Returns the client's memory usage, including its buffers.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Client>()
+            + self.query_buf.memory_bytes()
+            + self.reply.memory_bytes()
+            + self.name.capacity()
+            + self.lib_name.capacity()
+            + self.lib_version.capacity()
+            + self.conn.addr.capacity()
+            + self.conn.laddr.capacity()
+            + self.multi.as_ref().map_or(0, |m| m.queue.memory_bytes())
+            + self.fieldsets.as_ref().map_or(0, |sets| sets.memory_bytes())
+            + self.subscriptions.as_ref().map_or(0, |s| s.memory_bytes())
+            + self.blocked.as_ref().map_or(0, |blocked| blocked.memory_bytes())
+    }
+
+    /// Returns the `client-output-buffer-limit` for the client's class.
+    pub fn output_limit(&self, limits: &BufferLimits) -> BufferLimit {
+        match self.subscriptions {
+            // A replica's unsent data stays in the replication buffer, which enforces the limit.
+            _ if matches!(self.role, ClientRole::Replica | ClientRole::Primary) => BufferLimit::NONE,
+            Some(_) => limits.pubsub,
+            None => limits.normal,
+        }
+    }
+
+    /// Returns the hard limit of the output buffer in bytes, or `usize::MAX` if there is none.
+    #[inline]
+    pub fn output_max(&self, limits: &BufferLimits) -> usize {
+        match self.output_limit(limits).hard {
+            // No limit is configured, or the client is internal.
+            0 => usize::MAX,
+            _ if self.index == NO_INDEX => usize::MAX,
+            hard => usize::try_from(hard).unwrap_or(usize::MAX).max(UNLIMITED_OUTPUT_BYTES + 1),
+        }
+    }
+
+    /// Returns the end of the pending output, counted in all bytes ever written to the client.
+    #[inline]
+    pub fn output_end(&self) -> u64 {
+        self.bytes_out + self.reply.pending_bytes() as u64
+    }
+
+    /// Releases the output held for offsets up to `durable`. Returns how many pending bytes may be sent, or
+    /// `usize::MAX` if nothing is held.
+    #[inline]
+    pub fn sendable_bytes(&mut self, durable: ReplOffset) -> usize {
+        while self.held.front().is_some_and(|held| held.repl_offset <= durable) {
+            self.held.pop_front();
+        }
+        match self.held.front() {
+            None => usize::MAX,
+            // With TLS, part of a reply may have been sent before the rest was held.
+            Some(held) => held.output_offset.saturating_sub(self.bytes_out) as usize,
+        }
+    }
+
+    /// Holds the output from `held.output_offset` on. Ranges that start later and wait for a lower offset are
+    /// merged into this one.
+    fn hold(&mut self, mut held: HeldReply) {
+        while let Some(last) = self.held.back()
+            && last.output_offset >= held.output_offset
+            && last.repl_offset <= held.repl_offset
+        {
+            held.wrote |= last.wrote;
+            self.held.pop_back();
+        }
+        match self.held.back_mut() {
+            Some(last) if last.repl_offset >= held.repl_offset => last.wrote |= held.wrote,
+            _ => self.held.push_back(held),
+        }
+    }
+}

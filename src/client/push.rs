@@ -1,7 +1,7 @@
 //! Encodes pushes: pub/sub messages and client-side caching invalidations. A push is encoded at most once per
 //! protocol version, regardless of the number of receivers.
 
-use super::state::Client;
+use super::Client;
 use crate::pubsub::SubscriptionKind;
 use crate::resp::{Proto, Reply};
 use bytes::Bytes;

@@ -4,7 +4,7 @@
 
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
-use super::state::{Client, ClientId, ClientRole, CloseMode, ConnInfo, HeldReply, NO_INDEX};
+use super::{Client, ClientId, ClientRole, CloseMode, ConnInfo, HeldReply, NO_INDEX};
 use crate::propagation::ReplOffset;
 use aikv_collections::prefetch;
 use slab::Slab;

@@ -1,7 +1,7 @@
 //! A non-blocking client connection: its socket (TCP, Unix or TLS), its readiness flags, and reads and
 //! writes.
 
-use crate::client::state::ConnInfo;
+use crate::client::ConnInfo;
 use crate::config::Config;
 use crate::resp::request::ByteSource;
 use crate::resp::{QueryBuffer, Reply};

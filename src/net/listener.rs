@@ -2,7 +2,7 @@
 
 use super::LISTENERS;
 use super::connection::Stream;
-use crate::client::state::ConnInfo;
+use crate::client::ConnInfo;
 use crate::config::Config;
 use aikv_sys::log;
 use aikv_sys::process;

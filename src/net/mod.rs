@@ -18,7 +18,7 @@ mod resolver;
 mod tls_handshake;
 mod write;
 
-use crate::client::state::{CloseMode, ConnInfo};
+use crate::client::{CloseMode, ConnInfo};
 use crate::config::Config;
 use crate::server::Server;
 use crate::server::environment::{NetOp, RaftStartParams};

@@ -4,7 +4,7 @@
 
 use super::Reactor;
 use super::connection::{Connection, ReadResult};
-use crate::client::state::{BlockReason, Client, ClientRole, CloseMode};
+use crate::client::{BlockReason, Client, ClientRole, CloseMode};
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use crate::server::exec::request::BatchResult;
 use std::os::fd::BorrowedFd;

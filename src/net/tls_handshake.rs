@@ -3,7 +3,7 @@
 //! stall established clients. Clients that do not finish their handshake in time are disconnected.
 
 use super::{INDEX_BITS, Reactor};
-use crate::client::state::{ClientRole, CloseMode};
+use crate::client::{ClientRole, CloseMode};
 use crate::config::TlsAuthClientsUser;
 use crate::tls::describe_error;
 use aikv_sys::log;

@@ -3,7 +3,7 @@
 //! is left, including errors.
 
 use super::Reactor;
-use crate::client::state::{ClientRole, CloseMode};
+use crate::client::{ClientRole, CloseMode};
 use aikv_sys::uring::SOCKETS_MAX;
 use std::os::fd::BorrowedFd;
 

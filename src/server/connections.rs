@@ -1,7 +1,7 @@
 //! Accepting and closing client connections.
 
 use super::Server;
-use crate::client::state::{Client, ClientRole, CloseMode, ConnInfo};
+use crate::client::{Client, ClientRole, CloseMode, ConnInfo};
 use aikv_sys::log;
 
 /// The error reply to send before closing a rejected connection.

@@ -3,7 +3,7 @@
 
 use super::Server;
 use super::lifecycle::{Pause, PauseReason};
-use crate::client::state::{BlockReason, Client, CloseMode};
+use crate::client::{BlockReason, Client, CloseMode};
 use crate::persistence::Persistence;
 
 /// A period in milliseconds and the function to run.

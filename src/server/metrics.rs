@@ -4,7 +4,7 @@
 use super::Server;
 use super::commands::cluster;
 use super::commands::diagnostics::info;
-use crate::client::state::{Client, ClientRole};
+use crate::client::{Client, ClientRole};
 use crate::command::key_specs::find_keys;
 use crate::command::spec::Flags;
 use crate::command::spec::access::NOT_KEY;

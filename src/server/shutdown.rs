@@ -4,7 +4,7 @@
 use super::Server;
 use super::environment::NetOp;
 use super::lifecycle::{Pause, PauseReason, PendingShutdown};
-use crate::client::state::{BlockReason, Client, ClientId};
+use crate::client::{BlockReason, Client, ClientId};
 use crate::command::error::CmdError;
 use crate::config::ShutdownFlags;
 use crate::persistence::child::ChildKind;

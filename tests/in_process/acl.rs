@@ -2,7 +2,7 @@
 //! at each key position. Further tests try to bypass key permissions, forge replies, and make the server
 //! buffer output for unauthenticated clients.
 
-use aikv::client::state::{CloseMode, ConnInfo};
+use aikv::client::{CloseMode, ConnInfo};
 use aikv::config::Config;
 use aikv::server::Server;
 use std::collections::BTreeMap;

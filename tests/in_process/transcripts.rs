@@ -28,7 +28,7 @@
 //! - `(closed)`: the server closed the connection.
 //! - `...`: any single reply or element.
 
-use aikv::client::state::{CloseMode, ConnInfo};
+use aikv::client::{CloseMode, ConnInfo};
 use aikv::config::Config;
 use aikv::propagation::SinkKind;
 use aikv::resp::QueryBuffer;

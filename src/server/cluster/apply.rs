@@ -1,8 +1,7 @@
 //! Connects the keyspace to the shard's Raft log. A primary submits the writes that it has executed, and a
 //! replica applies committed entries. Role changes and Raft snapshots are handled here too.
 
-use crate::client::Clients;
-use crate::client::state::{Client, ClientRole, CloseMode, HeldReply};
+use crate::client::{Client, ClientRole, Clients, CloseMode, HeldReply};
 use crate::command::table::Command;
 use crate::config::WriteAcks;
 use crate::persistence::rdb::load::RdbLoad;

@@ -6,7 +6,7 @@
 //! joins. If both clusters have several nodes, the smaller one merges into the larger.
 
 use crate::client::blocked::WatchedKeys;
-use crate::client::state::{BlockReason, Client, CloseMode};
+use crate::client::{BlockReason, Client, CloseMode};
 use crate::config::PrimaryAddress;
 use crate::memory::big_keys::BigKeys;
 use crate::server::Server;

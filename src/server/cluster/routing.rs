@@ -3,7 +3,7 @@
 //! The check is inactive outside cluster mode.
 
 use crate::client::multi::MultiQueue;
-use crate::client::state::{BlockReason, Client, ClientRole};
+use crate::client::{BlockReason, Client, ClientRole};
 use crate::command::error::CmdError;
 use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
 use crate::command::spec::access::NOT_KEY;

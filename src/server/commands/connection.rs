@@ -1,7 +1,6 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
-use crate::client::admission_flags;
-use crate::client::state::{ClientRole, CloseMode, ReplyMode};
+use crate::client::{ClientRole, CloseMode, ReplyMode, admission_flags};
 use crate::command::args::{ArgCursor, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};

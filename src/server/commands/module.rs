@@ -143,7 +143,7 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 #[cfg(test)]
 mod tests {
-    use crate::client::state::ConnInfo;
+    use crate::client::ConnInfo;
     use crate::config::{Config, YesNoLocal};
     use crate::server::Server;
     use aikv_sys::background::Background;

@@ -1,7 +1,7 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
-use crate::client::state::{AckWait, AckWaitKind, ClientRole};
+use crate::client::{AckWait, AckWaitKind, ClientRole};
 use crate::command::args::{self, ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};

@@ -1,6 +1,6 @@
 //! The SHUTDOWN command. The shutdown itself is in `server::shutdown`.
 
-use crate::client::state::BlockReason;
+use crate::client::BlockReason;
 use crate::command::Outcome;
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};

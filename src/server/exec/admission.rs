@@ -2,9 +2,8 @@
 //! form one ordered table. A bit mask selects the active checks, so there is no cost while none is active.
 
 use super::auth;
-use crate::client::admission_flags;
 use crate::client::multi::MultiQueue;
-use crate::client::state::{Client, ClientRole};
+use crate::client::{Client, ClientRole, admission_flags};
 use crate::command::error::{self, CmdError};
 use crate::command::spec::Flags;
 use crate::command::table::Command;

@@ -4,7 +4,7 @@
 use super::admission::Rejection;
 use crate::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
 use crate::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
-use crate::client::state::{Client, CloseMode};
+use crate::client::{Client, CloseMode};
 use crate::command::error::{self, CmdError};
 use crate::command::table::Command;
 use crate::config::AclPubsubDefault;

@@ -4,7 +4,7 @@
 
 use super::admission::Rejection;
 use crate::client::blocked::{BlockSeq, DbKey};
-use crate::client::state::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ClientId, ReplyMode};
+use crate::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ClientId, ReplyMode};
 use crate::command::error::CmdError;
 use crate::command::spec::{Flags, OnTimeout};
 use crate::command::table::Command;

@@ -2,8 +2,7 @@
 //! transaction, a script, the AOF or a primary.
 
 use super::blocking;
-use crate::client::admission_flags;
-use crate::client::state::{Client, ClientRole};
+use crate::client::{Client, ClientRole, admission_flags};
 use crate::command::redact::redact;
 use crate::command::spec::Flags;
 use crate::command::table::{Command, Handler};

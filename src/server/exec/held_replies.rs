@@ -11,7 +11,7 @@
 //!   before the command arrived, so it cannot reveal anything newer.
 
 use super::state::CallStart;
-use crate::client::state::{Client, HeldReply};
+use crate::client::{Client, HeldReply};
 use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
 use crate::command::spec::Flags;
 use crate::command::table::Command;

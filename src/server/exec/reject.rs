@@ -2,7 +2,7 @@
 //! and protocol errors.
 
 use super::request::RequestResult;
-use crate::client::state::{Client, CloseMode, ReplyMode};
+use crate::client::{Client, CloseMode, ReplyMode};
 use crate::command::args::is_keyword;
 use crate::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
 use crate::command::spec::Flags;

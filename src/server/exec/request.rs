@@ -5,7 +5,7 @@
 use super::admission::Rejection;
 use super::state::{CallStart, ResolvedCommand};
 use crate::client::multi::MultiQueue;
-use crate::client::state::{BlockReason, Client, ClientRole, ReplyMode};
+use crate::client::{BlockReason, Client, ClientRole, ReplyMode};
 use crate::command::spec::Flags;
 use crate::command::table::{Command, Handler};
 use crate::command::{CmdError, KeyHashHint, Outcome};

@@ -1,6 +1,6 @@
 //! State of the current execution unit, command and event-loop iteration.
 
-use crate::client::state::ClientId;
+use crate::client::ClientId;
 use crate::command::KeyHashHint;
 use crate::command::table::Command;
 use crate::propagation::ReplOffset;

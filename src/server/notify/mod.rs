@@ -19,7 +19,7 @@ mod tracking;
 
 use super::Server;
 use crate::client::push::EncodedPush;
-use crate::client::state::{Client, HeldReply};
+use crate::client::{Client, HeldReply};
 use crate::command::spec::Flags;
 use aikv_sys::log;
 

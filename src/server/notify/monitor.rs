@@ -1,6 +1,6 @@
 //! Formats commands for MONITOR and sends them to the monitors.
 
-use crate::client::state::{Client, ClientRole};
+use crate::client::{Client, ClientRole};
 use crate::command::redact::redact;
 use crate::command::spec::Flags;
 use crate::command::table::Command;

@@ -1,7 +1,7 @@
 //! Client-side caching: records the keys that tracking clients read, and sends invalidations.
 
+use crate::client::Client;
 use crate::client::push::{EncodedPush, Push};
-use crate::client::state::Client;
 use crate::command::key_specs::find_keys;
 use crate::command::spec::{Flags, access};
 use crate::command::table::Command;

@@ -3,8 +3,7 @@
 //! through the normal `call` path, on behalf of a client without a connection.
 
 use super::state::{LoadInput, LoadJob, LoadRequester};
-use crate::client::Clients;
-use crate::client::state::{BlockReason, Client, ClientId, ClientRole};
+use crate::client::{BlockReason, Client, ClientId, ClientRole, Clients};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::command::{KeyHashHint, Outcome};

@@ -7,8 +7,7 @@ pub mod progress;
 pub mod state;
 
 use super::Server;
-use crate::client::admission_flags;
-use crate::client::state::{BlockReason, CloseMode};
+use crate::client::{BlockReason, CloseMode, admission_flags};
 use crate::command::error::CmdError;
 use crate::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
 use crate::propagation::ReplOffset;

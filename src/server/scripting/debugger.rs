@@ -10,7 +10,7 @@
 //! propagated.
 
 use super::state::DebugSession;
-use crate::client::state::{Client, CloseMode, DebugMode, ReplyMode};
+use crate::client::{Client, CloseMode, DebugMode, ReplyMode};
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::persistence::child;

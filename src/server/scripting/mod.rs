@@ -11,9 +11,8 @@ pub mod state;
 
 use super::Server;
 use super::exec::admission::{self, Rejection};
-use crate::client::admission_flags;
 use crate::client::multi::MultiQueue;
-use crate::client::state::{BlockReason, Client, ClientRole, ReplyMode};
+use crate::client::{BlockReason, Client, ClientRole, ReplyMode, admission_flags};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
 use crate::command::spec::{Acl, Flags};

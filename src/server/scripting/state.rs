@@ -1,8 +1,7 @@
 //! [`ScriptState`], the server's scripting state. The execution logic is in the parent module.
 
-use crate::client::Clients;
 use crate::client::multi::MultiQueue;
-use crate::client::state::{Client, ClientRole};
+use crate::client::{Client, ClientRole, Clients};
 use crate::command::CmdError;
 use crate::command::table::Command;
 use crate::resp::{Args, OwnedArgs, ReplyMark};

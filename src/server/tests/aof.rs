@@ -2,7 +2,7 @@
 //! faults and the working directory are process-wide, so these tests run serially.
 
 use crate::aof::check::{AofChecker, CheckMode, CheckResult};
-use crate::client::state::{CloseMode, ConnInfo};
+use crate::client::{CloseMode, ConnInfo};
 use crate::config::{Config, PrimaryAddress};
 use crate::persistence::{AofFailure, AofState, Persistence};
 use crate::propagation::{Durability, DurabilityPolicy};

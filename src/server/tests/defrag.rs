@@ -1,7 +1,7 @@
 //! Differential test of active defragmentation: two servers receive the same requests, and one of them
 //! constantly moves every allocation.
 
-use crate::client::state::ConnInfo;
+use crate::client::ConnInfo;
 use crate::config::Config;
 use crate::memory::defrag::DefragPass;
 use crate::server::Server;

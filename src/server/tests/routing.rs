@@ -2,9 +2,8 @@
 //! the admission check itself, because key hashes do not include the slot in this test process.
 
 use super::aof::{START_MS, query as ask_server};
-use crate::client::admission_flags;
 use crate::client::multi::MultiQueue;
-use crate::client::state::{Client, ConnInfo};
+use crate::client::{Client, ConnInfo, admission_flags};
 use crate::command::KeyHashHint;
 use crate::command::error::CmdError;
 use crate::command::script_flags::parse_script_shebang;

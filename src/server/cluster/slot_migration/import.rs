@@ -1,8 +1,7 @@
 //! The target side of an atomic slot migration: applies the stream and proposes the cutover.
 
 use super::state::SlotImport;
-use crate::client::Clients;
-use crate::client::state::ClientRole;
+use crate::client::{ClientRole, Clients};
 use crate::resp::QueryBuffer;
 use crate::server::Server;
 use crate::server::lifecycle::PauseReason;

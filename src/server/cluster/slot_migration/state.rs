@@ -1,7 +1,7 @@
 //! State of the atomic slot migrations that this node takes part in. The `export` and `import` modules
 //! describe and drive the protocol.
 
-use crate::client::state::Client;
+use crate::client::Client;
 use crate::propagation::ReplOffset;
 use crate::resp::{QueryBuffer, push_request};
 use aikv_cluster::topology::NodeId;

@@ -2,8 +2,7 @@
 
 use super::export::CUTOVER_TIMEOUT_MS;
 use super::state::{ExportState, SlotExport};
-use crate::client::Clients;
-use crate::client::state::ClientRole;
+use crate::client::{ClientRole, Clients};
 use crate::config::{Config, WriteAcks};
 use crate::keyspace::HashedKey;
 use crate::propagation::{SinkAck, SinkKind};

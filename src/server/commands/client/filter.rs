@@ -1,8 +1,7 @@
 //! The filters of CLIENT LIST and CLIENT KILL, including Valkey's additions.
 
-use crate::client::admission_flags;
 use crate::client::info::{ClientType, FLAG_CHARS};
-use crate::client::state::Client;
+use crate::client::{Client, admission_flags};
 use crate::command::args::{ArgCursor, db_index, is_keyword};
 use crate::command::error::{self, CmdError};
 use crate::server::{Server, ServerCtx};

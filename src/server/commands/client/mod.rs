@@ -4,9 +4,8 @@ pub mod filter;
 pub mod tracking;
 
 use super::connection::check_name;
-use crate::client::admission_flags;
 use crate::client::info::RunningCommand;
-use crate::client::state::{Client, CloseMode, ReplyMode};
+use crate::client::{Client, CloseMode, ReplyMode, admission_flags};
 use crate::command::Outcome;
 use crate::command::args::{int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};

@@ -3,7 +3,7 @@
 
 use super::info::parse_slot;
 use super::{DISABLED, cluster_state};
-use crate::client::state::BlockReason;
+use crate::client::BlockReason;
 use crate::command::Outcome;
 use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};

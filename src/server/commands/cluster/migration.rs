@@ -3,7 +3,7 @@
 
 use super::cluster_state;
 use super::info::{format_id, parse_slot};
-use crate::client::state::ClientRole;
+use crate::client::ClientRole;
 use crate::command::Outcome;
 use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};

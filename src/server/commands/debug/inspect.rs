@@ -397,7 +397,7 @@ pub(crate) fn string_match_test(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(crate) fn struct_size(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    use crate::client::state::Client;
+    use crate::client::Client;
     let text = format!(
         "bits:64 entry:{} client:{} server:{} ",
         size_of::<Entry>(),

@@ -312,7 +312,7 @@ pub(super) const NO_RELOAD_IN_CLUSTER: CmdError =
     CmdError::new("ERR Reloading the dataset is not allowed in cluster mode");
 
 fn load_aof(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    use crate::client::state::BlockReason;
+    use crate::client::BlockReason;
     if ctx.server.cluster.is_some() {
         return Err(NO_RELOAD_IN_CLUSTER);
     }

@@ -1,7 +1,7 @@
 //! The INFO command, with one function per section. Field names follow Redis. A field for which AiKv has no
 //! meaningful value is omitted or reported as a constant.
 
-use crate::client::state::{BlockReason, Client};
+use crate::client::{BlockReason, Client};
 use crate::command::Outcome;
 use crate::command::error::CmdResult;
 use crate::command::spec::{Acl, Flags, SPEC, Spec};

@@ -1,6 +1,6 @@
 //! The MONITOR command. The lines are formatted and delivered in `server::notify::monitor`.
 
-use crate::client::state::ClientRole;
+use crate::client::ClientRole;
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Flags, SPEC, Spec};

@@ -1,6 +1,6 @@
 //! `BGREWRITEAOF` and `WAITAOF`.
 
-use crate::client::state::{AckWait, AckWaitKind, BlockReason};
+use crate::client::{AckWait, AckWaitKind, BlockReason};
 use crate::command::args::ArgCursor;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};

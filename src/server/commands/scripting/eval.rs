@@ -1,7 +1,7 @@
 //! EVAL, EVALSHA, their read-only variants and the SCRIPT subcommands. Execution is in `server::scripting`,
 //! and compiled scripts are stored in `ScriptCache`.
 
-use crate::client::state::DebugMode;
+use crate::client::DebugMode;
 use crate::command::Outcome;
 use crate::command::args::{self, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};

@@ -1,7 +1,7 @@
 //! FCALL, FCALL_RO and the FUNCTION subcommands. Libraries are stored in [`Functions`].
 
 use super::eval::{EVAL_RO_SPEC, EVAL_SPEC, ScriptMode, feed_monitors_early, flush_is_async, key_count};
-use crate::client::state::{Client, ClientRole};
+use crate::client::{Client, ClientRole};
 use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};

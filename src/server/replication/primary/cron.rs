@@ -1,7 +1,7 @@
 //! The primary's periodic tasks: pinging replicas, handling slow or unresponsive ones, and freeing the backlog.
 
 use crate::aof::catch_up::AofCatchUp;
-use crate::client::state::{ClientId, CloseMode};
+use crate::client::{ClientId, CloseMode};
 use crate::propagation::SinkAck;
 use crate::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use crate::server::Server;

@@ -3,7 +3,7 @@
 
 use super::feed::OUTPUT_HIGH_WATER_BYTES;
 use super::new_repl_id;
-use crate::client::state::{ClientId, CloseMode};
+use crate::client::{ClientId, CloseMode};
 use crate::persistence::Persistence;
 use crate::persistence::child::ChildKind;
 use crate::propagation::{ReplOffset, SinkKind};

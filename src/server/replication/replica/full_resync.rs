@@ -4,7 +4,7 @@
 //! it.
 
 use super::input::{LinkStep, take_line};
-use crate::client::state::Client;
+use crate::client::Client;
 use crate::config::DisklessLoadMode;
 use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use crate::keyspace::{Db, ExpirePolicy, Keyspace};
@@ -314,7 +314,7 @@ impl Server {
         }
         link.state = LinkState::Down(self.time.now.mono_ms() + std::mem::take(&mut link.backoff_ms));
         if let Some(index) = link.client.take().and_then(|id| self.clients.index_of(id)) {
-            self.close_client(index, crate::client::state::CloseMode::Now);
+            self.close_client(index, crate::client::CloseMode::Now);
         }
         self.refresh_derived_state();
     }

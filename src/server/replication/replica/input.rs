@@ -1,7 +1,6 @@
 //! Dispatches the input from the primary according to the state of the link, and handles handshake replies.
 
-use crate::client::admission_flags;
-use crate::client::state::{BlockReason, Client};
+use crate::client::{BlockReason, Client, admission_flags};
 use crate::propagation::{ReplId, ReplIds};
 use crate::replication::handshake::HandshakeEvent;
 use crate::replication::primary_link::LinkState;

@@ -7,7 +7,7 @@ pub mod full_resync;
 mod input;
 
 use super::primary::new_repl_id;
-use crate::client::state::{BlockReason, Client, ClientId, ClientRole, CloseMode, ConnInfo};
+use crate::client::{BlockReason, Client, ClientId, ClientRole, CloseMode, ConnInfo};
 use crate::command::error::CmdError;
 use crate::config::PrimaryAddress;
 use crate::persistence::{AofState, Persistence};
