@@ -7,6 +7,7 @@
 pub mod acl;
 pub mod aof;
 pub mod client;
+pub mod client_id;
 pub mod command;
 pub mod config;
 pub mod keyspace;

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 use aikv::client::ConnInfo;
+use aikv::client_id::ClientIndex;
 use aikv::config::Config;
 use aikv::server::Server;
 use aikv_collections::hash::seed_hashes;
@@ -21,7 +22,7 @@ const HEADROOM: usize = 100 * VALUE_BYTES;
 
 struct TestServer {
     server: Server,
-    client_index: usize,
+    client_index: ClientIndex,
 }
 
 impl TestServer {
@@ -246,7 +247,7 @@ fn invalidation_messages_do_not_cause_evictions() {
     let writer = node.client_index;
     let accept =
         |node: &mut TestServer| node.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() });
-    let trackers: Vec<usize> = (0..10).map(|_| accept(&mut node).expect("accept client")).collect();
+    let trackers: Vec<ClientIndex> = (0..10).map(|_| accept(&mut node).expect("accept client")).collect();
     for client_index in &trackers {
         node.client_index = *client_index;
         node.request("HELLO 3");

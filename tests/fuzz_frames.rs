@@ -4,6 +4,7 @@
 //! -- --ignored`.
 
 use aikv::client::{CloseMode, ConnInfo};
+use aikv::client_id::ClientIndex;
 use aikv::command::spec::Flags;
 use aikv::config::Config;
 use aikv::server::Server;
@@ -30,7 +31,7 @@ const CLIENTS: u64 = 4;
 struct Harness {
     server: Server,
     /// The index of each connected client, with its replies.
-    clients: Vec<(usize, Vec<u8>)>,
+    clients: Vec<(ClientIndex, Vec<u8>)>,
 }
 
 impl Harness {
@@ -41,7 +42,7 @@ impl Harness {
         Harness { server: server.expect("commands can be disabled"), clients: Vec::new() }
     }
 
-    fn connect(&mut self) -> usize {
+    fn connect(&mut self) -> ClientIndex {
         let peer = ConnInfo {
             addr: "127.0.0.1:5".into(),
             laddr: "127.0.0.1:6".into(),
@@ -55,7 +56,7 @@ impl Harness {
     }
 
     /// Feeds bytes to a client and runs the server until it is idle. Returns false if the client was closed.
-    fn feed(&mut self, index: usize, bytes: &[u8]) -> bool {
+    fn feed(&mut self, index: ClientIndex, bytes: &[u8]) -> bool {
         self.server.begin_iteration();
         let Some(client) = self.server.clients.get_mut(index) else { return false };
         client.query_buf.feed(bytes);
@@ -280,7 +281,7 @@ fn corrupt(frame: &mut Vec<u8>, rng: &mut Rng) {
 }
 
 /// Sends `bytes` in chunks of random size. Returns false if the client was closed.
-fn send_in_chunks(harness: &mut Harness, index: usize, bytes: &[u8], rng: &mut Rng) -> bool {
+fn send_in_chunks(harness: &mut Harness, index: ClientIndex, bytes: &[u8], rng: &mut Rng) -> bool {
     let mut rest = bytes;
     while !rest.is_empty() {
         let max_len = [4, 60, 20_000, 1 << 20][rng.below(4) as usize];

@@ -2,7 +2,8 @@
 //! commands and WATCH share one index of keys. Removing a client costs O(log n) per key, where n is the
 //! number of clients on that key.
 
-use super::{BlockReason, BlockedOnKeys, Client, ClientId};
+use super::{BlockReason, BlockedOnKeys, Client};
+use crate::client_id::ClientId;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::propagation::ReplOffset;
@@ -441,6 +442,7 @@ fn entry_for<'a>(
 mod tests {
     use super::*;
     use crate::client::ConnInfo;
+    use crate::client_id::ClientIndex;
     use crate::command::BlockOn;
     use crate::command::table::{Command, CommandTable};
     use crate::keyspace::change_log::event;
@@ -466,8 +468,8 @@ mod tests {
         Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, 0), 1, Background::inline())
     }
 
-    fn client(id: ClientId) -> Client {
-        Client::new(id, id as usize, ConnInfo::default(), 0)
+    fn client(id: u64) -> Client {
+        Client::new(ClientId::new(id), ClientIndex::new(id as usize), ConnInfo::default(), 0)
     }
 
     fn for_keys(command: &'static Command, keys: Vec<Vec<u8>>, kind: Option<ValueType>) -> BlockReason {
@@ -507,7 +509,7 @@ mod tests {
         let db_key = registry.pop_ready_key().unwrap();
         COMPARISONS.set(0);
         let first = registry.next_waiter(&db_key, Some(ValueType::List), BlockSeq::default());
-        assert_eq!(first.map(|(_, id)| id), Some(1));
+        assert_eq!(first.map(|(_, id)| id), Some(ClientId::new(1)));
         assert_eq!(registry.next_waiter(&db_key, Some(ValueType::Set), BlockSeq::default()), None);
         assert!(COMPARISONS.get() < 200, "{}", COMPARISONS.get());
         COMPARISONS.set(0);
@@ -537,9 +539,9 @@ mod tests {
     fn replacing_the_dataset_fails_watches() {
         let (mut registry, keyspace, client) = (BlockedClients::default(), keyspace(), client(1));
         registry.watch(&client, &keyspace, b"not there yet");
-        assert!(!registry.has_watched_key_changed(1, &keyspace));
+        assert!(!registry.has_watched_key_changed(client.id, &keyspace));
         registry.on_dataset_replaced();
-        assert!(registry.has_watched_key_changed(1, &keyspace));
+        assert!(registry.has_watched_key_changed(client.id, &keyspace));
     }
 
     /// Compares random blocks, watches, changes and unblocks with a list-based model.

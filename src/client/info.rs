@@ -98,7 +98,7 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     let in_progress =
         running.is_some() || client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
     let mut line = LineWriter { out };
-    line.number("id", client.id);
+    line.number("id", client.id.get());
     line.text(" addr", client.conn.addr.as_bytes());
     line.text(" laddr", client.conn.laddr.as_bytes());
     line.signed(" fd", i64::from(client.conn.fd));
@@ -129,7 +129,7 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     line.text(" events", if output.awaits_writable { b"rw" } else { b"r" });
     line.text(" cmd", client.last_command.map_or("NULL", |c| c.spec.name).as_bytes());
     line.text(" user", client.user.as_ref().map_or(b"(superuser)", |user| &user.name));
-    line.signed(" redir", tracker.map_or(-1, |t| t.redirect.unwrap_or(0) as i64));
+    line.signed(" redir", tracker.map_or(-1, Tracker::reported_redirect));
     line.number(" resp", client.reply.proto.number());
     line.text(" lib-name", &client.lib_name);
     line.text(" lib-ver", &client.lib_version);
@@ -217,12 +217,13 @@ impl LineWriter<'_> {
 mod tests {
     use super::*;
     use crate::client::ConnInfo;
+    use crate::client_id::{ClientId, ClientIndex};
 
     #[test]
     fn client_list_line_matches_redis_field_order() {
         let conn =
             ConnInfo { addr: "1.2.3.4:5".into(), laddr: "6.7.8.9:10".into(), fd: 8, ..ConnInfo::default() };
-        let mut client = Client::new(3, 0, conn, 1_000);
+        let mut client = Client::new(ClientId::new(3), ClientIndex::new(0), conn, 1_000);
         client.name = b"worker".to_vec();
         client.reply.raw(&[b'x'; FIXED_BUFFER_BYTES + 10]);
         let mut line = Vec::new();

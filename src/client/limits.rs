@@ -1,6 +1,7 @@
 //! Client limits (output buffer, query buffer, idle timeout and `maxmemory-clients`) and buffer resizing.
 
 use super::{BlockedClients, Client, ClientRole, Clients, CloseMode};
+use crate::client_id::ClientIndex;
 use crate::config::{BufferLimits, Config, MemoryOrPercent};
 use crate::tracking::Tracking;
 use aikv_sys::log;
@@ -88,7 +89,7 @@ pub struct ClientMemory {
     /// Sum of `accounted_bytes` over all clients.
     pub bytes: usize,
     /// Indexes of clients whose usage must be recomputed. Maintained only while there is a limit.
-    changed: Vec<usize>,
+    changed: Vec<ClientIndex>,
 }
 
 /// Lower bound of `maxmemory-clients`. With less, no client could stay connected to raise the limit.
@@ -175,7 +176,7 @@ impl Clients {
     }
 
     /// Resets the soft limit timer if a write has brought the output below the limit.
-    pub fn on_output_written(&mut self, index: usize) {
+    pub fn on_output_written(&mut self, index: ClientIndex) {
         let output = self.limits.output;
         if let Some(client) = self.get_mut(index)
             && (client.reply.pending_bytes() as u64) < client.output_limit(&output).soft
@@ -185,7 +186,7 @@ impl Clients {
     }
 
     /// Closes a client whose query buffer exceeds `max` bytes. Called after each read.
-    pub fn check_query_buffer(&mut self, index: usize, max: usize) {
+    pub fn check_query_buffer(&mut self, index: ClientIndex, max: usize) {
         self.mark_memory_dirty(index);
         let Some(client) = self.get(index) else { return };
         let (pending, is_primary) = (client.query_buf.pending_bytes(), client.role == ClientRole::Primary);
@@ -212,7 +213,7 @@ impl Clients {
         self.peaks.rotate(self.limits.now_ms);
         let count = (self.len() / 10).max(5);
         for index in self.next_indexes(self.cron_cursor, count) {
-            self.cron_cursor = index + 1;
+            self.cron_cursor = index.get() + 1;
             let Some(mut client) = self.check_out(index) else { continue };
             let idle_ms = self.limits.now_ms.saturating_sub(client.last_active_ms);
             let idle_max_ms = u64::from(self.limits.idle_timeout_s) * 1000;
@@ -277,7 +278,7 @@ impl Clients {
 
     /// Marks a client's memory usage for recomputation if there is a limit.
     #[inline]
-    pub(super) fn mark_memory_dirty(&mut self, index: usize) {
+    pub(super) fn mark_memory_dirty(&mut self, index: ClientIndex) {
         if self.limits.memory_max > 0 {
             self.memory.changed.push(index);
         }
@@ -290,7 +291,7 @@ impl Clients {
 
     /// Updates the accounting, and returns the largest clients that must be closed to get within
     /// `maxmemory-clients`.
-    pub fn clients_to_evict(&mut self, tracking: &Tracking, blocked: &BlockedClients) -> Vec<usize> {
+    pub fn clients_to_evict(&mut self, tracking: &Tracking, blocked: &BlockedClients) -> Vec<ClientIndex> {
         for index in std::mem::take(&mut self.memory.changed) {
             let Some(client) = self.get_mut(index) else { continue };
             let bytes = memory_of(client, tracking, blocked);
@@ -300,7 +301,7 @@ impl Clients {
         self.largest_above_limit()
     }
 
-    fn largest_above_limit(&mut self) -> Vec<usize> {
+    fn largest_above_limit(&mut self) -> Vec<ClientIndex> {
         let max = self.limits.memory_max;
         if max == 0 || self.memory.bytes as u64 <= max {
             return Vec::new();
@@ -311,7 +312,7 @@ impl Clients {
         let is_repl_link =
             |client: &&&Client| matches!(client.role, ClientRole::Replica | ClientRole::Primary);
         let evictable = remaining.iter().filter(|c| !c.no_evict && !is_repl_link(c));
-        let mut sizes: Vec<(usize, usize)> = evictable.map(|c| (c.accounted_bytes, c.index)).collect();
+        let mut sizes: Vec<(usize, ClientIndex)> = evictable.map(|c| (c.accounted_bytes, c.index)).collect();
         sizes.sort_unstable();
         let mut total = self.memory.bytes.saturating_sub(closing_bytes) as u64;
         let mut largest = Vec::new();

@@ -21,6 +21,7 @@ use self::fieldsets::Fieldsets;
 use self::limits::UNLIMITED_OUTPUT_BYTES;
 use self::multi::MultiQueue;
 use crate::acl::User;
+use crate::client_id::{ClientId, ClientIndex};
 use crate::command::BlockOn;
 use crate::command::table::Command;
 use crate::config::{BufferLimit, BufferLimits};
@@ -30,17 +31,11 @@ use crate::resp::{OwnedArgs, QueryBuffer, Reply};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A client's ID (CLIENT ID). IDs increase and are never reused.
-pub type ClientId = u64;
-
-/// The index of internal clients, which have no connection.
-pub const NO_INDEX: usize = usize::MAX;
-
 /// The state of one connection, or of an internal client.
 pub struct Client {
     pub id: ClientId,
     /// Index in [`Clients`]. Reused after the client is removed.
-    pub index: usize,
+    pub index: ClientIndex,
     /// Selected database.
     pub db: usize,
     /// Received bytes that have not been executed yet.
@@ -311,7 +306,7 @@ pub enum DebugMode {
 }
 
 impl Client {
-    pub fn new(id: u64, index: usize, conn: ConnInfo, now_ms: u64) -> Self {
+    pub fn new(id: ClientId, index: ClientIndex, conn: ConnInfo, now_ms: u64) -> Self {
         Client {
             id,
             index,
@@ -435,7 +430,7 @@ impl Client {
         match self.output_limit(limits).hard {
             // No limit is configured, or the client is internal.
             0 => usize::MAX,
-            _ if self.index == NO_INDEX => usize::MAX,
+            _ if self.index == ClientIndex::INTERNAL => usize::MAX,
             hard => usize::try_from(hard).unwrap_or(usize::MAX).max(UNLIMITED_OUTPUT_BYTES + 1),
         }
     }

@@ -2,6 +2,7 @@
 //! protocol version, regardless of the number of receivers.
 
 use super::Client;
+use crate::client_id::{ClientId, ClientIndex};
 use crate::pubsub::SubscriptionKind;
 use crate::resp::{Proto, Reply};
 use bytes::Bytes;
@@ -33,7 +34,7 @@ pub enum Push<'a> {
         redirected: bool,
     },
     /// The REDIRECT target with this ID has disconnected.
-    RedirectBroken(u64),
+    RedirectBroken(ClientId),
 }
 
 impl Push<'_> {
@@ -90,7 +91,7 @@ impl Push<'_> {
                 if reply.proto == Proto::Resp3 {
                     reply.push(2);
                     reply.bulk(b"tracking-redir-broken");
-                    reply.int(id as i64);
+                    reply.int(id.get() as i64);
                 }
             }
         }
@@ -127,7 +128,7 @@ impl<'a> EncodedPush<'a> {
 
     /// Encodes the push in both protocols for a checked-out client, whose current command may switch
     /// protocols.
-    pub(super) fn encode_pending(&mut self, index: usize) -> PendingPush {
+    pub(super) fn encode_pending(&mut self, index: ClientIndex) -> PendingPush {
         let needs_subscription = self.push.needs_subscription();
         let resp2 = self.bytes(Proto::Resp2).clone();
         PendingPush { index, resp2, resp3: self.bytes(Proto::Resp3).clone(), needs_subscription }
@@ -136,7 +137,7 @@ impl<'a> EncodedPush<'a> {
 
 /// A push for a checked-out client. It is delivered after the reply to the current command.
 pub struct PendingPush {
-    pub(super) index: usize,
+    pub(super) index: ClientIndex,
     resp2: Bytes,
     resp3: Bytes,
     /// Whether a RESP2 client receives this push only while it is subscribed.

@@ -4,7 +4,8 @@
 
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
-use super::{Client, ClientId, ClientRole, CloseMode, ConnInfo, HeldReply, NO_INDEX};
+use super::{Client, ClientRole, CloseMode, ConnInfo, HeldReply};
+use crate::client_id::{ClientId, ClientIndex};
 use crate::propagation::ReplOffset;
 use aikv_collections::prefetch;
 use slab::Slab;
@@ -22,29 +23,30 @@ struct SlabEntry {
 #[derive(Default)]
 struct PendingIo {
     /// Clients with output to write.
-    write: Vec<usize>,
+    write: Vec<ClientIndex>,
     /// Unblocked clients whose buffered requests can run.
-    resume: Vec<usize>,
+    resume: Vec<ClientIndex>,
     /// Clients to close.
-    close: Vec<usize>,
+    close: Vec<ClientIndex>,
 }
 
 /// All connected clients, addressed by slab index or by ID.
 #[derive(Default)]
 pub struct Clients {
     slab: Slab<SlabEntry>,
-    by_id: HashMap<ClientId, usize>,
-    next_id: ClientId,
+    by_id: HashMap<ClientId, ClientIndex>,
+    /// The ID of the most recently added client.
+    last_id: ClientId,
     pending_io: PendingIo,
     /// Pushes for clients that are checked out.
     pending_pushes: Vec<PendingPush>,
     pending_push_bytes: u64,
     /// Checked-out clients whose pending pushes exceeded the output limit. A script can generate pushes
     /// without bound.
-    push_overflows: Vec<usize>,
+    push_overflows: Vec<ClientIndex>,
     /// Clients with held output.
-    held: BTreeSet<usize>,
-    monitors: BTreeSet<usize>,
+    held: BTreeSet<ClientIndex>,
+    monitors: BTreeSet<ClientIndex>,
     pub limits: ClientLimits,
     pub limit_stats: ClientLimitStats,
     pub peaks: BufferPeaks,
@@ -55,10 +57,11 @@ pub struct Clients {
 
 impl Clients {
     /// Adds a client and returns its index.
-    pub fn add(&mut self, conn: ConnInfo, now_ms: u64) -> usize {
-        self.next_id += 1;
+    pub fn add(&mut self, conn: ConnInfo, now_ms: u64) -> ClientIndex {
+        self.last_id = ClientId::new(self.last_id.get() + 1);
         let entry = self.slab.vacant_entry();
-        let (id, index) = (self.next_id, entry.key());
+        let id = self.last_id;
+        let index = ClientIndex::new(entry.key());
         self.by_id.insert(id, index);
         let client = Some(Box::new(Client::new(id, index, conn, now_ms)));
         entry.insert(SlabEntry { client, write_pending: false });
@@ -67,7 +70,7 @@ impl Clients {
 
     /// Creates an internal client, which has no connection and is not registered.
     pub fn internal(now_ms: u64) -> Box<Client> {
-        let mut client = Client::new(0, NO_INDEX, ConnInfo::default(), now_ms);
+        let mut client = Client::new(ClientId::INTERNAL, ClientIndex::INTERNAL, ConnInfo::default(), now_ms);
         client.role = ClientRole::Internal;
         client.set_authenticated(true);
         Box::new(client)
@@ -82,17 +85,17 @@ impl Clients {
     }
 
     /// Returns the client at an index, or `None` if there is none or it is checked out.
-    pub fn get(&self, index: usize) -> Option<&Client> {
-        self.slab.get(index)?.client.as_deref()
+    pub fn get(&self, index: ClientIndex) -> Option<&Client> {
+        self.slab.get(index.get())?.client.as_deref()
     }
 
     /// Mutable version of [`Clients::get`]. Does not schedule any I/O.
-    pub fn get_mut(&mut self, index: usize) -> Option<&mut Client> {
-        self.slab.get_mut(index)?.client.as_deref_mut()
+    pub fn get_mut(&mut self, index: ClientIndex) -> Option<&mut Client> {
+        self.slab.get_mut(index.get())?.client.as_deref_mut()
     }
 
     /// Returns the index of the client with this ID.
-    pub fn index_of(&self, id: ClientId) -> Option<usize> {
+    pub fn index_of(&self, id: ClientId) -> Option<ClientIndex> {
         self.by_id.get(&id).copied()
     }
 
@@ -107,20 +110,20 @@ impl Clients {
     }
 
     /// Returns a copy of all indexes in use, so that the caller can modify clients while iterating.
-    pub fn indexes(&self) -> Vec<usize> {
-        self.slab.iter().map(|(index, _)| index).collect()
+    pub fn indexes(&self) -> Vec<ClientIndex> {
+        self.slab.iter().map(|(index, _)| ClientIndex::new(index)).collect()
     }
 
     /// Returns up to `max` indexes in use, starting at `from` and wrapping around.
-    pub(super) fn next_indexes(&self, from: usize, max: usize) -> Vec<usize> {
+    pub(super) fn next_indexes(&self, from: usize, max: usize) -> Vec<ClientIndex> {
         let end = self.slab.capacity();
         let wrapped = (from..end).chain(0..from.min(end));
-        wrapped.filter(|index| self.slab.contains(*index)).take(max).collect()
+        wrapped.filter(|index| self.slab.contains(*index)).take(max).map(ClientIndex::new).collect()
     }
 
     /// Prefetches the fields of a client that a push touches.
     #[inline]
-    pub fn prefetch(&self, index: usize) {
+    pub fn prefetch(&self, index: ClientIndex) {
         if let Some(client) = self.get(index) {
             prefetch(&raw const client.close);
             prefetch(&raw const client.reply);
@@ -132,7 +135,7 @@ impl Clients {
 
     /// Prefetches the end of the client's output buffer. Call this some time after [`Clients::prefetch`].
     #[inline]
-    pub fn prefetch_output(&self, index: usize) {
+    pub fn prefetch_output(&self, index: ClientIndex) {
         if let Some(client) = self.get(index) {
             let end = client.reply.write_ptr();
             prefetch(end);
@@ -144,8 +147,8 @@ impl Clients {
 
     /// Moves a client out of the registry. The caller must check it in again or remove it.
     #[inline]
-    pub fn check_out(&mut self, index: usize) -> Option<Box<Client>> {
-        self.slab.get_mut(index)?.client.take()
+    pub fn check_out(&mut self, index: ClientIndex) -> Option<Box<Client>> {
+        self.slab.get_mut(index.get())?.client.take()
     }
 
     /// Checks out a client by ID.
@@ -157,7 +160,7 @@ impl Clients {
     #[inline]
     pub fn check_in(&mut self, mut client: Box<Client>) {
         self.schedule_io(&mut client);
-        let entry = &mut self.slab[client.index];
+        let entry = &mut self.slab[client.index.get()];
         assert!(entry.client.is_none(), "a client is checked in only once");
         entry.client = Some(client);
     }
@@ -180,8 +183,8 @@ impl Clients {
     }
 
     #[inline]
-    fn mark_write_pending(&mut self, index: usize) {
-        if !std::mem::replace(&mut self.slab[index].write_pending, true) {
+    fn mark_write_pending(&mut self, index: ClientIndex) {
+        if !std::mem::replace(&mut self.slab[index.get()].write_pending, true) {
             self.pending_io.write.push(index);
         }
     }
@@ -197,7 +200,7 @@ impl Clients {
 
     /// Removes a client that is checked out.
     pub fn remove(&mut self, client: Box<Client>) {
-        let entry = self.slab.remove(client.index);
+        let entry = self.slab.remove(client.index.get());
         assert!(entry.client.is_none(), "the client is checked out");
         self.by_id.remove(&client.id);
         self.monitors.remove(&client.index);
@@ -216,39 +219,39 @@ impl Clients {
 
     /// Takes the list of clients with output to write. `spare` is an empty vector that replaces it, to reuse
     /// its allocation.
-    pub fn take_pending_writes(&mut self, spare: Vec<usize>) -> Vec<usize> {
+    pub fn take_pending_writes(&mut self, spare: Vec<ClientIndex>) -> Vec<ClientIndex> {
         std::mem::replace(&mut self.pending_io.write, spare)
     }
 
     /// Clears a client's pending-write mark and returns the client. A checked-out client is scheduled again
     /// when it is checked in.
     #[inline]
-    pub fn client_for_write(&mut self, index: usize) -> Option<&mut Client> {
-        let entry = self.slab.get_mut(index)?;
+    pub fn client_for_write(&mut self, index: ClientIndex) -> Option<&mut Client> {
+        let entry = self.slab.get_mut(index.get())?;
         entry.write_pending = false;
         entry.client.as_deref_mut()
     }
 
     /// Schedules another write for a client, if it still exists.
-    pub fn schedule_write(&mut self, index: usize) {
-        if self.slab.contains(index) {
+    pub fn schedule_write(&mut self, index: ClientIndex) {
+        if self.slab.contains(index.get()) {
             self.mark_write_pending(index);
         }
     }
 
     /// Returns true if the client's output will be written in this iteration, as opposed to waiting for a
     /// writable socket.
-    pub fn is_write_pending(&self, index: usize) -> bool {
-        self.slab.get(index).is_some_and(|index| index.write_pending)
+    pub fn is_write_pending(&self, index: ClientIndex) -> bool {
+        self.slab.get(index.get()).is_some_and(|entry| entry.write_pending)
     }
 
     /// Takes the list of unblocked clients whose requests can run.
-    pub fn take_woken(&mut self) -> Vec<usize> {
+    pub fn take_woken(&mut self) -> Vec<ClientIndex> {
         std::mem::take(&mut self.pending_io.resume)
     }
 
     /// Takes the list of clients to close.
-    pub fn take_closing(&mut self) -> Vec<usize> {
+    pub fn take_closing(&mut self) -> Vec<ClientIndex> {
         std::mem::take(&mut self.pending_io.close)
     }
 
@@ -256,7 +259,7 @@ impl Clients {
 
     /// Writes a push to a client and returns the output offset at which it starts, or `None` if nothing was
     /// written. For a checked-out client, the push is queued until its current command has replied.
-    pub fn push(&mut self, index: usize, push: &mut EncodedPush<'_>) -> Option<u64> {
+    pub fn push(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) -> Option<u64> {
         let Some(mut client) = self.check_out(index) else {
             let pending = push.encode_pending(index);
             // Invalidations count toward the normal limit, messages toward the pub/sub limit.
@@ -280,7 +283,7 @@ impl Clients {
     }
 
     /// Appends bytes to a client's output, unless it is checked out or closing.
-    pub fn send(&mut self, index: usize, bytes: &[u8]) {
+    pub fn send(&mut self, index: ClientIndex, bytes: &[u8]) {
         if let Some(mut client) = self.check_out(index) {
             if client.close.is_none() {
                 client.reply.raw(bytes);
@@ -297,7 +300,7 @@ impl Clients {
 
     /// Takes the pushes queued for a checked-out client. Returns `None` if they exceeded its output limit.
     #[cold]
-    pub fn take_pending_pushes(&mut self, index: usize) -> Option<Vec<PendingPush>> {
+    pub fn take_pending_pushes(&mut self, index: ClientIndex) -> Option<Vec<PendingPush>> {
         let pushes: Vec<PendingPush> =
             self.pending_pushes.extract_if(.., |pending| pending.index == index).collect();
         self.pending_push_bytes -= pushes.iter().map(PendingPush::bytes).sum::<u64>();
@@ -310,7 +313,7 @@ impl Clients {
     /// Holds a range of a client's output until its replication offset is durable. Does nothing for internal
     /// clients.
     pub fn hold(&mut self, client: &mut Client, held: HeldReply) {
-        if client.index == NO_INDEX {
+        if client.index == ClientIndex::INTERNAL {
             return;
         }
         if client.held.is_empty() {
@@ -328,7 +331,7 @@ impl Clients {
     pub fn release_held_replies(&mut self, durable: ReplOffset) {
         let mut held = std::mem::take(&mut self.held);
         held.retain(|index| {
-            let Some(entry) = self.slab.get_mut(*index) else { return false };
+            let Some(entry) = self.slab.get_mut(index.get()) else { return false };
             // A checked-out client stays in the set.
             let Some(client) = &mut entry.client else { return true };
             let held_before = client.held.len();
@@ -343,13 +346,13 @@ impl Clients {
     }
 
     /// Returns the indexes of the clients with held output.
-    pub fn held_indexes(&self) -> Vec<usize> {
+    pub fn held_indexes(&self) -> Vec<ClientIndex> {
         self.held.iter().copied().collect()
     }
 
     /// Returns the clients with an unacknowledged write: either the reply is held for an offset past
     /// `durable`, or output is pending and the client's last write lies past `written`.
-    pub fn unacknowledged_writers(&self, durable: ReplOffset, written: ReplOffset) -> Vec<usize> {
+    pub fn unacknowledged_writers(&self, durable: ReplOffset, written: ReplOffset) -> Vec<ClientIndex> {
         let is_unacknowledged = |client: &&Client| {
             let held = client.held.iter().any(|range| range.wrote && range.repl_offset > durable);
             held || (client.write_offset > written && !client.reply.is_empty())
@@ -372,7 +375,7 @@ impl Clients {
         !self.monitors.is_empty()
     }
 
-    pub fn monitors(&self) -> Vec<usize> {
+    pub fn monitors(&self) -> Vec<ClientIndex> {
         self.monitors.iter().copied().collect()
     }
 
@@ -403,7 +406,7 @@ mod tests {
     use crate::resp::{OwnedArgs, QueryBuffer};
     use crate::tracking::Tracking;
 
-    fn pending_writes(clients: &mut Clients) -> Vec<usize> {
+    fn pending_writes(clients: &mut Clients) -> Vec<ClientIndex> {
         clients
             .take_pending_writes(Vec::new())
             .into_iter()

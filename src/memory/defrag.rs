@@ -7,6 +7,7 @@
 //! while a fork child exists, because the moves would trigger copy-on-write of all pages.
 
 use crate::client::registry::Clients;
+use crate::client_id::ClientIndex;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::keyspace::defrag::KeyspaceDefrag;
@@ -91,7 +92,7 @@ enum DefragStage {
     Keyspace,
     Subscriptions {
         /// Indexes of the clients that remain to be processed.
-        client_indexes: Vec<usize>,
+        client_indexes: Vec<ClientIndex>,
         kind: usize,
         /// The last name processed.
         after: Option<ChannelName>,
@@ -350,7 +351,7 @@ impl DefragCtx<'_> {
     /// the name to resume after, or `None` when done.
     fn defrag_names(
         &mut self,
-        index: usize,
+        index: ClientIndex,
         kind: SubscriptionKind,
         after: Option<ChannelName>,
         defragger: &mut Defragger,

@@ -2,6 +2,7 @@
 //! writes.
 
 use crate::client::ConnInfo;
+use crate::client_id::ClientIndex;
 use crate::config::Config;
 use crate::resp::request::ByteSource;
 use crate::resp::{QueryBuffer, Reply};
@@ -172,6 +173,33 @@ pub enum ReadResult {
     WouldBlock,
     /// The peer closed the connection, or the read failed.
     Closed,
+}
+
+/// The open connections, by client index.
+#[derive(Default)]
+pub struct Connections(Vec<Option<Connection>>);
+
+impl Connections {
+    #[inline]
+    pub fn get(&self, index: ClientIndex) -> Option<&Connection> {
+        self.0.get(index.get())?.as_ref()
+    }
+
+    #[inline]
+    pub fn get_mut(&mut self, index: ClientIndex) -> Option<&mut Connection> {
+        self.0.get_mut(index.get())?.as_mut()
+    }
+
+    pub fn insert(&mut self, index: ClientIndex, connection: Connection) {
+        if self.0.len() <= index.get() {
+            self.0.resize_with(index.get() + 1, || None);
+        }
+        self.0[index.get()] = Some(connection);
+    }
+
+    pub fn remove(&mut self, index: ClientIndex) -> Option<Connection> {
+        self.0.get_mut(index.get())?.take()
+    }
 }
 
 impl Connection {

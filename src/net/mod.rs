@@ -19,6 +19,7 @@ mod tls_handshake;
 mod write;
 
 use crate::client::{CloseMode, ConnInfo};
+use crate::client_id::{ClientId, ClientIndex};
 use crate::config::Config;
 use crate::server::Server;
 use crate::server::environment::{NetOp, RaftStartParams};
@@ -29,7 +30,7 @@ use aikv_sys::signals::{Signal, Signals};
 use aikv_sys::uring::UringBatch;
 use aikv_sys::util::text::io_error_text;
 use cluster::{ClusterTls, RaftThreadHandle};
-use connection::{Connection, Stream};
+use connection::{Connection, Connections, Stream};
 use http::MetricsHandle;
 use listener::Listeners;
 use mio::unix::SourceFd;
@@ -63,21 +64,21 @@ pub struct Reactor {
     poll: Poll,
     server: Server,
     listeners: Listeners,
-    connections: Vec<Option<Connection>>,
+    connections: Connections,
     signals: Signals,
     /// Indexes of the clients to serve in this iteration.
-    ready: Vec<usize>,
+    ready: Vec<ClientIndex>,
     /// Indexes of the clients to serve in the next iteration.
-    next_ready: Vec<usize>,
+    next_ready: Vec<ClientIndex>,
     /// Reusable allocation for the list of clients with pending output.
-    pending_write: Vec<usize>,
+    pending_write: Vec<ClientIndex>,
     /// Batches the reads and writes of several clients into one system call. `None` without io_uring.
     uring: Option<UringBatch>,
     /// Receive buffers for batched reads, one per client in the batch.
     batch_buffers: Vec<u8>,
     /// Clients whose short requests have been read and are deferred, so that their keys can be prefetched
     /// together.
-    prefetch_batch: Vec<usize>,
+    prefetch_batch: Vec<ClientIndex>,
     /// The shared query buffer, used by each client in turn while it is being served.
     shared_query_buffer: Vec<u8>,
     /// Listeners on which `accept` failed, and the time of the next retry in monotonic milliseconds.
@@ -85,7 +86,7 @@ pub struct Reactor {
     accept_retry_at_ms: u64,
     /// Connections with a raised receive low-water mark, and the time at which the marks are next reset, in
     /// monotonic milliseconds.
-    low_water_clients: Vec<usize>,
+    low_water_clients: Vec<ClientIndex>,
     low_water_reset_at_ms: u64,
     /// Resolves the hostnames of outgoing connections.
     resolver: Resolver,
@@ -124,7 +125,7 @@ impl Reactor {
             poll,
             server,
             listeners,
-            connections: Vec::new(),
+            connections: Connections::default(),
             signals,
             ready: Vec::new(),
             next_ready: Vec::new(),
@@ -222,8 +223,8 @@ impl Reactor {
             METRICS => self.publish_metrics(),
             Token(token) if token >= LISTENERS => self.accept(token - LISTENERS),
             Token(token) => {
-                let index = token & ((1 << INDEX_BITS) - 1);
-                let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else {
+                let index = token_index(token);
+                let Some(connection) = self.connections.get_mut(index) else {
                     return;
                 };
                 if connection.token() != token {
@@ -258,8 +259,8 @@ impl Reactor {
     }
 
     /// Adds a client to the current ready list unless it is already queued.
-    fn enqueue(&mut self, index: usize) {
-        if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut)
+    fn enqueue(&mut self, index: ClientIndex) {
+        if let Some(connection) = self.connections.get_mut(index)
             && !connection.queued
         {
             connection.queued = true;
@@ -269,8 +270,8 @@ impl Reactor {
 
     /// Adds a client to the next iteration's ready list unless it is already queued. A client that is still
     /// connecting is skipped: the call may be meant for a closed client whose index it has reused.
-    fn enqueue_next(&mut self, index: usize) {
-        if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut)
+    fn enqueue_next(&mut self, index: ClientIndex) {
+        if let Some(connection) = self.connections.get_mut(index)
             && !connection.queued
             && !connection.connecting
         {
@@ -291,7 +292,7 @@ impl Reactor {
             if self.server.clients.get(index).is_none_or(|c| c.close != Some(CloseMode::Now)) {
                 continue;
             }
-            if let Some(connection) = self.connections.get_mut(index).and_then(Option::take) {
+            if let Some(connection) = self.connections.remove(index) {
                 connection.close(self.poll.registry());
             }
             self.server.on_connection_closed(index);
@@ -348,7 +349,7 @@ impl Reactor {
         }
         self.low_water_reset_at_ms = now_ms + LOW_WATER_RESET_INTERVAL_MS;
         for index in std::mem::take(&mut self.low_water_clients) {
-            if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) {
+            if let Some(connection) = self.connections.get_mut(index) {
                 connection.set_low_water_mark(None);
             }
         }
@@ -359,7 +360,7 @@ impl Reactor {
             Ok(index) => index,
             Err(rejection) => return connection::reject(stream, &conn_info, rejection),
         };
-        let token = client_token(index, self.server.clients.get(index).map_or(0, |c| c.id));
+        let token = client_token(index, self.server.clients.get(index).map_or(ClientId::INTERNAL, |c| c.id));
         let stream = match (conn_info.is_tls, &self.server.env.tls) {
             (true, Some(context)) => stream.into_tls(context, None),
             (true, None) => Err(io::Error::other(TLS_IS_OFF)),
@@ -370,11 +371,11 @@ impl Reactor {
         match stream.and_then(register) {
             Ok(mut connection) if conn_info.is_tls => {
                 connection.connecting = true;
-                self.insert_connection(index, connection);
+                self.connections.insert(index, connection);
                 self.start_handshake_timeout(token);
             }
             Ok(connection) => {
-                self.insert_connection(index, connection);
+                self.connections.insert(index, connection);
                 // The first request may have arrived already. Reading without waiting for its event saves a
                 // poll.
                 self.enqueue_next(index);
@@ -397,8 +398,8 @@ impl Reactor {
     /// Registers an outgoing connection whose address has been resolved. A later event reports the result of
     /// the connect.
     fn connect(&mut self, resolved: Resolved) {
-        let Resolved { index: slot, id, tls, result } = resolved;
-        if self.server.clients.get(slot).is_none_or(|client| client.id != id || client.close.is_some()) {
+        let Resolved { index, id, tls, result } = resolved;
+        if self.server.clients.get(index).is_none_or(|client| client.id != id || client.close.is_some()) {
             return;
         }
         let registered = result.map(Stream::Tcp).and_then(|stream| {
@@ -407,26 +408,19 @@ impl Reactor {
                 (Some(_), None) => return Err(io::Error::other(TLS_IS_OFF)),
                 (None, _) => stream,
             };
-            Connection::register(stream, client_token(slot, id), &self.server.config, self.poll.registry())
+            Connection::register(stream, client_token(index, id), &self.server.config, self.poll.registry())
         });
         match registered {
             Ok(mut connection) => {
                 (connection.connecting, connection.readable) = (true, false);
-                self.insert_connection(slot, connection);
+                self.connections.insert(index, connection);
             }
-            Err(error) => self.server.on_primary_connect_failed(slot, &io_error_text(&error)),
+            Err(error) => self.server.on_primary_connect_failed(index, &io_error_text(&error)),
         }
     }
 
-    fn insert_connection(&mut self, index: usize, connection: Connection) {
-        if self.connections.len() <= index {
-            self.connections.resize_with(index + 1, || None);
-        }
-        self.connections[index] = Some(connection);
-    }
-
-    fn finish_connecting(&mut self, index: usize) {
-        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+    fn finish_connecting(&mut self, index: ClientIndex) {
+        let Some(connection) = self.connections.get_mut(index) else { return };
         match connection.connect_result() {
             None => {}
             Some(Ok(conn_info)) => {
@@ -503,7 +497,7 @@ impl Reactor {
                     }
                 }
                 NetOp::Connect(index, address) => {
-                    let id = self.server.clients.get(index).map_or(0, |client| client.id);
+                    let id = self.server.clients.get(index).map_or(ClientId::INTERNAL, |client| client.id);
                     if let Some(resolved) = self.resolver.resolve(index, id, address) {
                         self.connect(resolved);
                     }
@@ -529,7 +523,7 @@ impl Reactor {
                         .for_each(|raft_thread| raft_thread.send_meet(proposal_id, to, &login, &args));
                 }
                 NetOp::Coalesce(index) => {
-                    if let Some(connection) = self.connections.get(index).and_then(Option::as_ref) {
+                    if let Some(connection) = self.connections.get(index) {
                         connection.enable_coalescing();
                     }
                 }
@@ -642,9 +636,15 @@ fn open_uring(config: &Config) -> Option<UringBatch> {
 }
 
 /// Builds the mio token for a client from its index and ID.
-fn client_token(index: usize, id: u64) -> usize {
-    assert!(index < 1 << INDEX_BITS, "the client index must fit in its token bits");
-    index | (id as usize & ((1 << (62 - INDEX_BITS)) - 1)) << INDEX_BITS
+fn client_token(index: ClientIndex, id: ClientId) -> usize {
+    assert!(index.get() < 1 << INDEX_BITS, "the client index must fit in its token bits");
+    index.get() | (id.get() as usize & ((1 << (62 - INDEX_BITS)) - 1)) << INDEX_BITS
+}
+
+/// Extracts the client index from a token built by [`client_token`].
+#[inline]
+fn token_index(token: usize) -> ClientIndex {
+    ClientIndex::new(token & ((1 << INDEX_BITS) - 1))
 }
 
 /// Error for a connection that needs TLS after TLS was disabled. Such a connection never falls back to

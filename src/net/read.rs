@@ -5,6 +5,7 @@
 use super::Reactor;
 use super::connection::{Connection, ReadResult};
 use crate::client::{BlockReason, Client, ClientRole, CloseMode};
+use crate::client_id::ClientIndex;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use crate::server::exec::request::BatchResult;
 use std::os::fd::BorrowedFd;
@@ -36,10 +37,10 @@ impl Reactor {
         self.ready = ready;
     }
 
-    fn process_chunk(&mut self, indexes: &[usize]) {
+    fn process_chunk(&mut self, indexes: &[ClientIndex]) {
         let has_data = self.batch_read(indexes);
         for (&index, was_read) in indexes.iter().zip(has_data) {
-            let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { continue };
+            let Some(connection) = self.connections.get_mut(index) else { continue };
             connection.queued = false;
             if !(was_read || self.read_client(index)) || (indexes.len() > 1 && self.defer_for_prefetch(index))
             {
@@ -65,12 +66,12 @@ impl Reactor {
 
     /// Reads in one system call from those clients that have probably sent little. Returns, for each position
     /// in `indexes`, whether data was read.
-    fn batch_read(&mut self, indexes: &[usize]) -> [bool; PREFETCH_CLIENTS] {
+    fn batch_read(&mut self, indexes: &[ClientIndex]) -> [bool; PREFETCH_CLIENTS] {
         let mut has_data = [false; PREFETCH_CLIENTS];
         let Some(uring) = self.uring.as_mut().filter(|_| indexes.len() > 1) else { return has_data };
         let sockets: [_; PREFETCH_CLIENTS] = std::array::from_fn(|i| {
             let index = *indexes.get(i)?;
-            batch_read_socket(self.connections.get(index)?.as_ref()?, self.server.clients.get(index)?)
+            batch_read_socket(self.connections.get(index)?, self.server.clients.get(index)?)
         });
         if sockets.iter().flatten().count() < 2 {
             return has_data;
@@ -81,7 +82,7 @@ impl Reactor {
         for (buffer, i) in (0..indexes.len()).filter(|i| submitted[*i]).enumerate() {
             let (index, mut n) = (indexes[i], lengths[buffer]);
             if n > 0
-                && let Some(connection) = &mut self.connections[index]
+                && let Some(connection) = self.connections.get_mut(index)
                 && let Some(client) = self.server.clients.get_mut(index)
             {
                 connection.record_read(n, BATCH_READ_BYTES);
@@ -101,7 +102,7 @@ impl Reactor {
     }
 
     /// Updates the input statistics and disconnects the client if it exceeds `client-query-buffer-limit`.
-    fn account_read(&mut self, index: usize, bytes: usize) {
+    fn account_read(&mut self, index: ClientIndex, bytes: usize) {
         if let Some(client) = self.server.clients.get_mut(index) {
             client.bytes_in += bytes as u64;
         }
@@ -113,8 +114,8 @@ impl Reactor {
     /// Defers a client with a short request, so that its cache misses overlap with those of the following
     /// clients. This saves about a twelfth of the cost of a single GET. Returns false if the client is not
     /// eligible.
-    fn defer_for_prefetch(&mut self, index: usize) -> bool {
-        let is_drained = self.connections[index].as_ref().is_some_and(|connection| !connection.readable);
+    fn defer_for_prefetch(&mut self, index: ClientIndex) -> bool {
+        let is_drained = self.connections.get(index).is_some_and(|connection| !connection.readable);
         let Some(client) = self.server.clients.get_mut(index) else { return false };
         if !is_drained || client.query_buf.pending_bytes() > SHORT_INPUT {
             return false;
@@ -141,13 +142,13 @@ impl Reactor {
     }
 
     /// Returns true if the client is in the middle of sending a big argument.
-    fn is_reading_big_arg(&self, index: usize) -> bool {
+    fn is_reading_big_arg(&self, index: ClientIndex) -> bool {
         self.server.clients.get(index).is_some_and(|client| client.query_buf.big_arg_remaining().is_some())
     }
 
     /// Reads once from a client. Returns false if the client is closing and its requests must not run.
-    fn read_client(&mut self, index: usize) -> bool {
-        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return false };
+    fn read_client(&mut self, index: ClientIndex) -> bool {
+        let Some(connection) = self.connections.get_mut(index) else { return false };
         let Some(client) = self.server.clients.get_mut(index) else { return false };
         if client.close.is_some() {
             // Remaining output is still flushed, unless the connection is broken.
@@ -192,7 +193,7 @@ impl Reactor {
 
     /// Runs one batch of a client's requests. Returns true if the client must be served again without a new
     /// event.
-    fn run_client(&mut self, index: usize) -> bool {
+    fn run_client(&mut self, index: ClientIndex) -> bool {
         let result = self.server.process_input(index);
         if let Some(client) = self.server.clients.get_mut(index) {
             client.query_buf.return_shared(&mut self.shared_query_buffer);
@@ -207,8 +208,8 @@ impl Reactor {
     /// Returns true if the socket may have more data and the client should be read again; epoll will not
     /// repeat the event for that data or for EOF. Reading stops while requests are waiting that cannot run
     /// yet, unless the client has disconnected while blocked on other clients.
-    fn should_read_again(&self, index: usize) -> bool {
-        let Some(connection) = self.connections[index].as_ref().filter(|c| c.readable) else { return false };
+    fn should_read_again(&self, index: ClientIndex) -> bool {
+        let Some(connection) = self.connections.get(index).filter(|c| c.readable) else { return false };
         let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);
         let can_read = |c: &Client| !c.query_buf.has_more() || (connection.read_closed && is_blocked(c));
         self.server.clients.get(index).is_some_and(|c| c.close.is_none() && can_read(c))

@@ -1,6 +1,7 @@
 //! Resolves hostnames for outgoing connections. A lookup can be slow, so it runs on its own thread instead of
 //! blocking the event loop. IP addresses are handled inline.
 
+use crate::client_id::{ClientId, ClientIndex};
 use crate::server::environment::RemoteAddress;
 use aikv_sys::background;
 use mio::net::TcpStream;
@@ -14,9 +15,9 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 /// The result of resolving an address and starting to connect to it.
 pub struct Resolved {
     /// Index of the client that the connection is for.
-    pub index: usize,
+    pub index: ClientIndex,
     /// ID of that client, to detect that its index has been reused.
-    pub id: u64,
+    pub id: ClientId,
     /// The TLS server name, or `None` for a plaintext connection.
     pub tls: Option<String>,
     /// The socket, with its non-blocking connect in progress.
@@ -44,7 +45,7 @@ impl Resolver {
 
     /// Starts connecting a client to `address`. Returns the result at once for an IP address. For a hostname,
     /// returns `None` and delivers the result through [`Resolver::take_resolved`].
-    pub fn resolve(&self, index: usize, id: u64, address: RemoteAddress) -> Option<Resolved> {
+    pub fn resolve(&self, index: ClientIndex, id: ClientId, address: RemoteAddress) -> Option<Resolved> {
         let host = address.host.trim_matches(['[', ']']);
         let tls = address.tls.then(|| host.to_owned());
         if let Ok(ip) = host.parse::<IpAddr>() {

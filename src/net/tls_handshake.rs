@@ -2,8 +2,9 @@
 //! handshakes are queued and get a fixed time budget per iteration. A connection storm therefore does not
 //! stall established clients. Clients that do not finish their handshake in time are disconnected.
 
-use super::{INDEX_BITS, Reactor};
+use super::{Reactor, token_index};
 use crate::client::{ClientRole, CloseMode};
+use crate::client_id::ClientIndex;
 use crate::config::TlsAuthClientsUser;
 use crate::tls::describe_error;
 use aikv_sys::log;
@@ -54,8 +55,8 @@ impl Reactor {
     }
 
     /// Queues a handshake after an event on its socket.
-    pub(super) fn queue_handshake(&mut self, index: usize) {
-        if let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut)
+    pub(super) fn queue_handshake(&mut self, index: ClientIndex) {
+        if let Some(connection) = self.connections.get_mut(index)
             && !std::mem::replace(&mut connection.queued, true)
         {
             self.handshakes.ready.push_back(connection.token());
@@ -78,8 +79,8 @@ impl Reactor {
     }
 
     fn advance_handshake(&mut self, token: usize) {
-        let index = token & ((1 << INDEX_BITS) - 1);
-        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+        let index = token_index(token);
+        let Some(connection) = self.connections.get_mut(index) else { return };
         if connection.token() != token {
             return;
         }
@@ -92,8 +93,8 @@ impl Reactor {
     }
 
     /// Finishes a successful handshake and puts the connection into normal service.
-    fn finish_handshake(&mut self, index: usize) {
-        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+    fn finish_handshake(&mut self, index: ClientIndex) {
+        let Some(connection) = self.connections.get_mut(index) else { return };
         (connection.connecting, connection.writable, connection.readable) = (false, true, true);
         let has_blocked_output = std::mem::take(&mut connection.blocked_on_write);
         let authenticate_by_cn = self.server.config.tls_auth_clients_user == TlsAuthClientsUser::CommonName;
@@ -113,7 +114,7 @@ impl Reactor {
         self.enqueue_next(index);
     }
 
-    fn fail_handshake(&mut self, index: usize, error: &io::Error) {
+    fn fail_handshake(&mut self, index: ClientIndex, error: &io::Error) {
         let Some(client) = self.server.clients.get(index) else { return };
         if client.role == ClientRole::Primary {
             return self.server.on_primary_connect_failed(
@@ -132,8 +133,8 @@ impl Reactor {
     fn time_out_handshakes(&mut self) {
         let now_ms = self.server.time.now.mono_ms();
         while let Some((token, since_ms)) = self.handshakes.incoming.front().copied() {
-            let index = token & ((1 << INDEX_BITS) - 1);
-            let connection = self.connections.get(index).and_then(Option::as_ref);
+            let index = token_index(token);
+            let connection = self.connections.get(index);
             let connection = connection.filter(|known| known.token() == token && known.connecting);
             if connection.is_some() && now_ms.saturating_sub(since_ms) < HANDSHAKE_TIMEOUT_MS {
                 return;

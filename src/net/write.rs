@@ -4,6 +4,7 @@
 
 use super::Reactor;
 use crate::client::{ClientRole, CloseMode};
+use crate::client_id::ClientIndex;
 use aikv_sys::uring::SOCKETS_MAX;
 use std::os::fd::BorrowedFd;
 
@@ -25,12 +26,12 @@ impl Reactor {
 
     /// Sends the output of a prefix of `indexes` in one system call. Returns the length of that prefix, which
     /// is 0 if batching is not possible.
-    fn batch_send(&mut self, indexes: &[usize]) -> usize {
+    fn batch_send(&mut self, indexes: &[ClientIndex]) -> usize {
         if indexes.len() < 2 || self.uring.is_none() {
             return 0;
         }
         // A reused client index may be on the list twice, and its output must not be sent twice.
-        let is_batchable = |index: &&usize| {
+        let is_batchable = |index: &&ClientIndex| {
             self.server.clients.is_write_pending(**index)
                 && self.server.clients.client_for_write(**index).is_some()
                 && self.batchable_output(**index).is_some()
@@ -44,17 +45,17 @@ impl Reactor {
     }
 
     /// Returns the client's socket and output if all of the output can be sent now as one plaintext slice.
-    fn batchable_output(&self, index: usize) -> Option<(BorrowedFd<'_>, &[u8])> {
+    fn batchable_output(&self, index: ClientIndex) -> Option<(BorrowedFd<'_>, &[u8])> {
         let client = self.server.clients.get(index).filter(|c| c.held.is_empty() && c.close.is_none())?;
-        let socket = self.connections.get(index)?.as_ref()?.batchable_socket()?;
+        let socket = self.connections.get(index)?.batchable_socket()?;
         Some((socket, client.reply.as_contiguous().filter(|bytes| !bytes.is_empty())?))
     }
 
     /// Writes the client's output, except for held replies. The first `already_sent` bytes were just sent by
     /// a batched write.
-    fn send(&mut self, index: usize, already_sent: usize) {
+    fn send(&mut self, index: ClientIndex, already_sent: usize) {
         let Some(client) = self.server.clients.client_for_write(index) else { return };
-        let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+        let Some(connection) = self.connections.get_mut(index) else { return };
         if client.close == Some(CloseMode::Now) {
             return;
         }

@@ -14,6 +14,7 @@ pub mod child;
 pub mod rdb;
 
 use self::rdb::save::RdbState;
+use crate::client_id::ClientId;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::propagation::{ReplOffset, ReplStream};
@@ -64,7 +65,7 @@ pub enum PersistEvent {
     /// A requested rewrite has started, was postponed or failed to start.
     RewriteStarted {
         /// IDs of the clients blocked in `BGREWRITEAOF`.
-        clients: Vec<u64>,
+        clients: Vec<ClientId>,
         /// `None` if the rewrite failed to start.
         status: Option<RewriteStatus>,
     },

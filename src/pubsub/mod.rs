@@ -1,6 +1,7 @@
 //! The pub/sub registry: which clients are subscribed to which channels, patterns and shard channels.
 //! Subscribers are identified by client index. Delivery is in `server::notify`.
 
+use crate::client_id::ClientIndex;
 use aikv_collections::defrag::{defrag_vec, rebuild_set};
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::glob::{self, Case};
@@ -102,13 +103,13 @@ const SMALL_MAX: usize = 256;
 #[derive(Default)]
 pub struct Subscribers {
     /// Holds all subscribers while `large` is empty.
-    small: Vec<usize>,
-    large: BTreeSet<usize>,
+    small: Vec<ClientIndex>,
+    large: BTreeSet<ClientIndex>,
 }
 
 impl Subscribers {
     /// Iterates over the client indexes in ascending order.
-    pub fn indexes(&self) -> impl Iterator<Item = usize> + Clone {
+    pub fn indexes(&self) -> impl Iterator<Item = ClientIndex> + Clone {
         self.small.iter().chain(&self.large).copied()
     }
 
@@ -121,7 +122,7 @@ impl Subscribers {
     }
 
     /// Adds a client. Returns false if it was already present.
-    fn insert(&mut self, index: usize) -> bool {
+    fn insert(&mut self, index: ClientIndex) -> bool {
         if !self.large.is_empty() {
             return self.large.insert(index);
         }
@@ -137,7 +138,7 @@ impl Subscribers {
     }
 
     /// Removes a client. Returns false if it was not present.
-    fn remove(&mut self, index: usize) -> bool {
+    fn remove(&mut self, index: ClientIndex) -> bool {
         if self.large.remove(&index) {
             if self.large.len() < SMALL_MAX / 2 {
                 self.small = std::mem::take(&mut self.large).into_iter().collect();
@@ -208,7 +209,7 @@ impl Pubsub {
     pub fn subscribe(
         &mut self,
         subscriptions: &mut Subscriptions,
-        index: usize,
+        index: ClientIndex,
         kind: SubscriptionKind,
         name: &[u8],
     ) -> bool {
@@ -232,7 +233,7 @@ impl Pubsub {
     pub fn unsubscribe(
         &mut self,
         subscriptions: &mut Subscriptions,
-        index: usize,
+        index: ClientIndex,
         kind: SubscriptionKind,
         name: &[u8],
     ) -> bool {
@@ -260,7 +261,7 @@ impl Pubsub {
         kind: SubscriptionKind,
         name: &[u8],
         defragger: &mut Defragger,
-    ) -> Option<(ChannelName, Vec<usize>)> {
+    ) -> Option<(ChannelName, Vec<ClientIndex>)> {
         let by_name = &mut self.names[kind as usize];
         defrag_vec(&mut by_name.get_mut(name)?.small, defragger);
         let (shared, subscribers) = by_name.get_key_value(name)?;
@@ -277,7 +278,7 @@ impl Pubsub {
     }
 
     /// Removes all subscriptions of a client.
-    pub fn unsubscribe_all(&mut self, subscriptions: &mut Subscriptions, index: usize) {
+    pub fn unsubscribe_all(&mut self, subscriptions: &mut Subscriptions, index: ClientIndex) {
         for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
             while let Some(name) = subscriptions.names[kind as usize].first().cloned() {
                 self.unsubscribe(subscriptions, index, kind, &name);
@@ -302,34 +303,34 @@ mod tests {
             let mut registry = Pubsub::default();
             let mut defragger = Defragger::new(DefragSelection::All);
             let mut clients: Vec<Subscriptions> = (0..5).map(|_| Subscriptions::default()).collect();
-            let mut model: BTreeSet<(usize, usize, Vec<u8>)> = BTreeSet::new();
+            let mut model: BTreeSet<(usize, ClientIndex, Vec<u8>)> = BTreeSet::new();
             for _ in 0..2000 {
-                let index = rng.below(5) as usize;
+                let index = ClientIndex::new(rng.below(5) as usize);
                 let kind = KINDS[rng.below(3) as usize];
                 let name = format!("n{}", rng.below(8)).into_bytes();
                 let entry = (kind as usize, index, name.clone());
                 match rng.below(20) {
                     1 => {
                         if let Some((new, indexes)) = registry.defrag_name(kind, &name, &mut defragger) {
-                            indexes.iter().for_each(|index| clients[*index].replace_name(kind, &new));
+                            indexes.iter().for_each(|index| clients[index.get()].replace_name(kind, &new));
                             assert_eq!(
                                 Arc::strong_count(&new),
                                 indexes.len() + 2,
                                 "the old name is unreferenced"
                             );
                         }
-                        clients[index].defrag(&mut defragger);
+                        clients[index.get()].defrag(&mut defragger);
                     }
                     0 => {
-                        registry.unsubscribe_all(&mut clients[index], index);
+                        registry.unsubscribe_all(&mut clients[index.get()], index);
                         model.retain(|(_, s, _)| *s != index);
                     }
                     2..=9 => {
-                        let removed = registry.unsubscribe(&mut clients[index], index, kind, &name);
+                        let removed = registry.unsubscribe(&mut clients[index.get()], index, kind, &name);
                         assert_eq!(removed, model.remove(&entry), "seed {seed}");
                     }
                     _ => {
-                        let added = registry.subscribe(&mut clients[index], index, kind, &name);
+                        let added = registry.subscribe(&mut clients[index.get()], index, kind, &name);
                         assert_eq!(added, model.insert(entry), "seed {seed}");
                     }
                 }
@@ -337,7 +338,7 @@ mod tests {
                 assert_eq!(registry.subscriber_count(kind, &name), expected, "seed {seed}");
                 let client_count =
                     model.iter().filter(|(k, s, _)| *k == kind as usize && *s == index).count();
-                assert_eq!(clients[index].len(kind), client_count, "seed {seed}");
+                assert_eq!(clients[index.get()].len(kind), client_count, "seed {seed}");
                 let names: BTreeSet<&Vec<u8>> =
                     model.iter().filter(|(k, ..)| *k == kind as usize).map(|(.., n)| n).collect();
                 assert_eq!(registry.len(kind), names.len(), "seed {seed}");
@@ -351,7 +352,7 @@ mod tests {
         let mut rng = Rng::from_seed(3);
         for growing in [true, false, true, false] {
             for _ in 0..6000 {
-                let index = rng.below(2000) as usize;
+                let index = ClientIndex::new(rng.below(2000) as usize);
                 if growing == (rng.below(5) > 0) {
                     assert_eq!(subscribers.insert(index), model.insert(index));
                 } else {
@@ -371,7 +372,12 @@ mod tests {
         let mut registry = Pubsub::default();
         let mut subscriptions = Subscriptions::default();
         for pattern in ["news.*", "news.??", "other"] {
-            registry.subscribe(&mut subscriptions, 3, SubscriptionKind::Pattern, pattern.as_bytes());
+            registry.subscribe(
+                &mut subscriptions,
+                ClientIndex::new(3),
+                SubscriptionKind::Pattern,
+                pattern.as_bytes(),
+            );
         }
         let mut matching: Vec<&[u8]> = registry.matching(b"news.it").map(|(name, _)| &**name).collect();
         matching.sort_unstable();
@@ -379,7 +385,7 @@ mod tests {
         assert_eq!(subscriptions.reply_count(SubscriptionKind::Channel), 3);
         assert_eq!(subscriptions.reply_count(SubscriptionKind::Shard), 0);
         assert!(!registry.has_no_event_subscribers());
-        registry.unsubscribe_all(&mut subscriptions, 3);
+        registry.unsubscribe_all(&mut subscriptions, ClientIndex::new(3));
         assert!(
             registry.has_no_event_subscribers() && subscriptions.is_empty() && registry.client_count() == 0
         );

@@ -9,6 +9,7 @@
 
 use super::handshake::HandshakeStep;
 use super::rdb_receiver::RdbReceiver;
+use crate::client_id::ClientId;
 use crate::propagation::{ReplId, ReplOffset};
 
 /// The state of a replica's link to its primary (`repl_state` in Redis).
@@ -30,7 +31,7 @@ pub enum LinkState {
 pub struct PrimaryLink {
     pub state: LinkState,
     /// ID of the client that represents the connection.
-    pub client: Option<u64>,
+    pub client: Option<ClientId>,
     /// Monotonic time of the last input from the primary.
     pub last_io_ms: u64,
     /// Unix time since which the link has been down; `None` while it is up.

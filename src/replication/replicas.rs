@@ -10,11 +10,10 @@
 //! stores its acknowledged offsets. During AOF catch-up, the replica has no sink.
 
 use crate::aof::catch_up::AofCatchUp;
+use crate::client_id::{ClientId, ClientIndex};
 use crate::propagation::{ReplOffset, ReplStream, SinkId};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
-
-pub type ClientId = u64;
 
 /// The capabilities that a replica announced with `REPLCONF capa`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,7 +82,7 @@ pub enum RdbTarget {
 pub struct Replica {
     pub state: ReplicaState,
     /// Index of the replica's client in the client registry.
-    pub client_index: usize,
+    pub client_index: ClientIndex,
     /// The port from `REPLCONF listening-port`, or 0.
     pub port: u16,
     /// The address from `REPLCONF ip-address`.
@@ -295,15 +294,23 @@ mod tests {
     #[test]
     fn client_counts_as_replica_only_after_attach() {
         let mut replicas = Replicas::default();
-        replicas.get_or_insert(5).port = 7000;
+        replicas.get_or_insert(ClientId::new(5)).port = 7000;
         assert!(replicas.is_empty() && replicas.ids().is_empty());
-        replicas.attach(5, ReplicaState::WaitBgsaveStart(0)).peer_addr = "[::1]:4000".to_owned();
-        assert_eq!((replicas.len(), replicas.get(5).unwrap().name()), (1, "::1:7000".to_owned()));
+        replicas.attach(ClientId::new(5), ReplicaState::WaitBgsaveStart(0)).peer_addr =
+            "[::1]:4000".to_owned();
+        assert_eq!(
+            (replicas.len(), replicas.get(ClientId::new(5)).unwrap().name()),
+            (1, "::1:7000".to_owned())
+        );
         assert!(
             replicas.find_by_address("::1", 7000).is_some()
                 && replicas.find_by_address("::1", 7001).is_none()
         );
-        assert!(replicas.remove(5).is_some() && replicas.remove(5).is_none() && replicas.is_empty());
+        assert!(
+            replicas.remove(ClientId::new(5)).is_some()
+                && replicas.remove(ClientId::new(5)).is_none()
+                && replicas.is_empty()
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::Server;
 use crate::client::{Client, ClientRole, CloseMode, ConnInfo};
+use crate::client_id::ClientIndex;
 use aikv_sys::log;
 
 /// The error reply to send before closing a rejected connection.
@@ -20,7 +21,7 @@ impl Server {
     ///
     /// # Errors
     /// Returns the reply to send if `maxclients` or protected mode rejects the connection.
-    pub fn accept(&mut self, conn: ConnInfo) -> Result<usize, RejectionReply> {
+    pub fn accept(&mut self, conn: ConnInfo) -> Result<ClientIndex, RejectionReply> {
         if self.clients.len() >= self.config.maxclients as usize && !self.close_lingering_client() {
             self.stats.counters.rejected_connections += 1;
             return Err(b"-ERR max number of clients reached\r\n");
@@ -57,7 +58,7 @@ impl Server {
 
     /// Finishes accepting a TLS client after its handshake. If `name`, taken from the client certificate, is
     /// an enabled ACL user, the client is authenticated as that user.
-    pub fn on_tls_established(&mut self, index: usize, name: Option<Vec<u8>>) {
+    pub fn on_tls_established(&mut self, index: ClientIndex, name: Option<Vec<u8>>) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         if self.is_denied_by_protected_mode(&client.conn) {
             self.stats.counters.rejected_connections += 1;
@@ -76,7 +77,7 @@ impl Server {
     /// Schedules a client that is not checked out for closing. Unless it still has a reply to send, it is
     /// unblocked and unsubscribed immediately, so that it cannot consume an element that another blocked
     /// client should get.
-    pub fn close_client(&mut self, index: usize, mode: CloseMode) {
+    pub fn close_client(&mut self, index: ClientIndex, mode: CloseMode) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         client.close = Some(mode);
         if mode == CloseMode::Now || client.reply.is_empty() {
@@ -89,7 +90,7 @@ impl Server {
     }
 
     /// Removes a client, and every reference to it, after its connection has been closed.
-    pub fn on_connection_closed(&mut self, index: usize) {
+    pub fn on_connection_closed(&mut self, index: ClientIndex) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         log::debug!("Closed connection from {}", client.conn.addr);
         self.clear_blocked_state(&mut client);

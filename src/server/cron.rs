@@ -4,6 +4,7 @@
 use super::Server;
 use super::lifecycle::{Pause, PauseReason};
 use crate::client::{BlockReason, Client, CloseMode};
+use crate::client_id::ClientIndex;
 use crate::persistence::Persistence;
 
 /// A period in milliseconds and the function to run.
@@ -165,7 +166,8 @@ impl Server {
     pub(super) fn unblock_postponed_clients(&mut self) {
         self.refresh_derived_state();
         let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Postponed));
-        let indexes: Vec<usize> = self.clients.iter().filter(postponed).map(|client| client.index).collect();
+        let indexes: Vec<ClientIndex> =
+            self.clients.iter().filter(postponed).map(|client| client.index).collect();
         for index in indexes {
             if let Some(mut client) = self.clients.check_out(index) {
                 self.blocked.unblock(&mut client);

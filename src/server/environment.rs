@@ -2,6 +2,7 @@
 //! server uses the network layer. Tests replace the callbacks.
 
 use super::migrate_conn::{Dial, MigrateConnCache, no_network};
+use crate::client_id::ClientIndex;
 use crate::config::Config;
 use crate::scripting::debugger::DebuggerConn;
 use crate::tls::{CertWatcher, TlsContext};
@@ -24,9 +25,9 @@ pub enum NetOp {
     /// Exit the process with this error message.
     Fail(String),
     /// Open an outgoing connection for the client with this index.
-    Connect(usize, RemoteAddress),
+    Connect(ClientIndex, RemoteAddress),
     /// Let the kernel coalesce small writes to the client with this index into full packets.
-    Coalesce(usize),
+    Coalesce(ClientIndex),
     /// Start the Raft thread.
     StartRaftThread(Box<RaftStartParams>),
     /// Apply changed certificates or TLS options to the cluster connections.

@@ -4,7 +4,8 @@
 use super::Server;
 use super::environment::NetOp;
 use super::lifecycle::{Pause, PauseReason, PendingShutdown};
-use crate::client::{BlockReason, Client, ClientId};
+use crate::client::{BlockReason, Client};
+use crate::client_id::ClientId;
 use crate::command::error::CmdError;
 use crate::config::ShutdownFlags;
 use crate::persistence::child::ChildKind;

@@ -4,13 +4,12 @@
 //! that may have cached it. A change removes the key from the table. In BCAST mode, clients register prefixes
 //! instead, and changed keys are collected until the end of the event-loop iteration.
 
+use crate::client_id::ClientId;
 use aikv_sys::util::rng::Rng;
 use aikv_sys::util::shrink::shrink_if_sparse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
-
-pub type ClientId = u64;
 
 /// Which keys are tracked for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +80,11 @@ impl Tracker {
         }
     }
 
+    /// Returns the redirect target as CLIENT GETREDIR reports it: the client ID, or 0 if there is none.
+    pub fn reported_redirect(&self) -> i64 {
+        self.redirect.map_or(0, |id| id.get() as i64)
+    }
+
     /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Tracker>() + self.bytes
@@ -100,16 +104,16 @@ pub enum PrefixOverlap {
 #[derive(Default)]
 struct PrefixState {
     clients: BTreeSet<ClientId>,
-    /// Changed keys, each with the client that changed it. 0 means no client or several.
-    keys: BTreeMap<Box<[u8]>, ClientId>,
+    /// Changed keys, each with the client that changed it. `None` means no client or several.
+    keys: BTreeMap<Box<[u8]>, Option<ClientId>>,
 }
 
 /// The pending invalidations of one prefix, ready to send.
 pub struct PrefixInvalidation {
     /// The clients that registered the prefix.
     pub clients: Vec<ClientId>,
-    /// The changed keys in sorted order, each with the client that changed it, or 0.
-    pub keys: Vec<(Box<[u8]>, ClientId)>,
+    /// The changed keys in sorted order, each with the client that changed it, if there was only one.
+    pub keys: Vec<(Box<[u8]>, Option<ClientId>)>,
 }
 
 /// An entry of the tracking table.
@@ -261,9 +265,9 @@ impl Tracking {
         (key, clients)
     }
 
-    /// Records a changed key under each BCAST prefix that it matches. `by` is the client that changed it, or
-    /// 0.
-    pub fn record_change(&mut self, key: &[u8], by: ClientId) {
+    /// Records a changed key under each BCAST prefix that it matches. `by` is the client that changed it, if
+    /// any.
+    pub fn record_change(&mut self, key: &[u8], by: Option<ClientId>) {
         for (prefix, state) in &mut self.prefixes {
             if key.starts_with(prefix) {
                 if state.keys.is_empty() {
@@ -272,7 +276,7 @@ impl Tracking {
                 // With several writers, NOLOOP must not suppress the invalidation for any of them.
                 let writer = state.keys.entry(key.into()).or_insert(by);
                 if *writer != by {
-                    *writer = 0;
+                    *writer = None;
                 }
             }
         }
@@ -343,6 +347,8 @@ fn overlapping<'a>(set: &'a BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'a [u
 mod tests {
     use super::*;
 
+    const CLIENT: ClientId = ClientId::new(1);
+
     fn options(mode: TrackingMode, prefixes: &[&str]) -> TrackingOptions {
         let prefixes = prefixes.iter().map(|p| p.as_bytes().into()).collect();
         TrackingOptions { mode, noloop: false, redirect: None, prefixes }
@@ -354,10 +360,10 @@ mod tests {
             let mut rng = Rng::from_seed(seed);
             let mut tracking = Tracking::default();
             let mut model: BTreeSet<(Vec<u8>, ClientId)> = BTreeSet::new();
-            tracking.enable(1, options(TrackingMode::Default, &[])).unwrap();
+            tracking.enable(CLIENT, options(TrackingMode::Default, &[])).unwrap();
             for _ in 0..3000 {
                 let key = format!("k{}", rng.below(40)).into_bytes();
-                let id = 1 + rng.below(5);
+                let id = ClientId::new(1 + rng.below(5));
                 match rng.below(100) {
                     0 => {
                         tracking.clear();
@@ -385,7 +391,7 @@ mod tests {
                 }
                 assert_eq!(tracking.item_count(), model.len(), "seed {seed}");
             }
-            tracking.disable(1);
+            tracking.disable(CLIENT);
             assert_eq!(tracking.key_count(), 0);
         }
     }
@@ -394,7 +400,7 @@ mod tests {
     fn shrink_effort_grows_while_over_limit() {
         let mut tracking = Tracking::default();
         let mut rng = Rng::from_seed(1);
-        (0..1000).for_each(|i| tracking.remember(1, format!("k{i}").as_bytes()));
+        (0..1000).for_each(|i| tracking.remember(CLIENT, format!("k{i}").as_bytes()));
         let rounds: Vec<usize> =
             std::iter::repeat_with(|| tracking.shrink(10, &mut rng).len()).take_while(|n| *n > 0).collect();
         assert_eq!(rounds, [100, 200, 300, 390]);
@@ -404,36 +410,37 @@ mod tests {
     #[test]
     fn ids_of_disabled_clients_are_purged() {
         let mut tracking = Tracking::default();
-        tracking.enable(1, options(TrackingMode::Default, &[])).unwrap();
-        tracking.remember(1, b"k");
-        for id in 2..10_000 {
+        tracking.enable(CLIENT, options(TrackingMode::Default, &[])).unwrap();
+        tracking.remember(CLIENT, b"k");
+        for id in (2..10_000).map(ClientId::new) {
             tracking.enable(id, options(TrackingMode::Default, &[])).unwrap();
             tracking.remember(id, b"k");
             tracking.disable(id);
             assert!(tracking.item_count() <= 4 + STALE_CLIENTS_MAX);
         }
-        assert!(tracking.take(b"k").contains(&1));
+        assert!(tracking.take(b"k").contains(&CLIENT));
     }
 
     #[test]
     fn overlapping_prefixes_are_rejected() {
         let mut tracking = Tracking::default();
-        let mut enable = |prefixes: &[&str]| tracking.enable(1, options(TrackingMode::Broadcast, prefixes));
+        let mut enable =
+            |prefixes: &[&str]| tracking.enable(CLIENT, options(TrackingMode::Broadcast, prefixes));
         assert_eq!(
             enable(&["foobar", "foo"]),
             Err(PrefixOverlap::Provided((*b"foobar").into(), (*b"foo").into()))
         );
         assert_eq!(enable(&["foo", "bar"]), Ok(()));
         assert_eq!(enable(&["x", "fo"]), Err(PrefixOverlap::Existing((*b"fo").into(), (*b"foo").into())));
-        tracking.record_change(b"foo:1", 7);
-        tracking.record_change(b"none", 7);
-        tracking.record_change(b"foo:1", 8);
+        tracking.record_change(b"foo:1", Some(ClientId::new(7)));
+        tracking.record_change(b"none", Some(ClientId::new(7)));
+        tracking.record_change(b"foo:1", Some(ClientId::new(8)));
         let broadcasts = tracking.take_broadcasts();
         assert_eq!(broadcasts.len(), 1);
-        assert_eq!(broadcasts[0].clients, [1]);
-        assert_eq!(broadcasts[0].keys, [((*b"foo:1").into(), 0)]);
+        assert_eq!(broadcasts[0].clients, [CLIENT]);
+        assert_eq!(broadcasts[0].keys, [((*b"foo:1").into(), None)]);
         assert!(tracking.take_broadcasts().is_empty());
-        tracking.disable(1);
+        tracking.disable(CLIENT);
         assert_eq!(tracking.prefix_count(), 0);
     }
 }

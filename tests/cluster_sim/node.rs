@@ -3,6 +3,7 @@
 
 use crate::world::{self, ConnOwner, world};
 use aikv::client::{CloseMode, ConnInfo};
+use aikv::client_id::ClientIndex;
 use aikv::config::Config;
 use aikv::server::Server;
 use aikv::server::cluster::NodeBootstrap;
@@ -53,8 +54,8 @@ pub struct LoopOutput {
 /// A server and its client connections.
 pub struct SimServer {
     pub server: Server,
-    client_indexes: BTreeMap<u64, usize>,
-    ready_again: Vec<usize>,
+    client_indexes: BTreeMap<u64, ClientIndex>,
+    ready_again: Vec<ClientIndex>,
     host: String,
 }
 
@@ -79,7 +80,7 @@ impl SimServer {
         SimServer { server, client_indexes: BTreeMap::new(), ready_again: Vec::new(), host: host(idx) }
     }
 
-    fn client_index(&mut self, connection: u64) -> usize {
+    fn client_index(&mut self, connection: u64) -> ClientIndex {
         let (server, host) = (&mut self.server, &self.host);
         *self.client_indexes.entry(connection).or_insert_with(|| {
             let from = world(|world| world.client_host(connection));
@@ -129,7 +130,7 @@ impl SimServer {
     }
 
     fn replies(&mut self) -> Vec<(u64, Vec<u8>)> {
-        let by_index: BTreeMap<usize, u64> =
+        let by_index: BTreeMap<ClientIndex, u64> =
             self.client_indexes.iter().map(|(conn_id, index)| (*index, *conn_id)).collect();
         let (durable_offset, mut replies) = (self.server.repl_stream.durable_offset(), Vec::new());
         for index in self.server.clients.take_pending_writes(Vec::new()) {

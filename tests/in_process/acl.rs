@@ -3,6 +3,7 @@
 //! buffer output for unauthenticated clients.
 
 use aikv::client::{CloseMode, ConnInfo};
+use aikv::client_id::ClientIndex;
 use aikv::config::Config;
 use aikv::server::Server;
 use std::collections::BTreeMap;
@@ -12,8 +13,8 @@ const START_MS: i64 = 1_767_225_600_000;
 /// A server with two clients: `admin` runs as the default user, and `user` as the user `u`.
 struct Fixture {
     server: Server,
-    admin: usize,
-    user: usize,
+    admin: ClientIndex,
+    user: ClientIndex,
 }
 
 impl Fixture {
@@ -31,7 +32,7 @@ impl Fixture {
     }
 
     /// Sends a request and returns the raw reply.
-    fn send<A: AsRef<[u8]>>(&mut self, index: usize, argv: &[A]) -> String {
+    fn send<A: AsRef<[u8]>>(&mut self, index: ClientIndex, argv: &[A]) -> String {
         let mut request = format!("*{}\r\n", argv.len()).into_bytes();
         for arg in argv {
             let arg = arg.as_ref();

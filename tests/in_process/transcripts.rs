@@ -29,6 +29,7 @@
 //! - `...`: any single reply or element.
 
 use aikv::client::{CloseMode, ConnInfo};
+use aikv::client_id::ClientIndex;
 use aikv::config::Config;
 use aikv::propagation::SinkKind;
 use aikv::resp::QueryBuffer;
@@ -270,8 +271,8 @@ struct Output {
 /// A server and its clients, by client number.
 struct TestServer {
     server: Server,
-    client_indexes: BTreeMap<usize, usize>,
-    closed: Vec<usize>,
+    client_indexes: BTreeMap<usize, ClientIndex>,
+    closed: Vec<ClientIndex>,
 }
 
 impl TestServer {
@@ -297,7 +298,7 @@ impl TestServer {
     }
 
     /// Returns the registry index of a client, connecting it on first use.
-    fn client_index(&mut self, number: usize) -> usize {
+    fn client_index(&mut self, number: usize) -> ClientIndex {
         let server = &mut self.server;
         *self.client_indexes.entry(number).or_insert_with(|| {
             let peer = ConnInfo {
@@ -312,7 +313,7 @@ impl TestServer {
     }
 
     /// Runs event-loop iterations, as the reactor would, until the server is idle.
-    fn run_until_idle(&mut self, mut ready: Vec<usize>) {
+    fn run_until_idle(&mut self, mut ready: Vec<ClientIndex>) {
         for _ in 0..MAX_ITERATIONS {
             let start_ns = self.server.time.now.mono_ns;
             for index in std::mem::take(&mut ready) {

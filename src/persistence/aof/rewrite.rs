@@ -16,6 +16,7 @@ use super::files::remove_history;
 use super::open::write_base;
 use crate::aof::manifest::{BaseFormat, Manifest};
 use crate::aof::writer::AofWriter;
+use crate::client_id::ClientId;
 use crate::config::{Appendfsync, Engine};
 use crate::persistence::child::{self, ChildKind};
 use crate::persistence::{AofFailure, AofState, LOCK_FILE, PersistCtx, PersistEvent, Persistence};
@@ -58,7 +59,7 @@ pub struct AofRewrite {
     phase: RewritePhase,
     started_ms: i64,
     /// IDs of the clients blocked in `BGREWRITEAOF` until the child is forked.
-    blocked_clients: Vec<u64>,
+    blocked_clients: Vec<ClientId>,
 }
 
 impl Default for AofRewrite {
@@ -621,7 +622,7 @@ impl Persistence {
 
     /// Registers a client to be unblocked when the child is forked. Returns false if the rewrite is not in
     /// the `Preparing` phase, in which case the caller replies immediately.
-    pub fn wait_for_rewrite(&mut self, id: u64) -> bool {
+    pub fn wait_for_rewrite(&mut self, id: ClientId) -> bool {
         let must_wait = matches!(self.aof.rewrite.phase, RewritePhase::Preparing { .. });
         if must_wait {
             self.aof.rewrite.blocked_clients.push(id);

@@ -1,6 +1,7 @@
 //! Handles events from the Raft thread, and replies to the clients that wait for a proposal.
 
-use crate::client::{BlockReason, Client, ClientId};
+use crate::client::{BlockReason, Client};
+use crate::client_id::ClientId;
 use crate::command::error::CmdError;
 use crate::pubsub::SubscriptionKind as Subscribed;
 use crate::server::Server;

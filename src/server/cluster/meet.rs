@@ -7,6 +7,7 @@
 
 use crate::client::blocked::WatchedKeys;
 use crate::client::{BlockReason, Client, CloseMode};
+use crate::client_id::{ClientId, ClientIndex};
 use crate::config::PrimaryAddress;
 use crate::memory::big_keys::BigKeys;
 use crate::server::Server;
@@ -61,7 +62,8 @@ impl Server {
         let watches_others = |watching: &WatchedKeys| watching.databases().any(|db| db != 0);
         let uses_others =
             |other: &&Client| other.db != 0 || self.blocked.watching(other.id).is_some_and(watches_others);
-        let indexes: Vec<usize> = self.clients.iter().filter(uses_others).map(|other| other.index).collect();
+        let indexes: Vec<ClientIndex> =
+            self.clients.iter().filter(uses_others).map(|other| other.index).collect();
         indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
         client.db = 0;
         self.blocked.unwatch(client.id);
@@ -82,7 +84,8 @@ impl Server {
     pub(crate) fn start_meet(&mut self, client: &mut Client, to: PrimaryAddress) {
         let can_block = !self.unit.deny_blocking;
         let Some(cluster) = &mut self.cluster else { return };
-        let proposal_id = cluster.add_pending_proposal(if can_block { client.id } else { 0 });
+        let proposal_id =
+            cluster.add_pending_proposal(if can_block { client.id } else { ClientId::INTERNAL });
         let deadline_ms = Some(self.time.now.mono_ms() + MEET_TIMEOUT_MS);
         cluster
             .pending_proposals

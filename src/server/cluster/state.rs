@@ -1,6 +1,7 @@
 //! The main thread's view of the cluster: the topology, this node's role in its shard, pending apply tasks
 //! and proposals, and the queue of requests for the Raft thread.
 
+use crate::client_id::ClientId;
 use crate::config::PrimaryAddress;
 use crate::propagation::{ReplOffset, SinkId};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
@@ -30,8 +31,8 @@ pub enum ShardRole {
 #[derive(Clone, Debug)]
 pub struct PendingProposal {
     pub id: u64,
-    /// ID of the blocked client, or 0 if no client expects a reply.
-    pub client: u64,
+    /// ID of the blocked client, or [`ClientId::INTERNAL`] if no client expects a reply.
+    pub client: ClientId,
     /// For `CLUSTER MEET`: the node that must appear in the topology before the client gets its reply, and
     /// the deadline for that in monotonic milliseconds. Takes precedence over `deadline_ms`.
     pub awaited_node: Option<(NodeId, u64)>,
@@ -358,7 +359,7 @@ impl ClusterState {
     }
 
     /// Registers `client` as waiting for a proposal result and returns the new proposal ID.
-    pub fn add_pending_proposal(&mut self, client: u64) -> u64 {
+    pub fn add_pending_proposal(&mut self, client: ClientId) -> u64 {
         self.last_proposal_id += 1;
         self.pending_proposals.push(PendingProposal {
             id: self.last_proposal_id,
@@ -371,7 +372,7 @@ impl ClusterState {
 
     /// Removes the pending proposals that are complete and returns their client IDs. A proposal that waits
     /// for a node is complete once that node is in the topology. Any other is complete if its ID matches.
-    pub fn take_completed(&mut self, proposal_id: Option<u64>) -> Vec<u64> {
+    pub fn take_completed(&mut self, proposal_id: Option<u64>) -> Vec<ClientId> {
         let topology = &self.topology;
         let is_complete = |pending: &mut PendingProposal| match (&pending.awaited_node, proposal_id) {
             (Some((node, _)), _) => topology.nodes.contains_key(node),

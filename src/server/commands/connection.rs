@@ -195,7 +195,7 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Some(proto) = hello.proto {
         ctx.client.reply.proto = proto;
     }
-    let id = ctx.client.id as i64;
+    let id = ctx.client.id.get() as i64;
     let zone = ctx.server.config.availability_zone.as_str();
     let reply = &mut ctx.client.reply;
     reply.map(if zone.is_empty() { 7 } else { 8 });

@@ -4,7 +4,8 @@
 
 use super::admission::Rejection;
 use crate::client::blocked::{BlockSeq, DbKey};
-use crate::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ClientId, ReplyMode};
+use crate::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ReplyMode};
+use crate::client_id::ClientId;
 use crate::command::error::CmdError;
 use crate::command::spec::{Flags, OnTimeout};
 use crate::command::table::Command;
@@ -222,15 +223,15 @@ impl Server {
         if background.pending_objects() == 0 {
             return client.reply.ok();
         }
-        background.notify_when_freed(client.id);
+        background.notify_when_freed(client.id.get());
         self.blocked.block(client, BlockReason::LazyFree);
     }
 
     /// Replies to the clients whose background free has finished.
     pub(crate) fn unblock_lazy_free_clients(&mut self) {
-        for id in self.keyspace.background().take_freed_tokens() {
+        for token in self.keyspace.background().take_freed_tokens() {
             self.unblock_with_reply(
-                id,
+                ClientId::new(token),
                 |reason| matches!(reason, BlockReason::LazyFree),
                 |_, client, _| client.reply.ok(),
             );
@@ -348,11 +349,12 @@ pub(crate) fn write_would_block_reply(client: &mut Client, on_timeout: OnTimeout
 mod tests {
     use super::*;
     use crate::client::ConnInfo;
+    use crate::client_id::ClientIndex;
     use crate::config::Config;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 
-    fn send(server: &mut Server, index: usize, request: &str) -> Vec<u8> {
+    fn send(server: &mut Server, index: ClientIndex, request: &str) -> Vec<u8> {
         server.begin_iteration();
         server.clients.get_mut(index).unwrap().query_buf.feed(format!("{request}\r\n").as_bytes());
         server.process_input(index);
@@ -360,7 +362,7 @@ mod tests {
         server.clients.get_mut(index).unwrap().reply.take()
     }
 
-    fn server_with(clients: usize) -> (Server, Vec<usize>) {
+    fn server_with(clients: usize) -> (Server, Vec<ClientIndex>) {
         let server = Server::new(Config::default(), Clock::fake(1_767_225_600_000), 7, Background::inline());
         let mut server = server.unwrap();
         let mut accept = |_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();

@@ -12,6 +12,7 @@
 
 use super::state::CallStart;
 use crate::client::{Client, HeldReply};
+use crate::client_id::ClientIndex;
 use crate::command::key_specs::{KeyRef, find_keys, single_key_index};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
@@ -76,7 +77,7 @@ impl Server {
     /// Holds a push, which starts at offset `start` of the client's output, until the writes of the current
     /// execution unit are durable.
     #[cold]
-    pub(crate) fn hold_push(&mut self, index: usize, start: u64) {
+    pub(crate) fn hold_push(&mut self, index: ClientIndex, start: u64) {
         self.unit.pushes_to_hold.push((index, start));
         if self.unit.depth == 0 {
             self.hold_pushes(self.repl_stream.end_offset());

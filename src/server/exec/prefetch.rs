@@ -2,6 +2,7 @@
 //! collection members that they name are prefetched, so that their cache misses overlap.
 
 use super::state::ResolvedCommand;
+use crate::client_id::ClientIndex;
 use crate::command::KeyHashHint;
 use crate::resp::QueryBuffer;
 use crate::resp::request::Request;
@@ -15,7 +16,7 @@ pub const PREFETCH_CLIENTS: usize = PREFETCH_BATCH_SIZE;
 
 impl Server {
     /// Prefetches the likely next key of each of up to `PREFETCH_CLIENTS` clients.
-    pub fn prefetch_for(&self, indexes: &[usize]) {
+    pub fn prefetch_for(&self, indexes: &[ClientIndex]) {
         if indexes.len() < 2 {
             return;
         }

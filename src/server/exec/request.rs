@@ -6,6 +6,7 @@ use super::admission::Rejection;
 use super::state::{CallStart, ResolvedCommand};
 use crate::client::multi::MultiQueue;
 use crate::client::{BlockReason, Client, ClientRole, ReplyMode};
+use crate::client_id::ClientIndex;
 use crate::command::spec::Flags;
 use crate::command::table::{Command, Handler};
 use crate::command::{CmdError, KeyHashHint, Outcome};
@@ -34,7 +35,7 @@ const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a t
 
 impl Server {
     /// Parses and runs at most one batch of a client's requests, like `processInputBuffer` in Redis.
-    pub fn process_input(&mut self, index: usize) -> BatchResult {
+    pub fn process_input(&mut self, index: ClientIndex) -> BatchResult {
         let Some(mut client) = self.clients.check_out(index) else { return BatchResult::Done };
         if client.role == ClientRole::Primary {
             return self.process_primary_input(client);

@@ -1,6 +1,6 @@
 //! State of the current execution unit, command and event-loop iteration.
 
-use crate::client::ClientId;
+use crate::client_id::{ClientId, ClientIndex};
 use crate::command::KeyHashHint;
 use crate::command::table::Command;
 use crate::propagation::ReplOffset;
@@ -25,8 +25,8 @@ pub struct ExecutionUnit {
     pub atomic: bool,
     /// Whether `redis.set_repl` has disabled propagation of the current command.
     pub(crate) propagation_disabled: bool,
-    /// ID of the client whose command is running, or 0.
-    pub(crate) client_id: u64,
+    /// ID of the client whose command is running, or [`ClientId::INTERNAL`].
+    pub(crate) client_id: ClientId,
     /// Number of change log entries for which invalidations and keyspace events have already been sent.
     pub(crate) notified_changes: usize,
     /// Whether FLUSHALL ran in this unit.
@@ -35,7 +35,7 @@ pub struct ExecutionUnit {
     /// of being served recursively.
     pub(crate) serving_blocked: bool,
     /// Pushes to hold until the unit's writes are durable, as (client index, start offset in its output).
-    pub(crate) pushes_to_hold: Vec<(usize, u64)>,
+    pub(crate) pushes_to_hold: Vec<(ClientIndex, u64)>,
 }
 
 impl ExecutionUnit {
@@ -53,7 +53,7 @@ pub(crate) struct CallStart {
     pub output_offset: u64,
     /// End of the replication stream before the command.
     pub repl_offset: ReplOffset,
-    /// ID of the client whose command encloses this one, or 0.
+    /// ID of the client whose command encloses this one, or [`ClientId::INTERNAL`].
     pub outer_client_id: ClientId,
 }
 

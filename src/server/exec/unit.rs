@@ -143,6 +143,7 @@ impl Server {
 mod tests {
     use super::*;
     use crate::client::ConnInfo;
+    use crate::client_id::ClientIndex;
     use crate::config::Config;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
@@ -152,7 +153,7 @@ mod tests {
     /// A server with one client and a sink that captures propagated commands.
     struct Fixture {
         server: Server,
-        index: usize,
+        index: ClientIndex,
         sink: SinkId,
     }
 
@@ -197,7 +198,7 @@ mod tests {
     }
 
     /// Runs an inline request and returns the client's output.
-    fn send(server: &mut Server, index: usize, request: &str) -> String {
+    fn send(server: &mut Server, index: ClientIndex, request: &str) -> String {
         server.clients.get_mut(index).unwrap().query_buf.feed(format!("{request}\r\n").as_bytes());
         server.begin_iteration();
         server.process_input(index);

@@ -20,6 +20,7 @@ mod tracking;
 use super::Server;
 use crate::client::push::EncodedPush;
 use crate::client::{Client, HeldReply};
+use crate::client_id::ClientIndex;
 use crate::command::spec::Flags;
 use aikv_sys::log;
 
@@ -31,7 +32,7 @@ const NO_PREFETCH_MAX_RECEIVERS: usize = 256;
 
 impl Server {
     /// Sends a push to a client. A checked-out client receives it after the reply to its current command.
-    fn push_to(&mut self, index: usize, push: &mut EncodedPush<'_>) {
+    fn push_to(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) {
         let start = self.clients.push(index, push);
         if let Some(start) = start.filter(|_| self.repl_stream.is_holding_replies()) {
             self.hold_push(index, start);
@@ -40,7 +41,11 @@ impl Server {
 
     /// Sends a push to many clients. Subscribers are mostly idle and not in the CPU cache, so they are
     /// prefetched.
-    fn push_to_all(&mut self, indexes: impl Iterator<Item = usize> + Clone, push: &mut EncodedPush<'_>) {
+    fn push_to_all(
+        &mut self,
+        indexes: impl Iterator<Item = ClientIndex> + Clone,
+        push: &mut EncodedPush<'_>,
+    ) {
         if indexes.size_hint().0 <= NO_PREFETCH_MAX_RECEIVERS {
             return indexes.for_each(|index| self.push_to(index, push));
         }

@@ -1,19 +1,20 @@
 //! Tests of push delivery.
 
 use crate::client::ConnInfo;
+use crate::client_id::ClientIndex;
 use crate::config::Config;
 use crate::server::Server;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 
 /// Runs inline requests for a client.
-fn send(server: &mut Server, index: usize, request: &str) {
+fn send(server: &mut Server, index: ClientIndex, request: &str) {
     server.begin_iteration();
     server.clients.get_mut(index).expect("the client exists").query_buf.feed(request.as_bytes());
     server.process_input(index);
 }
 
-fn server_with(clients: usize) -> (Server, Vec<usize>) {
+fn server_with(clients: usize) -> (Server, Vec<ClientIndex>) {
     let config = Config { maxclients: clients as u32, ..Config::default() };
     let server = Server::new(config, Clock::fake(1_767_225_600_000), 7, Background::inline());
     let mut server = server.unwrap();

@@ -2,13 +2,14 @@
 
 use crate::client::Client;
 use crate::client::push::{EncodedPush, Push};
+use crate::client_id::ClientId;
 use crate::command::key_specs::find_keys;
 use crate::command::spec::{Flags, access};
 use crate::command::table::Command;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, event};
 use crate::resp::Args;
 use crate::server::Server;
-use crate::tracking::{ClientId, TrackingMode};
+use crate::tracking::TrackingMode;
 
 /// The receiver of an invalidation.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,7 +71,7 @@ impl Server {
             {
                 // An expiry is not attributed to any client, so NOLOOP does not suppress it.
                 let expired = *effect == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
-                let writer = if expired { 0 } else { self.unit.client_id };
+                let writer = (!expired).then_some(self.unit.client_id);
                 self.tracking.record_change(key, writer);
                 let ids = self.tracking.take(key);
                 self.invalidate(key, ids, writer);
@@ -85,8 +86,8 @@ impl Server {
     }
 
     /// Invalidates a key for the listed clients, except those in BCAST mode. `writer` is the client that
-    /// changed the key, or 0.
-    fn invalidate(&mut self, key: &[u8], ids: impl IntoIterator<Item = ClientId>, writer: ClientId) {
+    /// changed the key, if any.
+    fn invalidate(&mut self, key: &[u8], ids: impl IntoIterator<Item = ClientId>, writer: Option<ClientId>) {
         let keys = [key];
         let mut message = Invalidation::new(Some(&keys));
         for id in ids {
@@ -94,7 +95,7 @@ impl Server {
                 None => {}
                 Some(tracker) if tracker.mode == TrackingMode::Broadcast => {}
                 // A NOLOOP client knows its own write, but must be notified of the next one.
-                Some(tracker) if tracker.noloop && id == writer => self.tracking.remember(id, key),
+                Some(tracker) if tracker.noloop && Some(id) == writer => self.tracking.remember(id, key),
                 Some(_) => self.send_invalidation(id, &mut message),
             }
         }
@@ -131,7 +132,7 @@ impl Server {
                     self.send_invalidation(id, &mut to_all);
                     continue;
                 }
-                let others = broadcast.keys.iter().filter(|(_, changed_by)| *changed_by != id);
+                let others = broadcast.keys.iter().filter(|(_, changed_by)| *changed_by != Some(id));
                 let others: Vec<&[u8]> = others.map(|(key, _)| &**key).collect();
                 if !others.is_empty() {
                     self.send_invalidation(id, &mut Invalidation::new(Some(&others)));
@@ -149,7 +150,7 @@ impl Server {
             return;
         }
         for (key, ids) in self.tracking.shrink(max, &mut self.keyspace.rng) {
-            self.invalidate(&key, ids, 0);
+            self.invalidate(&key, ids, None);
         }
     }
 

@@ -3,7 +3,8 @@
 //! through the normal `call` path, on behalf of a client without a connection.
 
 use super::state::{LoadInput, LoadJob, LoadRequester};
-use crate::client::{BlockReason, Client, ClientId, ClientRole, Clients};
+use crate::client::{BlockReason, Client, ClientRole, Clients};
+use crate::client_id::ClientId;
 use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::command::{KeyHashHint, Outcome};

@@ -1,7 +1,8 @@
 //! The state of a dataset load in progress: its input, its requester and its progress.
 //! `server::persistence::load` drives the load.
 
-use crate::client::{Client, ClientId};
+use crate::client::Client;
+use crate::client_id::ClientId;
 use crate::keyspace::Keyspace;
 use crate::persistence::aof::load::AofLoader;
 use crate::persistence::rdb::load::RdbLoad;

@@ -11,6 +11,7 @@
 
 use super::state::DebugSession;
 use crate::client::{Client, CloseMode, DebugMode, ReplyMode};
+use crate::client_id::ClientIndex;
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::persistence::child;
@@ -48,7 +49,8 @@ impl Server {
         if ctx.client.conn.is_tls {
             return Err(OVER_TLS);
         }
-        let open_conn = ctx.server.env.open_blocking_socket.filter(|_| ctx.client.index != usize::MAX);
+        let open_conn =
+            ctx.server.env.open_blocking_socket.filter(|_| ctx.client.index != ClientIndex::INTERNAL);
         let open_conn = open_conn.ok_or(NO_CONNECTION)?;
         if !ctx.client.held.is_empty() {
             // Replies held for durability would have to be sent before the debugger's output.

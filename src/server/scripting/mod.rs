@@ -13,6 +13,7 @@ use super::Server;
 use super::exec::admission::{self, Rejection};
 use crate::client::multi::MultiQueue;
 use crate::client::{BlockReason, Client, ClientRole, ReplyMode, admission_flags};
+use crate::client_id::ClientIndex;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
 use crate::command::spec::{Acl, Flags};
@@ -175,7 +176,7 @@ impl Server {
         let step = self.scripting.scripts.vm().start();
         // A script from the primary or another internal client runs to completion, except while the AOF is
         // being replayed.
-        let is_normal_client = client.index != usize::MAX && client.role != ClientRole::Primary;
+        let is_normal_client = client.index != ClientIndex::INTERNAL && client.role != ClientRole::Primary;
         let can_suspend = (is_normal_client || self.lifecycle.is_replaying()) && !self.is_debugging();
         if self.drive(step, can_suspend) {
             self.finish_script(client, command, can_suspend)

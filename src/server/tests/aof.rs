@@ -3,6 +3,7 @@
 
 use crate::aof::check::{AofChecker, CheckMode, CheckResult};
 use crate::client::{CloseMode, ConnInfo};
+use crate::client_id::ClientIndex;
 use crate::config::{Config, PrimaryAddress};
 use crate::persistence::{AofFailure, AofState, Persistence};
 use crate::propagation::{Durability, DurabilityPolicy};
@@ -69,12 +70,12 @@ impl TestEnv {
         TestEnv { server, _dir: dir, _guard: guard }
     }
 
-    pub(super) fn client(&mut self) -> usize {
+    pub(super) fn client(&mut self) -> ClientIndex {
         self.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap()
     }
 
     /// Executes inline commands and finishes the event-loop iteration.
-    pub(super) fn send(&mut self, index: usize, requests: &[&str]) {
+    pub(super) fn send(&mut self, index: ClientIndex, requests: &[&str]) {
         for request in requests {
             let input = &mut self.server.clients.get_mut(index).unwrap().query_buf;
             input.feed(format!("{request}\r\n").as_bytes());
@@ -85,7 +86,7 @@ impl TestEnv {
     }
 
     /// Removes and returns the client's output that is not held for durability.
-    pub(super) fn take_output(&mut self, index: usize) -> Vec<u8> {
+    pub(super) fn take_output(&mut self, index: ClientIndex) -> Vec<u8> {
         let durable = self.server.repl_stream.durable_offset();
         let client = self.server.clients.get_mut(index);
         let Some(client) = client.filter(|client| client.close != Some(CloseMode::Now)) else {
@@ -868,7 +869,7 @@ fn group_commit_counts_clients_not_commands() {
     let mut env = TestEnv::new(&[("appendfsync", "no")]);
     let (busy, other) = (env.client(), env.client());
     for _ in 0..2 {
-        let feed = |env: &mut TestEnv, index: usize, count: usize| {
+        let feed = |env: &mut TestEnv, index: ClientIndex, count: usize| {
             let input = &mut env.server.clients.get_mut(index).unwrap().query_buf;
             input.feed("SET k v\r\n".repeat(count).as_bytes());
             while env.server.clients.get_mut(index).unwrap().query_buf.pending_bytes() > 0 {

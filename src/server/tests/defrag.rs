@@ -2,6 +2,7 @@
 //! constantly moves every allocation.
 
 use crate::client::ConnInfo;
+use crate::client_id::ClientIndex;
 use crate::config::Config;
 use crate::memory::defrag::DefragPass;
 use crate::server::Server;
@@ -16,7 +17,7 @@ const CLIENTS: u64 = 5;
 /// A server without sockets.
 struct TestServer {
     server: Server,
-    client_indexes: Vec<usize>,
+    client_indexes: Vec<ClientIndex>,
     defrag: Option<DefragPass>,
     seed_counter: u64,
 }
@@ -65,7 +66,7 @@ impl TestServer {
     }
 }
 
-fn output(server: &mut Server, index: usize) -> Vec<u8> {
+fn output(server: &mut Server, index: ClientIndex) -> Vec<u8> {
     let reply = &mut server.clients.get_mut(index).unwrap().reply;
     let (pending, mut slices) = (reply.pending_bytes(), Vec::new());
     reply.slices(1000, pending, &mut slices);

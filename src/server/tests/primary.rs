@@ -2,6 +2,7 @@
 //! byte, whether from the backlog or from the AOF.
 
 use super::aof::TestEnv;
+use crate::client_id::ClientIndex;
 use crate::propagation::{ReplStream, SinkId, SinkKind};
 use crate::replication::replicas::ReplicaState;
 
@@ -14,7 +15,7 @@ fn drain_sink(repl_stream: &mut ReplStream, sink: SinkId, stream: &mut Vec<u8>) 
 }
 
 /// Runs the event loop and collects a client's output until there is no more.
-fn read(env: &mut TestEnv, index: usize) -> Vec<u8> {
+fn read(env: &mut TestEnv, index: ClientIndex) -> Vec<u8> {
     let mut all = Vec::new();
     loop {
         env.drain_background();
@@ -27,7 +28,7 @@ fn read(env: &mut TestEnv, index: usize) -> Vec<u8> {
 }
 
 /// Writes more data than the small backlog holds.
-fn write(env: &mut TestEnv, writer: usize, sink: SinkId, stream: &mut Vec<u8>) {
+fn write(env: &mut TestEnv, writer: ClientIndex, sink: SinkId, stream: &mut Vec<u8>) {
     let value = "v".repeat(5_000);
     for i in 0..40 {
         env.send(writer, &[&format!("SET key:{i} {value}"), "MULTI", "INCR a", "SELECT 1", "INCR b", "EXEC"]);
@@ -38,7 +39,7 @@ fn write(env: &mut TestEnv, writer: usize, sink: SinkId, stream: &mut Vec<u8>) {
 
 /// Performs a partial resync from `offset`. Returns the replica's client index and the stream bytes it
 /// received.
-fn partial_resync(env: &mut TestEnv, id: &str, offset: usize) -> (usize, Vec<u8>) {
+fn partial_resync(env: &mut TestEnv, id: &str, offset: usize) -> (ClientIndex, Vec<u8>) {
     let replica = env.client();
     env.send(replica, &["REPLCONF capa psync2"]);
     read(env, replica);

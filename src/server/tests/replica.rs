@@ -3,6 +3,7 @@
 
 use super::aof::{START_MS, TestEnv, query, start_at};
 use crate::client::ConnInfo;
+use crate::client_id::ClientIndex;
 use crate::keyspace::HashedKey;
 use crate::persistence::Persistence;
 use crate::propagation::{Durability, DurabilityPolicy, ReplOffset};
@@ -16,7 +17,7 @@ const REPLID: &str = "0123456789012345678901234567890123456789";
 const START_OFFSET: u64 = 1000;
 
 /// Completes the connection and the handshake up to `PSYNC`. Returns the index of the primary's client.
-fn connect(server: &mut Server) -> usize {
+fn connect(server: &mut Server) -> ClientIndex {
     let connects = server.env.take_net_requests().into_iter().find_map(|op| match op {
         NetOp::Connect(index, _) => Some(index),
         _ => None,
@@ -28,7 +29,7 @@ fn connect(server: &mut Server) -> usize {
 }
 
 /// Feeds bytes from the primary and runs the event loop.
-fn feed_from_primary(server: &mut Server, index: usize, bytes: &[u8]) {
+fn feed_from_primary(server: &mut Server, index: ClientIndex, bytes: &[u8]) {
     server.clients.get_mut(index).unwrap().query_buf.feed(bytes);
     for _ in 0..10 {
         server.begin_iteration();
@@ -51,7 +52,7 @@ fn encode(lines: &[&str]) -> Vec<u8> {
 
 /// Returns a replica with an AOF, after a full resync from an empty primary whose stream has database 3
 /// selected.
-fn replica(options: &[(&str, &str)]) -> (TestEnv, usize) {
+fn replica(options: &[(&str, &str)]) -> (TestEnv, ClientIndex) {
     let mut env = TestEnv::new(options);
     assert_eq!(query(&mut env.server, "REPLICAOF primary 1"), "+OK\r\n");
     let index = connect(&mut env.server);

@@ -4,6 +4,7 @@
 use super::aof::{START_MS, query as ask_server};
 use crate::client::multi::MultiQueue;
 use crate::client::{Client, ConnInfo, admission_flags};
+use crate::client_id::{ClientId, ClientIndex};
 use crate::command::KeyHashHint;
 use crate::command::error::CmdError;
 use crate::command::script_flags::parse_script_shebang;
@@ -74,7 +75,7 @@ fn route_script_line(server: &mut Server, line: &str) -> Result<(), CmdError> {
 }
 
 fn client() -> Client {
-    Client::new(1, 0, ConnInfo::default(), 0)
+    Client::new(ClientId::new(1), ClientIndex::new(0), ConnInfo::default(), 0)
 }
 
 /// Routes the EXEC of a transaction with the given commands.

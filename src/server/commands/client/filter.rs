@@ -2,6 +2,7 @@
 
 use crate::client::info::{ClientType, FLAG_CHARS};
 use crate::client::{Client, admission_flags};
+use crate::client_id::ClientId;
 use crate::command::args::{ArgCursor, db_index, is_keyword};
 use crate::command::error::{self, CmdError};
 use crate::server::{Server, ServerCtx};
@@ -115,7 +116,7 @@ impl<'a> ClientFilter<'a> {
     }
 
     /// Returns true if the client matches. `caller` is the ID of the client running the command.
-    pub fn matches(&self, server: &Server, client: &Client, caller: u64) -> bool {
+    pub fn matches(&self, server: &Server, client: &Client, caller: ClientId) -> bool {
         !(self.skip_caller && client.id == caller)
             && self
                 .conditions
@@ -128,7 +129,7 @@ impl Condition<'_> {
     fn matches(&self, server: &Server, client: &Client) -> bool {
         let seconds_since = |ms: u64| server.time.now.mono_ms().saturating_sub(ms) / 1000;
         match *self {
-            Condition::Ids(_, ref ids) => ids.contains(&(client.id as i64)),
+            Condition::Ids(_, ref ids) => ids.contains(&(client.id.get() as i64)),
             Condition::Type(client_type) => client_type == ClientType::of(client),
             Condition::Addr(addr) => addr == client.conn.addr.as_bytes(),
             Condition::Laddr(addr) => addr == client.conn.laddr.as_bytes(),

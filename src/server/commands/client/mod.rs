@@ -6,6 +6,7 @@ pub mod tracking;
 use super::connection::check_name;
 use crate::client::info::RunningCommand;
 use crate::client::{Client, CloseMode, ReplyMode, admission_flags};
+use crate::client_id::{ClientId, ClientIndex};
 use crate::command::Outcome;
 use crate::command::args::{int, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
@@ -253,7 +254,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
 
 fn id(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let id = ctx.client.id;
-    ctx.client.reply.int(id as i64);
+    ctx.client.reply.int(id.get() as i64);
     Ok(Outcome::Done)
 }
 
@@ -373,7 +374,7 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     clients.sort_unstable_by_key(|client| client.id);
     if let Some(ids) = filter.ids() {
         // Keep the order and the duplicates of the ID list.
-        let at = |id: &i64| clients.binary_search_by_key(id, |client| client.id as i64).ok();
+        let at = |id: &i64| clients.binary_search_by_key(id, |client| client.id.get() as i64).ok();
         clients = ids.iter().filter_map(at).map(|at| clients[at]).collect();
     }
     let mut text = Vec::new();
@@ -401,7 +402,7 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let caller = ctx.client.id;
     let open = open_clients(ctx);
     let matched = open.into_iter().filter(|client| filter.matches(ctx.server, client, caller));
-    let matched: Vec<(u64, usize)> = matched.map(|client| (client.id, client.index)).collect();
+    let matched: Vec<(ClientId, ClientIndex)> = matched.map(|client| (client.id, client.index)).collect();
     let killed = matched.len();
     if ctx.args.len() == 3 {
         if killed == 0 {
@@ -465,7 +466,7 @@ fn unblock(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.args.len() > 4 {
         return Err(error::wrong_subcommand(&ctx.args));
     }
-    let id = int(ctx.args.get(2))? as u64;
+    let id = ClientId::new(int(ctx.args.get(2))? as u64);
     let unblocked = ctx.server.unblock(id, error);
     ctx.client.reply.int(i64::from(unblocked));
     Ok(Outcome::Done)

@@ -1,12 +1,13 @@
 //! The CLIENT subcommands for client-side caching: TRACKING, CACHING, TRACKINGINFO and GETREDIR. The state is
 //! in the `tracking` module, and invalidations are sent in `server::notify::tracking`.
 
+use crate::client_id::ClientId;
 use crate::command::Outcome;
 use crate::command::args::{ArgCursor, is_keyword};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
 use crate::server::{ServerCtx, ServerHandler};
-use crate::tracking::{PrefixOverlap, TrackingMode, TrackingOptions};
+use crate::tracking::{PrefixOverlap, Tracker, TrackingMode, TrackingOptions};
 
 const BASE_SPEC: Spec = Spec {
     flags: Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::KEEPS_CACHING),
@@ -86,7 +87,7 @@ fn caching(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn getredir(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let tracker = ctx.server.tracking.get(ctx.client.id);
-    ctx.client.reply.int(tracker.map_or(-1, |t| t.redirect.unwrap_or(0) as i64));
+    ctx.client.reply.int(tracker.map_or(-1, Tracker::reported_redirect));
     Ok(Outcome::Done)
 }
 
@@ -111,7 +112,7 @@ fn trackinginfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.set(flags.len());
     flags.iter().for_each(|flag| reply.bulk_str(flag));
     reply.bulk_str("redirect");
-    reply.int(tracker.map_or(-1, |t| t.redirect.unwrap_or(0) as i64));
+    reply.int(tracker.map_or(-1, Tracker::reported_redirect));
     reply.bulk_str("prefixes");
     reply.array(tracker.map_or(0, |t| t.prefixes.len()));
     tracker.iter().flat_map(|t| &t.prefixes).for_each(|prefix| reply.bulk(prefix));
@@ -121,7 +122,7 @@ fn trackinginfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// The arguments that follow ON or OFF.
 #[derive(Default)]
 struct TrackingArgs {
-    redirect: Option<u64>,
+    redirect: Option<ClientId>,
     bcast: bool,
     optin: bool,
     optout: bool,
@@ -151,7 +152,7 @@ fn parse(ctx: &ServerCtx<'_>) -> Result<TrackingArgs, CmdError> {
             if args.redirect.is_some() {
                 return Err(REDIRECT_TWICE);
             }
-            let id = cursor.int()? as u64;
+            let id = ClientId::new(cursor.int()? as u64);
             if ctx.server.clients.index_of(id).is_none() {
                 return Err(REDIRECT_UNKNOWN);
             }

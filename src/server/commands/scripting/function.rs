@@ -2,6 +2,7 @@
 
 use super::eval::{EVAL_RO_SPEC, EVAL_SPEC, ScriptMode, feed_monitors_early, flush_is_async, key_count};
 use crate::client::{Client, ClientRole};
+use crate::client_id::ClientIndex;
 use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Flags, SPEC, Spec};
@@ -208,7 +209,7 @@ impl Server {
     ) -> T {
         let clock = self.time.clock.clone();
         let functions = &mut self.scripting.scripts.functions;
-        if client.index == usize::MAX || client.role == ClientRole::Primary {
+        if client.index == ClientIndex::INTERNAL || client.role == ClientRole::Primary {
             return functions.without_limit(|functions| load(functions, &|| Box::new(|| false)));
         }
         load(functions, &|| {

@@ -1,7 +1,8 @@
 //! The primary's periodic tasks: pinging replicas, handling slow or unresponsive ones, and freeing the backlog.
 
 use crate::aof::catch_up::AofCatchUp;
-use crate::client::{ClientId, CloseMode};
+use crate::client::CloseMode;
+use crate::client_id::ClientId;
 use crate::propagation::SinkAck;
 use crate::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use crate::server::Server;

@@ -4,7 +4,8 @@
 //! pipe, the RDB file, the AOF or the in-memory stream. All replicas receive the same stream bytes.
 
 use crate::aof::catch_up::AofCatchUp;
-use crate::client::{Client, ClientId};
+use crate::client::Client;
+use crate::client_id::ClientId;
 use crate::config::Appendfsync;
 use crate::persistence::Aof;
 use crate::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkKind};

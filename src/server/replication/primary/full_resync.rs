@@ -3,7 +3,8 @@
 
 use super::feed::OUTPUT_HIGH_WATER_BYTES;
 use super::new_repl_id;
-use crate::client::{ClientId, CloseMode};
+use crate::client::CloseMode;
+use crate::client_id::ClientId;
 use crate::persistence::Persistence;
 use crate::persistence::child::ChildKind;
 use crate::propagation::{ReplOffset, SinkKind};

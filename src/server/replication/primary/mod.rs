@@ -11,7 +11,8 @@ mod full_resync;
 pub mod psync;
 
 use super::replica::apply::first_error;
-use crate::client::{Client, ClientId, CloseMode};
+use crate::client::{Client, CloseMode};
+use crate::client_id::ClientId;
 use crate::persistence::child::ChildKind;
 use crate::propagation::SinkAck;
 use crate::replication::ID_LENGTH;

@@ -7,7 +7,8 @@ pub mod full_resync;
 mod input;
 
 use super::primary::new_repl_id;
-use crate::client::{BlockReason, Client, ClientId, ClientRole, CloseMode, ConnInfo};
+use crate::client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo};
+use crate::client_id::{ClientId, ClientIndex};
 use crate::command::error::CmdError;
 use crate::config::PrimaryAddress;
 use crate::persistence::{AofState, Persistence};
@@ -110,7 +111,7 @@ impl Server {
     pub(crate) fn unblock_clients_on_role_change(&mut self) {
         let is_blocked =
             |client: &&Client| client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
-        let blocked: Vec<(ClientId, usize)> =
+        let blocked: Vec<(ClientId, ClientIndex)> =
             self.clients.iter().filter(is_blocked).map(|client| (client.id, client.index)).collect();
         for (id, index) in blocked {
             if self.unblock(id, Some(&ROLE_CHANGED)) {
@@ -161,7 +162,7 @@ impl Server {
     }
 
     /// Starts the handshake. The network layer calls this when the connection to the primary is established.
-    pub fn on_primary_connected(&mut self, index: usize, peer: ConnInfo) {
+    pub fn on_primary_connected(&mut self, index: ClientIndex, peer: ConnInfo) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         client.conn = peer;
         if let Some(link) = &mut self.replication.link
@@ -174,7 +175,7 @@ impl Server {
     }
 
     /// Closes the primary's client. The network layer calls this when the connection attempt fails.
-    pub fn on_primary_connect_failed(&mut self, index: usize, error: &str) {
+    pub fn on_primary_connect_failed(&mut self, index: ClientIndex, error: &str) {
         log::warn!("Error condition on socket for SYNC: {error}");
         self.close_client(index, CloseMode::Now);
     }
