@@ -508,19 +508,18 @@ impl Reactor {
                         raft_thread.send([cluster::RaftThreadMsg::Join(joining)].into_iter());
                     }
                 }
-                NetOp::LeaveCluster(hard, proposal_id) => {
+                NetOp::LeaveCluster { hard, proposal_id } => {
                     // Stop the Raft thread first, because its files are about to be removed.
                     self.raft_thread = None;
                     self.server.env.process.cluster_port = 0;
                     self.server.reset_cluster_state(hard, proposal_id);
                     self.process_net_requests();
                 }
-                NetOp::Meet(proposal_id, address, login, args) => {
-                    let tls = self.server.env.tls.as_ref().filter(|_| address.tls);
-                    let to = (&address, tls);
-                    self.raft_thread
-                        .iter()
-                        .for_each(|raft_thread| raft_thread.send_meet(proposal_id, to, &login, &args));
+                NetOp::Meet(request) => {
+                    let tls = self.server.env.tls.as_ref().filter(|_| request.to.tls);
+                    if let Some(raft_thread) = &self.raft_thread {
+                        raft_thread.send_meet(request, tls.cloned());
+                    }
                 }
                 NetOp::Coalesce(index) => {
                     if let Some(connection) = self.connections.get(index) {
@@ -540,31 +539,11 @@ impl Reactor {
     // ---- cluster ----
 
     fn start_raft_thread(&mut self, params: RaftStartParams) {
-        let RaftStartParams {
-            multi_raft: peer,
-            identity,
-            recovered: found,
-            dir,
-            cluster_port: link_port,
-            status: gauges,
-            fsync_always: syncs_always,
-        } = params;
         let ip = self.server.config.bind.iter().find_map(|bind| bind.trim_start_matches('-').parse().ok());
-        let address = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), link_port);
+        let address = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), params.cluster_port);
         let listener = cluster::listen(address, self.server.config.cluster_port == 0);
         self.server.env.process.cluster_port = listener.address.port();
-        let (fsync_always, cluster_tls) = (syncs_always, self.cluster_tls());
-        let setup = cluster::RaftThreadParams {
-            multi_raft: peer,
-            identity,
-            recovered: found,
-            dir,
-            listening: listener,
-            raft_status: gauges,
-            fsync_always,
-            tls: cluster_tls,
-        };
-        match RaftThreadHandle::start(setup, self.resolver.waker()) {
+        match RaftThreadHandle::start(params, listener, self.cluster_tls(), self.resolver.waker()) {
             Ok(raft_thread) => self.raft_thread = Some(raft_thread),
             Err(error) => self.exit = Some(Err(format!("Failed to start the cluster node: {error}"))),
         }

@@ -35,13 +35,29 @@ pub enum NetOp {
     /// Adopt the cluster secret and connect to the given node, after joining another cluster or meeting a
     /// node of this one.
     JoinCluster(JoinTarget),
-    /// Leave the cluster. Holds whether to also reset the node ID, and the request ID for the response.
-    LeaveCluster(bool, u64),
-    /// Send a CLUSTER MEET request to another server. Holds the request ID, the address, the login arguments
-    /// and the command's arguments.
-    Meet(u64, RemoteAddress, Vec<Vec<u8>>, Vec<Vec<u8>>),
+    /// Stop the Raft thread and complete `CLUSTER RESET`.
+    LeaveCluster {
+        /// Also reset the node ID.
+        hard: bool,
+        /// Identifies the client that waits for the reply.
+        proposal_id: u64,
+    },
+    /// Send a `CLUSTER MEET` handshake request to another server.
+    Meet(MeetRequest),
     /// Notify the server when this descriptor is readable. Used for the RDB pipe of a full resync.
     WatchFd(RawFd),
+}
+
+/// A `CLUSTER MEET` handshake request for another server's client port.
+#[derive(Debug, PartialEq, Eq)]
+pub struct MeetRequest {
+    /// The response is reported under this ID.
+    pub proposal_id: u64,
+    pub to: RemoteAddress,
+    /// The arguments of AUTH. Empty if no authentication is needed.
+    pub auth_args: Vec<Vec<u8>>,
+    /// The `CLUSTER INVITE` command and its arguments.
+    pub args: Vec<Vec<u8>>,
 }
 
 /// The parameters for starting the Raft thread.
@@ -56,7 +72,7 @@ pub struct RaftStartParams {
     /// The port for node-to-node connections.
     pub cluster_port: u16,
     /// Status shared with the main thread.
-    pub status: Arc<SharedRaftStatus>,
+    pub raft_status: Arc<SharedRaftStatus>,
     /// Whether the WAL is fsynced before entries are acknowledged (`appendfsync always`).
     pub fsync_always: Arc<AtomicBool>,
 }

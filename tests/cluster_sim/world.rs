@@ -8,7 +8,7 @@ use crate::client::{RespReply, WORKERS, Worker, request};
 use crate::node::{LoopInput, LoopOutput, SimServer, host};
 use aikv::keyspace::HashedKey;
 use aikv::server::cluster::NodeBootstrap;
-use aikv::server::environment::NetOp;
+use aikv::server::environment::{MeetRequest, NetOp};
 use aikv::value::{Direction, ListpackValue, list};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::{ClusterMessage, is_meta_group};
@@ -386,7 +386,7 @@ impl World {
             identity,
             recovered: members,
             dir: node_dir,
-            settings: config,
+            raft_config: config,
             rules: SafetyRules::default(),
             seed,
         };
@@ -536,7 +536,7 @@ impl World {
         match op {
             NetOp::StartRaftThread(params) => {
                 let node = &mut self.nodes[idx];
-                node.status = params.status;
+                node.status = params.raft_status;
                 for RecoveredMember { group_id: group, member_id: member, kind, log } in params.recovered {
                     let stored = MemberDisk { group, kind, written: log.clone(), synced: log };
                     node.disk.members.entry(member).or_insert(stored);
@@ -549,7 +549,7 @@ impl World {
                 }
             }
             NetOp::JoinCluster(target) => self.nodes[idx].cluster_secret = target.cluster_secret,
-            NetOp::Meet(proposal_id, address, _, args) => {
+            NetOp::Meet(MeetRequest { proposal_id, to: address, args, .. }) => {
                 let to = self.node_at(&address.host).expect("meet with a known node");
                 let args: Vec<String> =
                     args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();

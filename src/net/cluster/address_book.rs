@@ -23,13 +23,30 @@ const PROBE_BACKOFF_US: u64 = 60_000_000;
 pub struct AddressBook {
     /// Unverified addresses, from node handshakes and `CLUSTER MEET`.
     observed: HashMap<NodeId, SocketAddr>,
-    /// The last probe of each node: recorded address, observed address, and the time of the next probe.
-    last_probe: HashMap<NodeId, (SocketAddr, SocketAddr, u64)>,
-    /// Nodes that a probe confirmed as moved: recorded address and new address.
-    moved: HashMap<NodeId, (SocketAddr, SocketAddr)>,
+    last_probe: HashMap<NodeId, Probe>,
+    /// Nodes that a probe confirmed as moved.
+    moved: HashMap<NodeId, AddressChange>,
     reconcile_at_us: u64,
-    /// DNS cache: the last resolved address of each hostname, and whether a lookup is in progress.
-    dns_cache: HashMap<String, (Option<IpAddr>, bool)>,
+    dns_cache: HashMap<String, DnsEntry>,
+}
+
+/// A node was observed at an address other than the one in the topology.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct AddressChange {
+    recorded: SocketAddr,
+    observed: SocketAddr,
+}
+
+struct Probe {
+    change: AddressChange,
+    retry_at_us: u64,
+}
+
+#[derive(Default)]
+struct DnsEntry {
+    /// The result of the last successful lookup.
+    ip: Option<IpAddr>,
+    is_resolving: bool,
 }
 
 impl RaftThread {
@@ -37,9 +54,9 @@ impl RaftThread {
     /// an unverified address is the last resort.
     pub(super) fn address_of(&mut self, node_id: &NodeId) -> Option<SocketAddr> {
         let recorded = self.recorded_address(node_id);
-        let moved = self.address_book.moved.get(node_id).filter(|(old, _)| recorded == Some(*old));
+        let moved = self.address_book.moved.get(node_id).filter(|moved| recorded == Some(moved.recorded));
         let observed = self.address_book.observed.get(node_id).copied();
-        moved.map(|(_, new)| *new).or(recorded).or_else(|| self.resolved_address(node_id)).or(observed)
+        moved.map(|moved| moved.observed).or(recorded).or_else(|| self.resolved_address(node_id)).or(observed)
     }
 
     /// Returns the node's address in the topology, unless its host is not an IP address.
@@ -60,22 +77,23 @@ impl RaftThread {
         if host.is_empty() {
             return None;
         }
-        let (cached, is_resolving) = self.address_book.dns_cache.entry(host.clone()).or_default();
+        let entry = self.address_book.dns_cache.entry(host.clone()).or_default();
         let thread_sender = self.thread_sender.clone();
         let work = move || {
             let resolved = (host.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
             thread_sender.send(RaftThreadMsg::HostResolved(host, resolved.map(|address| address.ip())));
         };
-        if !*is_resolving {
-            *is_resolving = background::spawn_thread("aikv-host", work).is_ok();
+        if !entry.is_resolving {
+            entry.is_resolving = background::spawn_thread("aikv-host", work).is_ok();
         }
-        *cached
+        entry.ip
     }
 
     /// Stores the result of a DNS lookup. A failed lookup keeps the previous address.
     pub(super) fn on_host_resolved(&mut self, host: String, ip: Option<IpAddr>) {
-        let (cached, _) = self.address_book.dns_cache.remove(&host).unwrap_or_default();
-        self.address_book.dns_cache.insert(host, (ip.or(cached), false));
+        let entry = self.address_book.dns_cache.entry(host).or_default();
+        entry.ip = ip.or(entry.ip);
+        entry.is_resolving = false;
     }
 
     /// Records an address at which a node may be listening.
@@ -98,33 +116,32 @@ impl RaftThread {
                 self.address_book.moved.remove(&node_id);
                 continue;
             }
-            if let Some((_, address)) =
-                self.address_book.moved.get(&node_id).filter(|(old, _)| *old == recorded)
-            {
-                let host = address.ip().to_canonical().to_string();
+            let moved = self.address_book.moved.get(&node_id);
+            if let Some(moved) = moved.filter(|moved| moved.recorded == recorded) {
+                let host = moved.observed.ip().to_canonical().to_string();
                 self.send(&node_id, ClusterMessage::ObservedAddress(host));
             }
+            let change = AddressChange { recorded, observed };
             let last_probe = self.address_book.last_probe.get(&node_id);
-            if last_probe.is_none_or(|last| (last.0, last.1) != (recorded, observed) || now_us >= last.2) {
-                self.address_book
-                    .last_probe
-                    .insert(node_id.clone(), (recorded, observed, now_us + PROBE_RETRY_INTERVAL_US));
+            if last_probe.is_none_or(|last| last.change != change || now_us >= last.retry_at_us) {
+                let probe = Probe { change, retry_at_us: now_us + PROBE_RETRY_INTERVAL_US };
+                self.address_book.last_probe.insert(node_id.clone(), probe);
                 self.probe_node(node_id, recorded, observed);
             }
         }
     }
 
     fn probe_node(&self, node_id: NodeId, recorded: SocketAddr, observed: SocketAddr) {
-        let (old_target, new_target) =
-            (self.dial_params(&node_id, recorded), self.dial_params(&node_id, observed));
+        let old_target = self.dial_params(&node_id, recorded);
+        let new_target = self.dial_params(&node_id, observed);
         let thread_sender = self.thread_sender.clone();
         let work = move || {
             if blocking::probe(&old_target) {
-                thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, recorded));
+                thread_sender.send(RaftThreadMsg::AddressProbed { node_id, recorded, address: recorded });
             } else if blocking::probe(&new_target) && !blocking::probe(&old_target) {
                 // The recorded address is probed twice. The node may have just started, and clients may be
                 // able to reach it only there.
-                thread_sender.send(RaftThreadMsg::AddressProbed(node_id, recorded, observed));
+                thread_sender.send(RaftThreadMsg::AddressProbed { node_id, recorded, address: observed });
             }
         };
         // If the thread cannot start, the probe is repeated later.
@@ -133,14 +150,13 @@ impl RaftThread {
 
     /// Handles a probe result: the node responded at `address`, which may be the `recorded` one.
     pub(super) fn on_address_probed(&mut self, node_id: NodeId, recorded: SocketAddr, address: SocketAddr) {
+        let change = AddressChange { recorded, observed: address };
         if address == recorded {
             self.address_book.moved.remove(&node_id);
-            if let Some((_, _, retry_at_us)) = self.address_book.last_probe.get_mut(&node_id) {
-                *retry_at_us += PROBE_BACKOFF_US;
+            if let Some(probe) = self.address_book.last_probe.get_mut(&node_id) {
+                probe.retry_at_us += PROBE_BACKOFF_US;
             }
-        } else if self.address_book.moved.insert(node_id.clone(), (recorded, address))
-            != Some((recorded, address))
-        {
+        } else if self.address_book.moved.insert(node_id.clone(), change) != Some(change) {
             log::info!("Node {node_id} moved from {recorded} to {address}");
             self.address_book.reconcile_at_us = 0;
         }

@@ -2,7 +2,7 @@
 //! snapshots and probe addresses.
 
 use super::RaftThread;
-use super::connection::{auth_tag, new_nonce};
+use super::connection::{Hello, auth_tag, new_nonce};
 use crate::net::blocking_conn::dial;
 use crate::server::migrate_conn::MigrateTransport;
 use crate::tls::TlsContext;
@@ -60,23 +60,24 @@ pub struct DialParams {
 
 /// Opens a one-way connection to a node and performs the node handshake.
 pub fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Result<BlockingConn> {
-    let DialParams { my_id: me, node_id: name, address: to, cluster_secret: key, tls } = params;
+    let DialParams { my_id, node_id, address, cluster_secret, tls } = params;
     let nonce = new_nonce();
-    let conn = BlockingConn::dial(&to.ip().to_string(), to.port(), timeout, tls.as_ref())?;
+    let conn = BlockingConn::dial(&address.ip().to_string(), address.port(), timeout, tls.as_ref())?;
     let mut conn = BufReader::new(conn);
-    conn.get_mut().send(format!("AIKV {me} {nonce} -\n").as_bytes())?;
+    conn.get_mut().send(format!("AIKV {my_id} {nonce} -\n").as_bytes())?;
     let mut line = String::new();
     conn.read_line(&mut line)?;
     let tokens: Vec<&str> = line.trim_end().split(' ').collect();
     let ["AIKV", their_id, other_nonce, their_tag] = tokens[..] else {
         return Err(io::Error::other("the peer is not an AiKv cluster node"));
     };
-    let (nonces, node_ids) = ((&nonce[..], other_nonce), (&me[..], &name[..]));
-    if their_id != name || their_tag != auth_tag(key, "accept", nonces, node_ids) {
+    let dialer = Hello { node_id: my_id, nonce: &nonce };
+    let acceptor = Hello { node_id, nonce: other_nonce };
+    if their_id != node_id || their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {
         return Err(io::Error::other("authentication failed: the peer does not belong to this cluster"));
     }
     let mut conn = conn.into_inner();
-    conn.send(format!("{}\n", auth_tag(key, "dial", nonces, node_ids)).as_bytes())?;
+    conn.send(format!("{}\n", auth_tag(cluster_secret, "dial", dialer, acceptor)).as_bytes())?;
     Ok(conn)
 }
 
@@ -87,13 +88,12 @@ pub fn probe(params: &DialParams) -> bool {
 
 impl RaftThread {
     /// Returns the parameters that a helper thread needs to open its own connection to a node.
-    pub(super) fn dial_params(&self, node_id: &NodeId, to: SocketAddr) -> DialParams {
-        let (my_id, cluster_secret) = (self.my_id.clone(), self.identity.cluster_secret.clone());
+    pub(super) fn dial_params(&self, node_id: &NodeId, address: SocketAddr) -> DialParams {
         DialParams {
-            my_id,
+            my_id: self.my_id.clone(),
             node_id: node_id.clone(),
-            address: to,
-            cluster_secret,
+            address,
+            cluster_secret: self.identity.cluster_secret.clone(),
             tls: self.tls.outgoing().cloned(),
         }
     }

@@ -66,7 +66,7 @@ pub enum ConnState {
 /// A connection to another node, with its handshake state and buffers.
 pub struct NodeConn {
     pub stream: Stream,
-    /// When the connection was dialed or accepted, on the `machine_us` clock.
+    /// When the connection was dialed or accepted, as the time since boot.
     pub created_us: u64,
     /// True if this node initiated the connection.
     pub dialed: bool,
@@ -86,10 +86,17 @@ pub struct NodeConn {
     pub last_span: Option<EntrySpan>,
 }
 
+/// What one side contributes to the node handshake.
+#[derive(Clone, Copy)]
+pub struct Hello<'a> {
+    pub node_id: &'a str,
+    pub nonce: &'a str,
+}
+
 /// Computes the HMAC that proves knowledge of the cluster secret. The tag covers the role and both nonces and
-/// node IDs (dialer first), so it cannot be replayed or reflected.
-pub fn auth_tag(cluster_secret: &str, role: &str, nonces: (&str, &str), node_ids: (&str, &str)) -> String {
-    let text = format!("{role} {} {} {} {}", nonces.0, nonces.1, node_ids.0, node_ids.1);
+/// node IDs, so it cannot be replayed or reflected.
+pub fn auth_tag(cluster_secret: &str, role: &str, dialer: Hello<'_>, acceptor: Hello<'_>) -> String {
+    let text = format!("{role} {} {} {} {}", dialer.nonce, acceptor.nonce, dialer.node_id, acceptor.node_id);
     hmac_sha256_hex(cluster_secret.as_bytes(), text.as_bytes())
 }
 
@@ -103,7 +110,7 @@ pub fn new_nonce() -> String {
 impl NodeConn {
     /// Wraps an incoming connection.
     pub fn accepted(stream: TcpStream) -> NodeConn {
-        NodeConn::new(Stream::Tcp(stream), false, NodeId::new())
+        NodeConn::new(Stream::Tcp(stream), ConnState::Accepted, NodeId::new())
     }
 
     /// Starts a non-blocking connect to the node at `to`.
@@ -113,24 +120,21 @@ impl NodeConn {
             Some(context) => stream.into_tls(context, Some(&to.ip().to_string()))?,
             None => stream,
         };
-        Ok(NodeConn::new(stream, true, node_id))
+        Ok(NodeConn::new(stream, ConnState::Connecting, node_id))
     }
 
-    fn new(stream: Stream, dialed: bool, node_id: NodeId) -> NodeConn {
-        let (input, output) = (BytesMut::new(), SendQueue::default());
-        let state = if dialed { ConnState::Connecting } else { ConnState::Accepted };
-        let (nonce, created_us, listen_address) = (new_nonce(), boot_time_us(), None);
+    fn new(stream: Stream, state: ConnState, node_id: NodeId) -> NodeConn {
         NodeConn {
             stream,
-            created_us,
-            dialed,
+            created_us: boot_time_us(),
+            dialed: state == ConnState::Connecting,
             one_way: false,
             state,
             node_id,
-            nonce,
-            input,
-            output,
-            listen_address,
+            nonce: new_nonce(),
+            input: BytesMut::new(),
+            output: SendQueue::default(),
+            listen_address: None,
             unexpected_node: None,
             last_span: None,
         }
@@ -144,12 +148,12 @@ impl NodeConn {
 
     /// Queues a frame. Large payloads are shared, not copied.
     pub fn push_frame(&mut self, kind: u8, message: EncodedMessage) {
-        let EncodedMessage { bytes, large_payloads: long } = message;
-        let length = bytes.len() + long.iter().map(|(_, value)| value.len()).sum::<usize>();
+        let EncodedMessage { bytes, large_payloads } = message;
+        let length = bytes.len() + large_payloads.iter().map(|(_, value)| value.len()).sum::<usize>();
         self.output.push_copy(&(length as u32 + 1).to_le_bytes());
         self.output.push_copy(&[kind]);
         let mut copied = 0;
-        for (offset, value) in long {
+        for (offset, value) in large_payloads {
             self.output.push_copy(&bytes[copied..offset]);
             self.output.push_shared(value);
             copied = offset;
@@ -318,23 +322,25 @@ impl NodeConn {
         match (&self.state, &tokens[..]) {
             (ConnState::AwaitingHello, ["AIKV", node_id, nonce, port]) if !self.dialed => {
                 self.listen_address = self.announced_address(port);
-                let (nonces, node_ids) = ((*nonce, &self.nonce[..]), (*node_id, my_id));
-                let my_tag = auth_tag(cluster_secret, "accept", nonces, node_ids);
-                let expected_tag = auth_tag(cluster_secret, "dial", nonces, node_ids);
+                let dialer = Hello { node_id, nonce };
+                let acceptor = Hello { node_id: my_id, nonce: &self.nonce };
+                let my_tag = auth_tag(cluster_secret, "accept", dialer, acceptor);
+                let expected_tag = auth_tag(cluster_secret, "dial", dialer, acceptor);
                 self.output.push_copy(format!("AIKV {my_id} {} {my_tag}\n", self.nonce).as_bytes());
-                (self.node_id, self.state) =
-                    ((*node_id).to_owned(), ConnState::AwaitingAuthTag(expected_tag));
+                self.node_id = (*node_id).to_owned();
+                self.state = ConnState::AwaitingAuthTag(expected_tag);
             }
             (ConnState::AwaitingHello, ["AIKV", node_id, nonce, their_tag]) if self.dialed => {
-                let (nonces, node_ids) = ((&self.nonce[..], *nonce), (my_id, *node_id));
-                if *their_tag != auth_tag(cluster_secret, "accept", nonces, node_ids) {
+                let dialer = Hello { node_id: my_id, nonce: &self.nonce };
+                let acceptor = Hello { node_id, nonce };
+                if *their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {
                     return Err(auth_error());
                 }
                 if *node_id != self.node_id {
                     self.unexpected_node = Some((*node_id).to_owned());
                     return Err(io::Error::other("a different node of this cluster is at this address"));
                 }
-                let my_tag = auth_tag(cluster_secret, "dial", nonces, node_ids);
+                let my_tag = auth_tag(cluster_secret, "dial", dialer, acceptor);
                 // The auth tag must precede the frames that are already queued.
                 self.output.push_front(format!("{my_tag}\n").into_bytes());
                 self.state = ConnState::Open;

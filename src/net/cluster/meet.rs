@@ -3,7 +3,7 @@
 use super::RaftThreadHandle;
 use super::blocking::BlockingConn;
 use crate::resp::push_request;
-use crate::server::environment::RemoteAddress;
+use crate::server::environment::{MeetRequest, RemoteAddress};
 use crate::tls::TlsContext;
 use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_sys::background;
@@ -15,26 +15,20 @@ use std::time::Duration;
 const MEET_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RaftThreadHandle {
-    /// Sends a `CLUSTER MEET` handshake request to another server's client port, on a helper thread. `login`
-    /// holds the AUTH arguments, if any. The response arrives as a [`ClusterEvent`] with the same proposal
-    /// ID.
-    pub fn send_meet(
-        &self,
-        proposal_id: u64,
-        (to, tls): (&RemoteAddress, Option<&TlsContext>),
-        login: &[Vec<u8>],
-        args: &[Vec<u8>],
-    ) {
-        let tls = tls.cloned();
-        let (event_tx, main_waker, to) = (self.event_tx.clone(), Arc::clone(&self.main_waker), to.clone());
+    /// Sends a handshake request on a helper thread. The response arrives as a [`ClusterEvent`] with the same
+    /// proposal ID.
+    pub fn send_meet(&self, meet: MeetRequest, tls: Option<TlsContext>) {
+        let MeetRequest { proposal_id, to, auth_args, args } = meet;
+        let event_tx = self.event_tx.clone();
+        let main_waker = Arc::clone(&self.main_waker);
         let mut request = Vec::new();
-        if !login.is_empty() {
+        if !auth_args.is_empty() {
             let mut auth: Vec<&[u8]> = vec![b"AUTH"];
-            auth.extend(login.iter().map(Vec::as_slice));
+            auth.extend(auth_args.iter().map(Vec::as_slice));
             push_request(&mut request, auth.into_iter());
         }
         push_request(&mut request, args.iter().map(Vec::as_slice));
-        let replies = 1 + usize::from(!login.is_empty());
+        let replies = 1 + usize::from(!auth_args.is_empty());
         let work = move || {
             let response = send_meet_request(&to, tls.as_ref(), &request, replies);
             drop(event_tx.send(ClusterEvent::MeetResponse(proposal_id, response)));

@@ -20,11 +20,10 @@ mod snapshot_transfer;
 mod transport;
 mod wal_writer;
 
+use crate::server::environment::RaftStartParams;
 use address_book::AddressBook;
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::multi_raft::{
-    ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, RecoveredMember, SharedRaftStatus,
-};
+use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, SharedRaftStatus};
 use aikv_cluster::node_file::{self, NodeIdentity};
 use aikv_cluster::topology::{JoinTarget, NodeId};
 use aikv_sys::clock::boot_time_us;
@@ -38,7 +37,6 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -69,15 +67,14 @@ pub enum RaftThreadMsg {
     SetTls(ClusterTls),
     /// From the WAL writer: these batches have been written.
     WalWritten(Vec<WalCompletion>),
-    /// An outgoing snapshot transfer has finished: sending member, receiving member, success.
-    SnapshotSent(u64, u64, bool),
+    /// An outgoing snapshot transfer between two members has finished.
+    SnapshotSent { from: u64, to: u64, is_delivered: bool },
     /// A snapshot received over this connection is on disk. The message refers to the local file.
     SnapshotReceived(Box<NodeConn>, ClusterMessage),
     /// The result of a DNS lookup, or `None` if it failed.
     HostResolved(String, Option<IpAddr>),
-    /// The result of an address probe: the node, its address in the topology, and the address at which it
-    /// responded.
-    AddressProbed(NodeId, SocketAddr, SocketAddr),
+    /// A node responded to a probe at `address`. The topology has `recorded` for it.
+    AddressProbed { node_id: NodeId, recorded: SocketAddr, address: SocketAddr },
     /// Flush the WAL and exit.
     Shutdown,
 }
@@ -91,22 +88,6 @@ pub struct RaftThreadHandle {
     event_tx: Sender<ClusterEvent>,
     main_waker: Arc<Waker>,
     thread: Option<JoinHandle<()>>,
-}
-
-/// Everything that the Raft thread needs to start.
-pub struct RaftThreadParams {
-    pub multi_raft: MultiRaft,
-    pub identity: NodeIdentity,
-    /// The members recovered from disk.
-    pub recovered: Vec<RecoveredMember>,
-    /// Directory that holds the WAL and the Raft snapshots.
-    pub dir: PathBuf,
-    pub listening: ClusterListener,
-    /// Status published to the main thread.
-    pub raft_status: Arc<SharedRaftStatus>,
-    /// True if entries must be fsynced before they are acknowledged.
-    pub fsync_always: Arc<AtomicBool>,
-    pub tls: ClusterTls,
 }
 
 /// The listening socket for node-to-node connections.
@@ -138,11 +119,16 @@ pub fn listen(address: SocketAddr, allow_fallback: bool) -> ClusterListener {
 impl RaftThreadHandle {
     /// Starts the Raft thread and the WAL writer. `main_waker` wakes the main thread when events are
     /// available.
-    pub fn start(mut params: RaftThreadParams, main_waker: Arc<Waker>) -> io::Result<RaftThreadHandle> {
+    pub fn start(
+        params: RaftStartParams,
+        mut listening: ClusterListener,
+        tls: ClusterTls,
+        main_waker: Arc<Waker>,
+    ) -> io::Result<RaftThreadHandle> {
         let poll = Poll::new()?;
-        if let Some(listener) = &mut params.listening.listener {
+        if let Some(listener) = &mut listening.listener {
             poll.registry().register(listener, LISTENER, Interest::READABLE)?;
-            log::info!("Listening for cluster connections on {}", params.listening.address);
+            log::info!("Listening for cluster connections on {}", listening.address);
         }
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
         let (sender, inbox) = channel();
@@ -150,7 +136,7 @@ impl RaftThreadHandle {
         let thread_sender = RaftThreadSender { sender: sender.clone(), waker: Arc::clone(&waker) };
         let writer = wal_writer::start(&params, thread_sender.clone())?;
         params.identity.write(&params.dir)?;
-        node_file::save_cluster_port(&params.dir, params.listening.address.port())?;
+        node_file::save_cluster_port(&params.dir, listening.address.port())?;
         let mut thread = RaftThread {
             poll,
             inbox,
@@ -161,12 +147,12 @@ impl RaftThreadHandle {
             multi_raft: params.multi_raft,
             my_id: params.identity.node_id.clone(),
             identity: params.identity,
-            tls: params.tls,
+            tls,
             dir: params.dir,
-            listen_address: params.listening.address,
+            listen_address: listening.address,
             raft_status: params.raft_status,
-            listener: params.listening.listener,
-            listen_retry_at_us: 0,
+            listener: listening.listener,
+            listen_retry_at_us: None,
             connections: HashMap::new(),
             pending_conns: Vec::new(),
             read_buffer: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
@@ -253,7 +239,8 @@ struct RaftThread {
     listen_address: SocketAddr,
     raft_status: Arc<SharedRaftStatus>,
     listener: Option<TcpListener>,
-    listen_retry_at_us: u64,
+    /// When to bind the cluster port again. `None` until a retry has failed.
+    listen_retry_at_us: Option<u64>,
     connections: HashMap<usize, NodeConn>,
     /// Connections to serve again in the next iteration without waiting for an event.
     pending_conns: Vec<usize>,
@@ -340,57 +327,56 @@ impl RaftThread {
     fn handle_message(&mut self, message: RaftThreadMsg, output: &mut MultiRaftReady) {
         match message {
             RaftThreadMsg::Request(request) => self.multi_raft.handle_request(request, output),
-            RaftThreadMsg::Join(JoinTarget {
-                cluster_secret: key,
-                node_id: node,
-                host,
-                cluster_port: link_port,
-            }) => {
-                if self.identity.cluster_secret != key {
-                    self.identity.cluster_secret = key;
-                    self.write_identity();
-                }
-                // Connect first: the other node may be unable to reach this one if the cluster port was in
-                // use.
-                let address =
-                    (host.as_str(), link_port).to_socket_addrs().ok().and_then(|mut results| results.next());
-                address.into_iter().for_each(|address| self.record_observed_address(node.clone(), address));
-                self.connection_to(&node, CONTROL);
-            }
+            RaftThreadMsg::Join(target) => self.join(target),
             RaftThreadMsg::SetTls(tls) => self.set_tls(tls),
             RaftThreadMsg::WalWritten(results) => {
-                for WalCompletion { member, number, messages: letters, offloaded: filed } in results {
-                    self.multi_raft.offload(member, filed);
+                for WalCompletion { member, number, messages, offloaded } in results {
+                    self.multi_raft.offload(member, offloaded);
                     self.multi_raft.on_persisted(member, number, output);
-                    letters
+                    messages
                         .into_iter()
                         .for_each(|(group, message)| self.multi_raft.route(group, message, output));
                 }
             }
-            RaftThreadMsg::SnapshotSent(from, to, arrived) => {
-                self.multi_raft.report_snapshot(from, to, arrived, output)
+            RaftThreadMsg::SnapshotSent { from, to, is_delivered } => {
+                self.multi_raft.report_snapshot(from, to, is_delivered, output)
             }
             // Dropping the connection closes it, which is the acknowledgment that the sender waits for.
             RaftThreadMsg::SnapshotReceived(conn, message) => {
                 self.multi_raft.handle_message(&conn.node_id, message, output)
             }
             RaftThreadMsg::HostResolved(host, ip) => self.on_host_resolved(host, ip),
-            RaftThreadMsg::AddressProbed(node_id, known, address) => {
-                self.on_address_probed(node_id, known, address)
+            RaftThreadMsg::AddressProbed { node_id, recorded, address } => {
+                self.on_address_probed(node_id, recorded, address)
             }
             RaftThreadMsg::Shutdown => {}
         }
+    }
+
+    /// Adopts the target's cluster secret and connects to it.
+    fn join(&mut self, target: JoinTarget) {
+        let JoinTarget { cluster_secret, node_id, host, cluster_port } = target;
+        if self.identity.cluster_secret != cluster_secret {
+            self.identity.cluster_secret = cluster_secret;
+            self.write_identity();
+        }
+        // Connect first: the other node may be unable to reach this one if the cluster port was in use.
+        let resolved = (host.as_str(), cluster_port).to_socket_addrs();
+        if let Some(address) = resolved.ok().and_then(|mut addresses| addresses.next()) {
+            self.record_observed_address(node_id.clone(), address);
+        }
+        self.connection_to(&node_id, CONTROL);
     }
 
     fn dispatch(&mut self, output: MultiRaftReady) {
         for (node_id, message) in output.messages {
             self.send(&node_id, message);
         }
-        for (group, member, kind, write) in output.wal_batches {
-            self.submit_wal_job(WalJob::Write(group, member, kind, Box::new(write)));
+        for (group, member, kind, batch) in output.wal_batches {
+            self.submit_wal_job(WalJob::Write { group, member, kind, batch: Box::new(batch) });
         }
         for (group, member) in output.dropped_members {
-            self.submit_wal_job(WalJob::RemoveMember(group, member));
+            self.submit_wal_job(WalJob::RemoveMember { group, member });
         }
         output.obsolete_files.into_iter().for_each(|path| self.submit_wal_job(WalJob::RemoveSnapshot(path)));
         output.log_lines.iter().for_each(|line| log::info!("{line}"));
@@ -404,7 +390,7 @@ impl RaftThread {
         connections.into_iter().for_each(|id| self.flush(id));
     }
 
-    fn submit_wal_job(&self, submit_wal_job: WalJob) {
-        self.writer.as_ref().expect("the WAL writer runs until shutdown").submit(submit_wal_job);
+    fn submit_wal_job(&self, job: WalJob) {
+        self.writer.as_ref().expect("the WAL writer runs until shutdown").submit(job);
     }
 }

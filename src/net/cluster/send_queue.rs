@@ -70,7 +70,9 @@ impl SendQueue {
             match write(&first[self.sent..end]) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(n) => {
-                    (self.sent, self.length, left) = (self.sent + n, self.length - n, left - n);
+                    self.sent += n;
+                    self.length -= n;
+                    left -= n;
                     self.discard_sent();
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::NotConnected) => {

@@ -58,7 +58,7 @@ impl RaftThread {
     pub(super) fn send_snapshot(&mut self, node_id: &NodeId, group: u64, message: RaftMessage) {
         let (from, to, thread_sender) = (message.from, message.to, self.thread_sender.clone());
         let Some(address) = self.address_of(node_id) else {
-            return thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, false));
+            return thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: false });
         };
         let params = self.dial_params(node_id, address);
         let should_warn = self.should_warn_about_snapshot();
@@ -69,10 +69,10 @@ impl RaftThread {
             {
                 log::warn!("Failed to send snapshot to node at {address}: {error}");
             }
-            thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, sent.is_ok()));
+            thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: sent.is_ok() });
         };
         if background::spawn_thread("aikv-snapshot", work).is_err() {
-            self.thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, false));
+            self.thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: false });
         }
     }
 }

@@ -45,7 +45,7 @@ impl RaftThread {
 
     /// Retries binding the cluster port if it was in use. Outgoing connections work without it.
     pub(super) fn maybe_retry_listen(&mut self, now_us: u64) {
-        if self.listener.is_some() || now_us < self.listen_retry_at_us {
+        if self.listener.is_some() || self.listen_retry_at_us.is_some_and(|at_us| now_us < at_us) {
             return;
         }
         let bound = TcpListener::bind(self.listen_address).and_then(|mut listener| {
@@ -58,11 +58,11 @@ impl RaftThread {
                 self.listener = Some(listener);
             }
             Err(error) => {
-                if self.listen_retry_at_us == 0 {
+                if self.listen_retry_at_us.is_none() {
                     let address = self.listen_address;
                     log::warn!("Cannot listen on cluster port {address}: {error}; retrying");
                 }
-                self.listen_retry_at_us = now_us + 10 * REDIAL_INTERVAL_US;
+                self.listen_retry_at_us = Some(now_us + 10 * REDIAL_INTERVAL_US);
             }
         }
     }
@@ -122,7 +122,7 @@ impl RaftThread {
         }
         let now_us = boot_time_us();
         let dial_at_us = &mut self.pools[class].dial_at_us;
-        if dial_at_us.get(node_id).is_some_and(|address| now_us < *address) {
+        if dial_at_us.get(node_id).is_some_and(|at_us| now_us < *at_us) {
             return None;
         }
         dial_at_us.insert(node_id.clone(), now_us + REDIAL_INTERVAL_US);
@@ -154,7 +154,7 @@ impl RaftThread {
             if !is_meta_group(*group) && !data.is_empty() {
                 return self.send_snapshot(node_id, *group, raft_message.clone());
             }
-            self.thread_sender.send(RaftThreadMsg::SnapshotSent(from, to, true));
+            self.thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: true });
         }
         let Some(id) = self.connection_for(node_id, &message) else { return };
         let Some(conn) = self.connections.get_mut(&id) else { return };

@@ -1,9 +1,10 @@
 //! The WAL writer thread, and a second thread that fsyncs the WAL once per second. The Raft thread therefore
 //! never waits for WAL I/O.
 
-use super::{RaftThreadMsg, RaftThreadParams, RaftThreadSender};
+use super::{RaftThreadMsg, RaftThreadSender};
+use crate::server::environment::RaftStartParams;
 use aikv_cluster::multi_raft::RecoveredMember;
-use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch as LogWrite};
+use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};
 use aikv_cluster::wal::{self, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
@@ -40,10 +41,10 @@ pub struct WalCompletion {
 
 /// Work for the WAL writer thread.
 pub enum WalJob {
-    /// Write a batch for the given group ID and member ID.
-    Write(u64, u64, MemberKind, Box<LogWrite>),
-    /// Delete all files of the given group ID and member ID.
-    RemoveMember(u64, u64),
+    /// Write a batch to a member's WAL.
+    Write { group: u64, member: u64, kind: MemberKind, batch: Box<WalBatch> },
+    /// Delete all files of a member.
+    RemoveMember { group: u64, member: u64 },
     /// Delete an obsolete snapshot file.
     RemoveSnapshot(Bytes),
 }
@@ -72,17 +73,17 @@ impl WalWriter {
 
 /// Opens the WAL of every recovered member and starts the writer thread. The recovered state is on disk when
 /// this returns.
-pub fn start(params: &RaftThreadParams, thread_sender: RaftThreadSender) -> io::Result<WalWriter> {
+pub fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -> io::Result<WalWriter> {
     let mut files = HashMap::new();
-    for RecoveredMember { group_id: group, member_id: member, kind, log } in &params.recovered {
-        files.insert(*member, Wal::open(&params.dir, *group, *member, *kind, log)?);
+    for RecoveredMember { group_id, member_id, kind, log } in &params.recovered {
+        files.insert(*member_id, Wal::open(&params.dir, *group_id, *member_id, *kind, log)?);
     }
     let (sender, jobs) = channel();
-    let (dir, fsync_always, fsyncer) =
-        (params.dir.clone(), Arc::clone(&params.fsync_always), Fsyncer::start(&params.dir)?);
+    let fsync_always = Arc::clone(&params.fsync_always);
+    let fsyncer = Fsyncer::start(&params.dir)?;
     let shutting_down = Arc::new(AtomicBool::new(false));
-    let disk = WalDisk { dir, shutting_down: Arc::clone(&shutting_down) };
-    let work = move || run_writer(&disk, files, &jobs, (&fsync_always, fsyncer), &thread_sender).is_some();
+    let disk = WalDisk { dir: params.dir.clone(), shutting_down: Arc::clone(&shutting_down) };
+    let work = move || run_writer(&disk, files, &jobs, &fsync_always, fsyncer, &thread_sender).is_some();
     let thread = std::thread::Builder::new().name("aikv-log".to_owned()).spawn(work)?;
     Ok(WalWriter { jobs: sender, thread, shutting_down })
 }
@@ -147,17 +148,19 @@ fn run_writer(
     disk: &WalDisk,
     mut files: HashMap<u64, Wal>,
     jobs: &Receiver<WalJob>,
-    (fsync_always, mut fsyncer): (&AtomicBool, Fsyncer),
+    fsync_always: &AtomicBool,
+    mut fsyncer: Fsyncer,
     thread_sender: &RaftThreadSender,
 ) -> Option<()> {
     loop {
         match jobs.recv_timeout(FSYNC_INTERVAL) {
             Ok(first) => {
-                let (mut written, until_us) = (Vec::new(), boot_time_us() + BATCH_WINDOW_US);
+                let mut written = Vec::new();
+                let until_us = boot_time_us() + BATCH_WINDOW_US;
                 let next = || if boot_time_us() < until_us { jobs.try_recv().ok() } else { None };
                 for job in std::iter::once(first).chain(std::iter::from_fn(next)) {
                     match job {
-                        WalJob::Write(group, member, kind, batch) => {
+                        WalJob::Write { group, member, kind, batch } => {
                             let wal = match files.entry(member) {
                                 Entry::Occupied(wal) => wal.into_mut(),
                                 Entry::Vacant(vacant) => {
@@ -176,7 +179,7 @@ fn run_writer(
                                 offloaded: wal.take_offloaded(),
                             });
                         }
-                        WalJob::RemoveMember(group, member) => {
+                        WalJob::RemoveMember { group, member } => {
                             files.remove(&member);
                             if let Err(error) = wal::remove_member_files(&disk.dir, group, member) {
                                 log::warn!("Failed to remove WAL files: {error}");
@@ -204,7 +207,7 @@ fn run_writer(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use aikv_cluster::raft_group::WalBatch;
+
     use mio::{Poll, Token, Waker};
     use raft::eraftpb;
 
@@ -215,13 +218,14 @@ mod tests {
         let waker = Arc::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
         let (sender, messages) = channel();
         let disk = WalDisk { dir: dir.path().to_owned(), shutting_down: Arc::default() };
-        let (fsync_always, fsyncer) =
-            (AtomicBool::new(false), Fsyncer { files, submitted_us: boot_time_us() });
+        let fsync_always = AtomicBool::new(false);
+        let fsyncer = Fsyncer { files, submitted_us: boot_time_us() };
         let result = run_writer(
             &disk,
             HashMap::new(),
             job_rx,
-            (&fsync_always, fsyncer),
+            &fsync_always,
+            fsyncer,
             &RaftThreadSender { sender, waker },
         );
         assert!(result.is_some());
@@ -230,12 +234,8 @@ mod tests {
 
     fn entry(index: u64) -> WalJob {
         let entries = vec![eraftpb::Entry { index, term: 1, ..eraftpb::Entry::default() }];
-        WalJob::Write(
-            1,
-            1,
-            MemberKind::Witness,
-            Box::new(WalBatch { ready_number: index, entries, ..WalBatch::default() }),
-        )
+        let batch = Box::new(WalBatch { ready_number: index, entries, ..WalBatch::default() });
+        WalJob::Write { group: 1, member: 1, kind: MemberKind::Witness, batch }
     }
 
     /// Heartbeats produce a job every 50 ms, so the fsync cannot wait for an idle second.

@@ -8,13 +8,12 @@ use crate::persistence::rdb::load::RdbLoad;
 use crate::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
 use crate::resp::QueryBuffer;
 use crate::server::Server;
-use crate::server::cluster::state::ShardRole;
 use crate::server::exec::held_replies::reveals_data;
 use crate::server::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
 use crate::server::replication::primary::new_repl_id;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::raft_group::{ApplyResult, ApplyTask, GroupSnapshot, SnapshotSource};
+use aikv_cluster::raft_group::{ApplyResult, ApplyTask, GroupSnapshot};
 use aikv_sys::log;
 use aikv_sys::util::hash_slot::SLOTS;
 use bytes::Bytes;
@@ -31,16 +30,12 @@ impl Server {
     pub(crate) fn run_apply_tasks(&mut self) {
         while !self.lifecycle.is_loading()
             && !self.scripting.is_suspended()
-            && let Some(task) = self.cluster.as_mut().and_then(|cluster| cluster.apply_queue.pop_front())
+            && let Some(task) = self.cluster.as_mut().and_then(|cluster| cluster.shard.pop_apply_task())
         {
             match task {
                 ApplyTask::Apply(entries, index) => {
                     entries.iter().for_each(|entry| self.apply_entry(entry));
-                    // Earlier local writes are now known to be committed. Otherwise a snapshot would have
-                    // been loaded first.
-                    self.with_cluster(|cluster| {
-                        (cluster.applied_index, cluster.has_uncommitted_writes) = (Some(index), false)
-                    });
+                    self.with_cluster(|cluster| cluster.shard.record_applied(index));
                 }
                 ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
                 ApplyTask::BecomePrimary(term) => {
@@ -49,7 +44,7 @@ impl Server {
                     }
                 }
                 ApplyTask::Pause(term) => {
-                    self.with_cluster(|cluster| cluster.role = ShardRole::Transferring(term));
+                    self.with_cluster(|cluster| cluster.shard.begin_transfer(term));
                     let until_ms = self.time.now.mono_ms() + LEADER_TRANSFER_PAUSE_MS;
                     self.begin_pause(PauseReason::Failover, Pause { all: true, until_ms });
                     self.submit_executed_writes();
@@ -58,35 +53,34 @@ impl Server {
                 ApplyTask::StepDown(term) => self.step_down(Some(term)),
                 ApplyTask::LoadSnapshot(snapshot) => self.load_raft_snapshot(&snapshot),
                 ApplyTask::SaveSnapshot(request_id) => {
-                    self.with_cluster(|cluster| cluster.pending_snapshot = Some(request_id))
+                    self.with_cluster(|cluster| cluster.snapshots.request(request_id))
                 }
             }
         }
     }
 
     fn send_apply_result(&mut self, result: ApplyResult) {
-        self.with_cluster(|cluster| cluster.send(ClusterRequest::ApplyResult(cluster.member, result)));
+        self.with_cluster(|cluster| {
+            cluster.send(ClusterRequest::ApplyResult(cluster.shard.member_id(), result))
+        });
     }
 
     // ---- primary ----
 
     pub(super) fn become_shard_primary(&mut self, term: u64) {
-        let is_new = self.cluster.as_ref().is_some_and(|cluster| cluster.term() != Some(term));
+        let is_new = self.cluster.as_ref().is_some_and(|cluster| cluster.shard.term() != Some(term));
         if is_new {
             self.lifecycle.set_replica(false);
-            let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
+            let old_id = self.repl_stream.repl_ids().replid.clone();
+            let end = self.repl_stream.end_offset();
             self.close_replicas();
-            self.repl_stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous: Some((old, end)) }, end);
+            self.repl_stream
+                .set_repl_ids(ReplIds { replid: new_repl_id(), previous: Some((old_id, end)) }, end);
             let sink = self.add_sink(SinkKind::RaftGroup);
-            self.with_cluster(|cluster| {
-                (cluster.sink, cluster.term_start_offset, cluster.applied_index) = (Some(sink), end, None)
-            });
+            self.with_cluster(|cluster| cluster.shard.begin_term(sink, end));
             self.update_quorum_durability();
         }
-        self.with_cluster(|cluster| {
-            (cluster.role, cluster.leaderless_since_ms, cluster.has_uncommitted_writes) =
-                (ShardRole::Primary(term), None, false);
-        });
+        self.with_cluster(|cluster| cluster.shard.become_primary(term));
         if is_new {
             self.find_slots_to_trim();
         }
@@ -99,7 +93,7 @@ impl Server {
     /// Makes replies to writes wait for a quorum if this node is primary and `cluster-write-acks` is
     /// `quorum`.
     pub(crate) fn update_quorum_durability(&mut self) {
-        let has_sink = self.cluster.as_ref().is_some_and(|cluster| cluster.sink.is_some());
+        let has_sink = self.cluster.as_ref().is_some_and(|cluster| cluster.shard.sink().is_some());
         self.repl_stream.set_quorum_required(has_sink && self.config.cluster_write_acks == WriteAcks::Quorum);
     }
 
@@ -107,12 +101,11 @@ impl Server {
     fn find_slots_to_trim(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
         let is_migrated = |slot: &u16| {
-            cluster.topology.can_trim_slot(*slot, cluster.shard) && !cluster.may_hold_keys(*slot)
+            cluster.topology().can_trim_slot(*slot, cluster.shard_id()) && !cluster.may_hold_keys(*slot)
         };
         let keyspace = &self.keyspace;
         let migrated = (0..SLOTS).filter(|slot| keyspace.db(0).slot_len(*slot) > 0).filter(is_migrated);
-        cluster.slots_to_trim = migrated.collect();
-        cluster.propose_trim_barrier();
+        cluster.schedule_trim(migrated.collect());
     }
 
     /// Deletes the remaining keys of migrated slots if the given proposal is the applied trim barrier.
@@ -141,10 +134,7 @@ impl Server {
         self.submit_executed_writes();
         self.reset_slot_migrations();
         let Some(cluster) = &mut self.cluster else { return };
-        cluster.has_uncommitted_writes |= cluster.term().is_some();
-        (cluster.pending_promotion, cluster.leaderless_since_ms) = (None, None);
-        cluster.role = ShardRole::Replica;
-        if let Some(sink) = cluster.sink.take() {
+        if let Some(sink) = cluster.shard.step_down() {
             for index in self.clients.held_indexes() {
                 self.close_client(index, CloseMode::Now);
             }
@@ -165,26 +155,22 @@ impl Server {
     /// Called once per event loop iteration.
     pub(crate) fn submit_executed_writes(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
-        if let (Some(sink), Some(term)) = (cluster.sink, cluster.term()) {
+        if let (Some(sink), Some(term)) = (cluster.shard.sink(), cluster.shard.term()) {
             let mut entry = Vec::new();
             while let Some(chunk) = self.repl_stream.read_chunk(sink, usize::MAX) {
                 entry.extend_from_slice(&chunk.bytes);
                 let offset = self.repl_stream.read_offset(sink);
                 if (chunk.ends_unit && entry.len() >= ENTRY_BYTES) || offset == self.repl_stream.end_offset()
                 {
-                    let effects = Bytes::from(std::mem::take(&mut entry));
-                    self.track_writes_for_export(&effects);
-                    self.send_apply_result(ApplyResult::Executed {
-                        term,
-                        commands: effects,
-                        end_offset: offset.0,
-                    });
+                    let commands = Bytes::from(std::mem::take(&mut entry));
+                    self.track_writes_for_export(&commands);
+                    self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });
                 }
             }
             self.repl_stream.trim();
         }
         let is_snapshot_requested =
-            self.cluster.as_ref().is_some_and(|cluster| cluster.pending_snapshot.is_some());
+            self.cluster.as_ref().is_some_and(|cluster| cluster.snapshots.is_requested());
         if is_snapshot_requested && !self.persistence.has_child() && !self.scripting.is_suspended() {
             self.start_raft_snapshot();
         }
@@ -192,7 +178,7 @@ impl Server {
 
     /// Releases the replies that were waiting for the replication stream to commit up to `offset`.
     fn on_writes_committed(&mut self, offset: ReplOffset) {
-        if let Some(sink) = self.cluster.as_ref().and_then(|cluster| cluster.sink) {
+        if let Some(sink) = self.cluster.as_ref().and_then(|cluster| cluster.shard.sink()) {
             self.repl_stream.ack(sink, SinkAck::Fsynced(offset));
             self.clients.release_held_replies(self.repl_stream.durable_offset());
             self.process_aof_waits();
@@ -227,8 +213,8 @@ impl Server {
         if self.repl_stream.durable_offset() >= self.repl_stream.end_offset() {
             self.repl_stream.append_control_command(&[b"PING"]);
         }
-        let position = self.repl_stream.end_offset();
-        self.clients.hold(client, HeldReply { output_offset: start, repl_offset: position, wrote: false });
+        let repl_offset = self.repl_stream.end_offset();
+        self.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
     }
 
     // ---- replica ----
@@ -253,10 +239,7 @@ impl Server {
 
     fn load_raft_snapshot(&mut self, snapshot: &GroupSnapshot) {
         self.empty_for_full_resync();
-        self.with_cluster(|cluster| {
-            (cluster.applied_index, cluster.has_uncommitted_writes) =
-                (Some(snapshot.last_included.index), false)
-        });
+        self.with_cluster(|cluster| cluster.shard.record_applied(snapshot.last_included.index));
         if snapshot.data.is_empty() {
             self.restart_aof_if_stopped();
             return self.send_apply_result(ApplyResult::SnapshotLoaded);
@@ -276,11 +259,11 @@ impl Server {
         }
     }
 
-    /// Resumes normal operation after a Raft snapshot has been loaded. The argument is the snapshot's
-    /// replication ID and offset.
-    pub(crate) fn on_raft_snapshot_loaded(&mut self, (id, offset): (String, u64)) {
-        let id = if id.is_empty() { new_repl_id() } else { id };
-        self.reset_repl_stream(id, ReplOffset(offset));
+    /// Resumes normal operation after a Raft snapshot has been loaded. The arguments are the snapshot's
+    /// replication ID, which may be empty, and offset.
+    pub(crate) fn on_raft_snapshot_loaded(&mut self, repl_id: String, offset: ReplOffset) {
+        let repl_id = if repl_id.is_empty() { new_repl_id() } else { repl_id };
+        self.reset_repl_stream(repl_id, offset);
         self.repl_stream.mark_shared();
         self.restart_aof_if_stopped();
         self.refresh_derived_state();
@@ -291,14 +274,10 @@ impl Server {
 
     fn start_raft_snapshot(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
-        let Some(request_id) = cluster.pending_snapshot.take() else { return };
-        let source = cluster
-            .term()
-            .map(SnapshotSource::Primary)
-            .or(cluster.applied_index.map(SnapshotSource::Applied));
-        cluster.snapshot_count += 1;
-        let name = format!("saved-{}-{}.rdb", self.time.clock.boot_time_us(), cluster.snapshot_count);
-        let file = cluster.dir.join(name);
+        let Some(request_id) = cluster.snapshots.take_request() else { return };
+        let source = cluster.shard.snapshot_source();
+        let name = cluster.snapshots.next_file_name(self.time.clock.boot_time_us());
+        let file = cluster.dir().join(name);
         self.repl_stream.mark_shared();
         let started = source.filter(|_| {
             let saving = self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file));
@@ -310,7 +289,7 @@ impl Server {
         match started {
             Some(source) => {
                 self.send_apply_result(ApplyResult::SnapshotStarted(request_id, source));
-                self.with_cluster(|cluster| cluster.snapshot_in_progress = Some((request_id, file)));
+                self.with_cluster(|cluster| cluster.snapshots.start(request_id, file));
             }
             None => self.send_apply_result(ApplyResult::SnapshotFinished(request_id, None)),
         }
@@ -319,7 +298,7 @@ impl Server {
     /// Reports to the Raft thread that the child process writing a Raft snapshot has exited.
     pub(crate) fn on_raft_snapshot_saved(&mut self, saved: bool) {
         if let Some(cluster) = &mut self.cluster
-            && let Some((request_id, file)) = cluster.snapshot_in_progress.take()
+            && let Some((request_id, file)) = cluster.snapshots.finish()
         {
             if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
                 cluster.raft_status.snapshot_bytes.store(metadata.len(), Ordering::Relaxed);

@@ -6,13 +6,12 @@ use crate::server::cluster::state::ClusterState;
 use crate::server::environment::{NetOp, RaftStartParams};
 use crate::server::lifecycle::PauseReason;
 use aikv_cluster::multi_raft::{
-    ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, SharedRaftStatus, bootstrap_members,
-    recover_topology,
+    ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
 };
 use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{self, RaftConfig};
-use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology, TopologyChange};
+use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology};
 use aikv_cluster::wal;
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
@@ -42,11 +41,26 @@ pub struct NodeBootstrap {
     pub recovered: Vec<RecoveredMember>,
     /// Directory that holds the node file, the WAL and the Raft snapshots.
     pub dir: PathBuf,
-    pub settings: RaftConfig,
+    pub raft_config: RaftConfig,
     /// The enabled safety rules. Only tests disable any.
     pub rules: SafetyRules,
     /// Seed for the node's random choices, so that simulations are reproducible.
     pub seed: u64,
+}
+
+/// What requested cluster mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterModeSource {
+    /// The `cluster-enabled` option.
+    Config,
+    /// A command such as `CLUSTER MEET`, in this run or an earlier one.
+    Command,
+}
+
+/// The ports on which clients connect. As in the configuration, 0 means disabled.
+struct ClientPorts {
+    plain: u16,
+    tls: u16,
 }
 
 impl Server {
@@ -57,12 +71,12 @@ impl Server {
             || (self.config.replicaof.is_none() && node_file::has_node_file(self.identifying_port()))
     }
 
-    /// Claims the cluster directory and recovers its contents. `is_configured` is true if `cluster-enabled`
-    /// requested cluster mode, and false if a command did.
+    /// Claims the cluster directory and recovers its contents.
     ///
     /// This is the only step of entering cluster mode that can fail. After an error, the server keeps its
     /// previous mode, including at its next start.
-    pub fn prepare_node_bootstrap(&mut self, is_configured: bool) -> Result<NodeBootstrap, String> {
+    pub fn prepare_node_bootstrap(&mut self, source: ClusterModeSource) -> Result<NodeBootstrap, String> {
+        let is_configured = source == ClusterModeSource::Config;
         let was_node = node_file::has_node_file(self.identifying_port());
         let dir = node_file::lock_node_dir(self.identifying_port(), is_configured);
         let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
@@ -90,9 +104,10 @@ impl Server {
             os_random(&mut bytes);
             hex(&bytes)
         };
-        let (wall_ms, new) = (self.time.clock.wall_ms(), || (random(20), random(32)));
-        let (identity, durability) = NodeIdentity::open(&dir, wall_ms, new).map_err(describe)?;
-        let mut recovered = wal::load_members(&dir, durability).map_err(describe)?;
+        let new_credentials = || (random(20), random(32));
+        let (identity, integrity) =
+            NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials).map_err(describe)?;
+        let mut recovered = wal::load_members(&dir, integrity).map_err(describe)?;
         let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
         let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
         if !recovered.is_empty() && !is_complete {
@@ -101,97 +116,89 @@ impl Server {
             recovered.clear();
         }
         wal::remove_orphan_snapshots(&dir, &recovered).map_err(describe)?;
-        if durability != DiskIntegrity::Intact && !recovered.is_empty() {
+        if integrity != DiskIntegrity::Intact && !recovered.is_empty() {
             log::warn!(
                 "Detected a power loss or a copied data directory. This node will recover committed entries \
                 from other nodes before it votes again"
             );
         }
-        let (settings, rules, seed) = (RaftConfig::default(), SafetyRules::default(), os_random_u64());
-        Ok(NodeBootstrap { identity, recovered, dir, settings, rules, seed })
+        Ok(NodeBootstrap {
+            identity,
+            recovered,
+            dir,
+            raft_config: RaftConfig::default(),
+            rules: SafetyRules::default(),
+            seed: os_random_u64(),
+        })
     }
 
     /// Creates the [`ClusterState`] and the Raft groups, and requests that the network layer start the Raft
     /// thread. The node starts as a replica.
     pub fn start_cluster_node(&mut self, bootstrap: NodeBootstrap) {
-        let NodeBootstrap { identity, recovered: found, dir, settings, rules, seed } = bootstrap;
-        let (name, incarnation) = (identity.node_id.clone(), identity.incarnation);
+        let NodeBootstrap { identity, recovered, dir, raft_config, rules, seed } = bootstrap;
+        let my_id = &identity.node_id;
         let mut rng = Rng::from_seed(seed);
-        let last_topology = recover_topology(&found).filter(|topology| topology.nodes.contains_key(&name));
+        let last_topology =
+            recover_topology(&recovered).filter(|topology| topology.nodes.contains_key(my_id));
         self.restore_cluster_port(
             &dir,
-            last_topology.as_ref().map(|topology| &topology.nodes[&name].address),
+            last_topology.as_ref().map(|topology| &topology.nodes[my_id].address),
         );
         let cluster_port = self.cluster_port();
         let mut random_id = || rng.next_u64() | 1;
         let single_node = Topology::single_node(JoiningNode {
-            node_id: name.clone(),
+            node_id: my_id.clone(),
             address: self.my_address(),
             meta_member_id: random_id(),
             shard: (random_id(), random_id()),
             slots: Vec::new(),
         });
-        let node_timeout_us = self.node_timeout_us();
-        let recovered = if found.is_empty() { bootstrap_members(&name, &single_node) } else { found };
-        let params = MultiRaftParams {
-            node_id: name.clone(),
-            incarnation,
+        let recovered = if recovered.is_empty() { bootstrap_members(my_id, &single_node) } else { recovered };
+        let multi_raft = MultiRaft::new(MultiRaftParams {
+            node_id: my_id.clone(),
+            incarnation: identity.incarnation,
             members: recovered.clone(),
-            config: settings,
-            node_timeout_us,
+            config: raft_config,
+            node_timeout_us: self.node_timeout_us(),
             rules,
             seed: rng.next_u64(),
             now_us: self.time.clock.boot_time_us(),
-        };
-        let (multi_raft, raft_status) = (MultiRaft::new(params), Arc::<SharedRaftStatus>::default());
-        let credentials = (name.clone(), identity.cluster_secret.clone());
-        let mut cluster = ClusterState::new(
-            credentials,
-            Arc::new(single_node),
-            Arc::clone(&raft_status),
-            (dir.clone(), rng),
-        );
-        cluster.member = multi_raft.data_member_id();
-        // Serve the last persisted topology to clients that arrive before the Raft groups have started.
+        });
+        let mut cluster =
+            ClusterState::new(&identity, multi_raft.data_member_id(), single_node, dir.clone(), rng);
         if let Some(mut topology) = last_topology {
-            let myself = topology.nodes.get_mut(&name).expect("the topology contains this node");
+            let myself = topology.nodes.get_mut(my_id).expect("the topology contains this node");
             myself.address.hostname.clone_from(&self.config.cluster_announce_hostname);
-            cluster.topology = Arc::new(topology);
+            cluster.set_provisional_topology(topology);
         }
+        let raft_status = Arc::clone(&cluster.raft_status);
         let fsync_always = Arc::clone(&cluster.fsync_always);
-        log::info!("Starting in cluster mode with node ID {name}");
+        log::info!("Starting in cluster mode with node ID {my_id}");
         self.cluster = Some(Box::new(cluster));
         // End any write stall left from before a CLUSTER RESET.
         self.end_pause(PauseReason::Backpressure);
         self.lifecycle.set_replica(true);
         self.refresh_derived_state();
-        self.env.request(NetOp::StartRaftThread(Box::new(RaftStartParams {
-            multi_raft,
-            identity,
-            recovered,
-            dir,
-            cluster_port,
-            status: raft_status,
-            fsync_always,
-        })));
+        let params =
+            RaftStartParams { multi_raft, identity, recovered, dir, cluster_port, raft_status, fsync_always };
+        self.env.request(NetOp::StartRaftThread(Box::new(params)));
     }
 
-    /// Returns the plaintext and TLS client ports. 0 means disabled.
-    fn client_ports(&self) -> (u16, u16) {
+    fn client_ports(&self) -> ClientPorts {
         let (config, process) = (&self.config, &self.env.process);
-        (process.port.max(config.port), process.tls_port.max(config.tls_port))
+        ClientPorts { plain: process.port.max(config.port), tls: process.tls_port.max(config.tls_port) }
     }
 
     /// Returns the port that identifies this server among those that share a data directory.
     fn identifying_port(&self) -> u16 {
-        let (plain, tls) = self.client_ports();
+        let ClientPorts { plain, tls } = self.client_ports();
         if plain == 0 { tls } else { plain }
     }
 
     fn cluster_port(&self) -> u16 {
         match (self.config.cluster_port, self.env.process.cluster_port) {
             (0, 0) => {
-                let (plain, tls) = self.client_ports();
+                let ClientPorts { plain, tls } = self.client_ports();
                 let uses_tls_port = plain == 0 || (self.config.tls_cluster && tls > 0);
                 default_cluster_port(if uses_tls_port { tls } else { plain })
             }
@@ -207,7 +214,7 @@ impl Server {
         // differ from the listening port and cannot be used.
         let recorded = recorded.filter(|_| self.config.cluster_announce_bus_port == 0);
         let last_port = node_file::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
-        let (plain, tls) = self.client_ports();
+        let ClientPorts { plain, tls } = self.client_ports();
         let is_derived = |candidate: &u16| {
             [plain, tls].iter().any(|port| *port > 0 && default_cluster_port(*port) == *candidate)
         };
@@ -238,35 +245,18 @@ impl Server {
     pub(super) fn announce_at(&mut self, observed_host: Option<String>) {
         let mut address = self.my_address();
         let Some(cluster) = &mut self.cluster else { return };
-        let Some(node) = cluster.topology.nodes.get(&cluster.my_id) else { return };
-        let (recorded, no_failover) = (&node.address, self.config.cluster_replica_no_failover);
-        let no_failover_changed = node.no_failover != no_failover;
+        let Some(myself) = cluster.topology().nodes.get(cluster.my_id()) else { return };
         if address.host.is_empty() {
             // No IP address is configured, so use the one that other nodes observed.
-            address.host = observed_host.unwrap_or_else(|| recorded.host.clone());
+            address.host = observed_host.unwrap_or_else(|| myself.address.host.clone());
         }
-        if *recorded != address {
-            let change = TopologyChange::SetAddress(cluster.my_id.clone(), address.clone());
-            cluster.send(ClusterRequest::Propose(0, change));
-            // Update the local copy now, without waiting for the proposal.
-            let name = cluster.my_id.clone();
-            if let Some(node) = Arc::make_mut(&mut cluster.topology).nodes.get_mut(&name) {
-                node.address = address;
-            }
-        }
-        if no_failover_changed {
-            let name = cluster.my_id.clone();
-            cluster
-                .send(ClusterRequest::Propose(0, TopologyChange::SetNoFailover(name.clone(), no_failover)));
-            if let Some(node) = Arc::make_mut(&mut cluster.topology).nodes.get_mut(&name) {
-                node.no_failover = no_failover;
-            }
-        }
+        cluster.announce(address, self.config.cluster_replica_no_failover);
     }
 
     /// Returns the address that this node announces. The host is empty unless `cluster-announce-ip` is set.
     pub(crate) fn my_address(&self) -> NodeAddress {
-        let (config, (plain, tls)) = (&self.config, self.client_ports());
+        let config = &self.config;
+        let ClientPorts { plain, tls } = self.client_ports();
         let or = |announced: u16, actual: u16| if announced == 0 { actual } else { announced };
         NodeAddress {
             host: config.cluster_announce_ip.clone(),
@@ -293,12 +283,23 @@ mod tests {
         let port_of = |tls_cluster: bool, recovered: Vec<RecoveredMember>| {
             let config = Config { port: 7000, tls_port: 7100, tls_cluster, ..Config::default() };
             let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();
-            let (key, machine) = (String::new(), String::new());
-            let identity =
-                NodeIdentity { node_id: name.clone(), cluster_secret: key, incarnation: 1, boot_id: machine };
-            let (settings, rules, dir) = (RaftConfig::default(), SafetyRules::default(), PathBuf::new());
-            server.start_cluster_node(NodeBootstrap { identity, recovered, dir, settings, rules, seed: 7 });
-            (server.cluster_port(), bootstrap_members(&name, &server.cluster.unwrap().topology))
+
+            let identity = NodeIdentity {
+                node_id: name.clone(),
+                cluster_secret: String::new(),
+                incarnation: 1,
+                boot_id: String::new(),
+            };
+            let (raft_config, rules, dir) = (RaftConfig::default(), SafetyRules::default(), PathBuf::new());
+            server.start_cluster_node(NodeBootstrap {
+                identity,
+                recovered,
+                dir,
+                raft_config,
+                rules,
+                seed: 7,
+            });
+            (server.cluster_port(), bootstrap_members(&name, server.cluster.unwrap().topology()))
         };
         let (port, recovered) = port_of(false, Vec::new());
         assert_eq!(

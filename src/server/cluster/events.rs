@@ -3,12 +3,14 @@
 use crate::client::{BlockReason, Client};
 use crate::client_id::ClientId;
 use crate::command::error::CmdError;
-use crate::pubsub::SubscriptionKind as Subscribed;
+use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
 use crate::server::environment::NetOp;
 use crate::server::lifecycle::{Pause, PauseReason};
 use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_cluster::raft_group::ApplyTask;
+use aikv_cluster::topology::Topology;
+use std::sync::Arc;
 
 /// The error for a busy script that is aborted because this node becomes or stops being the primary.
 const PRIMARY_CHANGED: &str = "Script aborted: the primary of this shard has changed";
@@ -17,40 +19,18 @@ impl Server {
     /// Handles one event from the Raft thread.
     pub fn handle_cluster_event(&mut self, event: ClusterEvent) {
         match event {
-            ClusterEvent::Topology(topology) => {
-                self.with_cluster(|cluster| {
-                    cluster.set_topology(topology);
-                    cluster.propose_trim_barrier();
-                });
-                self.reconcile_slot_migrations();
-                self.announce();
-                self.end_moved_subscriptions();
-                self.redirect_blocked_clients();
-                self.complete_proposals(None, &Ok(()));
-                self.resume_postponed_clients();
-            }
+            ClusterEvent::Topology(topology) => self.on_topology_change(topology),
             ClusterEvent::ProposalResult(proposal_id, result) => {
-                if let Some(term) = self
-                    .cluster
-                    .as_mut()
-                    .and_then(|cluster| cluster.on_promotion_result(proposal_id, result.is_ok()))
-                {
-                    self.become_shard_primary(term);
-                }
-                self.trim_migrated_slots(proposal_id, result.is_ok());
-                self.on_migration_proposal_result(proposal_id, &result);
-                if !self.maybe_retry_meet(proposal_id, &result) {
-                    self.complete_proposals(Some(proposal_id), &result);
-                }
+                self.on_proposal_result(proposal_id, &result)
             }
-            ClusterEvent::JoinCluster(joining) => {
-                self.with_cluster(|cluster| cluster.cluster_secret.clone_from(&joining.cluster_secret));
-                self.env.request(NetOp::JoinCluster(joining));
+            ClusterEvent::JoinCluster(target) => {
+                self.with_cluster(|cluster| cluster.set_cluster_secret(&target.cluster_secret));
+                self.env.request(NetOp::JoinCluster(target));
             }
             ClusterEvent::MeetResponse(proposal_id, result) => self.on_meet_response(proposal_id, result),
             ClusterEvent::ObservedAddress(host) => self.announce_at(Some(host)),
             ClusterEvent::Publish(channel, message, is_sharded) => {
-                let kind = if is_sharded { Subscribed::Shard } else { Subscribed::Channel };
+                let kind = if is_sharded { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
                 self.publish_from_node(kind, &channel, &message);
             }
             ClusterEvent::MigrationChunk(from, chunk) => self.handle_import_chunk(&from, chunk),
@@ -62,35 +42,53 @@ impl Server {
                 self.begin_pause(PauseReason::Backpressure, Pause { all: false, until_ms: u64::MAX });
             }
             ClusterEvent::WriteStall(false) => self.end_pause(PauseReason::Backpressure),
-            ClusterEvent::ApplyTask(member, task) => {
-                let Some(cluster) = &mut self.cluster else { return };
-                let changes_primary = match task {
-                    ApplyTask::BecomePrimary(_) => !cluster.is_primary(),
-                    ApplyTask::StepDown(_) | ApplyTask::LoadSnapshot(_) => true,
-                    _ => false,
-                };
-                if cluster.member != member || changes_primary {
-                    self.scripting.kill_suspended(PRIMARY_CHANGED);
-                }
-                if cluster.member != member {
-                    // The node has joined another shard, so queued tasks for the old member are obsolete.
-                    (cluster.member, cluster.applied_index) = (member, None);
-                    cluster.apply_queue.clear();
-                    self.step_down(None);
-                }
-                if let Some(cluster) = &mut self.cluster {
-                    if let ApplyTask::LoadSnapshot(_) = task {
-                        // The snapshot supersedes these tasks, and an older snapshot file may already be
-                        // deleted.
-                        cluster
-                            .apply_queue
-                            .retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply(..)));
-                    }
-                    cluster.apply_queue.push_back(task);
-                }
-                self.run_apply_tasks();
-            }
+            ClusterEvent::ApplyTask(member_id, task) => self.on_apply_task(member_id, task),
         }
+    }
+
+    fn on_topology_change(&mut self, topology: Arc<Topology>) {
+        self.with_cluster(|cluster| {
+            cluster.set_topology(topology);
+            cluster.propose_trim_barrier();
+        });
+        self.reconcile_slot_migrations();
+        self.announce();
+        self.end_moved_subscriptions();
+        self.redirect_blocked_clients();
+        self.complete_proposals(None, &Ok(()));
+        self.resume_postponed_clients();
+    }
+
+    fn on_proposal_result(&mut self, proposal_id: u64, result: &Result<(), String>) {
+        if let Some(term) =
+            self.cluster.as_mut().and_then(|cluster| cluster.on_promotion_result(proposal_id, result.is_ok()))
+        {
+            self.become_shard_primary(term);
+        }
+        self.trim_migrated_slots(proposal_id, result.is_ok());
+        self.on_migration_proposal_result(proposal_id, result);
+        if !self.maybe_retry_meet(proposal_id, result) {
+            self.complete_proposals(Some(proposal_id), result);
+        }
+    }
+
+    fn on_apply_task(&mut self, member_id: u64, task: ApplyTask) {
+        let Some(cluster) = &mut self.cluster else { return };
+        let changes_primary = match task {
+            ApplyTask::BecomePrimary(_) => !cluster.is_primary(),
+            ApplyTask::StepDown(_) | ApplyTask::LoadSnapshot(_) => true,
+            _ => false,
+        };
+        let changes_shard = cluster.shard.member_id() != member_id;
+        if changes_shard || changes_primary {
+            self.scripting.kill_suspended(PRIMARY_CHANGED);
+        }
+        if changes_shard {
+            cluster.shard.switch_member(member_id);
+            self.step_down(None);
+        }
+        self.with_cluster(|cluster| cluster.shard.push_apply_task(task));
+        self.run_apply_tasks();
     }
 
     /// Replies to the clients that were waiting for the given proposal, or for a node that is now in the

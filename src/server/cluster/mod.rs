@@ -18,17 +18,18 @@ mod bootstrap;
 mod events;
 pub mod meet;
 pub mod replica_migration;
+pub mod route_error;
 pub mod routing;
 pub mod shard_replicas;
 pub mod slot_migration;
 pub mod state;
 
-pub use bootstrap::NodeBootstrap;
+pub use bootstrap::{ClusterModeSource, NodeBootstrap};
 
 use crate::config::PrimaryAddress;
-use crate::pubsub::SubscriptionKind as Subscribed;
+use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
-use crate::server::cluster::state::{ClusterState, ShardRole};
+use crate::server::cluster::state::ClusterState;
 use aikv_cluster::multi_raft::ClusterRequest;
 
 impl Server {
@@ -40,9 +41,10 @@ impl Server {
 
     /// Returns the client address of this shard's primary if this node is a replica and the primary is known.
     pub(super) fn shard_primary(&self) -> Option<PrimaryAddress> {
-        let cluster = self.cluster.as_ref().filter(|cluster| cluster.role == ShardRole::Replica)?;
-        let primary = cluster.topology.primary_of(cluster.shard).filter(|name| **name != cluster.my_id)?;
-        let address = &cluster.topology.nodes.get(primary)?.address;
+        let cluster = self.cluster.as_ref().filter(|cluster| cluster.shard.term().is_none())?;
+        let primary =
+            cluster.topology().primary_of(cluster.shard_id()).filter(|name| *name != cluster.my_id())?;
+        let address = &cluster.topology().nodes.get(primary)?.address;
         Some(PrimaryAddress {
             host: address.host.clone(),
             port: address.port_for(self.config.tls_replication),
@@ -50,9 +52,9 @@ impl Server {
     }
 
     /// Forwards a published message to all other nodes or, for a shard channel, to the nodes of this shard.
-    pub(super) fn publish_to_nodes(&mut self, kind: Subscribed, channel: &[u8], message: &[u8]) {
+    pub(super) fn publish_to_nodes(&mut self, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
         let (channel, message) = (channel.to_vec(), message.to_vec());
-        let is_sharded = kind == Subscribed::Shard;
+        let is_sharded = kind == SubscriptionKind::Shard;
         self.with_cluster(|cluster| cluster.send(ClusterRequest::Publish { channel, message, is_sharded }));
     }
 }

@@ -3,12 +3,19 @@
 //! another shard.
 
 use crate::server::Server;
-use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{NodeId, Shard, Topology, TopologyChange};
 use aikv_sys::log;
+use std::sync::Arc;
 
 /// How long a primary must be orphaned before a replica migrates to it. Most failed replicas return sooner.
 const REPLICA_MIGRATION_DELAY_MS: u64 = 5_000;
+
+/// A replica that should move to the shard of an orphaned primary.
+#[derive(Debug, PartialEq, Eq)]
+struct ReplicaMigration<'a> {
+    replica: &'a NodeId,
+    primary: &'a NodeId,
+}
 
 /// Returns the replicas of `shard` that are not marked as failed.
 fn healthy_replicas<'a>(topology: &'a Topology, shard: &'a Shard) -> impl Iterator<Item = &'a NodeId> {
@@ -20,7 +27,7 @@ fn healthy_replicas<'a>(topology: &'a Topology, shard: &'a Shard) -> impl Iterat
 /// Returns the replica that should migrate and the orphaned primary that it should replicate. The replica
 /// comes from the shard with the most replicas, and only if that shard keeps at least `barrier` of them, and
 /// never fewer than one.
-fn next_replica_migration(topology: &Topology, barrier: usize) -> Option<(&NodeId, &NodeId)> {
+fn next_replica_migration(topology: &Topology, barrier: usize) -> Option<ReplicaMigration<'_>> {
     let with_slots =
         || topology.shards.iter().filter(|(id, _)| topology.has_slots(**id)).map(|(_, shard)| shard);
     let is_healthy = |name: &&NodeId| topology.nodes.get(*name).is_some_and(|node| !node.failed);
@@ -30,34 +37,37 @@ fn next_replica_migration(topology: &Topology, barrier: usize) -> Option<(&NodeI
     let primary = orphaned.find_map(|shard| shard.members.get(&shard.primary).filter(is_healthy))?;
     let donor = with_slots().max_by_key(|shard| healthy_replicas(topology, shard).count())?;
     let has_spare = healthy_replicas(topology, donor).count() > barrier.max(1);
-    Some((healthy_replicas(topology, donor).min().filter(|_| has_spare)?, primary))
+    let replica = healthy_replicas(topology, donor).min().filter(|_| has_spare)?;
+    Some(ReplicaMigration { replica, primary })
 }
 
 impl Server {
     /// Proposes moving this node to another shard if replica migration selects it. Called once per second.
     pub(crate) fn replica_migration_cron(&mut self) {
         let barrier = self.config.cluster_migration_barrier as usize;
-        let (is_enabled, now_ms) = (self.config.cluster_allow_replica_migration, self.time.now.mono_ms());
+        let is_enabled = self.config.cluster_allow_replica_migration;
+        let now = self.time.now.mono();
         let Some(cluster) = self.cluster.as_mut().filter(|_| is_enabled) else { return };
-        let topology = std::sync::Arc::clone(&cluster.topology);
-        // Never discard keys: those of slots released with DELSLOTS exist nowhere else.
-        let is_empty = self.keyspace.db(0).is_empty();
-        cluster.last_slot_target = cluster.last_slot_target.filter(|_| topology.is_idle(cluster.shard));
-        let new_shard = cluster.last_slot_target.take_if(|_| is_empty);
-        let to = new_shard.and_then(|shard| topology.primary_of(shard)).or_else(|| {
-            let selected =
-                next_replica_migration(&topology, barrier).filter(|(name, _)| **name == cluster.my_id);
-            let since_ms = cluster.replica_migration_since_ms.filter(|_| selected.is_some());
-            cluster.replica_migration_since_ms = selected.map(|_| since_ms.unwrap_or(now_ms));
-            selected
-                .map(|(_, to)| to)
-                .filter(|_| since_ms.is_some_and(|since| now_ms >= since + REPLICA_MIGRATION_DELAY_MS))
+        let topology = Arc::clone(cluster.topology());
+        let is_idle = topology.is_idle(cluster.shard_id());
+        let mut new_shard = cluster.replica_migration.take_last_slot_target().filter(|_| is_idle);
+        if !self.keyspace.db(0).is_empty() {
+            // Never discard keys: those of slots released with DELSLOTS exist nowhere else.
+            cluster.replica_migration.set_last_slot_target(new_shard.take());
+        }
+        let primary = new_shard.and_then(|shard| topology.primary_of(shard)).or_else(|| {
+            let migration = next_replica_migration(&topology, barrier);
+            let Some(migration) = migration.filter(|migration| migration.replica == cluster.my_id()) else {
+                cluster.replica_migration.deselect();
+                return None;
+            };
+            (cluster.replica_migration.select(now) >= REPLICA_MIGRATION_DELAY_MS).then_some(migration.primary)
         });
-        if let Some(to) = to {
-            log::info!("Replica migration: becoming a replica of {to}");
-            let (name, member) = (cluster.my_id.clone(), cluster.random_id());
-            cluster.replica_migration_since_ms = None;
-            cluster.send(ClusterRequest::Propose(0, TopologyChange::AddReplica(name, to.clone(), member)));
+        if let Some(primary) = primary {
+            log::info!("Replica migration: becoming a replica of {primary}");
+            let member_id = cluster.random_id();
+            cluster.replica_migration.deselect();
+            cluster.propose(TopologyChange::AddReplica(cluster.my_id().clone(), primary.clone(), member_id));
         }
     }
 }
@@ -81,7 +91,10 @@ mod tests {
         }
         assert_eq!(next_replica_migration(&topology, 1), None);
         apply(&mut topology, TopologyChange::SetFailed("e".to_owned(), true));
-        assert_eq!(next_replica_migration(&topology, 1), Some((&"c".to_owned(), &"b".to_owned())));
+        assert_eq!(
+            next_replica_migration(&topology, 1),
+            Some(ReplicaMigration { replica: &"c".to_owned(), primary: &"b".to_owned() })
+        );
         assert_eq!(next_replica_migration(&topology, 2), None);
         apply(&mut topology, TopologyChange::AddReplica("c".to_owned(), "b".to_owned(), 9));
         assert_eq!(next_replica_migration(&topology, 1), None);

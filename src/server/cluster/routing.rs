@@ -13,6 +13,7 @@ use crate::config::EndpointType;
 use crate::keyspace::HashedKey;
 use crate::resp::Args;
 use crate::server::Server;
+use crate::server::cluster::route_error::{Redirect, RouteError};
 use crate::server::cluster::state::ClusterState;
 use crate::server::exec::admission::{Rejection, queued_commands};
 use aikv_cluster::topology::NodeAddress;
@@ -20,22 +21,10 @@ use aikv_sys::util::hash_slot::key_slot;
 use std::iter::once;
 use std::sync::atomic::Ordering;
 
-const CROSS_SLOT: CmdError = CmdError::new("CROSSSLOT Keys in request don't hash to the same slot");
-const TRY_AGAIN: CmdError = CmdError::new("TRYAGAIN Multiple keys request during rehashing of slot");
-const CROSS_SLOT_IN_SCRIPT: CmdError =
-    CmdError::new("ERR Script attempted to access keys that do not hash to the same slot");
-const DOWN: CmdError = CmdError::new("CLUSTERDOWN The cluster is down");
-const NO_OWNER: CmdError = CmdError::new("CLUSTERDOWN Hash slot not served");
-const NO_PRIMARY: CmdError =
-    CmdError::new("CLUSTERDOWN The shard is electing a new primary, try again shortly");
 /// How long requests are postponed while the shard elects a primary, before they are rejected.
 const ELECTION_WAIT_MS: u64 = 2_000;
 /// How long to wait for the topology to name the new primary before redirecting to the Raft leader.
 const TOPOLOGY_WAIT_MS: u64 = 150;
-/// A script accessed an undeclared key that this node does not serve.
-const NOT_LOCAL: CmdError = CmdError::new("ERR Script attempted to access a non local key in a cluster node");
-const DOWN_IN_SCRIPT: CmdError =
-    CmdError::new("ERR Script attempted to execute a command while the cluster is down");
 
 /// The hash slots that the keys of a request map to.
 enum KeySlots {
@@ -51,6 +40,13 @@ enum SlotAccess {
     Read,
     /// Sharded Pub/Sub, which every member of the shard can serve.
     Channel,
+}
+
+/// The distinct keys of a request.
+struct KeyCounts {
+    /// Number of keys that do not exist on this node.
+    missing: usize,
+    total: usize,
 }
 
 /// A command and its arguments.
@@ -73,10 +69,12 @@ impl<'a> RoutedRequest<'a> {
 
     fn access(self) -> SlotAccess {
         let any = |predicate: fn(&Command) -> bool| self.calls().any(|(command, _)| predicate(command));
-        match () {
-            () if any(|command| command.has_flag(Flags::WRITE)) => SlotAccess::Write,
-            () if any(|command| has_shard_channels(command.spec)) => SlotAccess::Channel,
-            () => SlotAccess::Read,
+        if any(|command| command.has_flag(Flags::WRITE)) {
+            SlotAccess::Write
+        } else if any(|command| has_shard_channels(command.spec)) {
+            SlotAccess::Channel
+        } else {
+            SlotAccess::Read
         }
     }
 }
@@ -105,7 +103,7 @@ fn slot_of<'a>(calls: impl Iterator<Item = Call<'a>>) -> KeySlots {
 }
 
 /// Returns true for a write without keys, such as FLUSHALL, which may affect every slot.
-fn is_keyless_write((command, args): Call<'_>) -> bool {
+fn is_keyless_write(command: &Command, args: Args<'_>) -> bool {
     command.has_flag(Flags::WRITE) && matches!(slot_of(once((command, args))), KeySlots::None)
 }
 
@@ -125,30 +123,36 @@ pub(crate) fn route(
         return Ok(());
     }
     let request = RoutedRequest { client, command, args };
-    let first_key = server.cluster.as_ref().map_or((0, 0), |cluster| cluster.first_key);
+    let first_key = server.cluster.as_ref().and_then(|cluster| cluster.routing.first_key());
     if queued_commands(client, command).is_none_or(MultiQueue::is_empty)
-        && first_key.0 > 0
-        && single_key_index(command.spec) == Some(first_key.0 as usize)
+        && let Some((index, slot)) = first_key
+        && single_key_index(command.spec) == Some(index)
     {
         let access = if command.has_flag(Flags::WRITE) { SlotAccess::Write } else { SlotAccess::Read };
-        return server.route_slot(request, first_key.1, access);
+        return server.route_slot(request, slot, access);
     }
     let slot = match slot_of(request.calls()) {
         KeySlots::None => None,
-        KeySlots::Multiple => return Err(Rejection::Error(CROSS_SLOT)),
+        KeySlots::Multiple => return Err(reject(RouteError::CrossSlot)),
         KeySlots::One(slot) => Some(slot),
     };
     if let Some(cluster) = &mut server.cluster {
-        cluster.script_slot = slot;
+        cluster.routing.set_script_slot(slot);
     }
     server.route_keyless_write(request)?;
     slot.map_or(Ok(()), |slot| server.route_slot(request, slot, request.access()))
 }
 
+#[cold]
+fn reject(error: RouteError<'_>) -> Rejection {
+    Rejection::Error(error.into())
+}
+
 impl Server {
     /// Returns true unless `cluster-require-full-coverage` is set and some slot has no working primary.
     pub(crate) fn is_cluster_up(&self) -> bool {
-        let has_full_coverage = self.cluster.as_ref().is_some_and(|cluster| cluster.has_full_coverage);
+        let has_full_coverage =
+            self.cluster.as_ref().is_some_and(|cluster| cluster.routing.has_full_coverage());
         has_full_coverage || !self.config.cluster_require_full_coverage
     }
 
@@ -161,8 +165,8 @@ impl Server {
     ) -> Result<(), Rejection> {
         let is_up = self.is_cluster_up();
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
-        if cluster.is_slot_paused(slot) {
-            cluster.has_postponed_clients = true;
+        if cluster.routing.is_slot_paused(slot) {
+            cluster.routing.record_postponed_client();
             return Err(Rejection::Postpone);
         }
         if is_up && cluster.serves_stable_slot(slot) {
@@ -170,7 +174,11 @@ impl Server {
         }
         let result =
             self.check_cluster_state(access).and_then(|()| self.check_slot_owner(request, slot, access));
-        result.or_else(|error| self.postpone_or_reject(error))
+        match result {
+            Ok(()) => Ok(()),
+            Err(RouteError::NoPrimary) => Err(self.wait_for_primary()),
+            Err(error) => Err(reject(error)),
+        }
     }
 
     /// Postpones a write that affects all keys during a cutover, or while it is unclear which node is
@@ -178,48 +186,50 @@ impl Server {
     fn route_keyless_write(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         let is_primary = cluster.is_primary();
-        if (is_primary && !cluster.is_in_cutover()) || !request.calls().any(is_keyless_write) {
+        if (is_primary && !cluster.routing.is_in_cutover())
+            || !request.calls().any(|(command, args)| is_keyless_write(command, args))
+        {
             return Ok(());
         }
         if is_primary {
-            cluster.has_postponed_clients = true;
+            cluster.routing.record_postponed_client();
             return Err(Rejection::Postpone);
         }
         let may_be_primary =
-            cluster.topology.primary_of(cluster.shard).is_none_or(|name| *name == cluster.my_id);
-        if may_be_primary { self.postpone_or_reject(NO_PRIMARY) } else { Ok(()) }
+            cluster.topology().primary_of(cluster.shard_id()).is_none_or(|name| name == cluster.my_id());
+        if may_be_primary { Err(self.wait_for_primary()) } else { Ok(()) }
     }
 
-    /// Rejects the request with `error`, unless the error is an election in progress. In that case the
-    /// request is postponed, for up to [`ELECTION_WAIT_MS`] and only if this node is not partitioned.
+    /// Postpones a request while the shard elects a primary, for up to [`ELECTION_WAIT_MS`] and only if this
+    /// node is not partitioned. Otherwise rejects it.
     #[cold]
-    fn postpone_or_reject(&mut self, error: CmdError) -> Result<(), Rejection> {
-        let now_ms = self.time.now.mono_ms();
-        if let Some(cluster) = self.cluster.as_mut().filter(|_| error.as_bytes() == NO_PRIMARY.as_bytes())
-            && now_ms < *cluster.leaderless_since_ms.get_or_insert(now_ms) + ELECTION_WAIT_MS
+    fn wait_for_primary(&mut self) -> Rejection {
+        let now = self.time.now.mono();
+        if let Some(cluster) = &mut self.cluster
+            && now < cluster.shard.mark_leaderless(now).plus_ms(ELECTION_WAIT_MS)
             && !cluster.raft_status.is_partitioned.load(Ordering::Relaxed)
         {
-            cluster.has_postponed_clients = true;
-            return Err(Rejection::Postpone);
+            cluster.routing.record_postponed_client();
+            return Rejection::Postpone;
         }
-        Err(Rejection::Error(error))
+        reject(RouteError::NoPrimary)
     }
 
     /// Resumes the postponed clients. Their requests are routed again and may be postponed again.
     pub(crate) fn resume_postponed_clients(&mut self) {
-        if self.cluster.as_mut().is_some_and(|cluster| std::mem::take(&mut cluster.has_postponed_clients)) {
+        if self.cluster.as_mut().is_some_and(|cluster| cluster.routing.take_has_postponed_clients()) {
             self.unblock_postponed_clients();
         }
     }
 
     /// Returns CLUSTERDOWN if the cluster is down and no option allows this kind of access in that state.
-    fn check_cluster_state(&self, access: SlotAccess) -> Result<(), CmdError> {
+    fn check_cluster_state(&self, access: SlotAccess) -> Result<(), RouteError<'static>> {
         let allowed = match access {
             SlotAccess::Write => false,
             SlotAccess::Read => self.config.cluster_allow_reads_when_down,
             SlotAccess::Channel => self.config.cluster_allow_pubsubshard_when_down,
         };
-        if allowed || self.is_cluster_up() { Ok(()) } else { Err(DOWN) }
+        if allowed || self.is_cluster_up() { Ok(()) } else { Err(RouteError::ClusterDown) }
     }
 
     fn check_slot_owner(
@@ -227,15 +237,16 @@ impl Server {
         request: RoutedRequest<'_>,
         slot: u16,
         access: SlotAccess,
-    ) -> Result<(), CmdError> {
+    ) -> Result<(), RouteError<'_>> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let RoutedRequest { client, command, .. } = request;
-        let (topology, owner) = (&cluster.topology, cluster.topology.slot_owners[usize::from(slot)]);
+        let topology = cluster.topology();
+        let owner = topology.slot_owners[usize::from(slot)];
         if owner == 0 {
-            return Err(NO_OWNER);
+            return Err(RouteError::SlotNotServed);
         }
         if !cluster.is_primary() {
-            return if owner == cluster.shard {
+            return if owner == cluster.shard_id() {
                 self.route_on_replica(cluster, client, slot, access)
             } else {
                 Err(self.redirect_to_owner(cluster, slot, client))
@@ -244,23 +255,23 @@ impl Server {
         if command.has_flag(Flags::MOVES_KEYS) && cluster.owns_or_imports(slot) {
             return Ok(());
         }
-        if owner == cluster.shard {
+        if owner == cluster.shard_id() {
             let Some(to) = topology.migrating.get(&slot) else { return Ok(()) };
-            return match self.missing_keys(request) {
-                (0, _) => Ok(()),
-                (missing, total) if missing == total => {
+            return match self.count_keys(request) {
+                KeyCounts { missing: 0, .. } => Ok(()),
+                KeyCounts { missing, total } if missing == total => {
                     // Another node may lead its shard by now.
                     let primary = topology.nodes.get(to).and_then(|node| topology.primary_of(node.shard_id));
-                    Err(self.redirect("ASK", slot, primary.unwrap_or(to), client))
+                    Err(self.redirect(RouteError::Ask, slot, primary.unwrap_or(to), client))
                 }
-                _ => Err(TRY_AGAIN),
+                _ => Err(RouteError::TryAgain),
             };
         }
-        if topology.is_importing(slot, cluster.shard)
+        if topology.is_importing(slot, cluster.shard_id())
             && (client.commands < client.asking_until || command.has_flag(Flags::ASKING))
         {
-            let (missing, total) = self.missing_keys(request);
-            return if total > 1 && missing > 0 { Err(TRY_AGAIN) } else { Ok(()) };
+            let KeyCounts { missing, total } = self.count_keys(request);
+            return if total > 1 && missing > 0 { Err(RouteError::TryAgain) } else { Ok(()) };
         }
         Err(self.redirect_to_owner(cluster, slot, client))
     }
@@ -272,25 +283,26 @@ impl Server {
         client: &Client,
         slot: u16,
         access: SlotAccess,
-    ) -> Result<(), CmdError> {
+    ) -> Result<(), RouteError<'_>> {
         let is_replica_read =
-            matches!(access, SlotAccess::Read) && client.readonly && !cluster.has_uncommitted_writes;
+            matches!(access, SlotAccess::Read) && client.readonly && !cluster.shard.has_uncommitted_writes();
         let is_stale = cluster.is_stale();
         if is_replica_read && is_stale && !self.config.cluster_allow_reads_when_down {
-            return Err(DOWN);
+            return Err(RouteError::ClusterDown);
         }
         // A stale replica gets here only with `cluster-allow-reads-when-down`, and then serves data of any
         // age.
         let may_read = matches!(access, SlotAccess::Channel)
             || (is_replica_read && (is_stale || cluster.has_caught_up()));
-        match cluster.topology.primary_of(cluster.shard) {
+        match cluster.topology().primary_of(cluster.shard_id()) {
             _ if may_read => Ok(()),
-            Some(primary) if *primary != cluster.my_id && cluster.pending_promotion.is_none() => {
-                Err(self.redirect("MOVED", slot, primary, client))
+            Some(primary) if primary != cluster.my_id() && !cluster.shard.is_promotion_pending() => {
+                Err(self.redirect(RouteError::Moved, slot, primary, client))
             }
             _ => {
                 let leader = self.unannounced_leader(cluster);
-                Err(leader.map_or(NO_PRIMARY, |to| self.redirect("MOVED", slot, to, client)))
+                Err(leader
+                    .map_or(RouteError::NoPrimary, |to| self.redirect(RouteError::Moved, slot, to, client)))
             }
         }
     }
@@ -298,17 +310,19 @@ impl Server {
     /// Returns the shard's Raft leader if the topology is late in naming a new primary. This happens when
     /// this node receives messages but its own are lost.
     fn unannounced_leader<'a>(&self, cluster: &'a ClusterState) -> Option<&'a str> {
-        let since_ms = cluster.leaderless_since_ms?;
+        let since = cluster.shard.leaderless_since()?;
         let leader = cluster.raft_status.leader_id.load(Ordering::Relaxed);
-        let is_late = self.time.now.mono_ms() >= since_ms + TOPOLOGY_WAIT_MS;
-        let members = &cluster.topology.shards.get(&cluster.shard)?.members;
-        members.get(&leader).filter(|name| is_late && **name != cluster.my_id).map(|name| &**name)
+        let is_late = self.time.now.mono() >= since.plus_ms(TOPOLOGY_WAIT_MS);
+        let members = &cluster.topology().shards.get(&cluster.shard_id())?.members;
+        members.get(&leader).filter(|name| is_late && *name != cluster.my_id()).map(|name| &**name)
     }
 
     /// Returns the MOVED error for a slot of another shard, or CLUSTERDOWN if that shard has no primary.
-    fn redirect_to_owner(&self, cluster: &ClusterState, slot: u16, client: &Client) -> CmdError {
-        let primary = cluster.topology.primary_of(cluster.topology.slot_owners[slot as usize]);
-        primary.map_or(NO_OWNER, |primary| self.redirect("MOVED", slot, primary, client))
+    fn redirect_to_owner(&self, cluster: &ClusterState, slot: u16, client: &Client) -> RouteError<'_> {
+        let primary = cluster.topology().primary_of(cluster.topology().slot_owners[slot as usize]);
+        primary.map_or(RouteError::SlotNotServed, |primary| {
+            self.redirect(RouteError::Moved, slot, primary, client)
+        })
     }
 
     /// Unblocks the clients that are blocked on keys of a slot that has moved, with MOVED. If the cluster is
@@ -321,10 +335,10 @@ impl Server {
             let call = (waiting.command, waiting.args.as_args());
             let KeySlots::One(slot) = slot_of(once(call)) else { return None };
             if !is_up {
-                return Some((client.id, DOWN));
+                return Some((client.id, CmdError::from(RouteError::ClusterDown)));
             }
             (!cluster.owns_or_imports(slot))
-                .then(|| (client.id, self.redirect_to_owner(cluster, slot, client)))
+                .then(|| (client.id, self.redirect_to_owner(cluster, slot, client).into()))
         };
         let redirects: Vec<_> = self.clients.iter().filter_map(moved).collect();
         for (id, error) in redirects {
@@ -332,9 +346,9 @@ impl Server {
         }
     }
 
-    /// Returns how many of the request's distinct keys are missing on this node, and their total number.
-    fn missing_keys(&self, request: RoutedRequest<'_>) -> (usize, usize) {
-        let (mut keys, mut found) = (Vec::<&[u8]>::new(), Vec::<KeyRef>::new());
+    fn count_keys(&self, request: RoutedRequest<'_>) -> KeyCounts {
+        let mut keys: Vec<&[u8]> = Vec::new();
+        let mut found: Vec<KeyRef> = Vec::new();
         for (command, args) in request.calls() {
             found.clear();
             find_keys(command.spec, &args, &mut found);
@@ -353,18 +367,21 @@ impl Server {
             entry.is_some_and(|entry| entry.expiry().is_none_or(|at| at > self.time.now.wall_ms))
         };
         let is_missing = |key: &&&[u8]| !exists(key) && !is_declared(key);
-        (keys.iter().filter(is_missing).count(), keys.len())
+        KeyCounts { missing: keys.iter().filter(is_missing).count(), total: keys.len() }
     }
 
-    fn redirect(&self, kind: &str, slot: u16, to: &str, client: &Client) -> CmdError {
-        let address = self
-            .cluster
-            .as_ref()
-            .and_then(|cluster| cluster.topology.nodes.get(to))
-            .map(|node| &node.address);
-        let Some(address) = address else { return NO_OWNER };
-        let port = address.port_for(client.conn.is_tls);
-        CmdError::text(format!("{kind} {slot} {}:{port}", self.endpoint(address)))
+    /// Returns a redirect of the given kind to a node, or CLUSTERDOWN if the node is unknown.
+    fn redirect<'a>(
+        &'a self,
+        kind: fn(Redirect<'a>) -> RouteError<'a>,
+        slot: u16,
+        to: &str,
+        client: &Client,
+    ) -> RouteError<'a> {
+        let node = self.cluster.as_ref().and_then(|cluster| cluster.topology().nodes.get(to));
+        let Some(node) = node else { return RouteError::SlotNotServed };
+        let port = node.address.port_for(client.conn.is_tls);
+        kind(Redirect { slot, endpoint: self.endpoint(&node.address), port })
     }
 
     /// Returns the endpoint to give to clients, according to `cluster-preferred-endpoint-type`.
@@ -380,8 +397,8 @@ impl Server {
     /// Records the slot of a starting script and, unless the slot is stable, its declared keys.
     pub(crate) fn record_script_keys(&mut self, command: &Command, args: &Args<'_>) {
         let (Some(cluster), Some(run)) = (&self.cluster, &mut self.scripting.scripts.run) else { return };
-        run.slot = cluster.script_slot;
-        if run.slot.is_some_and(|slot| !cluster.stable_slots[usize::from(slot)]) {
+        run.slot = cluster.routing.script_slot();
+        if run.slot.is_some_and(|slot| !cluster.routing.is_slot_stable(slot)) {
             let mut found: Vec<KeyRef> = Vec::new();
             find_keys(command.spec, args, &mut found);
             run.keys = found.iter().map(|(index, _)| args.get(*index).into()).collect();
@@ -396,29 +413,29 @@ impl Server {
         command: &Command,
         args: &Args<'_>,
         wrote: bool,
-    ) -> Result<(), CmdError> {
+    ) -> Result<(), RouteError<'static>> {
         let is_applying = client.role == ClientRole::Primary || self.lifecycle.is_applying();
         let Some(cluster) = self.cluster.as_ref().filter(|_| !is_applying) else { return Ok(()) };
         let request = RoutedRequest { client, command, args };
         let slot = match slot_of(request.calls()) {
-            KeySlots::None if command.has_flag(Flags::WRITE) && cluster.is_in_cutover() => {
-                return Err(TRY_AGAIN);
+            KeySlots::None if command.has_flag(Flags::WRITE) && cluster.routing.is_in_cutover() => {
+                return Err(RouteError::TryAgain);
             }
             KeySlots::None => return Ok(()),
-            KeySlots::Multiple => return Err(CROSS_SLOT_IN_SCRIPT),
+            KeySlots::Multiple => return Err(RouteError::CrossSlotInScript),
             KeySlots::One(slot) => slot,
         };
         let access = request.access();
         if !wrote && self.check_cluster_state(access).is_err() {
-            return Err(DOWN_IN_SCRIPT);
+            return Err(RouteError::ClusterDownInScript);
         }
-        if cluster.is_slot_paused(slot)
+        if cluster.routing.is_slot_paused(slot)
             || !(cluster.serves_stable_slot(slot) || self.check_slot_owner(request, slot, access).is_ok())
         {
-            return Err(NOT_LOCAL);
+            return Err(RouteError::NotLocalInScript);
         }
         let run = self.scripting.scripts.run.as_mut().filter(|run| run.single_slot);
         let script_slot = run.map_or(slot, |run| *run.slot.get_or_insert(slot));
-        if script_slot == slot { Ok(()) } else { Err(CROSS_SLOT_IN_SCRIPT) }
+        if script_slot == slot { Ok(()) } else { Err(RouteError::CrossSlotInScript) }
     }
 }

@@ -31,11 +31,12 @@ impl Server {
             return Vec::new();
         };
         let followers = cluster.raft_status.followers.lock().unwrap_or_else(PoisonError::into_inner);
-        let members = cluster.topology.shards.get(&cluster.shard).map(|shard| &shard.members);
+        let members = cluster.topology().shards.get(&cluster.shard_id()).map(|shard| &shard.members);
         let replica = |follower: &Follower| {
-            let address = &cluster.topology.nodes.get(members?.get(&follower.id)?)?.address;
-            let (host, port) = (address.host.clone(), address.port_for(self.config.tls_replication));
-            let offset = follower.acked_offset.map_or(cluster.term_start_offset, ReplOffset);
+            let address = &cluster.topology().nodes.get(members?.get(&follower.id)?)?.address;
+            let host = address.host.clone();
+            let port = address.port_for(self.config.tls_replication);
+            let offset = follower.acked_offset.map_or(cluster.shard.term_start_offset(), ReplOffset);
             let (idle_ms, is_online) = (follower.idle_us / 1000, follower.is_online);
             (idle_ms < REPLICA_TIMEOUT_MS).then_some(ShardReplica { host, port, offset, idle_ms, is_online })
         };

@@ -127,7 +127,8 @@ impl Server {
             auth::check_acl_in_script(self, client, command, args)?;
         }
         if self.active_checks & admission_flags::CLUSTER != 0 {
-            self.route_in_script(client, command, args, wrote).map_err(Rejection::Error)?;
+            self.route_in_script(client, command, args, wrote)
+                .map_err(|error| Rejection::Error(error.into()))?;
         }
         let is_active = |bit: u32| self.active_checks & bit != 0 && !self.is_already_admitted();
         if self.has_stale_data() && !command.has_flag(Flags::STALE) {

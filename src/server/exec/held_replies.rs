@@ -66,7 +66,7 @@ impl Server {
     /// must wait until the key's deletion here is durable.
     #[cold]
     pub(crate) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
-        if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology.migrating.is_empty()) {
+        if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology().migrating.is_empty()) {
             self.hold_output(
                 client,
                 HeldReply { output_offset: start, repl_offset: self.repl_stream.end_offset(), wrote: false },

@@ -83,7 +83,9 @@ impl Server {
             let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
             let args = input.args(request);
             if let Some(cluster) = &mut self.cluster {
-                cluster.first_key = (resolved.hash_hint.index, slot_of_hash(resolved.hash_hint.hash) as u16);
+                cluster
+                    .routing
+                    .set_first_key(resolved.hash_hint.index, slot_of_hash(resolved.hash_hint.hash) as u16);
             }
             if self.process_command(client, resolved, args) == RequestResult::Postponed {
                 input.unget();

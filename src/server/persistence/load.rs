@@ -15,6 +15,7 @@ use crate::propagation::{ReplIds, ReplOffset};
 use crate::rdb::RdbLoadStatus;
 use crate::resp::{Args, OwnedArgs, ReplyMark};
 use crate::server::Server;
+use crate::server::cluster::ClusterModeSource;
 use crate::server::environment::NetOp;
 use crate::server::lifecycle::LoadSource;
 use crate::server::replication::primary::new_repl_id;
@@ -36,7 +37,12 @@ impl Server {
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);
         if self.should_start_in_cluster_mode() {
             // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
-            return match self.prepare_node_bootstrap(self.config.cluster_enabled) {
+            let source = if self.config.cluster_enabled {
+                ClusterModeSource::Config
+            } else {
+                ClusterModeSource::Command
+            };
+            return match self.prepare_node_bootstrap(source) {
                 Ok(bootstrap) => {
                     self.enable_cluster_mode(bootstrap);
                     on_ready();
@@ -223,7 +229,10 @@ impl Server {
         };
         match asked {
             LoadRequester::FullResync => self.finish_full_resync(from),
-            LoadRequester::RaftGroup => self.on_raft_snapshot_loaded(repl_position),
+            LoadRequester::RaftGroup => {
+                let (repl_id, offset) = repl_position;
+                self.on_raft_snapshot_loaded(repl_id, ReplOffset(offset))
+            }
             LoadRequester::Startup(ready) => {
                 self.restore_repl_ids(repl_position, db, expired_keys);
                 self.connect_to_configured_primary();

@@ -1,12 +1,11 @@
 //! Routing tests for a cluster node without Raft groups; the tests set the cluster state directly. They call
 //! the admission check itself, because key hashes do not include the slot in this test process.
 
-use super::aof::{START_MS, query as ask_server};
+use super::aof::{START_MS, query};
 use crate::client::multi::MultiQueue;
 use crate::client::{Client, ConnInfo, admission_flags};
 use crate::client_id::{ClientId, ClientIndex};
 use crate::command::KeyHashHint;
-use crate::command::error::CmdError;
 use crate::command::script_flags::parse_script_shebang;
 use crate::command::table::Command;
 use crate::config::Config;
@@ -15,14 +14,14 @@ use crate::resp::OwnedArgs;
 use crate::scripting::ScriptTarget;
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
+use crate::server::cluster::route_error::RouteError;
 use crate::server::cluster::routing::route;
-use crate::server::cluster::state::ShardRole;
 use crate::server::exec::admission::Rejection;
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
-use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, TopologyChange};
+use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
@@ -44,14 +43,14 @@ fn node_with(clock: Clock) -> Server {
         incarnation: 1,
         boot_id: String::new(),
     };
-    let (settings, rules) = (RaftConfig::default(), SafetyRules::default());
-    let (found, dir) = (Vec::new(), PathBuf::new());
-    server.start_cluster_node(NodeBootstrap { identity, recovered: found, dir, settings, rules, seed: 7 });
+    let (raft_config, rules) = (RaftConfig::default(), SafetyRules::default());
+    let (recovered, dir) = (Vec::new(), PathBuf::new());
+    server.start_cluster_node(NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: 7 });
     let cluster = server.cluster.as_mut().unwrap();
-    let mut topology = (*cluster.topology).clone();
-    topology.slot_owners.fill(cluster.shard);
+    let mut topology = Topology::clone(cluster.topology());
+    topology.slot_owners.fill(cluster.shard_id());
     cluster.set_topology(Arc::new(topology));
-    cluster.role = ShardRole::Primary(1);
+    cluster.shard.become_primary(1);
     server
 }
 
@@ -66,7 +65,7 @@ fn route_line(server: &mut Server, client: &Client, line: &str) -> Result<(), Re
     route(server, client, command, &args.as_args())
 }
 
-fn route_script_line(server: &mut Server, line: &str) -> Result<(), CmdError> {
+fn route_script_line(server: &mut Server, line: &str) -> Result<(), RouteError<'static>> {
     let (command, args) = resolve(server, line);
     let client = server.scripting.client.take().unwrap();
     let result = server.route_in_script(&client, command, &args.as_args(), false);
@@ -92,7 +91,8 @@ fn exec(server: &mut Server, lines: &[&str]) -> Result<(), Rejection> {
 #[test]
 fn only_primary_evicts_keys() {
     let mut server = node();
-    (server.config.maxmemory, server.config.replica_ignore_maxmemory) = (1, false);
+    server.config.maxmemory = 1;
+    server.config.replica_ignore_maxmemory = false;
     for is_replica in [false, true] {
         server.lifecycle.set_replica(is_replica);
         server.refresh_derived_state();
@@ -107,12 +107,12 @@ fn only_primary_evicts_keys() {
 fn flushall_is_postponed_during_cutover_even_in_transaction() {
     let mut server = node();
     let paused_slot = key_slot(b"away");
-    server.cluster.as_mut().unwrap().paused_slots = vec![(paused_slot, paused_slot)];
+    server.cluster.as_mut().unwrap().routing.pause_slots(&[(paused_slot, paused_slot)]);
     assert!(matches!(route_line(&mut server, &client(), "FLUSHALL"), Err(Rejection::Postpone)));
     assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Rejection::Postpone)));
     assert!(matches!(exec(&mut server, &["SET key value", "FLUSHALL"]), Err(Rejection::Postpone)));
     assert!(exec(&mut server, &["SET key value", "GET key"]).is_ok());
-    server.cluster.as_mut().unwrap().paused_slots.clear();
+    server.cluster.as_mut().unwrap().routing.unpause_slots();
     assert!(exec(&mut server, &["SET key value", "FLUSHALL"]).is_ok());
 }
 
@@ -134,7 +134,8 @@ fn suspended_script_keeps_its_slot_while_others_are_routed() {
 fn ask_redirects_to_current_primary_of_target_shard() {
     let mut server = node();
     let cluster = server.cluster.as_mut().unwrap();
-    let (mut topology, my_id) = ((*cluster.topology).clone(), cluster.my_id.clone());
+    let mut topology = Topology::clone(cluster.topology());
+    let my_id = cluster.my_id().clone();
     let name = |name: &str| name.to_owned();
     let address = NodeAddress { host: name("10.0.0.3"), port: 7003, ..NodeAddress::default() };
     for change in [
@@ -176,7 +177,8 @@ fn busy_script_reply_is_held_without_lease() {
 fn node_with_unmigrated_keys_does_not_become_replica() {
     let mut server = node();
     let cluster = server.cluster.as_mut().unwrap();
-    let (mut topology, my_shard) = ((*cluster.topology).clone(), cluster.shard);
+    let mut topology = Topology::clone(cluster.topology());
+    let my_shard = cluster.shard_id();
     for change in [
         TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
         TopologyChange::SetPrimary(20, 200, 5),
@@ -186,7 +188,7 @@ fn node_with_unmigrated_keys_does_not_become_replica() {
         topology.apply(topology.version + 1, &change).unwrap();
     }
     cluster.set_topology(Arc::new(topology));
-    cluster.last_slot_target = Some(20);
+    cluster.replica_migration.set_last_slot_target(Some(20));
     let payload = crate::value::string::payload(b"1", None);
     let key = HashedKey::new(b"key");
     server.keyspace.set(0, key, crate::value::ValueType::String, payload, TtlUpdate::Clear);
@@ -207,16 +209,17 @@ fn node_with_unmigrated_keys_does_not_become_replica() {
 fn replica_without_primary_does_not_report_sync_in_progress() {
     let mut server = node();
     let cluster = server.cluster.as_mut().unwrap();
-    let (mut topology, my_id) = ((*cluster.topology).clone(), cluster.my_id.clone());
+    let mut topology = Topology::clone(cluster.topology());
+    let my_id = cluster.my_id().clone();
     for change in [
         TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
         TopologyChange::AddReplica("b".to_owned(), my_id, 7),
-        TopologyChange::SetPrimary(cluster.shard, 7, 5),
+        TopologyChange::SetPrimary(cluster.shard_id(), 7, 5),
     ] {
         topology.apply(topology.version + 1, &change).unwrap();
     }
     cluster.set_topology(Arc::new(topology));
-    cluster.role = ShardRole::Replica;
+    cluster.shard.step_down();
     let raft_status = Arc::clone(&cluster.raft_status);
     raft_status.is_voter.store(true, Ordering::Relaxed);
     for (is_stale, caught_up, role, status, syncs) in [
@@ -226,8 +229,8 @@ fn replica_without_primary_does_not_report_sync_in_progress() {
     ] {
         raft_status.is_stale.store(is_stale, Ordering::Relaxed);
         raft_status.has_caught_up.store(caught_up, Ordering::Relaxed);
-        assert!(ask_server(&mut server, "ROLE").contains(&format!("\r\n{role}\r\n")), "{role}");
-        let info = ask_server(&mut server, "INFO replication");
+        assert!(query(&mut server, "ROLE").contains(&format!("\r\n{role}\r\n")), "{role}");
+        let info = query(&mut server, "INFO replication");
         let link = format!("master_link_status:{status}\r\n");
         assert!(
             info.contains(&link) && info.contains(&format!("master_sync_in_progress:{syncs}\r\n")),

@@ -1,22 +1,50 @@
 //! The target side of an atomic slot migration: applies the stream and proposes the cutover.
 
-use super::state::SlotImport;
-use crate::client::{ClientRole, Clients};
+use crate::client::{Client, ClientRole, Clients};
+use crate::propagation::ReplOffset;
 use crate::resp::QueryBuffer;
 use crate::server::Server;
 use crate::server::lifecycle::PauseReason;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::TopologyChange;
-use aikv_cluster::topology::slot_migration::{ACK_REJECTED, ACK_RESTART, MigrationChunk};
+use aikv_cluster::topology::slot_migration::{ACK_REJECTED, ACK_RESTART, Cutover, MigrationChunk};
 use aikv_sys::log;
+
+/// The target side of an atomic slot migration.
+pub(super) struct SlotImport {
+    id: u64,
+    stream_id: u64,
+    /// Number of stream bytes received.
+    received_offset: u64,
+    /// The internal client that applies the stream.
+    client: Box<Client>,
+    input: QueryBuffer,
+    /// The cutover to propose once this shard has committed its writes up to the given offset.
+    pending_cutover: Option<(ReplOffset, Cutover)>,
+    /// The cutover proposal in flight, and its ID.
+    proposed_cutover: Option<(u64, Cutover)>,
+}
+
+impl SlotImport {
+    pub fn migration_id(&self) -> u64 {
+        self.id
+    }
+
+    /// Schedules the cutover for when this shard has committed `offset`, unless it is already proposed.
+    pub fn schedule_cutover(&mut self, offset: ReplOffset, cutover: Cutover) {
+        if self.proposed_cutover.is_none() {
+            self.pending_cutover = Some((offset, cutover));
+        }
+    }
+}
 
 impl Server {
     /// Applies a chunk of a migration stream from node `from` and acknowledges it.
     pub(crate) fn handle_import_chunk(&mut self, from: &str, chunk: MigrationChunk) {
         let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_primary()) else { return };
         let migration =
-            cluster.topology.active_migrations().find(|migration| migration.target.0 == cluster.shard);
+            cluster.topology().active_migrations().find(|migration| migration.target.0 == cluster.shard_id());
         let Some(migration) = migration.filter(|migration| migration.id == chunk.migration_id) else {
             return;
         };
@@ -27,13 +55,13 @@ impl Server {
         let is_same_stream =
             |import: &SlotImport| (import.id, import.stream_id) == (chunk.migration_id, chunk.stream_id);
         if !self.slot_migrations.import.as_deref().is_some_and(is_same_stream) {
-            if cluster.import_cutover_pending {
+            if cluster.routing.is_import_cutover_pending() {
                 // The cutover may already have succeeded. Do not restart the import until its result is
                 // known.
                 return;
             }
             let slots: Vec<u16> = migration.iter_slots().collect();
-            let is_new = |slot: &u16| !cluster.topology.can_trim_slot(*slot, cluster.shard);
+            let is_new = |slot: &u16| !cluster.topology().can_trim_slot(*slot, cluster.shard_id());
             let new_slots: Vec<u16> = slots.iter().copied().filter(is_new).collect();
             if !new_slots.is_empty() {
                 return self.propose_begin_import(from, chunk, &new_slots);
@@ -59,9 +87,8 @@ impl Server {
                 // Reject the migration. After a cutover, the source would delete keys that are missing here.
                 return self.send_import_ack(from, &chunk, ACK_REJECTED);
             }
-            if chunk.cutover.is_some() && import.proposed_cutover.is_none() {
-                import.pending_cutover =
-                    chunk.cutover.map(|cutover| (self.repl_stream.end_offset(), cutover));
+            if let Some(cutover) = chunk.cutover {
+                import.schedule_cutover(self.repl_stream.end_offset(), cutover);
             }
         }
         self.send_import_ack(from, &chunk, import.received_offset);
@@ -83,7 +110,7 @@ impl Server {
                 return self.send_import_ack(from, &chunk, ACK_REJECTED);
             }
             if let Some(cluster) = &mut self.cluster {
-                cluster.send(ClusterRequest::Propose(0, TopologyChange::BeginImport(chunk.migration_id)));
+                cluster.propose(TopologyChange::BeginImport(chunk.migration_id));
             }
         } else if self.slot_migrations.early_chunks.is_empty() {
             // The first chunk is missing. The source will retransmit both in order.
@@ -95,10 +122,9 @@ impl Server {
     pub(super) fn start_slot_import(&mut self, chunk: &MigrationChunk) {
         let mut client = Clients::internal(self.time.now.mono_ms());
         client.role = ClientRole::Primary;
-        let (id, stream_id) = (chunk.migration_id, chunk.stream_id);
         let import = SlotImport {
-            id,
-            stream_id,
+            id: chunk.migration_id,
+            stream_id: chunk.stream_id,
             received_offset: 0,
             client,
             input: QueryBuffer::new(),
@@ -122,14 +148,25 @@ impl Server {
         let (Some(cluster), Some(import)) = (&mut self.cluster, &mut self.slot_migrations.import) else {
             return;
         };
-        let Some(committed) = cluster.sink.map(|sink| self.repl_stream.fsynced_offset(sink)) else { return };
+        let Some(sink) = cluster.shard.sink() else { return };
+        let committed = self.repl_stream.fsynced_offset(sink);
         if let Some((_, cutover)) = import.pending_cutover.take_if(|(offset, _)| *offset <= committed) {
-            let proposal_id = cluster.next_proposal_id();
-            (import.proposed_cutover, cluster.import_cutover_pending) = (Some((proposal_id, cutover)), true);
-            cluster.send(ClusterRequest::Propose(
-                proposal_id,
-                TopologyChange::Cutover(import.id, cutover, self.time.now.wall_ms),
-            ));
+            let change = TopologyChange::Cutover(import.id, cutover, self.time.now.wall_ms);
+            import.proposed_cutover = Some((cluster.propose_tracked(change), cutover));
+            cluster.routing.set_import_cutover_pending(true);
+        }
+    }
+
+    /// Handles a proposal result if it is that of the cutover. If the outcome is unknown, the cutover is
+    /// proposed again.
+    pub(super) fn on_cutover_result(&mut self, proposal_id: u64, is_unknown: bool) {
+        let (Some(cluster), Some(import)) = (&mut self.cluster, &mut self.slot_migrations.import) else {
+            return;
+        };
+        if let Some((_, cutover)) = import.proposed_cutover.take_if(|(id, _)| *id == proposal_id) {
+            import.pending_cutover = is_unknown.then(|| (ReplOffset::default(), cutover));
+            cluster.routing.set_import_cutover_pending(is_unknown);
+            self.maybe_propose_cutover();
         }
     }
 }

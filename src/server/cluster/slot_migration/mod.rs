@@ -13,45 +13,49 @@
 //! serve a slot at the same time. The topology's side is in `aikv_cluster::topology::slot_migration`.
 
 mod export;
+mod export_state;
 mod import;
+mod key_cursor;
+mod send_window;
 pub mod state;
 #[cfg(test)]
 mod tests;
 
-use crate::keyspace::change_log::KeyspaceChange as DataChange;
-use crate::propagation::ReplOffset;
+use crate::keyspace::change_log::KeyspaceChange;
 use crate::resp::OwnedArgs;
 use crate::server::Server;
-use aikv_cluster::multi_raft::{ClusterRequest, NO_QUORUM};
+use aikv_cluster::multi_raft::NO_QUORUM;
 use aikv_cluster::topology::TopologyChange;
-use export::{BACKOFF_DOUBLINGS_MAX, CUTOVER_TIMEOUT_MS};
-use state::{ExportState, SlotExport, SlotImport, SlotMigrationState};
+use import::SlotImport;
+use state::SlotMigrationState;
+use std::sync::Arc;
 
 impl Server {
     /// Reconciles the migration state with the topology: drops migrations that have ended, hides the slots
     /// that are not served here and applies buffered chunks.
     pub(crate) fn reconcile_slot_migrations(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
-        let is_moving = |id: u64| cluster.topology.active_migrations().any(|migration| migration.id == id);
+        let topology = Arc::clone(cluster.topology());
+        let is_moving = |id: u64| topology.active_migrations().any(|migration| migration.id == id);
         if self.slot_migrations.export.as_ref().is_some_and(|export| !is_moving(export.id)) {
             self.slot_migrations.export = None;
-            cluster.paused_slots.clear();
+            cluster.routing.unpause_slots();
         }
-        if self.slot_migrations.import.as_ref().is_some_and(|import| !is_moving(import.id)) {
+        if self.slot_migrations.import.as_ref().is_some_and(|import| !is_moving(import.migration_id())) {
             self.slot_migrations.import = None;
-            cluster.import_cutover_pending = false;
+            cluster.routing.set_import_cutover_pending(false);
         }
         let migration_of = |import: &SlotImport| {
-            cluster.topology.active_migrations().find(|migration| migration.id == import.id)
+            topology.active_migrations().find(|migration| migration.id == import.migration_id())
         };
-        let is_new = |slot: u16| !cluster.topology.can_trim_slot(slot, cluster.shard);
+        let is_new = |slot: u16| !topology.can_trim_slot(slot, cluster.shard_id());
         if let Some(migration) = self.slot_migrations.import.as_deref().and_then(migration_of)
             && migration.iter_slots().any(is_new)
         {
             // This cluster merged into another one, which copied the topology before `BeginImport` was
             // applied.
             let change = TopologyChange::BeginImport(migration.id);
-            cluster.send(ClusterRequest::Propose(0, change));
+            cluster.propose(change);
         }
         self.keyspace.set_invisible_slots(&cluster.invisible_slots());
         for (from, chunk) in std::mem::take(&mut self.slot_migrations.early_chunks) {
@@ -71,43 +75,17 @@ impl Server {
     pub(crate) fn reset_slot_migrations(&mut self) {
         self.slot_migrations = SlotMigrationState::default();
         if let Some(cluster) = &mut self.cluster {
-            cluster.paused_slots.clear();
-            cluster.import_cutover_pending = false;
+            cluster.routing.unpause_slots();
+            cluster.routing.set_import_cutover_pending(false);
         }
     }
 
     /// Handles the result of a cutover proposal (on the target) or an abort proposal (on the source).
     pub(crate) fn on_migration_proposal_result(&mut self, proposal_id: u64, result: &Result<(), String>) {
+        // Without a quorum, the proposal may or may not have been applied.
         let is_unknown = result.as_ref().is_err_and(|error| error == NO_QUORUM);
-        let Some(cluster) = &mut self.cluster else { return };
-        if let Some(import) = self.slot_migrations.import.as_mut()
-            && let Some((_, cutover)) =
-                import.proposed_cutover.take_if(|(cutover_id, _)| *cutover_id == proposal_id)
-        {
-            // Without a quorum the outcome is unknown, so propose the cutover again.
-            import.pending_cutover = is_unknown.then(|| (ReplOffset::default(), cutover));
-            cluster.import_cutover_pending = is_unknown;
-            self.maybe_propose_cutover();
-        }
-        let is_aborted = |export: &mut Box<SlotExport>| matches!(export.state, ExportState::Aborting(pending_id) if pending_id == proposal_id);
-        let Some(mut export) = self.slot_migrations.export.take_if(is_aborted) else { return };
-        if is_unknown {
-            self.abort_cutover(&mut export);
-            self.slot_migrations.export = Some(export);
-            return;
-        }
-        export.attempt += 1;
-        // Back off exponentially, because the target may remain unable to finish for a long time.
-        export.state = ExportState::Streaming(
-            self.time.now.mono_ms() + (CUTOVER_TIMEOUT_MS << export.attempt.min(BACKOFF_DOUBLINGS_MAX)),
-        );
-        if !export.needs_restart {
-            self.slot_migrations.export = Some(export);
-        }
-        if let Some(cluster) = &mut self.cluster {
-            cluster.paused_slots.clear();
-        }
-        self.resume_postponed_clients();
+        self.on_cutover_result(proposal_id, is_unknown);
+        self.on_abort_result(proposal_id, is_unknown);
     }
 
     /// Deletes all keys in `slots` and propagates the deletion as `CLUSTER TRIMSLOTS`.
@@ -137,6 +115,6 @@ impl Server {
             self.keyspace.changes.dirty += key_count as u64;
         }
         self.slot_migrations.is_trimming = true;
-        self.keyspace.changes.record_db_change(DataChange::Flush(Some(0)));
+        self.keyspace.changes.record_db_change(KeyspaceChange::Flush(Some(0)));
     }
 }

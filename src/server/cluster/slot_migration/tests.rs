@@ -1,15 +1,14 @@
 //! Tests of atomic slot migration on one server, with the other side simulated by the test.
 
-use super::export::CUTOVER_TIMEOUT_MS;
-use super::state::{ExportState, SlotExport};
+use super::export_state::CUTOVER_TIMEOUT_MS;
+use super::state::SlotExport;
 use crate::client::{ClientRole, Clients};
 use crate::config::{Config, WriteAcks};
 use crate::keyspace::HashedKey;
-use crate::propagation::{SinkAck, SinkKind};
+use crate::propagation::{ReplOffset, SinkAck, SinkKind};
 use crate::resp::{QueryBuffer, push_request};
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
-use crate::server::cluster::state::ShardRole;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::node_file::NodeIdentity;
@@ -20,10 +19,8 @@ use aikv_cluster::topology::slot_migration::{
     ACK_REJECTED, ACK_RESTART, Cutover, MigrationChunk, MigrationState, SlotMigration,
 };
 use aikv_sys::background::Background;
-use aikv_sys::clock::Clock;
+use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::util::hash_slot::SLOTS;
-use std::collections::VecDeque;
-use std::sync::Arc;
 
 fn node(config: Config) -> Server {
     let clock = Clock::fake(1_767_225_600_000);
@@ -34,12 +31,12 @@ fn node(config: Config) -> Server {
         incarnation: 1,
         boot_id: String::new(),
     };
-    let (settings, rules, dir) = (RaftConfig::default(), SafetyRules::default(), "none".into());
+    let (raft_config, rules, dir) = (RaftConfig::default(), SafetyRules::default(), "none".into());
     server.start_cluster_node(NodeBootstrap {
         identity,
         recovered: Vec::new(),
         dir,
-        settings,
+        raft_config,
         rules,
         seed: 7,
     });
@@ -57,12 +54,11 @@ fn requests(lines: &[&str]) -> Vec<u8> {
 
 /// Returns a migration of all slots between two shards.
 fn all_slots_migration(from: u64, to: u64) -> SlotMigration {
-    let (from, to, slots) = ((from, "a".to_owned()), (to, "b".to_owned()), vec![(0, SLOTS - 1)]);
     SlotMigration {
         id: 1,
-        source: from,
-        target: to,
-        slots,
+        source: (from, "a".to_owned()),
+        target: (to, "b".to_owned()),
+        slots: vec![(0, SLOTS - 1)],
         attempt: 0,
         state: MigrationState::InProgress,
         start_ms: 0,
@@ -73,17 +69,17 @@ fn all_slots_migration(from: u64, to: u64) -> SlotMigration {
 /// Makes the server a primary that is the target of a migration of all slots.
 fn prepare_import(server: &mut Server) -> SlotMigration {
     let cluster = server.cluster.as_mut().unwrap();
-    let migration = all_slots_migration(cluster.shard + 2, cluster.shard);
-    let topology = Arc::make_mut(&mut cluster.topology);
+    let migration = all_slots_migration(cluster.shard_id() + 2, cluster.shard_id());
+    let topology = cluster.topology_mut();
     topology.slot_owners.fill(migration.source.0);
     topology.migrations.push(migration.clone());
-    cluster.role = ShardRole::Primary(1);
+    cluster.shard.become_primary(1);
     migration
 }
 
 /// Applies `BeginImport` to the topology.
 fn apply_begin_import(server: &mut Server) {
-    let topology = Arc::make_mut(&mut server.cluster.as_mut().unwrap().topology);
+    let topology = server.cluster.as_mut().unwrap().topology_mut();
     topology
         .apply(topology.version + 1, &TopologyChange::BeginImport(1))
         .expect("the migration is in progress");
@@ -92,7 +88,10 @@ fn apply_begin_import(server: &mut Server) {
 
 fn has_acked(server: &mut Server, offset: u64) -> bool {
     let outbox = server.cluster.as_mut().unwrap().take_outbox();
-    outbox.iter().any(|request| matches!(request, ClusterRequest::Send(_, ClusterMessage::MigrationAck(1, _, at)) if *at == offset))
+    outbox.iter().any(|request| match request {
+        ClusterRequest::Send(_, ClusterMessage::MigrationAck(1, _, at)) => *at == offset,
+        _ => false,
+    })
 }
 
 #[test]
@@ -144,7 +143,8 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
     };
     assert!(!proposes(&mut server));
     let cluster = server.cluster.as_mut().unwrap();
-    Arc::make_mut(&mut cluster.topology).shards.get_mut(&cluster.shard).unwrap().migrated_slots.clear();
+    let shard_id = cluster.shard_id();
+    cluster.topology_mut().shards.get_mut(&shard_id).unwrap().migrated_slots.clear();
     assert!(proposes(&mut server));
     apply_begin_import(&mut server);
     assert!(!proposes(&mut server));
@@ -163,8 +163,8 @@ fn cutover_is_proposed_only_after_keys_are_committed() {
     });
     server.repl_stream.append_control_command(&[b"SET", b"key", b"value"]);
     let end = server.repl_stream.end_offset();
-    server.cluster.as_mut().unwrap().sink = Some(sink);
-    server.slot_migrations.import.as_mut().unwrap().pending_cutover = Some((end, Cutover::default()));
+    server.cluster.as_mut().unwrap().shard.begin_term(sink, ReplOffset(0));
+    server.slot_migrations.import.as_mut().unwrap().schedule_cutover(end, Cutover::default());
     let proposes = |server: &mut Server| {
         server.maybe_propose_cutover();
         let outbox = server.cluster.as_mut().unwrap().take_outbox();
@@ -186,16 +186,22 @@ fn rejected_key_cancels_migration() {
         [(1, "SET key 1", false), (2, "RESTORE key 0 damaged REPLACE", true)]
     {
         let bytes = requests(&[payload]);
-        let (upto, last) = (bytes.len() as u64, Some(Cutover::default()));
+        let upto = bytes.len() as u64;
         server.handle_import_chunk(
             "b",
-            MigrationChunk { migration_id: 1, stream_id, offset: 0, bytes, cutover: last },
+            MigrationChunk {
+                migration_id: 1,
+                stream_id,
+                offset: 0,
+                bytes,
+                cutover: Some(Cutover::default()),
+            },
         );
         assert!(has_acked(&mut server, if is_rejected { ACK_REJECTED } else { upto }), "{payload}");
         assert_eq!(server.slot_migrations.import.is_none(), is_rejected);
     }
     // The source does not resend the stream and cancels the migration.
-    let export = SlotExport::new(&migration, 2, 0);
+    let export = SlotExport::new(&migration, 2, MonoMs::default());
     server.slot_migrations.export = Some(Box::new(export));
     server.handle_import_ack(1, 2, ACK_REJECTED);
     // The response to a chunk that was still in flight.
@@ -215,16 +221,15 @@ fn rejected_key_cancels_migration() {
 #[test]
 fn aborted_cutover_backs_off_exponentially() {
     let mut server = node(Config::default());
-    server.slot_migrations.export = Some(Box::new(SlotExport::new(&all_slots_migration(1, 3), 1, 0)));
-    let now_ms = server.time.now.mono_ms();
+    server.slot_migrations.export =
+        Some(Box::new(SlotExport::new(&all_slots_migration(1, 3), 1, MonoMs::default())));
+    let now = server.time.now.mono();
     let pauses = (1..9).map(|proposal_id| {
         let export = server.slot_migrations.export.as_mut().unwrap();
-        export.state = ExportState::Aborting(proposal_id);
+        export.state.begin_abort(proposal_id);
         server.on_migration_proposal_result(proposal_id, &Ok(()));
-        match server.slot_migrations.export.as_ref().unwrap().state {
-            ExportState::Streaming(from_ms) => (from_ms - now_ms) / CUTOVER_TIMEOUT_MS,
-            _ => 0,
-        }
+        let state = &server.slot_migrations.export.as_ref().unwrap().state;
+        state.earliest_cutover().map_or(0, |at| at.ms_since(now) / CUTOVER_TIMEOUT_MS)
     });
     assert_eq!(pauses.collect::<Vec<_>>(), [2, 4, 8, 16, 32, 64, 64, 64]);
 }
@@ -241,9 +246,9 @@ fn disabled_commands_are_still_applied_and_forwarded() {
     server.apply_replicated_batch(&mut client, &mut input);
     let has = |key: &[u8]| server.keyspace.peek(0, HashedKey::new(key)).is_some();
     assert!(!has(b"a") && has(b"b"));
-    let export =
-        SlotExport { pending_slots: VecDeque::new(), ..SlotExport::new(&all_slots_migration(1, 3), 1, 0) };
+    let mut export = SlotExport::new(&all_slots_migration(1, 3), 1, MonoMs::default());
+    assert_eq!(export.cursor.next_key(|_| Vec::new()), None);
     server.slot_migrations.export = Some(Box::new(export));
     server.track_writes_for_export(&requests(&["DEL a"]));
-    assert_eq!(server.slot_migrations.export.unwrap().stream, requests(&["DEL a"]));
+    assert_eq!(server.slot_migrations.export.unwrap().window.unacked(), requests(&["DEL a"]));
 }

@@ -22,9 +22,9 @@ fn ensure_cluster_mode(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
 /// Proposes a topology change and blocks the client until the result is known. Inside a transaction or
 /// script, replies OK without waiting.
 pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdResult {
-    let (id, can_block) = (ctx.client.id, !ctx.server.unit.deny_blocking);
+    let can_block = !ctx.server.unit.deny_blocking;
     let Some(cluster) = &mut ctx.server.cluster else { return Err(DISABLED) };
-    let proposal_id = if can_block { cluster.add_pending_proposal(id) } else { 0 };
+    let proposal_id = if can_block { cluster.proposals.add(ctx.client.id) } else { 0 };
     cluster.send(ClusterRequest::Propose(proposal_id, change));
     if can_block {
         ctx.server.blocked.block(ctx.client, BlockReason::Cluster)
@@ -35,7 +35,7 @@ pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdRes
 }
 
 fn my_shard(ctx: &ServerCtx<'_>) -> Result<u64, CmdError> {
-    Ok(cluster_state(ctx)?.shard)
+    Ok(cluster_state(ctx)?.shard_id())
 }
 
 fn string_arg(ctx: &ServerCtx<'_>, index: usize) -> String {
@@ -108,12 +108,12 @@ pub fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.server.keyspace.db(0).is_empty() {
         return Err(CmdError::new("ERR DB must be empty to perform CLUSTER FLUSHSLOTS."));
     }
-    let slots = cluster_state(ctx)?.topology.slot_ranges(shard);
+    let slots = cluster_state(ctx)?.topology().slot_ranges(shard);
     propose(ctx, TopologyChange::DelSlots(shard, slots))
 }
 
 pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = cluster_state(ctx)?.my_id.clone();
+    let name = cluster_state(ctx)?.my_id().clone();
     let (slot, arg) = (parse_slot(ctx.args.get(2))?, ctx.args.get(3));
     let state = match (ctx.args.len(), arg) {
         (4, arg) if is_keyword(arg, "stable") => SlotState::Stable,
@@ -126,13 +126,13 @@ pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
     };
     if let SlotState::Owner(other) | SlotState::Migrating(other) | SlotState::Importing(other) = &state {
-        let topology = &cluster_state(ctx)?.topology;
+        let topology = cluster_state(ctx)?.topology();
         if topology.nodes.contains_key(other) && !topology.is_primary(other) {
             return Err(CmdError::new("ERR Target node is not a master"));
         }
     }
     if let SlotState::Owner(new) = &state {
-        let topology = &cluster_state(ctx)?.topology;
+        let topology = cluster_state(ctx)?.topology();
         let shard = my_shard(ctx)?;
         let leaves_shard = topology.slot_owners[slot as usize] == shard
             && topology.nodes.get(new).is_some_and(|node| node.shard_id != shard);
@@ -170,11 +170,11 @@ pub fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
 pub fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let name = string_arg(ctx, 2);
-    if name == cluster.my_id {
+    if name == *cluster.my_id() {
         return Err(CmdError::new("ERR I tried hard but I can't forget myself..."));
     }
-    if !cluster.topology.is_primary(&cluster.my_id)
-        && cluster.topology.shard_of(&cluster.my_id).and_then(|(id, _)| cluster.topology.primary_of(id))
+    if !cluster.topology().is_primary(cluster.my_id())
+        && cluster.topology().shard_of(cluster.my_id()).and_then(|(id, _)| cluster.topology().primary_of(id))
             == Some(&name)
     {
         return Err(CmdError::new("ERR Can't forget my master!"));
@@ -184,18 +184,18 @@ pub fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let (my_id, primary) = (cluster.my_id.clone(), string_arg(ctx, 2));
-    if !cluster.topology.nodes.contains_key(&primary) {
+    let (my_id, primary) = (cluster.my_id().clone(), string_arg(ctx, 2));
+    if !cluster.topology().nodes.contains_key(&primary) {
         return Err(CmdError::text(format!("ERR Unknown node {primary}")));
     }
     if primary == my_id {
         return Err(CmdError::new("ERR Can't replicate myself"));
     }
-    if !cluster.topology.is_primary(&primary) {
+    if !cluster.topology().is_primary(&primary) {
         return Err(CmdError::new("ERR I can only replicate a master, not a replica."));
     }
     let has_data = !ctx.server.keyspace.db(0).is_empty();
-    if cluster.topology.is_primary(&my_id) && (has_data || cluster.topology.has_slots(my_shard(ctx)?)) {
+    if cluster.topology().is_primary(&my_id) && (has_data || cluster.topology().has_slots(my_shard(ctx)?)) {
         let text = "ERR To set a master the node must be empty and without assigned slots.";
         return Err(CmdError::new(text));
     }
@@ -204,14 +204,14 @@ pub fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let (id, can_block) = (ctx.client.id, !ctx.server.unit.deny_blocking);
+    let can_block = !ctx.server.unit.deny_blocking;
     let cluster = ctx.server.cluster.as_mut().ok_or(DISABLED)?;
     let mode = match ctx.args.try_get(2) {
         None => FailoverMode::Graceful,
         Some(arg) if is_keyword(arg, "force") => FailoverMode::Force,
         // TAKEOVER is also allowed on a primary, which may be needed to restore the metadata group.
         Some(arg) if is_keyword(arg, "takeover") => {
-            FailoverMode::Takeover(if can_block { cluster.add_pending_proposal(id) } else { 0 })
+            FailoverMode::Takeover(if can_block { cluster.proposals.add(ctx.client.id) } else { 0 })
         }
         Some(_) => return Err(error::SYNTAX),
     };
@@ -236,15 +236,14 @@ pub fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
         Some(arg) if is_keyword(arg, "hard") => true,
         Some(_) => return Err(error::SYNTAX),
     };
-    if cluster.topology.is_primary(&cluster.my_id) && !ctx.server.keyspace.db(0).is_empty() {
+    if cluster.topology().is_primary(cluster.my_id()) && !ctx.server.keyspace.db(0).is_empty() {
         return Err(CmdError::new("ERR CLUSTER RESET can't be called with master nodes containing keys"));
     }
     if ctx.server.unit.deny_blocking {
         return Err(CmdError::new("ERR CLUSTER RESET is not allowed inside a transaction"));
     }
-    let proposal_id =
-        ctx.server.cluster.as_mut().map_or(0, |cluster| cluster.add_pending_proposal(ctx.client.id));
-    ctx.server.env.request(NetOp::LeaveCluster(hard, proposal_id));
+    let proposal_id = ctx.server.cluster.as_mut().map_or(0, |cluster| cluster.proposals.add(ctx.client.id));
+    ctx.server.env.request(NetOp::LeaveCluster { hard, proposal_id });
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }
@@ -260,7 +259,7 @@ pub fn save_config(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// epochs itself.
 pub fn set_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let is_single_node = cluster.topology.nodes.len() == 1;
+    let is_single_node = cluster.topology().nodes.len() == 1;
     if num::parse_i64(ctx.args.get(2)).is_none_or(|epoch| epoch < 0) {
         return Err(CmdError::text(format!("ERR Invalid config epoch specified: {}", string_arg(ctx, 2))));
     }
@@ -274,7 +273,7 @@ pub fn set_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let epoch = cluster.topology.shard_of(&cluster.my_id).map_or(0, |(_, shard)| shard.epoch);
+    let epoch = cluster.topology().shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);
     ctx.client.reply.simple(&format!("STILL {epoch}"));
     Ok(Outcome::Done)
 }

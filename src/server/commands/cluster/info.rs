@@ -101,7 +101,7 @@ pub fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// reply: a resharding tool treats an empty result as the end of the migration, and a replica may be stale.
 fn parse_key_query_slot(ctx: &ServerCtx<'_>) -> Result<u16, CmdError> {
     let (cluster, slot) = (cluster_state(ctx)?, parse_slot(ctx.args.get(2))?);
-    if cluster.topology.migrating.contains_key(&slot) && !cluster.is_primary() {
+    if cluster.topology().migrating.contains_key(&slot) && !cluster.is_primary() {
         Err(CmdError::text(format!("TRYAGAIN Slot {slot} is migrating; query its primary")))
     } else {
         Ok(slot)
@@ -127,7 +127,7 @@ pub fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub fn my_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = cluster_state(ctx)?.my_id.clone();
+    let name = cluster_state(ctx)?.my_id().clone();
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
@@ -138,7 +138,7 @@ pub fn format_id(id: u64) -> String {
 }
 
 pub fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = format_id(cluster_state(ctx)?.shard);
+    let name = format_id(cluster_state(ctx)?.shard_id());
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
@@ -147,7 +147,7 @@ pub fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Formats one line of CLUSTER NODES.
 fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Client, now_ms: i64) -> String {
-    let (topology, address) = (&cluster.topology, &node.address);
+    let (topology, address) = (cluster.topology(), &node.address);
     let port = address.port_for(client.conn.is_tls);
     let mut line = format!("{name} {}:{port}@{}", address.host, address.cluster_port);
     if !address.hostname.is_empty() {
@@ -159,7 +159,7 @@ fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Cl
     };
     let mut flags = vec![];
     let mut flag = |on: bool, flag_name: &'static str| flags.extend(on.then_some(flag_name));
-    flag(name == cluster.my_id, "myself");
+    flag(name == cluster.my_id(), "myself");
     flag(is_primary, "master");
     flag(!is_primary, "slave");
     flag(node.failed, "fail");
@@ -173,7 +173,7 @@ fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Cl
     let epoch = topology.shards.get(&node.shard_id).map_or(0, |shard| shard.epoch);
     let state = if node.failed { "disconnected" } else { "connected" };
     // There is no per-node pong time, so report the current second. The `fail` flag marks unreachable nodes.
-    let pong_received_ms = if name == cluster.my_id { 0 } else { now_ms / 1000 * 1000 };
+    let pong_received_ms = if name == cluster.my_id() { 0 } else { now_ms / 1000 * 1000 };
     let primary = primary.map_or("-", |name| &name[..]);
     write!(line, " {} {primary} 0 {pong_received_ms} {epoch} {state}", flags.join(","))
         .expect("writing to a String cannot fail");
@@ -182,7 +182,7 @@ fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Cl
             line.push_str(&if first == last { format!(" {first}") } else { format!(" {first}-{last}") });
         }
     }
-    if name == cluster.my_id && is_primary {
+    if name == cluster.my_id() && is_primary {
         let is_owned = |slot: &u16| topology.slot_owners[*slot as usize] == node.shard_id;
         topology
             .migrating
@@ -200,7 +200,7 @@ pub fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let now_ms = ctx.server.time.now.wall_ms;
     let lines = cluster
-        .topology
+        .topology()
         .nodes
         .iter()
         .map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms) + "\n");
@@ -212,15 +212,15 @@ pub fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
 pub fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
-    let Some(node) = cluster.topology.nodes.get(&name) else {
+    let Some(node) = cluster.topology().nodes.get(&name) else {
         return Err(CmdError::text(format!("ERR Unknown node {name}")));
     };
-    if !cluster.topology.is_primary(&name) {
+    if !cluster.topology().is_primary(&name) {
         return Err(CmdError::new("ERR The specified node is not a master"));
     }
     let now_ms = ctx.server.time.now.wall_ms;
     let others = cluster
-        .topology
+        .topology()
         .nodes
         .iter()
         .filter(|(other, info)| info.shard_id == node.shard_id && **other != name);
@@ -235,7 +235,7 @@ pub fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
     let node = cluster
-        .topology
+        .topology()
         .nodes
         .get(&name)
         .ok_or_else(|| CmdError::text(format!("ERR Unknown node {name}")))?;
@@ -256,7 +256,7 @@ fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a
 pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let is_tls = ctx.client.conn.is_tls;
-    let (topology, server, reply) = (&cluster.topology, &*ctx.server, &mut ctx.client.reply);
+    let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
     let mut ranges: Vec<((u16, u16), u64)> = Vec::new();
     for id in topology.shards.keys() {
         ranges.extend(topology.slot_ranges(*id).into_iter().map(|range| (range, *id)));
@@ -295,7 +295,7 @@ pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
-    let (topology, server, reply) = (&cluster.topology, &*ctx.server, &mut ctx.client.reply);
+    let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
     let offset = server.repl_stream.end_offset().0 as i64;
     reply.array(topology.shards.len());
     for (id, shard) in &topology.shards {
@@ -309,7 +309,7 @@ pub fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.array(nodes.len());
         for (name, node) in nodes {
             let role = if topology.is_primary(name) { "master" } else { "replica" };
-            write_shard_node(server.endpoint(&node.address), (name, node), role, offset, reply);
+            write_shard_node(server.endpoint(&node.address), name, node, role, offset, reply);
         }
     }
     Ok(Outcome::Done)
@@ -317,7 +317,8 @@ pub fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn write_shard_node(
     endpoint: &str,
-    (name, node): (&str, &ClusterNode),
+    name: &str,
+    node: &ClusterNode,
     role: &str,
     offset: i64,
     reply: &mut Reply,
@@ -348,7 +349,8 @@ fn write_shard_node(
 pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let reply = &mut ctx.client.reply;
-    let others = cluster.topology.nodes.iter().filter(|(name, node)| **name != cluster.my_id && !node.failed);
+    let others =
+        cluster.topology().nodes.iter().filter(|(name, node)| *name != cluster.my_id() && !node.failed);
     let others: Vec<_> = others.map(|(name, _)| name).collect();
     reply.array(2 * others.len());
     for (name, direction) in others.iter().flat_map(|name| [(name, "to"), (name, "from")]) {
@@ -378,7 +380,7 @@ pub fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// Returns the text of CLUSTER INFO, or `None` outside cluster mode.
 pub fn info_text(server: &Server) -> Option<String> {
     let cluster = server.cluster.as_deref()?;
-    let topology = &cluster.topology;
+    let topology = cluster.topology();
     let assigned = topology.slot_owners.iter().filter(|owner| **owner != 0).count();
     let failing = topology.failed_slot_count();
     let is_topology_stale = cluster.raft_status.is_topology_stale.load(Ordering::Relaxed);
@@ -386,7 +388,7 @@ pub fn info_text(server: &Server) -> Option<String> {
     let state = if is_ok { "ok" } else { "fail" };
     let size = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
     let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
-    let my_epoch = topology.shard_of(&cluster.my_id).map_or(0, |(_, shard)| shard.epoch);
+    let my_epoch = topology.shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);
     let mut text = String::new();
     let fields: [(&str, &dyn std::fmt::Display); 10] = [
         ("cluster_state", &state),

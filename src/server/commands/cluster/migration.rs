@@ -9,9 +9,8 @@ use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::resp::Reply;
 use crate::server::ServerCtx;
-use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{MigrationState, SlotMigration};
+use aikv_cluster::topology::{Topology, TopologyChange};
 use aikv_sys::util::num;
 
 const NOT_PRIMARY: CmdError = CmdError::new("ERR Slot migrations can only be started on a primary");
@@ -22,10 +21,8 @@ const NO_SLOTS: CmdError = CmdError::new("ERR No slot ranges specified");
 fn parse_ranges(ctx: &ServerCtx<'_>, index: &mut usize) -> Result<Vec<(u16, u16)>, CmdError> {
     let mut ranges = Vec::new();
     while ctx.args.try_get(*index).is_some_and(|arg| num::parse_i64(arg).is_some()) {
-        let (first, last) = (
-            parse_slot(ctx.args.get(*index))?,
-            parse_slot(ctx.args.try_get(*index + 1).unwrap_or_default())?,
-        );
+        let first = parse_slot(ctx.args.get(*index))?;
+        let last = parse_slot(ctx.args.try_get(*index + 1).unwrap_or_default())?;
         if first > last {
             let text = format!("ERR start slot number {first} is greater than end slot number {last}");
             return Err(CmdError::text(text));
@@ -46,30 +43,28 @@ fn new_migration(
     let now_ms = ctx.server.time.now.wall_ms;
     let cluster = ctx.server.cluster.as_mut().ok_or(super::DISABLED)?;
     let id = cluster.random_id();
-    let shard = |name: &str| match cluster.topology.nodes.get(name) {
-        Some(node) if cluster.topology.is_primary(name) => Ok((node.shard_id, name.to_owned())),
+    let shard = |name: &str| match cluster.topology().nodes.get(name) {
+        Some(node) if cluster.topology().is_primary(name) => Ok((node.shard_id, name.to_owned())),
         Some(_) => Err(CmdError::text(format!("ERR Node {name} is not a primary"))),
         None => Err(CmdError::text(format!("ERR Unknown node {name}"))),
     };
-    let (from, to) = (shard(from)?, shard(to)?);
-    let (stage, began_ms, ended_ms) = (MigrationState::InProgress, now_ms, now_ms);
     Ok(SlotMigration {
         id,
-        source: from,
-        target: to,
+        source: shard(from)?,
+        target: shard(to)?,
         slots,
         attempt: 0,
-        state: stage,
-        start_ms: began_ms,
-        end_ms: ended_ms,
+        state: MigrationState::InProgress,
+        start_ms: now_ms,
+        end_ms: now_ms,
     })
 }
 
 /// CLUSTER MIGRATESLOTS SLOTSRANGE first last [first last ...] NODE id [SLOTSRANGE ...]
 pub fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let (my_id, is_primary) = (cluster.my_id.clone(), cluster.is_primary());
-    if !is_primary {
+    let my_id = cluster.my_id().clone();
+    if !cluster.is_primary() {
         return Err(NOT_PRIMARY);
     }
     let (mut migrations, mut index) = (Vec::new(), 2);
@@ -94,14 +89,11 @@ pub fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// Returns this shard's migrations, newest first, each with a flag that is true for an export.
 fn shard_migrations(ctx: &ServerCtx<'_>) -> Result<Vec<(SlotMigration, bool)>, CmdError> {
     let cluster = cluster_state(ctx)?;
-    let of_shard = |t: &&SlotMigration| [t.source.0, t.target.0].contains(&cluster.shard);
-    let mut all: Vec<SlotMigration> = cluster.topology.migrations.iter().filter(of_shard).cloned().collect();
-    all.reverse();
-    Ok(all
-        .into_iter()
-        .map(|migration| (migration.source.0 == cluster.shard, migration))
-        .map(|(a, b)| (b, a))
-        .collect())
+    let shard_id = cluster.shard_id();
+    let newest_first = cluster.topology().migrations.iter().rev();
+    let of_shard =
+        newest_first.filter(|migration| [migration.source.0, migration.target.0].contains(&shard_id));
+    Ok(of_shard.map(|migration| (migration.clone(), migration.source.0 == shard_id)).collect())
 }
 
 fn ranges_text(migration: &SlotMigration) -> String {
@@ -159,8 +151,8 @@ pub fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn error_message(stage: MigrationState) -> &'static str {
-    match stage {
+fn error_message(state: MigrationState) -> &'static str {
+    match state {
         MigrationState::Failed => "The slot ownership or one of the two shards changed during the migration",
         MigrationState::InProgress | MigrationState::Succeeded | MigrationState::Cancelled => "",
     }
@@ -169,11 +161,13 @@ fn error_message(stage: MigrationState) -> &'static str {
 /// Proposes canceling this shard's active migrations that match `filter`. Returns their number.
 fn cancel(ctx: &mut ServerCtx<'_>, filter: impl Fn(&SlotMigration, bool) -> bool) -> Result<usize, CmdError> {
     let all = shard_migrations(ctx)?.into_iter();
-    let all = all.filter(|(t, is_export)| t.state == MigrationState::InProgress && filter(t, *is_export));
+    let all = all.filter(|(migration, is_export)| {
+        migration.state == MigrationState::InProgress && filter(migration, *is_export)
+    });
     let ids: Vec<u64> = all.map(|(migration, _)| migration.id).collect();
     let (count, now_ms) = (ids.len(), ctx.server.time.now.wall_ms);
     if let Some(cluster) = ctx.server.cluster.as_mut().filter(|_| count > 0) {
-        cluster.send(ClusterRequest::Propose(0, TopologyChange::CancelMigrations(ids, now_ms)));
+        cluster.propose(TopologyChange::CancelMigrations(ids, now_ms));
     }
     Ok(count)
 }
@@ -217,7 +211,7 @@ pub fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
             MigrationState::Cancelled => "canceled",
             MigrationState::Failed => "failed",
         };
-        let ended_ms = if migration.state == MigrationState::InProgress { 0 } else { migration.end_ms };
+        let end_ms = if migration.state == MigrationState::InProgress { 0 } else { migration.end_ms };
         reply.map(12);
         write_strings(
             reply,
@@ -231,9 +225,9 @@ pub fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 ("last_error", error_message(migration.state)),
             ],
         );
-        let began_ms = migration.start_ms;
-        write_integers(reply, &[("retries", migration.attempt as i64), ("create_time", began_ms)]);
-        write_integers(reply, &[("start_time", began_ms), ("end_time", ended_ms), ("write_pause_ms", 0)]);
+        let start_ms = migration.start_ms;
+        write_integers(reply, &[("retries", migration.attempt as i64), ("create_time", start_ms)]);
+        write_integers(reply, &[("start_time", start_ms), ("end_time", end_ms), ("write_pause_ms", 0)]);
     }
     Ok(Outcome::Done)
 }
@@ -248,18 +242,18 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !cluster.is_primary() {
         return Err(NOT_PRIMARY);
     }
-    let owner = cluster.topology.primary_of(cluster.topology.slot_owners[usize::from(slots[0].0)]).cloned();
-    let (my_id, topology) = (cluster.my_id.clone(), std::sync::Arc::clone(&cluster.topology));
+    let owner =
+        cluster.topology().primary_of(cluster.topology().slot_owners[usize::from(slots[0].0)]).cloned();
+    let my_id = cluster.my_id().clone();
+    let mut topology = Topology::clone(cluster.topology());
     let owner = owner.ok_or_else(|| CmdError::text(format!("ERR Slot {} is not served", slots[0].0)))?;
-    let task = new_migration(ctx, &owner, &my_id, slots)?;
-    let name = format_id(task.id);
-    let change = TopologyChange::StartMigrations(vec![task]);
+    let migration = new_migration(ctx, &owner, &my_id, slots)?;
+    let name = format_id(migration.id);
+    let change = TopologyChange::StartMigrations(vec![migration]);
     // The reply is the migration ID, not the proposal result, so validate the change on a copy first.
-    aikv_cluster::topology::Topology::clone(&topology)
-        .apply(topology.version + 1, &change)
-        .map_err(CmdError::text)?;
+    topology.apply(topology.version + 1, &change).map_err(CmdError::text)?;
     if let Some(cluster) = &mut ctx.server.cluster {
-        cluster.send(ClusterRequest::Propose(0, change));
+        cluster.propose(change);
     }
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)

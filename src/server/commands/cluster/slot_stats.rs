@@ -15,18 +15,22 @@ const BAD_LIMIT: CmdError =
     CmdError::new("ERR Limit has to lie in between 1 and 16384 (maximum number of slots).");
 const DUPLICATE_FILTER: CmdError = CmdError::new("ERR Multiple filters of the same type are disallowed.");
 
-/// A slot, its key count and its usage counters.
-type SlotRow = (u16, u64, SlotUsage);
+/// The statistics of one slot.
+struct SlotRow {
+    slot: u16,
+    key_count: u64,
+    usage: SlotUsage,
+}
 
 /// A metric's name and the function that extracts its value.
 type Metric = (&'static str, fn(&SlotRow) -> u64);
 
 /// The reported metrics. All except `key-count` require `cluster-slot-stats-enabled`.
 const METRICS: &[Metric] = &[
-    ("key-count", |row| row.1),
-    ("cpu-usec", |row| row.2.ns / 1000),
-    ("network-bytes-in", |row| row.2.bytes_in),
-    ("network-bytes-out", |row| row.2.bytes_out),
+    ("key-count", |row| row.key_count),
+    ("cpu-usec", |row| row.usage.ns / 1000),
+    ("network-bytes-in", |row| row.usage.bytes_in),
+    ("network-bytes-out", |row| row.usage.bytes_out),
 ];
 
 pub fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -57,7 +61,7 @@ pub fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.array(rows.len());
     for row in &rows {
         reply.array(2);
-        reply.int(i64::from(row.0));
+        reply.int(i64::from(row.slot));
         reply.map(metrics.len());
         for (name, value) in metrics {
             reply.bulk_str(name);
@@ -71,9 +75,9 @@ pub fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn collect_rows(ctx: &ServerCtx<'_>, first: u16, last: u16) -> Vec<SlotRow> {
     let Some(cluster) = &ctx.server.cluster else { return Vec::new() };
     let (db, usage) = (ctx.server.keyspace.db(0), &ctx.server.stats.slots);
-    let owned =
-        (first..=last).filter(|slot| cluster.topology.slot_owners[usize::from(*slot)] == cluster.shard);
-    owned.map(|slot| (slot, db.slot_len(slot) as u64, usage.get(slot))).collect()
+    let owned = (first..=last)
+        .filter(|slot| cluster.topology().slot_owners[usize::from(*slot)] == cluster.shard_id());
+    owned.map(|slot| SlotRow { slot, key_count: db.slot_len(slot) as u64, usage: usage.get(slot) }).collect()
 }
 
 /// `ORDERBY metric [LIMIT limit] [ASC | DESC]`.

@@ -1,0 +1,145 @@
+//! The phases of a slot export: when a cutover starts, is aborted and is tried again.
+
+use super::key_cursor::KeyCursor;
+use super::send_window::{RETRANSMIT_INTERVAL_MS, SendWindow};
+use aikv_sys::clock::MonoMs;
+
+/// The cutover starts when at most this many bytes are unacknowledged. The threshold doubles for each second
+/// in which it is not reached.
+const CUTOVER_THRESHOLD_BYTES: u64 = 64 * 1024;
+/// Interval between repeated proposals to cancel a migration.
+const CANCEL_RETRY_INTERVAL_MS: u64 = 10_000;
+/// Maximum time for which requests are postponed before a cutover attempt is aborted.
+pub(super) const CUTOVER_TIMEOUT_MS: u64 = 1_000;
+/// Maximum number of times that the delay between cutover attempts doubles.
+const BACKOFF_DOUBLINGS_MAX: u64 = 6;
+
+enum Phase {
+    /// Streaming keys and writes.
+    Streaming { earliest_cutover: MonoMs },
+    /// Requests for the slots are postponed for the cutover.
+    Paused { since: MonoMs, final_chunk_sent: MonoMs },
+    /// The proposal invalidates the cutover attempt. Requests remain postponed.
+    Aborting { proposal_id: u64 },
+}
+
+/// What the source must do next for the cutover.
+pub enum CutoverStep {
+    /// Pause the slots and send the final chunk.
+    Start,
+    ResendFinalChunk,
+    /// Propose invalidating the attempt.
+    Abort,
+}
+
+/// The progress of an export toward its cutover.
+pub struct ExportState {
+    phase: Phase,
+    attempt: u64,
+    needs_restart: bool,
+    has_failed: bool,
+    /// When cancellation was last proposed.
+    cancel_proposed: Option<MonoMs>,
+}
+
+impl ExportState {
+    pub fn new(attempt: u64, now: MonoMs) -> ExportState {
+        ExportState {
+            phase: Phase::Streaming { earliest_cutover: now },
+            attempt,
+            needs_restart: false,
+            has_failed: false,
+            cancel_proposed: None,
+        }
+    }
+
+    /// Returns the number of the current cutover attempt. The topology rejects a cutover with any other.
+    pub fn attempt(&self) -> u64 {
+        self.attempt
+    }
+
+    /// Returns when the next cutover may start, or `None` while one is in progress.
+    pub fn earliest_cutover(&self) -> Option<MonoMs> {
+        match self.phase {
+            Phase::Streaming { earliest_cutover } => Some(earliest_cutover),
+            Phase::Paused { .. } | Phase::Aborting { .. } => None,
+        }
+    }
+
+    /// Returns true unless a cutover is in progress. Only then may the export be dropped and restarted.
+    pub fn is_streaming(&self) -> bool {
+        self.earliest_cutover().is_some()
+    }
+
+    /// Advances the cutover and returns the step that the caller must take, if any.
+    pub fn advance(&mut self, cursor: &KeyCursor, window: &SendWindow, now: MonoMs) -> Option<CutoverStep> {
+        match &mut self.phase {
+            Phase::Streaming { earliest_cutover } if !cursor.is_done() => {
+                *earliest_cutover = now.max(*earliest_cutover);
+                None
+            }
+            Phase::Streaming { earliest_cutover } => {
+                let waited_s = now.ms_since(*earliest_cutover) / 1_000;
+                let threshold = CUTOVER_THRESHOLD_BYTES << waited_s.min(20);
+                if now < *earliest_cutover || window.unacked().len() as u64 > threshold {
+                    return None;
+                }
+                self.phase = Phase::Paused { since: now, final_chunk_sent: now };
+                Some(CutoverStep::Start)
+            }
+            Phase::Paused { since, .. } if self.needs_restart || now > since.plus_ms(CUTOVER_TIMEOUT_MS) => {
+                Some(CutoverStep::Abort)
+            }
+            Phase::Paused { final_chunk_sent, .. }
+                if now >= final_chunk_sent.plus_ms(RETRANSMIT_INTERVAL_MS) =>
+            {
+                *final_chunk_sent = now;
+                Some(CutoverStep::ResendFinalChunk)
+            }
+            Phase::Paused { .. } | Phase::Aborting { .. } => None,
+        }
+    }
+
+    pub fn begin_abort(&mut self, proposal_id: u64) {
+        self.phase = Phase::Aborting { proposal_id };
+    }
+
+    pub fn is_aborted_by(&self, id: u64) -> bool {
+        matches!(self.phase, Phase::Aborting { proposal_id } if proposal_id == id)
+    }
+
+    /// Returns to streaming after an abort. Backs off exponentially, because the target may remain unable to
+    /// finish for a long time.
+    pub fn finish_abort(&mut self, now: MonoMs) {
+        self.attempt += 1;
+        let delay_ms = CUTOVER_TIMEOUT_MS << self.attempt.min(BACKOFF_DOUBLINGS_MAX);
+        self.phase = Phase::Streaming { earliest_cutover: now.plus_ms(delay_ms) };
+    }
+
+    /// Records that the target no longer knows this stream.
+    pub fn request_restart(&mut self) {
+        self.needs_restart = true;
+    }
+
+    pub fn needs_restart(&self) -> bool {
+        self.needs_restart
+    }
+
+    /// Records that a key cannot be migrated, so the migration must be canceled.
+    pub fn fail(&mut self) {
+        self.has_failed = true;
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Returns true if cancellation must be proposed now, which is at most once per retry interval.
+    pub fn take_cancel_due(&mut self, now: MonoMs) -> bool {
+        let is_due = self.cancel_proposed.is_none_or(|at| now >= at.plus_ms(CANCEL_RETRY_INTERVAL_MS));
+        if is_due {
+            self.cancel_proposed = Some(now);
+        }
+        is_due
+    }
+}

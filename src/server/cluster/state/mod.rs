@@ -1,0 +1,317 @@
+//! The main thread's view of the cluster: the topology, this node's role in its shard, pending apply tasks
+//! and proposals, and the queue of requests for the Raft thread.
+
+mod meet;
+mod proposals;
+mod replica_migration;
+mod routing_cache;
+mod shard;
+mod slot_trim;
+mod snapshot;
+
+use crate::client_id::ClientId;
+use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
+use aikv_cluster::node_file::NodeIdentity;
+use aikv_cluster::topology::{NodeAddress, NodeId, Topology, TopologyChange};
+use aikv_sys::util::rng::Rng;
+use meet::MeetState;
+use proposals::PendingProposals;
+use replica_migration::ReplicaMigrationState;
+use routing_cache::RoutingCache;
+use shard::ShardState;
+use slot_trim::SlotTrim;
+use snapshot::SnapshotState;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Cluster state owned by the main thread. Exists only in cluster mode.
+pub struct ClusterState {
+    pub routing: RoutingCache,
+    pub shard: ShardState,
+    pub proposals: PendingProposals,
+    pub meet: MeetState,
+    pub snapshots: SnapshotState,
+    pub replica_migration: ReplicaMigrationState,
+    /// Status published by the Raft thread.
+    pub raft_status: Arc<SharedRaftStatus>,
+    /// True if the WAL must be fsynced before entries are acknowledged (`appendfsync always`). Read by the
+    /// WAL writer thread.
+    pub fsync_always: Arc<AtomicBool>,
+    my_id: NodeId,
+    cluster_secret: String,
+    topology: Arc<Topology>,
+    shard_id: u64,
+    trim: SlotTrim,
+    dir: PathBuf,
+    rng: Rng,
+    outbox: Vec<ClusterRequest>,
+}
+
+impl ClusterState {
+    /// Creates the state of a node that starts as a replica. `member_id` identifies its data group member.
+    pub fn new(
+        identity: &NodeIdentity,
+        member_id: u64,
+        topology: Topology,
+        dir: PathBuf,
+        rng: Rng,
+    ) -> ClusterState {
+        ClusterState {
+            routing: RoutingCache::new(),
+            shard: ShardState::new(member_id),
+            proposals: PendingProposals::default(),
+            meet: MeetState::default(),
+            snapshots: SnapshotState::default(),
+            replica_migration: ReplicaMigrationState::default(),
+            raft_status: Arc::default(),
+            fsync_always: Arc::default(),
+            my_id: identity.node_id.clone(),
+            cluster_secret: identity.cluster_secret.clone(),
+            shard_id: topology.nodes.get(&identity.node_id).map_or(0, |node| node.shard_id),
+            topology: Arc::new(topology),
+            trim: SlotTrim::default(),
+            dir,
+            rng,
+            outbox: Vec::new(),
+        }
+    }
+
+    #[inline]
+    pub fn my_id(&self) -> &NodeId {
+        &self.my_id
+    }
+
+    /// Returns the shared secret that authenticates node-to-node connections.
+    pub fn cluster_secret(&self) -> &str {
+        &self.cluster_secret
+    }
+
+    pub fn set_cluster_secret(&mut self, secret: &str) {
+        secret.clone_into(&mut self.cluster_secret);
+    }
+
+    /// Returns the directory that holds this node's WAL and Raft snapshots.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns a random nonzero ID, for example for a member or a slot migration. IDs are unique across the
+    /// cluster with overwhelming probability.
+    pub fn random_id(&mut self) -> u64 {
+        self.rng.next_u64() | 1
+    }
+
+    // ---- topology ----
+
+    #[inline]
+    pub fn topology(&self) -> &Arc<Topology> {
+        &self.topology
+    }
+
+    /// Gives tests access to the topology without updating the state that derives from it.
+    #[cfg(test)]
+    pub fn topology_mut(&mut self) -> &mut Topology {
+        Arc::make_mut(&mut self.topology)
+    }
+
+    /// Returns the ID of this node's shard according to the topology.
+    #[inline]
+    pub fn shard_id(&self) -> u64 {
+        self.shard_id
+    }
+
+    /// Installs a new topology and recomputes the routing cache and the slots to trim.
+    pub fn set_topology(&mut self, topology: Arc<Topology>) {
+        let shard_id = topology.nodes.get(&self.my_id).map_or(0, |node| node.shard_id);
+        if shard_id == self.shard_id {
+            self.trim.on_topology_change(&self.topology, &topology, shard_id);
+            if self.topology.has_slots(shard_id) && !topology.has_slots(shard_id) {
+                let target = self.trim.slots().last().map(|slot| topology.slot_owners[usize::from(*slot)]);
+                self.replica_migration.set_last_slot_target(target);
+            }
+        } else {
+            self.trim.set_slots(Vec::new());
+        }
+        if topology.primary_of(shard_id).is_some_and(|primary| *primary != self.my_id) {
+            // Another node is primary, so requests can be redirected instead of postponed.
+            self.shard.clear_leaderless();
+        }
+        self.shard_id = shard_id;
+        self.routing.rebuild(&topology, shard_id);
+        self.topology = topology;
+    }
+
+    /// Shows the last persisted topology to clients that arrive before the Raft groups have started. The
+    /// shard ID and the routing cache do not change until [`ClusterState::set_topology`].
+    pub fn set_provisional_topology(&mut self, topology: Topology) {
+        self.topology = Arc::new(topology);
+    }
+
+    /// Proposes this node's address and `cluster-replica-no-failover` setting where they differ from the
+    /// topology. The local copy is updated at once, without waiting for the proposals.
+    pub fn announce(&mut self, address: NodeAddress, no_failover: bool) {
+        let Some(myself) = self.topology.nodes.get(&self.my_id) else { return };
+        if myself.address == address && myself.no_failover == no_failover {
+            return;
+        }
+        let Some(myself) = Arc::make_mut(&mut self.topology).nodes.get_mut(&self.my_id) else { return };
+        let old_address = std::mem::replace(&mut myself.address, address.clone());
+        let old_no_failover = std::mem::replace(&mut myself.no_failover, no_failover);
+        if address != old_address {
+            self.propose(TopologyChange::SetAddress(self.my_id.clone(), address));
+        }
+        if no_failover != old_no_failover {
+            self.propose(TopologyChange::SetNoFailover(self.my_id.clone(), no_failover));
+        }
+    }
+
+    /// Returns this cluster's topology in the form that another cluster needs for a merge.
+    pub fn topology_for_merge(&mut self) -> Topology {
+        self.topology.with_new_meta_ids(&mut self.rng)
+    }
+
+    // ---- slots ----
+
+    /// Returns true if this node is the primary for `slot` and the slot is not `MIGRATING`. This is the
+    /// routing fast path.
+    #[inline]
+    pub fn serves_stable_slot(&self, slot: u16) -> bool {
+        self.routing.is_slot_stable(slot) && self.is_primary()
+    }
+
+    /// Returns true if this shard owns `slot` or is `IMPORTING` it key by key.
+    pub fn owns_or_imports(&self, slot: u16) -> bool {
+        self.topology.slot_owners[usize::from(slot)] == self.shard_id
+            || self.topology.is_importing(slot, self.shard_id)
+    }
+
+    /// Returns true if this shard owns `slot` or imports it, either key by key or by atomic slot migration.
+    pub fn may_hold_keys(&self, slot: u16) -> bool {
+        self.owns_or_imports(slot) || self.topology.is_migrating_to(slot, self.shard_id)
+    }
+
+    /// Returns the slots whose keys are stored here but hidden from clients: those in an atomic import and
+    /// those waiting to be trimmed.
+    pub fn invisible_slots(&self) -> Vec<u16> {
+        let imports =
+            self.topology.active_migrations().filter(|migration| migration.target.0 == self.shard_id);
+        imports
+            .flat_map(|migration| migration.iter_slots())
+            .chain(self.trim.slots().iter().copied())
+            .collect()
+    }
+
+    /// Replaces the slots to trim and proposes the barrier for them.
+    pub fn schedule_trim(&mut self, slots: Vec<u16>) {
+        self.trim.set_slots(slots);
+        self.propose_trim_barrier();
+    }
+
+    /// Proposes a no-op as a read barrier if there are slots to trim. The local topology may be stale, so no
+    /// key is deleted before the no-op is applied. See [`ClusterState::take_slots_to_trim`].
+    pub fn propose_trim_barrier(&mut self) {
+        if self.is_primary() && self.trim.needs_barrier() {
+            let proposal_id = self.propose_tracked(TopologyChange::NOOP);
+            self.trim.begin_barrier(proposal_id);
+        }
+    }
+
+    /// Returns the slots whose keys can now be deleted. The list is empty unless the given proposal is the
+    /// trim barrier, it was applied, and this node is still primary.
+    pub fn take_slots_to_trim(&mut self, proposal_id: u64, is_applied: bool) -> Vec<u16> {
+        if !self.trim.end_barrier(proposal_id) || !is_applied || !self.is_primary() {
+            return Vec::new();
+        }
+        self.trim.take_slots().into_iter().filter(|slot| !self.may_hold_keys(*slot)).collect()
+    }
+
+    // ---- role ----
+
+    /// Returns true if this node serves as primary. Returns false during a leadership transfer.
+    #[inline]
+    pub fn is_primary(&self) -> bool {
+        self.shard.is_primary()
+    }
+
+    /// Proposes recording this node as the shard's primary for `term`. Returns false, without proposing, if
+    /// this node is already primary in that term.
+    ///
+    /// A new leader must wait for this proposal before it serves clients, for two reasons. Its topology may
+    /// be older than the entries that its shard has committed. And once the proposal is applied, a previous
+    /// primary can no longer give slots away.
+    pub fn propose_promotion(&mut self, term: u64) -> bool {
+        let is_new = self.shard.term() != Some(term);
+        if is_new {
+            let change = TopologyChange::SetPrimary(self.shard_id, self.shard.member_id(), term);
+            let proposal_id = self.propose_tracked(change);
+            self.shard.begin_promotion(term, proposal_id);
+        }
+        is_new
+    }
+
+    /// Handles a proposal result for the pending promotion. Returns the term in which this node may now serve
+    /// as primary, or `None` if the result is for another proposal. A failed promotion is proposed again and
+    /// also returns `None`.
+    pub fn on_promotion_result(&mut self, proposal_id: u64, is_applied: bool) -> Option<u64> {
+        let term = self.shard.promotion_term(proposal_id)?;
+        if !is_applied {
+            self.propose_promotion(term);
+            return None;
+        }
+        self.shard.end_promotion();
+        Some(term)
+    }
+
+    /// Returns true if this replica's data is at most slightly older than the primary's.
+    pub fn has_caught_up(&self) -> bool {
+        self.raft_status.has_caught_up.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the shard's leader has been unreachable for several seconds, so local data may be
+    /// stale.
+    pub fn is_stale(&self) -> bool {
+        self.raft_status.is_stale.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the leader lease is valid at `now_us`, the time since boot. A read that completed
+    /// before that time is then linearizable.
+    pub fn has_valid_lease(&self, now_us: u64) -> bool {
+        now_us < self.raft_status.lease_expiry_us.load(Ordering::Acquire)
+    }
+
+    /// Returns true if the main thread still acts as primary but the Raft thread reports no lease.
+    pub fn has_lost_lease(&self) -> bool {
+        self.is_primary() && self.raft_status.lease_expiry_us.load(Ordering::Acquire) == 0
+    }
+
+    // ---- requests to the Raft thread ----
+
+    /// Queues a request for the Raft thread. The queue is flushed once per event loop iteration.
+    pub fn send(&mut self, request: ClusterRequest) {
+        self.outbox.push(request);
+    }
+
+    /// Takes all queued requests for the Raft thread.
+    pub fn take_outbox(&mut self) -> Vec<ClusterRequest> {
+        std::mem::take(&mut self.outbox)
+    }
+
+    /// Proposes a topology change whose result is not needed.
+    pub fn propose(&mut self, change: TopologyChange) {
+        self.send(ClusterRequest::Propose(0, change));
+    }
+
+    /// Proposes a topology change and returns the ID under which its result will be reported.
+    pub fn propose_tracked(&mut self, change: TopologyChange) -> u64 {
+        let proposal_id = self.proposals.next_id();
+        self.send(ClusterRequest::Propose(proposal_id, change));
+        proposal_id
+    }
+
+    /// Removes the requests that are complete and returns their clients. See
+    /// [`PendingProposals::take_completed`].
+    pub fn take_completed(&mut self, proposal_id: Option<u64>) -> Vec<ClientId> {
+        self.proposals.take_completed(proposal_id, &self.topology)
+    }
+}

@@ -1,0 +1,31 @@
+//! State of replica migration. The policy is in `server::cluster::replica_migration`.
+
+use aikv_sys::clock::MonoMs;
+
+/// The reasons for this node to move to another shard.
+#[derive(Default)]
+pub struct ReplicaMigrationState {
+    /// The shard that received this shard's last slot.
+    last_slot_target: Option<u64>,
+    /// Since when this node has been selected to replicate an orphaned primary.
+    selected_since: Option<MonoMs>,
+}
+
+impl ReplicaMigrationState {
+    pub fn set_last_slot_target(&mut self, shard_id: Option<u64>) {
+        self.last_slot_target = shard_id;
+    }
+
+    pub fn take_last_slot_target(&mut self) -> Option<u64> {
+        self.last_slot_target.take()
+    }
+
+    /// Records that this node is selected. Returns for how many milliseconds it has been.
+    pub fn select(&mut self, now: MonoMs) -> u64 {
+        now.ms_since(*self.selected_since.get_or_insert(now))
+    }
+
+    pub fn deselect(&mut self) {
+        self.selected_since = None;
+    }
+}

@@ -1,0 +1,128 @@
+//! The state that request routing reads for every command.
+
+use aikv_cluster::topology::Topology;
+use aikv_cluster::topology::slot_migration::ranges_contain;
+use aikv_sys::util::hash_slot::SLOTS;
+use std::num::NonZeroU32;
+
+/// Per-slot facts derived from the topology and from slot migrations, and the slot of the current request.
+pub struct RoutingCache {
+    /// Argument index of the next request's first key, if the slot of that key is known.
+    first_key_index: Option<NonZeroU32>,
+    first_key_slot: u16,
+    /// Hash slot of the keys of the last routed request. A script started by that request is bound to it.
+    script_slot: Option<u16>,
+    /// Indexed by hash slot: true if this shard owns the slot and it is not `MIGRATING`. A primary serves
+    /// such slots without further checks.
+    stable_slots: Box<[bool]>,
+    has_full_coverage: bool,
+    /// Inclusive slot ranges in the cutover phase of an export. Requests for them are postponed.
+    paused_slots: Vec<(u16, u16)>,
+    is_import_cutover_pending: bool,
+    /// True if requests were postponed until an election or a slot cutover completes.
+    has_postponed_clients: bool,
+}
+
+impl RoutingCache {
+    pub(super) fn new() -> RoutingCache {
+        RoutingCache {
+            first_key_index: None,
+            first_key_slot: 0,
+            script_slot: None,
+            stable_slots: vec![false; usize::from(SLOTS)].into_boxed_slice(),
+            has_full_coverage: false,
+            paused_slots: Vec::new(),
+            is_import_cutover_pending: false,
+            has_postponed_clients: false,
+        }
+    }
+
+    /// Recomputes everything that derives from the topology.
+    pub(super) fn rebuild(&mut self, topology: &Topology, shard_id: u64) {
+        self.stable_slots = topology.slot_owners.iter().map(|owner| *owner == shard_id).collect();
+        topology.migrating.keys().for_each(|slot| self.stable_slots[usize::from(*slot)] = false);
+        self.has_full_coverage =
+            topology.failed_slot_count() == 0 && topology.slot_owners.iter().all(|owner| *owner != 0);
+    }
+
+    /// Caches the slot of the next request's first key, so that routing does not hash the key again. `index`
+    /// is the key's argument index, or 0 if no key was hashed.
+    #[inline]
+    pub fn set_first_key(&mut self, index: u32, slot: u16) {
+        self.first_key_index = NonZeroU32::new(index);
+        self.first_key_slot = slot;
+    }
+
+    /// Returns the argument index and the slot of the request's first key, if they are cached.
+    #[inline]
+    pub fn first_key(&self) -> Option<(usize, u16)> {
+        self.first_key_index.map(|index| (index.get() as usize, self.first_key_slot))
+    }
+
+    #[inline]
+    pub fn set_script_slot(&mut self, slot: Option<u16>) {
+        self.script_slot = slot;
+    }
+
+    #[inline]
+    pub fn script_slot(&self) -> Option<u16> {
+        self.script_slot
+    }
+
+    /// Returns true if this shard owns `slot` and it is not `MIGRATING`.
+    #[inline]
+    pub fn is_slot_stable(&self, slot: u16) -> bool {
+        self.stable_slots[usize::from(slot)]
+    }
+
+    /// Returns true if every slot is assigned to a shard whose primary has not failed.
+    #[inline]
+    pub fn has_full_coverage(&self) -> bool {
+        self.has_full_coverage
+    }
+
+    // ---- cutovers ----
+
+    /// Postpones requests for the given inclusive ranges during the cutover of an export.
+    pub fn pause_slots(&mut self, ranges: &[(u16, u16)]) {
+        ranges.clone_into(&mut self.paused_slots);
+    }
+
+    pub fn unpause_slots(&mut self) {
+        self.paused_slots.clear();
+    }
+
+    /// Returns true if requests for `slot` must wait for the result of a cutover.
+    #[inline]
+    pub fn is_slot_paused(&self, slot: u16) -> bool {
+        ranges_contain(&self.paused_slots, slot)
+    }
+
+    pub fn set_import_cutover_pending(&mut self, is_pending: bool) {
+        self.is_import_cutover_pending = is_pending;
+    }
+
+    /// Returns true while the cutover of an import is proposed and its result is unknown.
+    pub fn is_import_cutover_pending(&self) -> bool {
+        self.is_import_cutover_pending
+    }
+
+    /// Returns true if a cutover is in progress in either direction. Writes that affect all keys, such as
+    /// `FLUSHALL`, must wait.
+    #[inline]
+    pub fn is_in_cutover(&self) -> bool {
+        self.is_import_cutover_pending || !self.paused_slots.is_empty()
+    }
+
+    // ---- postponed clients ----
+
+    #[inline]
+    pub fn record_postponed_client(&mut self) {
+        self.has_postponed_clients = true;
+    }
+
+    /// Returns true if a client was postponed since the last call.
+    pub fn take_has_postponed_clients(&mut self) -> bool {
+        std::mem::take(&mut self.has_postponed_clients)
+    }
+}

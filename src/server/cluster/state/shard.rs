@@ -1,0 +1,192 @@
+//! This node's role in its shard, and its progress in the shard's Raft log.
+
+use crate::propagation::{ReplOffset, SinkId};
+use aikv_cluster::raft_group::{ApplyTask, SnapshotSource};
+use aikv_sys::clock::MonoMs;
+use std::collections::VecDeque;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ShardRole {
+    /// Applies committed entries from the shard's Raft log.
+    Replica,
+    /// Serves clients as the primary.
+    Primary { term: u64 },
+    /// Primary with clients paused while leadership is transferred.
+    Transferring { term: u64 },
+}
+
+/// This node becomes primary in `term` once the proposal is applied.
+#[derive(Clone, Copy)]
+struct PendingPromotion {
+    term: u64,
+    proposal_id: u64,
+}
+
+/// The main thread's view of this node's member of the data group.
+pub struct ShardState {
+    member_id: u64,
+    role: ShardRole,
+    has_uncommitted_writes: bool,
+    pending_promotion: Option<PendingPromotion>,
+    leaderless_since: Option<MonoMs>,
+    sink: Option<SinkId>,
+    term_start_offset: ReplOffset,
+    /// Apply tasks from the Raft thread. They queue up while data is loading or a busy script is suspended.
+    apply_queue: VecDeque<ApplyTask>,
+    /// Index of the last applied Raft entry. `None` if the data has changed by other means since then.
+    applied_index: Option<u64>,
+}
+
+impl ShardState {
+    /// Creates the state of a replica that has applied nothing yet.
+    pub(super) fn new(member_id: u64) -> ShardState {
+        ShardState {
+            member_id,
+            role: ShardRole::Replica,
+            has_uncommitted_writes: false,
+            pending_promotion: None,
+            leaderless_since: None,
+            sink: None,
+            term_start_offset: ReplOffset(0),
+            apply_queue: VecDeque::new(),
+            applied_index: None,
+        }
+    }
+
+    /// Returns the Raft ID of the data group member whose data is in the keyspace.
+    pub fn member_id(&self) -> u64 {
+        self.member_id
+    }
+
+    /// Switches to the member of another shard. The queued tasks for the old member are obsolete.
+    pub fn switch_member(&mut self, member_id: u64) {
+        self.member_id = member_id;
+        self.applied_index = None;
+        self.apply_queue.clear();
+    }
+
+    // ---- role ----
+
+    /// Returns true if this node serves as primary. Returns false during a leadership transfer.
+    #[inline]
+    pub fn is_primary(&self) -> bool {
+        matches!(self.role, ShardRole::Primary { .. })
+    }
+
+    /// Returns the term in which this node is primary, including during a leadership transfer. Returns
+    /// `None` on a replica.
+    #[inline]
+    pub fn term(&self) -> Option<u64> {
+        match self.role {
+            ShardRole::Primary { term } | ShardRole::Transferring { term } => Some(term),
+            ShardRole::Replica => None,
+        }
+    }
+
+    pub(super) fn begin_promotion(&mut self, term: u64, proposal_id: u64) {
+        self.pending_promotion = Some(PendingPromotion { term, proposal_id });
+    }
+
+    /// Returns the term of the pending promotion, if it waits for the given proposal.
+    pub(super) fn promotion_term(&self, proposal_id: u64) -> Option<u64> {
+        self.pending_promotion
+            .filter(|pending| pending.proposal_id == proposal_id)
+            .map(|pending| pending.term)
+    }
+
+    pub(super) fn end_promotion(&mut self) {
+        self.pending_promotion = None;
+    }
+
+    pub fn is_promotion_pending(&self) -> bool {
+        self.pending_promotion.is_some()
+    }
+
+    /// Prepares a new term as primary. Writes from `offset` on reach the Raft log through `sink`.
+    pub fn begin_term(&mut self, sink: SinkId, offset: ReplOffset) {
+        self.sink = Some(sink);
+        self.term_start_offset = offset;
+        self.applied_index = None;
+    }
+
+    /// Starts serving as primary, after [`ShardState::begin_term`] or after a failed leadership transfer.
+    pub fn become_primary(&mut self, term: u64) {
+        self.role = ShardRole::Primary { term };
+        self.leaderless_since = None;
+        self.has_uncommitted_writes = false;
+    }
+
+    /// Stops serving while leadership is transferred.
+    pub fn begin_transfer(&mut self, term: u64) {
+        self.role = ShardRole::Transferring { term };
+    }
+
+    /// Becomes a replica. On a former primary, returns the sink, which the caller must close.
+    pub fn step_down(&mut self) -> Option<SinkId> {
+        self.has_uncommitted_writes |= self.term().is_some();
+        self.pending_promotion = None;
+        self.leaderless_since = None;
+        self.role = ShardRole::Replica;
+        self.sink.take()
+    }
+
+    /// Returns the replication stream sink that feeds the shard's Raft log. Only a primary has one.
+    #[inline]
+    pub fn sink(&self) -> Option<SinkId> {
+        self.sink
+    }
+
+    /// Returns the replication offset at which this node became primary.
+    pub fn term_start_offset(&self) -> ReplOffset {
+        self.term_start_offset
+    }
+
+    /// Returns true if this node was primary and may hold writes that its shard never committed. Replica
+    /// reads are not served until that is resolved.
+    #[inline]
+    pub fn has_uncommitted_writes(&self) -> bool {
+        self.has_uncommitted_writes
+    }
+
+    // ---- elections ----
+
+    /// Records that a request found the shard without a primary. Returns when the first such request arrived.
+    pub fn mark_leaderless(&mut self, now: MonoMs) -> MonoMs {
+        *self.leaderless_since.get_or_insert(now)
+    }
+
+    /// Returns when the first request arrived that found the shard without a primary.
+    pub fn leaderless_since(&self) -> Option<MonoMs> {
+        self.leaderless_since
+    }
+
+    pub(super) fn clear_leaderless(&mut self) {
+        self.leaderless_since = None;
+    }
+
+    // ---- applying the log ----
+
+    pub fn push_apply_task(&mut self, task: ApplyTask) {
+        if let ApplyTask::LoadSnapshot(_) = task {
+            // The snapshot supersedes these tasks, and an older snapshot file may already be deleted.
+            self.apply_queue.retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply(..)));
+        }
+        self.apply_queue.push_back(task);
+    }
+
+    pub fn pop_apply_task(&mut self) -> Option<ApplyTask> {
+        self.apply_queue.pop_front()
+    }
+
+    /// Records that the keyspace reflects the log up to `index`. Earlier local writes are then either
+    /// committed or replaced by a snapshot.
+    pub fn record_applied(&mut self, index: u64) {
+        self.applied_index = Some(index);
+        self.has_uncommitted_writes = false;
+    }
+
+    /// Returns the log position that a snapshot of the keyspace would have, or `None` if it is unknown.
+    pub fn snapshot_source(&self) -> Option<SnapshotSource> {
+        self.term().map(SnapshotSource::Primary).or(self.applied_index.map(SnapshotSource::Applied))
+    }
+}

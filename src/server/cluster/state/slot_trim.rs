@@ -1,0 +1,55 @@
+//! Slots that have migrated to another shard and whose remaining keys must be deleted here.
+
+use aikv_cluster::topology::Topology;
+use aikv_sys::util::hash_slot::SLOTS;
+
+/// The slots to trim. The local topology may be stale, so no key is deleted before a no-op proposal, the
+/// barrier, has been applied.
+#[derive(Default)]
+pub(super) struct SlotTrim {
+    slots: Vec<u16>,
+    /// Proposal ID of the barrier in flight.
+    barrier_id: Option<u64>,
+}
+
+impl SlotTrim {
+    pub fn slots(&self) -> &[u16] {
+        &self.slots
+    }
+
+    pub fn set_slots(&mut self, slots: Vec<u16>) {
+        self.slots = slots;
+    }
+
+    pub fn take_slots(&mut self) -> Vec<u16> {
+        std::mem::take(&mut self.slots)
+    }
+
+    /// Updates the slots for a topology change that leaves this node in the same shard.
+    pub fn on_topology_change(&mut self, old: &Topology, new: &Topology, shard_id: u64) {
+        let was_owned = |slot: &u16| old.slot_owners[usize::from(*slot)] == shard_id;
+        let is_migrated = |slot: &u16| new.can_trim_slot(*slot, shard_id);
+        self.slots.extend((0..SLOTS).filter(was_owned).filter(is_migrated));
+        // Also trim the keys received by an import that has been aborted.
+        let needs_trim = |slot: &u16| is_migrated(slot) && !new.is_migrating_to(*slot, shard_id);
+        let old_imports = old.active_migrations().filter(|migration| migration.target.0 == shard_id);
+        self.slots.extend(old_imports.flat_map(|migration| migration.iter_slots()).filter(needs_trim));
+        self.slots.retain(needs_trim);
+        self.slots.sort_unstable();
+        self.slots.dedup();
+    }
+
+    /// Returns true if there are slots to trim and no barrier is in flight.
+    pub fn needs_barrier(&self) -> bool {
+        !self.slots.is_empty() && self.barrier_id.is_none()
+    }
+
+    pub fn begin_barrier(&mut self, proposal_id: u64) {
+        self.barrier_id = Some(proposal_id);
+    }
+
+    /// Ends the barrier and returns true, if it is the given proposal.
+    pub fn end_barrier(&mut self, proposal_id: u64) -> bool {
+        self.barrier_id.take_if(|id| *id == proposal_id).is_some()
+    }
+}
