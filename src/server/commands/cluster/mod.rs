@@ -19,7 +19,7 @@ use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 use crate::server::cluster::state::ClusterState;
-use crate::server::{ServerCtx, ServerFn, ServerHandler};
+use crate::server::{ServerCtx, ServerHandler};
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
 const TOPOLOGY_READ: Flags = Flags::STALE;
@@ -33,73 +33,46 @@ const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 /// Defaults shared by all specs in this file.
 const CLUSTER: Spec = Spec { group: "cluster", since: "3.0.0", ..SPEC };
 
-const fn command_spec(
-    name: &'static str,
-    arity: i32,
-    flags: Flags,
-    usage: &'static str,
-    summary: &'static str,
-    run: ServerFn,
-) -> (Spec, ServerHandler) {
-    (Spec { name, arity, flags, usage, summary, ..CLUSTER }, ServerHandler::Server(run))
-}
-
-/// Sets the version that introduced the command.
-const fn since(version: &'static str, (spec, handler): (Spec, ServerHandler)) -> (Spec, ServerHandler) {
-    (Spec { since: version, ..spec }, handler)
-}
-
-/// Sets the command tips.
-const fn with_tips(
-    with_tips: &'static [&'static str],
-    (spec, handler): (Spec, ServerHandler),
-) -> (Spec, ServerHandler) {
-    (Spec { tips: with_tips, ..spec }, handler)
-}
-
-/// Sets the documented time complexity.
-const fn with_complexity(
-    complexity: &'static str,
-    (spec, handler): (Spec, ServerHandler),
-) -> (Spec, ServerHandler) {
-    (Spec { complexity, ..spec }, handler)
-}
-
-/// Marks the command as deprecated.
-const fn deprecated(
-    since: &'static str,
-    replaced_by: &'static str,
-    (spec, handler): (Spec, ServerHandler),
-) -> (Spec, ServerHandler) {
-    (Spec { deprecated: Some(Deprecated { since, replaced_by }), ..spec }, handler)
-}
-
-/// Puts the command in the `@connection` ACL category.
-const fn connection_category((spec, handler): (Spec, ServerHandler)) -> (Spec, ServerHandler) {
-    (Spec { acl: Acl::CONNECTION, ..spec }, handler)
-}
-
 const O_SLOTS: &str = "O(N) where N is the number of slots specified.";
 const O_NODES: &str = "O(N) where N is the number of nodes.";
 
 pub const COMMANDS: &[(Spec, ServerHandler)] = &[
-    connection_category(command_spec(
-        "asking",
-        1,
-        Flags::FAST,
-        "",
-        "Marks the next command as following an ASK redirect.",
-        asking,
-    )),
-    connection_category(command_spec(
-        "readonly",
-        1,
-        CLIENT,
-        "",
-        "Allows the connection to read from a cluster replica.",
-        readonly,
-    )),
-    connection_category(command_spec("readwrite", 1, CLIENT, "", "Reverts READONLY.", readwrite)),
+    (
+        Spec {
+            name: "asking",
+            arity: 1,
+            flags: Flags::FAST,
+            acl: Acl::CONNECTION,
+            usage: "",
+            summary: "Marks the next command as following an ASK redirect.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(asking),
+    ),
+    (
+        Spec {
+            name: "readonly",
+            arity: 1,
+            flags: CLIENT,
+            acl: Acl::CONNECTION,
+            usage: "",
+            summary: "Allows the connection to read from a cluster replica.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(readonly),
+    ),
+    (
+        Spec {
+            name: "readwrite",
+            arity: 1,
+            flags: CLIENT,
+            acl: Acl::CONNECTION,
+            usage: "",
+            summary: "Reverts READONLY.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(readwrite),
+    ),
     (
         Spec {
             name: "cluster",
@@ -111,402 +84,437 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         },
         ServerHandler::Container,
     ),
-    with_complexity(
-        O_SLOTS,
-        command_spec(
-            "cluster|addslots",
-            -3,
-            TOPOLOGY_WRITE,
-            "slot [slot ...]",
-            "Assigns hash slots to this node.",
-            admin::add_slots,
-        ),
+    (
+        Spec {
+            name: "cluster|addslots",
+            arity: -3,
+            flags: TOPOLOGY_WRITE,
+            usage: "slot [slot ...]",
+            summary: "Assigns hash slots to this node.",
+            complexity: O_SLOTS,
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::add_slots),
     ),
-    with_complexity(
-        O_SLOTS,
-        since(
-            "7.0.0",
-            command_spec(
-                "cluster|addslotsrange",
-                -4,
-                TOPOLOGY_WRITE,
-                "start-slot end-slot [start-slot end-slot ...]",
-                "Assigns ranges of hash slots to this node.",
-                admin::add_ranges,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|addslotsrange",
+            arity: -4,
+            flags: TOPOLOGY_WRITE,
+            since: "7.0.0",
+            usage: "start-slot end-slot [start-slot end-slot ...]",
+            summary: "Assigns ranges of hash slots to this node.",
+            complexity: O_SLOTS,
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::add_ranges),
     ),
-    with_tips(
-        NONDETERMINISTIC,
-        command_spec(
-            "cluster|bumpepoch",
-            2,
-            TOPOLOGY_WRITE,
-            "",
-            "Returns the config epoch unchanged.",
-            admin::bump_epoch,
-        ),
+    (
+        Spec {
+            name: "cluster|bumpepoch",
+            arity: 2,
+            flags: TOPOLOGY_WRITE,
+            usage: "",
+            summary: "Returns the config epoch unchanged.",
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::bump_epoch),
     ),
-    since(
-        "valkey 9.0.0",
-        command_spec(
-            "cluster|cancelslotmigrations",
-            2,
-            TOPOLOGY_WRITE,
-            "",
-            "Cancels the atomic slot migrations from this shard.",
-            migration::cancel_migrations,
-        ),
+    (
+        Spec {
+            name: "cluster|cancelslotmigrations",
+            arity: 2,
+            flags: TOPOLOGY_WRITE,
+            since: "valkey 9.0.0",
+            usage: "",
+            summary: "Cancels the atomic slot migrations from this shard.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(migration::cancel_migrations),
     ),
-    with_complexity(
-        "O(N) where N is the number of failure reports.",
-        with_tips(
-            NONDETERMINISTIC,
-            command_spec(
-                "cluster|count-failure-reports",
-                3,
-                ADMIN,
-                "node-id",
-                "Returns 1 if a node is marked as failed, and 0 otherwise.",
-                info::failure_reports,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|count-failure-reports",
+            arity: 3,
+            flags: ADMIN,
+            usage: "node-id",
+            summary: "Returns 1 if a node is marked as failed, and 0 otherwise.",
+            complexity: "O(N) where N is the number of failure reports.",
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::failure_reports),
     ),
-    command_spec(
-        "cluster|countkeysinslot",
-        3,
-        TOPOLOGY_READ,
-        "slot",
-        "Counts the keys in a slot.",
-        info::count_keys_in_slot,
+    (
+        Spec {
+            name: "cluster|countkeysinslot",
+            arity: 3,
+            flags: TOPOLOGY_READ,
+            usage: "slot",
+            summary: "Counts the keys in a slot.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::count_keys_in_slot),
     ),
-    with_complexity(
-        O_SLOTS,
-        command_spec(
-            "cluster|delslots",
-            -3,
-            TOPOLOGY_WRITE,
-            "slot [slot ...]",
-            "Unassigns hash slots.",
-            admin::remove_slots,
-        ),
+    (
+        Spec {
+            name: "cluster|delslots",
+            arity: -3,
+            flags: TOPOLOGY_WRITE,
+            usage: "slot [slot ...]",
+            summary: "Unassigns hash slots.",
+            complexity: O_SLOTS,
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::remove_slots),
     ),
-    with_complexity(
-        O_SLOTS,
-        since(
-            "7.0.0",
-            command_spec(
-                "cluster|delslotsrange",
-                -4,
-                TOPOLOGY_WRITE,
-                "start-slot end-slot [start-slot end-slot ...]",
-                "Unassigns ranges of hash slots.",
-                admin::remove_ranges,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|delslotsrange",
+            arity: -4,
+            flags: TOPOLOGY_WRITE,
+            since: "7.0.0",
+            usage: "start-slot end-slot [start-slot end-slot ...]",
+            summary: "Unassigns ranges of hash slots.",
+            complexity: O_SLOTS,
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::remove_ranges),
     ),
-    command_spec(
-        "cluster|failover",
-        -2,
-        TOPOLOGY_WRITE,
-        "[FORCE | TAKEOVER]",
-        "Promotes a replica to primary of its shard.",
-        admin::failover,
+    (
+        Spec {
+            name: "cluster|failover",
+            arity: -2,
+            flags: TOPOLOGY_WRITE,
+            usage: "[FORCE | TAKEOVER]",
+            summary: "Promotes a replica to primary of its shard.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::failover),
     ),
-    command_spec(
-        "cluster|flushslots",
-        2,
-        TOPOLOGY_WRITE,
-        "",
-        "Unassigns all slots of this node.",
-        admin::flush_slots,
+    (
+        Spec {
+            name: "cluster|flushslots",
+            arity: 2,
+            flags: TOPOLOGY_WRITE,
+            usage: "",
+            summary: "Unassigns all slots of this node.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::flush_slots),
     ),
-    command_spec(
-        "cluster|forget",
-        3,
-        TOPOLOGY_WRITE,
-        "node-id",
-        "Removes a node from the cluster.",
-        admin::forget,
+    (
+        Spec {
+            name: "cluster|forget",
+            arity: 3,
+            flags: TOPOLOGY_WRITE,
+            usage: "node-id",
+            summary: "Removes a node from the cluster.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::forget),
     ),
-    with_complexity(
-        "O(N) where N is the number of keys requested.",
-        with_tips(
-            NONDETERMINISTIC,
-            command_spec(
-                "cluster|getkeysinslot",
-                4,
-                TOPOLOGY_READ,
-                "slot count",
-                "Returns the names of keys in a hash slot.",
-                info::get_keys_in_slot,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|getkeysinslot",
+            arity: 4,
+            flags: TOPOLOGY_READ,
+            usage: "slot count",
+            summary: "Returns the names of keys in a hash slot.",
+            complexity: "O(N) where N is the number of keys requested.",
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::get_keys_in_slot),
     ),
-    since(
-        "valkey 9.0.0",
-        with_tips(
-            NONDETERMINISTIC,
-            command_spec(
-                "cluster|getslotmigrations",
-                2,
-                TOPOLOGY_READ,
-                "",
-                "Lists the atomic slot migrations to and from this shard.",
-                migration::get_migrations,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|getslotmigrations",
+            arity: 2,
+            flags: TOPOLOGY_READ,
+            since: "valkey 9.0.0",
+            usage: "",
+            summary: "Lists the atomic slot migrations to and from this shard.",
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(migration::get_migrations),
     ),
-    since("5.0.0", command_spec("cluster|help", 2, LOADING, "", "Describes the subcommands.", info::help)),
-    command_spec(
-        "cluster|invite",
-        -5,
-        TOPOLOGY_WRITE.with(Flags::SENSITIVE),
-        "node key nodes [map]",
-        "Internal command that nodes send to each other during CLUSTER MEET.",
-        admin::invite,
+    (
+        Spec {
+            name: "cluster|help",
+            arity: 2,
+            flags: LOADING,
+            since: "5.0.0",
+            usage: "",
+            summary: "Describes the subcommands.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::help),
     ),
-    with_tips(
-        NONDETERMINISTIC,
-        command_spec("cluster|info", 2, TOPOLOGY_READ, "", "Returns the state of the cluster.", info::info),
+    (
+        Spec {
+            name: "cluster|invite",
+            arity: -5,
+            flags: TOPOLOGY_WRITE.with(Flags::SENSITIVE),
+            usage: "node key nodes [map]",
+            summary: "Internal command that nodes send to each other during CLUSTER MEET.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::invite),
     ),
-    with_complexity(
-        "O(N) where N is the length of the key.",
-        command_spec(
-            "cluster|keyslot",
-            3,
-            TOPOLOGY_READ,
-            "key",
-            "Returns the hash slot of a key.",
-            info::key_slot,
-        ),
+    (
+        Spec {
+            name: "cluster|info",
+            arity: 2,
+            flags: TOPOLOGY_READ,
+            usage: "",
+            summary: "Returns the state of the cluster.",
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::info),
     ),
-    with_complexity(
-        O_NODES,
-        since(
-            "7.0.0",
-            with_tips(
-                NONDETERMINISTIC,
-                command_spec(
-                    "cluster|links",
-                    2,
-                    TOPOLOGY_READ,
-                    "",
-                    "Lists the links to other nodes.",
-                    info::links,
-                ),
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|keyslot",
+            arity: 3,
+            flags: TOPOLOGY_READ,
+            usage: "key",
+            summary: "Returns the hash slot of a key.",
+            complexity: "O(N) where N is the length of the key.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::key_slot),
     ),
-    command_spec(
-        "cluster|meet",
-        -4,
-        TOPOLOGY_WRITE,
-        "ip port [cluster-bus-port]",
-        "Joins this node and another node into one cluster.",
-        admin::meet,
+    (
+        Spec {
+            name: "cluster|links",
+            arity: 2,
+            flags: TOPOLOGY_READ,
+            since: "7.0.0",
+            usage: "",
+            summary: "Lists the links to other nodes.",
+            complexity: O_NODES,
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::links),
     ),
-    with_complexity(
-        O_SLOTS,
-        since(
-            "valkey 9.0.0",
-            command_spec(
-                "cluster|migrateslots",
-                -7,
-                TOPOLOGY_WRITE,
-                "SLOTSRANGE start-slot end-slot [start-slot end-slot ...] NODE node-id",
-                "Atomically migrates hash slots to another shard.",
-                migration::migrate_slots,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|meet",
+            arity: -4,
+            flags: TOPOLOGY_WRITE,
+            usage: "ip port [cluster-bus-port]",
+            summary: "Joins this node and another node into one cluster.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::meet),
     ),
-    with_complexity(
-        O_SLOTS,
-        since(
-            "8.4.0",
-            command_spec(
-                "cluster|migration",
-                -4,
-                TOPOLOGY_WRITE,
-                "<IMPORT start-slot end-slot [start-slot end-slot ...] | CANCEL <ID task-id | ALL> | \
+    (
+        Spec {
+            name: "cluster|migrateslots",
+            arity: -7,
+            flags: TOPOLOGY_WRITE,
+            since: "valkey 9.0.0",
+            usage: "SLOTSRANGE start-slot end-slot [start-slot end-slot ...] NODE node-id",
+            summary: "Atomically migrates hash slots to another shard.",
+            complexity: O_SLOTS,
+            ..CLUSTER
+        },
+        ServerHandler::Server(migration::migrate_slots),
+    ),
+    (
+        Spec {
+            name: "cluster|migration",
+            arity: -4,
+            flags: TOPOLOGY_WRITE,
+            since: "8.4.0",
+            usage: "<IMPORT start-slot end-slot [start-slot end-slot ...] | CANCEL <ID task-id | ALL> | \
                  STATUS <ID task-id | ALL>>",
-                "Starts, cancels or lists atomic slot migrations.",
-                migration::migration_command,
-            ),
-        ),
+            summary: "Starts, cancels or lists atomic slot migrations.",
+            complexity: O_SLOTS,
+            ..CLUSTER
+        },
+        ServerHandler::Server(migration::migration_command),
     ),
-    command_spec("cluster|myid", 2, TOPOLOGY_READ, "", "Returns the ID of this node.", info::my_id),
-    since(
-        "7.2.0",
-        with_tips(
-            NONDETERMINISTIC,
-            command_spec(
-                "cluster|myshardid",
-                2,
-                TOPOLOGY_READ,
-                "",
-                "Returns this node's shard ID.",
-                info::my_shard_id,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|myid",
+            arity: 2,
+            flags: TOPOLOGY_READ,
+            usage: "",
+            summary: "Returns the ID of this node.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::my_id),
     ),
-    with_complexity(
-        O_NODES,
-        with_tips(
-            NONDETERMINISTIC,
-            command_spec(
-                "cluster|nodes",
-                2,
-                TOPOLOGY_READ,
-                "",
-                "Lists all nodes and their slots.",
-                info::nodes,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|myshardid",
+            arity: 2,
+            flags: TOPOLOGY_READ,
+            since: "7.2.0",
+            usage: "",
+            summary: "Returns this node's shard ID.",
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::my_shard_id),
     ),
-    with_complexity(
-        O_NODES,
-        since(
-            "5.0.0",
-            with_tips(
-                NONDETERMINISTIC,
-                command_spec(
-                    "cluster|replicas",
-                    3,
-                    ADMIN,
-                    "node-id",
-                    "Lists the replicas of a primary.",
-                    info::replicas,
-                ),
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|nodes",
+            arity: 2,
+            flags: TOPOLOGY_READ,
+            usage: "",
+            summary: "Lists all nodes and their slots.",
+            complexity: O_NODES,
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::nodes),
     ),
-    command_spec(
-        "cluster|replicate",
-        3,
-        TOPOLOGY_WRITE,
-        "node-id",
-        "Makes this node a replica of a primary.",
-        admin::replicate,
+    (
+        Spec {
+            name: "cluster|replicas",
+            arity: 3,
+            flags: ADMIN,
+            since: "5.0.0",
+            usage: "node-id",
+            summary: "Lists the replicas of a primary.",
+            complexity: O_NODES,
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::replicas),
     ),
-    with_complexity(
-        O_NODES,
-        command_spec(
-            "cluster|reset",
-            -2,
-            Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE),
-            "[HARD | SOFT]",
-            "Resets this node to an empty single-node cluster.",
-            admin::reset,
-        ),
+    (
+        Spec {
+            name: "cluster|replicate",
+            arity: 3,
+            flags: TOPOLOGY_WRITE,
+            usage: "node-id",
+            summary: "Makes this node a replica of a primary.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::replicate),
     ),
-    command_spec(
-        "cluster|saveconfig",
-        2,
-        TOPOLOGY_WRITE,
-        "",
-        "Does nothing, because the cluster state is always on disk.",
-        admin::save_config,
+    (
+        Spec {
+            name: "cluster|reset",
+            arity: -2,
+            flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE),
+            usage: "[HARD | SOFT]",
+            summary: "Resets this node to an empty single-node cluster.",
+            complexity: O_NODES,
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::reset),
     ),
-    command_spec(
-        "cluster|set-config-epoch",
-        3,
-        TOPOLOGY_WRITE,
-        "config-epoch",
-        "Accepted on a new node for compatibility; has no effect.",
-        admin::set_epoch,
+    (
+        Spec {
+            name: "cluster|saveconfig",
+            arity: 2,
+            flags: TOPOLOGY_WRITE,
+            usage: "",
+            summary: "Does nothing, because the cluster state is always on disk.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::save_config),
     ),
-    command_spec(
-        "cluster|setslot",
-        -4,
-        TOPOLOGY_WRITE,
-        "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>",
-        "Sets the state or the owner of a slot.",
-        admin::set_slot,
+    (
+        Spec {
+            name: "cluster|set-config-epoch",
+            arity: 3,
+            flags: TOPOLOGY_WRITE,
+            usage: "config-epoch",
+            summary: "Accepted on a new node for compatibility; has no effect.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::set_epoch),
     ),
-    with_complexity(
-        O_NODES,
-        since(
-            "7.0.0",
-            with_tips(
-                NONDETERMINISTIC,
-                command_spec(
-                    "cluster|shards",
-                    2,
-                    LOADING,
-                    "",
-                    "Lists the shards and their nodes.",
-                    info::shards,
-                ),
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|setslot",
+            arity: -4,
+            flags: TOPOLOGY_WRITE,
+            usage: "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>",
+            summary: "Sets the state or the owner of a slot.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::set_slot),
     ),
-    deprecated(
-        "5.0.0",
-        "`CLUSTER REPLICAS`",
-        with_complexity(
-            O_NODES,
-            with_tips(
-                NONDETERMINISTIC,
-                command_spec(
-                    "cluster|slaves",
-                    3,
-                    ADMIN,
-                    "node-id",
-                    "Lists the replicas of a primary (deprecated name).",
-                    info::replicas,
-                ),
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|shards",
+            arity: 2,
+            flags: LOADING,
+            since: "7.0.0",
+            usage: "",
+            summary: "Lists the shards and their nodes.",
+            complexity: O_NODES,
+            tips: NONDETERMINISTIC,
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::shards),
     ),
-    with_complexity(
-        "O(N) where N is the number of slots, or O(N*log(N)) with ORDERBY.",
-        since(
-            "8.2.0",
-            with_tips(
-                &["nondeterministic_output", "request_policy:all_shards"],
-                command_spec(
-                    "cluster|slot-stats",
-                    -4,
-                    LOADING,
-                    "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>",
-                    "Returns key counts and usage statistics per hash slot.",
-                    slot_stats::slot_stats,
-                ),
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|slaves",
+            arity: 3,
+            flags: ADMIN,
+            usage: "node-id",
+            summary: "Lists the replicas of a primary (deprecated name).",
+            complexity: O_NODES,
+            tips: NONDETERMINISTIC,
+            deprecated: Some(Deprecated { since: "5.0.0", replaced_by: "`CLUSTER REPLICAS`" }),
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::replicas),
     ),
-    deprecated(
-        "7.0.0",
-        "`CLUSTER SHARDS`",
-        with_complexity(
-            O_NODES,
-            with_tips(
-                NONDETERMINISTIC,
-                command_spec(
-                    "cluster|slots",
-                    2,
-                    LOADING,
-                    "",
-                    "Lists the slots and their nodes.",
-                    info::slots,
-                ),
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|slot-stats",
+            arity: -4,
+            flags: LOADING,
+            since: "8.2.0",
+            usage: "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>",
+            summary: "Returns key counts and usage statistics per hash slot.",
+            complexity: "O(N) where N is the number of slots, or O(N*log(N)) with ORDERBY.",
+            tips: &["nondeterministic_output", "request_policy:all_shards"],
+            ..CLUSTER
+        },
+        ServerHandler::Server(slot_stats::slot_stats),
     ),
-    with_complexity(
-        O_SLOTS,
-        since(
-            "8.4.0",
-            command_spec(
-                "cluster|trimslots",
-                -6,
-                TOPOLOGY_WRITE.with(Flags::WRITE),
-                "RANGES numranges start-slot end-slot [start-slot end-slot ...]",
-                "Deletes the keys in hash slots that this node does not serve.",
-                migration::trim_slots,
-            ),
-        ),
+    (
+        Spec {
+            name: "cluster|slots",
+            arity: 2,
+            flags: LOADING,
+            usage: "",
+            summary: "Lists the slots and their nodes.",
+            complexity: O_NODES,
+            tips: NONDETERMINISTIC,
+            deprecated: Some(Deprecated { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
+            ..CLUSTER
+        },
+        ServerHandler::Server(info::slots),
+    ),
+    (
+        Spec {
+            name: "cluster|trimslots",
+            arity: -6,
+            flags: TOPOLOGY_WRITE.with(Flags::WRITE),
+            since: "8.4.0",
+            usage: "RANGES numranges start-slot end-slot [start-slot end-slot ...]",
+            summary: "Deletes the keys in hash slots that this node does not serve.",
+            complexity: O_SLOTS,
+            ..CLUSTER
+        },
+        ServerHandler::Server(migration::trim_slots),
     ),
 ];
 
