@@ -129,7 +129,7 @@ impl World {
         self.ops.push(Op { key, append, began: self.now, ended: u64::MAX, reply: None });
         let op = self.ops.len() - 1;
         self.workers[worker].op = Some(op);
-        self.schedule(CLIENT_TIMEOUT_US, SimEvent::OpTimeout(worker, op));
+        self.schedule(CLIENT_TIMEOUT_US, SimEvent::OpTimeout { worker, op });
         self.send_op(worker, false);
     }
 
@@ -204,7 +204,7 @@ impl World {
                     let to = parts[2].rsplit_once(':').and_then(|(host, _)| self.node_at(host));
                     let to = to.unwrap_or_else(|| panic!("{error}: unknown node"));
                     let previous = self.workers[worker].owners.insert(key, to);
-                    self.schedule(200, SimEvent::RetryOp(worker, op, asking));
+                    self.schedule(200, SimEvent::RetryOp { worker, op, asking });
                     if let Some(previous) = previous.filter(|_| asking) {
                         // ASK redirects only this request. The slot still belongs to the previous node.
                         self.owner_before_ask.insert(worker, (key, previous));
@@ -216,7 +216,7 @@ impl World {
                 }
                 self.workers[worker].owners.remove(&key);
                 let after = 2_000 + self.rng.below(10_000);
-                self.schedule(after, SimEvent::RetryOp(worker, op, false));
+                self.schedule(after, SimEvent::RetryOp { worker, op, asking: false });
             }
             other => drop(self.failure.get_or_insert(format!("unexpected reply from node {idx}: {other:?}"))),
         }
@@ -236,7 +236,8 @@ impl World {
         let Some(op) = self.workers[worker].op.take() else { return };
         self.stats.succeeded += u64::from(matches!(reply, Reply::Done | Reply::Value(_)));
         self.stats.unknown += u64::from(reply == Reply::Unknown);
-        (self.ops[op].ended, self.ops[op].reply) = (self.now, Some(reply));
+        self.ops[op].ended = self.now;
+        self.ops[op].reply = Some(reply);
         let after = 3_000 + self.rng.below(12_000);
         self.schedule(after, SimEvent::StartOp(worker));
     }

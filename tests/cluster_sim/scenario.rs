@@ -138,7 +138,7 @@ pub fn run_merge_with_partition(seed: u64) -> Result<SimStats, String> {
         (0..size).for_each(|idx| world(|world| world.boot(idx)));
         make_clusters(config, size)?;
         step_until(Duration::from_secs(2), || false);
-        (size - 2..size).for_each(|idx| world(|world| world.isolate(idx, true, true)));
+        (size - 2..size).for_each(|idx| world(|world| world.isolate(idx, Direction::Both)));
         let conn_id = send_command(1, &["CLUSTER", "MEET", &host(0), &PORT.to_string()]);
         step_until(Duration::from_millis(1_200), || false);
         world(World::heal);
@@ -562,6 +562,14 @@ impl Operator {
 
 // ---- faults ----
 
+/// Which of an isolated node's messages are dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Incoming,
+    Outgoing,
+    Both,
+}
+
 impl World {
     /// Returns the newest topology that any running node has.
     fn newest_topology(&self) -> Option<Arc<Topology>> {
@@ -593,9 +601,9 @@ impl World {
         let kind = self.rng.below(20);
         self.log_trace(|| format!("fault {kind} for node {victim}"));
         match kind {
-            0 | 1 => self.isolate(victim, true, true),
-            2 => self.isolate(victim, true, false),
-            3 => self.isolate(victim, false, true),
+            0 | 1 => self.isolate(victim, Direction::Both),
+            2 => self.isolate(victim, Direction::Incoming),
+            3 => self.isolate(victim, Direction::Outgoing),
             4 => {
                 let side = self.rng.next_u64();
                 for (a, b) in (0..size).flat_map(|a| (0..size).map(move |b| (a, b))) {
@@ -642,12 +650,12 @@ impl World {
         self.schedule(after, SimEvent::Boot(idx));
     }
 
-    fn isolate(&mut self, idx: usize, drop_incoming: bool, drop_outgoing: bool) {
+    fn isolate(&mut self, idx: usize, direction: Direction) {
         for other in (0..self.nodes.len()).filter(|other| *other != idx) {
-            if drop_outgoing {
+            if direction != Direction::Incoming {
                 self.network.cut_links.insert((idx, other));
             }
-            if drop_incoming {
+            if direction != Direction::Outgoing {
                 self.network.cut_links.insert((other, idx));
             }
         }

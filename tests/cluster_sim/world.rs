@@ -45,9 +45,7 @@ pub enum SimEvent {
     Tick(usize, u64),
     DiskDone(usize, u64),
     Fsync(usize, u64),
-    /// A snapshot transfer ended. The last field is the sending member, the receiving member and the success
-    /// flag.
-    SnapshotSent(usize, u64, (u64, u64, bool)),
+    SnapshotSent(usize, u64, SnapshotReport),
     /// `(receiver, sender_node_id, message)`: a cluster message arrives.
     Deliver(usize, String, Box<ClusterMessage>),
     /// `(conn_id, bytes)`: request bytes reach the server.
@@ -60,12 +58,26 @@ pub enum SimEvent {
     ServerClosed(u64),
     /// `(worker)`: the worker starts its next operation.
     StartOp(usize),
-    /// `(worker, op, asking)`: the worker resends an operation, after ASKING if the flag is set.
-    RetryOp(usize, usize, bool),
-    /// `(worker, op)`: the timeout of an operation expires.
-    OpTimeout(usize, usize),
+    /// The worker resends an operation, after ASKING if `asking` is set.
+    RetryOp {
+        worker: usize,
+        op: usize,
+        asking: bool,
+    },
+    /// The timeout of an operation expires.
+    OpTimeout {
+        worker: usize,
+        op: usize,
+    },
     Fault,
     Boot(usize),
+}
+
+/// The result of a snapshot transfer between two members.
+pub struct SnapshotReport {
+    from: u64,
+    to: u64,
+    succeeded: bool,
 }
 
 /// The client side of a connection.
@@ -91,7 +103,7 @@ pub struct Connection {
 }
 
 enum DiskJob {
-    Write(u64, u64, MemberKind, Box<WalBatch>),
+    Write { group: u64, member: u64, kind: MemberKind, batch: Box<WalBatch> },
     Drop(u64),
 }
 
@@ -110,8 +122,12 @@ struct Disk {
     free_at: u64,
 }
 
-/// A written WAL batch: member ID, ready number, and the `(group_id, message)` pairs that waited for it.
-type WrittenBatch = (u64, u64, Vec<(u64, RaftMessage)>);
+struct WrittenBatch {
+    member: u64,
+    ready_number: u64,
+    /// The messages that waited for the batch, each with its group ID.
+    messages: Vec<(u64, RaftMessage)>,
+}
 
 /// A simulated machine with one server process.
 pub struct SimNode {
@@ -131,7 +147,7 @@ pub struct SimNode {
     inbox: Vec<(String, ClusterMessage)>,
     cluster_requests: Vec<ClusterRequest>,
     written: Vec<WrittenBatch>,
-    snapshot_reports: Vec<(u64, u64, bool)>,
+    snapshot_reports: Vec<SnapshotReport>,
     tick_due: bool,
     raft_scheduled: bool,
     /// When the main thread's next iteration is scheduled.
@@ -351,7 +367,8 @@ impl World {
             return;
         }
         let lost_power = std::mem::take(&mut node.lost_power);
-        (node.up, node.incarnation) = (true, node.incarnation + 1);
+        node.up = true;
+        node.incarnation += 1;
         let mut members = Vec::new();
         for (member, stored) in &mut node.disk.members {
             stored.written.lost_tail |= lost_power;
@@ -409,11 +426,19 @@ impl World {
         }
         let node = &mut self.nodes[idx];
         node.disk.queue.clear();
-        (node.up, node.server, node.raft) = (false, None, None);
+        node.up = false;
+        node.server = None;
+        node.raft = None;
         node.input = LoopInput::default();
-        (node.inbox, node.cluster_requests, node.written, node.snapshot_reports) = Default::default();
-        (node.raft_scheduled, node.main_due_at, node.tick_due) = (false, u64::MAX, false);
-        (node.paused_until, node.busy_until) = (0, 0);
+        node.inbox.clear();
+        node.cluster_requests.clear();
+        node.written.clear();
+        node.snapshot_reports.clear();
+        node.raft_scheduled = false;
+        node.main_due_at = u64::MAX;
+        node.tick_due = false;
+        node.paused_until = 0;
+        node.busy_until = 0;
         let broken: Vec<u64> =
             self.connections.iter().filter(|(_, c)| c.to == idx).map(|(conn_id, _)| *conn_id).collect();
         broken.into_iter().for_each(|conn_id| self.schedule(100, SimEvent::ServerClosed(conn_id)));
@@ -432,7 +457,8 @@ impl World {
         for stored in node.disk.members.values_mut() {
             if everysec {
                 let state = &stored.written.hard_state;
-                (stored.synced.hard_state.term, stored.synced.hard_state.vote) = (state.term, state.vote);
+                stored.synced.hard_state.term = state.term;
+                stored.synced.hard_state.vote = state.vote;
                 stored.written = stored.synced.clone();
             }
         }
@@ -466,8 +492,11 @@ impl World {
         }
         let node = &mut self.nodes[idx];
         node.disk.free_at = 0;
-        (node.paused_until, node.busy_until, node.slow_disk_until) = (0, 0, 0);
-        (node.raft_scheduled, node.main_due_at) = (false, u64::MAX);
+        node.paused_until = 0;
+        node.busy_until = 0;
+        node.slow_disk_until = 0;
+        node.raft_scheduled = false;
+        node.main_due_at = u64::MAX;
         self.wake_raft_thread(idx, 0);
         self.wake_main_thread(idx, 0);
     }
@@ -537,9 +566,9 @@ impl World {
             NetOp::StartRaftThread(params) => {
                 let node = &mut self.nodes[idx];
                 node.status = params.raft_status;
-                for RecoveredMember { group_id: group, member_id: member, kind, log } in params.recovered {
-                    let stored = MemberDisk { group, kind, written: log.clone(), synced: log };
-                    node.disk.members.entry(member).or_insert(stored);
+                for RecoveredMember { group_id, member_id, kind, log } in params.recovered {
+                    let stored = MemberDisk { group: group_id, kind, written: log.clone(), synced: log };
+                    node.disk.members.entry(member_id).or_insert(stored);
                 }
                 node.raft = Some(params.multi_raft);
                 let incarnation = node.incarnation;
@@ -584,14 +613,14 @@ impl World {
         for (from, message) in std::mem::take(&mut node.inbox) {
             raft.handle_message(&from, message, &mut ready);
         }
-        for (member, ready_number, messages) in std::mem::take(&mut node.written) {
+        for WrittenBatch { member, ready_number, messages } in std::mem::take(&mut node.written) {
             raft.on_persisted(member, ready_number, &mut ready);
             messages.into_iter().for_each(|(group, envelope)| raft.route(group, envelope, &mut ready));
         }
         for cluster_request in std::mem::take(&mut node.cluster_requests) {
             raft.handle_request(cluster_request, &mut ready);
         }
-        for (from, to, succeeded) in std::mem::take(&mut node.snapshot_reports) {
+        for SnapshotReport { from, to, succeeded } in std::mem::take(&mut node.snapshot_reports) {
             raft.report_snapshot(from, to, succeeded, &mut ready);
         }
         if std::mem::take(&mut node.tick_due) {
@@ -612,7 +641,7 @@ impl World {
         }
         for (group, member, kind, batch) in ready.wal_batches {
             self.stats.snapshots += u64::from(batch.snapshot.is_some() && !is_meta_group(group));
-            self.queue_for_disk(idx, DiskJob::Write(group, member, kind, Box::new(batch)));
+            self.queue_for_disk(idx, DiskJob::Write { group, member, kind, batch: Box::new(batch) });
         }
         ready
             .dropped_members
@@ -628,7 +657,7 @@ impl World {
     // ---- disks ----
 
     fn queue_for_disk(&mut self, idx: usize, job: DiskJob) {
-        let quick = self.everysec && !matches!(&job, DiskJob::Write(_, _, _, batch) if batch.must_sync);
+        let quick = self.everysec && !matches!(&job, DiskJob::Write { batch, .. } if batch.must_sync);
         let mut latency = if quick { 10 } else { 60 + self.rng.below(300) };
         if self.nodes[idx].slow_disk_until > self.now {
             latency += self.rng.below(100_000);
@@ -652,7 +681,7 @@ impl World {
         match node.disk.queue.pop_front() {
             None => {}
             Some(DiskJob::Drop(member)) => drop(node.disk.members.remove(&member)),
-            Some(DiskJob::Write(group, member, kind, batch)) => {
+            Some(DiskJob::Write { group, member, kind, batch }) => {
                 let new = || MemberDisk {
                     group,
                     kind,
@@ -667,11 +696,12 @@ impl World {
                     stored.synced = stored.written.clone();
                 } else {
                     let state = &stored.written.hard_state;
-                    (stored.synced.hard_state.term, stored.synced.hard_state.vote) = (state.term, state.vote);
+                    stored.synced.hard_state.term = state.term;
+                    stored.synced.hard_state.vote = state.vote;
                     stored.synced.lost_tail = stored.written.lost_tail;
                 }
                 let messages = batch.messages.into_iter().map(|envelope| (group, envelope)).collect();
-                node.written.push((member, batch.ready_number, messages));
+                node.written.push(WrittenBatch { member, ready_number: batch.ready_number, messages });
             }
         }
     }
@@ -704,7 +734,8 @@ impl World {
             }
             let (group, incarnation) = (*group, self.nodes[idx].incarnation);
             self.log_trace(|| format!("node {idx} sends a snapshot of {group:x} to node {to}: {succeeded}"));
-            self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, (ends.0, ends.1, succeeded)));
+            let report = SnapshotReport { from: ends.0, to: ends.1, succeeded };
+            self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, report));
         }
         if lost {
             return;
@@ -894,8 +925,8 @@ impl World {
             }
             SimEvent::ServerClosed(conn_id) => self.on_server_closed(conn_id),
             SimEvent::StartOp(worker) => self.start_op(worker),
-            SimEvent::RetryOp(worker, op, asking) => self.retry_op(worker, op, asking),
-            SimEvent::OpTimeout(worker, op) => self.on_op_timeout(worker, op),
+            SimEvent::RetryOp { worker, op, asking } => self.retry_op(worker, op, asking),
+            SimEvent::OpTimeout { worker, op } => self.on_op_timeout(worker, op),
             SimEvent::Fault => self.inject_fault(),
             SimEvent::Boot(idx) => self.boot(idx),
             SimEvent::MainThread(..) => {}
