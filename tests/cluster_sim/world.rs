@@ -793,7 +793,10 @@ impl World {
     }
 
     fn is_cut(&self, connection: &Connection) -> bool {
-        matches!(connection.owner, ConnOwner::Node(from) | ConnOwner::Meet(from, _) if !self.can_reach(from, connection.to))
+        match connection.owner {
+            ConnOwner::Node(from) | ConnOwner::Meet(from, _) => !self.can_reach(from, connection.to),
+            ConnOwner::Worker(_) | ConnOwner::Operator => false,
+        }
     }
 
     fn on_request_bytes(&mut self, conn_id: u64, bytes: Vec<u8>) {

@@ -86,7 +86,7 @@ pub struct NodeConn {
     pub last_span: Option<EntrySpan>,
 }
 
-/// What one side contributes to the node handshake.
+/// One side's contribution to the node handshake.
 #[derive(Clone, Copy)]
 pub struct Hello<'a> {
     pub node_id: &'a str,

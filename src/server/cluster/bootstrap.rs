@@ -48,7 +48,7 @@ pub struct NodeBootstrap {
     pub seed: u64,
 }
 
-/// What requested cluster mode.
+/// The origin of a request for cluster mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterModeSource {
     /// The `cluster-enabled` option.

@@ -23,7 +23,7 @@ enum Phase {
     Aborting { proposal_id: u64 },
 }
 
-/// What the source must do next for the cutover.
+/// The source's next action in a cutover.
 pub enum CutoverStep {
     /// Pause the slots and send the final chunk.
     Start,

@@ -7,7 +7,7 @@ use aikv_sys::clock::MonoMs;
 pub struct ReplicaMigrationState {
     /// The shard that received this shard's last slot.
     last_slot_target: Option<u64>,
-    /// Since when this node has been selected to replicate an orphaned primary.
+    /// When this node was first selected to replicate an orphaned primary.
     selected_since: Option<MonoMs>,
 }
 
