@@ -4,7 +4,7 @@
 //! State that few clients need, such as a transaction or subscriptions, is boxed in an `Option` of [`Client`]
 //! whose presence also serves as the flag.
 
-pub mod admission_flags;
+mod admission_flags;
 pub mod blocked;
 pub mod fieldsets;
 pub mod info;
@@ -13,6 +13,7 @@ pub mod multi;
 pub mod push;
 pub mod registry;
 
+pub use admission_flags::AdmissionFlags;
 pub use blocked::BlockedClients;
 pub use registry::Clients;
 
@@ -47,8 +48,8 @@ pub struct Client {
     pub authenticated: bool,
     /// The ACL user. `None` has all permissions.
     pub user: Option<Arc<User>>,
-    /// Bit mask of the admission checks that apply to this client, in addition to the server-wide ones.
-    pub active_checks: u32,
+    /// The admission checks that apply to this client, in addition to the server-wide ones.
+    pub active_checks: AdmissionFlags,
     /// Whether CLIENT TRACKING is on.
     pub is_tracking: bool,
     pub subscriptions: Option<Box<Subscriptions>>,
@@ -316,7 +317,7 @@ impl Client {
             conn,
             authenticated: false,
             user: None,
-            active_checks: 0,
+            active_checks: AdmissionFlags::empty(),
             is_tracking: false,
             subscriptions: None,
             name: Vec::new(),
@@ -378,24 +379,20 @@ impl Client {
     }
 
     /// Enables or disables an admission check for this client.
-    pub fn set_check(&mut self, bit: u32, on: bool) {
-        if on {
-            self.active_checks |= bit;
-        } else {
-            self.active_checks &= !bit;
-        }
+    pub fn set_check(&mut self, check: AdmissionFlags, on: bool) {
+        self.active_checks.set(check, on);
     }
 
     /// Sets the ACL user. The ACL check is enabled only if the user has restrictions.
     pub fn set_user(&mut self, user: Arc<User>) {
-        self.set_check(admission_flags::ACL, !user.is_unrestricted());
+        self.set_check(AdmissionFlags::ACL, !user.is_unrestricted());
         self.user = Some(user);
     }
 
     /// Sets the authentication state and updates the matching admission check.
     pub fn set_authenticated(&mut self, authenticated: bool) {
         self.authenticated = authenticated;
-        self.set_check(admission_flags::AUTH, !authenticated);
+        self.set_check(AdmissionFlags::AUTH, !authenticated);
     }
 
     /// Returns the client's memory usage, including its buffers.

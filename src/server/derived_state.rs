@@ -3,7 +3,7 @@
 //! `Server::refresh_derived_state` after changing any input instead of writing these values directly.
 
 use super::Server;
-use crate::client::admission_flags;
+use crate::client::AdmissionFlags;
 use crate::client::limits::{ClientLimits, client_memory_max};
 use crate::config::Appendfsync;
 use crate::keyspace::ExpirePolicy;
@@ -18,23 +18,23 @@ impl Server {
             cluster.fsync_always.store(always, Ordering::Relaxed);
         }
         let checks = [
-            (admission_flags::LOADING, self.lifecycle.is_loading()),
-            (admission_flags::CLUSTER, self.cluster.is_some()),
-            (admission_flags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
-            (admission_flags::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),
-            (admission_flags::DISK, self.persistence.should_reject_writes(&self.config)),
-            (admission_flags::PAUSE, self.lifecycle.current_pause().is_some()),
-            (admission_flags::MONITORS, self.clients.has_monitors()),
-            (admission_flags::TRACKING, !self.tracking.is_empty()),
-            (admission_flags::BUSY, self.scripting.scripts.is_busy()),
-            (admission_flags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
-            (admission_flags::IMPORT, self.config.import_mode),
+            (AdmissionFlags::LOADING, self.lifecycle.is_loading()),
+            (AdmissionFlags::CLUSTER, self.cluster.is_some()),
+            (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
+            (AdmissionFlags::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),
+            (AdmissionFlags::DISK, self.persistence.should_reject_writes(&self.config)),
+            (AdmissionFlags::PAUSE, self.lifecycle.current_pause().is_some()),
+            (AdmissionFlags::MONITORS, self.clients.has_monitors()),
+            (AdmissionFlags::TRACKING, !self.tracking.is_empty()),
+            (AdmissionFlags::BUSY, self.scripting.scripts.is_busy()),
+            (AdmissionFlags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
+            (AdmissionFlags::IMPORT, self.config.import_mode),
             (
-                admission_flags::STALE,
+                AdmissionFlags::STALE,
                 !self.replication.is_primary_or_connected() && !self.config.replica_serve_stale_data,
             ),
         ];
-        self.active_checks = checks.iter().filter(|(_, on)| *on).map(|(bit, _)| bit).sum();
+        self.active_checks = checks.into_iter().filter(|(_, on)| *on).map(|(flag, _)| flag).collect();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = self.compute_slow_threshold_ns();
         self.refresh_expire_policy();

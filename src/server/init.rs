@@ -9,7 +9,7 @@ use super::exec::state::ExecutionUnit;
 use super::lifecycle::Lifecycle;
 use super::scripting::state::ScriptState;
 use crate::acl::{Acl, CommandCatalog};
-use crate::client::{BlockedClients, Clients};
+use crate::client::{AdmissionFlags, BlockedClients, Clients};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
@@ -58,7 +58,7 @@ impl Server {
             slot_migrations: SlotMigrationState::default(),
             load: None,
             env: Environment::default(),
-            active_checks: 0,
+            active_checks: AdmissionFlags::empty(),
             slow_threshold_ns: u64::MAX,
             cron: CronState::default(),
             batch: Vec::new(),

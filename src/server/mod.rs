@@ -26,7 +26,7 @@ mod tls;
 
 use self::exec::state::{ExecutionUnit, ResolvedCommand};
 use crate::acl::Acl;
-use crate::client::{BlockedClients, Client, Clients};
+use crate::client::{AdmissionFlags, BlockedClients, Client, Clients};
 use crate::command::table::{Command, CommandTable, ScriptSource};
 use crate::command::{CmdResult, Propagate};
 use crate::config::Config;
@@ -115,8 +115,8 @@ pub struct Server {
     pub load: Option<LoadJob>,
     /// Process information and the interface to the network layer.
     pub env: Environment,
-    /// Bit mask of the admission checks that apply to all clients.
-    active_checks: u32,
+    /// The admission checks that apply to all clients.
+    active_checks: AdmissionFlags,
     /// Commands that take at least this long are passed to the slow log, the latency monitor and hot-key
     /// tracking.
     slow_threshold_ns: u64,

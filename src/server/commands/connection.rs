@@ -1,6 +1,6 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
-use crate::client::{ClientRole, CloseMode, ReplyMode, admission_flags};
+use crate::client::{AdmissionFlags, ClientRole, CloseMode, ReplyMode, admission_flags};
 use crate::command::args::{ArgCursor, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
@@ -263,7 +263,7 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     client.end_multi();
     client.fieldsets = None;
     client.is_import_source = false;
-    client.set_check(admission_flags::REDIRECT, false);
+    client.set_check(AdmissionFlags::REDIRECT, false);
     server.blocked.unwatch(client.id);
     server.end_monitoring(client);
     server.end_subscriptions(client);

@@ -1,7 +1,7 @@
 //! The pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB. Subscriptions are stored
 //! in the `pubsub` module, and messages are delivered in `server::notify`.
 
-use crate::client::admission_flags;
+use crate::client::AdmissionFlags;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, ChannelArgs, Flags, KeySpec, SPEC, Spec, access, key, range};
 use crate::command::{Outcome, Propagate};
@@ -244,7 +244,7 @@ fn subscribe(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         client.reply.bulk(name);
         client.reply.len_int(subscriptions.reply_count(kind));
     }
-    client.set_check(admission_flags::SUBSCRIBED, true);
+    client.set_check(AdmissionFlags::SUBSCRIBED, true);
     ctx.server.refresh_change_observers();
     Ok(Outcome::Done)
 }
@@ -277,7 +277,7 @@ fn unsubscribe(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     }
     if subscriptions.is_empty() {
         client.subscriptions = None;
-        client.set_check(admission_flags::SUBSCRIBED, false);
+        client.set_check(AdmissionFlags::SUBSCRIBED, false);
     }
     ctx.server.refresh_change_observers();
     Ok(Outcome::Done)

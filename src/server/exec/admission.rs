@@ -3,7 +3,7 @@
 
 use super::auth;
 use crate::client::multi::MultiQueue;
-use crate::client::{Client, ClientRole, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole, admission_flags};
 use crate::command::error::{self, CmdError};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
@@ -22,24 +22,24 @@ pub enum Rejection {
 
 type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejection>;
 
-/// All checks with their mask bits, in the order in which they run.
-const CHECKS: &[(u32, Check)] = &[
-    (admission_flags::AUTH, check_auth),
-    (admission_flags::ACL, auth::check_acl),
-    (admission_flags::CLUSTER, routing::route),
-    (admission_flags::REDIRECT, check_redirect),
-    (admission_flags::IMPORT, apply_import_mode),
-    (admission_flags::MEMORY, check_memory),
-    (admission_flags::TRACKING, trim_tracking_table),
-    (admission_flags::DISK, check_disk),
-    (admission_flags::WRITES, check_writable),
-    (admission_flags::SUBSCRIBED, check_subscribed),
-    (admission_flags::STALE, check_stale),
-    (admission_flags::LOADING, check_loading),
-    (admission_flags::ASYNC_LOADING, check_async_loading),
-    (admission_flags::BUSY, check_busy_script),
-    (admission_flags::MONITORS, check_monitor_or_replica),
-    (admission_flags::PAUSE, check_pause),
+/// All checks with their flags, in the order in which they run.
+const CHECKS: &[(AdmissionFlags, Check)] = &[
+    (AdmissionFlags::AUTH, check_auth),
+    (AdmissionFlags::ACL, auth::check_acl),
+    (AdmissionFlags::CLUSTER, routing::route),
+    (AdmissionFlags::REDIRECT, check_redirect),
+    (AdmissionFlags::IMPORT, apply_import_mode),
+    (AdmissionFlags::MEMORY, check_memory),
+    (AdmissionFlags::TRACKING, trim_tracking_table),
+    (AdmissionFlags::DISK, check_disk),
+    (AdmissionFlags::WRITES, check_writable),
+    (AdmissionFlags::SUBSCRIBED, check_subscribed),
+    (AdmissionFlags::STALE, check_stale),
+    (AdmissionFlags::LOADING, check_loading),
+    (AdmissionFlags::ASYNC_LOADING, check_async_loading),
+    (AdmissionFlags::BUSY, check_busy_script),
+    (AdmissionFlags::MONITORS, check_monitor_or_replica),
+    (AdmissionFlags::PAUSE, check_pause),
 ];
 
 impl Server {
@@ -57,30 +57,30 @@ impl Server {
     /// Returns true if any check is active for this client.
     #[inline]
     pub(crate) fn has_active_checks(&self, client: &Client) -> bool {
-        self.active_checks | client.active_checks != 0
+        !(self.active_checks | client.active_checks).is_empty()
     }
 
     /// Runs the checks in the mask, in table order.
     #[inline]
     fn run_checks(
         &mut self,
-        mask: u32,
+        mask: AdmissionFlags,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
     ) -> Result<(), Rejection> {
-        if mask == 0 { Ok(()) } else { self.run_checks_slow(mask, client, command, args) }
+        if mask.is_empty() { Ok(()) } else { self.run_checks_slow(mask, client, command, args) }
     }
 
     fn run_checks_slow(
         &mut self,
-        mask: u32,
+        mask: AdmissionFlags,
         client: &Client,
         command: &Command,
         args: &Args<'_>,
     ) -> Result<(), Rejection> {
-        for (bit, check) in CHECKS {
-            if mask & bit != 0 {
+        for (flag, check) in CHECKS {
+            if mask.intersects(*flag) {
                 check(self, client, command, args)?;
             }
         }
@@ -98,19 +98,19 @@ impl Server {
         if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
             return Ok(());
         }
-        if client.active_checks & admission_flags::ACL != 0 {
+        if client.active_checks.contains(AdmissionFlags::ACL) {
             auth::check_acl_in_exec(self, client, command, args)?;
         }
         // The server's state was checked once for the whole transaction when EXEC was admitted.
-        let checked_by_exec = admission_flags::CLUSTER
-            | admission_flags::PAUSE
-            | admission_flags::MEMORY
-            | admission_flags::MONITORS
-            | admission_flags::TRACKING
-            | admission_flags::SUBSCRIBED;
+        let checked_by_exec = AdmissionFlags::CLUSTER
+            | AdmissionFlags::PAUSE
+            | AdmissionFlags::MEMORY
+            | AdmissionFlags::MONITORS
+            | AdmissionFlags::TRACKING
+            | AdmissionFlags::SUBSCRIBED;
         let server_state =
-            admission_flags::BUSY | admission_flags::DISK | admission_flags::WRITES | admission_flags::STALE;
-        let mask = self.active_checks & !(checked_by_exec | server_state);
+            AdmissionFlags::BUSY | AdmissionFlags::DISK | AdmissionFlags::WRITES | AdmissionFlags::STALE;
+        let mask = self.active_checks.difference(checked_by_exec | server_state);
         self.run_checks(mask, client, command, args)
     }
 
@@ -123,31 +123,31 @@ impl Server {
         args: &Args<'_>,
         wrote: bool,
     ) -> Result<(), Rejection> {
-        if client.active_checks & admission_flags::ACL != 0 {
+        if client.active_checks.contains(AdmissionFlags::ACL) {
             auth::check_acl_in_script(self, client, command, args)?;
         }
-        if self.active_checks & admission_flags::CLUSTER != 0 {
+        if self.active_checks.contains(AdmissionFlags::CLUSTER) {
             self.route_in_script(client, command, args, wrote)
                 .map_err(|error| Rejection::Error(error.into()))?;
         }
-        let is_active = |bit: u32| self.active_checks & bit != 0 && !self.is_already_admitted();
+        let is_active = |check| self.active_checks.contains(check) && !self.is_already_admitted();
         if self.has_stale_data() && !command.has_flag(Flags::STALE) {
             return Err(Rejection::Error(STALE_IN_SCRIPT));
         }
         if wrote || !command.has_flag(Flags::WRITE) {
             return Ok(());
         }
-        if is_active(admission_flags::WRITES)
+        if is_active(AdmissionFlags::WRITES)
             && let Some(error) = self.write_rejection()
         {
             return Err(Rejection::Error(error));
         }
-        if is_active(admission_flags::DISK) { self.check_persistence_error() } else { Ok(()) }
+        if is_active(AdmissionFlags::DISK) { self.check_persistence_error() } else { Ok(()) }
     }
 
     /// Returns true if this replica's data may be stale and `replica-serve-stale-data` forbids serving it.
     pub(crate) fn has_stale_data(&self) -> bool {
-        self.active_checks & admission_flags::STALE != 0 && !self.is_already_admitted()
+        self.active_checks.contains(AdmissionFlags::STALE) && !self.is_already_admitted()
     }
 
     /// Returns true while commands come from a primary or the AOF. They were admitted when they first ran.
@@ -194,13 +194,13 @@ impl Server {
         command: &Command,
         args: Args<'_>,
     ) -> Result<(), Rejection> {
-        if self.active_checks & admission_flags::WRITES != 0 {
+        if self.active_checks.contains(AdmissionFlags::WRITES) {
             check_writable(self, client, command, &args)?;
         }
-        if client.active_checks & admission_flags::ACL == 0 {
-            Ok(())
-        } else {
+        if client.active_checks.contains(AdmissionFlags::ACL) {
             auth::check_acl(self, client, command, &args)
+        } else {
+            Ok(())
         }
     }
 }

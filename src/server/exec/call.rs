@@ -2,7 +2,7 @@
 //! transaction, a script, the AOF or a primary.
 
 use super::blocking;
-use crate::client::{Client, ClientRole, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole, admission_flags};
 use crate::command::redact::redact;
 use crate::command::spec::Flags;
 use crate::command::table::{Command, Handler};
@@ -98,7 +98,7 @@ impl Server {
     ) -> (CmdResult, Propagate) {
         match command.handler {
             Handler::Data(run) => {
-                let restricted = client.active_checks & admission_flags::ACL != 0
+                let restricted = client.active_checks.contains(AdmissionFlags::ACL)
                     && command.has_flag(Flags::READS_OTHER_KEYS);
                 let reads_all_keys = !restricted || self.can_read_any_key(client, command, &args);
                 let output_max = client.output_max(&self.clients.limits.output);
@@ -114,7 +114,7 @@ impl Server {
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
                 ctx.is_applying =
-                    self.active_checks & admission_flags::LOADING != 0 || self.lifecycle.is_applying();
+                    self.active_checks.contains(AdmissionFlags::LOADING) || self.lifecycle.is_applying();
                 ctx.max_output_bytes = output_max;
                 let result = run(&mut ctx);
                 (result, ctx.propagate)

@@ -1,7 +1,7 @@
 //! Delivers pub/sub messages and ends subscriptions.
 
 use crate::client::push::{EncodedPush, Push};
-use crate::client::{Client, admission_flags};
+use crate::client::{AdmissionFlags, Client, admission_flags};
 use crate::pubsub::{ChannelName, SubscriptionKind};
 use crate::server::Server;
 use aikv_sys::util::hash_slot::key_slot;
@@ -73,7 +73,7 @@ impl Server {
                 let remaining = subscriptions.reply_count(SubscriptionKind::Shard);
                 if subscriptions.is_empty() {
                     client.subscriptions = None;
-                    client.set_check(admission_flags::SUBSCRIBED, false);
+                    client.set_check(AdmissionFlags::SUBSCRIBED, false);
                 }
                 self.push_to(index, &mut EncodedPush::new(Push::Moved { channel: &name, remaining }));
             }
@@ -85,7 +85,7 @@ impl Server {
     pub(crate) fn end_subscriptions(&mut self, client: &mut Client) {
         let Some(mut subscriptions) = client.subscriptions.take() else { return };
         self.pubsub.unsubscribe_all(&mut subscriptions, client.index);
-        client.set_check(admission_flags::SUBSCRIBED, false);
+        client.set_check(AdmissionFlags::SUBSCRIBED, false);
         self.refresh_change_observers();
     }
 }

@@ -7,7 +7,7 @@ pub mod progress;
 pub mod state;
 
 use super::Server;
-use crate::client::{BlockReason, CloseMode, admission_flags};
+use crate::client::{AdmissionFlags, BlockReason, CloseMode, admission_flags};
 use crate::command::error::CmdError;
 use crate::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
 use crate::propagation::ReplOffset;
@@ -70,7 +70,7 @@ impl Server {
             self.change_repl_id();
         }
         let rejects_writes = self.persistence.should_reject_writes(&self.config);
-        if rejects_writes != (self.active_checks & admission_flags::DISK != 0) {
+        if rejects_writes != self.active_checks.contains(AdmissionFlags::DISK) {
             self.refresh_derived_state();
         } else if (after.holding, after.has_sinks) != (before.holding, before.has_sinks) {
             self.refresh_change_observers();

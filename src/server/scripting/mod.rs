@@ -12,7 +12,7 @@ pub mod state;
 use super::Server;
 use super::exec::admission::{self, Rejection};
 use crate::client::multi::MultiQueue;
-use crate::client::{BlockReason, Client, ClientRole, ReplyMode, admission_flags};
+use crate::client::{AdmissionFlags, BlockReason, Client, ClientRole, ReplyMode, admission_flags};
 use crate::client_id::ClientIndex;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
@@ -532,9 +532,10 @@ impl Client {
         self.asking_until = if caller.is_asking() { u64::MAX } else { 0 };
         // WAIT inside the script refers to the caller's writes.
         self.write_offset = caller.write_offset;
-        if caller.active_checks & admission_flags::ACL != 0 || self.active_checks & admission_flags::ACL != 0
+        if caller.active_checks.contains(AdmissionFlags::ACL)
+            || self.active_checks.contains(AdmissionFlags::ACL)
         {
-            self.set_check(admission_flags::ACL, caller.active_checks & admission_flags::ACL != 0);
+            self.set_check(AdmissionFlags::ACL, caller.active_checks.contains(AdmissionFlags::ACL));
             // ACL LOG entries must identify the calling client.
             self.conn = caller.conn.clone();
             (self.id, self.name) = (caller.id, caller.name.clone());

@@ -3,7 +3,7 @@
 
 use super::aof::{START_MS, query};
 use crate::client::multi::MultiQueue;
-use crate::client::{Client, ConnInfo, admission_flags};
+use crate::client::{AdmissionFlags, Client, ConnInfo, admission_flags};
 use crate::client_id::{ClientId, ClientIndex};
 use crate::command::KeyHashHint;
 use crate::command::script_flags::parse_script_shebang;
@@ -97,7 +97,7 @@ fn only_primary_evicts_keys() {
         server.lifecycle.set_replica(is_replica);
         server.refresh_derived_state();
         assert_eq!(
-            (server.memory.eviction.eviction_paused, server.active_checks & admission_flags::MEMORY == 0),
+            (server.memory.eviction.eviction_paused, !server.active_checks.contains(AdmissionFlags::MEMORY)),
             (is_replica, is_replica)
         );
     }
@@ -245,7 +245,7 @@ fn backpressure_pauses_writes() {
     let are_writes_paused =
         |server: &Server| server.lifecycle.current_pause().is_some_and(|pause| !pause.all);
     server.handle_cluster_event(ClusterEvent::WriteStall(true));
-    assert!(are_writes_paused(&server) && server.active_checks & admission_flags::PAUSE != 0);
+    assert!(are_writes_paused(&server) && server.active_checks.contains(AdmissionFlags::PAUSE));
     server.handle_cluster_event(ClusterEvent::WriteStall(false));
-    assert!(!are_writes_paused(&server) && server.active_checks & admission_flags::PAUSE == 0);
+    assert!(!are_writes_paused(&server) && !server.active_checks.contains(AdmissionFlags::PAUSE));
 }

@@ -1,7 +1,7 @@
 //! The filters of CLIENT LIST and CLIENT KILL, including Valkey's additions.
 
 use crate::client::info::{ClientType, FLAG_CHARS};
-use crate::client::{Client, admission_flags};
+use crate::client::{AdmissionFlags, Client, admission_flags};
 use crate::client_id::ClientId;
 use crate::command::args::{ArgCursor, db_index, is_keyword};
 use crate::command::error::{self, CmdError};
@@ -147,7 +147,7 @@ impl Condition<'_> {
                 flags.iter().all(|flag| actual.as_bytes().contains(flag))
             }
             Condition::Db(db) => db == client.db,
-            Condition::RedirectCapa => client.active_checks & admission_flags::REDIRECT != 0,
+            Condition::RedirectCapa => client.active_checks.contains(AdmissionFlags::REDIRECT),
             Condition::MinAgeSecs(min) => seconds_since(client.created_ms) >= min,
             Condition::MinIdleSecs(min) => seconds_since(client.last_active_ms) >= min,
         }

@@ -5,7 +5,7 @@ pub mod tracking;
 
 use super::connection::check_name;
 use crate::client::info::RunningCommand;
-use crate::client::{Client, CloseMode, ReplyMode, admission_flags};
+use crate::client::{AdmissionFlags, Client, CloseMode, ReplyMode, admission_flags};
 use crate::client_id::{ClientId, ClientIndex};
 use crate::command::Outcome;
 use crate::command::args::{int, is_keyword};
@@ -339,7 +339,7 @@ fn no_touch(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn capa(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // Unknown capabilities are ignored, for compatibility with other servers.
     if ctx.args.skip(2).iter().any(|arg| is_keyword(arg, "redirect")) {
-        ctx.client.set_check(admission_flags::REDIRECT, true);
+        ctx.client.set_check(AdmissionFlags::REDIRECT, true);
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -14,7 +14,7 @@ mod slot_stats;
 
 pub use info::{info_text, parse_slot};
 
-use crate::client::admission_flags;
+use crate::client::AdmissionFlags;
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
@@ -545,7 +545,7 @@ fn readwrite(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
     // In standalone mode, the setting applies to clients that have enabled redirects from replicas to the
     // primary.
-    if ctx.client.active_checks & admission_flags::REDIRECT == 0 {
+    if !ctx.client.active_checks.contains(AdmissionFlags::REDIRECT) {
         cluster_state(ctx)?;
     }
     ctx.client.readonly = enabled;

@@ -1,7 +1,7 @@
 //! Serves `PSYNC` and `SYNC`: turns a client into a replica and chooses between a partial and a full resync.
 
 use super::new_repl_id;
-use crate::client::{Client, ClientRole, ReplyMode, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole, ReplyMode, admission_flags};
 use crate::command::error::CmdError;
 use crate::propagation::{ReplIds, ReplOffset, SinkId, SinkKind};
 use crate::replication::replicas::{Replica, ReplicaState};
@@ -131,7 +131,7 @@ impl Server {
         self.blocked.unwatch(client.id);
         client.role = ClientRole::Replica;
         client.reply_mode = ReplyMode::Replica;
-        client.set_check(admission_flags::MONITORS, true);
+        client.set_check(AdmissionFlags::MONITORS, true);
         if self.config.repl_disable_tcp_nodelay {
             self.env.request(NetOp::Coalesce(client.index));
         }

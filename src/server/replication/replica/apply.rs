@@ -4,7 +4,7 @@
 //! then forwarded unchanged, so that every server in a replication chain has the same stream and offsets.
 
 use super::input::LinkStep;
-use crate::client::{Client, ClientRole, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole, admission_flags};
 use crate::command::Outcome;
 use crate::command::args::{db_index, is_keyword};
 use crate::command::error::DB_OUT_OF_RANGE;
@@ -46,7 +46,7 @@ impl Server {
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
         self.set_applying(true);
-        if self.active_checks & admission_flags::MEMORY != 0 {
+        if self.active_checks.contains(AdmissionFlags::MEMORY) {
             self.perform_evictions();
         }
         let outer = std::mem::replace(&mut self.unit.deny_blocking, true);

@@ -1,6 +1,6 @@
 //! Dispatches the input from the primary according to the state of the link, and handles handshake replies.
 
-use crate::client::{BlockReason, Client, admission_flags};
+use crate::client::{AdmissionFlags, BlockReason, Client, admission_flags};
 use crate::propagation::{ReplId, ReplIds};
 use crate::replication::handshake::HandshakeEvent;
 use crate::replication::primary_link::LinkState;
@@ -78,7 +78,7 @@ impl Server {
 
     /// Returns true if a persistence error must stop the replica from applying the primary's writes.
     pub(crate) fn is_replica_stalled_on_disk(&self) -> bool {
-        self.active_checks & admission_flags::DISK != 0 && !self.config.replica_ignore_disk_write_errors
+        self.active_checks.contains(AdmissionFlags::DISK) && !self.config.replica_ignore_disk_write_errors
     }
 
     fn handle_handshake_reply(&mut self, client: &mut Client) -> LinkStep {
