@@ -1,5 +1,6 @@
 //! The ACL log: recent denials, with similar ones merged into one entry.
 
+use aikv_sys::clock::UnixMs;
 use std::collections::VecDeque;
 
 /// The check that failed. Variants are ordered by how many checks had passed before; when several selectors
@@ -66,10 +67,10 @@ pub struct AclLogEntry {
     pub count: u64,
     /// The most recent of them.
     pub event: DenialEvent,
-    /// Unix time in ms of the first denial.
-    pub created_ms: i64,
-    /// Unix time in ms of the most recent denial.
-    pub updated_ms: i64,
+    /// Time of the first denial.
+    pub created_at: UnixMs,
+    /// Time of the most recent denial.
+    pub updated_at: UnixMs,
 }
 
 /// The entries of ACL LOG, newest first.
@@ -86,24 +87,24 @@ const GROUPING_MAX_AGE_MS: i64 = 60_000;
 
 impl AclLog {
     /// Records a denial and trims the log to `max` entries.
-    pub fn add(&mut self, event: DenialEvent, now_ms: i64, max: usize) {
+    pub fn add(&mut self, event: DenialEvent, now: UnixMs, max: usize) {
         if max == 0 {
             return self.entries.clear();
         }
         let similar = |e: &AclLogEntry| {
             let old = &e.event;
-            now_ms - e.updated_ms <= GROUPING_MAX_AGE_MS
+            now.ms_since(e.updated_at) <= GROUPING_MAX_AGE_MS
                 && (old.reason, old.context) == (event.reason, event.context)
                 && old.object == event.object
                 && old.user == event.user
         };
         let index = self.entries.iter().take(GROUPING_MAX_ENTRIES).position(similar);
         let entry = match index.and_then(|at| self.entries.remove(at)) {
-            Some(old) => AclLogEntry { count: old.count + 1, updated_ms: now_ms, event, ..old },
+            Some(old) => AclLogEntry { count: old.count + 1, updated_at: now, event, ..old },
             None => {
                 self.next_id += 1;
                 let id = self.next_id - 1;
-                AclLogEntry { id, count: 1, event, created_ms: now_ms, updated_ms: now_ms }
+                AclLogEntry { id, count: 1, event, created_at: now, updated_at: now }
             }
         };
         self.entries.push_front(entry);

@@ -4,6 +4,7 @@ use super::*;
 use crate::command::spec::ChannelArgs;
 use crate::command::spec::{Flags, SPEC, Spec, access, key, range};
 use crate::resp::OwnedArgs;
+use aikv_sys::clock::UnixMs;
 
 static SPECS: &[Spec] = &[
     Spec { name: "get", flags: Flags::READONLY, keys: &[key(1, access::RO | access::ACCESS)], ..SPEC },
@@ -168,12 +169,13 @@ fn similar_denials_share_a_log_entry() {
         client: Vec::new(),
     };
     for (object, at_ms) in [("a", 0), ("b", 1), ("a", 2), ("a", 70_000)] {
-        log.add(event(object), at_ms, 3);
+        log.add(event(object), UnixMs::from_ms(at_ms), 3);
     }
-    let entries: Vec<_> = log.iter().map(|e| (e.id, e.count, e.created_ms, e.updated_ms)).collect();
+    let entries: Vec<_> =
+        log.iter().map(|e| (e.id, e.count, e.created_at.as_ms(), e.updated_at.as_ms())).collect();
     assert_eq!(entries, [(2, 1, 70_000, 70_000), (0, 2, 0, 2), (1, 1, 1, 1)]);
-    log.add(event("c"), 70_001, 1);
+    log.add(event("c"), UnixMs::from_ms(70_001), 1);
     assert_eq!(log.len(), 1);
-    log.add(event("c"), 70_001, 0);
+    log.add(event("c"), UnixMs::from_ms(70_001), 0);
     assert!(log.is_empty());
 }

@@ -8,6 +8,7 @@ use crate::keyspace::change_log::{ChangeKind, KeyspaceChange};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::propagation::ReplOffset;
 use crate::value::ValueType;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::util::shrink::shrink_if_sparse;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -125,10 +126,10 @@ pub struct BlockedClients {
     /// Indexed by database.
     by_key: Vec<HashMap<Box<[u8]>, KeyWaiters>>,
     watching: HashMap<ClientId, WatchedKeys>,
-    /// Timeouts on the monotonic clock, in ms.
-    deadlines: BTreeSet<(u64, ClientId)>,
-    /// Monotonic times at which blocked commands are retried even if no key is ready.
-    retries: BTreeSet<(u64, ClientId)>,
+    /// Times at which blocked commands time out.
+    deadlines: BTreeSet<(MonoMs, ClientId)>,
+    /// Times at which blocked commands are retried even if no key is ready.
+    retries: BTreeSet<(MonoMs, ClientId)>,
     /// Offsets that must be fsynced locally (WAITAOF).
     aof_waiters: BTreeSet<(ReplOffset, ClientId)>,
     /// Offsets that replicas must acknowledge.
@@ -169,14 +170,14 @@ impl BlockedClients {
             self.last_seq = self.last_seq.next();
             blocked.seq = self.last_seq;
             self.add_waiter(client.id, blocked);
-            self.retries.extend(blocked.retry_at_ms.map(|at_ms| (at_ms, client.id)));
+            self.retries.extend(blocked.retry_at.map(|at| (at, client.id)));
         }
         if let BlockReason::Acks(wait) = &reason {
             self.aof_waiters.extend(wait.local_offset.map(|offset| (offset, client.id)));
             self.replica_waiters.extend((wait.replicas > 0).then_some((wait.replica_offset, client.id)));
         }
-        if let Some(deadline_ms) = reason.deadline_ms() {
-            self.deadlines.insert((deadline_ms, client.id));
+        if let Some(deadline) = reason.deadline() {
+            self.deadlines.insert((deadline, client.id));
         }
         self.stats.clients += usize::from(reason.counts_as_blocked());
         client.blocked = Some(Box::new(reason));
@@ -185,12 +186,12 @@ impl BlockedClients {
     /// Unblocks a client, so that its buffered requests can run, and returns the reason why it was blocked.
     pub fn unblock(&mut self, client: &mut Client) -> Option<BlockReason> {
         let reason = *client.blocked.take()?;
-        client.woken = true;
+        client.wake();
         match &reason {
             BlockReason::Keys(blocked) => {
                 self.remove_waiter(blocked);
-                blocked.retry_at_ms.iter().for_each(|at_ms| {
-                    self.retries.remove(&(*at_ms, client.id));
+                blocked.retry_at.iter().for_each(|at| {
+                    self.retries.remove(&(*at, client.id));
                 });
             }
             BlockReason::Acks(wait) => {
@@ -201,8 +202,8 @@ impl BlockedClients {
             }
             _ => {}
         }
-        if let Some(deadline_ms) = reason.deadline_ms() {
-            self.deadlines.remove(&(deadline_ms, client.id));
+        if let Some(deadline) = reason.deadline() {
+            self.deadlines.remove(&(deadline, client.id));
         }
         self.stats.clients -= usize::from(reason.counts_as_blocked());
         Some(reason)
@@ -238,28 +239,28 @@ impl BlockedClients {
     }
 
     /// Returns the client with the earliest deadline, if that has passed.
-    pub fn next_timed_out(&self, now_ms: u64) -> Option<ClientId> {
-        self.deadlines.first().filter(|(at, _)| *at <= now_ms).map(|(_, id)| *id)
+    pub fn next_timed_out(&self, now: MonoMs) -> Option<ClientId> {
+        self.deadlines.first().filter(|(at, _)| *at <= now).map(|(_, id)| *id)
     }
 
-    /// Returns the earliest timeout or retry time on the monotonic clock.
-    pub fn next_deadline_ms(&self) -> Option<u64> {
+    /// Returns the earliest timeout or retry time.
+    pub fn next_deadline(&self) -> Option<MonoMs> {
         self.deadlines.first().into_iter().chain(self.retries.first()).map(|(at, _)| *at).min()
     }
 
     /// Removes and returns a client whose retry time has passed.
-    pub fn pop_due_retry(&mut self, now_ms: u64) -> Option<ClientId> {
-        let due = *self.retries.first().filter(|(at, _)| *at <= now_ms)?;
+    pub fn pop_due_retry(&mut self, now: MonoMs) -> Option<ClientId> {
+        let due = *self.retries.first().filter(|(at, _)| *at <= now)?;
         self.retries.remove(&due);
         Some(due.1)
     }
 
     /// Sets or clears the retry time of a client that stays blocked.
-    pub fn set_retry(&mut self, id: ClientId, blocked: &mut BlockedOnKeys, at_ms: Option<u64>) {
-        if let Some(old) = std::mem::replace(&mut blocked.retry_at_ms, at_ms) {
+    pub fn set_retry(&mut self, id: ClientId, blocked: &mut BlockedOnKeys, at: Option<MonoMs>) {
+        if let Some(old) = std::mem::replace(&mut blocked.retry_at, at) {
             self.retries.remove(&(old, id));
         }
-        self.retries.extend(at_ms.map(|at_ms| (at_ms, id)));
+        self.retries.extend(at.map(|at| (at, id)));
     }
 
     /// Returns the clients that wait for a local fsync up to at most `offset`.
@@ -469,21 +470,13 @@ mod tests {
     }
 
     fn client(id: u64) -> Client {
-        Client::new(ClientId::new(id), ClientIndex::new(id as usize), ConnInfo::default(), 0)
+        Client::new(ClientId::new(id), ClientIndex::new(id as usize), ConnInfo::default(), MonoMs::default())
     }
 
     fn for_keys(command: &'static Command, keys: Vec<Vec<u8>>, kind: Option<ValueType>) -> BlockReason {
         let on = BlockOn { keys, kind, timeout_ms: 0, args: None, retry_after_ms: None };
         let (args, seq) = (OwnedArgs::default(), BlockSeq::default());
-        BlockReason::Keys(BlockedOnKeys {
-            command,
-            args,
-            on,
-            db: 0,
-            deadline_ms: None,
-            retry_at_ms: None,
-            seq,
-        })
+        BlockReason::Keys(BlockedOnKeys { command, args, on, db: 0, deadline: None, retry_at: None, seq })
     }
 
     fn written(key: &[u8]) -> KeyspaceChange {

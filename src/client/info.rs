@@ -7,6 +7,7 @@ use crate::command::args::is_keyword;
 use crate::command::error::CmdError;
 use crate::pubsub::SubscriptionKind;
 use crate::tracking::{Tracker, TrackingMode};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::util::num::push_u64;
 
 /// Output up to this size is reported as the fixed buffer (`obl`), and the rest as reply blocks (`oll`,
@@ -57,8 +58,7 @@ impl ClientType {
 pub struct ClientInfoCtx<'a> {
     /// Set for the calling client, whose query buffer is taken out while its command runs.
     pub running: Option<RunningCommand>,
-    /// Current time on the monotonic clock.
-    pub now_ms: u64,
+    pub now: MonoMs,
     pub tracker: Option<&'a Tracker>,
     pub watching: Option<&'a WatchedKeys>,
     /// Whether the client's output will be written in this iteration.
@@ -74,13 +74,13 @@ pub struct RunningCommand {
 
 /// Appends a client's line, including the newline.
 pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
-    let ClientInfoCtx { running, now_ms, tracker, watching, write_pending: sending } = ctx;
+    let ClientInfoCtx { running, now, tracker, watching, write_pending } = ctx;
+    let stats = &client.buffer_stats;
     let (qbuf, qbuf_capacity) = match running {
-        Some(_) => client.saved_query_buf_size,
-        None => (
-            client.query_buf.pending_bytes(),
-            client.query_buf.buffer_capacity().max(client.query_buf_capacity),
-        ),
+        Some(_) => (stats.saved_query_len, stats.saved_query_capacity),
+        None => {
+            (client.query_buf.pending_bytes(), client.query_buf.buffer_capacity().max(stats.query_capacity))
+        }
     };
     let argv_bytes = match (running, client.blocked.as_deref()) {
         (Some(running), _) => running.argv_bytes,
@@ -89,11 +89,11 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     };
     let multi = client.multi.as_deref();
     let multi_bytes = multi.map_or(0, |m| m.queue.args_bytes());
-    let output = OutputStats::of(client, sending);
+    let output = OutputStats::of(client, write_pending);
     let tracker_bytes = tracker.map_or(0, Tracker::memory_bytes);
     let watched_bytes = watching.map_or(0, WatchedKeys::memory_bytes);
     let total = client.memory_bytes() + tracker_bytes + watched_bytes + running.map_or(0, |_| qbuf_capacity);
-    let seconds_since = |ms: u64| now_ms.saturating_sub(ms) / 1000;
+    let seconds_since = |time| now.ms_since(time) / 1000;
     // `tot-cmds` excludes a command that is still running or blocked.
     let in_progress =
         running.is_some() || client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
@@ -102,9 +102,9 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     line.text(" addr", client.conn.addr.as_bytes());
     line.text(" laddr", client.conn.laddr.as_bytes());
     line.signed(" fd", i64::from(client.conn.fd));
-    line.text(" name", &client.name);
-    line.number(" age", seconds_since(client.created_ms));
-    line.number(" idle", seconds_since(client.last_active_ms));
+    line.text(" name", &client.info.name);
+    line.number(" age", seconds_since(client.info.created_at));
+    line.number(" idle", seconds_since(client.info.last_active_at));
     line.text(" flags", flags(client, tracker, watching).as_bytes());
     line.number(" db", client.db as u64);
     for (name, kind) in [
@@ -121,7 +121,7 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     line.number(" argv-mem", argv_bytes as u64);
     line.number(" multi-mem", multi_bytes as u64);
     line.number(" rbs", client.reply.buffer_capacity() as u64);
-    line.number(" rbp", client.reply_peak as u64);
+    line.number(" rbp", stats.reply_peak as u64);
     line.number(" obl", output.fixed_bytes as u64);
     line.number(" oll", output.blocks as u64);
     line.number(" omem", output.block_bytes as u64);
@@ -131,8 +131,8 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     line.text(" user", client.user.as_ref().map_or(b"(superuser)", |user| &user.name));
     line.signed(" redir", tracker.map_or(-1, Tracker::reported_redirect));
     line.number(" resp", client.reply.proto.number());
-    line.text(" lib-name", &client.lib_name);
-    line.text(" lib-ver", &client.lib_version);
+    line.text(" lib-name", &client.info.lib_name);
+    line.text(" lib-ver", &client.info.lib_version);
     line.number(" tot-net-in", client.bytes_in);
     line.number(" tot-net-out", client.bytes_out);
     line.number(" tot-cmds", client.commands.saturating_sub(u64::from(in_progress)));
@@ -182,9 +182,9 @@ pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&Watch
         ('c', client.close == Some(CloseMode::AfterReply)),
         ('A', client.close == Some(CloseMode::Now)),
         ('U', client.conn.is_unix),
-        ('r', client.readonly),
-        ('e', client.no_evict),
-        ('T', client.no_touch),
+        ('r', client.flags.readonly),
+        ('e', client.flags.no_evict),
+        ('T', client.flags.no_touch),
     ];
     debug_assert!(all_flags.iter().map(|(flag, _)| *flag).eq(FLAG_CHARS.chars()));
     let set: String = all_flags.iter().filter(|(_, on)| *on).map(|(flag, _)| *flag).collect();
@@ -223,8 +223,8 @@ mod tests {
     fn client_list_line_matches_redis_field_order() {
         let conn =
             ConnInfo { addr: "1.2.3.4:5".into(), laddr: "6.7.8.9:10".into(), fd: 8, ..ConnInfo::default() };
-        let mut client = Client::new(ClientId::new(3), ClientIndex::new(0), conn, 1_000);
-        client.name = b"worker".to_vec();
+        let mut client = Client::new(ClientId::new(3), ClientIndex::new(0), conn, MonoMs::from_ms(1_000));
+        client.info.name = b"worker".to_vec();
         client.reply.raw(&[b'x'; FIXED_BUFFER_BYTES + 10]);
         let mut line = Vec::new();
         push_line(
@@ -232,7 +232,7 @@ mod tests {
             &client,
             ClientInfoCtx {
                 running: None,
-                now_ms: 4_500,
+                now: MonoMs::from_ms(4_500),
                 tracker: None,
                 watching: None,
                 write_pending: false,

@@ -3,7 +3,9 @@
 use super::{BlockedClients, Client, ClientRole, Clients, CloseMode};
 use crate::client_id::ClientIndex;
 use crate::config::{BufferLimits, Config, MemoryOrPercent};
+use crate::resp::QueryBuffer;
 use crate::tracking::Tracking;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
 /// The query buffer of a client that is idle for this long is shrunk.
@@ -21,32 +23,90 @@ pub(super) const UNLIMITED_OUTPUT_BYTES: usize = 16 * 1024;
 /// Length of a peak period. A peak is reported for one to two periods.
 const PEAK_PERIOD_MS: u64 = 4000;
 
-/// The largest recent query and output buffers in bytes, for `client_recent_max_*_buffer` in INFO.
+/// The recent sizes of one client's buffers, which drive buffer resizing and the client limits.
+#[derive(Default)]
+pub struct BufferStats {
+    /// Length of the query buffer, saved while it is taken out to run requests.
+    pub(super) saved_query_len: usize,
+    /// Capacity of the query buffer, saved likewise.
+    pub(super) saved_query_capacity: usize,
+    /// Recent capacity of the private or shared query buffer (`qbuf` + `qbuf-free` in CLIENT LIST).
+    pub(super) query_capacity: usize,
+    /// Peak query buffer capacity since the last cron visit.
+    query_capacity_peak: usize,
+    /// Peak pending output since the last reset. Determines the size of the output buffer.
+    pub(super) reply_peak: usize,
+    reply_peak_reset_at: MonoMs,
+    /// When the output went over the soft limit. `None` while it is below.
+    soft_limit_since: Option<MonoMs>,
+    /// The memory currently counted for this client in the total of all clients.
+    accounted_bytes: usize,
+}
+
+impl BufferStats {
+    pub(super) fn new(now: MonoMs) -> BufferStats {
+        BufferStats { reply_peak_reset_at: now, ..BufferStats::default() }
+    }
+
+    /// Records the size of the query buffer, which has been taken out of the client to run requests.
+    #[inline]
+    pub fn record_query_buffer(&mut self, input: &QueryBuffer) {
+        self.saved_query_len = input.pending_bytes();
+        self.saved_query_capacity = input.buffer_capacity();
+        self.query_capacity_peak = self.query_capacity_peak.max(self.saved_query_capacity);
+        self.query_capacity = self.query_capacity.max(self.query_capacity_peak);
+    }
+
+    #[inline]
+    pub fn is_over_soft_limit(&self) -> bool {
+        self.soft_limit_since.is_some()
+    }
+
+    /// Returns the memory currently counted for this client in the total of all clients.
+    pub fn accounted_bytes(&self) -> usize {
+        self.accounted_bytes
+    }
+}
+
+/// The sizes of a query buffer and an output buffer, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BufferSizes {
+    pub input: usize,
+    pub output: usize,
+}
+
+impl BufferSizes {
+    #[inline]
+    fn max(self, other: BufferSizes) -> BufferSizes {
+        BufferSizes { input: self.input.max(other.input), output: self.output.max(other.output) }
+    }
+}
+
+/// The largest recent buffers of all clients, for `client_recent_max_*_buffer` in INFO.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BufferPeaks {
-    /// Query and output peaks of the current period.
-    current: (usize, usize),
-    /// Query and output peaks of the previous period.
-    previous: (usize, usize),
-    since_ms: u64,
+    current: BufferSizes,
+    previous: BufferSizes,
+    /// Start of the current period.
+    since: MonoMs,
 }
 
 impl BufferPeaks {
     #[inline]
     fn record(&mut self, input: usize, output: usize) {
-        self.current = (self.current.0.max(input), self.current.1.max(output));
+        self.current = self.current.max(BufferSizes { input, output });
     }
 
     /// Starts a new period if the current one is over.
-    fn rotate(&mut self, now_ms: u64) {
-        if now_ms.saturating_sub(self.since_ms) >= PEAK_PERIOD_MS {
-            *self = BufferPeaks { previous: self.current, since_ms: now_ms, ..BufferPeaks::default() };
+    fn rotate(&mut self, now: MonoMs) {
+        if now.ms_since(self.since) >= PEAK_PERIOD_MS {
+            *self = BufferPeaks { previous: self.current, since: now, ..BufferPeaks::default() };
         }
     }
 
-    /// Returns the query buffer peak and the output buffer peak.
-    pub fn largest(&self) -> (usize, usize) {
-        (self.current.0.max(self.previous.0), self.current.1.max(self.previous.1))
+    /// Returns the peaks of the current and the previous period combined.
+    pub fn largest(&self) -> BufferSizes {
+        self.current.max(self.previous)
     }
 }
 
@@ -64,8 +124,8 @@ pub struct ClientLimits {
     pub keep_reply_buffers: bool,
     /// The `timeout` option. 0 never closes idle clients.
     pub idle_timeout_s: u32,
-    /// Monotonic time of the current event-loop iteration.
-    pub now_ms: u64,
+    /// Start of the current event-loop iteration.
+    pub now: MonoMs,
 }
 
 /// Counters of client limit enforcement, for INFO.
@@ -124,10 +184,10 @@ impl Clients {
     pub fn check_output(&mut self, client: &mut Client) {
         let pending = client.reply.pending_bytes();
         self.peaks.record(0, pending);
-        client.reply_peak = client.reply_peak.max(pending);
+        client.buffer_stats.reply_peak = client.buffer_stats.reply_peak.max(pending);
         // As in Redis, output that fits in the fixed buffer is not counted.
         if pending <= UNLIMITED_OUTPUT_BYTES {
-            client.soft_limit_since_ms = None;
+            client.buffer_stats.soft_limit_since = None;
         } else {
             self.check_output_limits(client, pending as u64);
         }
@@ -138,16 +198,16 @@ impl Clients {
             // The replication code enforces a replica's limit, based on its lag.
             return;
         }
-        let ClientLimits { output, must_authenticate, now_ms, .. } = self.limits;
+        let ClientLimits { output, must_authenticate, now, .. } = self.limits;
         let limit = client.output_limit(&output);
         // An unauthenticated client only receives errors, and must not be able to accumulate them.
         let unauthenticated = !client.authenticated && must_authenticate;
         let hard = unauthenticated || limit.hard > 0 && pending >= limit.hard;
         let soft = limit.soft > 0 && pending >= limit.soft;
-        let since_ms = soft.then(|| client.soft_limit_since_ms.unwrap_or(now_ms));
-        client.soft_limit_since_ms = since_ms;
+        let since = soft.then(|| client.buffer_stats.soft_limit_since.unwrap_or(now));
+        client.buffer_stats.soft_limit_since = since;
         let too_long =
-            since_ms.is_some_and(|ms| now_ms.saturating_sub(ms) > limit.soft_seconds.saturating_mul(1000));
+            since.is_some_and(|since| now.ms_since(since) > limit.soft_seconds.saturating_mul(1000));
         if (hard || too_long) && client.close != Some(CloseMode::Now) {
             log::warn!(
                 "Client id={} addr={} closed for overcoming of output buffer limits.",
@@ -181,7 +241,7 @@ impl Clients {
         if let Some(client) = self.get_mut(index)
             && (client.reply.pending_bytes() as u64) < client.output_limit(&output).soft
         {
-            client.soft_limit_since_ms = None;
+            client.buffer_stats.soft_limit_since = None;
         }
     }
 
@@ -210,12 +270,12 @@ impl Clients {
     /// Visits a tenth of the clients to close idle ones, resize buffers and update memory accounting. Called
     /// every 100 ms, so each client is visited about once per second.
     pub fn cron(&mut self, tracking: &Tracking, blocked: &BlockedClients) {
-        self.peaks.rotate(self.limits.now_ms);
+        self.peaks.rotate(self.limits.now);
         let count = (self.len() / 10).max(5);
         for index in self.next_indexes(self.cron_cursor, count) {
             self.cron_cursor = index.get() + 1;
             let Some(mut client) = self.check_out(index) else { continue };
-            let idle_ms = self.limits.now_ms.saturating_sub(client.last_active_ms);
+            let idle_ms = self.limits.now.ms_since(client.info.last_active_at);
             let idle_max_ms = u64::from(self.limits.idle_timeout_s) * 1000;
             let is_waiting = client.blocked.is_some() || !client.held.is_empty();
             let may_idle = is_waiting || client.subscriptions.is_some() || client.role != ClientRole::Normal;
@@ -235,11 +295,11 @@ impl Clients {
         let (capacity, peak) = (client.query_buf.buffer_capacity(), client.query_buf.take_peak());
         if idle_ms >= IDLE_SHRINK_MS || (capacity > QUERY_BUF_SHRINK_THRESHOLD && capacity / 2 > peak) {
             client.query_buf.shrink();
-            client.query_buf_capacity = 0;
-        } else if client.query_buf_capacity_peak > 0 {
-            client.query_buf_capacity = client.query_buf_capacity_peak;
+            client.buffer_stats.query_capacity = 0;
+        } else if client.buffer_stats.query_capacity_peak > 0 {
+            client.buffer_stats.query_capacity = client.buffer_stats.query_capacity_peak;
         }
-        client.query_buf_capacity_peak = 0;
+        client.buffer_stats.query_capacity_peak = 0;
         self.resize_reply_buffer(client);
     }
 
@@ -249,7 +309,7 @@ impl Clients {
             return;
         }
         let before = client.reply.buffer_capacity();
-        let target = client.reply_peak.clamp(REPLY_BUFFER_MIN, REPLY_BUFFER_MAX);
+        let target = client.buffer_stats.reply_peak.clamp(REPLY_BUFFER_MIN, REPLY_BUFFER_MAX);
         // Grow at most fourfold per visit, so that one burst does not enlarge the buffers of many clients.
         let target = target.min((4 * before).max(REPLY_BUFFER_MIN));
         if target > before {
@@ -259,11 +319,11 @@ impl Clients {
             client.reply.resize_buffer(target);
             self.limit_stats.buffer_shrinks += 1;
         }
-        let now_ms = self.limits.now_ms;
-        let has_elapsed = |after_ms: u64| now_ms.saturating_sub(client.reply_peak_since_ms) >= after_ms;
+        let now = self.limits.now;
+        let has_elapsed = |after_ms: u64| now.ms_since(client.buffer_stats.reply_peak_reset_at) >= after_ms;
         if self.limits.peak_reset_ms.is_some_and(has_elapsed) {
-            client.reply_peak = client.reply.pending_bytes();
-            client.reply_peak_since_ms = now_ms;
+            client.buffer_stats.reply_peak = client.reply.pending_bytes();
+            client.buffer_stats.reply_peak_reset_at = now;
         }
     }
 
@@ -272,8 +332,8 @@ impl Clients {
     /// Updates the client's share of the total.
     fn account(&mut self, client: &mut Client, tracking: &Tracking, blocked: &BlockedClients) {
         let bytes = memory_of(client, tracking, blocked);
-        self.memory.bytes = self.memory.bytes + bytes - client.accounted_bytes;
-        client.accounted_bytes = bytes;
+        self.memory.bytes = self.memory.bytes + bytes - client.buffer_stats.accounted_bytes;
+        client.buffer_stats.accounted_bytes = bytes;
     }
 
     /// Marks a client's memory usage for recomputation if there is a limit.
@@ -295,7 +355,7 @@ impl Clients {
         for index in std::mem::take(&mut self.memory.changed) {
             let Some(client) = self.get_mut(index) else { continue };
             let bytes = memory_of(client, tracking, blocked);
-            let before = std::mem::replace(&mut client.accounted_bytes, bytes);
+            let before = std::mem::replace(&mut client.buffer_stats.accounted_bytes, bytes);
             self.memory.bytes = self.memory.bytes + bytes - before;
         }
         self.largest_above_limit()
@@ -308,11 +368,12 @@ impl Clients {
         }
         let (closing, remaining): (Vec<&Client>, Vec<&Client>) =
             self.iter().partition(|c| c.close == Some(CloseMode::Now));
-        let closing_bytes: usize = closing.iter().map(|c| c.accounted_bytes).sum();
+        let closing_bytes: usize = closing.iter().map(|c| c.buffer_stats.accounted_bytes).sum();
         let is_repl_link =
             |client: &&&Client| matches!(client.role, ClientRole::Replica | ClientRole::Primary);
-        let evictable = remaining.iter().filter(|c| !c.no_evict && !is_repl_link(c));
-        let mut sizes: Vec<(usize, ClientIndex)> = evictable.map(|c| (c.accounted_bytes, c.index)).collect();
+        let evictable = remaining.iter().filter(|c| !c.flags.no_evict && !is_repl_link(c));
+        let mut sizes: Vec<(usize, ClientIndex)> =
+            evictable.map(|c| (c.buffer_stats.accounted_bytes, c.index)).collect();
         sizes.sort_unstable();
         let mut total = self.memory.bytes.saturating_sub(closing_bytes) as u64;
         let mut largest = Vec::new();

@@ -19,7 +19,7 @@ pub use registry::Clients;
 
 use self::blocked::BlockSeq;
 use self::fieldsets::Fieldsets;
-use self::limits::UNLIMITED_OUTPUT_BYTES;
+use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
 use self::multi::MultiQueue;
 use crate::acl::User;
 use crate::client_id::{ClientId, ClientIndex};
@@ -29,6 +29,7 @@ use crate::config::{BufferLimit, BufferLimits};
 use crate::propagation::{Durability, ReplOffset};
 use crate::pubsub::Subscriptions;
 use crate::resp::{OwnedArgs, QueryBuffer, Reply};
+use aikv_sys::clock::MonoMs;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -44,45 +45,31 @@ pub struct Client {
     /// The output buffer, which also holds the protocol version.
     pub reply: Reply,
     pub conn: ConnInfo,
-    /// True if the client has authenticated or does not need to.
-    pub authenticated: bool,
-    /// The ACL user. `None` has all permissions.
-    pub user: Option<Arc<User>>,
-    /// The admission checks that apply to this client, in addition to the server-wide ones.
-    pub active_checks: AdmissionFlags,
-    /// Whether CLIENT TRACKING is on.
-    pub is_tracking: bool,
-    pub subscriptions: Option<Box<Subscriptions>>,
-    /// CLIENT SETNAME.
-    pub name: Vec<u8>,
-    /// CLIENT SETINFO LIB-NAME.
-    pub lib_name: Vec<u8>,
-    /// CLIENT SETINFO LIB-VER.
-    pub lib_version: Vec<u8>,
+    pub info: ClientInfo,
+    pub flags: ClientFlags,
+    pub buffer_stats: BufferStats,
     pub role: ClientRole,
+    /// True if the client has authenticated or does not need to.
+    authenticated: bool,
+    /// The ACL user. `None` has all permissions.
+    user: Option<Arc<User>>,
+    /// The admission checks that apply to this client, in addition to the server-wide ones. `AUTH` and `ACL`
+    /// follow from `authenticated` and `user`.
+    active_checks: AdmissionFlags,
+    pub subscriptions: Option<Box<Subscriptions>>,
     /// The open transaction, if any.
     pub multi: Option<Box<MultiState>>,
-    /// Whether this client is an import source, which can see expired keys in import mode.
-    pub is_import_source: bool,
     /// Field sets prepared with HIMPORT.
     pub fieldsets: Option<Box<Fieldsets>>,
     /// Why the client is blocked. Managed by `BlockedClients`.
     pub blocked: Option<Box<BlockReason>>,
-    /// Set when the client is unblocked, so that `Clients::check_in` schedules its buffered requests.
-    pub woken: bool,
+    /// Set by [`Client::wake`] and cleared when the client is checked in.
+    woken: bool,
     pub close: Option<CloseMode>,
     /// CLIENT REPLY.
     pub reply_mode: ReplyMode,
     /// SCRIPT DEBUG.
     pub debug: DebugMode,
-    /// CLIENT NO-EVICT.
-    pub no_evict: bool,
-    /// CLIENT NO-TOUCH.
-    pub no_touch: bool,
-    /// Connection time on the monotonic clock.
-    pub created_ms: u64,
-    /// Monotonic time of the last request.
-    pub last_active_ms: u64,
     /// The last command received. `None` if it was unknown.
     pub last_command: Option<&'static Command>,
     /// Number of commands admitted.
@@ -91,28 +78,46 @@ pub struct Client {
     pub bytes_in: u64,
     /// Total bytes sent.
     pub bytes_out: u64,
-    /// Length and capacity of the query buffer, saved while it is taken out to run requests.
-    pub saved_query_buf_size: (usize, usize),
-    /// Recent capacity of the private or shared query buffer (`qbuf` + `qbuf-free` in CLIENT LIST).
-    pub query_buf_capacity: usize,
-    /// Peak query buffer capacity since the last cron visit.
-    pub query_buf_capacity_peak: usize,
-    /// Peak pending output since the last reset. Determines the size of the output buffer.
-    pub reply_peak: usize,
-    /// Monotonic time of that reset.
-    pub reply_peak_since_ms: u64,
-    /// Monotonic time at which the output went over the soft limit. `None` while it is below.
-    pub soft_limit_since_ms: Option<u64>,
-    /// Ranges of output that wait for a replication offset to become durable, in output order.
-    pub held: VecDeque<HeldReply>,
+    /// Ranges of output that wait for a replication offset to become durable, in output order. [`Clients`]
+    /// keeps an index of the clients that have any.
+    held: VecDeque<HeldReply>,
     /// The replication offset just past this client's last write (`woff` in Redis).
     pub write_offset: ReplOffset,
+    /// ASKING applies as long as `commands` does not exceed this value.
+    asking_until: u64,
+}
+
+// Every connection costs at least this much memory. Test builds add a counter to the query buffer.
+#[cfg(not(test))]
+const _: () = assert!(size_of::<Client>() <= 664);
+
+/// The names and times that describe a client in CLIENT LIST.
+#[derive(Default)]
+pub struct ClientInfo {
+    /// CLIENT SETNAME.
+    pub name: Vec<u8>,
+    /// CLIENT SETINFO LIB-NAME.
+    pub lib_name: Vec<u8>,
+    /// CLIENT SETINFO LIB-VER.
+    pub lib_version: Vec<u8>,
+    pub created_at: MonoMs,
+    /// When the client last sent a request, received output or was unblocked.
+    pub last_active_at: MonoMs,
+}
+
+/// The modes that a client can turn on and off.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientFlags {
+    /// Whether CLIENT TRACKING is on.
+    pub is_tracking: bool,
+    /// Whether this client is an import source, which can see expired keys in import mode.
+    pub is_import_source: bool,
+    /// CLIENT NO-EVICT.
+    pub no_evict: bool,
+    /// CLIENT NO-TOUCH.
+    pub no_touch: bool,
     /// Whether the client has sent READONLY, which allows reads on a replica.
     pub readonly: bool,
-    /// ASKING applies as long as `commands` does not exceed this value.
-    pub asking_until: u64,
-    /// The memory currently counted for this client in the total of all clients.
-    pub accounted_bytes: usize,
 }
 
 /// A range of a client's output that must not be sent until a replication offset is durable. The range
@@ -158,11 +163,11 @@ pub enum BlockReason {
 }
 
 impl BlockReason {
-    /// Returns the monotonic time of the timeout, if there is one.
-    pub fn deadline_ms(&self) -> Option<u64> {
+    /// Returns the time of the timeout, if there is one.
+    pub fn deadline(&self) -> Option<MonoMs> {
         match self {
-            BlockReason::Keys(blocked) => blocked.deadline_ms,
-            BlockReason::Acks(wait) => wait.deadline_ms,
+            BlockReason::Keys(blocked) => blocked.deadline,
+            BlockReason::Acks(wait) => wait.deadline,
             _ => None,
         }
     }
@@ -201,10 +206,10 @@ pub struct BlockedOnKeys {
     pub on: BlockOn,
     /// Database of the keys.
     pub db: usize,
-    /// Monotonic time of the timeout. `None` blocks forever.
-    pub deadline_ms: Option<u64>,
-    /// Monotonic time at which the command is retried even if no key is ready.
-    pub retry_at_ms: Option<u64>,
+    /// When the command times out. `None` blocks forever.
+    pub deadline: Option<MonoMs>,
+    /// When the command is retried even if no key is ready.
+    pub retry_at: Option<MonoMs>,
     /// Position in the FIFO order, assigned by `BlockedClients`.
     pub seq: BlockSeq,
 }
@@ -218,8 +223,8 @@ pub struct AckWait {
     pub replica_offset: ReplOffset,
     /// Required number of replicas.
     pub replicas: u64,
-    /// Monotonic time of the timeout. `None` blocks forever.
-    pub deadline_ms: Option<u64>,
+    /// When the command times out. `None` blocks forever.
+    pub deadline: Option<MonoMs>,
     pub kind: AckWaitKind,
 }
 
@@ -307,7 +312,7 @@ pub enum DebugMode {
 }
 
 impl Client {
-    pub fn new(id: ClientId, index: ClientIndex, conn: ConnInfo, now_ms: u64) -> Self {
+    pub fn new(id: ClientId, index: ClientIndex, conn: ConnInfo, now: MonoMs) -> Self {
         Client {
             id,
             index,
@@ -315,43 +320,67 @@ impl Client {
             query_buf: QueryBuffer::new(),
             reply: Reply::default(),
             conn,
+            info: ClientInfo { created_at: now, last_active_at: now, ..ClientInfo::default() },
+            flags: ClientFlags::default(),
+            buffer_stats: BufferStats::new(now),
             authenticated: false,
             user: None,
             active_checks: AdmissionFlags::empty(),
-            is_tracking: false,
             subscriptions: None,
-            name: Vec::new(),
-            lib_name: Vec::new(),
-            lib_version: Vec::new(),
             role: ClientRole::Normal,
             multi: None,
             fieldsets: None,
-            is_import_source: false,
             blocked: None,
             woken: false,
             close: None,
             reply_mode: ReplyMode::On,
             debug: DebugMode::Off,
-            no_evict: false,
-            no_touch: false,
-            created_ms: now_ms,
-            last_active_ms: now_ms,
             last_command: None,
             commands: 0,
             bytes_in: 0,
             bytes_out: 0,
-            saved_query_buf_size: (0, 0),
-            query_buf_capacity: 0,
-            query_buf_capacity_peak: 0,
-            reply_peak: 0,
-            reply_peak_since_ms: now_ms,
-            soft_limit_since_ms: None,
             held: VecDeque::new(),
             write_offset: ReplOffset::default(),
-            readonly: false,
             asking_until: 0,
-            accounted_bytes: 0,
         }
+    }
+
+    #[inline]
+    pub fn is_authenticated(&self) -> bool {
+        self.authenticated
+    }
+
+    /// Returns the ACL user. `None` has all permissions.
+    #[inline]
+    pub fn user(&self) -> Option<&Arc<User>> {
+        self.user.as_ref()
+    }
+
+    /// Returns the admission checks that apply to this client, in addition to the server-wide ones.
+    #[inline]
+    pub fn active_checks(&self) -> AdmissionFlags {
+        self.active_checks
+    }
+
+    /// Returns true if part of the output waits for a replication offset to become durable.
+    #[inline]
+    pub fn has_held_output(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Makes [`Clients::check_in`] schedule the client's buffered requests.
+    pub fn wake(&mut self) {
+        self.woken = true;
+    }
+
+    /// Makes ASKING apply to the next command.
+    pub fn set_asking(&mut self) {
+        self.asking_until = self.commands + 1;
+    }
+
+    /// Returns true if ASKING applies to the command that is about to be admitted.
+    pub fn is_asking_for_next_command(&self) -> bool {
+        self.commands < self.asking_until
     }
 
     /// Returns true if ASKING applies to the current command.
@@ -395,14 +424,38 @@ impl Client {
         self.set_check(AdmissionFlags::AUTH, !authenticated);
     }
 
+    /// Copies the state that a script's commands depend on from the calling client to this internal client.
+    #[inline]
+    pub fn inherit_from(&mut self, caller: &Client) {
+        self.db = caller.db;
+        self.flags.is_tracking = caller.flags.is_tracking;
+        self.flags.readonly = caller.flags.readonly;
+        self.fieldsets = None;
+        self.asking_until = if caller.is_asking() { u64::MAX } else { 0 };
+        // WAIT inside the script refers to the caller's writes.
+        self.write_offset = caller.write_offset;
+        let is_restricted = caller.active_checks.contains(AdmissionFlags::ACL);
+        if is_restricted || self.active_checks.contains(AdmissionFlags::ACL) {
+            self.set_check(AdmissionFlags::ACL, is_restricted);
+            // ACL LOG entries must identify the calling client.
+            self.conn = caller.conn.clone();
+            self.id = caller.id;
+            self.info.name = caller.info.name.clone();
+            self.last_command = caller.last_command;
+        }
+        if self.user.as_ref().map(Arc::as_ptr) != caller.user.as_ref().map(Arc::as_ptr) {
+            self.user = caller.user.clone();
+        }
+    }
+
     /// Returns the client's memory usage, including its buffers.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Client>()
             + self.query_buf.memory_bytes()
             + self.reply.memory_bytes()
-            + self.name.capacity()
-            + self.lib_name.capacity()
-            + self.lib_version.capacity()
+            + self.info.name.capacity()
+            + self.info.lib_name.capacity()
+            + self.info.lib_version.capacity()
             + self.conn.addr.capacity()
             + self.conn.laddr.capacity()
             + self.multi.as_ref().map_or(0, |m| m.queue.memory_bytes())

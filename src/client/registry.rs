@@ -8,6 +8,7 @@ use super::{Client, ClientRole, CloseMode, ConnInfo, HeldReply};
 use crate::client_id::{ClientId, ClientIndex};
 use crate::propagation::ReplOffset;
 use aikv_collections::prefetch;
+use aikv_sys::clock::MonoMs;
 use slab::Slab;
 use std::collections::{BTreeSet, HashMap};
 
@@ -57,20 +58,20 @@ pub struct Clients {
 
 impl Clients {
     /// Adds a client and returns its index.
-    pub fn add(&mut self, conn: ConnInfo, now_ms: u64) -> ClientIndex {
+    pub fn add(&mut self, conn: ConnInfo, now: MonoMs) -> ClientIndex {
         self.last_id = ClientId::new(self.last_id.get() + 1);
         let entry = self.slab.vacant_entry();
         let id = self.last_id;
         let index = ClientIndex::new(entry.key());
         self.by_id.insert(id, index);
-        let client = Some(Box::new(Client::new(id, index, conn, now_ms)));
+        let client = Some(Box::new(Client::new(id, index, conn, now)));
         entry.insert(SlabEntry { client, write_pending: false });
         index
     }
 
     /// Creates an internal client, which has no connection and is not registered.
-    pub fn internal(now_ms: u64) -> Box<Client> {
-        let mut client = Client::new(ClientId::INTERNAL, ClientIndex::INTERNAL, ConnInfo::default(), now_ms);
+    pub fn internal(now: MonoMs) -> Box<Client> {
+        let mut client = Client::new(ClientId::INTERNAL, ClientIndex::INTERNAL, ConnInfo::default(), now);
         client.role = ClientRole::Internal;
         client.set_authenticated(true);
         Box::new(client)
@@ -129,7 +130,7 @@ impl Clients {
             prefetch(&raw const client.reply);
             prefetch(&raw const client.subscriptions);
             prefetch(&raw const client.bytes_out);
-            prefetch(&raw const client.reply_peak);
+            prefetch(&raw const client.buffer_stats.reply_peak);
         }
     }
 
@@ -207,7 +208,7 @@ impl Clients {
         if !client.held.is_empty() {
             self.held.remove(&client.index);
         }
-        self.memory.bytes -= client.accounted_bytes;
+        self.memory.bytes -= client.buffer_stats.accounted_bytes();
     }
 
     // ---- Interface for the network layer ----
@@ -400,6 +401,7 @@ impl Clients {
 mod tests {
     use super::*;
     use crate::client::BlockedClients;
+    use crate::client::limits::BufferSizes;
     use crate::client::multi::MultiQueue;
     use crate::command::KeyHashHint;
     use crate::command::table::CommandTable;
@@ -417,7 +419,7 @@ mod tests {
     #[test]
     fn checked_out_client_is_rescheduled_for_write() {
         let mut clients = Clients::default();
-        let index = clients.add(ConnInfo::default(), 0);
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
         let mut client = clients.check_out(index).unwrap();
         client.reply.ok();
         clients.check_in(client);
@@ -437,7 +439,7 @@ mod tests {
     fn held_output_is_released_when_index_is_reused() {
         let mut clients = Clients::default();
         for round in 1..4 {
-            let index = clients.add(ConnInfo::default(), 0);
+            let index = clients.add(ConnInfo::default(), MonoMs::default());
             let mut client = clients.check_out(index).unwrap();
             client.reply.ok();
             clients.hold(
@@ -463,7 +465,7 @@ mod tests {
     #[test]
     fn wider_hold_covers_later_output() {
         let mut clients = Clients::default();
-        let index = clients.add(ConnInfo::default(), 0);
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
         let mut client = clients.check_out(index).unwrap();
         client.reply.ok();
         let start = client.output_end();
@@ -480,7 +482,7 @@ mod tests {
     #[test]
     fn close_after_reply_waits_for_empty_output() {
         let mut clients = Clients::default();
-        let index = clients.add(ConnInfo::default(), 0);
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
         let mut client = clients.check_out(index).unwrap();
         client.reply.ok();
         client.close = Some(CloseMode::AfterReply);
@@ -495,12 +497,13 @@ mod tests {
     #[test]
     fn client_with_held_reply_is_not_idle() {
         let mut clients = Clients::default();
-        let [idle, waiting] = [(); 2].map(|()| clients.add(ConnInfo::default(), 0));
+        let [idle, waiting] = [(); 2].map(|()| clients.add(ConnInfo::default(), MonoMs::default()));
         let mut client = clients.check_out(waiting).unwrap();
         client.reply.ok();
         clients.hold(&mut client, HeldReply { output_offset: 0, repl_offset: ReplOffset(9), wrote: true });
         clients.check_in(client);
-        (clients.limits.idle_timeout_s, clients.limits.now_ms) = (1, 5000);
+        clients.limits.idle_timeout_s = 1;
+        clients.limits.now = MonoMs::from_ms(5000);
         clients.cron(&Tracking::default(), &BlockedClients::default());
         assert_eq!(clients.take_closing(), [idle]);
     }
@@ -509,16 +512,16 @@ mod tests {
     fn buffer_peak_expires_after_two_periods() {
         let (tracking, blocked) = (Tracking::default(), BlockedClients::default());
         let mut clients = Clients::default();
-        let index = clients.add(ConnInfo::default(), 0);
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
         clients.get_mut(index).unwrap().query_buf.feed(&[b'x'; 100]);
         clients.check_query_buffer(index, usize::MAX);
         for (now_ms, largest) in [(5000, 100), (10_000, 100), (15_000, 0)] {
             if now_ms == 10_000 {
                 clients.get_mut(index).unwrap().query_buf = QueryBuffer::default();
             }
-            clients.limits.now_ms = now_ms;
+            clients.limits.now = MonoMs::from_ms(now_ms);
             clients.cron(&tracking, &blocked);
-            assert_eq!(clients.peaks.largest(), (largest, 0), "{now_ms}");
+            assert_eq!(clients.peaks.largest(), BufferSizes { input: largest, output: 0 }, "{now_ms}");
         }
     }
 
@@ -529,7 +532,7 @@ mod tests {
         let args = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; KIB]]);
         let (mut clients, mut queue) = (Clients::default(), MultiQueue::default());
         (0..900).for_each(|_| queue.push(set, &args.as_args(), KeyHashHint::default()));
-        let index = clients.add(ConnInfo::default(), 0);
+        let index = clients.add(ConnInfo::default(), MonoMs::default());
         clients.get_mut(index).unwrap().begin_multi(queue);
         clients.check_query_buffer(index, KIB * KIB);
         assert!(clients.take_closing().is_empty());

@@ -24,6 +24,7 @@ use crate::config::Config;
 use crate::server::Server;
 use crate::server::environment::{NetOp, RaftStartParams};
 use aikv_sys::blocking_socket::BlockingSocket;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::signals::{Signal, Signals};
@@ -81,13 +82,12 @@ pub struct Reactor {
     prefetch_batch: Vec<ClientIndex>,
     /// The shared query buffer, used by each client in turn while it is being served.
     shared_query_buffer: Vec<u8>,
-    /// Listeners on which `accept` failed, and the time of the next retry in monotonic milliseconds.
+    /// Listeners on which `accept` failed, and the time of the next retry.
     accept_retries: Vec<usize>,
-    accept_retry_at_ms: u64,
-    /// Connections with a raised receive low-water mark, and the time at which the marks are next reset, in
-    /// monotonic milliseconds.
+    accept_retry_at: MonoMs,
+    /// Connections with a raised receive low-water mark, and the time at which the marks are next reset.
     low_water_clients: Vec<ClientIndex>,
-    low_water_reset_at_ms: u64,
+    low_water_reset_at: MonoMs,
     /// Resolves the hostnames of outgoing connections.
     resolver: Resolver,
     /// `None` outside cluster mode.
@@ -132,9 +132,9 @@ impl Reactor {
             pending_write: Vec::new(),
             shared_query_buffer: vec![0; read::READ_BUDGET],
             accept_retries: Vec::new(),
-            accept_retry_at_ms: 0,
+            accept_retry_at: MonoMs::default(),
             low_water_clients: Vec::new(),
-            low_water_reset_at_ms: 0,
+            low_water_reset_at: MonoMs::default(),
             raft_thread: None,
             exit: None,
         };
@@ -329,11 +329,11 @@ impl Reactor {
 
     /// Retries the listeners on which `accept` failed.
     fn retry_accepts(&mut self) {
-        let now_ms = self.server.time.now.mono_ms();
-        if self.accept_retries.is_empty() || now_ms < self.accept_retry_at_ms {
+        let now = self.server.time.now.mono();
+        if self.accept_retries.is_empty() || now < self.accept_retry_at {
             return;
         }
-        self.accept_retry_at_ms = now_ms + ACCEPT_RETRY_INTERVAL_MS;
+        self.accept_retry_at = now.plus_ms(ACCEPT_RETRY_INTERVAL_MS);
         for listener in std::mem::take(&mut self.accept_retries) {
             self.accept(listener);
         }
@@ -343,11 +343,11 @@ impl Reactor {
     /// data is read. Otherwise slow senders would look idle. Also, older kernels report no event if the
     /// socket buffer fills up below the low-water mark.
     fn reset_low_water_marks(&mut self) {
-        let now_ms = self.server.time.now.mono_ms();
-        if self.low_water_clients.is_empty() || now_ms < self.low_water_reset_at_ms {
+        let now = self.server.time.now.mono();
+        if self.low_water_clients.is_empty() || now < self.low_water_reset_at {
             return;
         }
-        self.low_water_reset_at_ms = now_ms + LOW_WATER_RESET_INTERVAL_MS;
+        self.low_water_reset_at = now.plus_ms(LOW_WATER_RESET_INTERVAL_MS);
         for index in std::mem::take(&mut self.low_water_clients) {
             if let Some(connection) = self.connections.get_mut(index) {
                 connection.set_low_water_mark(None);

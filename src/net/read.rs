@@ -177,7 +177,7 @@ impl Reactor {
                     // The client may have half-closed the connection and still expect a reply that is held
                     // until it is durable.
                     let has_held_reply =
-                        !client.held.is_empty() && client.blocked.is_none() && !connection.failed;
+                        client.has_held_output() && client.blocked.is_none() && !connection.failed;
                     let close = if has_held_reply { CloseMode::AfterReply } else { CloseMode::Now };
                     self.server.close_client(index, close);
                     return false;

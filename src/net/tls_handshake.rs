@@ -7,6 +7,7 @@ use crate::client::{ClientRole, CloseMode};
 use crate::client_id::ClientIndex;
 use crate::config::TlsAuthClientsUser;
 use crate::tls::describe_error;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::collections::VecDeque;
 use std::io;
@@ -23,10 +24,12 @@ const LOGGED_FAILURES_MAX: u32 = 10;
 pub struct TlsHandshakes {
     /// Handshakes that can make progress.
     ready: VecDeque<usize>,
-    /// Incoming handshakes, oldest first, each with the start of its timeout in monotonic milliseconds.
-    incoming: VecDeque<(usize, u64)>,
-    /// The second in which the last failure occurred, and the number of failures in that second.
-    recent_failures: (u64, u32),
+    /// Incoming handshakes, oldest first, each with the start of its timeout.
+    incoming: VecDeque<(usize, MonoMs)>,
+    /// The second of the monotonic clock in which the last failure occurred.
+    failure_second: u64,
+    /// Number of failures in that second.
+    failures: u32,
 }
 
 impl TlsHandshakes {
@@ -36,22 +39,24 @@ impl TlsHandshakes {
     }
 
     /// Counts a failure and returns true if it is within the logging rate limit.
-    fn should_log_failure(&mut self, now_ms: u64) -> bool {
-        if self.recent_failures.0 != now_ms / 1000 {
-            if self.recent_failures.1 > LOGGED_FAILURES_MAX {
-                log::info!("{} more TLS handshakes failed", self.recent_failures.1 - LOGGED_FAILURES_MAX);
+    fn should_log_failure(&mut self, now: MonoMs) -> bool {
+        let second = now.as_ms() / 1000;
+        if self.failure_second != second {
+            if self.failures > LOGGED_FAILURES_MAX {
+                log::info!("{} more TLS handshakes failed", self.failures - LOGGED_FAILURES_MAX);
             }
-            self.recent_failures = (now_ms / 1000, 0);
+            self.failure_second = second;
+            self.failures = 0;
         }
-        self.recent_failures.1 += 1;
-        self.recent_failures.1 <= LOGGED_FAILURES_MAX
+        self.failures += 1;
+        self.failures <= LOGGED_FAILURES_MAX
     }
 }
 
 impl Reactor {
     /// Starts the handshake timeout for a newly accepted client.
     pub(super) fn start_handshake_timeout(&mut self, token: usize) {
-        self.handshakes.incoming.push_back((token, self.server.time.now.mono_ms()));
+        self.handshakes.incoming.push_back((token, self.server.time.now.mono()));
     }
 
     /// Queues a handshake after an event on its socket.
@@ -123,7 +128,7 @@ impl Reactor {
             );
         }
         if error.kind() != io::ErrorKind::ConnectionAborted
-            && self.handshakes.should_log_failure(self.server.time.now.mono_ms())
+            && self.handshakes.should_log_failure(self.server.time.now.mono())
         {
             log::info!("TLS handshake with {} failed: {}", client.conn.addr, describe_error(error));
         }
@@ -131,19 +136,19 @@ impl Reactor {
     }
 
     fn time_out_handshakes(&mut self) {
-        let now_ms = self.server.time.now.mono_ms();
-        while let Some((token, since_ms)) = self.handshakes.incoming.front().copied() {
+        let now = self.server.time.now.mono();
+        while let Some((token, since)) = self.handshakes.incoming.front().copied() {
             let index = token_index(token);
             let connection = self.connections.get(index);
             let connection = connection.filter(|known| known.token() == token && known.connecting);
-            if connection.is_some() && now_ms.saturating_sub(since_ms) < HANDSHAKE_TIMEOUT_MS {
+            if connection.is_some() && now.ms_since(since) < HANDSHAKE_TIMEOUT_MS {
                 return;
             }
             self.handshakes.incoming.pop_front();
             match connection {
                 None => {}
                 // The client is waiting for this server, so restart its timeout.
-                Some(connection) if connection.queued => self.handshakes.incoming.push_back((token, now_ms)),
+                Some(connection) if connection.queued => self.handshakes.incoming.push_back((token, now)),
                 Some(_) => self.fail_handshake(index, &io::ErrorKind::TimedOut.into()),
             }
         }

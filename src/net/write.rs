@@ -46,7 +46,7 @@ impl Reactor {
 
     /// Returns the client's socket and output if all of the output can be sent now as one plaintext slice.
     fn batchable_output(&self, index: ClientIndex) -> Option<(BorrowedFd<'_>, &[u8])> {
-        let client = self.server.clients.get(index).filter(|c| c.held.is_empty() && c.close.is_none())?;
+        let client = self.server.clients.get(index).filter(|c| !c.has_held_output() && c.close.is_none())?;
         let socket = self.connections.get(index)?.batchable_socket()?;
         Some((socket, client.reply.as_contiguous().filter(|bytes| !bytes.is_empty())?))
     }
@@ -65,8 +65,8 @@ impl Reactor {
         if let Ok(n) = result {
             client.bytes_out += n as u64;
             if n > 0 {
-                client.last_active_ms = self.server.time.now.mono_ms();
-                drained_over_soft_limit = client.soft_limit_since_ms.is_some();
+                client.info.last_active_at = self.server.time.now.mono();
+                drained_over_soft_limit = client.buffer_stats.is_over_soft_limit();
             }
             self.server.stats.counters.net_output_bytes += n as u64;
             if client.role == ClientRole::Replica {

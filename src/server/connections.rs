@@ -33,7 +33,7 @@ impl Server {
         }
         self.stats.counters.connections += u64::from(!conn.is_tls);
         log::debug!("New connection from {}", conn.addr);
-        let index = self.clients.add(conn, self.time.now.mono_ms());
+        let index = self.clients.add(conn, self.time.now.mono());
         let mut client = self.clients.check_out(index).expect("just added");
         self.set_default_user(&mut client);
         self.clients.check_in(client);
@@ -44,7 +44,7 @@ impl Server {
     /// client may already be gone. Returns false if there is none.
     fn close_lingering_client(&mut self) -> bool {
         let is_lingering =
-            |client: &&Client| client.close == Some(CloseMode::AfterReply) && !client.held.is_empty();
+            |client: &&Client| client.close == Some(CloseMode::AfterReply) && client.has_held_output();
         let index = self.clients.iter().find(is_lingering).map(|client| client.index);
         index.is_some_and(|index| {
             self.close_client(index, CloseMode::Now);

@@ -6,6 +6,7 @@ use super::lifecycle::{Pause, PauseReason};
 use crate::client::{BlockReason, Client, CloseMode};
 use crate::client_id::ClientIndex;
 use crate::persistence::Persistence;
+use aikv_sys::clock::MonoMs;
 
 /// A period in milliseconds and the function to run.
 type CronJob = (u64, fn(&mut Server));
@@ -30,14 +31,14 @@ const JOBS: &[CronJob] = &[
     (1000, |server| server.time.clock.recalibrate()),
     (1000, Server::maybe_reload_certificates),
     (10_000, Server::log_long_operations),
-    (1000, |server| server.env.migrate_conns.close_unused(server.time.now.mono_ms())),
+    (1000, |server| server.env.migrate_conns.close_unused(server.time.now.mono())),
 ];
 
 /// Scheduling state of the periodic jobs.
 #[derive(Default)]
 pub struct CronState {
-    /// Monotonic time of each job's last run, indexed like [`JOBS`].
-    last_run_ms: Vec<u64>,
+    /// Time of each job's last run, indexed like [`JOBS`].
+    last_run: Vec<MonoMs>,
     /// Number of cron runs, for INFO and tests.
     pub runs: u64,
 }
@@ -54,15 +55,10 @@ impl Server {
             return;
         }
         self.maybe_defragment();
-        let now_ms = self.time.now.mono_ms();
-        self.cron.last_run_ms.resize(JOBS.len(), 0);
-        if self
-            .cron
-            .last_run_ms
-            .iter()
-            .zip(JOBS)
-            .all(|(last_ms, (period_ms, _))| now_ms - last_ms < *period_ms)
-        {
+        let now = self.time.now.mono();
+        self.cron.last_run.resize(JOBS.len(), MonoMs::default());
+        let is_due = |last_run: MonoMs, period_ms: u64| now.ms_since(last_run) >= period_ms;
+        if !self.cron.last_run.iter().zip(JOBS).any(|(last_run, job)| is_due(*last_run, job.0)) {
             return;
         }
         let start_ns = self.time.clock.mono_ns();
@@ -71,8 +67,8 @@ impl Server {
             self.apply_watchdog();
         }
         for (i, (period_ms, job)) in JOBS.iter().enumerate() {
-            if now_ms - self.cron.last_run_ms[i] >= *period_ms {
-                self.cron.last_run_ms[i] = now_ms;
+            if is_due(self.cron.last_run[i], *period_ms) {
+                self.cron.last_run[i] = now;
                 job(self);
             }
         }
@@ -114,9 +110,9 @@ impl Server {
     /// Returns how long the event loop may sleep before the next timer, in milliseconds.
     pub fn sleep_ms(&self) -> u64 {
         let deadlines =
-            [self.blocked.next_deadline_ms(), self.lifecycle.current_pause().map(|pause| pause.until_ms)];
+            [self.blocked.next_deadline(), self.lifecycle.current_pause().map(|pause| pause.until)];
         let until_deadline =
-            deadlines.into_iter().flatten().min().map(|at| at.saturating_sub(self.time.now.mono_ms()));
+            deadlines.into_iter().flatten().min().map(|at| at.ms_since(self.time.now.mono()));
         let until_expiry =
             self.keyspace.next_expiry_ms().map(|at| (at - self.time.now.wall_ms).max(0) as u64);
         let cron_ms = 1000 / u64::from(self.config.hz.max(1));
@@ -144,9 +140,8 @@ impl Server {
 
     /// Ends the client pauses that have timed out.
     fn end_expired_pauses(&mut self) {
-        let due =
-            self.lifecycle.current_pause().is_some_and(|pause| pause.until_ms <= self.time.now.mono_ms());
-        if due && self.lifecycle.end_expired_pauses(self.time.now.mono_ms()) {
+        let due = self.lifecycle.current_pause().is_some_and(|pause| pause.until <= self.time.now.mono());
+        if due && self.lifecycle.end_expired_pauses(self.time.now.mono()) {
             self.unblock_postponed_clients();
         }
     }

@@ -46,7 +46,7 @@ impl Server {
             peak_reset_ms: self.config.debug.reply_peak_reset_ms,
             keep_reply_buffers: self.config.debug.keep_reply_buffers,
             idle_timeout_s: self.config.timeout,
-            now_ms: self.time.now.mono_ms(),
+            now: self.time.now.mono(),
         };
         if !had_limit {
             self.clients.mark_all_memory_dirty();

@@ -9,6 +9,7 @@ use crate::tls::{CertWatcher, TlsContext};
 use aikv_cluster::multi_raft::{MultiRaft, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::JoinTarget;
+use aikv_sys::clock::{MonoMs, UnixMs};
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::path::PathBuf;
@@ -121,10 +122,10 @@ pub struct ProcessInfo {
     pub tls_port: u16,
     /// The bound port for node-to-node connections, or 0.
     pub cluster_port: u16,
-    /// Start time, as Unix time in ms.
-    pub started_ms: i64,
+    /// Start time on the wall clock.
+    pub started_unix: UnixMs,
     /// Start time on the monotonic clock.
-    pub started_mono_ms: u64,
+    pub started_mono: MonoMs,
     /// Descriptions of the listeners for INFO.
     pub listeners: Vec<String>,
     /// The bound TCP addresses.

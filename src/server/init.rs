@@ -75,8 +75,8 @@ impl Server {
         let id = aikv_sys::util::rng::random_hex(&mut rng, 40);
         self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, ReplOffset::default());
         self.lifecycle.set_replica(self.config.replicaof.is_some());
-        self.env.process.started_ms = self.time.now.wall_ms;
-        self.env.process.started_mono_ms = self.time.now.mono_ms();
+        self.env.process.started_unix = self.time.now.unix();
+        self.env.process.started_mono = self.time.now.mono();
         self.apply_all();
         self.load_users()?;
         self.stats.memory.startup = aikv_sys::alloc::used_memory();

@@ -3,6 +3,7 @@
 
 use crate::config::ShutdownFlags;
 use crate::keyspace::ExpirePolicy;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::signals::Signal;
 
 /// The source of the dataset that is being loaded.
@@ -30,20 +31,20 @@ pub enum PauseReason {
 }
 
 /// The scope and duration of a client pause.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pause {
     /// Whether all commands are paused instead of only writes.
     pub all: bool,
-    /// End of the pause on the monotonic clock.
-    pub until_ms: u64,
+    /// End of the pause. [`MonoMs::MAX`] if it lasts until it is ended explicitly.
+    pub until: MonoMs,
 }
 
 /// A shutdown that is waiting for replicas to catch up.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingShutdown {
     pub flags: ShutdownFlags,
-    /// Monotonic time at which the shutdown proceeds anyway.
-    pub until_ms: u64,
+    /// When the shutdown proceeds anyway.
+    pub until: MonoMs,
 }
 
 /// Loading, pause, replica and shutdown state of the server.
@@ -118,7 +119,7 @@ impl Lifecycle {
     pub fn pause(&mut self, reason: PauseReason, pause: Pause) {
         let current = &mut self.pauses[reason as usize];
         let old = current.unwrap_or(pause);
-        *current = Some(Pause { all: pause.all || old.all, until_ms: pause.until_ms.max(old.until_ms) });
+        *current = Some(Pause { all: pause.all || old.all, until: pause.until.max(old.until) });
     }
 
     pub fn is_paused_for(&self, reason: PauseReason) -> bool {
@@ -131,18 +132,17 @@ impl Lifecycle {
     }
 
     /// Ends the pauses that have timed out. Returns true if there were any.
-    pub fn end_expired_pauses(&mut self, now_ms: u64) -> bool {
+    pub fn end_expired_pauses(&mut self, now: MonoMs) -> bool {
         let mut ended = false;
         for pause in &mut self.pauses {
-            ended |= pause.take_if(|pause| pause.until_ms <= now_ms).is_some();
+            ended |= pause.take_if(|pause| pause.until <= now).is_some();
         }
         ended
     }
 
     /// Returns the combination of all active pauses: the strictest scope and the earliest end time.
     pub fn current_pause(&self) -> Option<Pause> {
-        let combine =
-            |a: Pause, b: Pause| Pause { all: a.all || b.all, until_ms: a.until_ms.min(b.until_ms) };
+        let combine = |a: Pause, b: Pause| Pause { all: a.all || b.all, until: a.until.min(b.until) };
         self.pauses.iter().flatten().copied().reduce(combine)
     }
 
@@ -190,11 +190,11 @@ mod tests {
             (ExpirePolicy::Active, ExpirePolicy::LazyOnly)
         );
         lifecycle.start_loading(LoadSource::Aof);
-        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 5 });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(5) });
         assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
         lifecycle.unpause(PauseReason::Client);
         assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
-        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 5 });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(5) });
         lifecycle.finish_loading();
         assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
     }
@@ -214,13 +214,16 @@ mod tests {
     #[test]
     fn repeated_pause_only_gets_stricter_and_longer() {
         let mut lifecycle = Lifecycle::default();
-        lifecycle.pause(PauseReason::Client, Pause { all: true, until_ms: 5 });
-        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 9 });
-        lifecycle.pause(PauseReason::Client, Pause { all: false, until_ms: 7 });
-        assert!(matches!(lifecycle.current_pause(), Some(Pause { all: true, until_ms: 9 })));
-        lifecycle.pause(PauseReason::Shutdown, Pause { all: false, until_ms: 7 });
-        assert!(matches!(lifecycle.current_pause(), Some(Pause { all: true, until_ms: 7 })));
-        assert!(lifecycle.end_expired_pauses(8) && !lifecycle.end_expired_pauses(8));
+        lifecycle.pause(PauseReason::Client, Pause { all: true, until: MonoMs::from_ms(5) });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(9) });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(7) });
+        assert_eq!(lifecycle.current_pause(), Some(Pause { all: true, until: MonoMs::from_ms(9) }));
+        lifecycle.pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::from_ms(7) });
+        assert_eq!(lifecycle.current_pause(), Some(Pause { all: true, until: MonoMs::from_ms(7) }));
+        assert!(
+            lifecycle.end_expired_pauses(MonoMs::from_ms(8))
+                && !lifecycle.end_expired_pauses(MonoMs::from_ms(8))
+        );
         assert!(
             lifecycle.unpause(PauseReason::Client)
                 && !lifecycle.unpause(PauseReason::Client)

@@ -2,6 +2,7 @@
 //! test, supplies the [`Dial`] function that opens them.
 
 use crate::tls::TlsContext;
+use aikv_sys::clock::MonoMs;
 use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
@@ -61,7 +62,7 @@ pub struct MigrateConn {
     pub selected_db: Option<i64>,
     /// Set after an error. A broken connection is not cached.
     pub broken: bool,
-    last_used_ms: u64,
+    last_used: MonoMs,
     input: Vec<u8>,
     /// Number of bytes of `input` already consumed.
     consumed: usize,
@@ -73,7 +74,7 @@ impl MigrateConn {
             transport,
             selected_db: None,
             broken: false,
-            last_used_ms: 0,
+            last_used: MonoMs::default(),
             input: Vec::new(),
             consumed: 0,
         }
@@ -147,23 +148,23 @@ impl MigrateConnCache {
 
     /// Caches a connection unless it is broken or has unread data. Evicts the least recently used one if the
     /// cache is full.
-    pub fn put(&mut self, destination: MigrateDestination, mut conn: MigrateConn, now_ms: u64) {
+    pub fn put(&mut self, destination: MigrateDestination, mut conn: MigrateConn, now: MonoMs) {
         if conn.broken || !conn.is_drained() {
             return;
         }
         if self.conns.len() >= CACHE_MAX_CONNS
-            && let Some(oldest) = self.conns.iter().min_by_key(|(_, cached)| cached.last_used_ms)
+            && let Some(oldest) = self.conns.iter().min_by_key(|(_, cached)| cached.last_used)
         {
             let oldest = oldest.0.clone();
             self.conns.remove(&oldest);
         }
-        conn.last_used_ms = now_ms;
+        conn.last_used = now;
         self.conns.insert(destination, conn);
     }
 
     /// Closes the connections that have been idle for too long.
-    pub fn close_unused(&mut self, now_ms: u64) {
-        self.conns.retain(|_, conn| now_ms.saturating_sub(conn.last_used_ms) <= CACHE_IDLE_TIMEOUT_MS);
+    pub fn close_unused(&mut self, now: MonoMs) {
+        self.conns.retain(|_, conn| now.ms_since(conn.last_used) <= CACHE_IDLE_TIMEOUT_MS);
     }
 }
 
@@ -226,18 +227,18 @@ mod tests {
             port: i.to_string().into_bytes(),
             ..MigrateDestination::default()
         };
-        (0..CACHE_MAX_CONNS + 3).for_each(|i| cache.put(at(i), target(&[]), i as u64));
+        (0..CACHE_MAX_CONNS + 3).for_each(|i| cache.put(at(i), target(&[]), MonoMs::from_ms(i as u64)));
         assert_eq!(cache.len(), CACHE_MAX_CONNS);
         assert!(cache.take(&at(2)).is_none() && cache.take(&at(3)).is_some());
-        cache.close_unused(CACHE_IDLE_TIMEOUT_MS + 10);
+        cache.close_unused(MonoMs::from_ms(CACHE_IDLE_TIMEOUT_MS + 10));
         assert!(cache.take(&at(9)).is_none() && cache.take(&at(10)).is_some());
         let mut broken = target(&[]);
         broken.broken = true;
-        cache.put(at(1), broken, 0);
+        cache.put(at(1), broken, MonoMs::default());
         assert!(cache.take(&at(1)).is_none());
         let login = MigrateDestination { login: vec![b"secret".to_vec()], ..at(20) };
         assert!(cache.take(&login).is_none() && cache.take(&at(20)).is_some());
-        cache.close_unused(u64::MAX);
+        cache.close_unused(MonoMs::MAX);
         assert!(cache.is_empty());
     }
 }

@@ -128,7 +128,7 @@ impl Server {
     /// Reads the monotonic and wall clocks. Called at the start of each event-loop iteration.
     pub fn begin_iteration(&mut self) {
         self.time.begin_iteration();
-        self.clients.limits.now_ms = self.time.now.mono_ms();
+        self.clients.limits.now = self.time.now.mono();
     }
 
     /// Returns the Unix time in µs as seen by commands. It is constant within an execution unit, except while

@@ -10,6 +10,7 @@ use crate::command::error::CmdError;
 use crate::config::ShutdownFlags;
 use crate::persistence::child::ChildKind;
 use crate::persistence::{AofFailure, AofState, Persistence};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::signals::{self, Signal, SignalMode};
 
@@ -68,9 +69,9 @@ impl Server {
             };
         }
         self.request_replica_acks();
-        let until_ms = self.time.now.mono_ms() + wait_ms;
-        self.lifecycle.pending_shutdown = Some(PendingShutdown { flags, until_ms });
-        self.begin_pause(PauseReason::Shutdown, Pause { all: false, until_ms: u64::MAX });
+        let until = self.time.now.mono().plus_ms(wait_ms);
+        self.lifecycle.pending_shutdown = Some(PendingShutdown { flags, until });
+        self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
         log::info!("Waiting for replicas before shutting down.");
         ShutdownResult::Waiting
     }
@@ -78,7 +79,7 @@ impl Server {
     /// Finishes a pending shutdown once the replicas have caught up or `shutdown-timeout` has passed.
     fn continue_shutdown(&mut self) {
         let Some(pending) = self.lifecycle.pending_shutdown else { return };
-        if self.time.now.mono_ms() < pending.until_ms && self.lagging_replicas() > 0 {
+        if self.time.now.mono() < pending.until && self.lagging_replicas() > 0 {
             return;
         }
         if !self.finish_shutdown(pending.flags) {
@@ -148,7 +149,7 @@ impl Server {
         }
         log::warn!("AiKv is now ready to exit, bye bye...");
         // Commands later in this iteration would be acknowledged but not persisted.
-        self.begin_pause(PauseReason::Shutdown, Pause { all: true, until_ms: u64::MAX });
+        self.begin_pause(PauseReason::Shutdown, Pause { all: true, until: MonoMs::MAX });
         self.lifecycle.is_exiting = true;
         self.env.request(NetOp::Exit(0));
         true

@@ -45,8 +45,8 @@ impl Server {
                 }
                 ApplyTask::Pause(term) => {
                     self.with_cluster(|cluster| cluster.shard.begin_transfer(term));
-                    let until_ms = self.time.now.mono_ms() + LEADER_TRANSFER_PAUSE_MS;
-                    self.begin_pause(PauseReason::Failover, Pause { all: true, until_ms });
+                    let until = self.time.now.mono().plus_ms(LEADER_TRANSFER_PAUSE_MS);
+                    self.begin_pause(PauseReason::Failover, Pause { all: true, until });
                     self.submit_executed_writes();
                     self.send_apply_result(ApplyResult::Paused(term));
                 }
@@ -221,7 +221,7 @@ impl Server {
 
     /// Applies the commands in a committed Raft entry and forwards them to this node's replication stream.
     fn apply_entry(&mut self, entry: &Bytes) {
-        let mut client = Clients::internal(self.time.now.mono_ms());
+        let mut client = Clients::internal(self.time.now.mono());
         client.role = ClientRole::Primary;
         let mut input = QueryBuffer::new();
         input.feed(entry);

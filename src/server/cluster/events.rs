@@ -10,6 +10,7 @@ use crate::server::lifecycle::{Pause, PauseReason};
 use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_cluster::raft_group::ApplyTask;
 use aikv_cluster::topology::Topology;
+use aikv_sys::clock::MonoMs;
 use std::sync::Arc;
 
 /// The error for a busy script that is aborted because this node becomes or stops being the primary.
@@ -39,7 +40,7 @@ impl Server {
             }
             ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
             ClusterEvent::WriteStall(true) => {
-                self.begin_pause(PauseReason::Backpressure, Pause { all: false, until_ms: u64::MAX });
+                self.begin_pause(PauseReason::Backpressure, Pause { all: false, until: MonoMs::MAX });
             }
             ClusterEvent::WriteStall(false) => self.end_pause(PauseReason::Backpressure),
             ClusterEvent::ApplyTask(member_id, task) => self.on_apply_task(member_id, task),

@@ -268,7 +268,7 @@ impl Server {
             };
         }
         if topology.is_importing(slot, cluster.shard_id())
-            && (client.commands < client.asking_until || command.has_flag(Flags::ASKING))
+            && (client.is_asking_for_next_command() || command.has_flag(Flags::ASKING))
         {
             let KeyCounts { missing, total } = self.count_keys(request);
             return if total > 1 && missing > 0 { Err(RouteError::TryAgain) } else { Ok(()) };
@@ -284,8 +284,9 @@ impl Server {
         slot: u16,
         access: SlotAccess,
     ) -> Result<(), RouteError<'_>> {
-        let is_replica_read =
-            matches!(access, SlotAccess::Read) && client.readonly && !cluster.shard.has_uncommitted_writes();
+        let is_replica_read = matches!(access, SlotAccess::Read)
+            && client.flags.readonly
+            && !cluster.shard.has_uncommitted_writes();
         let is_stale = cluster.is_stale();
         if is_replica_read && is_stale && !self.config.cluster_allow_reads_when_down {
             return Err(RouteError::ClusterDown);

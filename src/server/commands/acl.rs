@@ -9,6 +9,7 @@ use crate::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Spec};
 use crate::resp::Reply;
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
 
 const NON_ADMIN: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE);
@@ -274,7 +275,7 @@ fn users(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn whoami(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    match &ctx.client.user {
+    match ctx.client.user().cloned() {
         Some(user) => ctx.client.reply.bulk(&user.name),
         None => ctx.client.reply.null(),
     }
@@ -396,12 +397,12 @@ fn log(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
         Some(count) => int(count)?.max(0) as usize,
     };
-    let now_ms = ctx.server.time.now.wall_ms;
-    push_log(&mut ctx.client.reply, &ctx.server.acl.log, count, now_ms);
+    let now = ctx.server.time.now.unix();
+    push_log(&mut ctx.client.reply, &ctx.server.acl.log, count, now);
     Ok(Outcome::Done)
 }
 
-fn push_log(reply: &mut Reply, log: &AclLog, count: usize, now_ms: i64) {
+fn push_log(reply: &mut Reply, log: &AclLog, count: usize, now: UnixMs) {
     reply.array(count.min(log.len()));
     for entry in log.iter().take(count) {
         let event = &entry.event;
@@ -417,15 +418,15 @@ fn push_log(reply: &mut Reply, log: &AclLog, count: usize, now_ms: i64) {
         reply.bulk_str("username");
         reply.bulk(&event.user);
         reply.bulk_str("age-seconds");
-        reply.double((now_ms - entry.updated_ms) as f64 / 1000.0);
+        reply.double(now.ms_since(entry.updated_at) as f64 / 1000.0);
         reply.bulk_str("client-info");
         reply.bulk(&event.client);
         reply.bulk_str("entry-id");
         reply.int(entry.id as i64);
         reply.bulk_str("timestamp-created");
-        reply.int(entry.created_ms);
+        reply.int(entry.created_at.as_ms());
         reply.bulk_str("timestamp-last-updated");
-        reply.int(entry.updated_ms);
+        reply.int(entry.updated_at.as_ms());
     }
 }
 

@@ -1,6 +1,6 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
-use crate::client::{AdmissionFlags, ClientRole, CloseMode, ReplyMode, admission_flags};
+use crate::client::{AdmissionFlags, ClientRole, CloseMode, ReplyMode};
 use crate::command::args::{ArgCursor, int_in};
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
@@ -186,11 +186,11 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Some((user, password)) = hello.auth {
         ctx.server.authenticate(ctx.client, ctx.args, (user, password))?;
     }
-    if !ctx.client.authenticated && ctx.server.must_authenticate() {
+    if !ctx.client.is_authenticated() && ctx.server.must_authenticate() {
         return Err(HELLO_NO_AUTH);
     }
     if let Some(name) = hello.name {
-        ctx.client.name = name.to_vec();
+        ctx.client.info.name = name.to_vec();
     }
     if let Some(proto) = hello.proto {
         ctx.client.reply.proto = proto;
@@ -262,7 +262,7 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     client.end_multi();
     client.fieldsets = None;
-    client.is_import_source = false;
+    client.flags.is_import_source = false;
     client.set_check(AdmissionFlags::REDIRECT, false);
     server.blocked.unwatch(client.id);
     server.end_monitoring(client);
@@ -270,11 +270,11 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     server.end_tracking(client);
     server.refresh_change_observers();
     client.db = 0;
-    client.name.clear();
-    client.no_evict = false;
-    client.no_touch = false;
+    client.info.name.clear();
+    client.flags.no_evict = false;
+    client.flags.no_touch = false;
     server.keyspace.touch_on_access = true;
-    client.readonly = false;
+    client.flags.readonly = false;
     client.reply_mode = ReplyMode::On;
     server.set_default_user(client);
     client.reply.proto = Proto::Resp2;

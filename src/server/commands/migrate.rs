@@ -200,8 +200,7 @@ impl MigrateJob<'_, '_> {
         if result.is_err() {
             conn.selected_db = None;
         }
-        let now_ms = server.time.now.mono_ms();
-        server.env.migrate_conns.put(self.destination.clone(), conn, now_ms);
+        server.env.migrate_conns.put(self.destination.clone(), conn, server.time.now.mono());
         result
     }
 

@@ -11,10 +11,11 @@ use crate::propagation::ReplOffset;
 use crate::replication::primary_link::PrimaryLink;
 use crate::replication::replicas::SyncFilter;
 use crate::server::cluster::shard_replicas::ShardReplica;
-use crate::server::exec::blocking::deadline_ms;
+use crate::server::exec::blocking::deadline_after;
 use crate::server::replication::failover;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::{num, quote};
 
@@ -383,13 +384,13 @@ const INVALID_TIMEOUT: CmdError = CmdError::new("ERR timeout is not an integer o
 
 /// Converts the timeout of `WAIT` or `WAITAOF` to a deadline in monotonic milliseconds. A timeout of 0 yields
 /// `None`, which waits indefinitely.
-pub(super) fn parse_wait_deadline(timeout: &[u8], ctx: &ServerCtx<'_>) -> Result<Option<u64>, CmdError> {
+pub(super) fn parse_wait_deadline(timeout: &[u8], ctx: &ServerCtx<'_>) -> Result<Option<MonoMs>, CmdError> {
     let ms = num::parse_i64(timeout).ok_or(INVALID_TIMEOUT)?;
     if ms < 0 {
         return Err(error::TIMEOUT_NEGATIVE);
     }
     ms.checked_add(ctx.server.time.now.wall_ms).ok_or(error::TIMEOUT_OUT_OF_RANGE)?;
-    Ok(deadline_ms(ctx.server.time.now.mono_ms(), ms))
+    Ok(deadline_after(ctx.server.time.now.mono(), ms))
 }
 
 fn wait(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -405,15 +406,10 @@ fn wait(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut cursor = ArgCursor::new(ctx.args, 1);
     // A negative count is treated as 0, as in Redis.
     let replicas = args::int(cursor.take()?)?.max(0) as u64;
-    let deadline_ms = parse_wait_deadline(cursor.take()?, ctx)?;
+    let deadline = parse_wait_deadline(cursor.take()?, ctx)?;
     let written = ctx.client.write_offset;
-    let wait = AckWait {
-        local_offset: None,
-        replica_offset: written,
-        replicas,
-        deadline_ms,
-        kind: AckWaitKind::Wait,
-    };
+    let wait =
+        AckWait { local_offset: None, replica_offset: written, replicas, deadline, kind: AckWaitKind::Wait };
     ctx.server.wait_for_acks(ctx.client, wait);
     Ok(Outcome::Done)
 }

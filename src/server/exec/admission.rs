@@ -3,7 +3,7 @@
 
 use super::auth;
 use crate::client::multi::MultiQueue;
-use crate::client::{AdmissionFlags, Client, ClientRole, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole};
 use crate::command::error::{self, CmdError};
 use crate::command::spec::Flags;
 use crate::command::table::Command;
@@ -51,13 +51,13 @@ impl Server {
         command: &Command,
         args: &Args<'_>,
     ) -> Result<(), Rejection> {
-        self.run_checks(self.active_checks | client.active_checks, client, command, args)
+        self.run_checks(self.active_checks | client.active_checks(), client, command, args)
     }
 
     /// Returns true if any check is active for this client.
     #[inline]
     pub(crate) fn has_active_checks(&self, client: &Client) -> bool {
-        !(self.active_checks | client.active_checks).is_empty()
+        !(self.active_checks | client.active_checks()).is_empty()
     }
 
     /// Runs the checks in the mask, in table order.
@@ -98,7 +98,7 @@ impl Server {
         if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
             return Ok(());
         }
-        if client.active_checks.contains(AdmissionFlags::ACL) {
+        if client.active_checks().contains(AdmissionFlags::ACL) {
             auth::check_acl_in_exec(self, client, command, args)?;
         }
         // The server's state was checked once for the whole transaction when EXEC was admitted.
@@ -123,7 +123,7 @@ impl Server {
         args: &Args<'_>,
         wrote: bool,
     ) -> Result<(), Rejection> {
-        if client.active_checks.contains(AdmissionFlags::ACL) {
+        if client.active_checks().contains(AdmissionFlags::ACL) {
             auth::check_acl_in_script(self, client, command, args)?;
         }
         if self.active_checks.contains(AdmissionFlags::CLUSTER) {
@@ -182,7 +182,7 @@ impl Server {
 
     /// Returns true if the client's user may run the command (`redis.acl_check_cmd`). A denial is not logged.
     pub(crate) fn is_allowed_by_acl(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
-        let user = client.user.as_ref();
+        let user = client.user();
         user.is_none_or(|user| user.check(command.id, command.spec, args).is_ok())
     }
 
@@ -197,7 +197,7 @@ impl Server {
         if self.active_checks.contains(AdmissionFlags::WRITES) {
             check_writable(self, client, command, &args)?;
         }
-        if client.active_checks.contains(AdmissionFlags::ACL) {
+        if client.active_checks().contains(AdmissionFlags::ACL) {
             auth::check_acl(self, client, command, &args)
         } else {
             Ok(())
@@ -221,7 +221,7 @@ fn check_auth(
     command: &Command,
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
-    if client.authenticated || command.has_flag(Flags::NO_AUTH) || !server.must_authenticate() {
+    if client.is_authenticated() || command.has_flag(Flags::NO_AUTH) || !server.must_authenticate() {
         return Ok(());
     }
     Err(Rejection::Error(error::NO_AUTH))
@@ -235,7 +235,7 @@ fn check_redirect(
     command: &Command,
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
-    let primary_only = if client.readonly { Flags::WRITE } else { Flags::WRITE | Flags::READONLY };
+    let primary_only = if client.flags.readonly { Flags::WRITE } else { Flags::WRITE | Flags::READONLY };
     let is_primary_only = |command: &Command| command.spec.flags.any(primary_only);
     let needs_primary = is_primary_only(command) || any_queued(client, command, is_primary_only);
     match &server.config.replicaof {
@@ -261,7 +261,7 @@ fn apply_import_mode(
 ) -> Result<(), Rejection> {
     if !server.is_already_admitted() {
         server.keyspace.expire_policy =
-            if client.is_import_source { ExpirePolicy::Ignore } else { ExpirePolicy::Hide };
+            if client.flags.is_import_source { ExpirePolicy::Ignore } else { ExpirePolicy::Hide };
     }
     Ok(())
 }

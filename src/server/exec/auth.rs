@@ -60,7 +60,7 @@ pub(crate) fn check_acl(
     match server.find_acl_denial(client, command, args, context) {
         None => Ok(()),
         Some(denied) => {
-            let user = client.user.as_ref().expect("a denied client has a user");
+            let user = client.user().expect("a denied client has a user");
             let text = denial_message(user, command, args, denied, DenialDetail::Short);
             Err(Rejection::Error(CmdError::text([&b"NOPERM "[..], &text].concat())))
         }
@@ -99,7 +99,7 @@ pub(crate) fn check_acl_in_script(
     let Some(denied) = server.find_acl_denial(client, command, args, DenialContext::Lua) else {
         return Ok(());
     };
-    let user = client.user.as_ref().expect("a denied client has a user");
+    let user = client.user().expect("a denied client has a user");
     let text = denial_message(user, command, args, denied, DenialDetail::Short);
     Err(Rejection::Error(CmdError::text([&b"ERR ACL failure in script: "[..], &text].concat())))
 }
@@ -117,7 +117,7 @@ impl Server {
         args: &Args<'_>,
         context: DenialContext,
     ) -> Option<Denial> {
-        let user = client.user.as_ref()?;
+        let user = client.user()?;
         let denied = user.check(command.id, command.spec, args).err()?;
         let object = match denied.reason {
             DenialReason::Key | DenialReason::Channel => args.get(denied.index),
@@ -153,7 +153,7 @@ impl Server {
         };
         let (object, user, client) = (clip(object), clip(user), clip(line));
         let event = DenialEvent { reason, context, object, user, client };
-        self.acl.log.add(event, self.time.now.wall_ms, self.config.acllog_max_len);
+        self.acl.log.add(event, self.time.now.unix(), self.config.acllog_max_len);
     }
 
     /// Appends the client's CLIENT LIST line. Pass `running` if the client's command is executing.
@@ -165,7 +165,7 @@ impl Server {
     ) {
         let ctx = ClientInfoCtx {
             running,
-            now_ms: self.time.now.mono_ms(),
+            now: self.time.now.mono(),
             tracker: self.tracking.get(client.id),
             watching: self.blocked.watching(client.id),
             write_pending: self.clients.is_write_pending(client.index),
@@ -180,7 +180,7 @@ impl Server {
 
     /// Returns true if the client's command may read keys that are not among its arguments.
     pub(crate) fn can_read_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
-        client.user.as_ref().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
+        client.user().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
     }
 
     // ---- Authentication ----
@@ -271,7 +271,7 @@ impl Server {
     }
 
     fn refresh_user(&mut self, client: &mut Client, change_of: &UserChanges<'_>) -> KeepClient {
-        let Some(user) = &client.user else { return KeepClient::Yes };
+        let Some(user) = client.user() else { return KeepClient::Yes };
         match change_of(&user.name) {
             None => KeepClient::Yes,
             Some(Some((old, new))) => {

@@ -17,6 +17,7 @@ use crate::propagation::{Durability, DurabilityPolicy, ReplOffset};
 use crate::resp::OwnedArgs;
 use crate::server::Server;
 use crate::value::entry_type;
+use aikv_sys::clock::MonoMs;
 
 /// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
 pub const UNBLOCKED: CmdError = CmdError::new("UNBLOCKED client unblocked via CLIENT UNBLOCK");
@@ -35,10 +36,11 @@ impl Server {
         mut on: BlockOn,
     ) {
         let args = on.args.take().map_or(args, |stored| *stored);
-        let now_ms = self.time.now.mono_ms();
-        let (deadline_ms, retry_at_ms) = (deadline_ms(now_ms, on.timeout_ms), retry_at_ms(now_ms, &on));
+        let now = self.time.now.mono();
+        let deadline = deadline_after(now, on.timeout_ms);
+        let retry_at = retry_time(now, &on);
         let seq = BlockSeq::default();
-        let blocked = BlockedOnKeys { command, args, on, db: client.db, deadline_ms, retry_at_ms, seq };
+        let blocked = BlockedOnKeys { command, args, on, db: client.db, deadline, retry_at, seq };
         self.blocked.block(client, BlockReason::Keys(blocked));
         self.refresh_change_observers();
     }
@@ -47,7 +49,7 @@ impl Server {
     pub(crate) fn clear_blocked_state(&mut self, client: &mut Client) -> Option<BlockReason> {
         let reason = self.blocked.unblock(client)?;
         // Time spent blocked does not count as idle time.
-        client.last_active_ms = self.time.now.mono_ms();
+        client.info.last_active_at = self.time.now.mono();
         self.refresh_change_observers();
         Some(reason)
     }
@@ -109,10 +111,10 @@ impl Server {
 
     /// Unblocks the clients that have timed out, and retries the commands whose retry timer has fired.
     pub(crate) fn handle_blocked_timeouts(&mut self) {
-        while let Some(id) = self.blocked.next_timed_out(self.time.now.mono_ms()) {
+        while let Some(id) = self.blocked.next_timed_out(self.time.now.mono()) {
             assert!(self.unblock(id, None), "only key and ack waits have a deadline");
         }
-        while let Some(id) = self.blocked.pop_due_retry(self.time.now.mono_ms()) {
+        while let Some(id) = self.blocked.pop_due_retry(self.time.now.mono()) {
             self.serve_blocked_client(id);
         }
     }
@@ -168,13 +170,13 @@ impl Server {
 
     fn retry_blocked_command(&mut self, client: &mut Client, mut blocked: BlockedOnKeys) {
         let command = blocked.command;
-        if blocked.retry_at_ms.is_some()
+        if blocked.retry_at.is_some()
             && command.has_flag(Flags::WRITE)
             && self.lifecycle.current_pause().is_some()
         {
             // The command might write during the pause.
-            let at_ms = self.time.now.mono_ms() + PAUSED_RETRY_INTERVAL_MS;
-            self.blocked.set_retry(client.id, &mut blocked, Some(at_ms));
+            let retry_at = self.time.now.mono().plus_ms(PAUSED_RETRY_INTERVAL_MS);
+            self.blocked.set_retry(client.id, &mut blocked, Some(retry_at));
             client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
             return;
         }
@@ -188,8 +190,8 @@ impl Server {
             }
             _ => match self.call(client, command, blocked.args.as_args(), KeyHashHint::default()) {
                 Outcome::Block(on) => {
-                    let at_ms = retry_at_ms(self.time.now.mono_ms(), &on);
-                    self.blocked.set_retry(client.id, &mut blocked, at_ms);
+                    let retry_at = retry_time(self.time.now.mono(), &on);
+                    self.blocked.set_retry(client.id, &mut blocked, retry_at);
                     true
                 }
                 Outcome::Done => false,
@@ -328,13 +330,13 @@ impl Server {
 }
 
 /// Converts a timeout to a monotonic deadline. A timeout of 0 means no deadline.
-pub(crate) fn deadline_ms(now_ms: u64, timeout_ms: i64) -> Option<u64> {
-    (timeout_ms > 0).then(|| now_ms.saturating_add(timeout_ms.unsigned_abs()))
+pub(crate) fn deadline_after(now: MonoMs, timeout_ms: i64) -> Option<MonoMs> {
+    (timeout_ms > 0).then(|| now.plus_ms(timeout_ms.unsigned_abs()))
 }
 
-/// Returns the monotonic time at which a blocked command is retried even if no key is ready.
-fn retry_at_ms(now_ms: u64, on: &BlockOn) -> Option<u64> {
-    on.retry_after_ms.map(|ms| now_ms.saturating_add(ms.max(1).unsigned_abs()))
+/// Returns the time at which a blocked command is retried even if no key is ready.
+fn retry_time(now: MonoMs, on: &BlockOn) -> Option<MonoMs> {
+    on.retry_after_ms.map(|ms| now.plus_ms(ms.max(1).unsigned_abs()))
 }
 
 /// Writes the reply of a command that would block inside a transaction or script.

@@ -2,7 +2,7 @@
 //! transaction, a script, the AOF or a primary.
 
 use super::blocking;
-use crate::client::{AdmissionFlags, Client, ClientRole, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole};
 use crate::command::redact::redact;
 use crate::command::spec::Flags;
 use crate::command::table::{Command, Handler};
@@ -33,7 +33,7 @@ impl Server {
         let (result, propagate) = self.run_handler(client, command, args, hash_hint);
         self.time.refresh();
         let outcome = self.finish_call(client, command, args, mark, start_ns, result);
-        if client.is_tracking {
+        if client.flags.is_tracking {
             self.remember_reads(command, args);
         }
         let changed = self.keyspace.changes.dirty != dirty || matches!(propagate, Propagate::Always);
@@ -98,7 +98,7 @@ impl Server {
     ) -> (CmdResult, Propagate) {
         match command.handler {
             Handler::Data(run) => {
-                let restricted = client.active_checks.contains(AdmissionFlags::ACL)
+                let restricted = client.active_checks().contains(AdmissionFlags::ACL)
                     && command.has_flag(Flags::READS_OTHER_KEYS);
                 let reads_all_keys = !restricted || self.can_read_any_key(client, command, &args);
                 let output_max = client.output_max(&self.clients.limits.output);
@@ -244,7 +244,7 @@ impl Server {
             args: truncate_args(redact(command, args).iter().map(Vec::as_slice)),
             argc: args.len(),
             client_addr: client.conn.addr.clone(),
-            client_name: truncate_arg(&client.name),
+            client_name: truncate_arg(&client.info.name),
         }
     }
 

@@ -67,7 +67,7 @@ impl Server {
         if client.reply_mode != ReplyMode::On {
             self.suppress_reply(client, mark);
         }
-        if client.is_tracking {
+        if client.flags.is_tracking {
             self.end_caching(client, command);
         }
         RequestResult::Consumed

@@ -44,13 +44,11 @@ impl Server {
             self.clients.check_in(client);
             return BatchResult::Done;
         }
-        client.last_active_ms = self.time.now.mono_ms();
+        client.info.last_active_at = self.time.now.mono();
         // Take the query buffer out of the client, because the arguments borrow from it.
         let mut input = std::mem::take(&mut client.query_buf);
         input.parse(self.request_limits(&client));
-        client.saved_query_buf_size = (input.pending_bytes(), input.buffer_capacity());
-        client.query_buf_capacity_peak = client.query_buf_capacity_peak.max(client.saved_query_buf_size.1);
-        client.query_buf_capacity = client.query_buf_capacity.max(client.query_buf_capacity_peak);
+        client.buffer_stats.record_query_buffer(&input);
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
         let start = client.output_end();
@@ -78,7 +76,7 @@ impl Server {
 
     /// Runs the parsed requests. On return, `batch` holds the resolved commands of at least those that ran.
     fn run_batch(&mut self, client: &mut Client, input: &mut QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
-        self.keyspace.touch_on_access = !client.no_touch;
+        self.keyspace.touch_on_access = !client.flags.no_touch;
         for at in 0.. {
             let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
             let args = input.args(request);
@@ -101,7 +99,7 @@ impl Server {
     fn request_limits(&self, client: &Client) -> RequestLimits {
         RequestLimits {
             bulk_bytes_max: self.config.proto_max_bulk_len as u64,
-            unauthenticated: !client.authenticated && self.must_authenticate(),
+            unauthenticated: !client.is_authenticated() && self.must_authenticate(),
         }
     }
 
@@ -232,7 +230,7 @@ impl Server {
             let mark = if pushes { client.reply.mark() } else { call_start.mark };
             self.suppress_reply(client, mark);
         }
-        if client.is_tracking {
+        if client.flags.is_tracking {
             self.end_caching(client, Some(command));
         }
         if self.repl_stream.is_holding_replies() {

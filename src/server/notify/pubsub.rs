@@ -1,7 +1,7 @@
 //! Delivers pub/sub messages and ends subscriptions.
 
 use crate::client::push::{EncodedPush, Push};
-use crate::client::{AdmissionFlags, Client, admission_flags};
+use crate::client::{AdmissionFlags, Client};
 use crate::pubsub::{ChannelName, SubscriptionKind};
 use crate::server::Server;
 use aikv_sys::util::hash_slot::key_slot;

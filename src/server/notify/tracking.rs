@@ -156,8 +156,8 @@ impl Server {
 
     /// Disables tracking for a client.
     pub(crate) fn end_tracking(&mut self, client: &mut Client) {
-        if client.is_tracking {
-            client.is_tracking = false;
+        if client.flags.is_tracking {
+            client.flags.is_tracking = false;
             self.tracking.disable(client.id);
             self.refresh_derived_state();
         }

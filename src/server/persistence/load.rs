@@ -90,7 +90,7 @@ impl Server {
     }
 
     fn new_aof_load(&self, requester: LoadRequester, sources: Vec<AofSource>) -> LoadJob {
-        let client = Clients::internal(self.time.now.mono_ms());
+        let client = Clients::internal(self.time.now.mono());
         let loader = Box::new(AofLoader::new(sources, self.time.now));
         LoadJob { input: LoadInput::Aof(loader, client), requester }
     }
@@ -310,7 +310,7 @@ impl Server {
         if suspended {
             // The script is busy and runs a slice per iteration; loading resumes when it ends. The script
             // owns the loading client until then, so leave a placeholder.
-            let mut placeholder = Clients::internal(self.time.now.mono_ms());
+            let mut placeholder = Clients::internal(self.time.now.mono());
             placeholder.db = client.db;
             self.store_suspended_client(std::mem::replace(client, placeholder));
         } else {

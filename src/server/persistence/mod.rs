@@ -7,7 +7,7 @@ pub mod progress;
 pub mod state;
 
 use super::Server;
-use crate::client::{AdmissionFlags, BlockReason, CloseMode, admission_flags};
+use crate::client::{AdmissionFlags, BlockReason, CloseMode};
 use crate::command::error::CmdError;
 use crate::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
 use crate::propagation::ReplOffset;

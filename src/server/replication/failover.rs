@@ -8,6 +8,7 @@ use crate::replication::failover::ReplicaAddress;
 use crate::replication::replicas::Replica;
 use crate::server::Server;
 use crate::server::lifecycle::{Pause, PauseReason};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
 impl Server {
@@ -46,7 +47,7 @@ impl Server {
         let deadline_ms = (timeout_ms > 0).then(|| self.time.now.mono_ms().saturating_add(timeout_ms));
         self.replication.failover = Some(Failover { target, deadline_ms, force, promoting: false });
         self.replication.getack_pending = true;
-        self.begin_pause(PauseReason::Failover, Pause { all: false, until_ms: u64::MAX });
+        self.begin_pause(PauseReason::Failover, Pause { all: false, until: MonoMs::MAX });
         Ok(())
     }
 

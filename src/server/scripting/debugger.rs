@@ -52,7 +52,7 @@ impl Server {
         let open_conn =
             ctx.server.env.open_blocking_socket.filter(|_| ctx.client.index != ClientIndex::INTERNAL);
         let open_conn = open_conn.ok_or(NO_CONNECTION)?;
-        if !ctx.client.held.is_empty() {
+        if ctx.client.has_held_output() {
             // Replies held for durability would have to be sent before the debugger's output.
             return Err(IN_PIPELINE);
         }

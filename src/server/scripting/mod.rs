@@ -12,7 +12,7 @@ pub mod state;
 use super::Server;
 use super::exec::admission::{self, Rejection};
 use crate::client::multi::MultiQueue;
-use crate::client::{AdmissionFlags, BlockReason, Client, ClientRole, ReplyMode, admission_flags};
+use crate::client::{BlockReason, Client, ClientRole, ReplyMode};
 use crate::client_id::ClientIndex;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::command::script_flags::{ScriptFlags, parse_script_shebang};
@@ -25,7 +25,6 @@ use crate::stats::Stats;
 use aikv_sys::log;
 use aikv_sys::util::num;
 use state::{ScriptState, SuspendedCall};
-use std::sync::Arc;
 
 /// Running time after which a script is suspended early if this cluster primary has lost its lease.
 const LEASE_CHECK_AFTER_MS: u64 = 200;
@@ -438,7 +437,7 @@ impl Server {
         let Some(mut client) = self.scripting.suspended.take() else { return };
         self.time.refresh();
         self.scripting.slice_end_ns = self.time.now.mono_ns + SLICE_NS;
-        self.keyspace.touch_on_access = !client.no_touch;
+        self.keyspace.touch_on_access = !client.flags.no_touch;
         let is_shutting_down = self.lifecycle.is_shutting_down();
         let run = self.scripting.scripts.run.as_mut();
         // Shutdown kills a read-only script. A script that has written must finish, or the saved data would
@@ -521,29 +520,6 @@ impl Server {
         log::info!("Lua script killed by user with SCRIPT KILL.");
         run.kill_reason = Some(KILLED);
         Ok(())
-    }
-}
-
-impl Client {
-    /// Copies the state that a script's commands depend on from the calling client to this internal client.
-    fn inherit_from(&mut self, caller: &Client) {
-        (self.db, self.is_tracking, self.fieldsets) = (caller.db, caller.is_tracking, None);
-        self.readonly = caller.readonly;
-        self.asking_until = if caller.is_asking() { u64::MAX } else { 0 };
-        // WAIT inside the script refers to the caller's writes.
-        self.write_offset = caller.write_offset;
-        if caller.active_checks.contains(AdmissionFlags::ACL)
-            || self.active_checks.contains(AdmissionFlags::ACL)
-        {
-            self.set_check(AdmissionFlags::ACL, caller.active_checks.contains(AdmissionFlags::ACL));
-            // ACL LOG entries must identify the calling client.
-            self.conn = caller.conn.clone();
-            (self.id, self.name) = (caller.id, caller.name.clone());
-            self.last_command = caller.last_command;
-        }
-        if self.user.as_ref().map(Arc::as_ptr) != caller.user.as_ref().map(Arc::as_ptr) {
-            self.user = caller.user.clone();
-        }
     }
 }
 

@@ -7,6 +7,7 @@ use crate::command::table::Command;
 use crate::resp::{Args, OwnedArgs, ReplyMark};
 use crate::scripting::debugger::{Debugger, DebuggerConn};
 use crate::scripting::{ScriptTarget, Scripts};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::fork::Pid;
 
 const BUSY_SCRIPT: CmdError =
@@ -67,7 +68,7 @@ impl ScriptState {
 
     /// Creates empty state. `limit` is the memory limit of each Lua VM in bytes (0 for none).
     pub fn new(limit: usize, seed: u64) -> ScriptState {
-        let mut client = Clients::internal(0);
+        let mut client = Clients::internal(MonoMs::default());
         client.role = ClientRole::Script;
         ScriptState {
             scripts: Scripts::new(limit, seed),

@@ -3,7 +3,7 @@
 
 use super::aof::{START_MS, query};
 use crate::client::multi::MultiQueue;
-use crate::client::{AdmissionFlags, Client, ConnInfo, admission_flags};
+use crate::client::{AdmissionFlags, Client, ConnInfo};
 use crate::client_id::{ClientId, ClientIndex};
 use crate::command::KeyHashHint;
 use crate::command::script_flags::parse_script_shebang;
@@ -23,7 +23,7 @@ use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
 use aikv_sys::background::Background;
-use aikv_sys::clock::Clock;
+use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ fn route_script_line(server: &mut Server, line: &str) -> Result<(), RouteError<'
 }
 
 fn client() -> Client {
-    Client::new(ClientId::new(1), ClientIndex::new(0), ConnInfo::default(), 0)
+    Client::new(ClientId::new(1), ClientIndex::new(0), ConnInfo::default(), MonoMs::default())
 }
 
 /// Routes the EXEC of a transaction with the given commands.

@@ -120,7 +120,7 @@ impl Server {
     }
 
     pub(super) fn start_slot_import(&mut self, chunk: &MigrationChunk) {
-        let mut client = Clients::internal(self.time.now.mono_ms());
+        let mut client = Clients::internal(self.time.now.mono());
         client.role = ClientRole::Primary;
         let import = SlotImport {
             id: chunk.migration_id,

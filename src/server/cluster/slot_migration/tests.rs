@@ -239,7 +239,7 @@ fn aborted_cutover_backs_off_exponentially() {
 fn disabled_commands_are_still_applied_and_forwarded() {
     let renamed_commands = vec![("DEL".to_owned(), String::new())];
     let mut server = node(Config { renamed_commands, ..Config::default() });
-    let mut client = Clients::internal(0);
+    let mut client = Clients::internal(MonoMs::default());
     client.role = ClientRole::Primary;
     let mut input = QueryBuffer::new();
     input.feed(&requests(&["SET a 1", "SET b 1", "DEL a"]));

@@ -1,7 +1,7 @@
 //! The filters of CLIENT LIST and CLIENT KILL, including Valkey's additions.
 
 use crate::client::info::{ClientType, FLAG_CHARS};
-use crate::client::{AdmissionFlags, Client, admission_flags};
+use crate::client::{AdmissionFlags, Client};
 use crate::client_id::ClientId;
 use crate::command::args::{ArgCursor, db_index, is_keyword};
 use crate::command::error::{self, CmdError};
@@ -127,7 +127,7 @@ impl<'a> ClientFilter<'a> {
 
 impl Condition<'_> {
     fn matches(&self, server: &Server, client: &Client) -> bool {
-        let seconds_since = |ms: u64| server.time.now.mono_ms().saturating_sub(ms) / 1000;
+        let seconds_since = |time| server.time.now.mono().ms_since(time) / 1000;
         match *self {
             Condition::Ids(_, ref ids) => ids.contains(&(client.id.get() as i64)),
             Condition::Type(client_type) => client_type == ClientType::of(client),
@@ -137,19 +137,19 @@ impl Condition<'_> {
                 let host = client.conn.addr.rsplit_once(':').map_or("", |(host, _)| host);
                 ip == host.trim_matches(['[', ']']).as_bytes()
             }
-            Condition::User(name) => client.user.as_ref().is_some_and(|user| user.name == name),
+            Condition::User(name) => client.user().is_some_and(|user| user.name == name),
             // An empty filter value does not match a client without a name.
-            Condition::Name(name) => !name.is_empty() && name == client.name,
-            Condition::LibName(name) => !name.is_empty() && name == client.lib_name,
-            Condition::LibVersion(version) => !version.is_empty() && version == client.lib_version,
+            Condition::Name(name) => !name.is_empty() && name == client.info.name,
+            Condition::LibName(name) => !name.is_empty() && name == client.info.lib_name,
+            Condition::LibVersion(version) => !version.is_empty() && version == client.info.lib_version,
             Condition::Flags(flags) => {
                 let actual = server.client_flags(client);
                 flags.iter().all(|flag| actual.as_bytes().contains(flag))
             }
             Condition::Db(db) => db == client.db,
-            Condition::RedirectCapa => client.active_checks.contains(AdmissionFlags::REDIRECT),
-            Condition::MinAgeSecs(min) => seconds_since(client.created_ms) >= min,
-            Condition::MinIdleSecs(min) => seconds_since(client.last_active_ms) >= min,
+            Condition::RedirectCapa => client.active_checks().contains(AdmissionFlags::REDIRECT),
+            Condition::MinAgeSecs(min) => seconds_since(client.info.created_at) >= min,
+            Condition::MinIdleSecs(min) => seconds_since(client.info.last_active_at) >= min,
         }
     }
 }

@@ -5,7 +5,7 @@ pub mod tracking;
 
 use super::connection::check_name;
 use crate::client::info::RunningCommand;
-use crate::client::{AdmissionFlags, Client, CloseMode, ReplyMode, admission_flags};
+use crate::client::{AdmissionFlags, Client, CloseMode, ReplyMode};
 use crate::client_id::{ClientId, ClientIndex};
 use crate::command::Outcome;
 use crate::command::args::{int, is_keyword};
@@ -260,10 +260,10 @@ fn id(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn getname(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let client = &mut *ctx.client;
-    if client.name.is_empty() {
+    if client.info.name.is_empty() {
         client.reply.null()
     } else {
-        client.reply.bulk(&client.name)
+        client.reply.bulk(&client.info.name)
     }
     Ok(Outcome::Done)
 }
@@ -271,7 +271,7 @@ fn getname(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn setname(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = ctx.args.get(2);
     check_name(name)?;
-    ctx.client.name = name.to_vec();
+    ctx.client.info.name = name.to_vec();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -279,8 +279,8 @@ fn setname(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn setinfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (attribute, value) = (ctx.args.get(2), ctx.args.get(3));
     let field = match attribute {
-        arg if is_keyword(arg, "lib-name") => &mut ctx.client.lib_name,
-        arg if is_keyword(arg, "lib-ver") => &mut ctx.client.lib_version,
+        arg if is_keyword(arg, "lib-name") => &mut ctx.client.info.lib_name,
+        arg if is_keyword(arg, "lib-ver") => &mut ctx.client.info.lib_version,
         arg => return Err(CmdError::text([b"ERR Unrecognized option '", arg, b"'"].concat())),
     };
     if check_name(value).is_err() {
@@ -324,14 +324,14 @@ fn parse_on_off(arg: &[u8]) -> Result<bool, CmdError> {
 }
 
 fn no_evict(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.client.no_evict = parse_on_off(ctx.args.get(2))?;
+    ctx.client.flags.no_evict = parse_on_off(ctx.args.get(2))?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn no_touch(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.client.no_touch = parse_on_off(ctx.args.get(2))?;
-    ctx.server.keyspace.touch_on_access = !ctx.client.no_touch;
+    ctx.client.flags.no_touch = parse_on_off(ctx.args.get(2))?;
+    ctx.server.keyspace.touch_on_access = !ctx.client.flags.no_touch;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -351,7 +351,7 @@ fn import_source(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.server.config.import_mode {
         return Err(NO_IMPORT);
     }
-    ctx.client.is_import_source = parse_on_off(ctx.args.get(2))?;
+    ctx.client.flags.is_import_source = parse_on_off(ctx.args.get(2))?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -444,8 +444,8 @@ fn pause(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(error::TIMEOUT_NEGATIVE);
     }
     ctx.server.time.now.wall_ms.checked_add(ms).ok_or(error::TIMEOUT_OUT_OF_RANGE)?;
-    let until_ms = ctx.server.time.now.mono_ms().saturating_add(ms.unsigned_abs());
-    ctx.server.begin_pause(PauseReason::Client, Pause { all, until_ms });
+    let until = ctx.server.time.now.mono().plus_ms(ms.unsigned_abs());
+    ctx.server.begin_pause(PauseReason::Client, Pause { all, until });
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

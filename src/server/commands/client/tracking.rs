@@ -219,7 +219,7 @@ fn enable(ctx: &mut ServerCtx<'_>, args: TrackingArgs) -> Result<(), CmdError> {
         .tracking
         .enable(client.id, TrackingOptions { mode, noloop, redirect, prefixes })
         .map_err(overlap)?;
-    client.is_tracking = true;
+    client.flags.is_tracking = true;
     server.refresh_derived_state();
     Ok(())
 }

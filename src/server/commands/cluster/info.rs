@@ -360,7 +360,7 @@ pub fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
             reply.bulk_str(value);
         }
         reply.bulk_str("create-time");
-        reply.int(ctx.server.env.process.started_ms);
+        reply.int(ctx.server.env.process.started_unix.as_ms());
         reply.bulk_str("events");
         reply.bulk_str(if direction == "to" { "rw" } else { "r" });
         for field in ["send-buffer-allocated", "send-buffer-used"] {

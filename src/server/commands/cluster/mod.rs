@@ -529,7 +529,7 @@ fn cluster_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdErro
 /// flag lasts for the whole transaction.
 fn asking(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cluster_state(ctx)?;
-    ctx.client.asking_until = ctx.client.commands + 1;
+    ctx.client.set_asking();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -545,10 +545,10 @@ fn readwrite(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
     // In standalone mode, the setting applies to clients that have enabled redirects from replicas to the
     // primary.
-    if !ctx.client.active_checks.contains(AdmissionFlags::REDIRECT) {
+    if !ctx.client.active_checks().contains(AdmissionFlags::REDIRECT) {
         cluster_state(ctx)?;
     }
-    ctx.client.readonly = enabled;
+    ctx.client.flags.readonly = enabled;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

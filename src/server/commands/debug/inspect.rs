@@ -341,7 +341,7 @@ pub(crate) fn quicklist(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(crate) fn client_eviction(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let mut sizes: Vec<usize> = ctx.server.clients.iter().map(|c| c.accounted_bytes).collect();
+    let mut sizes: Vec<usize> = ctx.server.clients.iter().map(|c| c.buffer_stats.accounted_bytes()).collect();
     sizes.sort_unstable();
     let (total, largest) = (ctx.server.clients.memory.bytes, sizes.last().copied().unwrap_or(0));
     let text = format!("clients: {}, tot-mem: {total}, largest: {largest}\n", sizes.len());

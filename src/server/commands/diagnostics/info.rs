@@ -1,6 +1,7 @@
 //! The INFO command, with one function per section. Field names follow Redis. A field for which AiKv has no
 //! meaningful value is omitted or reported as a constant.
 
+use crate::client::limits::BufferSizes;
 use crate::client::{BlockReason, Client};
 use crate::command::Outcome;
 use crate::command::error::CmdResult;
@@ -120,7 +121,7 @@ fn render(server: &Server, requested: &[String]) -> String {
 }
 
 fn server(s: &Server, f: &mut Fields) {
-    let up_s = (s.time.now.mono_ms().saturating_sub(s.env.process.started_mono_ms)) / 1000;
+    let up_s = s.time.now.mono().ms_since(s.env.process.started_mono) / 1000;
     f.add("redis_version", s.config.announced_version());
     f.add("aikv_version", AIKV_VERSION);
     f.add("redis_git_sha1", env!("AIKV_GIT_SHA1"));
@@ -151,7 +152,7 @@ fn server(s: &Server, f: &mut Fields) {
         f.add("availability_zone", &s.config.availability_zone);
     }
     if let Some(shutdown) = s.lifecycle.pending_shutdown {
-        f.add("shutdown_in_milliseconds", shutdown.until_ms.saturating_sub(s.time.now.mono_ms()));
+        f.add("shutdown_in_milliseconds", shutdown.until.ms_since(s.time.now.mono()));
     }
     for (i, listener) in s.env.process.listeners.iter().enumerate() {
         f.add(format_args!("listener{i}"), listener);
@@ -164,7 +165,7 @@ fn clients(s: &Server, f: &mut Fields) {
     f.add("connected_clients", s.clients.len() - s.replication.replicas.len());
     f.add("cluster_connections", 0);
     f.add("maxclients", s.config.maxclients);
-    let (input, output) = s.clients.peaks.largest();
+    let BufferSizes { input, output } = s.clients.peaks.largest();
     f.add("client_recent_max_input_buffer", input);
     f.add("client_recent_max_output_buffer", output);
     f.add(

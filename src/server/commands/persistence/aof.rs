@@ -71,7 +71,7 @@ fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
         _ => return Err(crate::command::error::OUT_OF_RANGE_POSITIVE),
     };
     let timeout = cursor.take()?;
-    let deadline_ms = parse_wait_deadline(timeout, ctx)?;
+    let deadline = parse_wait_deadline(timeout, ctx)?;
     if ctx.server.lifecycle.is_replica() {
         return Err(IS_REPLICA);
     }
@@ -81,7 +81,7 @@ fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let local_offset = local.then_some(ctx.client.write_offset);
     let written = ctx.client.write_offset;
     let wait =
-        AckWait { local_offset, replica_offset: written, replicas, deadline_ms, kind: AckWaitKind::WaitAof };
+        AckWait { local_offset, replica_offset: written, replicas, deadline, kind: AckWaitKind::WaitAof };
     ctx.server.wait_for_acks(ctx.client, wait);
     Ok(Outcome::Done)
 }

@@ -65,7 +65,8 @@ impl Server {
                 Some("streaming sync")
             }
             ReplicaState::WaitBgsaveEnd(RdbTarget::Sockets) | ReplicaState::SendBulk(..) => {
-                let stuck = pending > 0 && now_ms.saturating_sub(client.last_active_ms) > timeout_ms;
+                let stuck =
+                    pending > 0 && now_ms.saturating_sub(client.info.last_active_at.as_ms()) > timeout_ms;
                 stuck.then_some("full sync")
             }
             _ => None,
@@ -75,7 +76,9 @@ impl Server {
             replica.state,
             ReplicaState::WaitBgsaveStart(_) | ReplicaState::WaitBgsaveEnd(RdbTarget::File)
         );
-        if needs_keepalive && now_ms.saturating_sub(client.last_active_ms.max(replica.last_ack_ms)) >= 1000 {
+        if needs_keepalive
+            && now_ms.saturating_sub(client.info.last_active_at.as_ms().max(replica.last_ack_ms)) >= 1000
+        {
             replica.last_ack_ms = now_ms;
             replica.psync_reply.push(b'\n');
         }

@@ -1,7 +1,7 @@
 //! Serves `PSYNC` and `SYNC`: turns a client into a replica and chooses between a partial and a full resync.
 
 use super::new_repl_id;
-use crate::client::{AdmissionFlags, Client, ClientRole, ReplyMode, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
 use crate::command::error::CmdError;
 use crate::propagation::{ReplIds, ReplOffset, SinkId, SinkKind};
 use crate::replication::replicas::{Replica, ReplicaState};

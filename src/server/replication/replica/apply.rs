@@ -4,7 +4,7 @@
 //! then forwarded unchanged, so that every server in a replication chain has the same stream and offsets.
 
 use super::input::LinkStep;
-use crate::client::{AdmissionFlags, Client, ClientRole, admission_flags};
+use crate::client::{AdmissionFlags, Client, ClientRole};
 use crate::command::Outcome;
 use crate::command::args::{db_index, is_keyword};
 use crate::command::error::DB_OUT_OF_RANGE;

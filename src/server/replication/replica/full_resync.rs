@@ -370,7 +370,7 @@ impl Server {
         }
         if let Some(mut client) = client.and_then(|index| self.clients.check_out(index)) {
             client.db = stream_db;
-            client.woken = true;
+            client.wake();
             self.clients.check_in(client);
         }
         self.refresh_derived_state();

@@ -1,6 +1,6 @@
 //! Dispatches the input from the primary according to the state of the link, and handles handshake replies.
 
-use crate::client::{AdmissionFlags, BlockReason, Client, admission_flags};
+use crate::client::{AdmissionFlags, BlockReason, Client};
 use crate::propagation::{ReplId, ReplIds};
 use crate::replication::handshake::HandshakeEvent;
 use crate::replication::primary_link::LinkState;
@@ -22,7 +22,7 @@ impl Server {
     /// Processes the buffered input of the client that represents the primary.
     #[cold]
     pub(crate) fn process_primary_input(&mut self, mut client: Box<Client>) -> BatchResult {
-        client.last_active_ms = self.time.now.mono_ms();
+        client.info.last_active_at = self.time.now.mono();
         self.keyspace.touch_on_access = true;
         if self.scripting.is_suspended() {
             // Nothing else may access the keyspace while a script is busy.

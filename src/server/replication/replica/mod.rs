@@ -145,9 +145,10 @@ impl Server {
         let Some(link) = &mut self.replication.link else { return };
         log::info!("Connecting to MASTER {host}:{port}");
         let now_ms = self.time.now.mono_ms();
-        let index = self
-            .clients
-            .add(ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() }, now_ms);
+        let index = self.clients.add(
+            ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() },
+            self.time.now.mono(),
+        );
         let mut client = self.clients.check_out(index).expect("just added");
         client.role = ClientRole::Primary;
         client.set_authenticated(true);
@@ -229,7 +230,7 @@ impl Server {
         if link.stalled_on_disk && can_write {
             (link.stalled_on_disk, link.last_io_ms) = (false, now_ms);
             if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
-                client.woken = true;
+                client.wake();
                 self.clients.check_in(client);
             }
         }
