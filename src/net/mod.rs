@@ -508,11 +508,11 @@ impl Reactor {
                         raft_thread.send([cluster::RaftThreadMsg::Join(joining)].into_iter());
                     }
                 }
-                NetOp::LeaveCluster { hard, proposal_id } => {
+                NetOp::LeaveCluster { mode, proposal_id } => {
                     // Stop the Raft thread first, because its files are about to be removed.
                     self.raft_thread = None;
                     self.server.env.process.cluster_port = 0;
-                    self.server.reset_cluster_state(hard, proposal_id);
+                    self.server.reset_cluster_state(mode, proposal_id);
                     self.process_net_requests();
                 }
                 NetOp::Meet(request) => {

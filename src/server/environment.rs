@@ -6,9 +6,11 @@ use crate::client_id::ClientIndex;
 use crate::config::Config;
 use crate::scripting::debugger::DebuggerConn;
 use crate::tls::{CertWatcher, TlsContext};
+use aikv_cluster::ids::ProposalId;
 use aikv_cluster::multi_raft::{MultiRaft, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::JoinTarget;
+use aikv_cluster::wal::ResetMode;
 use aikv_sys::clock::{MonoMs, UnixMs};
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
@@ -38,10 +40,9 @@ pub enum NetOp {
     JoinCluster(JoinTarget),
     /// Stop the Raft thread and complete `CLUSTER RESET`.
     LeaveCluster {
-        /// Also reset the node ID.
-        hard: bool,
+        mode: ResetMode,
         /// Identifies the client that waits for the reply.
-        proposal_id: u64,
+        proposal_id: ProposalId,
     },
     /// Send a `CLUSTER MEET` handshake request to another server.
     Meet(MeetRequest),
@@ -53,7 +54,7 @@ pub enum NetOp {
 #[derive(Debug, PartialEq, Eq)]
 pub struct MeetRequest {
     /// The response is reported under this ID.
-    pub proposal_id: u64,
+    pub proposal_id: ProposalId,
     pub to: RemoteAddress,
     /// The arguments of AUTH. Empty if no authentication is needed.
     pub auth_args: Vec<Vec<u8>>,

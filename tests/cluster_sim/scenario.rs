@@ -431,7 +431,7 @@ fn wait_for_cluster_info(expected: &str, size: usize) -> Result<(), String> {
 }
 
 fn node_id_of(idx: usize) -> String {
-    world(|world| world.nodes[idx].node_id.clone())
+    world(|world| world.nodes[idx].node_id.to_string())
 }
 
 /// A slot migration by the operator. `from` and `to` are nodes of the source and the target shard.
@@ -461,7 +461,7 @@ fn shard_primary_of(idx: usize) -> Option<usize> {
 fn owner_of(slot: u16) -> Option<usize> {
     world(|world| {
         let topology = world.newest_topology()?;
-        let primary = topology.primary_of(topology.slot_owners[slot as usize])?;
+        let primary = topology.primary_of_slot(slot)?;
         world.nodes.iter().position(|node| node.node_id == *primary)
     })
 }

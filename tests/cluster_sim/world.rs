@@ -10,14 +10,15 @@ use aikv::keyspace::HashedKey;
 use aikv::server::cluster::NodeBootstrap;
 use aikv::server::environment::{MeetRequest, NetOp};
 use aikv::value::{Direction, ListpackValue, list};
+use aikv_cluster::ids::{GroupId, MemberId, NodeId, ProposalId};
 use aikv_cluster::linearizability::Op;
-use aikv_cluster::message::{ClusterMessage, is_meta_group};
+use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{
-    ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, RecoveredMember, SharedRaftStatus,
+    ClusterEvent, ClusterRequest, MemberBatch, MultiRaft, MultiRaftReady, RecoveredMember, SharedRaftStatus,
 };
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
-use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftConfig, RaftMessage, WalBatch};
+use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftConfig, RaftMessage};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
 use std::cell::RefCell;
@@ -45,9 +46,10 @@ pub enum SimEvent {
     Tick(usize, u64),
     DiskDone(usize, u64),
     Fsync(usize, u64),
+    /// A snapshot transfer ended.
     SnapshotSent(usize, u64, SnapshotReport),
     /// `(receiver, sender_node_id, message)`: a cluster message arrives.
-    Deliver(usize, String, Box<ClusterMessage>),
+    Deliver(usize, NodeId, Box<ClusterMessage>),
     /// `(conn_id, bytes)`: request bytes reach the server.
     RequestBytes(u64, Vec<u8>),
     /// `(conn_id, bytes)`: reply bytes reach the client.
@@ -75,8 +77,8 @@ pub enum SimEvent {
 
 /// The result of a snapshot transfer between two members.
 pub struct SnapshotReport {
-    from: u64,
-    to: u64,
+    from: MemberId,
+    to: MemberId,
     succeeded: bool,
 }
 
@@ -88,7 +90,7 @@ pub enum ConnOwner {
     Node(usize),
     Operator,
     /// `(node, proposal_id)`: a node that runs the CLUSTER MEET handshake.
-    Meet(usize, u64),
+    Meet(usize, ProposalId),
 }
 
 /// A simulated client connection to a server.
@@ -103,13 +105,13 @@ pub struct Connection {
 }
 
 enum DiskJob {
-    Write { group: u64, member: u64, kind: MemberKind, batch: Box<WalBatch> },
-    Drop(u64),
+    Write(Box<MemberBatch>),
+    Drop(MemberId),
 }
 
 /// A member's log on a simulated disk: `written` survives a process crash, and `synced` also a power loss.
 struct MemberDisk {
-    group: u64,
+    group_id: GroupId,
     kind: MemberKind,
     written: MemberLog,
     synced: MemberLog,
@@ -117,21 +119,22 @@ struct MemberDisk {
 
 #[derive(Default)]
 struct Disk {
-    members: BTreeMap<u64, MemberDisk>,
+    members: BTreeMap<MemberId, MemberDisk>,
     queue: VecDeque<DiskJob>,
     free_at: u64,
 }
 
+/// A written WAL batch, and the messages that waited for it.
 struct WrittenBatch {
-    member: u64,
-    ready_number: u64,
-    /// The messages that waited for the batch, each with its group ID.
-    messages: Vec<(u64, RaftMessage)>,
+    group_id: GroupId,
+    member_id: MemberId,
+    ready_number: Option<u64>,
+    messages: Vec<RaftMessage>,
 }
 
 /// A simulated machine with one server process.
 pub struct SimNode {
-    pub node_id: String,
+    pub node_id: NodeId,
     cluster_secret: String,
     incarnation: u64,
     pub up: bool,
@@ -144,7 +147,7 @@ pub struct SimNode {
     status: Arc<SharedRaftStatus>,
     disk: Disk,
     input: LoopInput,
-    inbox: Vec<(String, ClusterMessage)>,
+    inbox: Vec<(NodeId, ClusterMessage)>,
     cluster_requests: Vec<ClusterRequest>,
     written: Vec<WrittenBatch>,
     snapshot_reports: Vec<SnapshotReport>,
@@ -376,7 +379,7 @@ impl World {
             // Like `Wal::open`, fsync the recovered log before sending anything.
             stored.synced = stored.written.clone();
             members.push(RecoveredMember {
-                group_id: stored.group,
+                group_id: stored.group_id,
                 member_id: *member,
                 kind: stored.kind,
                 log: stored.written.clone(),
@@ -567,7 +570,7 @@ impl World {
                 let node = &mut self.nodes[idx];
                 node.status = params.raft_status;
                 for RecoveredMember { group_id, member_id, kind, log } in params.recovered {
-                    let stored = MemberDisk { group: group_id, kind, written: log.clone(), synced: log };
+                    let stored = MemberDisk { group_id, kind, written: log.clone(), synced: log };
                     node.disk.members.entry(member_id).or_insert(stored);
                 }
                 node.raft = Some(params.multi_raft);
@@ -613,9 +616,10 @@ impl World {
         for (from, message) in std::mem::take(&mut node.inbox) {
             raft.handle_message(&from, message, &mut ready);
         }
-        for WrittenBatch { member, ready_number, messages } in std::mem::take(&mut node.written) {
-            raft.on_persisted(member, ready_number, &mut ready);
-            messages.into_iter().for_each(|(group, envelope)| raft.route(group, envelope, &mut ready));
+        for WrittenBatch { group_id, member_id, ready_number, messages } in std::mem::take(&mut node.written)
+        {
+            raft.on_persisted(member_id, ready_number, &mut ready);
+            messages.into_iter().for_each(|envelope| raft.route(group_id, envelope, &mut ready));
         }
         for cluster_request in std::mem::take(&mut node.cluster_requests) {
             raft.handle_request(cluster_request, &mut ready);
@@ -639,14 +643,14 @@ impl World {
             self.stats.elections += u64::from(line.starts_with("Elected"));
             self.stats.replaced_members += u64::from(line.ends_with("resynchronizing"));
         }
-        for (group, member, kind, batch) in ready.wal_batches {
-            self.stats.snapshots += u64::from(batch.snapshot.is_some() && !is_meta_group(group));
-            self.queue_for_disk(idx, DiskJob::Write { group, member, kind, batch: Box::new(batch) });
+        for write in ready.wal_batches {
+            self.stats.snapshots += u64::from(write.batch.snapshot.is_some() && !write.group_id.is_meta());
+            self.queue_for_disk(idx, DiskJob::Write(Box::new(write)));
         }
         ready
             .dropped_members
             .into_iter()
-            .for_each(|(_, member)| self.queue_for_disk(idx, DiskJob::Drop(member)));
+            .for_each(|member| self.queue_for_disk(idx, DiskJob::Drop(member.member_id)));
         if !ready.events.is_empty() {
             self.nodes[idx].input.events.extend(ready.events);
             let after = self.rng.below(150);
@@ -657,7 +661,7 @@ impl World {
     // ---- disks ----
 
     fn queue_for_disk(&mut self, idx: usize, job: DiskJob) {
-        let quick = self.everysec && !matches!(&job, DiskJob::Write { batch, .. } if batch.must_sync);
+        let quick = self.everysec && !matches!(&job, DiskJob::Write(write) if write.batch.must_sync);
         let mut latency = if quick { 10 } else { 60 + self.rng.below(300) };
         if self.nodes[idx].slow_disk_until > self.now {
             latency += self.rng.below(100_000);
@@ -681,14 +685,15 @@ impl World {
         match node.disk.queue.pop_front() {
             None => {}
             Some(DiskJob::Drop(member)) => drop(node.disk.members.remove(&member)),
-            Some(DiskJob::Write { group, member, kind, batch }) => {
+            Some(DiskJob::Write(write)) => {
+                let MemberBatch { group_id, member_id, kind, batch } = *write;
                 let new = || MemberDisk {
-                    group,
+                    group_id,
                     kind,
                     written: MemberLog::default(),
                     synced: MemberLog::default(),
                 };
-                let stored = node.disk.members.entry(member).or_insert_with(new);
+                let stored = node.disk.members.entry(member_id).or_insert_with(new);
                 stored.written.apply_batch(&batch);
                 let must_sync =
                     batch.must_sync || batch.snapshot.is_some() || batch.install_snapshot.is_some();
@@ -700,8 +705,8 @@ impl World {
                     stored.synced.hard_state.vote = state.vote;
                     stored.synced.lost_tail = stored.written.lost_tail;
                 }
-                let messages = batch.messages.into_iter().map(|envelope| (group, envelope)).collect();
-                node.written.push(WrittenBatch { member, ready_number: batch.ready_number, messages });
+                let (ready_number, messages) = (batch.ready_number, batch.messages);
+                node.written.push(WrittenBatch { group_id, member_id, ready_number, messages });
             }
         }
     }
@@ -713,18 +718,18 @@ impl World {
         !self.network.cut_links.contains(&(from, to)) && !self.network.cut_links.contains(&(to, from))
     }
 
-    fn send(&mut self, idx: usize, node_id: &str, mut message: ClusterMessage) {
-        let to = self.nodes.iter().position(|node| node.node_id == node_id).expect("message to a known node");
+    fn send(&mut self, idx: usize, node_id: &NodeId, mut message: ClusterMessage) {
+        let to =
+            self.nodes.iter().position(|node| node.node_id == *node_id).expect("message to a known node");
         let same_cluster = self.nodes[idx].cluster_secret == self.nodes[to].cluster_secret;
         let cut = self.network.cut_links.contains(&(idx, to)) || !same_cluster;
         let lost = cut || !self.nodes[to].up || self.rng.below(1000) < self.network.loss_rate;
         let mut after = 80 + self.rng.below(150);
-        if let ClusterMessage::Raft(group, envelope) = &mut message
+        if let ClusterMessage::Raft { group_id, envelope } = &mut message
             && let Some(data) = envelope.snapshot_data()
         {
-            let ends = (envelope.from, envelope.to);
             let mut succeeded = !lost;
-            if !is_meta_group(*group) && !data.is_empty() {
+            if !group_id.is_meta() && !data.is_empty() {
                 let path = PathBuf::from(String::from_utf8_lossy(data).into_owned());
                 self.file_count += 1;
                 let copy = self.dir.join(format!("received-{}.rdb", self.file_count));
@@ -732,9 +737,9 @@ impl World {
                 envelope.set_snapshot_data(copy.to_string_lossy().into_owned().into_bytes().into());
                 after += 2_000 + self.rng.below(5_000);
             }
-            let (group, incarnation) = (*group, self.nodes[idx].incarnation);
+            let (group, incarnation) = (*group_id, self.nodes[idx].incarnation);
             self.log_trace(|| format!("node {idx} sends a snapshot of {group:x} to node {to}: {succeeded}"));
-            let report = SnapshotReport { from: ends.0, to: ends.1, succeeded };
+            let report = SnapshotReport { from: envelope.from, to: envelope.to, succeeded };
             self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, report));
         }
         if lost {
@@ -829,7 +834,10 @@ impl World {
                     other => Ok(other.text()),
                 };
                 self.close_connection(conn_id);
-                self.nodes[idx].input.events.push(ClusterEvent::MeetResponse(proposal_id, reply));
+                self.nodes[idx]
+                    .input
+                    .events
+                    .push(ClusterEvent::MeetResponse { proposal_id, response: reply });
                 self.wake_main_thread(idx, 0);
             }
             ConnOwner::Node(_) | ConnOwner::Operator => {}
@@ -844,7 +852,10 @@ impl World {
             ConnOwner::Worker(worker) if was_open => self.on_worker_disconnected(worker, conn_id),
             ConnOwner::Meet(idx, proposal_id) if was_open => {
                 let error = Err("connection closed".to_owned());
-                self.nodes[idx].input.events.push(ClusterEvent::MeetResponse(proposal_id, error));
+                self.nodes[idx]
+                    .input
+                    .events
+                    .push(ClusterEvent::MeetResponse { proposal_id, response: error });
                 self.wake_main_thread(idx, 0);
             }
             _ => {}
@@ -940,7 +951,7 @@ impl World {
 impl SimNode {
     fn new(rng: &mut Rng) -> SimNode {
         SimNode {
-            node_id: random_hex(rng, 40),
+            node_id: random_hex(rng, 40).into(),
             cluster_secret: random_hex(rng, 64),
             incarnation: 0,
             up: false,

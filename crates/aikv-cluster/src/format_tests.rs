@@ -1,11 +1,13 @@
 //! Pins the encodings that are stored on disk or sent to other nodes. A change that fails these tests breaks
 //! compatibility with existing node directories and with older nodes.
 
+use crate::ids::{GroupId, LogIndex, MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
 use crate::message::ClusterMessage;
 use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
-use crate::topology::slot_migration::{ACK_REJECTED, ACK_RESTART};
 use crate::topology::slot_migration::{Cutover, MigrationChunk, MigrationState, SlotMigration};
+use crate::topology::slot_migration::{ImportStatus, MigrationEndpoint};
 use crate::topology::{JoinTarget, JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
+use aikv_sys::clock::UnixMs;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -13,20 +15,20 @@ const RETIRED_REPLACE_MEMBER_TEXT: &str = "anew 10 9 11";
 const RETIRED_NO_FAILOVER_VERB: &str = "reluctant";
 const RETIRED_SEEDED_FROM_RECORD: &str = "heir 11 100";
 
-fn node(id: &str) -> String {
-    id.to_owned()
+fn node(id: &str) -> NodeId {
+    id.into()
 }
 
 fn migration() -> SlotMigration {
     SlotMigration {
-        id: 7,
-        source: (11, node("a")),
-        target: (20, node("b")),
-        slots: vec![(0, 1), (3, 3)],
+        id: MigrationId(7),
+        source: MigrationEndpoint { shard_id: ShardId::new(11), node_id: node("a") },
+        target: MigrationEndpoint { shard_id: ShardId::new(20), node_id: node("b") },
+        slots: vec![SlotRange::new(0, 1), SlotRange::new(3, 3)],
         attempt: 2,
         state: MigrationState::InProgress,
-        start_ms: 5,
-        end_ms: 6,
+        start_time: UnixMs::from_ms(5),
+        end_time: UnixMs::from_ms(6),
     }
 }
 
@@ -41,61 +43,115 @@ fn assert_change(change: TopologyChange, text: &str) {
 
 #[test]
 fn node_and_shard_change_encodings_are_stable() {
-    let joining = JoiningNode::example("b", 2, vec![(0, 5), (7, 7)]);
+    let joining = JoiningNode::example("b", 2, vec![SlotRange::new(0, 5), SlotRange::new(7, 7)]);
     assert_change(TopologyChange::AddNode(joining), "join b 10.0.0.1 7000 50672 - 2 20 200 0-5,7-7");
     assert_change(TopologyChange::MergeIn(Box::default()), "unite map 0\n");
-    assert_change(TopologyChange::JoinCluster(join_target(), 77), "joins key x h 9 77");
+    assert_change(TopologyChange::JoinCluster { target: join_target(), checksum: 77 }, "joins key x h 9 77");
     assert_change(TopologyChange::ForgetNode(node("a")), "forget a");
-    assert_change(TopologyChange::SetPrimary(10, 100, 7), "lead 10 100 7");
-    assert_change(TopologyChange::AddReplica(node("a"), node("b"), 9), "follow a b 9");
-    assert_change(TopologyChange::ForceNewShard(node("a"), 10, (11, 13)), "alone a 10 11 13");
-    assert_change(TopologyChange::AddWitness(10, node("b"), 8), "witness 10 b 8");
-    assert_change(TopologyChange::RemoveWitness(10, 8), "dismiss 10 8");
-    assert_change(TopologyChange::NOOP, "dismiss 0 0");
-    assert_change(TopologyChange::ReplaceMember(10, 9, 11), RETIRED_REPLACE_MEMBER_TEXT);
-    assert_change(TopologyChange::SetFailed(node("a"), true), "failed a 1");
     assert_change(
-        TopologyChange::SetNoFailover(node("a"), false),
+        TopologyChange::SetPrimary { shard_id: ShardId::new(10), member_id: MemberId(100), term: Term(7) },
+        "lead 10 100 7",
+    );
+    assert_change(
+        TopologyChange::AddReplica { node_id: node("a"), primary_id: node("b"), member_id: MemberId(9) },
+        "follow a b 9",
+    );
+    assert_change(
+        TopologyChange::ForceNewShard {
+            node_id: node("a"),
+            old_shard_id: ShardId::new(10),
+            new_shard_id: ShardId::new(11),
+            member_id: MemberId(13),
+        },
+        "alone a 10 11 13",
+    );
+    assert_change(
+        TopologyChange::AddWitness { shard_id: ShardId::new(10), node_id: node("b"), member_id: MemberId(8) },
+        "witness 10 b 8",
+    );
+    assert_change(
+        TopologyChange::RemoveWitness { shard_id: ShardId::new(10), member_id: MemberId(8) },
+        "dismiss 10 8",
+    );
+    assert_change(TopologyChange::Noop, "dismiss 0 0");
+    for text in ["add 0 1-2", "remove 0 -", "lead 0 1 2"] {
+        assert_eq!(TopologyChange::decode(text), Some(TopologyChange::Noop), "{text}");
+    }
+    assert_change(
+        TopologyChange::ReplaceMember {
+            shard_id: ShardId::new(10),
+            old_member_id: MemberId(9),
+            new_member_id: MemberId(11),
+        },
+        RETIRED_REPLACE_MEMBER_TEXT,
+    );
+    assert_change(TopologyChange::SetFailed { node_id: node("a"), failed: true }, "failed a 1");
+    assert_change(
+        TopologyChange::SetNoFailover { node_id: node("a"), no_failover: false },
         &format!("{RETIRED_NO_FAILOVER_VERB} a 0"),
     );
     let address =
         NodeAddress { host: String::new(), port: 1, tls_port: 2, cluster_port: 3, hostname: "h".to_owned() };
-    assert_change(TopologyChange::SetAddress(node("a"), address), "move a - 1+2 3 h");
+    assert_change(TopologyChange::SetAddress { node_id: node("a"), address }, "move a - 1+2 3 h");
 }
 
 #[test]
 fn slot_change_encodings_are_stable() {
-    assert_change(TopologyChange::AddSlots(10, vec![(100, 200)]), "add 10 100-200");
-    assert_change(TopologyChange::DelSlots(10, vec![]), "remove 10 -");
-    let set_slot = |state| TopologyChange::SetSlot(5, node("a"), state);
+    assert_change(
+        TopologyChange::AddSlots { shard_id: ShardId::new(10), slots: vec![SlotRange::new(100, 200)] },
+        "add 10 100-200",
+    );
+    assert_change(TopologyChange::DelSlots { shard_id: ShardId::new(10), slots: vec![] }, "remove 10 -");
+    let set_slot = |state| TopologyChange::SetSlot { slot: 5, node_id: node("a"), state };
     assert_change(set_slot(SlotState::Migrating(node("b"))), "slot 5 a migrating b");
     assert_change(set_slot(SlotState::Importing(node("b"))), "slot 5 a importing b");
     assert_change(set_slot(SlotState::Owner(node("b"))), "slot 5 a owner b");
     assert_change(set_slot(SlotState::Stable), "slot 5 a stable -");
     let start = TopologyChange::StartMigrations(vec![migration()]);
     assert_change(start, "carry 1 7 11 a 20 b 0-1,3-3 2 moving 5 6");
-    assert_change(TopologyChange::BeginImport(7), "take 7");
-    let cutover = Cutover { attempt: 3, member: 100, term: 8 };
-    assert_change(TopologyChange::Cutover(7, cutover, -1), "hand 7 3 100 8 -1");
-    assert_change(TopologyChange::NewCutoverAttempt(7, 3), "attempt 7 3");
-    assert_change(TopologyChange::CancelMigrations(vec![2, 3], 9), "cancel 9 2,3");
+    assert_change(TopologyChange::BeginImport(MigrationId(7)), "take 7");
+    let cutover = Cutover { attempt: 3, member: MemberId(100), term: Term(8) };
+    assert_change(
+        TopologyChange::Cutover { migration_id: MigrationId(7), cutover, time: UnixMs::from_ms(-1) },
+        "hand 7 3 100 8 -1",
+    );
+    assert_change(
+        TopologyChange::NewCutoverAttempt { migration_id: MigrationId(7), attempt: 3 },
+        "attempt 7 3",
+    );
+    assert_change(
+        TopologyChange::CancelMigrations {
+            migration_ids: vec![MigrationId(2), MigrationId(3)],
+            time: UnixMs::from_ms(9),
+        },
+        "cancel 9 2,3",
+    );
 }
 
 #[test]
 fn topology_encoding_is_stable() {
-    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 100)]));
     let changes = [
-        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(101, 200)])),
+        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![SlotRange::new(101, 200)])),
         TopologyChange::AddNode(JoiningNode::example("c", 3, vec![])),
         TopologyChange::ForgetNode(node("c")),
-        TopologyChange::ForceNewShard(node("a"), 10, (11, 13)),
-        TopologyChange::SetPrimary(11, 13, 4),
-        TopologyChange::AddWitness(11, node("b"), 15),
-        TopologyChange::SetFailed(node("b"), true),
-        TopologyChange::SetNoFailover(node("b"), true),
-        TopologyChange::SetSlot(100, node("a"), SlotState::Owner(node("b"))),
-        TopologyChange::SetSlot(50, node("a"), SlotState::Migrating(node("b"))),
-        TopologyChange::SetSlot(50, node("b"), SlotState::Importing(node("a"))),
+        TopologyChange::ForceNewShard {
+            node_id: node("a"),
+            old_shard_id: ShardId::new(10),
+            new_shard_id: ShardId::new(11),
+            member_id: MemberId(13),
+        },
+        TopologyChange::SetPrimary { shard_id: ShardId::new(11), member_id: MemberId(13), term: Term(4) },
+        TopologyChange::AddWitness {
+            shard_id: ShardId::new(11),
+            node_id: node("b"),
+            member_id: MemberId(15),
+        },
+        TopologyChange::SetFailed { node_id: node("b"), failed: true },
+        TopologyChange::SetNoFailover { node_id: node("b"), no_failover: true },
+        TopologyChange::SetSlot { slot: 100, node_id: node("a"), state: SlotState::Owner(node("b")) },
+        TopologyChange::SetSlot { slot: 50, node_id: node("a"), state: SlotState::Migrating(node("b")) },
+        TopologyChange::SetSlot { slot: 50, node_id: node("b"), state: SlotState::Importing(node("a")) },
         TopologyChange::StartMigrations(vec![migration()]),
     ];
     for change in changes {
@@ -140,13 +196,16 @@ fn assert_message(message: ClusterMessage, parts: &[&[u8]]) {
 fn raft_message_encodings_are_stable() {
     let assert_body = |body, bytes: &[u8]| {
         let status = SenderStatus {
-            last_id: LogId { term: 4, index: 5 },
+            last_id: LogId { term: Term(4), index: LogIndex(5) },
             lost_tail: true,
-            conf_index: 6,
-            snapshot_index: 7,
-            min_snapshot_index: 8,
+            conf_index: LogIndex(6),
+            snapshot_index: LogIndex(7),
+            min_snapshot_index: LogIndex(8),
         };
-        let message = ClusterMessage::Raft(77, RaftMessage { from: 3, to: 2, status, body });
+        let message = ClusterMessage::Raft {
+            group_id: GroupId(77),
+            envelope: RaftMessage { from: MemberId(3), to: MemberId(2), status, body },
+        };
         assert_message(message, &[b"l", &u64s(&[77, 3, 2, 4, 5, 1, 6, 7, 8]), bytes]);
     };
     let mut append = Message { from: 3, to: 2, term: 9, ..Message::default() };
@@ -155,7 +214,7 @@ fn raft_message_encodings_are_stable() {
     let bytes = b"r\x08\x03\x10\x02\x18\x03\x20\x09\x3a\x09\x10\x09\x18\x06\x22\x03SET";
     assert_body(MessageBody::Raft(Box::new(append)), bytes);
     assert_body(MessageBody::RecoveryRequest(5), &[&b"h"[..], &u64s(&[5])].concat());
-    let response = MessageBody::RecoveryResponse { request_id: 1, term: 2, last_index: 3 };
+    let response = MessageBody::RecoveryResponse { request_id: 1, term: Term(2), last_index: LogIndex(3) };
     assert_body(response, &[&b"w"[..], &u64s(&[1, 2, 3])].concat());
     assert_body(MessageBody::MemberRemoved, b"f");
 }
@@ -163,17 +222,24 @@ fn raft_message_encodings_are_stable() {
 #[test]
 fn cluster_message_encodings_are_stable() {
     assert_message(ClusterMessage::Propose("a 1 take 7".to_owned()), &[b"aa 1 take 7"]);
-    let probe = ClusterMessage::LeaderProbe(node("a"), "bc".to_owned());
+    let probe = ClusterMessage::LeaderProbe { node_id: node("a"), proposal: "bc".to_owned() };
     assert_message(probe, &[b"h", &u64s(&[1]), b"a", &u64s(&[2]), b"bc"]);
-    assert_message(ClusterMessage::TransferLeadership(1, 2), &[b"t", &u64s(&[1, 2])]);
+    assert_message(
+        ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2) },
+        &[b"t", &u64s(&[1, 2])],
+    );
     assert_message(ClusterMessage::TakeoverIntent, &[b"o"]);
     assert_message(ClusterMessage::ObservedAddress("::1".to_owned()), &[b"w::1"]);
-    let publish = ClusterMessage::Publish(b"c".to_vec(), Bytes::from_static(b"text"), true);
+    let publish = ClusterMessage::Publish {
+        channel: b"c".to_vec(),
+        message: Bytes::from_static(b"text"),
+        is_sharded: true,
+    };
     assert_message(publish, &[b"p\x01", &u64s(&[1]), b"c", &u64s(&[4]), b"text"]);
     let chunk = |cutover| {
         let bytes = b"DEL".to_vec();
         ClusterMessage::MigrationChunk(MigrationChunk {
-            migration_id: 1,
+            migration_id: MigrationId(1),
             stream_id: 2,
             offset: 7,
             bytes,
@@ -181,9 +247,17 @@ fn cluster_message_encodings_are_stable() {
         })
     };
     assert_message(chunk(None), &[b"c\x00", &u64s(&[1, 2, 7, 0, 0, 0, 3]), b"DEL"]);
-    let cutover = Cutover { attempt: 4, member: 5, term: 6 };
+    let cutover = Cutover { attempt: 4, member: MemberId(5), term: Term(6) };
     assert_message(chunk(Some(cutover)), &[b"c\x01", &u64s(&[1, 2, 7, 4, 5, 6, 3]), b"DEL"]);
-    for (ack, number) in [(3, 3), (ACK_RESTART, u64::MAX), (ACK_REJECTED, u64::MAX - 1)] {
-        assert_message(ClusterMessage::MigrationAck(1, 2, ack), &[b"d", &u64s(&[1, 2, number])]);
+    let statuses = [
+        (ImportStatus::Received(3), 3),
+        (ImportStatus::Restart, u64::MAX),
+        (ImportStatus::Rejected, u64::MAX - 1),
+    ];
+    for (status, number) in statuses {
+        assert_message(
+            ClusterMessage::MigrationAck { migration_id: MigrationId(1), stream_id: 2, status },
+            &[b"d", &u64s(&[1, 2, number])],
+        );
     }
 }

@@ -4,6 +4,7 @@
 //! threads or clocks. The server's Raft thread drives them and carries their messages, the WAL thread
 //! persists their logs, and the main thread executes commands. See `docs/design/cluster.md`.
 //!
+//! - `ids`: the identifier types.
 //! - `topology`: nodes, shards and slot owners, with slot migration, cluster merge and the text encoding.
 //! - `raft_group`: this node's member of one Raft group.
 //! - `multi_raft`: all Raft groups of this node, reconciled with the topology.
@@ -14,6 +15,7 @@
 
 #[cfg(test)]
 mod format_tests;
+pub mod ids;
 #[cfg(any(test, feature = "test-util"))]
 pub mod linearizability;
 pub mod message;

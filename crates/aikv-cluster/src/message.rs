@@ -1,9 +1,10 @@
 //! Wire format of node-to-node messages. The transport authenticates the sender and frames each message.
 //! Decoding still treats the bytes as untrusted and rejects malformed input.
 
+use crate::ids::{GroupId, LogIndex, MemberId, MigrationId, NodeId, ShardId, Term};
 use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
 use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
-use crate::topology::slot_migration::{Cutover, MigrationChunk};
+use crate::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
 use bytes::Bytes;
 use protobuf::wire_format::WireTypeLengthDelimited;
 use protobuf::{CodedOutputStream, Message as _};
@@ -17,76 +18,80 @@ pub const ZERO_COPY_MIN_BYTES: usize = 64 * 1024;
 const ENTRIES_FIELD: u32 = 7;
 const DATA_FIELD: u32 = 4;
 
-/// Group ID of a new cluster's metadata group. A forced takeover creates a metadata group with a higher even
-/// ID. Shard groups have odd IDs.
-pub const INITIAL_META_GROUP: u64 = 0;
-
-/// Returns the ID for a metadata group that replaces `group`. The high 32 bits count takeovers. The random
-/// low bits break the tie between two concurrent takeovers.
-pub const fn next_meta_group_id(group: u64, random: u64) -> u64 {
-    (((group >> 32) + 1) << 32) | (random & 0xffff_fffe)
-}
-
-/// Returns true if the group ID is that of a metadata group.
-pub const fn is_meta_group(group: u64) -> bool {
-    group.is_multiple_of(2)
-}
+/// The values that encode [`ImportStatus::Restart`] and [`ImportStatus::Rejected`] in place of an offset.
+const RESTART_OFFSET: u64 = u64::MAX;
+const REJECTED_OFFSET: u64 = u64::MAX - 1;
 
 /// A message from one cluster node to another.
 #[derive(Clone, Debug)]
 pub enum ClusterMessage {
-    /// `(group_id, message)`: a message for a member of a Raft group.
-    Raft(u64, RaftMessage),
+    /// A message for a member of a Raft group.
+    Raft { group_id: GroupId, envelope: RaftMessage },
     /// A topology proposal, forwarded to the metadata leader. The text is `<node ID> <sequence number>
     /// <encoded change>` and becomes the log entry.
     Propose(String),
-    /// `(node_id, proposal)`: a liveness signal from `node_id`, which other nodes relay to the metadata
-    /// leader. `proposal` is the node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.
-    LeaderProbe(String, String),
-    /// `(shard_id, member_id)`. Sent to a shard's leader, requests a leadership transfer to the member. Sent
-    /// to the member itself, invites it to take over; if it is ready, it sends the same message back.
-    TransferLeadership(u64, u64),
+    /// A liveness signal from `node_id`, which other nodes relay to the metadata leader. `proposal` is the
+    /// node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.
+    LeaderProbe { node_id: NodeId, proposal: String },
+    /// Sent to a shard's leader, requests a leadership transfer to the member. Sent to the member itself,
+    /// invites it to take over; if it is ready, it sends the same message back.
+    TransferLeadership { shard_id: ShardId, member_id: MemberId },
     /// The sender is about to force a takeover. A receiver with the same plan and a higher node ID postpones
     /// its own takeover.
     TakeoverIntent,
     /// The host at which the sender reached the receiver, which differs from the one in the topology.
     ObservedAddress(String),
-    /// `(channel, message, is_sharded)`: a Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
-    Publish(Vec<u8>, Bytes, bool),
+    /// A Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
+    Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
     /// Data of an atomic slot migration, from the source primary to the target primary.
     MigrationChunk(MigrationChunk),
-    /// `(migration_id, stream_id, offset)`: acknowledges migration data up to `offset`, which may instead be
-    /// `ACK_RESTART` or `ACK_REJECTED`.
-    MigrationAck(u64, u64, u64),
+    /// The target primary's response to a chunk of migration data.
+    MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
 }
 
-/// Identifies the entries of an append message: group ID, receiving member, leader term, first index and last
-/// index.
-pub type EntrySpan = (u64, u64, u64, u64, u64);
+/// Identifies the entries of an append message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EntrySpan {
+    pub group_id: GroupId,
+    /// The receiving member.
+    pub to: MemberId,
+    /// The leader's term.
+    pub term: Term,
+    pub first_index: LogIndex,
+    pub last_index: LogIndex,
+}
 
 impl ClusterMessage {
     /// Returns the range of log entries in this message, or `None` if it has no entries.
     pub fn entry_span(&self) -> Option<EntrySpan> {
-        let ClusterMessage::Raft(group, RaftMessage { to, body: MessageBody::Raft(message), .. }) = self
+        let ClusterMessage::Raft {
+            group_id,
+            envelope: RaftMessage { to, body: MessageBody::Raft(message), .. },
+        } = self
         else {
             return None;
         };
-        let (first, last) = (message.entries.first()?.index, message.entries.last()?.index);
-        Some((*group, *to, message.term, first, last))
+        Some(EntrySpan {
+            group_id: *group_id,
+            to: *to,
+            term: Term(message.term),
+            first_index: LogIndex(message.entries.first()?.index),
+            last_index: LogIndex(message.entries.last()?.index),
+        })
     }
 
     /// Returns true if the message may be large. Bulk messages stay in order among themselves and use their
     /// own connection, so that they do not delay heartbeats.
     pub fn is_bulk(&self) -> bool {
         match self {
-            ClusterMessage::Raft(_, envelope) => envelope.has_log_data(),
-            ClusterMessage::Publish(..) | ClusterMessage::MigrationChunk(_) => true,
+            ClusterMessage::Raft { envelope, .. } => envelope.has_log_data(),
+            ClusterMessage::Publish { .. } | ClusterMessage::MigrationChunk(_) => true,
             ClusterMessage::Propose(_)
-            | ClusterMessage::LeaderProbe(..)
-            | ClusterMessage::TransferLeadership(..) => false,
+            | ClusterMessage::LeaderProbe { .. }
+            | ClusterMessage::TransferLeadership { .. } => false,
             ClusterMessage::TakeoverIntent
             | ClusterMessage::ObservedAddress(_)
-            | ClusterMessage::MigrationAck(..) => false,
+            | ClusterMessage::MigrationAck { .. } => false,
         }
     }
 }
@@ -163,30 +168,30 @@ impl ClusterMessage {
         let mut encoded = EncodedMessage::default();
         let bytes = &mut encoded.bytes;
         match self {
-            ClusterMessage::Raft(group, envelope) => {
+            ClusterMessage::Raft { group_id, envelope } => {
                 bytes.push(b'l');
-                push_u64s(bytes, &[*group]);
+                push_u64s(bytes, &[group_id.0]);
                 encode_envelope(envelope, &mut encoded);
             }
             ClusterMessage::Propose(text) => {
                 bytes.push(b'a');
                 bytes.extend_from_slice(text.as_bytes());
             }
-            ClusterMessage::LeaderProbe(node_id, proposal) => {
+            ClusterMessage::LeaderProbe { node_id, proposal } => {
                 bytes.push(b'h');
                 push_bytes(bytes, node_id.as_bytes());
                 push_bytes(bytes, proposal.as_bytes());
             }
-            ClusterMessage::TransferLeadership(shard, member) => {
+            ClusterMessage::TransferLeadership { shard_id, member_id } => {
                 bytes.push(b't');
-                push_u64s(bytes, &[*shard, *member]);
+                push_u64s(bytes, &[shard_id.get(), member_id.0]);
             }
             ClusterMessage::TakeoverIntent => bytes.push(b'o'),
             ClusterMessage::ObservedAddress(host) => {
                 bytes.push(b'w');
                 bytes.extend_from_slice(host.as_bytes());
             }
-            ClusterMessage::Publish(channel, message, is_sharded) => {
+            ClusterMessage::Publish { channel, message, is_sharded } => {
                 bytes.extend([b'p', u8::from(*is_sharded)]);
                 push_bytes(bytes, channel);
                 push_u64s(bytes, &[message.len() as u64]);
@@ -201,12 +206,17 @@ impl ClusterMessage {
             }) => {
                 bytes.extend([b'c', u8::from(cutover.is_some())]);
                 let Cutover { attempt, member, term } = cutover.unwrap_or_default();
-                push_u64s(bytes, &[*migration_id, *stream_id, *offset, attempt, member, term]);
+                push_u64s(bytes, &[migration_id.0, *stream_id, *offset, attempt, member.0, term.0]);
                 push_bytes(bytes, commands);
             }
-            ClusterMessage::MigrationAck(migration_id, stream_id, offset) => {
+            ClusterMessage::MigrationAck { migration_id, stream_id, status } => {
+                let offset = match status {
+                    ImportStatus::Received(offset) => *offset,
+                    ImportStatus::Restart => RESTART_OFFSET,
+                    ImportStatus::Rejected => REJECTED_OFFSET,
+                };
                 bytes.push(b'd');
-                push_u64s(bytes, &[*migration_id, *stream_id, *offset]);
+                push_u64s(bytes, &[migration_id.0, *stream_id, offset]);
             }
         }
         encoded
@@ -216,30 +226,38 @@ impl ClusterMessage {
     pub fn decode(bytes: &Bytes) -> Option<ClusterMessage> {
         let mut reader = Reader(bytes);
         let message = match reader.read_u8()? {
-            b'l' => ClusterMessage::Raft(reader.read_u64()?, decode_envelope(&mut reader, bytes)?),
+            b'l' => ClusterMessage::Raft {
+                group_id: GroupId(reader.read_u64()?),
+                envelope: decode_envelope(&mut reader, bytes)?,
+            },
             b'a' => ClusterMessage::Propose(to_utf8(reader.0)?),
-            b'h' => {
-                ClusterMessage::LeaderProbe(to_utf8(reader.read_bytes()?)?, to_utf8(reader.read_bytes()?)?)
-            }
-            b't' => ClusterMessage::TransferLeadership(reader.read_u64()?, reader.read_u64()?),
+            b'h' => ClusterMessage::LeaderProbe {
+                node_id: to_utf8(reader.read_bytes()?)?.into(),
+                proposal: to_utf8(reader.read_bytes()?)?,
+            },
+            b't' => ClusterMessage::TransferLeadership {
+                shard_id: ShardId::from_raw(reader.read_u64()?)?,
+                member_id: MemberId(reader.read_u64()?),
+            },
             b'o' => ClusterMessage::TakeoverIntent,
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'p' => {
                 let is_sharded = reader.read_u8()? != 0;
-                ClusterMessage::Publish(
-                    reader.read_bytes()?.to_vec(),
-                    bytes.slice_ref(reader.read_bytes()?),
+                ClusterMessage::Publish {
+                    channel: reader.read_bytes()?.to_vec(),
+                    message: bytes.slice_ref(reader.read_bytes()?),
                     is_sharded,
-                )
+                }
             }
             b'c' => {
                 let is_last = reader.read_u8()? != 0;
-                let (migration_id, stream_id, offset) =
-                    (reader.read_u64()?, reader.read_u64()?, reader.read_u64()?);
+                let migration_id = MigrationId(reader.read_u64()?);
+                let stream_id = reader.read_u64()?;
+                let offset = reader.read_u64()?;
                 let params = Cutover {
                     attempt: reader.read_u64()?,
-                    member: reader.read_u64()?,
-                    term: reader.read_u64()?,
+                    member: MemberId(reader.read_u64()?),
+                    term: Term(reader.read_u64()?),
                 };
                 let cutover = is_last.then_some(params);
                 ClusterMessage::MigrationChunk(MigrationChunk {
@@ -250,7 +268,15 @@ impl ClusterMessage {
                     cutover,
                 })
             }
-            b'd' => ClusterMessage::MigrationAck(reader.read_u64()?, reader.read_u64()?, reader.read_u64()?),
+            b'd' => ClusterMessage::MigrationAck {
+                migration_id: MigrationId(reader.read_u64()?),
+                stream_id: reader.read_u64()?,
+                status: match reader.read_u64()? {
+                    RESTART_OFFSET => ImportStatus::Restart,
+                    REJECTED_OFFSET => ImportStatus::Rejected,
+                    offset => ImportStatus::Received(offset),
+                },
+            },
             _ => return None,
         };
         Some(message)
@@ -262,10 +288,8 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
     let RaftMessage { from, to, status, body } = envelope;
     let SenderStatus { last_id, lost_tail, conf_index, snapshot_index, min_snapshot_index } = *status;
     let lost_tail = u64::from(lost_tail);
-    push_u64s(
-        bytes,
-        &[*from, *to, last_id.term, last_id.index, lost_tail, conf_index, snapshot_index, min_snapshot_index],
-    );
+    push_u64s(bytes, &[from.0, to.0, last_id.term.0, last_id.index.0, lost_tail]);
+    push_u64s(bytes, &[conf_index.0, snapshot_index.0, min_snapshot_index.0]);
     match body {
         MessageBody::Raft(message) => {
             bytes.push(b'r');
@@ -277,7 +301,7 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
         }
         MessageBody::RecoveryResponse { request_id, term, last_index } => {
             bytes.push(b'w');
-            push_u64s(bytes, &[*request_id, *term, *last_index]);
+            push_u64s(bytes, &[*request_id, term.0, last_index.0]);
         }
         MessageBody::MemberRemoved => bytes.push(b'f'),
     }
@@ -313,11 +337,13 @@ fn push_field_header(bytes: &mut Vec<u8>, number: u32, length: usize) -> protobu
 
 fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessage> {
     let (from, to) = (reader.read_u64()?, reader.read_u64()?);
-    let last = LogId { term: reader.read_u64()?, index: reader.read_u64()? };
-    let lost_tail = reader.read_u64()? != 0;
-    let (conf_index, snapshot_index, min_snapshot_index) =
-        (reader.read_u64()?, reader.read_u64()?, reader.read_u64()?);
-    let status = SenderStatus { last_id: last, lost_tail, conf_index, snapshot_index, min_snapshot_index };
+    let status = SenderStatus {
+        last_id: LogId { term: Term(reader.read_u64()?), index: LogIndex(reader.read_u64()?) },
+        lost_tail: reader.read_u64()? != 0,
+        conf_index: LogIndex(reader.read_u64()?),
+        snapshot_index: LogIndex(reader.read_u64()?),
+        min_snapshot_index: LogIndex(reader.read_u64()?),
+    };
     let body = match reader.read_u8()? {
         b'r' => {
             let message = if reader.0.len() >= ZERO_COPY_MIN_BYTES {
@@ -335,13 +361,13 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
         b'h' => MessageBody::RecoveryRequest(reader.read_u64()?),
         b'w' => MessageBody::RecoveryResponse {
             request_id: reader.read_u64()?,
-            term: reader.read_u64()?,
-            last_index: reader.read_u64()?,
+            term: Term(reader.read_u64()?),
+            last_index: LogIndex(reader.read_u64()?),
         },
         b'f' => MessageBody::MemberRemoved,
         _ => return None,
     };
-    Some(RaftMessage { from, to, status, body })
+    Some(RaftMessage { from: MemberId(from), to: MemberId(to), status, body })
 }
 
 #[cfg(test)]
@@ -352,11 +378,11 @@ mod tests {
     #[test]
     fn messages_round_trip_and_truncated_input_does_not_panic() {
         let status = SenderStatus {
-            last_id: LogId { term: 4, index: 5 },
+            last_id: LogId { term: Term(4), index: LogIndex(5) },
             lost_tail: true,
-            conf_index: 6,
-            snapshot_index: 7,
-            min_snapshot_index: 8,
+            conf_index: LogIndex(6),
+            snapshot_index: LogIndex(7),
+            min_snapshot_index: LogIndex(8),
         };
         let mut message = Message { from: 1, to: 2, term: 9, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
@@ -374,26 +400,43 @@ mod tests {
             MessageBody::Raft(Box::new(message)),
             MessageBody::Raft(Box::new(large)),
             MessageBody::RecoveryRequest(5),
-            MessageBody::RecoveryResponse { request_id: 1, term: 2, last_index: 3 },
+            MessageBody::RecoveryResponse { request_id: 1, term: Term(2), last_index: LogIndex(3) },
             MessageBody::MemberRemoved,
         ];
-        let raft_messages =
-            bodies.map(|body| ClusterMessage::Raft(77, RaftMessage { from: 1, to: 2, status, body }));
+        let raft_messages = bodies.map(|body| ClusterMessage::Raft {
+            group_id: GroupId(77),
+            envelope: RaftMessage { from: MemberId(1), to: MemberId(2), status, body },
+        });
         let others = [
             ClusterMessage::Propose("a 1 forget b".to_owned()),
-            ClusterMessage::LeaderProbe("a".to_owned(), "a 1 forget b".to_owned()),
-            ClusterMessage::TransferLeadership(1, 2),
+            ClusterMessage::LeaderProbe {
+                node_id: ("a".to_owned()).into(),
+                proposal: "a 1 forget b".to_owned(),
+            },
+            ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2) },
             ClusterMessage::TakeoverIntent,
-            ClusterMessage::Publish(b"c".to_vec(), b"text".as_slice().into(), true),
-            ClusterMessage::Publish(b"c".to_vec(), vec![b'x'; ZERO_COPY_MIN_BYTES].into(), true),
+            ClusterMessage::Publish {
+                channel: b"c".to_vec(),
+                message: b"text".as_slice().into(),
+                is_sharded: true,
+            },
+            ClusterMessage::Publish {
+                channel: b"c".to_vec(),
+                message: vec![b'x'; ZERO_COPY_MIN_BYTES].into(),
+                is_sharded: true,
+            },
             ClusterMessage::MigrationChunk(MigrationChunk {
-                migration_id: 1,
+                migration_id: MigrationId(1),
                 stream_id: 2,
                 offset: 3,
                 bytes: b"DEL".to_vec(),
                 cutover: None,
             }),
-            ClusterMessage::MigrationAck(1, 2, 3),
+            ClusterMessage::MigrationAck {
+                migration_id: MigrationId(1),
+                stream_id: 2,
+                status: ImportStatus::Received(3),
+            },
         ];
         for original in raft_messages.into_iter().chain(others) {
             let encoded = original.encode();

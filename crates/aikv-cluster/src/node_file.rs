@@ -1,6 +1,7 @@
-//! The node directory and the node file, which holds the node's identity. At startup, the node file also shows
-//! whether the Raft logs in the directory may have lost data.
+//! The node directory and the node file, which holds the node's identity. At startup, the node file also
+//! shows whether the Raft logs in the directory may have lost data.
 
+use crate::ids::NodeId;
 use aikv_sys::file;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -95,7 +96,7 @@ pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeIdentity {
     /// 40 hexadecimal digits.
-    pub node_id: String,
+    pub node_id: NodeId,
     /// Secret shared by all nodes of the cluster. It authenticates node-to-node connections.
     pub cluster_secret: String,
     /// 1 on the first start. Strictly increases with every later start.
@@ -121,7 +122,7 @@ impl NodeIdentity {
     pub fn open(
         dir: &Path,
         wall_ms: i64,
-        generate_ids: impl FnOnce() -> (String, String),
+        generate_ids: impl FnOnce() -> (NodeId, String),
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
         fs::create_dir_all(dir)?;
         let path = dir.join("node");
@@ -161,7 +162,7 @@ impl NodeIdentity {
         // since.
         let incarnation = (incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
         let mut identity = NodeIdentity {
-            node_id: node_id.to_owned(),
+            node_id: node_id.into(),
             cluster_secret: cluster_secret.to_owned(),
             incarnation,
             boot_id,

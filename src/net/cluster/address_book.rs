@@ -4,8 +4,8 @@
 //! `ObservedAddress` message, so that it proposes the topology change.
 
 use super::{RaftThread, RaftThreadMsg, blocking};
+use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::topology::NodeId;
 use aikv_sys::log;
 use aikv_sys::{background, interfaces};
 use std::collections::HashMap;

@@ -6,7 +6,7 @@ use super::connection::{Hello, auth_tag, new_nonce};
 use crate::net::blocking_conn::dial;
 use crate::server::migrate_conn::MigrateTransport;
 use crate::tls::TlsContext;
-use aikv_cluster::topology::NodeId;
+use aikv_cluster::ids::NodeId;
 use std::io::{self, BufRead, BufReader, Read};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -49,9 +49,9 @@ impl Read for BlockingConn {
 
 /// Everything needed to open an authenticated connection to a node.
 pub struct DialParams {
-    pub my_id: String,
+    pub my_id: NodeId,
     /// ID of the node that is expected at `address`.
-    pub node_id: String,
+    pub node_id: NodeId,
     pub address: SocketAddr,
     pub cluster_secret: String,
     /// `None` for a plaintext connection.
@@ -73,7 +73,7 @@ pub fn connect_authenticated(params: &DialParams, timeout: Duration) -> io::Resu
     };
     let dialer = Hello { node_id: my_id, nonce: &nonce };
     let acceptor = Hello { node_id, nonce: other_nonce };
-    if their_id != node_id || their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {
+    if *their_id != **node_id || their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {
         return Err(io::Error::other("authentication failed: the peer does not belong to this cluster"));
     }
     let mut conn = conn.into_inner();

@@ -13,8 +13,8 @@
 use super::send_queue::SendQueue;
 use crate::net::connection::Stream;
 use crate::tls::{TlsContext, describe_error};
+use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
-use aikv_cluster::topology::NodeId;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::process::os_random;
 use aikv_sys::util::digest::{hex, hmac_sha256_hex};
@@ -110,7 +110,7 @@ pub fn new_nonce() -> String {
 impl NodeConn {
     /// Wraps an incoming connection.
     pub fn accepted(stream: TcpStream) -> NodeConn {
-        NodeConn::new(Stream::Tcp(stream), ConnState::Accepted, NodeId::new())
+        NodeConn::new(Stream::Tcp(stream), ConnState::Accepted, NodeId::default())
     }
 
     /// Starts a non-blocking connect to the node at `to`.
@@ -327,7 +327,7 @@ impl NodeConn {
                 let my_tag = auth_tag(cluster_secret, "accept", dialer, acceptor);
                 let expected_tag = auth_tag(cluster_secret, "dial", dialer, acceptor);
                 self.output.push_copy(format!("AIKV {my_id} {} {my_tag}\n", self.nonce).as_bytes());
-                self.node_id = (*node_id).to_owned();
+                self.node_id = (*node_id).into();
                 self.state = ConnState::AwaitingAuthTag(expected_tag);
             }
             (ConnState::AwaitingHello, ["AIKV", node_id, nonce, their_tag]) if self.dialed => {
@@ -336,8 +336,8 @@ impl NodeConn {
                 if *their_tag != auth_tag(cluster_secret, "accept", dialer, acceptor) {
                     return Err(auth_error());
                 }
-                if *node_id != self.node_id {
-                    self.unexpected_node = Some((*node_id).to_owned());
+                if **node_id != *self.node_id {
+                    self.unexpected_node = Some((*node_id).into());
                     return Err(io::Error::other("a different node of this cluster is at this address"));
                 }
                 let my_tag = auth_tag(cluster_secret, "dial", dialer, acceptor);

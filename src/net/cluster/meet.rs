@@ -31,11 +31,14 @@ impl RaftThreadHandle {
         let replies = 1 + usize::from(!auth_args.is_empty());
         let work = move || {
             let response = send_meet_request(&to, tls.as_ref(), &request, replies);
-            drop(event_tx.send(ClusterEvent::MeetResponse(proposal_id, response)));
+            drop(event_tx.send(ClusterEvent::MeetResponse { proposal_id, response }));
             let _gone = main_waker.wake();
         };
         if let Err(error) = background::spawn_thread("aikv-meet", work) {
-            drop(self.event_tx.send(ClusterEvent::MeetResponse(proposal_id, Err(error.to_string()))));
+            drop(
+                self.event_tx
+                    .send(ClusterEvent::MeetResponse { proposal_id, response: Err(error.to_string()) }),
+            );
             let _gone = self.main_waker.wake();
         }
     }

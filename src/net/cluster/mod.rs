@@ -22,10 +22,13 @@ mod wal_writer;
 
 use crate::server::environment::RaftStartParams;
 use address_book::AddressBook;
+use aikv_cluster::ids::{MemberId, NodeId};
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady, SharedRaftStatus};
+use aikv_cluster::multi_raft::{
+    ClusterEvent, ClusterRequest, GroupMember, MemberBatch, MultiRaft, MultiRaftReady, SharedRaftStatus,
+};
 use aikv_cluster::node_file::{self, NodeIdentity};
-use aikv_cluster::topology::{JoinTarget, NodeId};
+use aikv_cluster::topology::JoinTarget;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, log};
 pub use connection::ClusterTls;
@@ -68,7 +71,7 @@ pub enum RaftThreadMsg {
     /// From the WAL writer: these batches have been written.
     WalWritten(Vec<WalCompletion>),
     /// An outgoing snapshot transfer between two members has finished.
-    SnapshotSent { from: u64, to: u64, is_delivered: bool },
+    SnapshotSent { from: MemberId, to: MemberId, is_delivered: bool },
     /// A snapshot received over this connection is on disk. The message refers to the local file.
     SnapshotReceived(Box<NodeConn>, ClusterMessage),
     /// The result of a DNS lookup, or `None` if it failed.
@@ -330,12 +333,12 @@ impl RaftThread {
             RaftThreadMsg::Join(target) => self.join(target),
             RaftThreadMsg::SetTls(tls) => self.set_tls(tls),
             RaftThreadMsg::WalWritten(results) => {
-                for WalCompletion { member, number, messages, offloaded } in results {
-                    self.multi_raft.offload(member, offloaded);
-                    self.multi_raft.on_persisted(member, number, output);
+                for WalCompletion { member_id, number, messages, offloaded } in results {
+                    self.multi_raft.offload(member_id, offloaded);
+                    self.multi_raft.on_persisted(member_id, number, output);
                     messages
                         .into_iter()
-                        .for_each(|(group, message)| self.multi_raft.route(group, message, output));
+                        .for_each(|(group_id, message)| self.multi_raft.route(group_id, message, output));
                 }
             }
             RaftThreadMsg::SnapshotSent { from, to, is_delivered } => {
@@ -372,11 +375,11 @@ impl RaftThread {
         for (node_id, message) in output.messages {
             self.send(&node_id, message);
         }
-        for (group, member, kind, batch) in output.wal_batches {
-            self.submit_wal_job(WalJob::Write { group, member, kind, batch: Box::new(batch) });
+        for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches {
+            self.submit_wal_job(WalJob::Write { group_id, member_id, kind, batch: Box::new(batch) });
         }
-        for (group, member) in output.dropped_members {
-            self.submit_wal_job(WalJob::RemoveMember { group, member });
+        for GroupMember { group_id, member_id } in output.dropped_members {
+            self.submit_wal_job(WalJob::RemoveMember { group_id, member_id });
         }
         output.obsolete_files.into_iter().for_each(|path| self.submit_wal_job(WalJob::RemoveSnapshot(path)));
         output.log_lines.iter().for_each(|line| log::info!("{line}"));

@@ -3,9 +3,9 @@
 use super::blocking::{DialParams, connect_authenticated};
 use super::connection::NodeConn;
 use super::{FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_END, RaftThread, RaftThreadMsg, WARNING_LOG_INTERVAL_US};
+use aikv_cluster::ids::{GroupId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::raft_group::RaftMessage;
-use aikv_cluster::topology::NodeId;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{background, log};
 use bytes::Bytes;
@@ -55,7 +55,7 @@ impl RaftThread {
     }
 
     /// Sends a Raft snapshot on a separate thread and connection, because the transfer can take a long time.
-    pub(super) fn send_snapshot(&mut self, node_id: &NodeId, group: u64, message: RaftMessage) {
+    pub(super) fn send_snapshot(&mut self, node_id: &NodeId, group_id: GroupId, message: RaftMessage) {
         let (from, to, thread_sender) = (message.from, message.to, self.thread_sender.clone());
         let Some(address) = self.address_of(node_id) else {
             return thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: false });
@@ -63,7 +63,7 @@ impl RaftThread {
         let params = self.dial_params(node_id, address);
         let should_warn = self.should_warn_about_snapshot();
         let work = move || {
-            let sent = send_snapshot(&params, group, message);
+            let sent = send_snapshot(&params, group_id, message);
             if let Err(error) = sent.as_ref()
                 && should_warn
             {
@@ -78,7 +78,7 @@ impl RaftThread {
 }
 
 /// Sends the snapshot file that `message` refers to, followed by the message itself.
-fn send_snapshot(params: &DialParams, group: u64, message: RaftMessage) -> io::Result<()> {
+fn send_snapshot(params: &DialParams, group_id: GroupId, message: RaftMessage) -> io::Result<()> {
     let path = String::from_utf8_lossy(message.snapshot_data().expect("the message carries a snapshot"))
         .into_owned();
     let mut file = File::open(path)?;
@@ -90,7 +90,10 @@ fn send_snapshot(params: &DialParams, group: u64, message: RaftMessage) -> io::R
             n => conn.send_frame(FRAME_SNAPSHOT_CHUNK, &chunk[..n])?,
         }
     }
-    conn.send_frame(FRAME_SNAPSHOT_END, &ClusterMessage::Raft(group, message).encode().to_vec())?;
+    conn.send_frame(
+        FRAME_SNAPSHOT_END,
+        &ClusterMessage::Raft { group_id, envelope: message }.encode().to_vec(),
+    )?;
     // The receiver closes the connection once the snapshot is on disk. Wait for that before reporting
     // completion, because the receiver could not use further entries until then.
     conn.timeout = FSYNC_TIMEOUT;
@@ -110,12 +113,14 @@ fn receive_snapshot(conn: &mut NodeConn, first: &[u8], path: &Path) -> io::Resul
             None => drop(conn.receive(&mut buffer)?),
             Some((FRAME_SNAPSHOT_CHUNK, chunk)) => file.write_all(&chunk)?,
             Some((FRAME_SNAPSHOT_END, bytes)) => {
-                let Some(ClusterMessage::Raft(group, mut message)) = ClusterMessage::decode(&bytes) else {
+                let Some(ClusterMessage::Raft { group_id, envelope: mut message }) =
+                    ClusterMessage::decode(&bytes)
+                else {
                     return Err(io::Error::other("the snapshot was not followed by a Raft message"));
                 };
                 file.sync_all()?;
                 message.set_snapshot_data(path.to_string_lossy().into_owned().into_bytes().into());
-                return Ok(ClusterMessage::Raft(group, message));
+                return Ok(ClusterMessage::Raft { group_id, envelope: message });
             }
             Some(_) => return Err(io::Error::other("unexpected frame during a snapshot transfer")),
         }

@@ -6,9 +6,9 @@ use super::{
     BULK, CONTROL, ClusterTls, FRAME_MESSAGE, FRAME_SNAPSHOT_CHUNK, LISTENER, RaftThread, RaftThreadMsg,
     WARNING_LOG_INTERVAL_US,
 };
-use aikv_cluster::message::{ClusterMessage, is_meta_group};
+use aikv_cluster::ids::NodeId;
+use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::MultiRaftReady;
-use aikv_cluster::topology::NodeId;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
 use mio::net::TcpListener;
@@ -147,12 +147,12 @@ impl RaftThread {
     }
 
     pub(super) fn send(&mut self, node_id: &NodeId, message: ClusterMessage) {
-        if let ClusterMessage::Raft(group, raft_message) = &message
+        if let ClusterMessage::Raft { group_id, envelope: raft_message } = &message
             && let Some(data) = raft_message.snapshot_data()
         {
             let (from, to) = (raft_message.from, raft_message.to);
-            if !is_meta_group(*group) && !data.is_empty() {
-                return self.send_snapshot(node_id, *group, raft_message.clone());
+            if !group_id.is_meta() && !data.is_empty() {
+                return self.send_snapshot(node_id, *group_id, raft_message.clone());
             }
             self.thread_sender.send(RaftThreadMsg::SnapshotSent { from, to, is_delivered: true });
         }
@@ -194,7 +194,8 @@ impl RaftThread {
     fn close(&mut self, id: usize, cause: Option<&io::Error>) {
         let Some(mut conn) = self.connections.remove(&id) else { return };
         if let Some(error) = cause {
-            let peer = conn.peer_addr().map_or_else(|| conn.node_id.clone(), |address| address.to_string());
+            let peer =
+                conn.peer_addr().map_or_else(|| conn.node_id.to_string(), |address| address.to_string());
             self.warn_conn_error(&peer, error);
         }
         let _closed_anyway = self.poll.registry().deregister(conn.stream.source());

@@ -3,6 +3,7 @@
 
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::server::environment::RaftStartParams;
+use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::multi_raft::RecoveredMember;
 use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};
 use aikv_cluster::wal::{self, Wal};
@@ -30,11 +31,11 @@ const BATCH_WINDOW_US: u64 = 10_000;
 
 /// The completion of one WAL batch.
 pub struct WalCompletion {
-    pub member: u64,
-    /// Sequence number of the batch.
-    pub number: u64,
+    pub member_id: MemberId,
+    /// See [`WalBatch::ready_number`].
+    pub number: Option<u64>,
     /// Messages that had to wait for this batch, each with its group ID.
-    pub messages: Vec<(u64, RaftMessage)>,
+    pub messages: Vec<(GroupId, RaftMessage)>,
     /// Entry payloads backed by the mapped WAL file, which can replace the copies on the heap.
     pub offloaded: Vec<(LogId, Bytes)>,
 }
@@ -42,9 +43,9 @@ pub struct WalCompletion {
 /// Work for the WAL writer thread.
 pub enum WalJob {
     /// Write a batch to a member's WAL.
-    Write { group: u64, member: u64, kind: MemberKind, batch: Box<WalBatch> },
+    Write { group_id: GroupId, member_id: MemberId, kind: MemberKind, batch: Box<WalBatch> },
     /// Delete all files of a member.
-    RemoveMember { group: u64, member: u64 },
+    RemoveMember { group_id: GroupId, member_id: MemberId },
     /// Delete an obsolete snapshot file.
     RemoveSnapshot(Bytes),
 }
@@ -130,7 +131,7 @@ impl Fsyncer {
     }
 
     /// Submits the files with unsynced writes if the interval has passed and the fsync thread is idle.
-    fn maybe_submit(&mut self, files: &mut HashMap<u64, Wal>) {
+    fn maybe_submit(&mut self, files: &mut HashMap<MemberId, Wal>) {
         let now_us = boot_time_us();
         if now_us < self.submitted_us + FSYNC_INTERVAL.as_micros() as u64 {
             return;
@@ -146,7 +147,7 @@ impl Fsyncer {
 /// Runs jobs until the channel closes. Returns `None` if shutdown was requested while the disk was failing.
 fn run_writer(
     disk: &WalDisk,
-    mut files: HashMap<u64, Wal>,
+    mut files: HashMap<MemberId, Wal>,
     jobs: &Receiver<WalJob>,
     fsync_always: &AtomicBool,
     mut fsyncer: Fsyncer,
@@ -160,28 +161,29 @@ fn run_writer(
                 let next = || if boot_time_us() < until_us { jobs.try_recv().ok() } else { None };
                 for job in std::iter::once(first).chain(std::iter::from_fn(next)) {
                     match job {
-                        WalJob::Write { group, member, kind, batch } => {
-                            let wal = match files.entry(member) {
+                        WalJob::Write { group_id, member_id, kind, batch } => {
+                            let wal = match files.entry(member_id) {
                                 Entry::Occupied(wal) => wal.into_mut(),
                                 Entry::Vacant(vacant) => {
-                                    let make =
-                                        || Wal::open(&disk.dir, group, member, kind, &MemberLog::default());
+                                    let make = || {
+                                        Wal::open(&disk.dir, group_id, member_id, kind, &MemberLog::default())
+                                    };
                                     vacant.insert(disk.retry_forever("Failed to create WAL files", make)?)
                                 }
                             };
                             disk.retry_forever("Failed to write the WAL", || wal.write(&batch))?;
                             let messages =
-                                batch.messages.into_iter().map(|message| (group, message)).collect();
+                                batch.messages.into_iter().map(|message| (group_id, message)).collect();
                             written.push(WalCompletion {
-                                member,
+                                member_id,
                                 number: batch.ready_number,
                                 messages,
                                 offloaded: wal.take_offloaded(),
                             });
                         }
-                        WalJob::RemoveMember { group, member } => {
-                            files.remove(&member);
-                            if let Err(error) = wal::remove_member_files(&disk.dir, group, member) {
+                        WalJob::RemoveMember { group_id, member_id } => {
+                            files.remove(&member_id);
+                            if let Err(error) = wal::remove_member_files(&disk.dir, group_id, member_id) {
                                 log::warn!("Failed to remove WAL files: {error}");
                             }
                         }
@@ -234,8 +236,8 @@ mod tests {
 
     fn entry(index: u64) -> WalJob {
         let entries = vec![eraftpb::Entry { index, term: 1, ..eraftpb::Entry::default() }];
-        let batch = Box::new(WalBatch { ready_number: index, entries, ..WalBatch::default() });
-        WalJob::Write { group: 1, member: 1, kind: MemberKind::Witness, batch }
+        let batch = Box::new(WalBatch { ready_number: Some(index), entries, ..WalBatch::default() });
+        WalJob::Write { group_id: GroupId(1), member_id: MemberId(1), kind: MemberKind::Witness, batch }
     }
 
     /// Heartbeats produce a job every 50 ms, so the fsync cannot wait for an idle second.

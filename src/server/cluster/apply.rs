@@ -12,6 +12,7 @@ use crate::server::exec::held_replies::reveals_data;
 use crate::server::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
 use crate::server::replication::primary::new_repl_id;
+use aikv_cluster::ids::{ProposalId, Term};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask, GroupSnapshot};
 use aikv_sys::log;
@@ -33,9 +34,9 @@ impl Server {
             && let Some(task) = self.cluster.as_mut().and_then(|cluster| cluster.shard.pop_apply_task())
         {
             match task {
-                ApplyTask::Apply(entries, index) => {
-                    entries.iter().for_each(|entry| self.apply_entry(entry));
-                    self.with_cluster(|cluster| cluster.shard.record_applied(index));
+                ApplyTask::Apply { payloads, last_index } => {
+                    payloads.iter().for_each(|entry| self.apply_entry(entry));
+                    self.with_cluster(|cluster| cluster.shard.record_applied(last_index));
                 }
                 ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
                 ApplyTask::BecomePrimary(term) => {
@@ -61,13 +62,13 @@ impl Server {
 
     fn send_apply_result(&mut self, result: ApplyResult) {
         self.with_cluster(|cluster| {
-            cluster.send(ClusterRequest::ApplyResult(cluster.shard.member_id(), result))
+            cluster.send(ClusterRequest::ApplyResult { member_id: cluster.shard.member_id(), result })
         });
     }
 
     // ---- primary ----
 
-    pub(super) fn become_shard_primary(&mut self, term: u64) {
+    pub(super) fn become_shard_primary(&mut self, term: Term) {
         let is_new = self.cluster.as_ref().is_some_and(|cluster| cluster.shard.term() != Some(term));
         if is_new {
             self.lifecycle.set_replica(false);
@@ -100,16 +101,14 @@ impl Server {
     /// Schedules trimming of migrated slots whose keys a previous primary may have left behind.
     fn find_slots_to_trim(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
-        let is_migrated = |slot: &u16| {
-            cluster.topology().can_trim_slot(*slot, cluster.shard_id()) && !cluster.may_hold_keys(*slot)
-        };
+        let is_migrated = |slot: &u16| cluster.can_trim_slot(*slot) && !cluster.may_hold_keys(*slot);
         let keyspace = &self.keyspace;
         let migrated = (0..SLOTS).filter(|slot| keyspace.db(0).slot_len(*slot) > 0).filter(is_migrated);
         cluster.schedule_trim(migrated.collect());
     }
 
     /// Deletes the remaining keys of migrated slots if the given proposal is the applied trim barrier.
-    pub(super) fn trim_migrated_slots(&mut self, proposal_id: u64, is_applied: bool) {
+    pub(super) fn trim_migrated_slots(&mut self, proposal_id: ProposalId, is_applied: bool) {
         let slots = self
             .cluster
             .as_mut()
@@ -130,7 +129,7 @@ impl Server {
     /// Makes this node a replica. Clients with held replies are disconnected, because it is unknown whether
     /// their writes will commit. If `term` is given, the Raft thread is notified that this node has stopped
     /// executing in that term.
-    pub(crate) fn step_down(&mut self, term: Option<u64>) {
+    pub(crate) fn step_down(&mut self, term: Option<Term>) {
         self.submit_executed_writes();
         self.reset_slot_migrations();
         let Some(cluster) = &mut self.cluster else { return };
@@ -288,10 +287,10 @@ impl Server {
         });
         match started {
             Some(source) => {
-                self.send_apply_result(ApplyResult::SnapshotStarted(request_id, source));
+                self.send_apply_result(ApplyResult::SnapshotStarted { seq: request_id, source });
                 self.with_cluster(|cluster| cluster.snapshots.start(request_id, file));
             }
-            None => self.send_apply_result(ApplyResult::SnapshotFinished(request_id, None)),
+            None => self.send_apply_result(ApplyResult::SnapshotFinished { seq: request_id, data: None }),
         }
     }
 
@@ -303,10 +302,10 @@ impl Server {
             if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
                 cluster.raft_status.snapshot_bytes.store(metadata.len(), Ordering::Relaxed);
             }
-            self.send_apply_result(ApplyResult::SnapshotFinished(
-                request_id,
-                saved.then(|| file.into_os_string().into_encoded_bytes().into()),
-            ));
+            self.send_apply_result(ApplyResult::SnapshotFinished {
+                seq: request_id,
+                data: saved.then(|| file.into_os_string().into_encoded_bytes().into()),
+            });
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::server::Server;
 use crate::server::cluster::state::ClusterState;
 use crate::server::environment::{NetOp, RaftStartParams};
 use crate::server::lifecycle::PauseReason;
+use aikv_cluster::ids::{MemberId, ShardId};
 use aikv_cluster::multi_raft::{
     ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
 };
@@ -12,7 +13,7 @@ use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{self, RaftConfig};
 use aikv_cluster::topology::{JoiningNode, NodeAddress, Topology};
-use aikv_cluster::wal;
+use aikv_cluster::wal::{self, ResetMode};
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
 use aikv_sys::util::digest::hex;
@@ -104,7 +105,7 @@ impl Server {
             os_random(&mut bytes);
             hex(&bytes)
         };
-        let new_credentials = || (random(20), random(32));
+        let new_credentials = || (random(20).into(), random(32));
         let (identity, integrity) =
             NodeIdentity::open(&dir, self.time.clock.wall_ms(), new_credentials).map_err(describe)?;
         let mut recovered = wal::load_members(&dir, integrity).map_err(describe)?;
@@ -112,7 +113,7 @@ impl Server {
         let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
         if !recovered.is_empty() && !is_complete {
             log::warn!("Discarding cluster state of an interrupted first start or reset");
-            wal::reset_cluster_state(&dir, false).map_err(describe)?;
+            wal::reset_cluster_state(&dir, ResetMode::Soft).map_err(describe)?;
             recovered.clear();
         }
         wal::remove_orphan_snapshots(&dir, &recovered).map_err(describe)?;
@@ -145,12 +146,13 @@ impl Server {
             last_topology.as_ref().map(|topology| &topology.nodes[my_id].address),
         );
         let cluster_port = self.cluster_port();
-        let mut random_id = || rng.next_u64() | 1;
+
         let single_node = Topology::single_node(JoiningNode {
             node_id: my_id.clone(),
             address: self.my_address(),
-            meta_member_id: random_id(),
-            shard: (random_id(), random_id()),
+            meta_member_id: MemberId::random(&mut rng),
+            shard_id: ShardId::random(&mut rng),
+            member_id: MemberId::random(&mut rng),
             slots: Vec::new(),
         });
         let recovered = if recovered.is_empty() { bootstrap_members(my_id, &single_node) } else { recovered };
@@ -272,6 +274,7 @@ impl Server {
 mod tests {
     use super::*;
     use crate::config::Config;
+    use aikv_cluster::ids::NodeId;
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 
@@ -279,7 +282,7 @@ mod tests {
     /// ports.
     #[test]
     fn cluster_port_survives_enabling_tls_cluster() {
-        let name = "a".repeat(40);
+        let name = NodeId::from("a".repeat(40));
         let port_of = |tls_cluster: bool, recovered: Vec<RecoveredMember>| {
             let config = Config { port: 7000, tls_port: 7100, tls_cluster, ..Config::default() };
             let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();

@@ -7,9 +7,10 @@ use crate::pubsub::SubscriptionKind;
 use crate::server::Server;
 use crate::server::environment::NetOp;
 use crate::server::lifecycle::{Pause, PauseReason};
+use aikv_cluster::ids::{MemberId, ProposalId};
 use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_cluster::raft_group::ApplyTask;
-use aikv_cluster::topology::Topology;
+use aikv_cluster::topology::{Topology, TopologyError};
 use aikv_sys::clock::MonoMs;
 use std::sync::Arc;
 
@@ -21,29 +22,31 @@ impl Server {
     pub fn handle_cluster_event(&mut self, event: ClusterEvent) {
         match event {
             ClusterEvent::Topology(topology) => self.on_topology_change(topology),
-            ClusterEvent::ProposalResult(proposal_id, result) => {
+            ClusterEvent::ProposalResult { proposal_id, result } => {
                 self.on_proposal_result(proposal_id, &result)
             }
             ClusterEvent::JoinCluster(target) => {
                 self.with_cluster(|cluster| cluster.set_cluster_secret(&target.cluster_secret));
                 self.env.request(NetOp::JoinCluster(target));
             }
-            ClusterEvent::MeetResponse(proposal_id, result) => self.on_meet_response(proposal_id, result),
+            ClusterEvent::MeetResponse { proposal_id, response } => {
+                self.on_meet_response(proposal_id, response)
+            }
             ClusterEvent::ObservedAddress(host) => self.announce_at(Some(host)),
-            ClusterEvent::Publish(channel, message, is_sharded) => {
+            ClusterEvent::Publish { channel, message, is_sharded } => {
                 let kind = if is_sharded { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
                 self.publish_from_node(kind, &channel, &message);
             }
-            ClusterEvent::MigrationChunk(from, chunk) => self.handle_import_chunk(&from, chunk),
-            ClusterEvent::MigrationAck(id, stream_id, offset) => {
-                self.handle_import_ack(id, stream_id, offset)
+            ClusterEvent::MigrationChunk { from, chunk } => self.handle_import_chunk(&from, chunk),
+            ClusterEvent::MigrationAck { migration_id, stream_id, status } => {
+                self.handle_import_ack(migration_id, stream_id, status)
             }
             ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
             ClusterEvent::WriteStall(true) => {
                 self.begin_pause(PauseReason::Backpressure, Pause { all: false, until: MonoMs::MAX });
             }
             ClusterEvent::WriteStall(false) => self.end_pause(PauseReason::Backpressure),
-            ClusterEvent::ApplyTask(member_id, task) => self.on_apply_task(member_id, task),
+            ClusterEvent::ApplyTask { member_id, task } => self.on_apply_task(member_id, task),
         }
     }
 
@@ -60,7 +63,7 @@ impl Server {
         self.resume_postponed_clients();
     }
 
-    fn on_proposal_result(&mut self, proposal_id: u64, result: &Result<(), String>) {
+    fn on_proposal_result(&mut self, proposal_id: ProposalId, result: &Result<(), TopologyError>) {
         if let Some(term) =
             self.cluster.as_mut().and_then(|cluster| cluster.on_promotion_result(proposal_id, result.is_ok()))
         {
@@ -69,11 +72,11 @@ impl Server {
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
         if !self.maybe_retry_meet(proposal_id, result) {
-            self.complete_proposals(Some(proposal_id), result);
+            self.complete_proposals(Some(proposal_id), &result.clone().map_err(|error| error.to_string()));
         }
     }
 
-    fn on_apply_task(&mut self, member_id: u64, task: ApplyTask) {
+    fn on_apply_task(&mut self, member_id: MemberId, task: ApplyTask) {
         let Some(cluster) = &mut self.cluster else { return };
         let changes_primary = match task {
             ApplyTask::BecomePrimary(_) => !cluster.is_primary(),
@@ -94,7 +97,11 @@ impl Server {
 
     /// Replies to the clients that were waiting for the given proposal, or for a node that is now in the
     /// topology.
-    pub(crate) fn complete_proposals(&mut self, proposal_id: Option<u64>, result: &Result<(), String>) {
+    pub(crate) fn complete_proposals(
+        &mut self,
+        proposal_id: Option<ProposalId>,
+        result: &Result<(), String>,
+    ) {
         let clients = self.cluster.as_mut().map_or(Vec::new(), |cluster| cluster.take_completed(proposal_id));
         clients.into_iter().for_each(|id| self.reply_to_proposer(id, result));
     }

@@ -14,9 +14,10 @@ use crate::server::Server;
 use crate::server::cluster::ClusterModeSource;
 use crate::server::cluster::state::ClusterState;
 use crate::server::environment::{MeetRequest, NetOp, RemoteAddress};
+use aikv_cluster::ids::{MemberId, ProposalId};
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::topology::merge::JOIN_IN_PROGRESS;
 use aikv_cluster::topology::{JoinTarget, JoiningNode, NodeAddress, Topology, TopologyChange, TopologyError};
+use aikv_cluster::wal::{self, ResetMode};
 use aikv_sys::clock::MonoMs;
 use std::sync::atomic::Ordering;
 
@@ -98,9 +99,9 @@ impl Server {
         self.send_meet_request(proposal_id);
     }
 
-    pub(crate) fn send_meet_request(&mut self, proposal_id: u64) {
+    pub(crate) fn send_meet_request(&mut self, proposal_id: ProposalId) {
         let Some(cluster) = &mut self.cluster else { return };
-        let meta_member_id = cluster.random_id();
+        let meta_member_id = cluster.random_member_id();
         let Some(PrimaryAddress { host, port }) = cluster.meet.address(proposal_id).cloned() else { return };
         let Ok(joining_node) = cluster.to_joining_node(meta_member_id) else { return };
         let nodes = cluster.topology().nodes.len();
@@ -126,7 +127,7 @@ impl Server {
     /// - `come`: this side must join the other cluster. That cluster's secret and contact node follow.
     /// - `unite`: this cluster must first add the other cluster's nodes. Their topology follows.
     /// - `known`: the other node already has this one in its topology. Its ID and cluster port follow.
-    pub(crate) fn on_meet_response(&mut self, proposal_id: u64, result: Result<String, String>) {
+    pub(crate) fn on_meet_response(&mut self, proposal_id: ProposalId, result: Result<String, String>) {
         let Some(cluster) = &mut self.cluster else { return };
         let Some(to) = cluster.meet.address(proposal_id).cloned() else { return };
         let now = self.time.now.mono();
@@ -159,11 +160,15 @@ impl Server {
 
     /// Handles the result of a proposal made for a handshake. Returns true if the handshake is repeated and
     /// the client stays blocked, which continues until each node is in the other's topology.
-    pub(crate) fn maybe_retry_meet(&mut self, proposal_id: u64, result: &Result<(), String>) -> bool {
+    pub(crate) fn maybe_retry_meet(
+        &mut self,
+        proposal_id: ProposalId,
+        result: &Result<(), TopologyError>,
+    ) -> bool {
         let now = self.time.now.mono();
         let Some(cluster) = &mut self.cluster else { return false };
         let is_meet = cluster.meet.address(proposal_id).is_some();
-        let should_retry = is_meet && result.as_ref().err().is_none_or(|error| error.starts_with("TRYAGAIN"));
+        let should_retry = is_meet && result.as_ref().err().is_none_or(TopologyError::is_retryable);
         if should_retry {
             cluster.meet.schedule_retry(proposal_id, now);
         } else {
@@ -220,7 +225,7 @@ impl Server {
         let is_single = cluster.topology().nodes.len() == 1;
         let other_is_single = nodes == 1;
         if is_single && cluster.meet.is_joining(now) {
-            return Err(JOIN_IN_PROGRESS.to_owned());
+            return Err(TopologyError::JoinInProgress.to_string());
         }
         let requester = JoinTarget {
             cluster_secret: cluster_secret.clone(),
@@ -229,7 +234,7 @@ impl Server {
             cluster_port: other.address.cluster_port,
         };
         if is_single && (!other_is_single || *cluster.my_id() > other.node_id) {
-            let meta_member_id = cluster.random_id();
+            let meta_member_id = cluster.random_member_id();
             let joining_node = cluster.to_joining_node(meta_member_id)?;
             cluster.meet.begin_join(now);
             cluster.send(ClusterRequest::JoinPending);
@@ -247,20 +252,22 @@ impl Server {
         let other_topology = topology
             .and_then(|topology| Topology::decode(&topology))
             .ok_or("ERR Invalid CLUSTER INVITE: missing topology")?;
-        cluster.handle_merge_request(other_topology, requester, &come_response)
+        cluster
+            .handle_merge_request(other_topology, requester, &come_response)
+            .map_err(|error| error.to_string())
     }
 
     /// Completes `CLUSTER RESET`: deletes this node's data and cluster state and restarts it as a single-node
-    /// cluster, with a new node ID if `hard` is set. The Raft thread must have exited.
+    /// cluster, with a new node ID after a hard reset. The Raft thread must have exited.
     ///
     /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
     /// error.
-    pub fn reset_cluster_state(&mut self, hard: bool, proposal_id: u64) {
+    pub fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
         self.step_down(None);
         self.resume_postponed_clients();
         let Some(cluster) = self.cluster.take() else { return };
         self.empty_for_full_resync();
-        let removed = aikv_cluster::wal::reset_cluster_state(cluster.dir(), hard);
+        let removed = wal::reset_cluster_state(cluster.dir(), mode);
         let bootstrap = removed
             .map_err(|error| error.to_string())
             .and_then(|()| self.recover_node_bootstrap(cluster.dir().to_owned()));
@@ -286,14 +293,14 @@ impl ClusterState {
     /// Returns an error reply for the client if the response is malformed.
     fn handle_meet_response(
         &mut self,
-        proposal_id: u64,
+        proposal_id: ProposalId,
         response: &str,
         host: &str,
         deadline: MonoMs,
-    ) -> Result<Option<JoinTarget>, TopologyError> {
+    ) -> Result<Option<JoinTarget>, String> {
         let invalid = || format!("ERR Invalid CLUSTER MEET response from {host}");
         let (verb, rest) = response.split_once(' ').ok_or_else(invalid)?;
-        let propose = |change| ClusterRequest::Propose(proposal_id, change);
+        let propose = |change| ClusterRequest::Propose { proposal_id: Some(proposal_id), change };
         match verb {
             "join" => {
                 let (observed_host, text) = rest.split_once(' ').ok_or_else(invalid)?;
@@ -313,11 +320,11 @@ impl ClusterState {
                 let target = join_target(cluster_secret, node_id, host, cluster_port).ok_or_else(invalid)?;
                 if self.topology().nodes.len() > 1 {
                     let checksum = checksum.parse().map_err(|_| invalid())?;
-                    self.send(propose(TopologyChange::JoinCluster(target, checksum)));
+                    self.send(propose(TopologyChange::JoinCluster { target, checksum }));
                     return Ok(None);
                 }
                 self.set_cluster_secret(cluster_secret);
-                self.proposals.await_node(proposal_id, node_id.to_owned(), deadline);
+                self.proposals.await_node(proposal_id, node_id.into(), deadline);
                 Ok(Some(target))
             }
             "unite" => {
@@ -330,8 +337,8 @@ impl ClusterState {
                 let (node_id, cluster_port) = rest.split_once(' ').ok_or_else(invalid)?;
                 let target =
                     join_target(self.cluster_secret(), node_id, host, cluster_port).ok_or_else(invalid)?;
-                self.proposals.await_node(proposal_id, node_id.to_owned(), deadline);
-                let is_other = node_id != self.my_id() && self.topology().nodes.contains_key(node_id);
+                self.proposals.await_node(proposal_id, node_id.into(), deadline);
+                let is_other = target.node_id != *self.my_id() && self.topology().nodes.contains_key(node_id);
                 Ok(is_other.then_some(target))
             }
             _ => Err(invalid()),
@@ -348,29 +355,30 @@ impl ClusterState {
             .filter(|node| node.address.host.is_empty() && !observed_host.is_empty())
         {
             let address = NodeAddress { host: observed_host.to_owned(), ..node.address.clone() };
-            let change = TopologyChange::SetAddress(self.my_id().clone(), address);
+            let change = TopologyChange::SetAddress { node_id: self.my_id().clone(), address };
             self.propose(change);
         }
     }
 
     /// Returns the description that this node presents when it joins another cluster.
-    fn to_joining_node(&self, meta_member_id: u64) -> Result<JoiningNode, TopologyError> {
-        let (id, shard) = self
+    fn to_joining_node(&self, meta_member_id: MemberId) -> Result<JoiningNode, String> {
+        let (shard_id, shard) = self
             .topology()
             .shard_of(self.my_id())
             .ok_or("ERR This node is missing from its cluster topology")?;
-        let shard_member = shard
+        let member_id = shard
             .members
             .iter()
             .find(|(_, name)| *name == self.my_id())
-            .map_or(0, |(shard_member, _)| *shard_member);
+            .map_or(MemberId::default(), |(member_id, _)| *member_id);
         let address = self.topology().nodes[self.my_id()].address.clone();
         Ok(JoiningNode {
             node_id: self.my_id().clone(),
             address,
             meta_member_id,
-            shard: (id, shard_member),
-            slots: self.topology().slot_ranges(id),
+            shard_id,
+            member_id,
+            slots: self.topology().slot_ranges(shard_id),
         })
     }
 
@@ -386,22 +394,25 @@ impl ClusterState {
         come: &str,
     ) -> Result<String, TopologyError> {
         if self.topology().merging_into.is_some() || theirs.merging_into.is_some() {
-            return Err(JOIN_IN_PROGRESS.to_owned());
+            return Err(TopologyError::JoinInProgress);
         }
         if self.topology().merge_rank() < theirs.merge_rank() {
             theirs.check_merge(self.topology())?;
             if !theirs.includes(self.topology()) {
                 return Ok(format!("unite {}", self.topology_for_merge().encode().replace('\n', "\t")));
             }
-            self.propose(TopologyChange::JoinCluster(requester, self.topology().checksum()));
-            return Err(JOIN_IN_PROGRESS.to_owned());
+            self.propose(TopologyChange::JoinCluster {
+                target: requester,
+                checksum: self.topology().checksum(),
+            });
+            return Err(TopologyError::JoinInProgress);
         }
         self.topology().check_merge(&theirs)?;
         if self.topology().includes(&theirs) {
             return Ok(format!("{come} {}", theirs.checksum()));
         }
         self.propose(TopologyChange::MergeIn(Box::new(theirs)));
-        Err(JOIN_IN_PROGRESS.to_owned())
+        Err(TopologyError::JoinInProgress)
     }
 }
 
@@ -414,7 +425,7 @@ fn host_of(address: &str) -> &str {
 fn join_target(cluster_secret: &str, node_id: &str, host: &str, cluster_port: &str) -> Option<JoinTarget> {
     Some(JoinTarget {
         cluster_secret: cluster_secret.to_owned(),
-        node_id: node_id.to_owned(),
+        node_id: node_id.into(),
         host: host.to_owned(),
         cluster_port: cluster_port.parse().ok()?,
     })

@@ -42,8 +42,7 @@ impl Server {
     /// Returns the client address of this shard's primary if this node is a replica and the primary is known.
     pub(super) fn shard_primary(&self) -> Option<PrimaryAddress> {
         let cluster = self.cluster.as_ref().filter(|cluster| cluster.shard.term().is_none())?;
-        let primary =
-            cluster.topology().primary_of(cluster.shard_id()).filter(|name| *name != cluster.my_id())?;
+        let primary = cluster.recorded_primary().filter(|name| *name != cluster.my_id())?;
         let address = &cluster.topology().nodes.get(primary)?.address;
         Some(PrimaryAddress {
             host: address.host.clone(),

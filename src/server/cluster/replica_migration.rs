@@ -3,7 +3,8 @@
 //! another shard.
 
 use crate::server::Server;
-use aikv_cluster::topology::{NodeId, Shard, Topology, TopologyChange};
+use aikv_cluster::ids::NodeId;
+use aikv_cluster::topology::{Shard, Topology, TopologyChange};
 use aikv_sys::log;
 use std::sync::Arc;
 
@@ -49,7 +50,7 @@ impl Server {
         let now = self.time.now.mono();
         let Some(cluster) = self.cluster.as_mut().filter(|_| is_enabled) else { return };
         let topology = Arc::clone(cluster.topology());
-        let is_idle = topology.is_idle(cluster.shard_id());
+        let is_idle = cluster.shard_id().is_some_and(|id| topology.is_idle(id));
         let mut new_shard = cluster.replica_migration.take_last_slot_target().filter(|_| is_idle);
         if !self.keyspace.db(0).is_empty() {
             // Never discard keys: those of slots released with DELSLOTS exist nowhere else.
@@ -65,9 +66,13 @@ impl Server {
         });
         if let Some(primary) = primary {
             log::info!("Replica migration: becoming a replica of {primary}");
-            let member_id = cluster.random_id();
+            let member_id = cluster.random_member_id();
             cluster.replica_migration.deselect();
-            cluster.propose(TopologyChange::AddReplica(cluster.my_id().clone(), primary.clone(), member_id));
+            cluster.propose(TopologyChange::AddReplica {
+                node_id: cluster.my_id().clone(),
+                primary_id: primary.clone(),
+                member_id,
+            });
         }
     }
 }
@@ -75,28 +80,43 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aikv_cluster::ids::{MemberId, SlotRange};
     use aikv_cluster::topology::JoiningNode;
 
     #[test]
     fn orphaned_shard_gets_replica_from_shard_with_most() {
         let joining_node = JoiningNode::example;
-        let mut topology = Topology::single_node(joining_node("a", 1, vec![(0, 100)]));
+        let mut topology = Topology::single_node(joining_node("a", 1, vec![SlotRange::new(0, 100)]));
         let apply = |topology: &mut Topology, change: TopologyChange| {
             topology.apply(topology.version + 1, &change).expect("the change is valid")
         };
-        apply(&mut topology, TopologyChange::AddNode(joining_node("b", 2, vec![(101, 200)])));
+        apply(&mut topology, TopologyChange::AddNode(joining_node("b", 2, vec![SlotRange::new(101, 200)])));
         for (name, number, of) in [("c", 3, "a"), ("d", 4, "a"), ("e", 5, "b")] {
             apply(&mut topology, TopologyChange::AddNode(joining_node(name, number, vec![])));
-            apply(&mut topology, TopologyChange::AddReplica(name.to_owned(), of.to_owned(), number));
+            apply(
+                &mut topology,
+                TopologyChange::AddReplica {
+                    node_id: name.into(),
+                    primary_id: of.into(),
+                    member_id: MemberId(number),
+                },
+            );
         }
         assert_eq!(next_replica_migration(&topology, 1), None);
-        apply(&mut topology, TopologyChange::SetFailed("e".to_owned(), true));
+        apply(&mut topology, TopologyChange::SetFailed { node_id: "e".into(), failed: true });
         assert_eq!(
             next_replica_migration(&topology, 1),
-            Some(ReplicaMigration { replica: &"c".to_owned(), primary: &"b".to_owned() })
+            Some(ReplicaMigration { replica: &"c".into(), primary: &"b".into() })
         );
         assert_eq!(next_replica_migration(&topology, 2), None);
-        apply(&mut topology, TopologyChange::AddReplica("c".to_owned(), "b".to_owned(), 9));
+        apply(
+            &mut topology,
+            TopologyChange::AddReplica {
+                node_id: "c".into(),
+                primary_id: "b".into(),
+                member_id: MemberId(9),
+            },
+        );
         assert_eq!(next_replica_migration(&topology, 1), None);
     }
 }

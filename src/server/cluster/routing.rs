@@ -16,6 +16,7 @@ use crate::server::Server;
 use crate::server::cluster::route_error::{Redirect, RouteError};
 use crate::server::cluster::state::ClusterState;
 use crate::server::exec::admission::{Rejection, queued_commands};
+use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::NodeAddress;
 use aikv_sys::util::hash_slot::key_slot;
 use std::iter::once;
@@ -195,8 +196,7 @@ impl Server {
             cluster.routing.record_postponed_client();
             return Err(Rejection::Postpone);
         }
-        let may_be_primary =
-            cluster.topology().primary_of(cluster.shard_id()).is_none_or(|name| name == cluster.my_id());
+        let may_be_primary = cluster.recorded_primary().is_none_or(|name| name == cluster.my_id());
         if may_be_primary { Err(self.wait_for_primary()) } else { Ok(()) }
     }
 
@@ -241,8 +241,8 @@ impl Server {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let RoutedRequest { client, command, .. } = request;
         let topology = cluster.topology();
-        let owner = topology.slot_owners[usize::from(slot)];
-        if owner == 0 {
+        let owner = topology.owner_of(slot);
+        if owner.is_none() {
             return Err(RouteError::SlotNotServed);
         }
         if !cluster.is_primary() {
@@ -267,7 +267,7 @@ impl Server {
                 _ => Err(RouteError::TryAgain),
             };
         }
-        if topology.is_importing(slot, cluster.shard_id())
+        if cluster.is_importing(slot)
             && (client.is_asking_for_next_command() || command.has_flag(Flags::ASKING))
         {
             let KeyCounts { missing, total } = self.count_keys(request);
@@ -295,7 +295,7 @@ impl Server {
         // age.
         let may_read = matches!(access, SlotAccess::Channel)
             || (is_replica_read && (is_stale || cluster.has_caught_up()));
-        match cluster.topology().primary_of(cluster.shard_id()) {
+        match cluster.recorded_primary() {
             _ if may_read => Ok(()),
             Some(primary) if primary != cluster.my_id() && !cluster.shard.is_promotion_pending() => {
                 Err(self.redirect(RouteError::Moved, slot, primary, client))
@@ -310,17 +310,17 @@ impl Server {
 
     /// Returns the shard's Raft leader if the topology is late in naming a new primary. This happens when
     /// this node receives messages but its own are lost.
-    fn unannounced_leader<'a>(&self, cluster: &'a ClusterState) -> Option<&'a str> {
+    fn unannounced_leader<'a>(&self, cluster: &'a ClusterState) -> Option<&'a NodeId> {
         let since = cluster.shard.leaderless_since()?;
-        let leader = cluster.raft_status.leader_id.load(Ordering::Relaxed);
+        let leader = cluster.raft_status.leader_id()?;
         let is_late = self.time.now.mono() >= since.plus_ms(TOPOLOGY_WAIT_MS);
-        let members = &cluster.topology().shards.get(&cluster.shard_id())?.members;
-        members.get(&leader).filter(|name| is_late && *name != cluster.my_id()).map(|name| &**name)
+        let members = &cluster.topology().shards.get(&cluster.shard_id()?)?.members;
+        members.get(&leader).filter(|name| is_late && *name != cluster.my_id())
     }
 
     /// Returns the MOVED error for a slot of another shard, or CLUSTERDOWN if that shard has no primary.
     fn redirect_to_owner(&self, cluster: &ClusterState, slot: u16, client: &Client) -> RouteError<'_> {
-        let primary = cluster.topology().primary_of(cluster.topology().slot_owners[slot as usize]);
+        let primary = cluster.topology().primary_of_slot(slot);
         primary.map_or(RouteError::SlotNotServed, |primary| {
             self.redirect(RouteError::Moved, slot, primary, client)
         })
@@ -376,7 +376,7 @@ impl Server {
         &'a self,
         kind: fn(Redirect<'a>) -> RouteError<'a>,
         slot: u16,
-        to: &str,
+        to: &NodeId,
         client: &Client,
     ) -> RouteError<'a> {
         let node = self.cluster.as_ref().and_then(|cluster| cluster.topology().nodes.get(to));

@@ -31,7 +31,8 @@ impl Server {
             return Vec::new();
         };
         let followers = cluster.raft_status.followers.lock().unwrap_or_else(PoisonError::into_inner);
-        let members = cluster.topology().shards.get(&cluster.shard_id()).map(|shard| &shard.members);
+        let members =
+            cluster.shard_id().and_then(|id| cluster.topology().shards.get(&id)).map(|shard| &shard.members);
         let replica = |follower: &Follower| {
             let address = &cluster.topology().nodes.get(members?.get(&follower.id)?)?.address;
             let host = address.host.clone();

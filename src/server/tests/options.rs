@@ -32,10 +32,10 @@ fn every_accepted_announce_address_round_trips() {
             let mut config = Config::default();
             let _result = config.set(&[(option.as_bytes(), name.as_bytes())]);
             let (host, hostname) = (config.cluster_announce_ip, config.cluster_announce_hostname);
-            let change = TopologyChange::SetAddress(
-                "a".to_owned(),
-                NodeAddress { host, hostname, ..NodeAddress::default() },
-            );
+            let change = TopologyChange::SetAddress {
+                node_id: ("a".to_owned()).into(),
+                address: NodeAddress { host, hostname, ..NodeAddress::default() },
+            };
             assert_eq!(TopologyChange::decode(&change.encode()), Some(change), "{option} {name}");
         }
     }

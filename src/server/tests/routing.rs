@@ -17,6 +17,7 @@ use crate::server::cluster::NodeBootstrap;
 use crate::server::cluster::route_error::RouteError;
 use crate::server::cluster::routing::route;
 use crate::server::exec::admission::Rejection;
+use aikv_cluster::ids::{MemberId, NodeId, ShardId, SlotRange, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
@@ -38,7 +39,7 @@ fn node_with(clock: Clock) -> Server {
     let config = Config::default();
     let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
     let identity = NodeIdentity {
-        node_id: "a".repeat(40),
+        node_id: ("a".repeat(40)).into(),
         cluster_secret: String::new(),
         incarnation: 1,
         boot_id: String::new(),
@@ -50,7 +51,7 @@ fn node_with(clock: Clock) -> Server {
     let mut topology = Topology::clone(cluster.topology());
     topology.slot_owners.fill(cluster.shard_id());
     cluster.set_topology(Arc::new(topology));
-    cluster.shard.become_primary(1);
+    cluster.shard.become_primary(Term(1));
     server
 }
 
@@ -107,7 +108,7 @@ fn only_primary_evicts_keys() {
 fn flushall_is_postponed_during_cutover_even_in_transaction() {
     let mut server = node();
     let paused_slot = key_slot(b"away");
-    server.cluster.as_mut().unwrap().routing.pause_slots(&[(paused_slot, paused_slot)]);
+    server.cluster.as_mut().unwrap().routing.pause_slots(&[SlotRange::new(paused_slot, paused_slot)]);
     assert!(matches!(route_line(&mut server, &client(), "FLUSHALL"), Err(Rejection::Postpone)));
     assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Rejection::Postpone)));
     assert!(matches!(exec(&mut server, &["SET key value", "FLUSHALL"]), Err(Rejection::Postpone)));
@@ -136,15 +137,19 @@ fn ask_redirects_to_current_primary_of_target_shard() {
     let cluster = server.cluster.as_mut().unwrap();
     let mut topology = Topology::clone(cluster.topology());
     let my_id = cluster.my_id().clone();
-    let name = |name: &str| name.to_owned();
-    let address = NodeAddress { host: name("10.0.0.3"), port: 7003, ..NodeAddress::default() };
+    let name = |name: &str| NodeId::from(name);
+    let address = NodeAddress { host: "10.0.0.3".to_owned(), port: 7003, ..NodeAddress::default() };
     for change in [
         TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
         TopologyChange::AddNode(JoiningNode::example("c", 3, vec![])),
-        TopologyChange::AddReplica(name("c"), name("b"), 7),
-        TopologyChange::SetAddress(name("c"), address),
-        TopologyChange::SetSlot(key_slot(b"key"), my_id, SlotState::Migrating(name("b"))),
-        TopologyChange::SetPrimary(20, 7, 5),
+        TopologyChange::AddReplica { node_id: name("c"), primary_id: name("b"), member_id: MemberId(7) },
+        TopologyChange::SetAddress { node_id: name("c"), address },
+        TopologyChange::SetSlot {
+            slot: key_slot(b"key"),
+            node_id: my_id,
+            state: SlotState::Migrating(name("b")),
+        },
+        TopologyChange::SetPrimary { shard_id: ShardId::new(20), member_id: MemberId(7), term: Term(5) },
     ] {
         topology.apply(topology.version + 1, &change).unwrap();
     }
@@ -178,26 +183,26 @@ fn node_with_unmigrated_keys_does_not_become_replica() {
     let mut server = node();
     let cluster = server.cluster.as_mut().unwrap();
     let mut topology = Topology::clone(cluster.topology());
-    let my_shard = cluster.shard_id();
+    let my_shard = cluster.shard_id().unwrap();
     for change in [
         TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
-        TopologyChange::SetPrimary(20, 200, 5),
-        TopologyChange::DelSlots(my_shard, vec![(0, SLOTS - 1)]),
-        TopologyChange::AddSlots(20, vec![(0, SLOTS - 1)]),
+        TopologyChange::SetPrimary { shard_id: ShardId::new(20), member_id: MemberId(200), term: Term(5) },
+        TopologyChange::DelSlots { shard_id: my_shard, slots: vec![SlotRange::new(0, SLOTS - 1)] },
+        TopologyChange::AddSlots { shard_id: ShardId::new(20), slots: vec![SlotRange::new(0, SLOTS - 1)] },
     ] {
         topology.apply(topology.version + 1, &change).unwrap();
     }
     cluster.set_topology(Arc::new(topology));
-    cluster.replica_migration.set_last_slot_target(Some(20));
+    cluster.replica_migration.set_last_slot_target(Some(ShardId::new(20)));
     let payload = crate::value::string::payload(b"1", None);
     let key = HashedKey::new(b"key");
     server.keyspace.set(0, key, crate::value::ValueType::String, payload, TtlUpdate::Clear);
     let mut migrates = || {
         server.replica_migration_cron();
         let outbox = server.cluster.as_mut().unwrap().take_outbox();
-        let has_proposed = outbox
-            .iter()
-            .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::AddReplica(..))));
+        let has_proposed = outbox.iter().any(|request| {
+            matches!(request, ClusterRequest::Propose { change: TopologyChange::AddReplica { .. }, .. })
+        });
         server.keyspace.remove(0, key, crate::keyspace::DeleteReason::User);
         has_proposed
     };
@@ -213,8 +218,16 @@ fn replica_without_primary_does_not_report_sync_in_progress() {
     let my_id = cluster.my_id().clone();
     for change in [
         TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
-        TopologyChange::AddReplica("b".to_owned(), my_id, 7),
-        TopologyChange::SetPrimary(cluster.shard_id(), 7, 5),
+        TopologyChange::AddReplica {
+            node_id: ("b".to_owned()).into(),
+            primary_id: my_id,
+            member_id: MemberId(7),
+        },
+        TopologyChange::SetPrimary {
+            shard_id: cluster.shard_id().unwrap(),
+            member_id: MemberId(7),
+            term: Term(5),
+        },
     ] {
         topology.apply(topology.version + 1, &change).unwrap();
     }

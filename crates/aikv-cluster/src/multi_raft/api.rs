@@ -1,12 +1,13 @@
-//! The interface between [`MultiRaft`](super::MultiRaft) and the server: requests from the main thread, events
-//! for it, the work for the Raft thread, and the status that both threads share.
+//! The interface between [`MultiRaft`](super::MultiRaft) and the server: requests from the main thread,
+//! events for it, the work for the Raft thread, and the status that both threads share.
 
+use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
-use crate::topology::slot_migration::MigrationChunk;
-use crate::topology::{JoinTarget, NodeId, Topology, TopologyChange, TopologyError};
+use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
+use crate::topology::{JoinTarget, Topology, TopologyChange, TopologyError};
 use bytes::Bytes;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// The variant of `CLUSTER FAILOVER`.
@@ -17,18 +18,17 @@ pub enum FailoverMode {
     /// `FORCE`: also starts an election.
     Force,
     /// `TAKEOVER`: like `FORCE`, and replaces the shard or the metadata group if it has no quorum. The field
-    /// is the proposal ID under which the result is reported.
-    Takeover(u64),
+    /// is the proposal ID under which the result is reported, if one is wanted.
+    Takeover(Option<ProposalId>),
 }
 
 /// A message from the main thread to the Raft thread.
 #[derive(Clone, Debug)]
 pub enum ClusterRequest {
-    /// `(member_id, result)`: a report from the state machine of that member.
-    ApplyResult(u64, ApplyResult),
-    /// `(proposal_id, change)`: proposes a topology change. The result arrives as
-    /// [`ClusterEvent::ProposalResult`], unless the ID is 0.
-    Propose(u64, TopologyChange),
+    /// A report from the state machine of a member.
+    ApplyResult { member_id: MemberId, result: ApplyResult },
+    /// Proposes a topology change. If there is an ID, the result arrives as [`ClusterEvent::ProposalResult`].
+    Propose { proposal_id: Option<ProposalId>, change: TopologyChange },
     /// This single node has agreed to join another cluster. Its proposals are withheld for a while, because
     /// changes to its old topology would be lost.
     JoinPending,
@@ -43,8 +43,8 @@ pub enum ClusterRequest {
         /// True for `SPUBLISH`, which reaches only the nodes of this shard.
         is_sharded: bool,
     },
-    /// `(node_id, message)`: sends a message to the main thread of another node.
-    Send(NodeId, ClusterMessage),
+    /// Sends a message to the main thread of another node.
+    Send { to: NodeId, message: ClusterMessage },
 }
 
 /// A message from the Raft thread to the main thread.
@@ -52,28 +52,42 @@ pub enum ClusterRequest {
 pub enum ClusterEvent {
     /// The topology has changed.
     Topology(Arc<Topology>),
-    /// `(proposal_id, response)`: the other server's response to `CLUSTER MEET`, or the error that prevented
-    /// one.
-    MeetResponse(u64, Result<String, String>),
-    /// `(member_id, task)`: a task for the state machine of that member.
-    ApplyTask(u64, ApplyTask),
+    /// The other server's response to `CLUSTER MEET`, or the error that prevented one.
+    MeetResponse { proposal_id: ProposalId, response: Result<String, String> },
+    /// A task for the state machine of a member.
+    ApplyTask { member_id: MemberId, task: ApplyTask },
     /// This cluster is merging into another one, and this node must switch over now.
     JoinCluster(JoinTarget),
-    /// `(proposal_id, result)`: a proposal was applied, was rejected or timed out.
-    ProposalResult(u64, Result<(), TopologyError>),
+    /// A proposal was applied, was rejected or timed out.
+    ProposalResult { proposal_id: ProposalId, result: Result<(), TopologyError> },
     /// Another node reached this node at the given host, which differs from the one in the topology.
     ObservedAddress(String),
-    /// `(channel, message, is_sharded)`: a Pub/Sub message from another node.
-    Publish(Vec<u8>, Bytes, bool),
-    /// `(source_node_id, chunk)`: data of a slot migration to this shard.
-    MigrationChunk(NodeId, MigrationChunk),
-    /// `(migration_id, stream_id, offset)`: the target's acknowledgment; see
-    /// [`ClusterMessage::MigrationAck`].
-    MigrationAck(u64, u64, u64),
+    /// A Pub/Sub message from another node.
+    Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
+    /// Data of a slot migration to this shard.
+    MigrationChunk { from: NodeId, chunk: MigrationChunk },
+    /// The target's response to a chunk of a slot migration from this shard.
+    MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
     /// [`SharedRaftStatus::followers`] changed while the main thread was watching.
     FollowersAdvanced,
     /// Client writes must pause (`true`) or may resume (`false`). See `RaftGroup::should_stall_writes`.
     WriteStall(bool),
+}
+
+/// Identifies a member of a Raft group, and thus its directory on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GroupMember {
+    pub group_id: GroupId,
+    pub member_id: MemberId,
+}
+
+/// A batch for the WAL of one member.
+#[derive(Debug)]
+pub struct MemberBatch {
+    pub group_id: GroupId,
+    pub member_id: MemberId,
+    pub kind: MemberKind,
+    pub batch: WalBatch,
 }
 
 /// The work that `MultiRaft` produced. Each list must be processed in order.
@@ -81,11 +95,11 @@ pub enum ClusterEvent {
 pub struct MultiRaftReady {
     /// Messages to send, with the destination node.
     pub messages: Vec<(NodeId, ClusterMessage)>,
-    /// `(group_id, member_id, kind, batch)` to persist. Report each completion to
+    /// Batches to persist. Report each completion to
     /// [`MultiRaft::on_persisted`](super::MultiRaft::on_persisted).
-    pub wal_batches: Vec<(u64, u64, MemberKind, WalBatch)>,
-    /// `(group_id, member_id)` of members whose files must be deleted, after `wal_batches` are written.
-    pub dropped_members: Vec<(u64, u64)>,
+    pub wal_batches: Vec<MemberBatch>,
+    /// Members whose files must be deleted, after `wal_batches` are written.
+    pub dropped_members: Vec<GroupMember>,
     /// Paths of RDB files to delete.
     pub obsolete_files: Vec<Bytes>,
     /// Events for the main thread.
@@ -107,7 +121,7 @@ pub struct SharedRaftStatus {
     /// This node is a voter in its shard.
     pub is_voter: AtomicBool,
     /// Member ID of the shard's leader, or 0 if no leader is in contact.
-    pub leader_id: AtomicU64,
+    pub(super) leader_id: AtomicU64,
     /// No node has been in contact for an election timeout, so the others may have elected a new primary.
     pub is_partitioned: AtomicBool,
     /// The metadata group has had no reachable leader for seconds, so the topology may be outdated.
@@ -123,4 +137,11 @@ pub struct SharedRaftStatus {
     pub followers: Mutex<Vec<Follower>>,
     /// Set by the main thread to receive [`ClusterEvent::FollowersAdvanced`].
     pub watch_followers: AtomicBool,
+}
+
+impl SharedRaftStatus {
+    /// Returns the shard's leader, or `None` if no leader is in contact.
+    pub fn leader_id(&self) -> Option<MemberId> {
+        MemberId::from_raw(self.leader_id.load(Ordering::Relaxed))
+    }
 }

@@ -2,6 +2,7 @@
 //! Otherwise unpersisted entries would fill the memory.
 
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
+use crate::ids::{MemberId, NodeId};
 use crate::message::ClusterMessage;
 use crate::raft_group::LogId;
 use bytes::Bytes;
@@ -12,21 +13,21 @@ const STALL_LOG_INTERVAL_US: u64 = 10_000_000;
 impl MultiRaft {
     /// Reports that a member's WAL batch was written. All groups share one WAL thread, so this resets the
     /// disk stall timer of every group.
-    pub fn on_persisted(&mut self, member: u64, ready_number: u64, ready: &mut MultiRaftReady) {
+    pub fn on_persisted(&mut self, member: MemberId, ready_number: Option<u64>, ready: &mut MultiRaftReady) {
         self.with_member(member, ready, |group, out| group.on_persisted(ready_number, out));
-        self.groups().for_each(|(_, group)| group.reset_disk_stall_timer());
+        self.groups.iter_mut().for_each(|(_, group)| group.reset_disk_stall_timer());
     }
 
     /// Replaces a member's entry payloads on the heap with their memory-mapped copies in the WAL.
-    pub fn offload(&mut self, member: u64, payloads: Vec<(LogId, Bytes)>) {
-        if let Some((_, group)) = self.find_member(member).filter(|_| !payloads.is_empty()) {
+    pub fn offload(&mut self, member: MemberId, payloads: Vec<(LogId, Bytes)>) {
+        if let Some((_, group)) = self.groups.find_mut(member).filter(|_| !payloads.is_empty()) {
             group.offload(payloads);
         }
     }
 
     /// Notifies the main thread when client writes must stall or may resume.
     pub(super) fn update_write_stall(&mut self, ready: &mut MultiRaftReady) {
-        let stall = self.data_group.1.should_stall_writes(self.writes_stalled);
+        let stall = self.groups.data().should_stall_writes(self.writes_stalled);
         if std::mem::replace(&mut self.writes_stalled, stall) == stall {
             return;
         }
@@ -42,21 +43,24 @@ impl MultiRaft {
     /// Invites replicas to take over if this primary's disk is stalled or much slower than theirs. All
     /// suitable replicas are invited, because some may still be loading their data.
     pub(super) fn invite_faster_successors(&self, ready: &mut MultiRaftReady) {
-        let (shard, group) = &self.data_group;
-        let node_of = |member| self.meta.topology.shards.get(shard)?.node_of(member);
+        let (shard_id, group) = (self.groups.shard_id(), self.groups.data());
+        let node_of = |member| self.groups.meta().topology().shards.get(&shard_id)?.node_of(member);
         let members = group.faster_successors().into_iter();
         let targets = members.filter_map(|member| Some((node_of(member)?.clone(), member)));
-        ready.messages.extend(
-            targets.map(|(node_id, member)| (node_id, ClusterMessage::TransferLeadership(*shard, member))),
-        );
+        ready.messages.extend(targets.map(|(node_id, member_id)| {
+            (node_id, ClusterMessage::TransferLeadership { shard_id, member_id })
+        }));
     }
 
     /// Accepts the primary's invitation to take over, if this replica is ready to serve.
-    pub(super) fn on_failover_invitation(&self, primary: &str, ready: &mut MultiRaftReady) {
-        let (shard, group) = &self.data_group;
+    pub(super) fn on_failover_invitation(&self, primary: &NodeId, ready: &mut MultiRaftReady) {
+        let (shard_id, group) = (self.groups.shard_id(), self.groups.data());
         if group.is_ready_to_lead() {
             ready.log_lines.push("Requesting a failover because the primary's disk is slow".to_owned());
-            ready.messages.push((primary.to_owned(), ClusterMessage::TransferLeadership(*shard, group.id())));
+            ready.messages.push((
+                primary.clone(),
+                ClusterMessage::TransferLeadership { shard_id, member_id: group.id() },
+            ));
         }
     }
 }

@@ -4,7 +4,7 @@
 //! WAL deletes the file together with the snapshot that refers to it.
 
 use super::{ClusterRequest, MultiRaft, MultiRaftReady};
-use crate::message::{ClusterMessage, is_meta_group};
+use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, RaftGroup};
 use bytes::Bytes;
 
@@ -16,23 +16,27 @@ impl MultiRaft {
     }
 
     pub(super) fn track_file_in_request(&mut self, request: &ClusterRequest) {
-        if let ClusterRequest::ApplyResult(_, ApplyResult::SnapshotFinished(_, Some(path))) = request {
+        if let ClusterRequest::ApplyResult {
+            result: ApplyResult::SnapshotFinished { data: Some(path), .. },
+            ..
+        } = request
+        {
             self.track_snapshot_file(path);
         }
     }
 
     pub(super) fn track_file_in_message(&mut self, message: &ClusterMessage) {
-        if let ClusterMessage::Raft(group, envelope) = message
-            && !is_meta_group(*group)
+        if let ClusterMessage::Raft { group_id, envelope } = message
+            && !group_id.is_meta()
             && let Some(path) = envelope.snapshot_data()
         {
-            self.track_snapshot_file(&path.clone());
+            self.track_snapshot_file(path);
         }
     }
 
     pub(super) fn collect_obsolete_files(&mut self, ready: &mut MultiRaftReady) {
         for path in std::mem::take(&mut self.unclaimed_files) {
-            let mut members = self.other_groups.iter().map(|(_, group)| group).chain([&self.data_group.1]);
+            let mut members = self.groups.shards().map(|local| &local.group);
             let is_adopted = |group: &RaftGroup| group.log().snapshot.data == path;
             if members.clone().any(|group| group.is_snapshot_pending(&path)) {
                 self.unclaimed_files.push(path);

@@ -1,7 +1,9 @@
 //! Tests of a single-node [`MultiRaft`]. The tests play the main thread and the disk.
 
 use super::*;
+use crate::ids::{GroupId, MemberId, MigrationId, ProposalId, ShardId, SlotRange};
 use crate::raft_group::storage::MAX_ENTRY_BYTES;
+use crate::raft_group::{ApplyResult, ApplyTask, SnapshotSource};
 use crate::topology::JoiningNode;
 use raft::eraftpb::Entry;
 
@@ -12,10 +14,9 @@ struct TestNode {
     /// Sequence numbers of the requested snapshots.
     snapshot_requests: Vec<u64>,
     /// `(member_id, ready_number)` of the batches that are not written yet.
-    unwritten: Vec<(u64, u64)>,
+    unwritten: Vec<(MemberId, Option<u64>)>,
     disk_stalled: bool,
-    /// `(group_id, member_id)` of the dropped members.
-    dropped: Vec<(u64, u64)>,
+    dropped: Vec<GroupMember>,
     /// The write stall events received so far.
     write_stalls: Vec<bool>,
 }
@@ -23,20 +24,24 @@ struct TestNode {
 impl TestNode {
     /// Creates a node that serves as primary of its shard.
     fn new() -> TestNode {
-        let mut node = TestNode::recover(bootstrap_members("a", &TestNode::topology()));
+        let mut node = TestNode::recover(bootstrap_members(&"a".into(), &TestNode::topology()));
         node.run();
-        assert!(node.raft.data_group.1.is_serving());
+        assert!(node.raft.groups.data().is_serving());
         node
     }
 
     fn topology() -> Topology {
-        Topology::single_node(JoiningNode { shard: (11, 13), ..JoiningNode::example("a", 1, vec![(0, 100)]) })
+        Topology::single_node(JoiningNode {
+            shard_id: ShardId::new(11),
+            member_id: MemberId(13),
+            ..JoiningNode::example("a", 1, vec![SlotRange::new(0, 100)])
+        })
     }
 
     /// Starts a node from the given on-disk members.
     fn recover(members: Vec<RecoveredMember>) -> TestNode {
         let raft = MultiRaft::new(MultiRaftParams {
-            node_id: "a".to_owned(),
+            node_id: ("a".to_owned()).into(),
             incarnation: 1,
             members,
             config: RaftConfig {
@@ -62,12 +67,14 @@ impl TestNode {
     }
 
     fn report(&mut self, result: ApplyResult) {
-        self.raft
-            .handle_request(ClusterRequest::ApplyResult(self.raft.data_member_id(), result), &mut self.ready);
+        self.raft.handle_request(
+            ClusterRequest::ApplyResult { member_id: self.raft.data_member_id(), result },
+            &mut self.ready,
+        );
     }
 
     fn execute(&mut self, commands: Bytes) {
-        let (term, end_offset) = (self.raft.data_group.1.term(), commands.len() as u64);
+        let (term, end_offset) = (self.raft.groups.data().term(), commands.len() as u64);
         self.report(ApplyResult::Executed { term, commands, end_offset });
     }
 
@@ -93,7 +100,7 @@ impl TestNode {
         self.raft.publish_status(&SharedRaftStatus::default(), &mut self.ready);
         let ready = std::mem::take(&mut self.ready);
         self.unwritten
-            .extend(ready.wal_batches.iter().map(|(_, member, _, batch)| (*member, batch.ready_number)));
+            .extend(ready.wal_batches.iter().map(|write| (write.member_id, write.batch.ready_number)));
         for (member, ready_number) in self.unwritten.extract_if(.., |_| !self.disk_stalled) {
             self.raft.on_persisted(member, ready_number, &mut self.ready);
         }
@@ -102,21 +109,21 @@ impl TestNode {
 
     fn handle_event(&mut self, event: ClusterEvent) {
         match event {
-            ClusterEvent::ApplyTask(_, ApplyTask::LoadSnapshot(_)) => {
+            ClusterEvent::ApplyTask { task: ApplyTask::LoadSnapshot(_), .. } => {
                 self.report(ApplyResult::SnapshotLoaded)
             }
-            ClusterEvent::ApplyTask(_, ApplyTask::BecomePrimary(term)) => {
+            ClusterEvent::ApplyTask { task: ApplyTask::BecomePrimary(term), .. } => {
                 self.report(ApplyResult::BecamePrimary(term))
             }
-            ClusterEvent::ApplyTask(_, ApplyTask::StepDown(term)) => {
+            ClusterEvent::ApplyTask { task: ApplyTask::StepDown(term), .. } => {
                 self.report(ApplyResult::SteppedDown(term))
             }
-            ClusterEvent::ApplyTask(_, ApplyTask::SaveSnapshot(seq)) => {
+            ClusterEvent::ApplyTask { task: ApplyTask::SaveSnapshot(seq), .. } => {
                 self.snapshot_requests.push(seq);
-                self.report(ApplyResult::SnapshotStarted(
+                self.report(ApplyResult::SnapshotStarted {
                     seq,
-                    SnapshotSource::Primary(self.raft.data_group.1.term()),
-                ));
+                    source: SnapshotSource::Primary(self.raft.groups.data().term()),
+                });
             }
             ClusterEvent::WriteStall(stall) => self.write_stalls.push(stall),
             _ => {}
@@ -130,39 +137,45 @@ fn unadopted_snapshot_file_is_deleted() {
     node.execute(Bytes::from_static(b"SET a 1, SET b 2"));
     assert!(node.run().is_empty());
     assert_eq!(node.snapshot_requests, [1]);
-    node.report(ApplyResult::SnapshotFinished(1, Some(Bytes::from_static(b"first"))));
+    node.report(ApplyResult::SnapshotFinished { seq: 1, data: Some(Bytes::from_static(b"first")) });
     assert!(node.run().is_empty());
-    node.report(ApplyResult::SnapshotFinished(1, Some(Bytes::from_static(b"second"))));
+    node.report(ApplyResult::SnapshotFinished { seq: 1, data: Some(Bytes::from_static(b"second")) });
     assert_eq!(node.run(), ["second"]);
 }
 
 /// The last topology change is in the WAL, but its commit index is not.
 #[test]
 fn restart_with_outdated_topology_keeps_newer_data_member() {
-    let mut members = bootstrap_members("a", &TestNode::topology());
-    let takeover = TopologyChange::ForceNewShard("a".to_owned(), 11, (31, 33));
+    let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
+    let takeover = TopologyChange::ForceNewShard {
+        node_id: ("a".to_owned()).into(),
+        old_shard_id: ShardId::new(11),
+        new_shard_id: ShardId::new(31),
+        member_id: MemberId(33),
+    };
     let data = format!("a 5 {}", takeover.encode()).into();
     members[0].log.append(&[Entry { term: 1, index: 2, data, ..Entry::default() }]);
     members.push(RecoveredMember {
-        group_id: 31,
-        member_id: 33,
+        group_id: GroupId(31),
+        member_id: MemberId(33),
         kind: MemberKind::Data,
-        log: MemberLog::bootstrap(&[33]),
+        log: MemberLog::bootstrap(&[MemberId(33)]),
     });
     let mut node = TestNode::recover(members);
     node.run();
-    assert_eq!((node.raft.data_member_id(), &node.dropped[..]), (33, &[(11, 13)][..]));
+    assert_eq!(node.raft.data_member_id(), MemberId(33));
+    assert_eq!(node.dropped, [GroupMember { group_id: GroupId(11), member_id: MemberId(13) }]);
 }
 
 #[test]
 fn oversized_entry_causes_step_down_and_is_undone() {
     let mut node = TestNode::new();
-    let (term, last) = (node.raft.data_group.1.term(), node.raft.data_group.1.log().last_id());
+    let (term, last) = (node.raft.groups.data().term(), node.raft.groups.data().log().last_id());
     node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
     node.raft.handle_ready(&mut node.ready);
-    assert!(!node.raft.data_group.1.is_leader());
+    assert!(!node.raft.groups.data().is_leader());
     node.run();
-    let group = &node.raft.data_group.1;
+    let group = node.raft.groups.data();
     assert!(group.is_serving() && group.term() > term && group.log().last_id().index <= last.index + 2);
 }
 
@@ -174,10 +187,10 @@ fn sole_voter_is_reelected_only_after_log_is_persisted() {
     node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
     (0..4).for_each(|_| drop(node.run()));
     node.raft.start_failover(FailoverMode::Force, &mut MultiRaftReady::default());
-    assert!(!node.raft.data_group.1.is_leader());
+    assert!(!node.raft.groups.data().is_leader());
     node.disk_stalled = false;
     (0..2).for_each(|_| drop(node.run()));
-    assert!(node.raft.data_group.1.is_serving());
+    assert!(node.raft.groups.data().is_serving());
 }
 
 /// Otherwise the main thread would repeat the proposal immediately, forever.
@@ -185,21 +198,32 @@ fn sole_voter_is_reelected_only_after_log_is_persisted() {
 fn rejected_proposal_publishes_no_topology() {
     let mut node = TestNode::new();
     let mut propose = |change| {
-        node.raft.handle_request(ClusterRequest::Propose(1, change), &mut node.ready);
+        node.raft.handle_request(
+            ClusterRequest::Propose { proposal_id: Some(ProposalId(1)), change },
+            &mut node.ready,
+        );
         let (mut succeeded, mut topologies) = (None, 0);
         while succeeded.is_none() {
             for event in node.tick().events {
                 match event {
                     ClusterEvent::Topology(_) => topologies += 1,
-                    ClusterEvent::ProposalResult(1, result) => succeeded = Some(result.is_ok()),
+                    ClusterEvent::ProposalResult { proposal_id: ProposalId(1), result } => {
+                        succeeded = Some(result.is_ok())
+                    }
                     _ => {}
                 }
             }
         }
         (succeeded, topologies)
     };
-    assert_eq!(propose(TopologyChange::BeginImport(7)), (Some(false), 0));
-    assert_eq!(propose(TopologyChange::AddSlots(11, vec![(200, 200)])), (Some(true), 1));
+    assert_eq!(propose(TopologyChange::BeginImport(MigrationId(7))), (Some(false), 0));
+    assert_eq!(
+        propose(TopologyChange::AddSlots {
+            shard_id: ShardId::new(11),
+            slots: vec![SlotRange::new(200, 200)]
+        }),
+        (Some(true), 1)
+    );
 }
 
 #[test]
@@ -211,7 +235,7 @@ fn stalled_disk_accumulates_no_batches() {
     let waiting = node.unwritten.len();
     (0..100).for_each(|_| drop(node.run()));
     assert_eq!(node.unwritten.len(), waiting);
-    assert!(node.raft.data_group.1.is_serving());
+    assert!(node.raft.groups.data().is_serving());
 }
 
 /// One WAL thread writes for all groups in turn.
@@ -220,8 +244,9 @@ fn progress_in_one_group_resets_stall_timer_of_all() {
     let mut node = TestNode::new();
     node.disk_stalled = true;
     let data_member = node.raft.data_member_id();
-    let stalled =
-        |node: &TestNode| [&node.raft.data_group.1, &node.raft.meta.group].map(RaftGroup::is_disk_stalled);
+    let stalled = |node: &TestNode| {
+        [node.raft.groups.data(), &node.raft.groups.meta().group].map(RaftGroup::is_disk_stalled)
+    };
     for _ in 0..30 {
         node.execute(Bytes::from_static(b"SET a 1"));
         node.run();

@@ -14,6 +14,7 @@
 use super::safety_rules::SafetyRule;
 use super::storage::{GroupSnapshot, LogId, MAX_ENTRY_BYTES, MemberLog};
 use super::{GroupReady, MemberKind, RaftGroup};
+use crate::ids::{LogIndex, Term};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::collections::VecDeque;
@@ -31,23 +32,22 @@ const MAX_TRACKED_OFFSETS: usize = 4096;
 /// An instruction from the Raft thread to the state machine. Tasks must be processed in order.
 #[derive(Clone, Debug)]
 pub enum ApplyTask {
-    /// `(payloads, last_index)`: apply these committed entries, the last of which has index `last_index`.
-    Apply(Vec<Bytes>, u64),
-    /// `(offset)`: the primary's writes up to this replication offset are committed, so their replies can be
-    /// sent.
+    /// Apply these committed entries, the last of which has index `last_index`.
+    Apply { payloads: Vec<Bytes>, last_index: LogIndex },
+    /// The primary's writes up to this replication offset are committed, so their replies can be sent.
     Committed(u64),
-    /// `(term)`: serve as primary. Report [`ApplyResult::BecamePrimary`] before any write.
-    BecomePrimary(u64),
-    /// `(term)`: pause execution for a leadership transfer. Report all executed writes, then
+    /// Serve as primary. Report [`ApplyResult::BecamePrimary`] before any write.
+    BecomePrimary(Term),
+    /// Pause execution for a leadership transfer. Report all executed writes, then
     /// [`ApplyResult::Paused`].
-    Pause(u64),
-    /// `(term)`: stop serving as primary. Report all executed writes, then [`ApplyResult::SteppedDown`].
-    StepDown(u64),
+    Pause(Term),
+    /// Stop serving as primary. Report all executed writes, then [`ApplyResult::SteppedDown`].
+    StepDown(Term),
     /// Replace all data with this snapshot and report [`ApplyResult::SnapshotLoaded`]. The entries after the
     /// snapshot follow as separate tasks.
     LoadSnapshot(Arc<GroupSnapshot>),
-    /// `(snapshot_seq)`: take a snapshot. Report [`ApplyResult::SnapshotStarted`] at the point in time that
-    /// it captures, and [`ApplyResult::SnapshotFinished`] when it is complete.
+    /// Take the snapshot with this sequence number. Report [`ApplyResult::SnapshotStarted`] at the point in
+    /// time that it captures, and [`ApplyResult::SnapshotFinished`] when it is complete.
     SaveSnapshot(u64),
 }
 
@@ -57,49 +57,56 @@ pub enum ApplyResult {
     /// The primary executed writes that must now be appended to the log.
     Executed {
         /// The term from [`ApplyTask::BecomePrimary`].
-        term: u64,
+        term: Term,
         /// The propagated commands, which become the payload of one entry.
         commands: Bytes,
         /// The replication offset after these commands.
         end_offset: u64,
     },
-    /// `(term)`: the state machine is serving as primary.
-    BecamePrimary(u64),
-    /// `(term)`: execution is paused, and all writes were reported.
-    Paused(u64),
-    /// `(term)`: the state machine is no longer primary, and all writes were reported.
-    SteppedDown(u64),
+    /// The state machine is serving as primary.
+    BecamePrimary(Term),
+    /// Execution is paused, and all writes were reported.
+    Paused(Term),
+    /// The state machine is no longer primary, and all writes were reported.
+    SteppedDown(Term),
     /// [`ApplyTask::LoadSnapshot`] has completed.
     SnapshotLoaded,
-    /// `(snapshot_seq, source)`: the snapshot captures the state at this point in the sequence of results.
-    SnapshotStarted(u64, SnapshotSource),
-    /// `(snapshot_seq, data)`: the snapshot is complete. `data` is `None` if it failed.
-    SnapshotFinished(u64, Option<Bytes>),
+    /// The snapshot `seq` captures the state at this point in the sequence of results.
+    SnapshotStarted { seq: u64, source: SnapshotSource },
+    /// The snapshot `seq` is complete. `data` is `None` if it failed.
+    SnapshotFinished { seq: u64, data: Option<Bytes> },
 }
 
 /// Identifies the log position that a new snapshot captures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotSource {
-    /// `(term)`: all writes that the primary of this term has reported so far, committed or not.
-    Primary(u64),
-    /// `(index)`: the log up to the last applied entry. A former primary that has applied nothing since it
+    /// All writes that the primary of this term has reported so far, committed or not.
+    Primary(Term),
+    /// The log up to the last applied entry. A former primary that has applied nothing since it
     /// stepped down does not know its position and cannot take a snapshot.
-    Applied(u64),
+    Applied(LogIndex),
 }
 
 /// The role of the state machine, as the Raft thread tracks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ApplyPhase {
     /// The newest snapshot must be loaded. `wait_for_ready` is the WAL batch that must be written first,
-    /// or 0. `task_sent` is true once [`ApplyTask::LoadSnapshot`] was issued.
-    Loading { wait_for_ready: u64, task_sent: bool },
+    /// if any. `task_sent` is true once [`ApplyTask::LoadSnapshot`] was issued.
+    Loading { wait_for_ready: Option<u64>, task_sent: bool },
     /// Applies committed entries.
     Following,
     /// Executes commands as primary of `term`. `confirmed` is true once [`ApplyResult::BecamePrimary`]
     /// arrived.
-    Leading { term: u64, confirmed: bool },
-    /// `(term)`: waiting for [`ApplyResult::SteppedDown`].
-    Stopping(u64),
+    Leading { term: Term, confirmed: bool },
+    /// Waiting for [`ApplyResult::SteppedDown`].
+    Stopping(Term),
+}
+
+/// The replication offset after the writes in the entry at `index`.
+#[derive(Clone, Copy)]
+struct EntryOffset {
+    index: LogIndex,
+    end_offset: u64,
 }
 
 /// Tracks which part of the Raft log the state machine reflects, including any uncommitted tail.
@@ -107,17 +114,17 @@ pub struct ApplyState {
     kind: MemberKind,
     phase: ApplyPhase,
     /// Last index that the state machine has executed or has been sent.
-    applied_index: u64,
+    applied_index: LogIndex,
     /// Last index up to which the state machine is known to match the committed log.
-    verified_index: u64,
-    /// Term of the former primary's unverified entries after `verified_index`, or 0 if there are none.
-    tail_term: u64,
+    verified_index: LogIndex,
+    /// Term of the former primary's unverified entries after `verified_index`, if there are any.
+    tail_term: Option<Term>,
     /// The state machine executed writes that never became a log entry, so it must be reloaded.
     diverged: bool,
-    /// `(index, end_offset)` of this primary's uncommitted entries.
-    uncommitted: VecDeque<(u64, u64)>,
-    /// `(index, end_offset)` of this primary's most recent entries, committed or not.
-    recent_offsets: VecDeque<(u64, u64)>,
+    /// This primary's uncommitted entries.
+    uncommitted: VecDeque<EntryOffset>,
+    /// This primary's most recent entries, committed or not.
+    recent_offsets: VecDeque<EntryOffset>,
     /// The log ID of a snapshot that is being written or is waiting to be committed, and its data once
     /// written.
     pending_snapshot: Option<(LogId, Option<Bytes>)>,
@@ -132,30 +139,27 @@ pub struct ApplyState {
 }
 
 impl ApplyState {
-    pub fn new(kind: MemberKind, snapshot_index: u64) -> ApplyState {
+    pub fn new(kind: MemberKind, snapshot_index: LogIndex) -> ApplyState {
         let phase = match kind {
             MemberKind::Data | MemberKind::Meta => {
-                ApplyPhase::Loading { wait_for_ready: 0, task_sent: false }
+                ApplyPhase::Loading { wait_for_ready: None, task_sent: false }
             }
             MemberKind::Witness => ApplyPhase::Following,
         };
-        let (uncommitted, recent_offsets, pending_snapshot) = (VecDeque::new(), VecDeque::new(), None);
-        let (applied_index, verified_index, tail_term, bytes_since_snapshot) =
-            (snapshot_index, snapshot_index, 0, 0);
         ApplyState {
             kind,
             phase,
-            applied_index,
-            verified_index,
-            tail_term,
+            applied_index: snapshot_index,
+            verified_index: snapshot_index,
+            tail_term: None,
             diverged: false,
-            uncommitted,
-            recent_offsets,
-            pending_snapshot,
+            uncommitted: VecDeque::new(),
+            recent_offsets: VecDeque::new(),
+            pending_snapshot: None,
             snapshot_seq: 0,
             snapshot_requested: false,
             snapshot_retry_tick: 0,
-            bytes_since_snapshot,
+            bytes_since_snapshot: 0,
         }
     }
 
@@ -169,22 +173,23 @@ impl ApplyState {
     }
 
     /// Returns true if the state machine matches the committed log up to `index`.
-    pub fn has_applied(&self, index: u64) -> bool {
+    pub fn has_applied(&self, index: LogIndex) -> bool {
         self.verified_index >= index
     }
 
     /// Returns the replication offset after this primary's writes up to `index`. Returns 0 if `index`
     /// precedes all remembered entries, and `None` if this primary has not written anything.
-    pub fn offset_at(&self, index: u64) -> Option<u64> {
-        let count = self.recent_offsets.partition_point(|(entry_index, _)| *entry_index <= index);
+    pub fn offset_at(&self, index: LogIndex) -> Option<u64> {
+        let count = self.recent_offsets.partition_point(|entry| entry.index <= index);
         match count.checked_sub(1) {
-            Some(last) => Some(self.recent_offsets[last].1),
+            Some(last) => Some(self.recent_offsets[last].end_offset),
             None => self.recent_offsets.front().map(|_| 0),
         }
     }
 
     pub fn demote_to_witness(&mut self) {
-        (self.kind, self.phase) = (MemberKind::Witness, ApplyPhase::Following);
+        self.kind = MemberKind::Witness;
+        self.phase = ApplyPhase::Following;
     }
 
     /// Returns true if the state machine cannot serve now: it is loading, or the main thread has not yet
@@ -196,7 +201,7 @@ impl ApplyState {
     pub fn step_down(&mut self, out: &mut GroupReady) {
         if let ApplyPhase::Leading { term, .. } = self.phase {
             self.phase = ApplyPhase::Stopping(term);
-            self.tail_term = term;
+            self.tail_term = Some(term);
             out.apply_tasks.push(ApplyTask::StepDown(term));
         }
         self.uncommitted.clear();
@@ -219,69 +224,78 @@ impl ApplyState {
     }
 
     /// Schedules loading the leader's snapshot at `index` once the batch `wait_for_ready` is written.
-    pub fn install_snapshot(&mut self, index: u64, wait_for_ready: u64) {
-        (self.pending_snapshot, self.snapshot_requested, self.bytes_since_snapshot) = (None, false, 0);
+    pub fn install_snapshot(&mut self, index: LogIndex, wait_for_ready: u64) {
+        self.pending_snapshot = None;
+        self.snapshot_requested = false;
+        self.bytes_since_snapshot = 0;
         match self.kind {
-            MemberKind::Data | MemberKind::Meta => self.schedule_load(wait_for_ready),
-            MemberKind::Witness => (self.applied_index, self.verified_index) = (index, index),
+            MemberKind::Data | MemberKind::Meta => self.schedule_load(Some(wait_for_ready)),
+            MemberKind::Witness => {
+                self.applied_index = index;
+                self.verified_index = index;
+            }
         }
     }
 
-    fn schedule_load(&mut self, wait_for_ready: u64) {
+    fn schedule_load(&mut self, wait_for_ready: Option<u64>) {
         // If this interrupts `Stopping`, the `SteppedDown` result still arrives and is ignored.
         self.phase = ApplyPhase::Loading { wait_for_ready, task_sent: false };
-        (self.tail_term, self.diverged) = (0, false);
+        self.tail_term = None;
+        self.diverged = false;
     }
 
     /// Unblocks a pending snapshot load once its WAL batch is written.
     pub fn on_persisted(&mut self, ready_number: u64) {
         if let ApplyPhase::Loading { wait_for_ready, .. } = &mut self.phase
-            && ready_number >= *wait_for_ready
+            && wait_for_ready.is_some_and(|awaited| ready_number >= awaited)
         {
-            *wait_for_ready = 0;
+            *wait_for_ready = None;
         }
     }
 
     fn maybe_send_load_task(&mut self, snapshot: &Arc<GroupSnapshot>, out: &mut GroupReady) {
-        if let ApplyPhase::Loading { wait_for_ready: 0, task_sent } = &mut self.phase
+        if let ApplyPhase::Loading { wait_for_ready: None, task_sent } = &mut self.phase
             && !*task_sent
         {
             *task_sent = true;
-            (self.applied_index, self.verified_index) =
-                (snapshot.last_included.index, snapshot.last_included.index);
+            self.applied_index = snapshot.last_included.index;
+            self.verified_index = snapshot.last_included.index;
             out.apply_tasks.push(ApplyTask::LoadSnapshot(Arc::clone(snapshot)));
         }
     }
 
     /// Checks a former primary's tail against newly committed entries. Returns false on a conflict. Comparing
     /// terms is enough, by the Log Matching Property (Raft paper, section 5.3).
-    fn verify_tail(&mut self, log: &MemberLog, commit_index: u64) -> bool {
+    fn verify_tail(&mut self, log: &MemberLog, commit_index: LogIndex) -> bool {
         while self.verified_index < commit_index.min(self.applied_index) {
             let next = self.verified_index + 1;
-            if self.tail_term > 0 && log.term_of(next) != Some(self.tail_term) {
+            if self.tail_term.is_some() && log.term_of(next) != self.tail_term {
                 return false;
             }
             self.verified_index = next;
         }
         if self.verified_index == self.applied_index {
-            self.tail_term = 0;
+            self.tail_term = None;
         }
         true
     }
 
     /// Sends the committed entries after `applied_index` to the state machine.
-    fn send_committed(&mut self, log: &MemberLog, commit_index: u64, out: &mut GroupReady) {
+    fn send_committed(&mut self, log: &MemberLog, commit_index: LogIndex, out: &mut GroupReady) {
         let (mut payloads, mut bytes) = (Vec::new(), 0);
         while self.applied_index < commit_index {
             let entry = log.entry(self.applied_index + 1).expect("unapplied entries are never compacted");
-            self.applied_index += 1;
+            self.applied_index = self.applied_index + 1;
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
                 bytes += entry.data.len();
                 payloads.push(entry.data.clone());
             }
             if bytes >= MAX_APPLY_BATCH_BYTES || self.applied_index == commit_index {
                 self.bytes_since_snapshot += bytes as u64;
-                out.apply_tasks.push(ApplyTask::Apply(std::mem::take(&mut payloads), self.applied_index));
+                out.apply_tasks.push(ApplyTask::Apply {
+                    payloads: std::mem::take(&mut payloads),
+                    last_index: self.applied_index,
+                });
                 bytes = 0;
             }
         }
@@ -310,7 +324,7 @@ impl RaftGroup {
                     if std::mem::take(&mut self.apply_state.diverged)
                         && self.rules.is_enabled(SafetyRule::UndoUncommitted)
                     {
-                        self.apply_state.schedule_load(0);
+                        self.apply_state.schedule_load(None);
                     }
                 }
             }
@@ -319,12 +333,12 @@ impl RaftGroup {
                     self.apply_state.phase = ApplyPhase::Following;
                 }
             }
-            ApplyResult::SnapshotStarted(seq, source) => {
+            ApplyResult::SnapshotStarted { seq, source } => {
                 if seq == self.apply_state.snapshot_seq && self.apply_state.snapshot_requested {
                     self.on_snapshot_started(source);
                 }
             }
-            ApplyResult::SnapshotFinished(seq, data) => {
+            ApplyResult::SnapshotFinished { seq, data } => {
                 if seq != self.apply_state.snapshot_seq
                     || !std::mem::take(&mut self.apply_state.snapshot_requested)
                 {
@@ -350,7 +364,7 @@ impl RaftGroup {
 
     /// Forces the state machine to reload the newest snapshot.
     pub fn reload_state_machine(&mut self) {
-        self.apply_state.schedule_load(0);
+        self.apply_state.schedule_load(None);
     }
 
     /// Proposes an entry in the metadata group, where entries take effect only after commit. Returns false if
@@ -363,14 +377,15 @@ impl RaftGroup {
 
     /// Appends writes that the primary has already executed to the log. If that is impossible, marks the
     /// state machine as diverged.
-    fn propose_executed(&mut self, term: u64, commands: Bytes, end_offset: u64, out: &mut GroupReady) {
-        let is_primary = matches!(self.apply_state.phase, ApplyPhase::Leading { term: current_term, .. } if current_term == term);
-        if !is_primary || !self.is_leader() || self.raft.raft.term != term {
+    fn propose_executed(&mut self, term: Term, commands: Bytes, end_offset: u64, out: &mut GroupReady) {
+        let is_primary =
+            matches!(self.apply_state.phase, ApplyPhase::Leading { term: led, .. } if led == term);
+        if !is_primary || !self.is_leader() || self.term() != term {
             self.apply_state.diverged = true;
             return;
         }
         let length = commands.len();
-        let mut message = Message { from: self.id, ..Message::default() };
+        let mut message = Message { from: self.id.0, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         message.entries.push(Entry { data: commands, ..Entry::default() });
         if length > MAX_ENTRY_BYTES || self.raft.raft.step(message).is_err() {
@@ -378,13 +393,13 @@ impl RaftGroup {
             self.apply_state.diverged = true;
             return self.step_down(out);
         }
-        let index = self.raft.raft.raft_log.last_index();
+        let index = self.last_index();
         self.apply_state.applied_index = index;
-        self.apply_state.uncommitted.push_back((index, end_offset));
+        self.apply_state.uncommitted.push_back(EntryOffset { index, end_offset });
         if self.apply_state.recent_offsets.len() == MAX_TRACKED_OFFSETS {
             self.apply_state.recent_offsets.pop_front();
         }
-        self.apply_state.recent_offsets.push_back((index, end_offset));
+        self.apply_state.recent_offsets.push_back(EntryOffset { index, end_offset });
         self.apply_state.bytes_since_snapshot += length as u64;
     }
 
@@ -397,18 +412,18 @@ impl RaftGroup {
         match self.apply_state.phase {
             ApplyPhase::Leading { .. } => {
                 // A primary executes every entry before appending it.
-                self.apply_state.applied_index = self.raft.raft.raft_log.last_index();
+                self.apply_state.applied_index = self.last_index();
                 self.apply_state.verified_index = commit_index;
                 let mut end_offset = None;
-                while self.apply_state.uncommitted.front().is_some_and(|(index, _)| *index <= commit_index) {
-                    end_offset = self.apply_state.uncommitted.pop_front().map(|(_, end_offset)| end_offset);
+                while self.apply_state.uncommitted.front().is_some_and(|entry| entry.index <= commit_index) {
+                    end_offset = self.apply_state.uncommitted.pop_front().map(|entry| entry.end_offset);
                 }
                 out.apply_tasks.extend(end_offset.map(ApplyTask::Committed));
             }
             ApplyPhase::Following => {
                 let tail_matches = self.apply_state.verify_tail(&self.raft.store().log, commit_index);
                 if !tail_matches && self.rules.is_enabled(SafetyRule::UndoUncommitted) {
-                    self.apply_state.schedule_load(0);
+                    self.apply_state.schedule_load(None);
                 } else if self.apply_state.applied_index < commit_index {
                     self.apply_state.send_committed(&self.raft.store().log, commit_index, out);
                 }
@@ -425,7 +440,7 @@ impl RaftGroup {
         let Some(leader_state) = &self.leader_state else { return };
         let up_to_date = self.commit_index() >= leader_state.first_index
             && self.apply_state.applied_index >= leader_state.first_index
-            && self.apply_state.tail_term == 0;
+            && self.apply_state.tail_term.is_none();
         if self.kind == MemberKind::Data
             && self.apply_state.phase == ApplyPhase::Following
             && (up_to_date || !self.rules.is_enabled(SafetyRule::ApplyBeforeServing))
@@ -454,7 +469,7 @@ impl RaftGroup {
             && can_start
             && !self.apply_state.snapshot_requested
             && self.kind != MemberKind::Witness
-            && self.apply_state.tail_term == 0
+            && self.apply_state.tail_term.is_none()
         {
             self.apply_state.snapshot_requested = true;
             self.raft.store().snapshot_needed.set(false);
@@ -468,7 +483,7 @@ impl RaftGroup {
             SnapshotSource::Applied(index) => Some(index),
             SnapshotSource::Primary(term) => match self.apply_state.phase {
                 ApplyPhase::Leading { term: current_term, .. } if current_term == term => {
-                    Some(self.raft.raft.raft_log.last_index())
+                    Some(self.last_index())
                 }
                 _ => None,
             },
@@ -477,8 +492,8 @@ impl RaftGroup {
         self.apply_state.pending_snapshot = log_id.map(|log_id| (log_id, None));
     }
 
-    fn log_term(&self, index: u64) -> Option<u64> {
-        self.raft.raft.raft_log.term(index).ok().filter(|term| *term > 0)
+    fn log_term(&self, index: LogIndex) -> Option<Term> {
+        self.raft.raft.raft_log.term(index.0).ok().filter(|term| *term > 0).map(Term)
     }
 
     /// Adopts a finished snapshot and compacts the log. A primary's snapshot may contain uncommitted writes,

@@ -7,7 +7,9 @@
 //!   bounded log, so a replica that lags further could not take over.
 //! - A replica whose data lags by several seconds stops serving reads.
 
+use super::leader::Successor;
 use super::{Follower, GroupReady, RaftGroup};
+use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use std::mem::take;
 
@@ -18,9 +20,9 @@ const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 /// the most advanced candidate.
 #[derive(Clone, Copy)]
 pub struct FailoverCandidate {
-    id: u64,
+    id: MemberId,
     /// The candidate's Raft match index.
-    match_index: u64,
+    match_index: LogIndex,
     /// The tick at which the candidate last made progress or was caught up.
     progress_tick: u64,
 }
@@ -30,9 +32,9 @@ pub struct FailoverCandidate {
 #[derive(Default)]
 pub struct StalenessProbe {
     /// The term of the sampled leader.
-    term: u64,
+    term: Term,
     /// The sampled last index, or 0 if there is no sample yet.
-    last_index: u64,
+    last_index: LogIndex,
     /// The tick at which the sample was taken.
     sample_tick: u64,
     /// The previous sample was reached within the stall timeout.
@@ -50,7 +52,7 @@ impl RaftGroup {
     /// Restarts the disk stall timer, because a write was submitted or completed, possibly for another group.
     /// The timeout grows with the amount of unpersisted data.
     pub fn reset_disk_stall_timer(&mut self) {
-        let unpersisted = self.log().bytes_after(self.raft.raft.raft_log.persisted);
+        let unpersisted = self.log().bytes_after(self.persisted_index());
         self.disk_stall_tick = self.ticks + self.stall_timeout_ticks() + unpersisted / DISK_BYTES_PER_TICK;
     }
 
@@ -76,10 +78,9 @@ impl RaftGroup {
     /// Returns the members that should be invited to take over because this primary's disk is stalled or far
     /// behind the quorum. The result is empty if the disk keeps up or no successor could be elected without
     /// this member.
-    pub fn faster_successors(&self) -> Vec<u64> {
-        let log = &self.raft.raft.raft_log;
+    pub fn faster_successors(&self) -> Vec<MemberId> {
         let bytes_after = |index| self.log().bytes_after(index);
-        let disk_lag = bytes_after(log.persisted).saturating_sub(bytes_after(log.committed));
+        let disk_lag = bytes_after(self.persisted_index()).saturating_sub(bytes_after(self.commit_index()));
         // Wait two more election timeouts. A voter that shares this disk will have stopped responding by then
         // and no longer count toward the quorum.
         let stall_confirmed = self.ticks >= self.disk_stall_tick + 2 * self.config.election_ticks as u64;
@@ -92,8 +93,10 @@ impl RaftGroup {
         let is_close = |matched| bytes_after(matched) <= self.config.max_pending_bytes / 32;
         let successors = self.successors().into_iter();
         successors
-            .filter(|(matched, _)| *matched >= log.committed && is_close(*matched))
-            .map(|(_, id)| id)
+            .filter(|successor| {
+                successor.match_index >= self.commit_index() && is_close(successor.match_index)
+            })
+            .map(|successor| successor.id)
             .collect()
     }
 
@@ -104,7 +107,7 @@ impl RaftGroup {
     /// halved for hysteresis.
     pub fn should_stall_writes(&self, already_stalled: bool) -> bool {
         let limit = self.config.max_pending_bytes / if already_stalled { 2 } else { 1 };
-        let over_limit = self.log().bytes_after(self.raft.raft.raft_log.applied) > limit;
+        let over_limit = self.log().bytes_after(self.reported_applied_index()) > limit;
         self.is_serving() && (over_limit || self.candidate_lag_bytes() > limit / 4)
     }
 
@@ -124,7 +127,7 @@ impl RaftGroup {
         let (now, stall_timeout_ticks, followers) =
             (self.ticks, self.stall_timeout_ticks(), self.followers());
         let timeout_us = self.config.election_ticks as u64 * self.config.tick_us;
-        let candidate = |(match_index, id): (u64, u64)| {
+        let candidate = |Successor { match_index, id }| {
             let is_reachable = |follower: &&Follower| follower.id == id && follower.idle_us <= timeout_us;
             let follower = followers.iter().find(is_reachable)?;
             let previous = leader_state.failover_candidates.iter().find(|candidate| candidate.id == id);
@@ -139,23 +142,22 @@ impl RaftGroup {
 
     /// Returns true if this follower has so many unpersisted bytes that it must drop further appends.
     pub(super) fn is_wal_backlog_full(&self) -> bool {
-        let log = &self.raft.raft.raft_log;
-        !self.is_leader() && self.log().bytes_after(log.persisted) > self.config.max_pending_bytes
+        !self.is_leader() && self.log().bytes_after(self.persisted_index()) > self.config.max_pending_bytes
     }
 
     // ---- replica staleness ----
 
     /// Handles the leader's last index from a heartbeat. Takes a new sample once the previous one has been
     /// applied.
-    pub(super) fn sample_leader_index(&mut self, term: u64, last_index: u64) {
+    pub(super) fn sample_leader_index(&mut self, term: Term, last_index: LogIndex) {
         if term > self.staleness.term {
             // A new leader's log may be shorter than the sampled one.
-            (self.staleness.term, self.staleness.last_index) =
-                (term, self.staleness.last_index.min(last_index));
+            self.staleness.term = term;
+            self.staleness.last_index = self.staleness.last_index.min(last_index);
         }
         let previous = self.staleness.last_index;
         if self.apply_state.has_applied(previous) {
-            let was_on_time = previous > 0 && !self.is_sample_overdue();
+            let was_on_time = previous > LogIndex::ZERO && !self.is_sample_overdue();
             self.staleness = StalenessProbe { term, last_index, sample_tick: self.ticks, was_on_time };
         }
     }

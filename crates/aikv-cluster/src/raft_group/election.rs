@@ -1,12 +1,14 @@
 //! Elections in which some voters may have lost acknowledged entries.
 //!
-//! The vote of a recovering member (see `recovery`) does not prove that a candidate has all committed entries.
+//! The vote of a recovering member (see `recovery`) does not prove that a candidate has all committed
+//! entries.
 //!
 //! If a majority is recovering, no such proof is possible. A candidate then wins only after **all** voters
 //! have responded and none has a more up-to-date log.
 
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, MemberKind, RaftGroup, SenderStatus};
+use crate::ids::{MemberId, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,14 +20,22 @@ pub struct VoteTally {
     /// Number of PreVote rounds started. PreVote does not increase the term, so this distinguishes its
     /// rounds.
     pub pre_vote_rounds: u64,
-    /// The round being tallied: term, whether it is a PreVote, and the PreVote round number.
-    round: (u64, bool, u64),
-    responses: BTreeMap<u64, SenderStatus>,
-    granted: BTreeSet<u64>,
+    /// The round being tallied.
+    round: VoteRound,
+    responses: BTreeMap<MemberId, SenderStatus>,
+    granted: BTreeSet<MemberId>,
     /// Granted votes that have not been passed to `raft` yet.
     withheld: Vec<Message>,
-    /// The term whose election relied on recovering voters, or 0.
-    lossy_term: u64,
+    /// The term whose election relied on recovering voters.
+    lossy_term: Option<Term>,
+}
+
+/// Identifies one round of PreVote or RequestVote.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct VoteRound {
+    term: Term,
+    /// The number of the PreVote round, or `None` for RequestVote.
+    pre_vote_round: Option<u64>,
 }
 
 /// Whether the votes received so far may be counted.
@@ -43,38 +53,39 @@ impl RaftGroup {
     /// Tallies a vote response. Rejections reach `raft` immediately, and granted votes once they are safe to
     /// count.
     pub(super) fn on_vote_response(&mut self, message: Message, status: SenderStatus) {
-        let (term, state) = (self.raft.raft.term, self.raft.raft.state);
+        let (term, state) = (self.term(), self.raft.raft.state);
+        let (from, response_term) = (MemberId(message.from), Term(message.term));
         let msg_type = message.get_msg_type();
         let expected = match state {
             StateRole::PreCandidate if msg_type == MessageType::MsgRequestPreVoteResponse => {
-                if message.reject { message.term <= term } else { message.term == term + 1 }
+                if message.reject { response_term <= term } else { response_term == Term(term.0 + 1) }
             }
-            StateRole::Candidate => msg_type == MessageType::MsgRequestVoteResponse && message.term == term,
+            StateRole::Candidate => msg_type == MessageType::MsgRequestVoteResponse && response_term == term,
             _ => false,
         };
         if !expected {
             return self.step_raft(message);
         }
         let is_pre_vote = state == StateRole::PreCandidate;
-        let round = (term, is_pre_vote, if is_pre_vote { self.tally.pre_vote_rounds } else { 0 });
+        let round = VoteRound { term, pre_vote_round: is_pre_vote.then_some(self.tally.pre_vote_rounds) };
         if self.tally.round != round {
             self.tally =
                 VoteTally { round, pre_vote_rounds: self.tally.pre_vote_rounds, ..VoteTally::default() };
         }
-        self.tally.responses.insert(message.from, status);
+        self.tally.responses.insert(from, status);
         if message.reject {
             self.step_raft(message);
             if self.raft.raft.state != state {
                 return;
             }
         } else {
-            self.tally.granted.insert(message.from);
+            self.tally.granted.insert(from);
             self.tally.withheld.push(message);
         }
         match self.evaluate_votes() {
             VoteResult::Pending => return,
-            VoteResult::Safe => self.tally.lossy_term = 0,
-            VoteResult::Lossy => self.tally.lossy_term = term,
+            VoteResult::Safe => self.tally.lossy_term = None,
+            VoteResult::Lossy => self.tally.lossy_term = Some(term),
         }
         for vote in std::mem::take(&mut self.tally.withheld) {
             self.step_raft(vote);
@@ -89,31 +100,31 @@ impl RaftGroup {
         }
         let (responses, members) = (&self.tally.responses, self.membership.current());
         let local_lost_tail = self.log().lost_tail;
-        let is_recovering = |id: u64| {
+        let is_recovering = |id: MemberId| {
             if id == self.id {
                 local_lost_tail
             } else {
                 responses.get(&id).is_some_and(|status| status.lost_tail)
             }
         };
-        let has_granted = |id: u64| id == self.id || self.tally.granted.contains(&id);
+        let has_granted = |id: MemberId| id == self.id || self.tally.granted.contains(&id);
         let mut result = VoteResult::Safe;
         for voters in [&members.voters, &members.voters_outgoing] {
+            let ids = || voters.iter().copied().map(MemberId);
             let quorum = voters.len() / 2 + 1;
             // This many voters intersect every quorum, so one of them has each committed entry.
             let min_intact = (voters.len() + 1).saturating_sub(quorum);
-            if voters.iter().filter(|id| has_granted(**id) && !is_recovering(**id)).count() >= min_intact {
+            if ids().filter(|id| has_granted(*id) && !is_recovering(*id)).count() >= min_intact {
                 continue;
             }
-            let recovering = voters.iter().filter(|id| is_recovering(**id)).count();
-            let all_responded = voters.iter().all(|id| *id == self.id || responses.contains_key(id));
+            let recovering = ids().filter(|id| is_recovering(*id)).count();
+            let all_responded = ids().all(|id| id == self.id || responses.contains_key(&id));
             if recovering < quorum || !all_responded {
                 return VoteResult::Pending;
             }
             result = VoteResult::Lossy;
         }
-        let log = &self.raft.raft.raft_log;
-        let last_id = super::LogId { term: log.last_term(), index: log.last_index() };
+        let last_id = self.last_log_id();
         if result == VoteResult::Lossy {
             let newer_log_exists = responses.values().any(|status| status.last_id > last_id);
             // A witness cannot send a snapshot, so some other member's log must reach the start of its own.
@@ -128,8 +139,8 @@ impl RaftGroup {
 
     /// Ends recovery for a newly elected leader and returns the election event.
     pub(super) fn on_elected(&mut self) -> GroupEvent {
-        let term = self.raft.raft.term;
+        let term = self.term();
         self.recovery = None;
-        GroupEvent::Elected { term, may_have_lost_writes: self.tally.lossy_term == term }
+        GroupEvent::Elected { term, may_have_lost_writes: self.tally.lossy_term == Some(term) }
     }
 }

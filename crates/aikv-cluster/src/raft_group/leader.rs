@@ -3,6 +3,7 @@
 use super::backpressure::FailoverCandidate;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
+use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
@@ -11,21 +12,22 @@ const MEMBERSHIP_CHECK_TICKS: u64 = 5;
 
 /// State that exists only while this member is the leader of one term.
 pub struct LeaderState {
-    pub term: u64,
+    pub term: Term,
     /// Index of the no-op entry that this leader appended on election. All earlier entries are from older
     /// terms.
-    pub first_index: u64,
+    pub first_index: LogIndex,
     /// The tick at which this member was elected.
     elected_tick: u64,
-    /// Send time of the newest heartbeat round that a quorum acknowledged, or 0 if there is none.
-    pub lease_start_us: u64,
+    /// Send time of the newest heartbeat round that a quorum acknowledged.
+    pub lease_start_us: Option<u64>,
     /// Send time of the newest heartbeat round.
     pub round_sent_us: u64,
     /// The commit index that was last broadcast on a tick.
-    broadcast_commit: u64,
-    /// The commit index at the previous and at the latest heartbeat. 0 until an entry of this term is
-    /// committed.
-    pub recent_commits: (u64, u64),
+    broadcast_commit: LogIndex,
+    /// The commit index at the latest heartbeat. `None` until an entry of this term is committed.
+    latest_heartbeat_commit: Option<LogIndex>,
+    /// The value of `latest_heartbeat_commit` one heartbeat earlier.
+    pub previous_heartbeat_commit: Option<LogIndex>,
     /// The leadership transfer in progress.
     pub transfer: Option<LeaderTransfer>,
     /// Number of automatic transfers attempted, used to rotate through the candidates.
@@ -37,18 +39,32 @@ pub struct LeaderState {
 /// A leadership transfer in progress (Raft dissertation, section 3.10).
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderTransfer {
-    pub to: u64,
+    pub to: MemberId,
     /// The tick at which the transfer times out.
     pub deadline_tick: u64,
     /// The state machine is paused, and all of its writes are in the log.
     pub paused: bool,
 }
 
+/// Whether the leader counts itself toward a quorum.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SelfVote {
+    Counted,
+    Excluded,
+}
+
+/// Another voter that may become primary. The derived order compares the match index first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Successor {
+    pub match_index: LogIndex,
+    pub id: MemberId,
+}
+
 impl RaftGroup {
     /// Detects that leadership was won or lost. Must run after every `step` and `tick` of `raft`, so that no
     /// role change is missed.
     pub(super) fn check_role_change(&mut self, out: &mut GroupReady) {
-        let (is_leader, term) = (self.raft.raft.state == StateRole::Leader, self.raft.raft.term);
+        let (is_leader, term) = (self.raft.raft.state == StateRole::Leader, self.term());
         if let Some(leader_state) = &self.leader_state
             && (!is_leader || leader_state.term != term)
         {
@@ -58,23 +74,19 @@ impl RaftGroup {
             self.apply_state.step_down(out);
         }
         if is_leader && self.leader_state.is_none() {
-            let first_index = self.raft.raft.raft_log.last_index();
-            let (elected_tick, recent_commits, transfer, failover_candidates) =
-                (self.ticks, (0, 0), None, Vec::new());
-            let (lease_start_us, round_sent_us, broadcast_commit, transfer_attempts) = (0, 0, 0, 0);
-            let leader_state = LeaderState {
+            self.leader_state = Some(LeaderState {
                 term,
-                first_index,
-                elected_tick,
-                lease_start_us,
-                round_sent_us,
-                broadcast_commit,
-                recent_commits,
-                transfer,
-                transfer_attempts,
-                failover_candidates,
-            };
-            self.leader_state = Some(leader_state);
+                first_index: self.last_index(),
+                elected_tick: self.ticks,
+                lease_start_us: None,
+                round_sent_us: 0,
+                broadcast_commit: LogIndex::ZERO,
+                latest_heartbeat_commit: None,
+                previous_heartbeat_commit: None,
+                transfer: None,
+                transfer_attempts: 0,
+                failover_candidates: Vec::new(),
+            });
             let event = self.on_elected();
             out.events.push(event);
         }
@@ -83,7 +95,7 @@ impl RaftGroup {
     /// Becomes a follower in the current term.
     pub(super) fn step_down(&mut self, out: &mut GroupReady) {
         let term = self.raft.raft.term;
-        self.raft.raft.become_follower(term, 0);
+        self.raft.raft.become_follower(term, raft::INVALID_ID);
         self.check_role_change(out);
     }
 
@@ -98,14 +110,13 @@ impl RaftGroup {
             self.raft.ping();
         }
         if self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
-            leader_state.recent_commits = (
-                leader_state.recent_commits.1,
-                if committed >= leader_state.first_index { committed } else { 0 },
-            );
+            leader_state.previous_heartbeat_commit = leader_state.latest_heartbeat_commit;
+            leader_state.latest_heartbeat_commit =
+                (committed >= leader_state.first_index).then_some(committed);
             self.start_lease_round(now_us);
             self.min_snapshot_index = self
                 .min_snapshot_index
-                .max(self.membership.min_snapshot_index((self.id, self.durable_snapshot_index)));
+                .max(self.membership.min_snapshot_index(self.id, self.durable_snapshot_index));
             self.update_failover_candidates();
         }
         if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
@@ -119,22 +130,25 @@ impl RaftGroup {
 
     /// Returns true if a quorum responded within the election timeout (Raft dissertation, section 6.2).
     fn has_quorum(&self) -> bool {
-        self.is_quorum_reachable(true)
+        self.is_quorum_reachable(SelfVote::Counted)
     }
 
     /// Returns true if the other reachable voters could elect a leader without this member's vote.
     pub(super) fn has_quorum_without_self(&self) -> bool {
-        self.is_quorum_reachable(false)
+        self.is_quorum_reachable(SelfVote::Excluded)
     }
 
     /// Returns true if the voters seen within the election timeout form a quorum. During joint consensus,
     /// both configurations must have one.
-    fn is_quorum_reachable(&self, include_self: bool) -> bool {
+    fn is_quorum_reachable(&self, self_vote: SelfVote) -> bool {
         let Some(leader_state) = &self.leader_state else { return false };
         let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
         let seen_recently =
-            |id: u64| self.membership.last_seen_tick(id).max(leader_state.elected_tick) >= since;
-        let is_reachable = |id: &&u64| if **id == self.id { include_self } else { seen_recently(**id) };
+            |id: MemberId| self.membership.last_seen_tick(id).max(leader_state.elected_tick) >= since;
+        let is_reachable = |id: &&u64| {
+            let id = MemberId(**id);
+            if id == self.id { self_vote == SelfVote::Counted } else { seen_recently(id) }
+        };
         let conf_state = self.membership.current();
         let configs = [&conf_state.voters, &conf_state.voters_outgoing];
         configs.iter().all(|ids| ids.is_empty() || ids.iter().filter(is_reachable).count() > ids.len() / 2)
@@ -143,22 +157,30 @@ impl RaftGroup {
     /// Steps down after losing contact with the quorum. The partition may be one-way, with this leader's
     /// heartbeats still suppressing elections, so it also sends `MsgTimeoutNow` to the best successor.
     fn step_down_without_quorum(&mut self, out: &mut GroupReady) {
-        if let Some((_, to)) = self.successors().first() {
-            let (msg_type, term) = (MessageType::MsgTimeoutNow, self.term());
-            let message = Message { msg_type, to: *to, from: self.id, term, ..Message::default() };
+        if let Some(successor) = self.successors().first() {
+            let message = Message {
+                msg_type: MessageType::MsgTimeoutNow,
+                to: successor.id.0,
+                from: self.id.0,
+                term: self.term().0,
+                ..Message::default()
+            };
             out.messages.push(self.envelope(message));
         }
         self.step_down(out);
     }
 
-    /// Returns `(match_index, member_id)` of the other voters that may become primary, most up to date first.
-    pub(super) fn successors(&self) -> Vec<(u64, u64)> {
-        let voters = &self.membership.current().voters;
-        let may_be_primary = |id: u64| !self.membership.is_witness(id) && !self.membership.is_no_failover(id);
-        let is_eligible = |id: &u64| *id != self.id && voters.contains(id) && may_be_primary(*id);
-        let candidates = self.raft.raft.prs().iter().filter(|(id, _)| is_eligible(id));
-        let mut candidates: Vec<(u64, u64)> =
-            candidates.map(|(id, progress)| (progress.matched, *id)).collect();
+    /// Returns the other voters that may become primary, most up to date first.
+    pub(super) fn successors(&self) -> Vec<Successor> {
+        let may_be_primary =
+            |id: MemberId| !self.membership.is_witness(id) && !self.membership.is_no_failover(id);
+        let is_eligible = |id: MemberId| id != self.id && self.membership.is_voter(id) && may_be_primary(id);
+        let members =
+            self.raft.raft.prs().iter().map(|(id, progress)| Successor {
+                match_index: LogIndex(progress.matched),
+                id: MemberId(*id),
+            });
+        let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();
         candidates.sort_unstable_by(|a, b| b.cmp(a));
         candidates
     }
@@ -170,19 +192,19 @@ impl RaftGroup {
     ///
     /// Does nothing if this member is not the leader, a transfer is in progress, or the election would need a
     /// vote that this member's stalled disk cannot persist.
-    pub fn transfer_leadership(&mut self, to: u64, out: &mut GroupReady) {
+    pub fn transfer_leadership(&mut self, to: MemberId, out: &mut GroupReady) {
         if self.is_disk_stalled() && !self.has_quorum_without_self() {
             return;
         }
         let deadline_tick = self.ticks + self.config.election_ticks as u64;
-        let (id, is_voter) = (self.id, self.membership.current().voters.contains(&to));
+        let (id, is_voter) = (self.id, self.membership.is_voter(to));
         if let Some(leader_state) = &mut self.leader_state
             && leader_state.transfer.is_none()
             && is_voter
             && to != id
         {
             if self.kind == MemberKind::Meta {
-                return self.raft.transfer_leader(to);
+                return self.raft.transfer_leader(to.0);
             }
             if !self.apply_state.is_primary() {
                 return self.transfer_without_pause(to);
@@ -194,19 +216,19 @@ impl RaftGroup {
     }
 
     /// Transfers leadership without pausing the state machine, because this leader is not serving.
-    fn transfer_without_pause(&mut self, to: u64) {
+    fn transfer_without_pause(&mut self, to: MemberId) {
         let deadline_tick = self.ticks + self.config.election_ticks as u64;
         if let Some(leader_state) = self.leader_state.as_mut().filter(|_| self.kind == MemberKind::Data) {
             // This leader may start serving before the transfer completes, and must not use a lease then.
-            self.no_lease_term = leader_state.term;
+            self.no_lease_term = Some(leader_state.term);
             leader_state.transfer = Some(LeaderTransfer { to, deadline_tick, paused: true });
         }
-        self.raft.transfer_leader(to);
+        self.raft.transfer_leader(to.0);
     }
 
     /// Starts the Raft leadership transfer, now that the state machine is paused and all its writes are in
     /// the log.
-    pub(super) fn on_paused(&mut self, term: u64) {
+    pub(super) fn on_paused(&mut self, term: Term) {
         let Some(leader_state) = self.leader_state.as_mut().filter(|leader_state| leader_state.term == term)
         else {
             return;
@@ -214,9 +236,9 @@ impl RaftGroup {
         if let Some(transfer) = &mut leader_state.transfer {
             transfer.paused = true;
             if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
-                self.no_lease_term = term;
+                self.no_lease_term = Some(term);
             }
-            self.raft.transfer_leader(transfer.to);
+            self.raft.transfer_leader(transfer.to.0);
         }
     }
 
@@ -248,12 +270,13 @@ impl RaftGroup {
             return;
         }
         let mut candidates = self.successors();
-        candidates
-            .retain(|(_, id)| self.raft.raft.prs().get(*id).is_some_and(|progress| progress.recent_active));
+        candidates.retain(|candidate| {
+            self.raft.raft.prs().get(candidate.id.0).is_some_and(|progress| progress.recent_active)
+        });
         if let Some(leader_state) = &mut self.leader_state
             && !candidates.is_empty()
         {
-            let (_, to) = candidates[leader_state.transfer_attempts % candidates.len()];
+            let to = candidates[leader_state.transfer_attempts % candidates.len()].id;
             leader_state.transfer_attempts += 1;
             self.transfer_without_pause(to);
         }
@@ -269,7 +292,7 @@ impl RaftGroup {
     /// Starts an election now, if this member is a voter and is able to.
     pub fn campaign(&mut self) {
         // `raft` would let a member with an empty configuration win without any votes.
-        if self.membership.current().voters.contains(&self.id) && !self.is_unpersisted_sole_voter() {
+        if self.is_voter() && !self.is_unpersisted_sole_voter() {
             // If `raft` rejects the campaign, there is nothing else to do.
             let _ignored = self.raft.campaign();
         }

@@ -3,6 +3,7 @@
 
 use super::RaftGroup;
 use super::safety_rules::SafetyRule;
+use crate::ids::Term;
 
 impl RaftGroup {
     /// Starts a heartbeat round whose acknowledgment by a quorum will extend the lease.
@@ -11,7 +12,7 @@ impl RaftGroup {
         // The send time is the ReadIndex context, so it must be unique.
         leader_state.round_sent_us = now_us.max(leader_state.round_sent_us + 1);
         let mut context = leader_state.round_sent_us.to_le_bytes().to_vec();
-        context.extend(leader_state.term.to_le_bytes());
+        context.extend(leader_state.term.0.to_le_bytes());
         self.raft.read_index(context);
     }
 
@@ -24,12 +25,12 @@ impl RaftGroup {
             Some(u64::from_le_bytes(bytes.try_into().ok()?))
         };
         if let (Some(round_sent_us), Some(term), Some(leader_state)) =
-            (read_u64(0), read_u64(8), &mut self.leader_state)
+            (read_u64(0), read_u64(8).map(Term), &mut self.leader_state)
             && term == leader_state.term
         {
             let start_us =
                 if self.rules.is_enabled(SafetyRule::LeaseFromSendTime) { round_sent_us } else { now_us };
-            leader_state.lease_start_us = leader_state.lease_start_us.max(start_us);
+            leader_state.lease_start_us = leader_state.lease_start_us.max(Some(start_us));
         }
     }
 
@@ -37,19 +38,14 @@ impl RaftGroup {
     /// reads need no quorum.
     ///
     /// The lease starts when the last quorum-acknowledged heartbeat was sent and lasts one tick less than the
-    /// election timeout, minus 6% for clock drift (Raft dissertation, section 6.4.1). Returns 0 if this
+    /// election timeout, minus 6% for clock drift (Raft dissertation, section 6.4.1). Returns `None` if this
     /// member is not serving as primary, has no such heartbeat, or tried a leadership transfer in this term.
-    pub fn lease_expiry_us(&self) -> u64 {
+    pub fn lease_expiry_us(&self) -> Option<u64> {
         let lease_us = (self.config.election_ticks as u64 - 1) * self.config.tick_us * 94 / 100;
-        match &self.leader_state {
-            Some(leader_state)
-                if self.apply_state.is_primary()
-                    && leader_state.lease_start_us > 0
-                    && leader_state.term != self.no_lease_term =>
-            {
-                leader_state.lease_start_us + lease_us
-            }
-            _ => 0,
+        let leader_state = self.leader_state.as_ref()?;
+        if !self.apply_state.is_primary() || self.no_lease_term == Some(leader_state.term) {
+            return None;
         }
+        Some(leader_state.lease_start_us? + lease_us)
     }
 }

@@ -7,6 +7,7 @@
 
 use super::safety_rules::SafetyRule;
 use super::{GroupReady, MessageBody, RaftGroup, SenderStatus};
+use crate::ids::{LogIndex, MemberId};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,31 +16,35 @@ const MAX_PROMOTION_LAG: u64 = 5;
 
 /// Returns true if `matched` is within [`MAX_PROMOTION_LAG`] of `last`. A member with an empty log never
 /// qualifies, however short the leader's log is, because it still needs a snapshot.
-fn is_caught_up(matched: u64, last: u64) -> bool {
-    matched > 0 && matched + MAX_PROMOTION_LAG >= last
+fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
+    matched > LogIndex::ZERO && matched + MAX_PROMOTION_LAG >= last
 }
 
-/// The membership that a group should have according to the topology. All values are member IDs.
+/// Converts a list of a `ConfState`.
+fn member_ids(ids: &[u64]) -> impl Iterator<Item = MemberId> + '_ {
+    ids.iter().copied().map(MemberId)
+}
+
+/// The membership that a group should have according to the topology.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredMembership {
     /// Voters that hold the data.
-    pub data_voters: BTreeSet<u64>,
+    pub data_voters: BTreeSet<MemberId>,
     /// Voters that store only the log.
-    pub witnesses: BTreeSet<u64>,
+    pub witnesses: BTreeSet<MemberId>,
     /// Members that hold the data but do not vote.
-    pub learners: BTreeSet<u64>,
+    pub learners: BTreeSet<MemberId>,
     /// The topology is about to assign a witness. Until then, no member is removed and a sole voter stays the
     /// only one.
     pub witness_pending: bool,
     /// Members that become primary only on `CLUSTER FAILOVER`.
-    pub no_failover: BTreeSet<u64>,
+    pub no_failover: BTreeSet<MemberId>,
 }
 
 /// The leader's view of another data member, used for `INFO replication` and `WAIT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
-    /// The member ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The replication offset that the member has acknowledged, or `None` if this primary has not written
     /// anything.
     pub acked_offset: Option<u64>,
@@ -51,43 +56,47 @@ pub struct Follower {
 
 impl DesiredMembership {
     /// Returns all voters: data voters and witnesses.
-    pub fn voters(&self) -> BTreeSet<u64> {
+    pub fn voters(&self) -> BTreeSet<MemberId> {
         self.data_voters.union(&self.witnesses).copied().collect()
     }
+}
+
+/// The configuration change at `index` becomes durable when the batch `ready_number` is written.
+struct PendingConfChange {
+    ready_number: u64,
+    index: LogIndex,
 }
 
 /// A group's current, recent and desired membership, and what the leader knows about each member.
 pub struct Membership {
     /// The configurations since the newest snapshot, each with the index at which it took effect. Never
     /// empty.
-    history: VecDeque<(u64, ConfState)>,
+    history: VecDeque<(LogIndex, ConfState)>,
     /// Index of the newest configuration change that is durably committed here.
-    pub durable_conf_index: u64,
-    /// `(ready_number, conf_index)` of changes that become durable when that batch is written.
-    pending_durable: VecDeque<(u64, u64)>,
+    pub durable_conf_index: LogIndex,
+    /// Configuration changes that are committed but not yet durable.
+    pending_durable: VecDeque<PendingConfChange>,
     /// The latest status that each member sent while this member was the leader.
-    statuses: BTreeMap<u64, SenderStatus>,
+    statuses: BTreeMap<MemberId, SenderStatus>,
     /// The tick at which that status arrived.
-    last_seen: BTreeMap<u64, u64>,
+    last_seen: BTreeMap<MemberId, u64>,
     desired: DesiredMembership,
 }
 
 impl Membership {
-    pub fn new(index: u64, conf_state: ConfState) -> Membership {
-        let (history, pending_durable) = (VecDeque::from([(index, conf_state)]), VecDeque::new());
-        let (statuses, last_seen) = (BTreeMap::new(), BTreeMap::new());
+    pub fn new(index: LogIndex, conf_state: ConfState) -> Membership {
         Membership {
-            history,
+            history: VecDeque::from([(index, conf_state)]),
             durable_conf_index: index,
-            pending_durable,
-            statuses,
-            last_seen,
+            pending_durable: VecDeque::new(),
+            statuses: BTreeMap::new(),
+            last_seen: BTreeMap::new(),
             desired: DesiredMembership::default(),
         }
     }
 
     /// Resets the membership to that of an installed snapshot. The desired membership is kept.
-    pub fn reset(&mut self, index: u64, conf_state: ConfState) {
+    pub fn reset(&mut self, index: LogIndex, conf_state: ConfState) {
         let desired = std::mem::take(&mut self.desired);
         *self = Membership { desired, ..Membership::new(index, conf_state) };
     }
@@ -98,93 +107,110 @@ impl Membership {
     }
 
     /// Returns the configuration in effect at `index`.
-    pub fn at_index(&self, index: u64) -> &ConfState {
+    pub fn at_index(&self, index: LogIndex) -> &ConfState {
         let found = self.history.iter().rev().find(|(from, _)| *from <= index);
         &found.unwrap_or(&self.history[0]).1
     }
 
     /// Returns the index of the last configuration change.
-    pub fn last_change_index(&self) -> u64 {
+    pub fn last_change_index(&self) -> LogIndex {
         self.history.back().expect("the history is never empty").0
     }
 
     /// Records that the last configuration change becomes durable with the batch `ready_number`.
     pub fn mark_durable_after(&mut self, ready_number: u64) {
-        self.pending_durable.push_back((ready_number, self.last_change_index()));
+        self.pending_durable.push_back(PendingConfChange { ready_number, index: self.last_change_index() });
     }
 
     pub fn on_persisted(&mut self, ready_number: u64) {
-        while self.pending_durable.front().is_some_and(|(batch_number, _)| *batch_number <= ready_number) {
-            self.durable_conf_index = self.pending_durable.pop_front().map_or(0, |(_, index)| index);
+        while let Some(change) = self.pending_durable.front()
+            && change.ready_number <= ready_number
+        {
+            self.durable_conf_index = change.index;
+            self.pending_durable.pop_front();
         }
     }
 
-    pub fn push_change(&mut self, index: u64, conf_state: ConfState) {
+    pub fn push_change(&mut self, index: LogIndex, conf_state: ConfState) {
         self.history.push_back((index, conf_state));
     }
 
     /// Discards the configurations that were superseded at or before `index`.
-    pub fn compact(&mut self, index: u64) {
+    pub fn compact(&mut self, index: LogIndex) {
         while self.history.get(1).is_some_and(|(from, _)| *from <= index) {
             self.history.pop_front();
         }
     }
 
     /// Returns all members, including learners and outgoing voters.
-    pub fn all_ids(&self) -> BTreeSet<u64> {
+    pub fn all_ids(&self) -> BTreeSet<MemberId> {
         let current = self.current();
         [&current.voters, &current.learners, &current.voters_outgoing, &current.learners_next]
             .into_iter()
             .flatten()
             .copied()
+            .map(MemberId)
             .collect()
     }
 
-    pub fn contains(&self, id: u64) -> bool {
+    pub fn contains(&self, id: MemberId) -> bool {
         self.all_ids().contains(&id)
     }
 
-    pub fn is_no_failover(&self, id: u64) -> bool {
+    pub fn is_voter(&self, id: MemberId) -> bool {
+        self.current().voters.contains(&id.0)
+    }
+
+    fn is_learner(&self, id: MemberId) -> bool {
+        self.current().learners.contains(&id.0)
+    }
+
+    pub fn is_no_failover(&self, id: MemberId) -> bool {
         self.desired.no_failover.contains(&id)
     }
 
-    pub fn is_witness(&self, id: u64) -> bool {
+    pub fn is_witness(&self, id: MemberId) -> bool {
         self.desired.witnesses.contains(&id)
     }
 
-    pub fn record_status(&mut self, id: u64, status: SenderStatus, tick: u64) {
+    pub fn record_status(&mut self, id: MemberId, status: SenderStatus, tick: u64) {
         self.statuses.insert(id, status);
         self.last_seen.insert(id, tick);
     }
 
     /// Returns the tick of the last message that this member, as leader, received from `id`, or 0 if there
     /// was none.
-    pub fn last_seen_tick(&self, id: u64) -> u64 {
+    pub fn last_seen_tick(&self, id: MemberId) -> u64 {
         self.last_seen.get(&id).copied().unwrap_or(0)
     }
 
-    /// Returns the lowest snapshot index among the data members. `leader` is this member's ID and snapshot
-    /// index.
-    pub fn min_snapshot_index(&self, leader: (u64, u64)) -> u64 {
-        let snapshot_index = |id: u64| {
-            if id == leader.0 {
-                leader.1
+    /// Returns the lowest snapshot index among the data members. `leader_index` is that of the leader
+    /// itself, which sends no status.
+    pub fn min_snapshot_index(&self, leader: MemberId, leader_index: LogIndex) -> LogIndex {
+        let snapshot_index = |id: MemberId| {
+            if id == leader {
+                leader_index
             } else {
-                self.statuses.get(&id).map_or(0, |status| status.snapshot_index)
+                self.statuses.get(&id).map_or(LogIndex::ZERO, |status| status.snapshot_index)
             }
         };
-        self.all_ids().into_iter().filter(|id| !self.is_witness(*id)).map(snapshot_index).min().unwrap_or(0)
+        self.all_ids()
+            .into_iter()
+            .filter(|id| !self.is_witness(*id))
+            .map(snapshot_index)
+            .min()
+            .unwrap_or_default()
     }
 
     /// Returns true if joint consensus has ended and all voters other than `except` have durably committed
     /// the current configuration.
-    fn is_durable_on_all_voters(&self, except: u64) -> bool {
+    fn is_durable_on_all_voters(&self, except: MemberId) -> bool {
         let current = self.current();
-        let has_committed = |id: &u64| {
-            *id == except
-                || self.statuses.get(id).is_some_and(|status| status.conf_index >= self.last_change_index())
+        let has_committed = |id: MemberId| {
+            id == except
+                || self.statuses.get(&id).is_some_and(|status| status.conf_index >= self.last_change_index())
         };
-        current.voters_outgoing.is_empty() && current.voters.iter().all(has_committed)
+        current.voters_outgoing.is_empty() && member_ids(&current.voters).all(has_committed)
     }
 }
 
@@ -197,7 +223,7 @@ impl RaftGroup {
     /// Returns true if the current configuration equals the desired one.
     pub fn has_desired_membership(&self) -> bool {
         let current = self.membership.current();
-        let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<u64>>();
+        let set = |ids: &[u64]| member_ids(ids).collect::<BTreeSet<MemberId>>();
         let desired = &self.membership.desired;
         let same = set(&current.voters) == desired.voters() && set(&current.learners) == desired.learners;
         same && current.voters_outgoing.is_empty()
@@ -205,7 +231,7 @@ impl RaftGroup {
 
     /// Returns true if this member is a voter in the current configuration.
     pub fn is_voter(&self) -> bool {
-        self.membership.current().voters.contains(&self.id)
+        self.membership.is_voter(self.id)
     }
 
     /// Returns the progress of the other data members. The result is empty unless this member is the leader.
@@ -216,14 +242,14 @@ impl RaftGroup {
         // Under load, a healthy follower may lag by thousands of entries. Count it as caught up if it has
         // everything that was committed at the previous heartbeat.
         let recent_commit =
-            self.leader_state.as_ref().map_or(0, |leader_state| leader_state.recent_commits.0);
+            self.leader_state.as_ref().and_then(|leader_state| leader_state.previous_heartbeat_commit);
         let is_up_to_date = |matched| {
-            is_caught_up(matched, self.applied_index) || (recent_commit > 0 && matched >= recent_commit)
+            is_caught_up(matched, self.applied_index) || recent_commit.is_some_and(|commit| matched >= commit)
         };
-        let follower = |id: u64| {
-            let matched = self.raft.raft.prs().get(id)?.matched;
+        let follower = |id: MemberId| {
+            let matched = self.match_index(id)?;
             let last_seen = self.membership.last_seen.get(&id)?;
-            let is_online = self.membership.current().voters.contains(&id) && is_up_to_date(matched);
+            let is_online = self.membership.is_voter(id) && is_up_to_date(matched);
             let idle_us = (self.ticks - last_seen) * self.config.tick_us;
             Some(Follower { id, acked_offset: self.apply_state.offset_at(matched), is_online, idle_us })
         };
@@ -232,8 +258,8 @@ impl RaftGroup {
     }
 
     /// Returns true if the member has acknowledged the log up to `index` to this leader.
-    pub fn has_replicated(&self, id: u64, index: u64) -> bool {
-        self.raft.raft.prs().get(id).is_some_and(|progress| progress.matched >= index)
+    pub fn has_replicated(&self, id: MemberId, index: LogIndex) -> bool {
+        self.match_index(id).is_some_and(|matched| matched >= index)
     }
 
     /// Proposes the next configuration change toward the desired membership, if one is possible now.
@@ -252,19 +278,19 @@ impl RaftGroup {
         if !current.voters_outgoing.is_empty() {
             return;
         }
-        let is_new = |id: &&u64| !current.voters.contains(id) && !current.learners.contains(id);
+        let is_new = |id: &&MemberId| !self.membership.is_voter(**id) && !self.membership.is_learner(**id);
         let mut change = ConfChangeV2::default();
-        let mut add = |kind: ConfChangeType, id: u64| {
+        let mut add = |kind: ConfChangeType, id: MemberId| {
             let mut single = ConfChangeSingle::default();
             single.set_change_type(kind);
-            single.node_id = id;
+            single.node_id = id.0;
             change.changes.push(single);
         };
         if let Some(id) = desired_voters.iter().chain(learners).find(is_new) {
             add(ConfChangeType::AddLearnerNode, *id);
         } else {
-            let mut to_promote: Vec<u64> =
-                desired_voters.iter().filter(|id| !current.voters.contains(id)).copied().collect();
+            let mut to_promote: Vec<MemberId> =
+                desired_voters.iter().filter(|id| !self.membership.is_voter(**id)).copied().collect();
             let expected = to_promote.len();
             to_promote.retain(|id| self.can_promote(*id));
             let all_ready = to_promote.len() == expected;
@@ -278,15 +304,14 @@ impl RaftGroup {
             to_promote.iter().for_each(|id| add(ConfChangeType::AddNode, *id));
             // Remove members only after all new voters are ready. The leader never removes itself; it
             // transfers leadership first.
-            let is_unwanted = |id: &&u64| !desired_voters.contains(id) && **id != self.id;
+            let is_unwanted = |id: &MemberId| !desired_voters.contains(id) && *id != self.id;
             let may_remove = all_ready && !self.membership.desired.witness_pending;
-            for id in
-                current.voters.iter().chain(&current.learners).filter(is_unwanted).filter(|_| may_remove)
-            {
-                match (learners.contains(id), current.voters.contains(id)) {
-                    (true, true) => add(ConfChangeType::AddLearnerNode, *id),
-                    (true, false) => {}
-                    (false, _) => add(ConfChangeType::RemoveNode, *id),
+            let members = member_ids(&current.voters).chain(member_ids(&current.learners));
+            for id in members.filter(is_unwanted).filter(|_| may_remove) {
+                if !learners.contains(&id) {
+                    add(ConfChangeType::RemoveNode, id);
+                } else if self.membership.is_voter(id) {
+                    add(ConfChangeType::AddLearnerNode, id);
                 }
             }
         }
@@ -295,7 +320,7 @@ impl RaftGroup {
         }
         if change.changes.is_empty() {
             let successor =
-                self.membership.desired.data_voters.iter().find(|id| current.voters.contains(id)).copied();
+                self.membership.desired.data_voters.iter().find(|id| self.membership.is_voter(**id)).copied();
             return successor.into_iter().for_each(|to| self.transfer_leadership(to, out));
         }
         // A dropped proposal is retried on a later tick.
@@ -304,17 +329,17 @@ impl RaftGroup {
 
     /// Returns true if a learner has caught up enough to become a voter. A new witness cannot supply entries
     /// from before it joined, so all data voters must also be up to date and past the start of its log.
-    fn can_promote(&self, id: u64) -> bool {
+    fn can_promote(&self, id: MemberId) -> bool {
         let committed = self.commit_index();
-        let matched = |id: u64| self.raft.raft.prs().get(id).map_or(0, |progress| progress.matched);
-        let is_up_to_date = |id: u64| is_caught_up(matched(id), committed);
+        let matched = |id: MemberId| self.match_index(id).unwrap_or_default();
+        let is_up_to_date = |id: MemberId| is_caught_up(matched(id), committed);
         let desired = &self.membership.desired;
-        let voters = &self.membership.current().voters;
-        let witness_start =
-            self.membership.statuses.get(&id).map_or(u64::MAX, |status| status.snapshot_index);
-        let is_sole_voter = voters.len() == 1;
-        let is_independent = |id: &u64| {
-            is_up_to_date(*id) && (voters.contains(id) || (is_sole_voter && matched(*id) >= witness_start))
+
+        let witness_start = self.membership.statuses.get(&id).map(|status| status.snapshot_index);
+        let is_sole_voter = self.membership.current().voters.len() == 1;
+        let is_independent = |id: &MemberId| {
+            let is_past_start = witness_start.is_some_and(|start| matched(*id) >= start);
+            is_up_to_date(*id) && (self.membership.is_voter(*id) || (is_sole_voter && is_past_start))
         };
         is_up_to_date(id)
             && (!desired.witnesses.contains(&id) || desired.data_voters.iter().all(is_independent))
@@ -322,7 +347,7 @@ impl RaftGroup {
 
     /// Notifies a removed member that it may shut down, once all remaining voters have durably committed the
     /// removal. Before that, a power loss could revive a configuration that needs its vote.
-    pub(super) fn maybe_notify_removed(&mut self, to: u64, out: &mut GroupReady) {
+    pub(super) fn maybe_notify_removed(&mut self, to: MemberId, out: &mut GroupReady) {
         if self.membership.is_durable_on_all_voters(self.id)
             || !self.rules.is_enabled(SafetyRule::DelayRemoval)
         {

@@ -2,6 +2,7 @@
 //! messages, and adds the sender's log and snapshot indexes.
 
 use super::storage::LogId;
+use crate::ids::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
@@ -13,11 +14,11 @@ pub struct SenderStatus {
     /// The sender may be missing entries that it acknowledged.
     pub lost_tail: bool,
     /// Index of the newest configuration change that the sender has applied and durably committed.
-    pub conf_index: u64,
+    pub conf_index: LogIndex,
     /// Index of the sender's newest durable snapshot.
-    pub snapshot_index: u64,
+    pub snapshot_index: LogIndex,
     /// From a leader, the lowest snapshot index among the data members. Otherwise 0.
-    pub min_snapshot_index: u64,
+    pub min_snapshot_index: LogIndex,
 }
 
 /// The content of a [`RaftMessage`].
@@ -25,16 +26,16 @@ pub struct SenderStatus {
 pub enum MessageBody {
     /// A message of the `raft` crate.
     Raft(Box<Message>),
-    /// `(request_id)`: a recovering member requests the leader's last index. A removed member sends ID 0 to
-    /// learn whether it may shut down.
+    /// A recovering member requests the leader's last index. The field is the request ID. A removed member
+    /// sends ID 0 to learn whether it may shut down.
     RecoveryRequest(u64),
     /// The leader's response, sent after it has reset the member's replication progress.
     RecoveryResponse {
         request_id: u64,
         /// The leader's term.
-        term: u64,
+        term: Term,
         /// The leader's last index. Recovery ends when the member has acknowledged it.
-        last_index: u64,
+        last_index: LogIndex,
     },
     /// The receiver was removed from the group and may delete its log.
     MemberRemoved,
@@ -68,10 +69,9 @@ impl RaftMessage {
 /// A message from one member of a Raft group to another.
 #[derive(Clone, Debug)]
 pub struct RaftMessage {
-    /// Member ID of the sender.
-    pub from: u64,
-    /// Member ID of the receiver.
-    pub to: u64,
+    pub from: MemberId,
+
+    pub to: MemberId,
     pub status: SenderStatus,
     pub body: MessageBody,
 }

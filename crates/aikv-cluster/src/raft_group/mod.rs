@@ -19,12 +19,14 @@ mod backpressure;
 mod election;
 mod leader;
 mod lease;
+mod logger;
 mod membership;
 pub mod message;
 mod recovery;
 pub mod safety_rules;
 pub mod storage;
 
+use crate::ids::{LogIndex, MemberId, Term};
 use aikv_sys::util::rng::Rng;
 use apply::ApplyState;
 pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
@@ -96,8 +98,7 @@ pub const fn request_id_base(incarnation: u64) -> u64 {
 
 /// Parameters for [`RaftGroup::new`].
 pub struct GroupParams {
-    /// The member ID. IDs are never reused, even after a member is removed.
-    pub id: u64,
+    pub id: MemberId,
     pub kind: MemberKind,
     /// The log as recovered from disk.
     pub log: MemberLog,
@@ -126,14 +127,14 @@ pub struct GroupReady {
 pub enum GroupEvent {
     /// This member won an election.
     Elected {
-        term: u64,
+        term: Term,
         /// A majority of the voters had lost their unsynced WAL tails, so acknowledged writes may be missing.
         may_have_lost_writes: bool,
     },
     /// This member is no longer the leader.
     SteppedDown {
         /// The term in which it was the leader.
-        term: u64,
+        term: Term,
     },
     /// This member was removed, and all remaining voters have persisted the removal. Its files can be
     /// deleted.
@@ -143,7 +144,7 @@ pub enum GroupEvent {
 /// This node's member of one Raft group: a `raft::RawNode` plus the extensions listed in the module
 /// documentation.
 pub struct RaftGroup {
-    id: u64,
+    id: MemberId,
     kind: MemberKind,
     raft: RawNode<storage::RaftStorage>,
     config: RaftConfig,
@@ -152,11 +153,11 @@ pub struct RaftGroup {
     membership: Membership,
     apply_state: ApplyState,
     /// Index of the last committed entry taken from `raft`. The state machine may lag; see [`ApplyState`].
-    applied_index: u64,
+    applied_index: LogIndex,
     /// `Some` while this member is the leader.
     leader_state: Option<LeaderState>,
     /// The last term in which a leadership transfer was attempted. No lease is valid in that term.
-    no_lease_term: u64,
+    no_lease_term: Option<Term>,
     /// Remaining ticks during which vote requests are ignored, to honor a lease granted before a restart.
     vote_blackout_ticks: usize,
     /// `Some` while this member may be missing entries that it acknowledged.
@@ -166,14 +167,12 @@ pub struct RaftGroup {
     /// ID of the latest recovery request.
     recovery_request_id: u64,
     tally: VoteTally,
-    /// The term and role for which the election timeout was drawn, and that timeout in ticks, without the
-    /// extra delay for a member that cannot serve.
-    election_timeout: (u64, StateRole, usize),
+    election_timeout: ElectionTimeout,
     /// The lowest snapshot index among the data members, as computed by the leader. A witness may compact its
     /// log up to this index.
-    min_snapshot_index: u64,
+    min_snapshot_index: LogIndex,
     /// Index of the newest snapshot that is known to be durable.
-    durable_snapshot_index: u64,
+    durable_snapshot_index: LogIndex,
     /// The WAL batch being waited for. While this is `Some`, the disk stall timer runs.
     pending_write: Option<PendingWrite>,
     /// The tick at which the disk counts as stalled unless it completes a write.
@@ -184,30 +183,38 @@ pub struct RaftGroup {
     ticks: u64,
 }
 
+/// A randomized election timeout, with the term and role for which it was drawn.
+struct ElectionTimeout {
+    term: Term,
+    role: StateRole,
+    /// Excludes the extra delay for a member that cannot serve.
+    ticks: usize,
+}
+
 /// Once the batch `ready_number` is persisted, the snapshot at `snapshot_index` is durable too, because the
 /// WAL writes batches in order.
 struct PendingWrite {
     ready_number: u64,
-    snapshot_index: u64,
+    snapshot_index: LogIndex,
 }
 
 impl RaftGroup {
     /// Creates a member from its recovered log.
     pub fn new(params: GroupParams) -> RaftGroup {
-        let GroupParams { id, kind, mut log, incarnation, config: settings, rules, seed } = params;
+        let GroupParams { id, kind, mut log, incarnation, config, rules, seed } = params;
         log.recover(kind);
         let snapshot = Arc::clone(&log.snapshot);
         let lost_tail = log.lost_tail && rules.is_enabled(SafetyRule::RecoverLostTail);
-        let spread = settings.max_election_ticks - settings.election_ticks;
+        let spread = config.max_election_ticks - config.election_ticks;
         let raft_config = Config {
-            id,
-            election_tick: settings.election_ticks,
-            heartbeat_tick: settings.heartbeat_ticks,
-            min_election_tick: settings.election_ticks,
-            max_election_tick: settings.max_election_ticks + spread,
-            applied: snapshot.last_included.index,
-            max_size_per_msg: settings.max_message_bytes,
-            max_inflight_msgs: settings.max_inflight_messages,
+            id: id.0,
+            election_tick: config.election_ticks,
+            heartbeat_tick: config.heartbeat_ticks,
+            min_election_tick: config.election_ticks,
+            max_election_tick: config.max_election_ticks + spread,
+            applied: snapshot.last_included.index.0,
+            max_size_per_msg: config.max_message_bytes,
+            max_inflight_msgs: config.max_inflight_messages,
             check_quorum: true,
             pre_vote: true,
             // In a shard, the next append or heartbeat carries the commit index. Topology changes should take
@@ -215,7 +222,7 @@ impl RaftGroup {
             skip_bcast_commit: kind != MemberKind::Meta,
             ..Config::default()
         };
-        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let logger = logger::raft_logger();
         let raft = RawNode::new(&raft_config, storage::RaftStorage::new(log, kind), &logger)
             .expect("the Raft configuration is valid");
         // Start above the request IDs of earlier incarnations, so that a delayed response cannot match.
@@ -225,21 +232,25 @@ impl RaftGroup {
             id,
             kind,
             raft,
-            config: settings,
+            config,
             rules,
             rng: Rng::from_seed(seed),
             membership: Membership::new(snapshot.last_included.index, snapshot.conf_state.clone()),
             apply_state: ApplyState::new(kind, snapshot.last_included.index),
             applied_index: snapshot.last_included.index,
             leader_state: None,
-            no_lease_term: 0,
-            vote_blackout_ticks: if blackout { settings.election_ticks + 1 } else { 0 },
+            no_lease_term: None,
+            vote_blackout_ticks: if blackout { config.election_ticks + 1 } else { 0 },
             log_conflict: false,
             recovery: lost_tail.then(|| RecoveryState::new(recovery_request_id)),
             recovery_request_id,
             tally: VoteTally::default(),
-            election_timeout: (0, StateRole::Leader, settings.election_ticks),
-            min_snapshot_index: 0,
+            election_timeout: ElectionTimeout {
+                term: Term::default(),
+                role: StateRole::Leader,
+                ticks: config.election_ticks,
+            },
+            min_snapshot_index: LogIndex::ZERO,
             durable_snapshot_index: snapshot.last_included.index,
             pending_write: None,
             disk_stall_tick: 0,
@@ -251,7 +262,7 @@ impl RaftGroup {
 
     // ---- status ----
 
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.id
     }
 
@@ -259,26 +270,27 @@ impl RaftGroup {
         self.kind
     }
 
-    pub fn term(&self) -> u64 {
-        self.raft.raft.term
+    pub fn term(&self) -> Term {
+        Term(self.raft.raft.term)
     }
 
-    /// Returns the member ID of the last known leader, or 0 if there is none.
-    pub fn leader_id(&self) -> u64 {
-        self.raft.raft.leader_id
+    /// Returns the member ID of the last known leader, if any.
+    pub fn leader_id(&self) -> Option<MemberId> {
+        MemberId::from_raw(self.raft.raft.leader_id)
     }
 
     /// Returns true if this member is the leader or has had contact with one within the election timeout. The
     /// time check is needed because a learner never campaigns, so it never clears its leader ID.
     pub fn has_leader(&self) -> bool {
         let raft = &self.raft.raft;
-        let in_contact = raft.leader_id != 0 && raft.election_elapsed <= self.config.max_election_ticks;
+        let in_contact =
+            self.leader_id().is_some() && raft.election_elapsed <= self.config.max_election_ticks;
         self.is_leader() || in_contact
     }
 
-    /// Returns the leader's member ID if the leader is in contact, and 0 otherwise.
-    pub fn live_leader_id(&self) -> u64 {
-        if self.has_leader() { self.leader_id() } else { 0 }
+    /// Returns the leader's member ID if the leader is in contact.
+    pub fn live_leader_id(&self) -> Option<MemberId> {
+        self.leader_id().filter(|_| self.has_leader())
     }
 
     /// Returns true if this member is the Raft leader. A leader may not be serving yet; see
@@ -329,7 +341,7 @@ impl RaftGroup {
 
     /// Returns the index at which [`RaftGroup::conf_state`] is valid.
     #[cfg(test)]
-    pub fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> LogIndex {
         self.applied_index
     }
 
@@ -339,8 +351,33 @@ impl RaftGroup {
         self.log_conflict
     }
 
-    pub fn commit_index(&self) -> u64 {
-        self.raft.raft.raft_log.committed
+    /// Returns the highest index that this member knows to be committed.
+    pub fn commit_index(&self) -> LogIndex {
+        LogIndex(self.raft.raft.raft_log.committed)
+    }
+
+    /// Returns the last index of the log, including entries that no [`WalBatch`] contains yet.
+    fn last_index(&self) -> LogIndex {
+        LogIndex(self.raft.raft.raft_log.last_index())
+    }
+
+    fn last_log_id(&self) -> LogId {
+        LogId { term: Term(self.raft.raft.raft_log.last_term()), index: self.last_index() }
+    }
+
+    /// Returns the last index that the WAL has written.
+    fn persisted_index(&self) -> LogIndex {
+        LogIndex(self.raft.raft.raft_log.persisted)
+    }
+
+    /// Returns the applied index as reported to `raft`. See [`RaftGroup::advance_applied`].
+    fn reported_applied_index(&self) -> LogIndex {
+        LogIndex(self.raft.raft.raft_log.applied)
+    }
+
+    /// Returns the last index that a member has acknowledged to this leader, or `None` for a non-member.
+    fn match_index(&self, id: MemberId) -> Option<LogIndex> {
+        self.raft.raft.prs().get(id.0).map(|progress| LogIndex(progress.matched))
     }
 
     // ---- inputs ----
@@ -352,7 +389,7 @@ impl RaftGroup {
         self.send_recovery_requests(out);
         self.randomize_election_timeout();
         self.vote_blackout_ticks = self.vote_blackout_ticks.saturating_sub(1);
-        if self.ticks == 1 && self.membership.current().voters == [self.id] {
+        if self.ticks == 1 && self.membership.current().voters == [self.id.0] {
             // A sole voter need not wait for an election timeout.
             self.campaign();
         }
@@ -372,20 +409,21 @@ impl RaftGroup {
     /// To avoid split votes, each voter draws from the third of the range that its rank selects. Members that
     /// cannot serve, such as witnesses, time out after all others.
     fn randomize_election_timeout(&mut self) {
-        let (term, state) = (self.raft.raft.term, self.raft.raft.state);
-        if (self.election_timeout.0, self.election_timeout.1) != (term, state) {
+        let (term, role) = (self.term(), self.raft.raft.state);
+        if (self.election_timeout.term, self.election_timeout.role) != (term, role) {
             let spread = self.config.max_election_ticks - self.config.election_ticks;
             let third = (spread / 3).max(1);
-            let rank = self.membership.current().voters.iter().filter(|id| **id < self.id).count() % 3;
+            let rank = self.membership.current().voters.iter().filter(|id| **id < self.id.0).count() % 3;
             let offset = rank * third + self.rng.below(third as u64) as usize;
-            self.election_timeout = (term, state, self.config.election_ticks + offset.min(spread - 1));
+            let ticks = self.config.election_ticks + offset.min(spread - 1);
+            self.election_timeout = ElectionTimeout { term, role, ticks };
         }
         self.raft.raft.set_randomized_election_timeout(self.election_timeout_ticks());
     }
 
     fn election_timeout_ticks(&self) -> usize {
         let spread = self.config.max_election_ticks - self.config.election_ticks;
-        self.election_timeout.2 + if self.cannot_serve() { spread } else { 0 }
+        self.election_timeout.ticks + if self.cannot_serve() { spread } else { 0 }
     }
 
     /// Keeps a follower's election timer from firing if the member has `no_failover` set, cannot campaign
@@ -397,7 +435,8 @@ impl RaftGroup {
             || self.is_disk_stalled();
         let (last_tick, raft) = (self.election_timeout_ticks().saturating_sub(1), &mut self.raft.raft);
         if suppress && raft.state == StateRole::Follower && raft.election_elapsed >= last_tick {
-            (raft.election_elapsed, raft.leader_id) = (last_tick.saturating_sub(1), 0);
+            raft.election_elapsed = last_tick.saturating_sub(1);
+            raft.leader_id = 0;
         }
     }
 
@@ -405,7 +444,7 @@ impl RaftGroup {
     /// leader at once, and `raft` asserts that a new leader's log is fully persisted.
     fn is_unpersisted_sole_voter(&self) -> bool {
         let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
-        let is_sole_voter = members.voters == [self.id] && members.voters_outgoing.is_empty();
+        let is_sole_voter = members.voters == [self.id.0] && members.voters_outgoing.is_empty();
         is_sole_voter && log.persisted < log.last_index()
     }
 
@@ -437,12 +476,13 @@ impl RaftGroup {
         use MessageType::{MsgPropose, MsgRequestPreVote, MsgRequestPreVoteResponse};
         use MessageType::{MsgRequestVote, MsgRequestVoteResponse};
         let msg_type = message.get_msg_type();
+        let (from, term) = (MemberId(message.from), Term(message.term));
         let is_vote_request = matches!(msg_type, MsgRequestVote | MsgRequestPreVote);
         if (is_vote_request && self.vote_blackout_ticks > 0) || msg_type == MsgPropose {
             return;
         }
-        if is_vote_request && self.is_leader() && !self.membership.contains(message.from) {
-            return self.maybe_notify_removed(message.from, out);
+        if is_vote_request && self.is_leader() && !self.membership.contains(from) {
+            return self.maybe_notify_removed(from, out);
         }
         if !self.should_accept(&mut message) {
             return;
@@ -455,11 +495,11 @@ impl RaftGroup {
         }
         self.min_snapshot_index = self.min_snapshot_index.max(status.min_snapshot_index);
         if self.is_leader() {
-            self.membership.record_status(message.from, status, self.ticks);
+            self.membership.record_status(from, status, self.ticks);
         }
-        if msg_type == MessageType::MsgHeartbeat && message.term >= self.term() {
+        if msg_type == MessageType::MsgHeartbeat && term >= self.term() {
             // Sample only heartbeats. Appends use the bulk connection and may be arbitrarily old.
-            self.sample_leader_index(message.term, status.last_id.index);
+            self.sample_leader_index(term, status.last_id.index);
         }
         if msg_type == MessageType::MsgAppend && self.is_wal_backlog_full() {
             // Drop the append to bound memory use. The leader will resend it.
@@ -477,20 +517,20 @@ impl RaftGroup {
     /// Returns true if a message from a current leader conflicts with an entry committed here. This is
     /// impossible in standard Raft, and happens here only after an election that lost committed entries.
     fn conflicts_with_committed(&self, message: &Message) -> bool {
-        let (index, term) = match message.get_msg_type() {
-            MessageType::MsgAppend => (message.index, message.log_term),
+        let prev = match message.get_msg_type() {
+            MessageType::MsgAppend => LogId { term: Term(message.log_term), index: LogIndex(message.index) },
             MessageType::MsgSnapshot => {
                 let metadata = message.get_snapshot().get_metadata();
-                (metadata.index, metadata.term)
+                LogId { term: Term(metadata.term), index: LogIndex(metadata.index) }
             }
             _ => return false,
         };
-        let differs = |(index, term): (u64, u64)| {
-            index <= self.commit_index()
-                && self.log().term_of(index).is_some_and(|local_term| local_term != term)
+        let differs = |log_id: LogId| {
+            log_id.index <= self.commit_index()
+                && self.log().term_of(log_id.index).is_some_and(|local_term| local_term != log_id.term)
         };
-        let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
-        message.term >= self.term() && entries.chain([(index, term)]).any(differs)
+        let entries = message.entries.iter().map(LogId::of);
+        Term(message.term) >= self.term() && entries.chain([prev]).any(differs)
     }
 
     fn step_raft(&mut self, message: Message) {
@@ -498,10 +538,9 @@ impl RaftGroup {
         let _ignored = self.raft.step(message);
     }
 
-    /// Reports that the [`WalBatch`] with this ready number was written. 0 is a batch that no `raft::Ready`
-    /// produced.
-    pub fn on_persisted(&mut self, ready_number: u64, out: &mut GroupReady) {
-        if ready_number > 0 {
+    /// Reports that the [`WalBatch`] with this ready number was written.
+    pub fn on_persisted(&mut self, ready_number: Option<u64>, out: &mut GroupReady) {
+        if let Some(ready_number) = ready_number {
             self.raft.on_persist_ready(ready_number);
             self.membership.on_persisted(ready_number);
             if let Some(pending_write) =
@@ -511,9 +550,9 @@ impl RaftGroup {
             }
             self.advance_applied();
             self.check_role_change(out);
+            self.apply_state.on_persisted(ready_number);
         }
         self.reset_disk_stall_timer();
-        self.apply_state.on_persisted(ready_number);
     }
 
     /// Replaces entry payloads on the heap with their memory-mapped copies in the WAL.
@@ -529,9 +568,9 @@ impl RaftGroup {
 
     /// Reports whether a snapshot transfer succeeded. Must be called for every transfer, because the leader
     /// sends that member no entries until then.
-    pub fn report_snapshot(&mut self, to: u64, succeeded: bool) {
+    pub fn report_snapshot(&mut self, to: MemberId, succeeded: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
-        self.raft.report_snapshot(to, if succeeded { Finish } else { Failure });
+        self.raft.report_snapshot(to.0, if succeeded { Finish } else { Failure });
     }
 
     // ---- outputs ----
@@ -556,7 +595,7 @@ impl RaftGroup {
     fn process_one_ready(&mut self, now_us: u64, out: &mut GroupReady) {
         let mut ready = self.raft.ready();
         let ready_number = ready.number();
-        let mut batch = WalBatch { ready_number, ..WalBatch::default() };
+        let mut batch = WalBatch { ready_number: Some(ready_number), ..WalBatch::default() };
         for message in ready.take_messages() {
             out.messages.push(self.envelope(message));
         }
@@ -579,7 +618,8 @@ impl RaftGroup {
                 // Fsync the commit index. A removed member may be deleted only when no power loss can undo
                 // its removal here.
                 self.membership.mark_durable_after(ready_number);
-                (batch.hard_state, batch.must_sync) = (Some(self.raft.raft.hard_state()), true);
+                batch.hard_state = Some(self.raft.raft.hard_state());
+                batch.must_sync = true;
             }
         }
         let is_conf_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
@@ -612,21 +652,19 @@ impl RaftGroup {
 
     /// Advances the applied index of `raft`, which must not exceed the committed or the persisted index.
     fn advance_applied(&mut self) {
-        let log = &self.raft.raft.raft_log;
-        let index = self.applied_index.min(log.persisted).min(log.committed);
-        if index > log.applied {
-            self.raft.advance_apply_to(index);
+        let index = self.applied_index.min(self.persisted_index()).min(self.commit_index());
+        if index > self.reported_applied_index() {
+            self.raft.advance_apply_to(index.0);
         }
     }
 
     fn envelope(&self, message: Message) -> RaftMessage {
-        self.envelope_to(message.to, MessageBody::Raft(Box::new(message)))
+        self.envelope_to(MemberId(message.to), MessageBody::Raft(Box::new(message)))
     }
 
-    fn envelope_to(&self, to: u64, body: MessageBody) -> RaftMessage {
-        let log = &self.raft.raft.raft_log;
+    fn envelope_to(&self, to: MemberId, body: MessageBody) -> RaftMessage {
         let status = SenderStatus {
-            last_id: LogId { term: log.last_term(), index: log.last_index() },
+            last_id: self.last_log_id(),
             lost_tail: self.log().lost_tail,
             conf_index: self.membership.durable_conf_index,
             // A witness has no data. It reports the index up to which it may be unable to supply entries.
@@ -635,7 +673,7 @@ impl RaftGroup {
             } else {
                 self.durable_snapshot_index
             },
-            min_snapshot_index: if self.is_leader() { self.min_snapshot_index } else { 0 },
+            min_snapshot_index: if self.is_leader() { self.min_snapshot_index } else { LogIndex::ZERO },
         };
         RaftMessage { from: self.id, to, status, body }
     }
@@ -648,7 +686,7 @@ impl RaftGroup {
         ready_number: u64,
     ) -> Arc<GroupSnapshot> {
         let metadata = received.get_metadata();
-        let last_included = LogId { term: metadata.term, index: metadata.index };
+        let last_included = LogId { term: Term(metadata.term), index: LogIndex(metadata.index) };
         let conf_state = metadata.get_conf_state().clone();
         self.membership.reset(last_included.index, conf_state.clone());
         let snapshot = Arc::new(GroupSnapshot { last_included, conf_state, data: received.data.clone() });
@@ -670,16 +708,16 @@ impl RaftGroup {
                 parse::<ConfChangeV2>(&entry.data).map(|change| self.raft.apply_conf_change(&change))
             }
         };
-        self.applied_index = entry.index;
+        self.applied_index = LogIndex(entry.index);
         let Some(Ok(members)) = changed else { return false };
-        self.membership.push_change(entry.index, members);
+        self.membership.push_change(LogIndex(entry.index), members);
         true
     }
 
     /// Makes `snapshot` the current snapshot and compacts the log up to `index`, but not past the applied
     /// index.
-    fn compact(&mut self, index: u64, snapshot: Arc<GroupSnapshot>, out: &mut GroupReady) {
-        let compact_index = index.min(self.raft.raft.raft_log.applied);
+    fn compact(&mut self, index: LogIndex, snapshot: Arc<GroupSnapshot>, out: &mut GroupReady) {
+        let compact_index = index.min(self.reported_applied_index());
         let log = &mut self.raft.mut_store().log;
         log.snapshot = Arc::clone(&snapshot);
         log.compact(compact_index);
@@ -693,19 +731,20 @@ impl RaftGroup {
     /// reachable members still need, in particular those after a snapshot in transfer, which would otherwise
     /// be obsolete on arrival. That extra log is limited to the size of a snapshot or
     /// `max_witness_log_bytes`, whichever is larger.
-    fn first_retained_index(&self, index: u64) -> u64 {
+    fn first_retained_index(&self, index: LogIndex) -> LogIndex {
         let baseline = index.saturating_sub(self.config.retained_entries) + 1;
         let baseline =
             baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
         let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
         let next_needed = |(id, progress): (&u64, &Progress)| {
-            let is_reachable = *id != self.id && self.membership.last_seen_tick(*id) >= since;
+            let id = MemberId(*id);
+            let is_reachable = id != self.id && self.membership.last_seen_tick(id) >= since;
             let next = match progress.state {
                 ProgressState::Snapshot => progress.pending_snapshot + 1,
                 ProgressState::Probe => progress.next_idx,
                 ProgressState::Replicate => progress.matched + 1,
             };
-            is_reachable.then_some(next)
+            is_reachable.then_some(LogIndex(next))
         };
         let min_needed = self.raft.raft.prs().iter().filter_map(next_needed).min();
         let limit =
@@ -720,12 +759,15 @@ impl RaftGroup {
         if self.kind != MemberKind::Witness {
             return;
         }
-        let applied = self.raft.raft.raft_log.applied;
+        let applied = self.reported_applied_index();
         let index = if self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
             // Each compaction starts a new WAL segment, so free an extra eighth to make it infrequent.
             let max_bytes = self.config.max_witness_log_bytes;
-            let keep_bytes =
-                if self.log().bytes_after(0) > max_bytes { max_bytes - max_bytes / 8 } else { max_bytes };
+            let keep_bytes = if self.log().bytes_after(LogIndex::ZERO) > max_bytes {
+                max_bytes - max_bytes / 8
+            } else {
+                max_bytes
+            };
             // Keep the last entries even if one of them alone exceeds the limit.
             let too_old = self.log().first_index_within(applied, keep_bytes).saturating_sub(2);
             (self.first_retained_index(self.min_snapshot_index) - 1).max(too_old).min(applied)

@@ -6,6 +6,7 @@
 //! vote does not prove that a candidate has all committed entries.
 
 use super::{GroupReady, MessageBody, RaftGroup, WalBatch};
+use crate::ids::{LogIndex, MemberId, Term};
 use raft::eraftpb::{Message, MessageType};
 
 /// The state of a member that may be missing entries that it acknowledged.
@@ -13,16 +14,24 @@ use raft::eraftpb::{Message, MessageType};
 pub struct RecoveryState {
     /// ID of the current recovery request.
     request_id: u64,
-    /// The apparent leader, or 0. Needed because a member without a log has no membership to send requests
-    /// to.
-    leader_hint: u64,
-    /// From the recovery response: the leader's member ID, its term and its last index.
-    target: Option<(u64, u64, u64)>,
+    /// The apparent leader. Needed because a member without a log has no membership to send requests to.
+    leader_hint: Option<MemberId>,
+    /// `None` until the leader has responded.
+    target: Option<RecoveryTarget>,
+}
+
+/// The leader's recovery response. Recovery ends when the member has acknowledged `last_index` to that
+/// leader.
+#[derive(Clone, Copy, Debug)]
+struct RecoveryTarget {
+    leader: MemberId,
+    term: Term,
+    last_index: LogIndex,
 }
 
 impl RecoveryState {
     pub fn new(request_id: u64) -> RecoveryState {
-        RecoveryState { request_id, leader_hint: 0, target: None }
+        RecoveryState { request_id, leader_hint: None, target: None }
     }
 }
 
@@ -32,12 +41,12 @@ impl RaftGroup {
     pub(super) fn send_recovery_requests(&self, out: &mut GroupReady) {
         let (request_id, leader_hint) = match self.recovery {
             Some(RecoveryState { request_id, leader_hint, target: None }) => (request_id, leader_hint),
-            None if self.was_removed() => (0, 0),
+            None if self.was_removed() => (0, None),
             _ => return,
         };
         let mut others = self.membership.all_ids();
-        others.insert(leader_hint);
-        let others = others.into_iter().filter(|id| *id != self.id && *id != 0);
+        others.extend(leader_hint);
+        let others = others.into_iter().filter(|id| *id != self.id);
         out.messages.extend(others.map(|id| self.envelope_to(id, MessageBody::RecoveryRequest(request_id))));
     }
 
@@ -47,30 +56,36 @@ impl RaftGroup {
 
     /// Handles a recovery request on the leader: resets the member's progress, which discards its earlier
     /// acknowledgments, and responds with the last index.
-    pub(super) fn on_recovery_request(&mut self, from: u64, request_id: u64, out: &mut GroupReady) {
+    pub(super) fn on_recovery_request(&mut self, from: MemberId, request_id: u64, out: &mut GroupReady) {
         if !self.is_leader() {
             return;
         }
         if !self.membership.contains(from) {
             return self.maybe_notify_removed(from, out);
         }
-        let (last_index, term) = (self.raft.raft.raft_log.last_index(), self.raft.raft.term);
-        let Some(progress) = self.raft.raft.mut_prs().get_mut(from) else { return };
+        let (last_index, term) = (self.last_index(), self.term());
+        let Some(progress) = self.raft.raft.mut_prs().get_mut(from.0) else { return };
         progress.matched = 0;
         progress.become_probe();
-        progress.next_idx = last_index + 1;
+        progress.next_idx = last_index.0 + 1;
         out.messages
             .push(self.envelope_to(from, MessageBody::RecoveryResponse { request_id, term, last_index }));
     }
 
-    pub(super) fn on_recovery_response(&mut self, from: u64, request_id: u64, term: u64, last_index: u64) {
-        let local_term = self.raft.raft.term;
+    pub(super) fn on_recovery_response(
+        &mut self,
+        from: MemberId,
+        request_id: u64,
+        term: Term,
+        last_index: LogIndex,
+    ) {
+        let local_term = self.term();
         if let Some(recovery) = &mut self.recovery
             && recovery.request_id == request_id
             && recovery.target.is_none()
             && term >= local_term
         {
-            recovery.target = Some((from, term, last_index));
+            recovery.target = Some(RecoveryTarget { leader: from, term, last_index });
         }
     }
 
@@ -79,39 +94,39 @@ impl RaftGroup {
     pub(super) fn should_accept(&mut self, message: &mut Message) -> bool {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot, MsgTimeoutNow};
         let msg_type = message.get_msg_type();
-        let (local_term, last_index) = (self.raft.raft.term, self.raft.raft.raft_log.last_index());
+        let (from, term) = (MemberId(message.from), Term(message.term));
+        let local_term = self.term();
         if msg_type == MsgHeartbeat {
             // The leader may remember a match index for entries that this member no longer has, and `raft`
             // panics on a commit index beyond its log.
-            message.commit = message.commit.min(last_index);
+            message.commit = message.commit.min(self.last_index().0);
         }
         let Some(recovery) = &mut self.recovery else { return true };
         if msg_type == MsgTimeoutNow {
             return false;
         }
         // Let `raft` respond to a stale leader, which makes that leader step down.
-        if !matches!(msg_type, MsgAppend | MsgHeartbeat | MsgSnapshot) || message.term < local_term {
+        if !matches!(msg_type, MsgAppend | MsgHeartbeat | MsgSnapshot) || term < local_term {
             return true;
         }
-        let Some((leader, term, _)) = recovery.target else {
-            recovery.leader_hint = message.from;
+        let Some(target) = recovery.target else {
+            recovery.leader_hint = Some(from);
             self.raft.raft.election_elapsed = 0;
             return false;
         };
-        if message.term > term {
+        if term > target.term {
             self.recovery_request_id += 1;
             *recovery = RecoveryState::new(self.recovery_request_id);
             return false;
         }
-        message.from == leader && message.term == term
+        from == target.leader && term == target.term
     }
 
     /// Restarts recovery if the term has advanced, because the response of the previous leader no longer
     /// applies.
     pub(super) fn restart_recovery_on_new_term(&mut self) {
-        let term = self.raft.raft.term;
-        if let Some(RecoveryState { target: Some((_, target_term, _)), .. }) = self.recovery
-            && term > target_term
+        if let Some(RecoveryState { target: Some(target), .. }) = self.recovery
+            && self.term() > target.term
         {
             self.recovery_request_id += 1;
             self.recovery = Some(RecoveryState::new(self.recovery_request_id));
@@ -120,13 +135,15 @@ impl RaftGroup {
 
     /// Ends recovery when `messages` acknowledge the last index from the recovery response.
     pub(super) fn maybe_finish_recovery(&mut self, messages: &[Message], batch: &mut WalBatch) {
-        let Some(RecoveryState { target: Some((leader, term, last_index)), .. }) = self.recovery else {
+        let Some(RecoveryState { target: Some(target), .. }) = self.recovery else {
             return;
         };
         let acks_target = |message: &Message| {
             message.get_msg_type() == MessageType::MsgAppendResponse
-                && (message.to, message.term, message.reject) == (leader, term, false)
-                && message.index >= last_index
+                && !message.reject
+                && MemberId(message.to) == target.leader
+                && Term(message.term) == target.term
+                && LogIndex(message.index) >= target.last_index
         };
         if messages.iter().any(acks_target) {
             self.finish_recovery(batch);

@@ -2,6 +2,7 @@
 //! [`RaftStorage`]. Each change is described by a [`WalBatch`], which the WAL persists.
 
 use super::message::RaftMessage;
+use crate::ids::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot as RaftSnapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -16,8 +17,14 @@ pub const MAX_ENTRY_BYTES: usize = (1 << 30) - (1 << 20);
 /// section 5.4.1), so the order of the fields matters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogId {
-    pub term: u64,
-    pub index: u64,
+    pub term: Term,
+    pub index: LogIndex,
+}
+
+impl LogId {
+    pub fn of(entry: &Entry) -> LogId {
+        LogId { term: Term(entry.term), index: LogIndex(entry.index) }
+    }
 }
 
 /// A Raft snapshot, which replaces the log up to and including `last_included` (Raft paper, section 7).
@@ -45,7 +52,7 @@ pub struct MemberLog {
     /// The running total at `base`.
     base_bytes: u64,
     /// Payloads up to this index are memory-mapped from the WAL and use no heap memory.
-    mapped_index: u64,
+    mapped_index: LogIndex,
     pub snapshot: Arc<GroupSnapshot>,
     /// Entries that this member acknowledged may be missing from the end of the log.
     pub lost_tail: bool,
@@ -55,8 +62,9 @@ pub struct MemberLog {
 /// produced.
 #[derive(Clone, Debug, Default)]
 pub struct WalBatch {
-    /// The number to report on completion, from `raft::Ready::number`. 0 if no `Ready` produced this batch.
-    pub ready_number: u64,
+    /// The number to report on completion, from `raft::Ready::number`. `None` if no `Ready` produced this
+    /// batch.
+    pub ready_number: Option<u64>,
     /// Term and vote must be durable before `messages` are sent. The commit index may be persisted later.
     pub hard_state: Option<HardState>,
     /// Entries to append. They overwrite any existing entries from the first one's index on.
@@ -66,7 +74,7 @@ pub struct WalBatch {
     /// A new local snapshot. Must be durable before the log is compacted.
     pub snapshot: Option<Arc<GroupSnapshot>>,
     /// Entries up to this index may be deleted.
-    pub compact_index: u64,
+    pub compact_index: LogIndex,
     /// A new value for the lost-tail flag, persisted immediately. The log must be fsynced before the flag is
     /// cleared.
     pub lost_tail: Option<bool>,
@@ -78,19 +86,21 @@ pub struct WalBatch {
 
 impl MemberLog {
     /// Creates the initial log of a new group with these voters: an empty snapshot at term 1, index 1.
-    pub fn bootstrap(voters: &[u64]) -> MemberLog {
-        let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
-        let last_included = LogId { term: 1, index: 1 };
+    pub fn bootstrap(voters: &[MemberId]) -> MemberLog {
+        let conf_state = ConfState { voters: voters.iter().map(|id| id.0).collect(), ..ConfState::default() };
+        let last_included = LogId { term: Term(1), index: LogIndex(1) };
         let mut log = MemberLog::default();
         log.install_snapshot(Arc::new(GroupSnapshot { last_included, conf_state, data: Bytes::new() }));
-        (log.hard_state.term, log.hard_state.commit) = (last_included.term, last_included.index);
+        log.hard_state.term = last_included.term.0;
+        log.hard_state.commit = last_included.index.0;
         log
     }
 
     /// Copies this log for a forced takeover, with `member` as the only voter. Configuration changes become
     /// no-ops, and all entries count as committed, even those that the old group never committed.
-    pub fn fork_for_takeover(&self, member: u64) -> MemberLog {
-        let (old, conf_state) = (&self.snapshot, ConfState { voters: vec![member], ..ConfState::default() });
+    pub fn fork_for_takeover(&self, member: MemberId) -> MemberLog {
+        let (old, conf_state) =
+            (&self.snapshot, ConfState { voters: vec![member.0], ..ConfState::default() });
         let mut log = MemberLog::default();
         log.install_snapshot(Arc::new(GroupSnapshot {
             last_included: old.last_included,
@@ -101,9 +111,10 @@ impl MemberLog {
             EntryType::EntryNormal => entry.clone(),
             _ => Entry { index: entry.index, term: entry.term, ..Entry::default() },
         };
-        let later = self.entries.iter().filter(|entry| entry.index > old.last_included.index);
+        let later = self.entries.iter().filter(|entry| entry.index > old.last_included.index.0);
         log.append(&later.map(strip_conf_change).collect::<Vec<_>>());
-        (log.hard_state.term, log.hard_state.commit) = (self.hard_state.term, log.last_id().index);
+        log.hard_state.term = self.hard_state.term;
+        log.hard_state.commit = log.last_id().index.0;
         log
     }
 
@@ -120,7 +131,7 @@ impl MemberLog {
 
     /// Returns the heap memory used by the entries, excluding offloaded payloads.
     pub fn heap_bytes(&self) -> u64 {
-        let mapped_count = self.mapped_index.saturating_sub(self.base.index).min(self.entries.len() as u64);
+        let mapped_count = self.mapped_index.entries_since(self.base.index).min(self.entries.len() as u64);
         self.bytes_after(self.mapped_index) + mapped_count * size_of::<Entry>() as u64
     }
 
@@ -128,9 +139,8 @@ impl MemberLog {
     /// they were written.
     pub fn offload(&mut self, payloads: Vec<(LogId, Bytes)>) {
         for (log_id, data) in payloads {
-            let pos = log_id.index.checked_sub(self.base.index + 1).map(|pos| pos as usize);
-            if let Some(entry) = pos.and_then(|pos| self.entries.get_mut(pos))
-                && (entry.term, entry.data.len()) == (log_id.term, data.len())
+            if let Some(entry) = self.position_of(log_id.index).and_then(|pos| self.entries.get_mut(pos))
+                && (Term(entry.term), entry.data.len()) == (log_id.term, data.len())
             {
                 entry.data = data;
                 self.mapped_index = log_id.index;
@@ -139,8 +149,8 @@ impl MemberLog {
     }
 
     /// Returns the total size of the entries after `index`, including offloaded payloads.
-    pub fn bytes_after(&self, index: u64) -> u64 {
-        let count = index.clamp(self.base.index, self.last_id().index) - self.base.index;
+    pub fn bytes_after(&self, index: LogIndex) -> u64 {
+        let count = index.clamp(self.base.index, self.last_id().index).entries_since(self.base.index);
         self.cumulative_bytes_at(self.entries.len()) - self.cumulative_bytes_at(count as usize)
     }
 
@@ -150,8 +160,8 @@ impl MemberLog {
     }
 
     /// Returns the lowest index such that the entries from there through `last` fit in `max_bytes`.
-    pub fn first_index_within(&self, last: u64, max_bytes: u64) -> u64 {
-        let count = last.clamp(self.base.index, self.last_id().index) - self.base.index;
+    pub fn first_index_within(&self, last: LogIndex, max_bytes: u64) -> LogIndex {
+        let count = last.clamp(self.base.index, self.last_id().index).entries_since(self.base.index);
         let end = self.cumulative_bytes_at(count as usize);
         let is_too_far = |sum: &u64| sum.saturating_add(max_bytes) < end;
         let before =
@@ -162,21 +172,25 @@ impl MemberLog {
     /// Returns the ID of the last entry, or `base` if there are no entries.
     pub fn last_id(&self) -> LogId {
         let index = self.base.index + self.entries.len() as u64;
-        LogId { term: self.entries.back().map_or(self.base.term, |entry| entry.term), index }
+        LogId { term: self.entries.back().map_or(self.base.term, |entry| Term(entry.term)), index }
     }
 
     /// Returns the term at `index`, or `None` if the index is before `base` or after the last entry.
-    pub fn term_of(&self, index: u64) -> Option<u64> {
+    pub fn term_of(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        self.entry(index).map(|entry| entry.term)
+        self.entry(index).map(|entry| Term(entry.term))
     }
 
     /// Returns the entry at `index`, or `None` if it was compacted or does not exist.
-    pub fn entry(&self, index: u64) -> Option<&Entry> {
-        let pos = index.checked_sub(self.base.index + 1)?;
-        self.entries.get(usize::try_from(pos).ok()?)
+    pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
+        self.entries.get(self.position_of(index)?)
+    }
+
+    /// Returns the position that `index` has or would have in `entries`, or `None` if it was compacted.
+    fn position_of(&self, index: LogIndex) -> Option<usize> {
+        usize::try_from(index.entries_since(self.base.index).checked_sub(1)?).ok()
     }
 
     /// Appends entries, first truncating the log at the first one's index. Ignores a batch that starts in the
@@ -185,12 +199,12 @@ impl MemberLog {
     /// # Panics
     /// Panics if the entries would leave a gap.
     pub fn append(&mut self, entries: &[Entry]) {
-        let Some(first) = entries.first() else { return };
+        let Some(first) = entries.first().map(LogId::of) else { return };
         if first.index <= self.base.index {
             return;
         }
         assert!(first.index <= self.last_id().index + 1, "appended entries must not leave a gap");
-        let kept = (first.index - self.base.index - 1) as usize;
+        let kept = (first.index.entries_since(self.base.index) - 1) as usize;
         self.mapped_index = self.mapped_index.min(first.index - 1);
         self.entries.truncate(kept);
         self.cumulative_bytes.truncate(kept);
@@ -203,18 +217,20 @@ impl MemberLog {
     /// Replaces the whole log with a snapshot.
     pub fn install_snapshot(&mut self, snapshot: Arc<GroupSnapshot>) {
         self.base = snapshot.last_included;
-        (self.entries, self.cumulative_bytes, self.base_bytes, self.mapped_index) =
-            (VecDeque::new(), VecDeque::new(), 0, 0);
+        self.entries = VecDeque::new();
+        self.cumulative_bytes = VecDeque::new();
+        self.base_bytes = 0;
+        self.mapped_index = LogIndex::ZERO;
         self.snapshot = snapshot;
     }
 
     /// Discards the entries up to `index`, which becomes the new `base`.
-    pub fn compact(&mut self, index: u64) {
+    pub fn compact(&mut self, index: LogIndex) {
         if index <= self.base.index || index > self.last_id().index {
             return;
         }
         let term = self.term_of(index).expect("the index is within the log");
-        let count = (index - self.base.index) as usize;
+        let count = index.entries_since(self.base.index) as usize;
         self.base_bytes = self.cumulative_bytes_at(count);
         self.entries.drain(..count);
         self.cumulative_bytes.drain(..count);
@@ -251,7 +267,7 @@ impl MemberLog {
             self.install_snapshot(snapshot);
         }
         let min_commit = self.snapshot.last_included.index.max(self.base.index);
-        self.hard_state.commit = self.hard_state.commit.max(min_commit).min(self.last_id().index);
+        self.hard_state.commit = LogIndex(self.hard_state.commit).max(min_commit).min(self.last_id().index).0;
     }
 }
 
@@ -298,11 +314,11 @@ impl Storage for RaftStorage {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        let base = self.log.base.index;
+        let base = self.log.base.index.0;
         if low <= base {
             return Err(StorageError::Compacted.into());
         }
-        assert!(high <= self.log.last_id().index + 1, "requested entries must exist");
+        assert!(high <= self.log.last_id().index.0 + 1, "requested entries must exist");
         let range = (low - base - 1) as usize..(high - base - 1) as usize;
         let mut entries: Vec<Entry> = self.log.entries.range(range).cloned().collect();
         raft::util::limit_size(&mut entries, max_size.into());
@@ -310,18 +326,19 @@ impl Storage for RaftStorage {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
+        let index = LogIndex(index);
         if index < self.log.base.index {
             return Err(StorageError::Compacted.into());
         }
-        self.log.term_of(index).ok_or_else(|| StorageError::Unavailable.into())
+        self.log.term_of(index).map(|term| term.0).ok_or_else(|| StorageError::Unavailable.into())
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.log.base.index + 1)
+        Ok(self.log.base.index.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.log.last_id().index)
+        Ok(self.log.last_id().index.0)
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<RaftSnapshot> {
@@ -330,16 +347,17 @@ impl Storage for RaftStorage {
         // `raft` ignores a snapshot whose membership does not include the receiver.
         let id_lists = [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing];
         let includes_receiver = id_lists.iter().any(|ids| ids.contains(&to));
-        let is_old = index < request_index || index < self.log.base.index;
+        let is_old = index < LogIndex(request_index) || index < self.log.base.index;
         // A data member that was demoted to witness may have a snapshot without data, even after a restart.
-        let is_empty = self.kind == MemberKind::Witness || (snapshot.data.is_empty() && index > 1);
+        let is_empty = self.kind == MemberKind::Witness || (snapshot.data.is_empty() && index > LogIndex(1));
         if is_empty || is_old || !includes_receiver {
             self.snapshot_needed.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         }
         let mut raft_snapshot = RaftSnapshot { data: snapshot.data.clone(), ..RaftSnapshot::default() };
         let metadata = raft_snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (index, snapshot.last_included.term);
+        metadata.index = index.0;
+        metadata.term = snapshot.last_included.term.0;
         metadata.set_conf_state(conf_state.clone());
         Ok(raft_snapshot)
     }
@@ -351,13 +369,13 @@ mod tests {
 
     #[test]
     fn snapshot_without_data_is_not_sent_to_followers() {
-        let mut log = MemberLog::bootstrap(&[1, 2]);
+        let mut log = MemberLog::bootstrap(&[MemberId(1), MemberId(2)]);
         let can_send =
             |log: &MemberLog| RaftStorage::new(log.clone(), MemberKind::Data).snapshot(0, 2).is_ok();
         assert!(can_send(&log), "the initial snapshot is legitimately empty");
         let conf_state = log.snapshot.conf_state.clone();
         for data in ["", "saved-1.rdb"] {
-            let last_included = LogId { term: 1, index: 9 };
+            let last_included = LogId { term: Term(1), index: LogIndex(9) };
             log.install_snapshot(Arc::new(GroupSnapshot {
                 last_included,
                 conf_state: conf_state.clone(),
@@ -369,13 +387,13 @@ mod tests {
 
     #[test]
     fn first_index_within_respects_byte_limit() {
-        let mut log = MemberLog::bootstrap(&[1]);
+        let mut log = MemberLog::bootstrap(&[MemberId(1)]);
         let entry = |index: u64, bytes: u64| Entry {
             index,
             data: vec![0; bytes as usize].into(),
             ..Entry::default()
         };
-        let size_at = |log: &MemberLog, index: u64| log.entry(index).map_or(0, entry_size);
+        let size_at = |log: &MemberLog, index: u64| log.entry(LogIndex(index)).map_or(0, entry_size);
         let (mut next, mut compacted) = (2, 1);
         for round in 0..200 {
             // Overwrite some of the last entries, and occasionally compact.
@@ -384,12 +402,12 @@ mod tests {
             next += 2;
             if round % 9 == 0 {
                 compacted = (next - 4).max(compacted);
-                log.compact(compacted);
+                log.compact(LogIndex(compacted));
             }
             let all = compacted + 1..next;
             assert_eq!(log.heap_bytes(), all.clone().map(|index| size_at(&log, index)).sum::<u64>());
             for (last, limit) in [(next - 1, 0), (next - 1, 700), (next - 3, 300), (next + 9, u64::MAX)] {
-                let first = log.first_index_within(last, limit);
+                let first = log.first_index_within(LogIndex(last), limit).0;
                 let last = last.min(next - 1);
                 let sum = |from: u64| (from..=last).map(|index| size_at(&log, index)).sum::<u64>();
                 assert!(sum(first) <= limit && (first == compacted + 1 || sum(first - 1) > limit));

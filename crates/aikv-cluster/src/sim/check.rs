@@ -20,14 +20,15 @@ impl Sim {
             check_key(&ops, &final_value, |op| self.may_be_lost(op))
                 .map_err(|error| format!("key {key}: {error}"))?;
         }
-        let is_alive = |idx: &usize| self.machines[*idx].id > 0 && self.dead != Some(*idx);
+        let is_alive = |idx: &usize| self.machines[*idx].id.is_some() && self.dead != Some(*idx);
         let alive = (0..self.machines.len()).filter(is_alive).map(|idx| &self.machines[idx]);
         let data: Vec<_> = alive.filter(|machine| machine.kind == MemberKind::Data).collect();
-        let desired = data.iter().filter(|machine| self.desired.data_voters.contains(&machine.id));
+        let desired =
+            data.iter().filter(|machine| machine.id.is_some_and(|id| self.desired.data_voters.contains(&id)));
         let mut lists = desired.map(|machine| (machine.id, &machine.state_machine.lists));
         let first = lists.next().ok_or("no data member is left")?;
         match lists.find(|(_, lists)| *lists != first.1) {
-            Some((id, _)) => Err(format!("members {} and {id} differ", first.0)),
+            Some((id, _)) => Err(format!("members {:?} and {id:?} differ", first.0)),
             None => Ok(()),
         }
     }

@@ -1,6 +1,7 @@
 //! Fault injection for the simulated machines and network.
 
 use super::{MemberKind, Network, Sim, SimEvent};
+use crate::ids::MemberId;
 use std::collections::BTreeSet;
 
 /// The kinds of faults that a run injects.
@@ -18,16 +19,24 @@ pub enum FaultProfile {
     None,
 }
 
+/// The messages that an isolated machine loses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Traffic {
+    Incoming,
+    Outgoing,
+    Both,
+}
+
 impl Sim {
     pub(super) fn leader(&self) -> Option<usize> {
         let is_leader =
             |idx: &usize| self.machines[*idx].group.as_ref().is_some_and(|group| group.is_leader());
-        let term = |idx: &usize| self.machines[*idx].group.as_ref().map_or(0, |group| group.term());
+        let term = |idx: &usize| self.machines[*idx].group.as_ref().map(|group| group.term());
         (0..self.machines.len()).filter(is_leader).max_by_key(term)
     }
 
     fn used_machines(&self) -> Vec<usize> {
-        (0..self.machines.len()).filter(|idx| self.machines[*idx].id > 0).collect()
+        (0..self.machines.len()).filter(|idx| self.machines[*idx].id.is_some()).collect()
     }
 
     fn pick(&mut self, choices: &[usize]) -> usize {
@@ -66,12 +75,12 @@ impl Sim {
         self.schedule(after, SimEvent::Fault);
     }
 
-    pub(super) fn isolate(&mut self, idx: usize, drop_incoming: bool, drop_outgoing: bool) {
+    pub(super) fn isolate(&mut self, idx: usize, traffic: Traffic) {
         for other in (0..self.machines.len()).filter(|other| *other != idx) {
-            if drop_outgoing {
+            if traffic != Traffic::Incoming {
                 self.network.cut_links.insert((idx, other));
             }
-            if drop_incoming {
+            if traffic != Traffic::Outgoing {
                 self.network.cut_links.insert((other, idx));
             }
         }
@@ -91,9 +100,9 @@ impl Sim {
         let kind = self.rng.below(24);
         self.log_trace(|| format!("fault {kind} for {victim}"));
         match kind {
-            0..=2 => self.isolate(victim, true, true),
-            3 => self.isolate(victim, true, false),
-            4 => self.isolate(victim, false, true),
+            0..=2 => self.isolate(victim, Traffic::Both),
+            3 => self.isolate(victim, Traffic::Incoming),
+            4 => self.isolate(victim, Traffic::Outgoing),
             5 => {
                 let other = self.pick(&used_machines);
                 self.network.cut_links.insert((victim, other));
@@ -147,7 +156,9 @@ impl Sim {
         let id = self.machines[to].id;
         let Some(idx) = self.leader() else { return };
         let mut out = super::GroupReady::default();
-        if let Some(group) = &mut self.machines[idx].group {
+        if let Some(group) = &mut self.machines[idx].group
+            && let Some(id) = id
+        {
             group.transfer_leadership(id, &mut out);
         }
         // Starting a transfer produces only apply tasks.
@@ -162,7 +173,8 @@ impl Sim {
             .and_then(|idx| self.machines[idx].group.as_ref())
             .is_some_and(|g| g.has_desired_membership());
         if !is_stable
-            || self.machines.iter().filter(|machine| machine.id > 0).count() > self.desired.voters().len()
+            || self.machines.iter().filter(|machine| machine.id.is_some()).count()
+                > self.desired.voters().len()
         {
             return;
         }
@@ -171,25 +183,25 @@ impl Sim {
 
     /// Replaces a member even if a membership change is in progress. Does nothing if no machine is free.
     pub(super) fn replace_member(&mut self, old: usize) {
-        if self.machines.iter().all(|machine| machine.id > 0) {
+        if self.machines.iter().all(|machine| machine.id.is_some()) {
             return;
         }
         let (old_id, kind) = (self.machines[old].id, self.machines[old].kind);
-        self.log_trace(|| format!("replacing member {old_id}"));
-        self.desired_ids(kind).remove(&old_id);
+        self.log_trace(|| format!("replacing member {old_id:?}"));
+        self.desired_ids(kind).retain(|id| Some(*id) != old_id);
         self.add_member(kind);
     }
 
-    fn desired_ids(&mut self, kind: MemberKind) -> &mut BTreeSet<u64> {
+    fn desired_ids(&mut self, kind: MemberKind) -> &mut BTreeSet<MemberId> {
         if kind == MemberKind::Witness { &mut self.desired.witnesses } else { &mut self.desired.data_voters }
     }
 
     /// Adds a member to the desired membership. If no machine is free, the member never starts.
     pub(super) fn add_member(&mut self, kind: MemberKind) {
-        let id = self.next_id;
+        let id = MemberId(self.next_id);
         self.next_id += 1;
         self.desired_ids(kind).insert(id);
-        if let Some(free) = self.machines.iter().position(|machine| machine.id == 0) {
+        if let Some(free) = self.machines.iter().position(|machine| machine.id.is_none()) {
             self.log_trace(|| format!("new member {id} on machine {free}"));
             self.machines[free].replace(id, kind);
             self.boot(free);
@@ -228,10 +240,11 @@ impl Sim {
         }
         let mut groups = vec![self.desired.voters()];
         for members in self.machines.iter().filter_map(|machine| Some(machine.group.as_ref()?.conf_state())) {
-            groups.push(members.voters.iter().copied().collect());
-            groups.push(members.voters_outgoing.iter().copied().collect());
+            groups.push(members.voters.iter().copied().map(MemberId).collect());
+            groups.push(members.voters_outgoing.iter().copied().map(MemberId).collect());
         }
-        let is_lost = |id: &u64| self.machines.iter().any(|m| m.id == *id && m.disk.written.lost_tail);
+        let is_lost =
+            |id: &MemberId| self.machines.iter().any(|m| m.id == Some(*id) && m.disk.written.lost_tail);
         let majority =
             groups.iter().any(|group| group.iter().filter(|id| is_lost(id)).count() > group.len() / 2);
         self.power_losses.push((self.now, majority));
@@ -273,7 +286,7 @@ impl Sim {
             }
             2 => {
                 let receives = self.rng.below(3) == 0;
-                self.isolate(leader, !receives, true);
+                self.isolate(leader, if receives { Traffic::Outgoing } else { Traffic::Both });
                 self.isolated_leader = Some(leader);
                 for idx in others {
                     if self.rng.below(2) == 0 {
@@ -288,7 +301,8 @@ impl Sim {
                 200_000
             }
             _ => {
-                (self.network, self.isolated_leader) = (Network::default(), None);
+                self.network = Network::default();
+                self.isolated_leader = None;
                 500_000
             }
         }
@@ -297,11 +311,15 @@ impl Sim {
     pub(super) fn heal(&mut self) {
         self.log_trace(|| "all faults healed".to_owned());
         self.healed = true;
-        (self.network, self.isolated_leader) = (Network::default(), None);
+        self.network = Network::default();
+        self.isolated_leader = None;
         for idx in 0..self.machines.len() {
             let machine = &mut self.machines[idx];
-            (machine.paused_until, machine.busy_until, machine.disk.slow_until) = (0, 0, 0);
-            (machine.raft_scheduled, machine.main_scheduled) = (false, false);
+            machine.paused_until = 0;
+            machine.busy_until = 0;
+            machine.disk.slow_until = 0;
+            machine.raft_scheduled = false;
+            machine.main_scheduled = false;
             self.boot(idx);
             self.wake_raft_thread(idx, 0);
             self.wake_main_thread(idx, 0);

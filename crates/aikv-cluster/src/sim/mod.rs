@@ -15,6 +15,7 @@ mod faults;
 mod state_machine;
 mod tests;
 
+use crate::ids::{LogIndex, MemberId, Term};
 use crate::linearizability::{Op, Reply};
 use crate::raft_group::ApplyResult;
 use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
@@ -52,31 +53,62 @@ pub struct SimConfig {
     pub fault_duration_us: u64,
 }
 
-/// A scheduled event. A leading `(usize, u64)` is a machine index and its incarnation; the event is ignored
-/// if that process has ended.
+/// A scheduled event. `idx` is a machine index. An event with an `incarnation` is ignored if that process has
+/// ended.
 enum SimEvent {
     /// Runs one iteration of the Raft thread.
-    RaftThread(usize, u64),
+    RaftThread {
+        idx: usize,
+        incarnation: u64,
+    },
     /// Runs one iteration of the main thread.
-    MainThread(usize, u64),
-    Tick(usize, u64),
-    DiskDone(usize, u64),
-    Fsync(usize, u64),
-    /// A snapshot is complete. The last field is its sequence number and its data, or `None` on failure.
-    SnapshotFinished(usize, u64, (u64, Option<bytes::Bytes>)),
-    /// A snapshot transfer ended. The last fields are the receiving member and whether it succeeded.
-    SnapshotSent(usize, u64, u64, bool),
+    MainThread {
+        idx: usize,
+        incarnation: u64,
+    },
+    Tick {
+        idx: usize,
+        incarnation: u64,
+    },
+    DiskDone {
+        idx: usize,
+        incarnation: u64,
+    },
+    Fsync {
+        idx: usize,
+        incarnation: u64,
+    },
+    /// A snapshot is complete. `data` is `None` if it failed.
+    SnapshotFinished {
+        idx: usize,
+        incarnation: u64,
+        seq: u64,
+        data: Option<bytes::Bytes>,
+    },
+    /// A snapshot transfer ended.
+    SnapshotSent {
+        idx: usize,
+        incarnation: u64,
+        to: MemberId,
+        succeeded: bool,
+    },
     Deliver(RaftMessage),
-    /// `(machine, request)`: a client request arrives.
-    ClientRequest(usize, Request),
-    /// `(op_id, reply)`: a reply arrives at the client.
-    ClientReply(usize, Reply),
-    /// `(op_id)`: the client's timeout for an operation expires.
+    /// A client request arrives.
+    ClientRequest {
+        idx: usize,
+        request: Request,
+    },
+    /// A reply arrives at the client.
+    ClientReply {
+        op_id: usize,
+        reply: Reply,
+    },
+    /// The client's timeout for this operation expires.
     ClientTimeout(usize),
-    /// `(client)`: the client sends its next request.
+    /// This client sends its next request.
     NextRequest(usize),
     Fault,
-    /// `(machine)`: starts the machine's process.
+    /// Starts this machine's process.
     Boot(usize),
     Heal,
 }
@@ -90,8 +122,8 @@ struct Disk {
 }
 
 struct Machine {
-    /// ID of the member on this machine, or 0 if the machine is unused.
-    id: u64,
+    /// The member on this machine, or `None` if the machine is unused.
+    id: Option<MemberId>,
     kind: MemberKind,
     disk: Disk,
     incarnation: u64,
@@ -100,11 +132,11 @@ struct Machine {
     inbox: Vec<RaftMessage>,
     apply_results: VecDeque<ApplyResult>,
     persisted: Vec<u64>,
-    snapshot_reports: Vec<(u64, bool)>,
+    snapshot_reports: Vec<(MemberId, bool)>,
     tick_due: bool,
     apply_tasks: Vec<ApplyTask>,
     requests: Vec<Request>,
-    lease_expiry_us: u64,
+    lease_expiry_us: Option<u64>,
     /// The primary is rejecting writes because of backpressure.
     writes_stalled: bool,
     raft_scheduled: bool,
@@ -171,7 +203,7 @@ pub struct Sim {
     desired: DesiredMembership,
     next_id: u64,
     /// The leader of each term.
-    leaders: BTreeMap<u64, u64>,
+    leaders: BTreeMap<Term, Option<MemberId>>,
     /// The time of each power loss, and whether it left a majority without its log tail.
     power_losses: Vec<(u64, bool)>,
     healed: bool,
@@ -182,7 +214,7 @@ pub struct Sim {
     /// A machine that never restarts.
     dead: Option<usize>,
     /// The membership at each log index, as reported by the first member that applied it.
-    membership: BTreeMap<u64, Vec<BTreeSet<u64>>>,
+    membership: BTreeMap<LogIndex, Vec<BTreeSet<u64>>>,
     pub stats: SimStats,
     pub trace: bool,
 }
@@ -216,17 +248,17 @@ impl Sim {
             stats: SimStats::default(),
             trace: false,
         };
-        let voters: Vec<u64> = (1..=size as u64).collect();
+        let voters: Vec<MemberId> = (1..=size as u64).map(MemberId).collect();
         for id in &voters {
-            let is_witness = *id as usize > config.data_members;
+            let is_witness = id.0 as usize > config.data_members;
             let list = if is_witness { &mut sim.desired.witnesses } else { &mut sim.desired.data_voters };
             list.insert(*id);
         }
         for idx in 0..size + 3 {
             let (id, log) = if idx < size {
-                (idx as u64 + 1, MemberLog::bootstrap(&voters))
+                (Some(voters[idx]), MemberLog::bootstrap(&voters))
             } else {
-                (0, MemberLog::default())
+                (None, MemberLog::default())
             };
             let kind =
                 if idx >= config.data_members && idx < size { MemberKind::Witness } else { MemberKind::Data };
@@ -260,7 +292,7 @@ impl Sim {
         for (idx, machine) in self.machines.iter().enumerate() {
             self.log_trace(|| match &machine.group {
                 Some(group) => format!("{idx}: {}", group.describe()),
-                None => format!("{idx}: member {} is down", machine.id),
+                None => format!("{idx}: member {:?} is down", machine.id),
             });
         }
     }
@@ -269,8 +301,8 @@ impl Sim {
         self.now * self.machines[idx].clock_rate / 1000
     }
 
-    fn machine_of(&self, id: u64) -> Option<usize> {
-        self.machines.iter().position(|machine| machine.id == id && id > 0)
+    fn machine_of(&self, id: MemberId) -> Option<usize> {
+        self.machines.iter().position(|machine| machine.id == Some(id))
     }
 
     // ---- starting and stopping machines ----
@@ -278,7 +310,8 @@ impl Sim {
     fn boot(&mut self, idx: usize) {
         let (seed, config) = (self.rng.next_u64(), self.config);
         let machine = &mut self.machines[idx];
-        if machine.group.is_some() || machine.id == 0 || self.dead == Some(idx) {
+        let Some(id) = machine.id else { return };
+        if machine.group.is_some() || self.dead == Some(idx) {
             return;
         }
         machine.incarnation += 1;
@@ -287,21 +320,14 @@ impl Sim {
         machine.disk.synced = machine.disk.written.clone();
         let (log, incarnation) = (machine.disk.written.clone(), machine.incarnation);
         let (raft_config, rules) = (config.raft_config, config.rules);
-        let params = GroupParams {
-            id: machine.id,
-            kind: machine.kind,
-            log,
-            incarnation,
-            config: raft_config,
-            rules,
-            seed,
-        };
+        let params =
+            GroupParams { id, kind: machine.kind, log, incarnation, config: raft_config, rules, seed };
         let mut group = RaftGroup::new(params);
         group.set_desired_membership(self.desired.clone());
         machine.reset(group, rules);
-        self.schedule(1000, SimEvent::Tick(idx, incarnation));
+        self.schedule(1000, SimEvent::Tick { idx, incarnation });
         if config.everysec {
-            self.schedule(50_000, SimEvent::Fsync(idx, incarnation));
+            self.schedule(50_000, SimEvent::Fsync { idx, incarnation });
         }
     }
 
@@ -331,7 +357,8 @@ impl Sim {
             return;
         }
         let state = &disk.written.hard_state;
-        (disk.synced.hard_state.term, disk.synced.hard_state.vote) = (state.term, state.vote);
+        disk.synced.hard_state.term = state.term;
+        disk.synced.hard_state.vote = state.vote;
         if !rules.is_enabled(SafetyRule::CommitIndexWithLog) {
             disk.synced.hard_state.commit = state.commit;
         }
@@ -345,7 +372,7 @@ impl Sim {
         let machine = &mut self.machines[idx];
         if machine.group.is_some() && !std::mem::replace(&mut machine.raft_scheduled, true) {
             let (incarnation, wait) = (machine.incarnation, machine.paused_until.saturating_sub(self.now));
-            self.schedule(after_us.max(wait), SimEvent::RaftThread(idx, incarnation));
+            self.schedule(after_us.max(wait), SimEvent::RaftThread { idx, incarnation });
         }
     }
 
@@ -354,7 +381,7 @@ impl Sim {
         if machine.group.is_some() && !std::mem::replace(&mut machine.main_scheduled, true) {
             let until = machine.paused_until.max(machine.busy_until);
             let (incarnation, wait) = (machine.incarnation, until.saturating_sub(self.now));
-            self.schedule(after_us.max(wait), SimEvent::MainThread(idx, incarnation));
+            self.schedule(after_us.max(wait), SimEvent::MainThread { idx, incarnation });
         }
     }
 
@@ -368,7 +395,7 @@ impl Sim {
             group.step(message, &mut out);
         }
         for ready_number in std::mem::take(&mut machine.persisted) {
-            group.on_persisted(ready_number, &mut out);
+            group.on_persisted(Some(ready_number), &mut out);
         }
         for result in std::mem::take(&mut machine.apply_results) {
             group.on_apply_result(result, &mut out);
@@ -387,18 +414,20 @@ impl Sim {
         machine.group = Some(group);
         self.check_membership(idx, applied, members)?;
         self.dispatch_output(idx, out)?;
-        if has_log_conflict && self.desired.voters().contains(&self.machines[idx].id) {
+        if has_log_conflict && self.machines[idx].id.is_some_and(|id| self.desired.voters().contains(&id)) {
             self.replace_member(idx);
         }
         Ok(())
     }
 
     /// Checks that all members agree on the membership at each index, unless an election has lost entries.
-    fn check_membership(&mut self, idx: usize, applied: u64, members: ConfState) -> Result<(), String> {
+    fn check_membership(&mut self, idx: usize, applied: LogIndex, members: ConfState) -> Result<(), String> {
         let lists = [members.voters, members.learners, members.voters_outgoing, members.learners_next];
         let members: Vec<BTreeSet<u64>> = lists.into_iter().map(|list| list.into_iter().collect()).collect();
         match self.membership.entry(applied).or_insert_with(|| members.clone()) {
-            known if *known == members || applied == 0 || self.stats.lossy_elections > 0 => Ok(()),
+            known if *known == members || applied == LogIndex::ZERO || self.stats.lossy_elections > 0 => {
+                Ok(())
+            }
             known => Err(format!(
                 "at index {applied}, machine {idx} has membership {members:?}, others have {known:?}"
             )),
@@ -410,20 +439,20 @@ impl Sim {
         for event in out.events {
             self.log_trace(|| format!("{idx} {event:?}"));
             match event {
-                GroupEvent::Elected { term, may_have_lost_writes: lossy } => {
+                GroupEvent::Elected { term, may_have_lost_writes } => {
                     self.stats.elections += 1;
-                    self.stats.lossy_elections += u64::from(lossy);
+                    self.stats.lossy_elections += u64::from(may_have_lost_writes);
                     if *self.leaders.entry(term).or_insert(id) != id {
                         return Err(format!("two leaders in term {term}"));
                     }
-                    if lossy && !self.power_losses.iter().any(|(_, majority)| *majority) {
+                    if may_have_lost_writes && !self.power_losses.iter().any(|(_, majority)| *majority) {
                         return Err(format!("lossy election in term {term} without a majority power loss"));
                     }
                 }
                 GroupEvent::SteppedDown { .. } => {}
                 GroupEvent::Removed => {
                     self.machines[idx].group = None;
-                    self.machines[idx].id = 0;
+                    self.machines[idx].id = None;
                     self.maybe_kill_leader_permanently();
                     return Ok(());
                 }
@@ -449,7 +478,7 @@ impl Sim {
             disk.free_at = disk.free_at.max(self.now + latency);
             disk.queue.push_back(batch);
             let (after, incarnation) = (disk.free_at - self.now, self.machines[idx].incarnation);
-            self.schedule(after, SimEvent::DiskDone(idx, incarnation));
+            self.schedule(after, SimEvent::DiskDone { idx, incarnation });
         }
         Ok(())
     }
@@ -480,11 +509,11 @@ impl Sim {
                 self.log_trace(|| format!("{idx} fails to write a snapshot"));
             }
             let data = if fails { None } else { data };
-            self.schedule(latency, SimEvent::SnapshotFinished(idx, incarnation, (seq, data)));
+            self.schedule(latency, SimEvent::SnapshotFinished { idx, incarnation, seq, data });
         }
         for (op_id, reply) in output.replies {
             let after = 50 + self.rng.below(200);
-            self.schedule(after, SimEvent::ClientReply(op_id, reply));
+            self.schedule(after, SimEvent::ClientReply { op_id, reply });
         }
         let after = self.rng.below(100);
         self.wake_raft_thread(idx, after);
@@ -502,7 +531,10 @@ impl Sim {
         if msg_type == Some(MessageType::MsgSnapshot) {
             let (after, incarnation) = (2000 + self.rng.below(3000), self.machines[idx].incarnation);
             let after = after + self.network.snapshot_delay_us;
-            self.schedule(after, SimEvent::SnapshotSent(idx, incarnation, envelope.to, !lost));
+            self.schedule(
+                after,
+                SimEvent::SnapshotSent { idx, incarnation, to: envelope.to, succeeded: !lost },
+            );
         }
         if lost {
             return;
@@ -534,7 +566,7 @@ impl Sim {
         self.ops.push(ClientOp { client, op });
         self.pending_ops[client] = Some(op_id);
         let after = 50 + self.rng.below(200);
-        self.schedule(after, SimEvent::ClientRequest(self.primary_guesses[client], request));
+        self.schedule(after, SimEvent::ClientRequest { idx: self.primary_guesses[client], request });
         self.schedule(CLIENT_TIMEOUT_US, SimEvent::ClientTimeout(op_id));
     }
 
@@ -551,7 +583,8 @@ impl Sim {
         let (client, ok) = (*client, matches!(reply, Reply::Done | Reply::Value(_)));
         self.stats.succeeded += u64::from(ok);
         self.stats.unknown += u64::from(reply == Reply::Unknown);
-        (op.ended, op.reply) = (self.now, Some(reply));
+        op.ended = self.now;
+        op.reply = Some(reply);
         if self.pending_ops[client] == Some(op_id) {
             self.continue_client(client, ok);
         }
@@ -624,7 +657,7 @@ impl Sim {
             sim.machines[idx].incarnation == incarnation && sim.machines[idx].group.is_some()
         };
         match event {
-            SimEvent::RaftThread(idx, incarnation) if is_running(self, idx, incarnation) => {
+            SimEvent::RaftThread { idx, incarnation } if is_running(self, idx, incarnation) => {
                 if self.machines[idx].paused_until > self.now {
                     self.machines[idx].raft_scheduled = false;
                     self.wake_raft_thread(idx, 0);
@@ -632,7 +665,7 @@ impl Sim {
                 }
                 return self.run_raft_thread(idx);
             }
-            SimEvent::MainThread(idx, incarnation) if is_running(self, idx, incarnation) => {
+            SimEvent::MainThread { idx, incarnation } if is_running(self, idx, incarnation) => {
                 let machine = &mut self.machines[idx];
                 if machine.paused_until.max(machine.busy_until) > self.now {
                     machine.main_scheduled = false;
@@ -641,25 +674,29 @@ impl Sim {
                     self.run_main_thread(idx);
                 }
             }
-            SimEvent::Tick(idx, incarnation) if is_running(self, idx, incarnation) => {
+            SimEvent::Tick { idx, incarnation } if is_running(self, idx, incarnation) => {
                 self.machines[idx].tick_due = true;
                 self.wake_raft_thread(idx, 0);
                 let after = self.config.raft_config.tick_us * 1000 / self.machines[idx].clock_rate;
-                self.schedule(after, SimEvent::Tick(idx, incarnation));
+                self.schedule(after, SimEvent::Tick { idx, incarnation });
             }
-            SimEvent::DiskDone(idx, incarnation) if is_running(self, idx, incarnation) => self.disk_done(idx),
-            SimEvent::Fsync(idx, incarnation) if is_running(self, idx, incarnation) => {
+            SimEvent::DiskDone { idx, incarnation } if is_running(self, idx, incarnation) => {
+                self.disk_done(idx)
+            }
+            SimEvent::Fsync { idx, incarnation } if is_running(self, idx, incarnation) => {
                 let disk = &mut self.machines[idx].disk;
                 disk.synced = disk.written.clone();
-                self.schedule(400_000, SimEvent::Fsync(idx, incarnation));
+                self.schedule(400_000, SimEvent::Fsync { idx, incarnation });
             }
-            SimEvent::SnapshotFinished(idx, incarnation, (seq, data))
+            SimEvent::SnapshotFinished { idx, incarnation, seq, data }
                 if is_running(self, idx, incarnation) =>
             {
-                self.machines[idx].apply_results.push_back(ApplyResult::SnapshotFinished(seq, data));
+                self.machines[idx].apply_results.push_back(ApplyResult::SnapshotFinished { seq, data });
                 self.wake_raft_thread(idx, 0);
             }
-            SimEvent::SnapshotSent(idx, incarnation, to, succeeded) if is_running(self, idx, incarnation) => {
+            SimEvent::SnapshotSent { idx, incarnation, to, succeeded }
+                if is_running(self, idx, incarnation) =>
+            {
                 self.machines[idx].snapshot_reports.push((to, succeeded));
                 self.wake_raft_thread(idx, 0);
             }
@@ -672,7 +709,7 @@ impl Sim {
                     self.wake_raft_thread(idx, after);
                 }
             }
-            SimEvent::ClientRequest(idx, request) => {
+            SimEvent::ClientRequest { idx, request } => {
                 let rejects_writes = self.isolated_leader == Some(idx) || self.machines[idx].writes_stalled;
                 let rejected = rejects_writes && request.append.is_some();
                 if self.machines[idx].group.is_some() && !rejected {
@@ -680,7 +717,10 @@ impl Sim {
                     let after = self.rng.below(100);
                     self.wake_main_thread(idx, after);
                 } else {
-                    self.schedule(100, SimEvent::ClientReply(request.op_id, Reply::Rejected));
+                    self.schedule(
+                        100,
+                        SimEvent::ClientReply { op_id: request.op_id, reply: Reply::Rejected },
+                    );
                 }
             }
             other => self.handle_global_event(other),
@@ -691,7 +731,7 @@ impl Sim {
     /// Handles the events that do not belong to one machine's process.
     fn handle_global_event(&mut self, event: SimEvent) {
         match event {
-            SimEvent::ClientReply(op_id, reply) => self.on_reply(op_id, reply),
+            SimEvent::ClientReply { op_id, reply } => self.on_reply(op_id, reply),
             SimEvent::ClientTimeout(op_id) => {
                 let client = self.ops[op_id].client;
                 if self.pending_ops[client] == Some(op_id) {
@@ -719,9 +759,7 @@ impl Sim {
         let machine = &mut self.machines[idx];
         let Some(batch) = machine.disk.queue.pop_front() else { return };
         machine.disk.persist(&batch, everysec);
-        if batch.ready_number > 0 {
-            machine.persisted.push(batch.ready_number);
-        }
+        machine.persisted.extend(batch.ready_number);
         batch.messages.into_iter().for_each(|message| self.send(idx, message));
         self.wake_raft_thread(idx, 0);
     }
@@ -743,14 +781,15 @@ impl Disk {
             self.synced = self.written.clone();
         } else {
             let state = &self.written.hard_state;
-            (self.synced.hard_state.term, self.synced.hard_state.vote) = (state.term, state.vote);
+            self.synced.hard_state.term = state.term;
+            self.synced.hard_state.vote = state.vote;
             self.synced.lost_tail = self.written.lost_tail;
         }
     }
 }
 
 impl Machine {
-    fn new(id: u64, kind: MemberKind, log: MemberLog, clock_rate: u64) -> Machine {
+    fn new(id: Option<MemberId>, kind: MemberKind, log: MemberLog, clock_rate: u64) -> Machine {
         let (written, synced) = (log.clone(), log);
         Machine {
             id,
@@ -766,7 +805,7 @@ impl Machine {
             tick_due: false,
             apply_tasks: Vec::new(),
             requests: Vec::new(),
-            lease_expiry_us: 0,
+            lease_expiry_us: None,
             writes_stalled: false,
             raft_scheduled: false,
             main_scheduled: false,
@@ -787,14 +826,16 @@ impl Machine {
         };
         let incarnation = self.incarnation;
         *self = Machine::new(self.id, self.kind, MemberLog::default(), self.clock_rate);
-        (self.disk, self.incarnation, self.group) = (disk, incarnation, Some(group));
+        self.disk = disk;
+        self.incarnation = incarnation;
+        self.group = Some(group);
         self.state_machine.rules = rules;
     }
 
     /// Wipes this machine for a new member.
-    fn replace(&mut self, id: u64, kind: MemberKind) {
+    fn replace(&mut self, id: MemberId, kind: MemberKind) {
         let incarnation = self.incarnation;
-        *self = Machine::new(id, kind, MemberLog::default(), self.clock_rate);
+        *self = Machine::new(Some(id), kind, MemberLog::default(), self.clock_rate);
         self.incarnation = incarnation;
     }
 }

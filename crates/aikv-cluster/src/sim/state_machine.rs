@@ -4,6 +4,7 @@
 //! Even keys log only the appended number, which exposes duplicated entries. Odd keys log the whole list,
 //! which exposes entries that were computed from the wrong state.
 
+use crate::ids::{LogIndex, Term};
 use crate::linearizability::Reply;
 use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
 use crate::raft_group::{ApplyResult, ApplyTask, MemberLog, SnapshotSource};
@@ -41,8 +42,8 @@ pub struct StepOutput {
 pub struct TestStateMachine {
     pub lists: Lists,
     /// Index of the last applied entry, or `None` if this member has been primary since.
-    pub applied: Option<u64>,
-    term: Option<u64>,
+    pub applied: Option<LogIndex>,
+    term: Option<Term>,
     paused: bool,
     commands: Vec<u8>,
     end_offset: u64,
@@ -83,13 +84,15 @@ fn encode(key: u8, values: &[u32], bytes: &mut Vec<u8>) {
 impl TestStateMachine {
     pub fn apply_task(&mut self, task: ApplyTask, disk: &MemberLog, output: &mut StepOutput) {
         match task {
-            ApplyTask::Apply(commands, last_index) => {
-                commands.iter().for_each(|commands| decode(commands, &mut self.lists));
+            ApplyTask::Apply { payloads, last_index } => {
+                payloads.iter().for_each(|commands| decode(commands, &mut self.lists));
                 self.applied = Some(last_index);
             }
             ApplyTask::Committed(offset) => self.committed_offset = offset,
             ApplyTask::BecomePrimary(term) => {
-                (self.term, self.paused, self.applied) = (Some(term), false, None);
+                self.term = Some(term);
+                self.paused = false;
+                self.applied = None;
                 output.results.push(ApplyResult::BecamePrimary(term));
             }
             ApplyTask::Pause(term) => {
@@ -156,8 +159,9 @@ impl TestStateMachine {
     }
 
     /// Ends an iteration: checks the lease for its reads, reports its writes and releases committed replies.
-    pub fn end_iteration(&mut self, now_us: u64, lease_expiry_us: u64, output: &mut StepOutput) {
-        let leased = now_us < lease_expiry_us || !self.rules.is_enabled(SafetyRule::Lease);
+    pub fn end_iteration(&mut self, now_us: u64, lease_expiry_us: Option<u64>, output: &mut StepOutput) {
+        let leased = lease_expiry_us.is_some_and(|expiry_us| now_us < expiry_us)
+            || !self.rules.is_enabled(SafetyRule::Lease);
         if !self.reads.is_empty() && !leased {
             self.commands.push(NOOP);
             self.end_offset += 1;
@@ -170,7 +174,7 @@ impl TestStateMachine {
             let mut bytes = Vec::new();
             self.lists.iter().for_each(|(key, values)| encode(*key, values, &mut bytes));
             self.finished_snapshot = Some((seq, source.map(|_| bytes.into())));
-            output.results.extend(source.map(|source| ApplyResult::SnapshotStarted(seq, source)));
+            output.results.extend(source.map(|source| ApplyResult::SnapshotStarted { seq, source }));
         }
         let committed_offset = self.committed_offset;
         let released = self.held.extract_if(.., |held| held.offset <= committed_offset);

@@ -1,10 +1,12 @@
 //! Simulation scenarios: random runs for each fault profile, directed tests, and a search that shows each
 //! safety rule to be necessary.
 
+use super::faults::Traffic;
 use super::{
     FaultProfile, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, MessageType, RaftConfig,
     RaftGroup, RaftMessage, Sim, SimConfig,
 };
+use crate::ids::{LogIndex, MemberId, Term};
 use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
 use crate::raft_group::{ApplyResult, ApplyTask, LogId, SenderStatus};
 use raft::eraftpb::{Entry, Message};
@@ -116,7 +118,9 @@ fn failover_time_us(seed: u64, fault: &str) -> u64 {
     let old = sim.leader().expect("a leader is elected");
     match fault {
         "killed" => sim.kill(old),
-        _ => sim.isolate(old, fault != "cannot send", fault != "cannot receive"),
+        "cannot send" => sim.isolate(old, Traffic::Outgoing),
+        "cannot receive" => sim.isolate(old, Traffic::Incoming),
+        _ => sim.isolate(old, Traffic::Both),
     }
     let start = sim.now;
     let is_serving =
@@ -196,14 +200,26 @@ fn sole_voter_promotes_ready_members_without_missing_ones() {
 
 /// Creates member 3 of a three-member group, as a witness.
 fn witness(raft_config: RaftConfig) -> RaftGroup {
-    let (kind, log, rules) = (MemberKind::Witness, MemberLog::bootstrap(&[1, 2, 3]), SafetyRules::default());
-    RaftGroup::new(GroupParams { id: 3, kind, log, incarnation: 1, config: raft_config, rules, seed: 1 })
+    let (kind, log, rules) = (
+        MemberKind::Witness,
+        MemberLog::bootstrap(&[MemberId(1), MemberId(2), MemberId(3)]),
+        SafetyRules::default(),
+    );
+    RaftGroup::new(GroupParams {
+        id: MemberId(3),
+        kind,
+        log,
+        incarnation: 1,
+        config: raft_config,
+        rules,
+        seed: 1,
+    })
 }
 
-/// Builds an append from member 1 with one entry. Both pairs are `(term, index)`.
-fn append((term, index): (u64, u64), prev: (u64, u64), commit: u64) -> Message {
-    let mut message = Message { from: 1, to: 3, term, commit, ..Message::default() };
-    (message.log_term, message.index) = prev;
+/// Builds an append from member 1 with one entry. The entry follows one of `prev_term`.
+fn append(term: u64, index: u64, prev_term: u64, commit: u64) -> Message {
+    let mut message =
+        Message { from: 1, to: 3, term, log_term: prev_term, index: index - 1, commit, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
     message.entries.push(Entry { term, index, ..Entry::default() });
     message
@@ -220,7 +236,7 @@ fn heartbeat() -> Message {
 fn deliver(group: &mut RaftGroup, message: Message) -> GroupReady {
     let (mut out, to) = (GroupReady::default(), message.to);
     let (status, body) = (SenderStatus::default(), MessageBody::Raft(Box::new(message)));
-    group.step(RaftMessage { from: 1, to, status, body }, &mut out);
+    group.step(RaftMessage { from: MemberId(1), to: MemberId(to), status, body }, &mut out);
     group.handle_ready(0, &mut out);
     out
 }
@@ -229,7 +245,7 @@ fn deliver(group: &mut RaftGroup, message: Message) -> GroupReady {
 fn heartbeat_responses_continue_on_slow_disk_and_stop_on_stall() {
     let raft_config = RaftConfig::default();
     let mut group = witness(raft_config);
-    let append = append((2, 2), (1, 1), 1);
+    let append = append(2, 2, 1, 1);
     let appended = deliver(&mut group, append);
     assert!(
         appended.messages.is_empty() && appended.wal_batches.iter().any(|batch| !batch.messages.is_empty())
@@ -253,8 +269,8 @@ fn heartbeat_responses_continue_on_slow_disk_and_stop_on_stall() {
     let stall_ticks = 10 * raft_config.election_ticks;
     assert!(responds_after(&mut group, stall_ticks / 2) && !responds_after(&mut group, stall_ticks / 2));
     // A large write extends the stall timeout.
-    group.on_persisted(u64::MAX, &mut GroupReady::default());
-    let mut append = self::append((2, 3), (2, 2), 1);
+    group.on_persisted(Some(u64::MAX), &mut GroupReady::default());
+    let mut append = self::append(2, 3, 2, 1);
     append.entries[0].data = vec![b'x'; 50 << 20].into();
     deliver(&mut group, append);
     assert!(responds_after(&mut group, 2 * stall_ticks) && !responds_after(&mut group, stall_ticks));
@@ -271,7 +287,7 @@ fn stall_is_detected_promptly_after_sustained_writes() {
     };
     let mut unwritten = Vec::new();
     for index in 2..40 {
-        let mut message = append((2, index), (if index == 2 { 1 } else { 2 }, index - 1), index - 1);
+        let mut message = append(2, index, if index == 2 { 1 } else { 2 }, index - 1);
         message.entries[0].data = vec![b'x'; 1 << 20].into();
         unwritten.extend(deliver(&mut group, message).wal_batches.iter().map(|batch| batch.ready_number));
         assert!(!is_stalled_after(&mut group, 2));
@@ -288,9 +304,10 @@ fn stall_is_detected_promptly_after_sustained_writes() {
 #[test]
 fn lagging_replica_is_not_caught_up() {
     let raft_config = RaftConfig { max_pending_bytes: 1_000, ..RaftConfig::default() };
-    let (log, rules) = (MemberLog::bootstrap(&[1, 2, 3]), SafetyRules::default());
+    let (log, rules) =
+        (MemberLog::bootstrap(&[MemberId(1), MemberId(2), MemberId(3)]), SafetyRules::default());
     let mut group = RaftGroup::new(GroupParams {
-        id: 3,
+        id: MemberId(3),
         kind: MemberKind::Data,
         log,
         incarnation: 1,
@@ -303,10 +320,12 @@ fn lagging_replica_is_not_caught_up() {
     // yet. `writes` is false while the disk is stalled.
     let mut run_for = |seconds: usize, writes: bool, in_flight: u64| {
         let mut deliver_with_last = |group: &mut RaftGroup, message: Message, leader_last: u64| {
-            let status =
-                SenderStatus { last_id: LogId { term: 2, index: leader_last }, ..SenderStatus::default() };
+            let status = SenderStatus {
+                last_id: LogId { term: Term(2), index: LogIndex(leader_last) },
+                ..SenderStatus::default()
+            };
             let (mut out, body) = (GroupReady::default(), MessageBody::Raft(Box::new(message)));
-            group.step(RaftMessage { from: 1, to: 3, status, body }, &mut out);
+            group.step(RaftMessage { from: MemberId(1), to: MemberId(3), status, body }, &mut out);
             group.handle_ready(0, &mut out);
             if out.apply_tasks.iter().any(|order| matches!(order, ApplyTask::LoadSnapshot(_))) {
                 group.on_apply_result(ApplyResult::SnapshotLoaded, &mut out);
@@ -320,10 +339,11 @@ fn lagging_replica_is_not_caught_up() {
             leader_last += 1;
             deliver_with_last(&mut group, heartbeat(), leader_last);
             let mut last = 0;
-            while group.log().last_id().index + in_flight < leader_last && group.log().last_id().index > last
+            while group.log().last_id().index.0 + in_flight < leader_last
+                && group.log().last_id().index.0 > last
             {
-                last = group.log().last_id().index;
-                let message = append((2, last + 1), (if last == 1 { 1 } else { 2 }, last), last);
+                last = group.log().last_id().index.0;
+                let message = append(2, last + 1, if last == 1 { 1 } else { 2 }, last);
                 // The append carries the leader's last index as of the time it was sent.
                 deliver_with_last(&mut group, message, last + 1);
             }
@@ -341,13 +361,13 @@ fn lagging_replica_is_not_caught_up() {
 fn append_conflicting_with_committed_entry_is_not_acknowledged() {
     let mut group = witness(RaftConfig::default());
     for (index, prev) in [(2, 1), (3, 2), (4, 2)] {
-        let out = deliver(&mut group, append((2, index), (prev, index - 1), index));
+        let out = deliver(&mut group, append(2, index, prev, index));
         out.wal_batches
             .iter()
             .for_each(|batch| group.on_persisted(batch.ready_number, &mut GroupReady::default()));
     }
-    assert_eq!((group.commit_index(), group.has_log_conflict()), (4, false));
-    for message in [append((3, 3), (2, 2), 3), append((3, 5), (3, 4), 3)] {
+    assert_eq!((group.commit_index(), group.has_log_conflict()), (LogIndex(4), false));
+    for message in [append(3, 3, 2, 3), append(3, 5, 3, 3)] {
         let out = deliver(&mut group, message);
         let messages = out.messages.iter().chain(out.wal_batches.iter().flat_map(|batch| &batch.messages));
         assert!(messages.count() == 0 && group.has_log_conflict());
@@ -406,7 +426,7 @@ fn writes_stall_only_for_failover_candidate_that_makes_progress() {
     assert_eq!(stalls_writes(|sim, idx| sim.network.no_log_to = Some(idx)), (true, false));
     let has_no_failover = |sim: &mut Sim, idx: usize| {
         has_slow_disk(sim, idx);
-        sim.desired.no_failover.insert(sim.machines[idx].id);
+        sim.desired.no_failover.extend(sim.machines[idx].id);
         let groups = sim.machines.iter_mut().filter_map(|machine| machine.group.as_mut());
         groups.for_each(|group| group.set_desired_membership(sim.desired.clone()));
     };
@@ -441,7 +461,8 @@ fn primary_with_stalled_disk_invites_all_electable_successors() {
     sim.transfer_leadership(others[1]);
     sim.run_for(1_000_000);
     assert!(
-        sim.leader() == Some(primary) && sim.machines[primary].lease_expiry_us > sim.local_time_us(primary)
+        sim.leader() == Some(primary)
+            && sim.machines[primary].lease_expiry_us > Some(sim.local_time_us(primary))
     );
 }
 
@@ -460,7 +481,7 @@ fn primary_keeps_serving_if_witness_shares_its_stalled_disk() {
         let group = sim.machines[primary].group.as_ref().expect("the member is running");
         assert!(group.is_serving() && group.faster_successors().is_empty());
     }
-    assert!(sim.machines[primary].lease_expiry_us > sim.local_time_us(primary));
+    assert!(sim.machines[primary].lease_expiry_us > Some(sim.local_time_us(primary)));
 }
 
 /// No data member reports a snapshot, so the witness retains as much log as its limit allows.
@@ -473,7 +494,7 @@ fn witness_log_is_bounded() {
         ..sim_config(1, FaultProfile::All, None).raft_config
     });
     for index in 2..2000 {
-        let mut message = append((2, index), (if index == 2 { 1 } else { 2 }, index - 1), index - 1);
+        let mut message = append(2, index, if index == 2 { 1 } else { 2 }, index - 1);
         message.entries[0].data = vec![b'x'; 100].into();
         let out = deliver(&mut group, message);
         for ready_number in out.wal_batches.iter().map(|batch| batch.ready_number) {
@@ -487,7 +508,7 @@ fn witness_log_is_bounded() {
             group.log().heap_bytes()
         );
     }
-    assert_eq!(group.commit_index(), 1998);
+    assert_eq!(group.commit_index(), LogIndex(1998));
     assert!(group.log().heap_bytes() > MAX_BYTES / 2 && compactions < 40, "{compactions} compactions");
 }
 
@@ -497,11 +518,15 @@ fn follower_with_stalled_disk_drops_appends_over_limit() {
     let raft_config = RaftConfig { max_pending_bytes: 10_000, ..RaftConfig::default() };
     let mut group = witness(raft_config);
     for index in 2..1000 {
-        let mut message = append((2, index), (if index == 2 { 1 } else { 2 }, index - 1), 1);
+        let mut message = append(2, index, if index == 2 { 1 } else { 2 }, 1);
         message.entries[0].data = vec![b'x'; 100].into();
         deliver(&mut group, message);
     }
-    assert!((10_000..11_000).contains(&group.log().bytes_after(1)), "{}", group.log().bytes_after(1));
+    assert!(
+        (10_000..11_000).contains(&group.log().bytes_after(LogIndex(1))),
+        "{}",
+        group.log().bytes_after(LogIndex(1))
+    );
 }
 
 /// Each safety rule, with the fault profile that exposes a failure when the rule is disabled.

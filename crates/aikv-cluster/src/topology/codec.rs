@@ -4,12 +4,27 @@
 //! An unknown change is an error. An unknown line in a topology is skipped, so that newer versions can add
 //! fields.
 
-use super::slot_migration::{Cutover, MigrationState, SlotMigration};
+use super::slot_migration::{Cutover, MigrationEndpoint, MigrationState, SlotMigration};
 use super::{
-    ClusterNode, JoinTarget, JoiningNode, NodeAddress, NodeId, Shard, SlotState, Topology, TopologyChange,
+    ClusterNode, ImportingSlot, JoinTarget, JoiningNode, NodeAddress, Shard, SlotState, Topology,
+    TopologyChange,
 };
-use crate::topology;
+use super::{slots_in, to_ranges};
+use crate::ids::{MemberId, MigrationId, NodeId, ShardId, SlotRange};
+use aikv_sys::clock::UnixMs;
 use std::fmt::Write;
+
+// The code no longer uses these words, but they are persisted and sent between nodes, so they must stay.
+const RETIRED_VERB_REPLACE_MEMBER: &str = "anew";
+const RETIRED_VERB_NO_FAILOVER: &str = "reluctant";
+const RETIRED_VERB_SEEDED_FROM: &str = "heir";
+
+/// [`TopologyChange::Noop`] is encoded as the removal of a witness from a shard that cannot exist.
+const NOOP_TEXT: &str = "dismiss 0 0";
+
+/// Prefixes of the changes for shard 0, which have no effect. Apart from the no-op, an older version proposes
+/// them on a node that was forgotten. They must still advance the topology version, as they do there.
+const NO_SHARD_PREFIXES: [&str; 4] = ["dismiss 0 ", "add 0 ", "remove 0 ", "lead 0 "];
 
 /// Reads space-separated tokens. The token `-` encodes an empty string.
 struct Tokens<'a>(std::str::Split<'a, char>);
@@ -24,6 +39,18 @@ impl Tokens<'_> {
         self.0.next()?.parse().ok()
     }
 
+    fn node_id(&mut self) -> Option<NodeId> {
+        self.string().map(NodeId::from)
+    }
+
+    fn time(&mut self) -> Option<UnixMs> {
+        self.number().map(UnixMs::from_ms)
+    }
+
+    fn endpoint(&mut self) -> Option<MigrationEndpoint> {
+        Some(MigrationEndpoint { shard_id: self.number()?, node_id: self.node_id()? })
+    }
+
     fn slot(&mut self) -> Option<u16> {
         self.number().filter(|slot| *slot < aikv_sys::util::hash_slot::SLOTS)
     }
@@ -35,31 +62,31 @@ impl Tokens<'_> {
         Some(NodeAddress { host, port, tls_port, cluster_port, hostname: self.string()? })
     }
 
-    fn ranges(&mut self) -> Option<Vec<(u16, u16)>> {
+    fn ranges(&mut self) -> Option<Vec<SlotRange>> {
         let text = self.string()?;
         let range = |range: &str| {
             let (first, last) = range.split_once('-')?;
             let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
-            (first <= last && last < aikv_sys::util::hash_slot::SLOTS).then_some((first, last))
+            (first <= last && last < aikv_sys::util::hash_slot::SLOTS).then_some(SlotRange { first, last })
         };
         text.split(',').filter(|range| !range.is_empty()).map(range).collect()
     }
 
     fn join_target(&mut self) -> Option<JoinTarget> {
-        let (cluster_secret, node_id) = (self.string()?, self.string()?);
+        let (cluster_secret, node_id) = (self.string()?, self.node_id()?);
         Some(JoinTarget { cluster_secret, node_id, host: self.string()?, cluster_port: self.number()? })
     }
 
     fn migration(&mut self) -> Option<SlotMigration> {
         Some(SlotMigration {
             id: self.number()?,
-            source: (self.number()?, self.string()?),
-            target: (self.number()?, self.string()?),
+            source: self.endpoint()?,
+            target: self.endpoint()?,
             slots: self.ranges()?,
             attempt: self.number()?,
             state: MigrationState::parse(&self.string()?)?,
-            start_ms: self.number()?,
-            end_ms: self.number()?,
+            start_time: self.time()?,
+            end_time: self.time()?,
         })
     }
 }
@@ -68,8 +95,8 @@ fn encode_token(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
-fn encode_ranges(ranges: &[(u16, u16)]) -> String {
-    let ranges: Vec<String> = ranges.iter().map(|(first, last)| format!("{first}-{last}")).collect();
+fn encode_ranges(ranges: &[SlotRange]) -> String {
+    let ranges: Vec<String> = ranges.iter().map(|range| format!("{}-{}", range.first, range.last)).collect();
     encode_token(&ranges.join(",")).to_owned()
 }
 
@@ -80,9 +107,11 @@ fn encode_address(address: &NodeAddress) -> String {
 }
 
 fn encode_migration(migration: &SlotMigration) -> String {
-    let SlotMigration { id, source, target, slots, attempt, state, start_ms, end_ms } = migration;
+    let SlotMigration { id, source, target, slots, attempt, state, start_time, end_time } = migration;
+    let (start_ms, end_ms) = (start_time.as_ms(), end_time.as_ms());
     let (slots, state) = (encode_ranges(slots), state.as_str());
-    let (source, target) = (format!("{} {}", source.0, source.1), format!("{} {}", target.0, target.1));
+    let source = format!("{} {}", source.shard_id, source.node_id);
+    let target = format!("{} {}", target.shard_id, target.node_id);
     format!("{id} {source} {target} {slots} {attempt} {state} {start_ms} {end_ms}")
 }
 
@@ -96,9 +125,9 @@ impl JoinTarget {
 impl JoiningNode {
     /// Encodes the node as space-separated tokens.
     pub fn encode(&self) -> String {
-        let JoiningNode { node_id, meta_member_id, shard: (shard, member_id), .. } = self;
+        let JoiningNode { node_id, meta_member_id, shard_id, member_id, .. } = self;
         format!(
-            "{node_id} {} {meta_member_id} {shard} {member_id} {}",
+            "{node_id} {} {meta_member_id} {shard_id} {member_id} {}",
             encode_address(&self.address),
             encode_ranges(&self.slots)
         )
@@ -111,10 +140,11 @@ impl JoiningNode {
 
     fn read(tokens: &mut Tokens<'_>) -> Option<JoiningNode> {
         Some(JoiningNode {
-            node_id: tokens.string()?,
+            node_id: tokens.node_id()?,
             address: tokens.address()?,
             meta_member_id: tokens.number()?,
-            shard: (tokens.number()?, tokens.number()?),
+            shard_id: tokens.number()?,
+            member_id: tokens.number()?,
             slots: tokens.ranges()?,
         })
     }
@@ -124,13 +154,20 @@ impl TopologyChange {
     /// Encodes the change as a keyword followed by its arguments.
     pub fn encode(&self) -> String {
         match self {
+            TopologyChange::Noop => NOOP_TEXT.to_owned(),
             TopologyChange::AddNode(joining) => format!("join {}", joining.encode()),
             TopologyChange::MergeIn(incoming) => format!("unite {}", incoming.encode()),
-            TopologyChange::JoinCluster(target, checksum) => format!("joins {} {checksum}", target.encode()),
+            TopologyChange::JoinCluster { target, checksum } => {
+                format!("joins {} {checksum}", target.encode())
+            }
             TopologyChange::ForgetNode(node_id) => format!("forget {node_id}"),
-            TopologyChange::AddSlots(shard, slots) => format!("add {shard} {}", encode_ranges(slots)),
-            TopologyChange::DelSlots(shard, slots) => format!("remove {shard} {}", encode_ranges(slots)),
-            TopologyChange::SetSlot(slot, node_id, state) => {
+            TopologyChange::AddSlots { shard_id, slots } => {
+                format!("add {shard_id} {}", encode_ranges(slots))
+            }
+            TopologyChange::DelSlots { shard_id, slots } => {
+                format!("remove {shard_id} {}", encode_ranges(slots))
+            }
+            TopologyChange::SetSlot { slot, node_id, state } => {
                 let (state, other) = match state {
                     SlotState::Migrating(to) => ("migrating", &to[..]),
                     SlotState::Importing(from) => ("importing", &from[..]),
@@ -139,54 +176,71 @@ impl TopologyChange {
                 };
                 format!("slot {slot} {node_id} {state} {}", encode_token(other))
             }
-            TopologyChange::SetPrimary(shard, member, term) => format!("lead {shard} {member} {term}"),
-            TopologyChange::AddReplica(node_id, primary_id, member) => {
-                format!("follow {node_id} {primary_id} {member}")
+            TopologyChange::SetPrimary { shard_id, member_id, term } => {
+                format!("lead {shard_id} {member_id} {term}")
             }
-            TopologyChange::ForceNewShard(node_id, old_shard_id, (id, member)) => {
-                format!("alone {node_id} {old_shard_id} {id} {member}")
+            TopologyChange::AddReplica { node_id, primary_id, member_id } => {
+                format!("follow {node_id} {primary_id} {member_id}")
             }
-            TopologyChange::AddWitness(shard, node_id, member) => {
-                format!("witness {shard} {node_id} {member}")
+            TopologyChange::ForceNewShard { node_id, old_shard_id, new_shard_id, member_id } => {
+                format!("alone {node_id} {old_shard_id} {new_shard_id} {member_id}")
             }
-            TopologyChange::RemoveWitness(shard, member) => format!("dismiss {shard} {member}"),
-            TopologyChange::ReplaceMember(shard, old, new) => format!("anew {shard} {old} {new}"),
-            TopologyChange::SetFailed(node_id, failed) => format!("failed {node_id} {}", u8::from(*failed)),
-            TopologyChange::SetNoFailover(node_id, no_failover) => {
-                format!("reluctant {node_id} {}", u8::from(*no_failover))
+            TopologyChange::AddWitness { shard_id, node_id, member_id } => {
+                format!("witness {shard_id} {node_id} {member_id}")
             }
-            TopologyChange::SetAddress(node_id, to) => format!("move {node_id} {}", encode_address(to)),
+            TopologyChange::RemoveWitness { shard_id, member_id } => {
+                format!("dismiss {shard_id} {member_id}")
+            }
+            TopologyChange::ReplaceMember { shard_id, old_member_id, new_member_id } => {
+                format!("{RETIRED_VERB_REPLACE_MEMBER} {shard_id} {old_member_id} {new_member_id}")
+            }
+            TopologyChange::SetFailed { node_id, failed } => {
+                format!("failed {node_id} {}", u8::from(*failed))
+            }
+            TopologyChange::SetNoFailover { node_id, no_failover } => {
+                format!("{RETIRED_VERB_NO_FAILOVER} {node_id} {}", u8::from(*no_failover))
+            }
+            TopologyChange::SetAddress { node_id, address } => {
+                format!("move {node_id} {}", encode_address(address))
+            }
             TopologyChange::StartMigrations(migrations) => {
                 let tokens: Vec<String> = migrations.iter().map(encode_migration).collect();
                 format!("carry {} {}", tokens.len(), tokens.join(" "))
             }
             TopologyChange::BeginImport(id) => format!("take {id}"),
-            TopologyChange::Cutover(id, Cutover { attempt, member, term }, unix_ms) => {
-                format!("hand {id} {attempt} {member} {term} {unix_ms}")
+            TopologyChange::Cutover { migration_id, cutover: Cutover { attempt, member, term }, time } => {
+                format!("hand {migration_id} {attempt} {member} {term} {}", time.as_ms())
             }
-            TopologyChange::NewCutoverAttempt(id, attempt) => format!("attempt {id} {attempt}"),
-            TopologyChange::CancelMigrations(ids, unix_ms) => {
-                let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
-                format!("cancel {unix_ms} {}", encode_token(&ids.join(",")))
+            TopologyChange::NewCutoverAttempt { migration_id, attempt } => {
+                format!("attempt {migration_id} {attempt}")
+            }
+            TopologyChange::CancelMigrations { migration_ids, time } => {
+                let list: Vec<String> = migration_ids.iter().map(MigrationId::to_string).collect();
+                format!("cancel {} {}", time.as_ms(), encode_token(&list.join(",")))
             }
         }
     }
 
     /// Decodes the output of [`TopologyChange::encode`]. Returns `None` if it is malformed or unknown.
     pub fn decode(text: &str) -> Option<TopologyChange> {
+        if NO_SHARD_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
+            return Some(TopologyChange::Noop);
+        }
         if let Some(topology) = text.strip_prefix("unite ") {
             return Topology::decode(topology).map(|topology| TopologyChange::MergeIn(Box::new(topology)));
         }
         let tokens = &mut Tokens(text.split(' '));
         let change = match &tokens.string()?[..] {
             "join" => TopologyChange::AddNode(JoiningNode::read(tokens)?),
-            "joins" => TopologyChange::JoinCluster(tokens.join_target()?, tokens.number()?),
-            "forget" => TopologyChange::ForgetNode(tokens.string()?),
-            "add" => TopologyChange::AddSlots(tokens.number()?, tokens.ranges()?),
-            "remove" => TopologyChange::DelSlots(tokens.number()?, tokens.ranges()?),
+            "joins" => {
+                TopologyChange::JoinCluster { target: tokens.join_target()?, checksum: tokens.number()? }
+            }
+            "forget" => TopologyChange::ForgetNode(tokens.node_id()?),
+            "add" => TopologyChange::AddSlots { shard_id: tokens.number()?, slots: tokens.ranges()? },
+            "remove" => TopologyChange::DelSlots { shard_id: tokens.number()?, slots: tokens.ranges()? },
             "slot" => {
-                let (slot, node_id) = (tokens.slot()?, tokens.string()?);
-                let (state, other) = (tokens.string()?, tokens.string()?);
+                let (slot, node_id) = (tokens.slot()?, tokens.node_id()?);
+                let (state, other) = (tokens.string()?, tokens.node_id()?);
                 let state = match &state[..] {
                     "migrating" => SlotState::Migrating(other),
                     "importing" => SlotState::Importing(other),
@@ -194,21 +248,45 @@ impl TopologyChange {
                     "stable" => SlotState::Stable,
                     _ => return None,
                 };
-                TopologyChange::SetSlot(slot, node_id, state)
+                TopologyChange::SetSlot { slot, node_id, state }
             }
-            "lead" => TopologyChange::SetPrimary(tokens.number()?, tokens.number()?, tokens.number()?),
-            "follow" => TopologyChange::AddReplica(tokens.string()?, tokens.string()?, tokens.number()?),
-            "alone" => TopologyChange::ForceNewShard(
-                tokens.string()?,
-                tokens.number()?,
-                (tokens.number()?, tokens.number()?),
-            ),
-            "witness" => TopologyChange::AddWitness(tokens.number()?, tokens.string()?, tokens.number()?),
-            "dismiss" => TopologyChange::RemoveWitness(tokens.number()?, tokens.number()?),
-            "anew" => TopologyChange::ReplaceMember(tokens.number()?, tokens.number()?, tokens.number()?),
-            "failed" => TopologyChange::SetFailed(tokens.string()?, tokens.number::<u8>()? != 0),
-            "reluctant" => TopologyChange::SetNoFailover(tokens.string()?, tokens.number::<u8>()? != 0),
-            "move" => TopologyChange::SetAddress(tokens.string()?, tokens.address()?),
+            "lead" => TopologyChange::SetPrimary {
+                shard_id: tokens.number()?,
+                member_id: tokens.number()?,
+                term: tokens.number()?,
+            },
+            "follow" => TopologyChange::AddReplica {
+                node_id: tokens.node_id()?,
+                primary_id: tokens.node_id()?,
+                member_id: tokens.number()?,
+            },
+            "alone" => TopologyChange::ForceNewShard {
+                node_id: tokens.node_id()?,
+                old_shard_id: tokens.number()?,
+                new_shard_id: tokens.number()?,
+                member_id: tokens.number()?,
+            },
+            "witness" => TopologyChange::AddWitness {
+                shard_id: tokens.number()?,
+                node_id: tokens.node_id()?,
+                member_id: tokens.number()?,
+            },
+            "dismiss" => {
+                TopologyChange::RemoveWitness { shard_id: tokens.number()?, member_id: tokens.number()? }
+            }
+            RETIRED_VERB_REPLACE_MEMBER => TopologyChange::ReplaceMember {
+                shard_id: tokens.number()?,
+                old_member_id: tokens.number()?,
+                new_member_id: tokens.number()?,
+            },
+            "failed" => {
+                TopologyChange::SetFailed { node_id: tokens.node_id()?, failed: tokens.number::<u8>()? != 0 }
+            }
+            RETIRED_VERB_NO_FAILOVER => TopologyChange::SetNoFailover {
+                node_id: tokens.node_id()?,
+                no_failover: tokens.number::<u8>()? != 0,
+            },
+            "move" => TopologyChange::SetAddress { node_id: tokens.node_id()?, address: tokens.address()? },
             "carry" => {
                 let count = tokens.number::<u16>()?;
                 TopologyChange::StartMigrations(
@@ -217,16 +295,19 @@ impl TopologyChange {
             }
             "take" => TopologyChange::BeginImport(tokens.number()?),
             "hand" => {
-                let id = tokens.number()?;
+                let migration_id = tokens.number()?;
                 let cutover =
                     Cutover { attempt: tokens.number()?, member: tokens.number()?, term: tokens.number()? };
-                TopologyChange::Cutover(id, cutover, tokens.number()?)
+                TopologyChange::Cutover { migration_id, cutover, time: tokens.time()? }
             }
-            "attempt" => TopologyChange::NewCutoverAttempt(tokens.number()?, tokens.number()?),
+            "attempt" => TopologyChange::NewCutoverAttempt {
+                migration_id: tokens.number()?,
+                attempt: tokens.number()?,
+            },
             "cancel" => {
-                let (unix_ms, ids) = (tokens.number()?, tokens.string()?);
+                let (time, ids) = (tokens.time()?, tokens.string()?);
                 let ids = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().ok());
-                TopologyChange::CancelMigrations(ids.collect::<Option<_>>()?, unix_ms)
+                TopologyChange::CancelMigrations { migration_ids: ids.collect::<Option<_>>()?, time }
             }
             _ => return None,
         };
@@ -249,7 +330,7 @@ impl Topology {
             ));
         }
         let no_failover = self.nodes.iter().filter(|(_, node)| node.no_failover);
-        no_failover.for_each(|(node_id, _)| line(format!("reluctant {node_id}")));
+        no_failover.for_each(|(node_id, _)| line(format!("{RETIRED_VERB_NO_FAILOVER} {node_id}")));
         for (id, shard) in &self.shards {
             line(format!(
                 "shard {id} {} {} {}",
@@ -258,24 +339,25 @@ impl Topology {
                 encode_ranges(&self.slot_ranges(*id))
             ));
             line(format!("epoch {id} {}", shard.epoch));
-            if shard.seeded_from > 0 {
-                line(format!("heir {id} {}", shard.seeded_from));
+            if let Some(member_id) = shard.seeded_from {
+                line(format!("{RETIRED_VERB_SEEDED_FROM} {id} {member_id}"));
             }
             if !shard.migrated_slots.is_empty() {
                 line(format!(
                     "copies {id} {}",
-                    encode_ranges(&topology::ranges(shard.migrated_slots.iter().copied()))
+                    encode_ranges(&to_ranges(shard.migrated_slots.iter().copied()))
                 ));
             }
-            let member_line =
-                |kind: &str, (member, node_id): (&u64, &NodeId)| format!("{kind} {id} {member} {node_id}");
+            let member_line = |kind: &str, (member, node_id): (&MemberId, &NodeId)| {
+                format!("{kind} {id} {member} {node_id}")
+            };
             shard.members.iter().for_each(|member| line(member_line("member", member)));
             shard.witnesses.iter().for_each(|witness| line(member_line("witness", witness)));
         }
         self.migrating.iter().for_each(|(slot, to)| line(format!("migrating {slot} {to}")));
-        self.importing
-            .iter()
-            .for_each(|(slot, (into, from))| line(format!("importing {slot} {into} {from}")));
+        for (slot, ImportingSlot { target, source }) in &self.importing {
+            line(format!("importing {slot} {target} {source}"));
+        }
         self.migrations.iter().for_each(|migration| line(format!("carry {}", encode_migration(migration))));
         self.forgotten.iter().for_each(|node_id| line(format!("forgotten {node_id}")));
         self.merging_into.iter().for_each(|target| line(format!("joins {}", target.encode())));
@@ -295,16 +377,16 @@ impl Topology {
         match &tokens.string()?[..] {
             "map" => self.version = tokens.number()?,
             "node" => {
-                let (node_id, address) = (tokens.string()?, tokens.address()?);
-                let (member, shard, failed) =
+                let (node_id, address) = (tokens.node_id()?, tokens.address()?);
+                let (meta_member_id, shard_id, failed) =
                     (tokens.number()?, tokens.number()?, tokens.number::<u8>()? != 0);
                 let (joined_version, last_proposal_seq) = (tokens.number()?, tokens.number()?);
                 self.nodes.insert(
                     node_id,
                     ClusterNode {
                         address,
-                        meta_member_id: member,
-                        shard_id: shard,
+                        meta_member_id,
+                        shard_id,
                         failed,
                         no_failover: false,
                         joined_version,
@@ -312,36 +394,37 @@ impl Topology {
                     },
                 );
             }
-            "reluctant" => self.nodes.get_mut(&tokens.string()?)?.no_failover = true,
+            RETIRED_VERB_NO_FAILOVER => self.nodes.get_mut(&tokens.node_id()?)?.no_failover = true,
             "shard" => {
                 let (id, primary, term) = (tokens.number()?, tokens.number()?, tokens.number()?);
-                for (first, last) in tokens.ranges()? {
-                    self.slot_owners[first as usize..=last as usize].fill(id);
-                }
+                slots_in(&tokens.ranges()?).for_each(|slot| self.set_owner(slot, Some(id)));
                 self.shards.insert(id, Shard { primary, term, ..Shard::default() });
             }
             "epoch" => {
-                let (shard, epoch) = (tokens.number()?, tokens.number()?);
+                let (shard, epoch): (ShardId, _) = (tokens.number()?, tokens.number()?);
                 self.shards.get_mut(&shard)?.epoch = epoch;
             }
-            "heir" => {
-                let (shard, member) = (tokens.number()?, tokens.number()?);
-                self.shards.get_mut(&shard)?.seeded_from = member;
+            RETIRED_VERB_SEEDED_FROM => {
+                let (shard, member): (ShardId, _) = (tokens.number()?, tokens.number()?);
+                self.shards.get_mut(&shard)?.seeded_from = MemberId::from_raw(member);
             }
             "copies" => {
                 let (shard, ranges) = (tokens.number()?, tokens.ranges()?);
-                let slots = ranges.into_iter().flat_map(|(first, last)| first..=last);
-                self.shards.get_mut(&shard)?.migrated_slots = slots.collect();
+                self.shards.get_mut(&shard)?.migrated_slots = slots_in(&ranges).collect();
             }
             kind @ ("member" | "witness") => {
                 let shard = self.shards.get_mut(&tokens.number()?)?;
                 let list = if kind == "member" { &mut shard.members } else { &mut shard.witnesses };
-                list.insert(tokens.number()?, tokens.string()?);
+                list.insert(tokens.number()?, tokens.node_id()?);
             }
-            "migrating" => drop(self.migrating.insert(tokens.slot()?, tokens.string()?)),
-            "importing" => drop(self.importing.insert(tokens.slot()?, (tokens.string()?, tokens.string()?))),
+            "migrating" => drop(self.migrating.insert(tokens.slot()?, tokens.node_id()?)),
+            "importing" => {
+                let slot = tokens.slot()?;
+                self.importing
+                    .insert(slot, ImportingSlot { target: tokens.node_id()?, source: tokens.node_id()? });
+            }
             "carry" => self.migrations.push(tokens.migration()?),
-            "forgotten" => self.forgotten.push(tokens.string()?),
+            "forgotten" => self.forgotten.push(tokens.node_id()?),
             "joins" => self.merging_into = Some(tokens.join_target()?),
             // Skip records that a newer version added.
             _ => {}

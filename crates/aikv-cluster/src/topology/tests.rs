@@ -1,48 +1,100 @@
 //! Tests of topology changes and of voter and witness placement.
 
-use super::slot_migration::MigrationState;
+use super::slot_migration::{Cutover, MigrationEndpoint, MigrationState};
 use super::*;
+use crate::ids::{MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
+use aikv_sys::clock::UnixMs;
 
-fn migration(id: u64, slots: Vec<(u16, u16)>, state: MigrationState) -> SlotMigration {
-    let (from, to) = ((10, "a".to_owned()), (20, "b".to_owned()));
-    SlotMigration { id, source: from, target: to, slots, attempt: 0, state, start_ms: 5, end_ms: 5 }
+fn migration(id: u64, slots: Vec<SlotRange>, state: MigrationState) -> SlotMigration {
+    let source = MigrationEndpoint { shard_id: ShardId::new(10), node_id: "a".into() };
+    let target = MigrationEndpoint { shard_id: ShardId::new(20), node_id: "b".into() };
+    SlotMigration {
+        id: MigrationId(id),
+        source,
+        target,
+        slots,
+        attempt: 0,
+        state,
+        start_time: UnixMs::from_ms(5),
+        end_time: UnixMs::from_ms(5),
+    }
 }
 
 #[test]
 fn changes_and_topologies_round_trip() {
-    let name = || "a".to_owned();
+    let name = || NodeId::from("a");
     let changes = [
-        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(0, 5), (7, 7)])),
+        TopologyChange::AddNode(JoiningNode::example(
+            "b",
+            2,
+            vec![SlotRange::new(0, 5), SlotRange::new(7, 7)],
+        )),
         TopologyChange::ForgetNode(name()),
-        TopologyChange::AddSlots(10, vec![(100, 200)]),
-        TopologyChange::DelSlots(10, vec![]),
-        TopologyChange::SetSlot(16383, name(), SlotState::Migrating("b".to_owned())),
-        TopologyChange::SetSlot(5, name(), SlotState::Importing("b".to_owned())),
-        TopologyChange::SetSlot(5, name(), SlotState::Owner("b".to_owned())),
-        TopologyChange::SetSlot(5, name(), SlotState::Stable),
-        TopologyChange::SetPrimary(10, 100, 7),
-        TopologyChange::AddReplica(name(), "b".to_owned(), 9),
-        TopologyChange::ForceNewShard(name(), 10, (11, 13)),
-        TopologyChange::AddWitness(10, "b".to_owned(), 8),
-        TopologyChange::RemoveWitness(10, 8),
-        TopologyChange::ReplaceMember(10, 9, 11),
-        TopologyChange::SetFailed(name(), true),
-        TopologyChange::SetNoFailover(name(), true),
-        TopologyChange::SetAddress(
-            name(),
-            NodeAddress { hostname: "h".to_owned(), tls_port: 7, ..NodeAddress::default() },
-        ),
+        TopologyChange::AddSlots { shard_id: ShardId::new(10), slots: vec![SlotRange::new(100, 200)] },
+        TopologyChange::DelSlots { shard_id: ShardId::new(10), slots: vec![] },
+        TopologyChange::SetSlot {
+            slot: 16383,
+            node_id: name(),
+            state: SlotState::Migrating(("b".to_owned()).into()),
+        },
+        TopologyChange::SetSlot {
+            slot: 5,
+            node_id: name(),
+            state: SlotState::Importing(("b".to_owned()).into()),
+        },
+        TopologyChange::SetSlot {
+            slot: 5,
+            node_id: name(),
+            state: SlotState::Owner(("b".to_owned()).into()),
+        },
+        TopologyChange::SetSlot { slot: 5, node_id: name(), state: SlotState::Stable },
+        TopologyChange::SetPrimary { shard_id: ShardId::new(10), member_id: MemberId(100), term: Term(7) },
+        TopologyChange::AddReplica {
+            node_id: name(),
+            primary_id: ("b".to_owned()).into(),
+            member_id: MemberId(9),
+        },
+        TopologyChange::ForceNewShard {
+            node_id: name(),
+            old_shard_id: ShardId::new(10),
+            new_shard_id: ShardId::new(11),
+            member_id: MemberId(13),
+        },
+        TopologyChange::AddWitness {
+            shard_id: ShardId::new(10),
+            node_id: ("b".to_owned()).into(),
+            member_id: MemberId(8),
+        },
+        TopologyChange::RemoveWitness { shard_id: ShardId::new(10), member_id: MemberId(8) },
+        TopologyChange::ReplaceMember {
+            shard_id: ShardId::new(10),
+            old_member_id: MemberId(9),
+            new_member_id: MemberId(11),
+        },
+        TopologyChange::SetFailed { node_id: name(), failed: true },
+        TopologyChange::SetNoFailover { node_id: name(), no_failover: true },
+        TopologyChange::SetAddress {
+            node_id: name(),
+            address: NodeAddress { hostname: "h".to_owned(), tls_port: 7, ..NodeAddress::default() },
+        },
         TopologyChange::StartMigrations(vec![
-            migration(1, vec![(0, 1)], MigrationState::InProgress),
-            migration(2, vec![(3, 3), (5, 5)], MigrationState::InProgress),
+            migration(1, vec![SlotRange::new(0, 1)], MigrationState::InProgress),
+            migration(2, vec![SlotRange::new(3, 3), SlotRange::new(5, 5)], MigrationState::InProgress),
         ]),
-        TopologyChange::BeginImport(1),
-        TopologyChange::NewCutoverAttempt(1, 3),
-        TopologyChange::Cutover(1, Cutover { attempt: 3, member: 100, term: 8 }, -1),
-        TopologyChange::CancelMigrations(vec![2, 3], 7),
-        TopologyChange::CancelMigrations(vec![], 7),
+        TopologyChange::BeginImport(MigrationId(1)),
+        TopologyChange::NewCutoverAttempt { migration_id: MigrationId(1), attempt: 3 },
+        TopologyChange::Cutover {
+            migration_id: MigrationId(1),
+            cutover: Cutover { attempt: 3, member: MemberId(100), term: Term(8) },
+            time: UnixMs::from_ms(-1),
+        },
+        TopologyChange::CancelMigrations {
+            migration_ids: vec![MigrationId(2), MigrationId(3)],
+            time: UnixMs::from_ms(7),
+        },
+        TopologyChange::CancelMigrations { migration_ids: vec![], time: UnixMs::from_ms(7) },
     ];
-    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 5)]));
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 5)]));
     for (i, change) in changes.iter().enumerate() {
         assert_eq!(TopologyChange::decode(&change.encode()).as_ref(), Some(change));
         // Some of these changes are rejected. The topology must round-trip either way.
@@ -61,44 +113,104 @@ fn changes_and_topologies_round_trip() {
 
 #[test]
 fn slot_cannot_be_assigned_to_two_shards() {
-    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 100)]));
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 100)]));
     assert!(
-        topology.apply(2, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(100, 101)]))).is_err()
+        topology
+            .apply(2, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![SlotRange::new(100, 101)])))
+            .is_err()
     );
     assert!(
-        topology.apply(3, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![(101, 200)]))).is_ok()
+        topology
+            .apply(3, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![SlotRange::new(101, 200)])))
+            .is_ok()
     );
     assert_eq!(
-        topology.apply(4, &TopologyChange::AddSlots(20, vec![(100, 100)])),
+        topology
+            .apply(
+                4,
+                &TopologyChange::AddSlots {
+                    shard_id: ShardId::new(20),
+                    slots: vec![SlotRange::new(100, 100)]
+                }
+            )
+            .map_err(|error| error.to_string()),
         Err("ERR Slot 100 is already busy".to_owned())
     );
-    assert_eq!(topology.slot_ranges(20), [(101, 200)]);
-    let to_b = TopologyChange::SetSlot(5, "a".to_owned(), SlotState::Owner("b".to_owned()));
+    assert_eq!(topology.slot_ranges(ShardId::new(20)), [SlotRange::new(101, 200)]);
+    let to_b = TopologyChange::SetSlot {
+        slot: 5,
+        node_id: ("a".to_owned()).into(),
+        state: SlotState::Owner(("b".to_owned()).into()),
+    };
     assert!(topology.apply(5, &to_b).is_ok());
     assert_eq!(
-        (topology.slot_ranges(10), topology.slot_ranges(20)),
-        (vec![(0, 4), (6, 100)], vec![(5, 5), (101, 200)])
+        (topology.slot_ranges(ShardId::new(10)), topology.slot_ranges(ShardId::new(20))),
+        (
+            vec![SlotRange::new(0, 4), SlotRange::new(6, 100)],
+            vec![SlotRange::new(5, 5), SlotRange::new(101, 200)]
+        )
     );
     assert!(topology.apply(6, &TopologyChange::AddNode(JoiningNode::example("c", 3, vec![]))).is_ok());
-    assert!(topology.apply(7, &TopologyChange::AddReplica("c".to_owned(), "a".to_owned(), 7)).is_ok());
     assert!(
-        topology.apply(8, &TopologyChange::AddSlots(30, vec![(300, 300)])).is_err(),
+        topology
+            .apply(
+                7,
+                &TopologyChange::AddReplica {
+                    node_id: ("c".to_owned()).into(),
+                    primary_id: ("a".to_owned()).into(),
+                    member_id: MemberId(7)
+                }
+            )
+            .is_ok()
+    );
+    assert!(
+        topology
+            .apply(
+                8,
+                &TopologyChange::AddSlots {
+                    shard_id: ShardId::new(30),
+                    slots: vec![SlotRange::new(300, 300)]
+                }
+            )
+            .is_err(),
         "shard 30 no longer exists"
     );
-    assert_eq!(topology.slot_owners[300], 0);
+    assert_eq!(topology.slot_owners[300], None);
 }
 
 /// After a forced takeover or a restore from a backup, the shard's term may be lower than the recorded
 /// one.
 #[test]
 fn shard_term_may_restart_after_takeover_or_restore() {
-    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 16383)]));
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 16383)]));
     assert!(topology.apply(2, &TopologyChange::AddNode(JoiningNode::example("b", 2, vec![]))).is_ok());
-    assert!(topology.apply(3, &TopologyChange::AddReplica("b".to_owned(), "a".to_owned(), 7)).is_ok());
+    assert!(
+        topology
+            .apply(
+                3,
+                &TopologyChange::AddReplica {
+                    node_id: ("b".to_owned()).into(),
+                    primary_id: ("a".to_owned()).into(),
+                    member_id: MemberId(7)
+                }
+            )
+            .is_ok()
+    );
     let set_primary = |topology: &mut Topology, shard: u64, member: u64, term: u64| {
-        assert!(topology.apply(9, &TopologyChange::SetPrimary(shard, member, term)).is_ok());
-        let shard = &topology.shards[&shard];
-        (shard.primary, shard.term)
+        assert!(
+            topology
+                .apply(
+                    9,
+                    &TopologyChange::SetPrimary {
+                        shard_id: ShardId::new(shard),
+                        member_id: MemberId(member),
+                        term: Term(term)
+                    }
+                )
+                .is_ok()
+        );
+        let shard = &topology.shards[&ShardId::new(shard)];
+        (shard.primary.0, shard.term.0)
     };
     assert_eq!(set_primary(&mut topology, 10, 100, 8), (100, 8));
     assert_eq!(
@@ -112,18 +224,30 @@ fn shard_term_may_restart_after_takeover_or_restore() {
         "the current primary was restored from a backup"
     );
     assert_eq!(set_primary(&mut topology, 10, 100, 8), (100, 8));
-    assert!(topology.apply(10, &TopologyChange::ForceNewShard("b".to_owned(), 10, (11, 13))).is_ok());
-    let other = *topology.shards[&11]
+    assert!(
+        topology
+            .apply(
+                10,
+                &TopologyChange::ForceNewShard {
+                    node_id: ("b".to_owned()).into(),
+                    old_shard_id: ShardId::new(10),
+                    new_shard_id: ShardId::new(11),
+                    member_id: MemberId(13)
+                }
+            )
+            .is_ok()
+    );
+    let MemberId(other) = *topology.shards[&ShardId::new(11)]
         .members
         .keys()
-        .find(|member| **member != 13)
+        .find(|member| member.0 != 13)
         .expect("the old primary is still a member");
     assert_eq!(set_primary(&mut topology, 11, other, 4), (other, 4));
 }
 
 #[test]
 fn two_data_members_get_a_witness() {
-    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 16383)]));
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 16383)]));
     for (number, name) in [(2, "b"), (3, "c"), (4, "d")] {
         assert!(
             topology
@@ -131,23 +255,55 @@ fn two_data_members_get_a_witness() {
                 .is_ok()
         );
     }
-    assert_eq!((topology.next_placement_change(9), topology.meta_voters().len()), (None, 3));
-    assert!(topology.apply(5, &TopologyChange::AddReplica("b".to_owned(), "a".to_owned(), 7)).is_ok());
-    let witness = topology.next_placement_change(9).expect("a witness is needed");
-    assert_eq!(witness, TopologyChange::AddWitness(10, "c".to_owned(), 9));
-    assert!(topology.apply(6, &witness).is_ok() && topology.next_placement_change(9).is_none());
-    assert!(topology.apply(7, &TopologyChange::SetFailed("c".to_owned(), true)).is_ok());
-    for number in [8, 12] {
-        let (mut topology, witness) =
-            (topology.clone(), TopologyChange::AddWitness(10, "d".to_owned(), number));
+    assert_eq!((topology.next_placement_change(MemberId(9)), topology.meta_voters().len()), (None, 3));
+    assert!(
+        topology
+            .apply(
+                5,
+                &TopologyChange::AddReplica {
+                    node_id: ("b".to_owned()).into(),
+                    primary_id: ("a".to_owned()).into(),
+                    member_id: MemberId(7)
+                }
+            )
+            .is_ok()
+    );
+    let witness = topology.next_placement_change(MemberId(9)).expect("a witness is needed");
+    assert_eq!(
+        witness,
+        TopologyChange::AddWitness {
+            shard_id: ShardId::new(10),
+            node_id: ("c".to_owned()).into(),
+            member_id: MemberId(9)
+        }
+    );
+    assert!(topology.apply(6, &witness).is_ok() && topology.next_placement_change(MemberId(9)).is_none());
+    assert!(
+        topology
+            .apply(7, &TopologyChange::SetFailed { node_id: ("c".to_owned()).into(), failed: true })
+            .is_ok()
+    );
+    for number in [8, 12].map(MemberId) {
+        let (mut topology, witness) = (
+            topology.clone(),
+            TopologyChange::AddWitness {
+                shard_id: ShardId::new(10),
+                node_id: ("d".to_owned()).into(),
+                member_id: number,
+            },
+        );
         assert_eq!(topology.next_placement_change(number), Some(witness.clone()));
         assert!(topology.apply(8, &witness).is_ok());
         assert_eq!(
-            topology.next_placement_change(13),
-            Some(TopologyChange::RemoveWitness(10, 9)),
+            topology.next_placement_change(MemberId(13)),
+            Some(TopologyChange::RemoveWitness { shard_id: ShardId::new(10), member_id: MemberId(9) }),
             "the failed witness is removed"
         );
     }
+}
+
+fn raw_ids(ids: Vec<MemberId>) -> Vec<u64> {
+    ids.into_iter().map(|id| id.0).collect()
 }
 
 /// Creates single-node shards `n1`, `n2`, ... on the given hosts.
@@ -166,42 +322,71 @@ fn on_hosts(hosts: &[u64]) -> Topology {
 
 #[test]
 fn meta_voters_avoid_a_single_host_majority() {
-    let voters = |hosts: &[u64]| on_hosts(hosts).meta_voters();
+    let voters = |hosts: &[u64]| raw_ids(on_hosts(hosts).meta_voters());
     assert_eq!(voters(&[1, 1, 1, 2, 2, 2, 3, 3, 3]), [1, 4, 7, 2, 5]);
     assert_eq!(voters(&[1, 1, 1, 2, 3]), [1, 4, 5], "with five voters, host 1 would have three");
     assert_eq!(voters(&[1, 1, 2, 2]), [1, 3, 2], "two hosts cannot be balanced");
     assert_eq!(voters(&[1, 1, 1, 1, 1, 1]), [1, 2, 3, 4, 5]);
     assert_eq!(voters(&[1, 2, 3, 4, 5, 6]), [1, 2, 3, 4, 5]);
     let mut topology = on_hosts(&[1, 1, 2, 2, 3, 3]);
-    assert!(topology.apply(7, &TopologyChange::SetFailed("n5".to_owned(), true)).is_ok());
-    assert_eq!(topology.meta_voters(), [1, 3, 6, 2, 4]);
+    assert!(
+        topology
+            .apply(7, &TopologyChange::SetFailed { node_id: ("n5".to_owned()).into(), failed: true })
+            .is_ok()
+    );
+    assert_eq!(raw_ids(topology.meta_voters()), [1, 3, 6, 2, 4]);
 }
 
 #[test]
 fn witness_is_placed_on_a_host_without_data_members() {
     let mut topology = on_hosts(&[1, 1, 2, 2]);
-    let follow = TopologyChange::AddReplica("n3".to_owned(), "n1".to_owned(), 7);
+    let follow = TopologyChange::AddReplica {
+        node_id: ("n3".to_owned()).into(),
+        primary_id: ("n1".to_owned()).into(),
+        member_id: MemberId(7),
+    };
     assert!(topology.apply(5, &follow).is_ok());
-    let bad = TopologyChange::AddWitness(10, "n2".to_owned(), 9);
-    assert_eq!(topology.next_placement_change(9).as_ref(), Some(&bad), "every host has a data member");
-    assert!(topology.apply(6, &bad).is_ok() && topology.next_placement_change(11).is_none());
+    let bad = TopologyChange::AddWitness {
+        shard_id: ShardId::new(10),
+        node_id: ("n2".to_owned()).into(),
+        member_id: MemberId(9),
+    };
+    assert_eq!(
+        topology.next_placement_change(MemberId(9)).as_ref(),
+        Some(&bad),
+        "every host has a data member"
+    );
+    assert!(topology.apply(6, &bad).is_ok() && topology.next_placement_change(MemberId(11)).is_none());
     let mut joining = JoiningNode::example("n5", 5, vec![]);
     joining.address.host = "10.0.0.3".to_owned();
     assert!(topology.apply(7, &TopologyChange::AddNode(joining)).is_ok());
-    let good = TopologyChange::AddWitness(10, "n5".to_owned(), 11);
-    assert_eq!(topology.next_placement_change(11).as_ref(), Some(&good));
+    let good = TopologyChange::AddWitness {
+        shard_id: ShardId::new(10),
+        node_id: ("n5".to_owned()).into(),
+        member_id: MemberId(11),
+    };
+    assert_eq!(topology.next_placement_change(MemberId(11)).as_ref(), Some(&good));
     let mut without = topology.clone();
-    assert!(without.apply(8, &TopologyChange::SetFailed("n3".to_owned(), true)).is_ok());
+    assert!(
+        without
+            .apply(8, &TopologyChange::SetFailed { node_id: ("n3".to_owned()).into(), failed: true })
+            .is_ok()
+    );
     assert_eq!(
-        without.next_placement_change(11),
+        without.next_placement_change(MemberId(11)),
         None,
         "a new witness could not start while a member is down"
     );
     assert!(topology.apply(8, &good).is_ok());
-    assert_eq!(topology.next_placement_change(13), Some(TopologyChange::RemoveWitness(10, 9)));
+    assert_eq!(
+        topology.next_placement_change(MemberId(13)),
+        Some(TopologyChange::RemoveWitness { shard_id: ShardId::new(10), member_id: MemberId(9) })
+    );
     assert!(
-        topology.apply(9, &TopologyChange::RemoveWitness(10, 9)).is_ok()
-            && topology.next_placement_change(13).is_none()
+        topology
+            .apply(9, &TopologyChange::RemoveWitness { shard_id: ShardId::new(10), member_id: MemberId(9) })
+            .is_ok()
+            && topology.next_placement_change(MemberId(13)).is_none()
     );
 }
 
@@ -211,14 +396,22 @@ fn placement_check_is_fast_with_600_nodes() {
     let mut topology = on_hosts(&[1; 600]);
     for primary in (1..600).step_by(2) {
         let name = |number: u64| format!("n{}", number % 600 + 1);
-        let follow = TopologyChange::AddReplica(name(primary), name(primary - 1), 10_000 + primary);
+        let follow = TopologyChange::AddReplica {
+            node_id: name(primary).into(),
+            primary_id: name(primary - 1).into(),
+            member_id: MemberId(10_000 + primary),
+        };
         assert!(topology.apply(topology.version + 1, &follow).is_ok());
-        let witness = TopologyChange::AddWitness(10 * primary, name(primary + 1), 20_000 + primary);
+        let witness = TopologyChange::AddWitness {
+            shard_id: ShardId::new(10 * primary),
+            node_id: name(primary + 1).into(),
+            member_id: MemberId(20_000 + primary),
+        };
         assert!(topology.apply(topology.version + 1, &witness).is_ok());
     }
     let used_us = || aikv_sys::process::cpu_usage().thread_user_us;
     let before_us = used_us();
-    assert_eq!(topology.next_placement_change(9), None);
+    assert_eq!(topology.next_placement_change(MemberId(9)), None);
     assert!(used_us() - before_us < 500_000);
 }
 
@@ -227,7 +420,7 @@ fn shards_span_three_hosts_after_each_host_fails() {
     let mut topology = on_hosts(&[1, 1, 2, 2, 3, 3]);
     let mut change = |change: TopologyChange| {
         assert!(topology.apply(topology.version + 1, &change).is_ok());
-        while let Some(change) = topology.next_placement_change(1001 + 2 * topology.version) {
+        while let Some(change) = topology.next_placement_change(MemberId(1001 + 2 * topology.version)) {
             assert!(
                 topology.apply(topology.version + 1, &change).is_ok() && topology.version < 100,
                 "placement does not converge"
@@ -236,12 +429,20 @@ fn shards_span_three_hosts_after_each_host_fails() {
         topology.clone()
     };
     for (replica, primary) in [("n4", "n1"), ("n6", "n3"), ("n2", "n5")] {
-        change(TopologyChange::AddReplica(replica.to_owned(), primary.to_owned(), 7));
+        change(TopologyChange::AddReplica {
+            node_id: replica.into(),
+            primary_id: primary.into(),
+            member_id: MemberId(7),
+        });
     }
     for host in [["n1", "n2"], ["n3", "n4"], ["n5", "n6"]] {
-        host.iter().for_each(|name| drop(change(TopologyChange::SetFailed((*name).to_owned(), true))));
-        host.iter().for_each(|name| drop(change(TopologyChange::SetFailed((*name).to_owned(), false))));
-        let topology = change(TopologyChange::NOOP);
+        host.iter().for_each(|name| {
+            drop(change(TopologyChange::SetFailed { node_id: (*name).into(), failed: true }))
+        });
+        host.iter().for_each(|name| {
+            drop(change(TopologyChange::SetFailed { node_id: (*name).into(), failed: false }))
+        });
+        let topology = change(TopologyChange::Noop);
         for shard in topology.shards.values() {
             let names = shard.members.values().chain(shard.witnesses.values());
             let hosts: BTreeSet<_> = names.map(|name| &topology.nodes[name].address.host).collect();
@@ -252,7 +453,7 @@ fn shards_span_three_hosts_after_each_host_fails() {
 
 #[test]
 fn failed_member_stops_voting_if_two_others_are_healthy() {
-    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![(0, 16383)]));
+    let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 16383)]));
     for (number, name) in [(2, "b"), (3, "c"), (4, "d")] {
         assert!(
             topology
@@ -263,24 +464,52 @@ fn failed_member_stops_voting_if_two_others_are_healthy() {
     for (number, name) in [(5, "b"), (6, "c")] {
         assert!(
             topology
-                .apply(number, &TopologyChange::AddReplica(name.to_owned(), "a".to_owned(), number))
+                .apply(
+                    number,
+                    &TopologyChange::AddReplica {
+                        node_id: name.into(),
+                        primary_id: ("a".to_owned()).into(),
+                        member_id: MemberId(number)
+                    }
+                )
                 .is_ok()
         );
     }
-    let voters = |topology: &Topology| topology.data_voters(&topology.shards[&10]);
-    assert_eq!((voters(&topology), topology.next_placement_change(9)), (vec![5, 6, 100], None));
-    assert!(topology.apply(7, &TopologyChange::SetFailed("b".to_owned(), true)).is_ok());
+    let voters = |topology: &Topology| raw_ids(topology.data_voters(&topology.shards[&ShardId::new(10)]));
+    assert_eq!((voters(&topology), topology.next_placement_change(MemberId(9))), (vec![5, 6, 100], None));
+    assert!(
+        topology
+            .apply(7, &TopologyChange::SetFailed { node_id: ("b".to_owned()).into(), failed: true })
+            .is_ok()
+    );
     assert_eq!(voters(&topology), [6, 100]);
-    let witness = TopologyChange::AddWitness(10, "d".to_owned(), 9);
-    assert_eq!(topology.next_placement_change(9), Some(witness.clone()));
+    let witness = TopologyChange::AddWitness {
+        shard_id: ShardId::new(10),
+        node_id: ("d".to_owned()).into(),
+        member_id: MemberId(9),
+    };
+    assert_eq!(topology.next_placement_change(MemberId(9)), Some(witness.clone()));
     assert!(topology.apply(8, &witness).is_ok());
-    assert!(topology.apply(9, &TopologyChange::SetFailed("c".to_owned(), true)).is_ok());
+    assert!(
+        topology
+            .apply(9, &TopologyChange::SetFailed { node_id: ("c".to_owned()).into(), failed: true })
+            .is_ok()
+    );
     assert_eq!(
-        (voters(&topology).len(), topology.next_placement_change(9)),
+        (voters(&topology).len(), topology.next_placement_change(MemberId(9))),
         (2, None),
         "one failed member remains a voter"
     );
-    assert!(topology.apply(10, &TopologyChange::SetFailed("b".to_owned(), false)).is_ok());
-    assert!(topology.apply(11, &TopologyChange::SetFailed("c".to_owned(), false)).is_ok());
-    assert!(matches!(topology.next_placement_change(9), Some(TopologyChange::RemoveWitness(10, _))));
+    assert!(
+        topology
+            .apply(10, &TopologyChange::SetFailed { node_id: ("b".to_owned()).into(), failed: false })
+            .is_ok()
+    );
+    assert!(
+        topology
+            .apply(11, &TopologyChange::SetFailed { node_id: ("c".to_owned()).into(), failed: false })
+            .is_ok()
+    );
+    let change = topology.next_placement_change(MemberId(9));
+    assert!(matches!(change, Some(TopologyChange::RemoveWitness { shard_id, .. }) if shard_id.get() == 10));
 }

@@ -15,6 +15,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
 use crate::node_file::{DiskIntegrity, LOCK_FILE, PORT_FILE, corruption_error, mark_possible_loss};
 use crate::raft_group::storage::LogId;
@@ -23,7 +24,7 @@ use aikv_sys::log;
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::{file, mmap};
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, Entry, EntryType};
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, IoSlice, Write as _};
@@ -47,6 +48,36 @@ struct Segment {
     path: PathBuf,
 }
 
+/// The contents of a member's state file, apart from its kind.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct MemberState {
+    term: Term,
+    vote: Option<MemberId>,
+    lost_tail: bool,
+}
+
+impl MemberState {
+    fn new(hard_state: &HardState, lost_tail: bool) -> MemberState {
+        MemberState { term: Term(hard_state.term), vote: MemberId::from_raw(hard_state.vote), lost_tail }
+    }
+}
+
+/// The position of an entry's payload in the active segment.
+struct PayloadLocation {
+    log_id: LogId,
+    offset: u64,
+    length: usize,
+}
+
+/// The variant of `CLUSTER RESET`, for [`reset_cluster_state`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResetMode {
+    /// `CLUSTER RESET SOFT`: the node keeps its ID.
+    Soft,
+    /// `CLUSTER RESET HARD`: also deletes the node file, and thus the node ID.
+    Hard,
+}
+
 /// The write-ahead log of one Raft member, together with its state and snapshot files.
 pub struct Wal {
     member_dir: PathBuf,
@@ -59,24 +90,22 @@ pub struct Wal {
     /// A failed write left bytes beyond `size`.
     has_torn_write: bool,
     last: LogId,
-    commit: u64,
+    commit: LogIndex,
     /// The commit index last recorded in the active segment.
-    written_commit: u64,
-    /// Contents of the state file: term, vote and lost-tail flag.
-    state: (u64, u64, bool),
+    written_commit: LogIndex,
+    state: MemberState,
     /// The state file exists. A member directory without one is ignored at startup.
     has_state_file: bool,
     unsynced: bool,
     /// Data was written since the segment was last submitted for a background fsync.
     needs_background_sync: bool,
-    /// Written entries whose payloads are still on the heap: log ID, payload offset in the segment, and
-    /// length.
-    pending_offload: Vec<(LogId, u64, usize)>,
+    /// Written entries whose payloads are still on the heap.
+    pending_offload: Vec<PayloadLocation>,
     /// Payloads that are backed by a mapping of the segment and can replace their heap copies.
     offloaded: Vec<(LogId, Bytes)>,
 }
 
-fn member_dir_path(dir: &Path, group: u64, member: u64) -> PathBuf {
+fn member_dir_path(dir: &Path, group: GroupId, member: MemberId) -> PathBuf {
     dir.join(format!("{group:x}-{member:x}"))
 }
 
@@ -99,13 +128,14 @@ pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<Reco
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let number = |text: &str| u64::from_str_radix(text, 16).ok();
-        let Some((group, member)) = name.split_once('-').and_then(|(g, m)| Some((number(g)?, number(m)?)))
+        let Some((group_id, member_id)) =
+            name.split_once('-').and_then(|(g, m)| Some((GroupId(number(g)?), MemberId(number(m)?))))
         else {
             continue;
         };
         if entry.path().join("state").exists() {
             let (kind, log) = read_member(&entry.path(), integrity)?;
-            members.push(RecoveredMember { group_id: group, member_id: member, kind, log });
+            members.push(RecoveredMember { group_id, member_id, kind, log });
         }
     }
     Ok(members)
@@ -126,8 +156,8 @@ pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::R
     Ok(())
 }
 
-/// Deletes the cluster state (`CLUSTER RESET`). With `hard`, also deletes the node file and thus the node ID.
-pub fn reset_cluster_state(dir: &Path, hard: bool) -> io::Result<()> {
+/// Deletes the cluster state (`CLUSTER RESET`).
+pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
     // Remove the members first. After a crash, what remains is not a valid node, and the next start finishes
     // the reset.
     for entry in fs::read_dir(dir)? {
@@ -138,8 +168,9 @@ pub fn reset_cluster_state(dir: &Path, hard: bool) -> io::Result<()> {
     }
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        let keep =
-            path.ends_with(LOCK_FILE) || path.ends_with(PORT_FILE) || (path.ends_with("node") && !hard);
+        let keep = path.ends_with(LOCK_FILE)
+            || path.ends_with(PORT_FILE)
+            || (path.ends_with("node") && mode == ResetMode::Soft);
         if !keep {
             fs::remove_file(&path)?;
         }
@@ -148,7 +179,7 @@ pub fn reset_cluster_state(dir: &Path, hard: bool) -> io::Result<()> {
 }
 
 /// Removes a member's directory, and its RDB file unless another member refers to it.
-pub fn remove_member_files(dir: &Path, group: u64, member: u64) -> io::Result<()> {
+pub fn remove_member_files(dir: &Path, group: GroupId, member: MemberId) -> io::Result<()> {
     let member_dir = member_dir_path(dir, group, member);
     let data = rdb_path_of(&member_dir);
     remove_member_dir(&member_dir)?;
@@ -212,7 +243,8 @@ fn read_member(member_dir: &Path, integrity: DiskIntegrity) -> io::Result<(Membe
     log.lost_tail = lost_tail != 0
         || integrity == DiskIntegrity::Copied
         || (integrity == DiskIntegrity::PowerLoss && !always_syncs);
-    (log.hard_state.term, log.hard_state.vote) = (term, vote);
+    log.hard_state.term = term;
+    log.hard_state.vote = vote;
     let mut snapshot = read_snapshot(&member_dir.join("snapshot"))?;
     if kind == MemberKind::Data && !snapshot.data.is_empty() {
         // The node directory may have been renamed since the snapshot was written.
@@ -229,7 +261,7 @@ fn read_member(member_dir: &Path, integrity: DiskIntegrity) -> io::Result<(Membe
                 segment.path.display()
             );
             log.lost_tail = true;
-            store_state(member_dir, kind, (term, vote, true))?;
+            store_state(member_dir, kind, MemberState::new(&log.hard_state, true))?;
             // Entries after a gap are unusable.
             for later in segments.iter().filter(|later| later.seq >= segment.seq) {
                 file::remove(&later.path)?;
@@ -268,7 +300,11 @@ fn list_segments(member_dir: &Path) -> io::Result<Vec<Segment>> {
         let numbers =
             name.strip_prefix("log.").map(|rest| rest.split('.').map_while(|n| n.parse().ok()).collect());
         if let Some([seq, index, term]) = numbers.as_ref().map(|numbers: &Vec<u64>| &numbers[..]) {
-            segments.push(Segment { seq: *seq, prev: LogId { term: *term, index: *index }, path });
+            segments.push(Segment {
+                seq: *seq,
+                prev: LogId { term: Term(*term), index: LogIndex(*index) },
+                path,
+            });
         }
     }
     segments.sort_by_key(|segment| segment.seq);
@@ -293,7 +329,8 @@ fn read_snapshot(path: &Path) -> io::Result<GroupSnapshot> {
     if crc.parse() != Ok(crc64(data)) {
         return Err(corruption_error(path, "snapshot checksum mismatch"));
     }
-    let last_included = LogId { term: term.parse().unwrap_or(0), index: index.parse().unwrap_or(0) };
+    let last_included =
+        LogId { term: term.parse().unwrap_or_default(), index: index.parse().unwrap_or_default() };
     let conf_state = ConfState {
         voters: ids(voters),
         learners: ids(learners),
@@ -342,19 +379,20 @@ fn replay_segment(path: &Path, log: &mut MemberLog) -> io::Result<bool> {
             if fields[0] == RECORD_CONF_CHANGE {
                 entry.set_entry_type(EntryType::EntryConfChangeV2);
             }
-            if index > log.last_id().index + 1 {
+            let log_id = LogId::of(&entry);
+            if log_id.index > log.last_id().index + 1 {
                 return Err(corruption_error(
                     path,
                     &format!("WAL entry {index} does not follow entry {}", log.last_id().index),
                 ));
             }
-            if index == log.base.index {
+            if log_id.index == log.base.index {
                 // This record overwrites the entry that the segment's file name refers to.
-                log.base.term = term;
+                log.base.term = log_id.term;
             }
             log.append(&[entry]);
             if is_mapped {
-                log.offload(vec![(LogId { term, index }, data)]);
+                log.offload(vec![(log_id, data)]);
             }
         }
         rest = after;
@@ -374,7 +412,13 @@ fn replay_segment(path: &Path, log: &mut MemberLog) -> io::Result<bool> {
 impl Wal {
     /// Opens or creates the WAL of a member and starts a new segment. Existing segments are fsynced first, so
     /// that the member never acknowledges recovered entries that are only in the page cache.
-    pub fn open(dir: &Path, group: u64, member: u64, kind: MemberKind, log: &MemberLog) -> io::Result<Wal> {
+    pub fn open(
+        dir: &Path,
+        group: GroupId,
+        member: MemberId,
+        kind: MemberKind,
+        log: &MemberLog,
+    ) -> io::Result<Wal> {
         let member_dir = member_dir_path(dir, group, member);
         fs::create_dir_all(&member_dir)?;
         // A member exists once its first batch has written the state file. Discard any partial earlier
@@ -389,8 +433,7 @@ impl Wal {
             file::fsync(&File::open(&segment.path)?)?;
         }
         let last = log.last_id();
-        let (state, commit) =
-            ((log.hard_state.term, log.hard_state.vote, log.lost_tail), log.hard_state.commit);
+        let state = MemberState::new(&log.hard_state, log.lost_tail);
         if has_state_file {
             // Persist the lost-tail flag first: once a newer segment exists, replay no longer reports a
             // truncation in the previous one.
@@ -404,8 +447,8 @@ impl Wal {
             file: Arc::new(file),
             size: 0,
             last,
-            commit,
-            written_commit: 0,
+            commit: LogIndex(log.hard_state.commit),
+            written_commit: LogIndex::ZERO,
             state,
             has_state_file,
             unsynced: false,
@@ -415,7 +458,7 @@ impl Wal {
             has_torn_write: false,
         };
         wal.segments.push(segment);
-        if log.snapshot.last_included.index > 0 && !wal.member_dir.join("snapshot").exists() {
+        if log.snapshot.last_included.index > LogIndex(0) && !wal.member_dir.join("snapshot").exists() {
             wal.write_snapshot(&log.snapshot)?;
         }
         file::fsync_dir(&wal.member_dir)?;
@@ -435,21 +478,24 @@ impl Wal {
             self.remove_old_segments()?;
         }
         if let Some(state) = &batch.hard_state {
-            self.commit = state.commit;
+            self.commit = LogIndex(state.commit);
         }
         self.append(batch)?;
         if batch.must_sync {
             self.sync();
         }
-        let (term, vote) =
-            batch.hard_state.as_ref().map_or((self.state.0, self.state.1), |s| (s.term, s.vote));
-        let state = (term, vote, batch.lost_tail.unwrap_or(self.state.2));
+        let lost_tail = batch.lost_tail.unwrap_or(self.state.lost_tail);
+        let state = match &batch.hard_state {
+            Some(hard_state) => MemberState::new(hard_state, lost_tail),
+            None => MemberState { lost_tail, ..self.state },
+        };
         if state != self.state || !self.has_state_file {
-            if (self.state.2 && !state.2) || !self.has_state_file {
+            if (self.state.lost_tail && !lost_tail) || !self.has_state_file {
                 self.sync();
             }
-            self.write_state(state)?;
-            (self.state, self.has_state_file) = (state, true);
+            store_state(&self.member_dir, self.kind, state)?;
+            self.state = state;
+            self.has_state_file = true;
         }
         if let Some(snapshot) = &batch.snapshot {
             self.sync();
@@ -476,7 +522,7 @@ impl Wal {
             );
         }
         if batch.entries.is_empty() && batch.must_sync && commit > self.written_commit {
-            line(RECORD_COMMIT, commit, 0, &[]);
+            line(RECORD_COMMIT, commit.0, 0, &[]);
         }
         if lines.is_empty() {
             return Ok(());
@@ -493,13 +539,19 @@ impl Wal {
         let mut offset = self.size;
         for ((head, data), entry) in lines.iter().zip(&batch.entries) {
             offset += head.len() as u64;
-            self.pending_offload.push((LogId { term: entry.term, index: entry.index }, offset, data.len()));
+            self.pending_offload.push(PayloadLocation {
+                log_id: LogId::of(entry),
+                offset,
+                length: data.len(),
+            });
             offset += data.len() as u64;
         }
         self.size += written as u64;
-        (self.written_commit, self.unsynced, self.needs_background_sync) = (commit, true, true);
+        self.written_commit = commit;
+        self.unsynced = true;
+        self.needs_background_sync = true;
         if let Some(entry) = batch.entries.last() {
-            self.last = LogId { term: entry.term, index: entry.index };
+            self.last = LogId::of(entry);
         }
         Ok(())
     }
@@ -523,26 +575,25 @@ impl Wal {
 
     /// Maps the payloads in `pending_offload` if they span at least `min_bytes` of the active segment.
     fn map_pending_payloads(&mut self, min_bytes: u64) {
-        let Some((_, from, _)) = self.pending_offload.first().copied() else { return };
+        let Some(from) = self.pending_offload.first().map(|payload| payload.offset) else { return };
         if self.size < from + min_bytes {
             return;
         }
         let pending_offload = std::mem::take(&mut self.pending_offload);
         // If the file system does not support mmap, the payloads stay on the heap.
         let Ok(mapping) = mmap::map_range(&self.file, from, self.size) else { return };
-        let data = |offset: u64, length: usize| {
-            mapping.slice((offset - from) as usize..(offset - from) as usize + length)
-        };
-        self.offloaded.extend(
-            pending_offload.into_iter().map(|(log_id, offset, length)| (log_id, data(offset, length))),
-        );
+        for PayloadLocation { log_id, offset, length } in pending_offload {
+            let start = (offset - from) as usize;
+            self.offloaded.push((log_id, mapping.slice(start..start + length)));
+        }
     }
 
     /// Fsyncs the active segment if it has unsynced data. Exits the process on failure; see [`sync_or_exit`].
     pub fn sync(&mut self) {
         if self.unsynced {
             sync_or_exit(&self.file, self.member_dir.parent().unwrap_or(&self.member_dir));
-            (self.unsynced, self.needs_background_sync) = (false, false);
+            self.unsynced = false;
+            self.needs_background_sync = false;
         }
     }
 
@@ -554,10 +605,6 @@ impl Wal {
     /// Records that the data written so far was submitted for a background fsync.
     pub fn mark_sync_submitted(&mut self) {
         self.needs_background_sync = false;
-    }
-
-    fn write_state(&self, state: (u64, u64, bool)) -> io::Result<()> {
-        store_state(&self.member_dir, self.kind, state)
     }
 
     /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
@@ -599,14 +646,17 @@ impl Wal {
         file::fsync_dir(&self.member_dir)?;
         self.map_pending_payloads(OFFLOAD_BATCH_BYTES / 8);
         self.pending_offload.clear();
-        (self.file, self.size, self.last, self.written_commit) = (Arc::new(file), 0, prev, 0);
+        self.file = Arc::new(file);
+        self.size = 0;
+        self.last = prev;
+        self.written_commit = LogIndex::ZERO;
         self.has_torn_write = false;
         self.segments.push(segment);
         Ok(())
     }
 
     /// Deletes the segments that contain no entry after `compact_index`.
-    fn remove_compacted_segments(&mut self, compact_index: u64) -> io::Result<()> {
+    fn remove_compacted_segments(&mut self, compact_index: LogIndex) -> io::Result<()> {
         while self.segments.len() > 1 && self.segments[1].prev.index <= compact_index {
             file::remove(&self.segments.remove(0).path)?;
         }
@@ -630,11 +680,9 @@ pub fn sync_or_exit(segment: &File, dir: &Path) {
 }
 
 /// Atomically writes a member's state file: kind, term, vote and lost-tail flag.
-fn store_state(
-    member_dir: &Path,
-    kind: MemberKind,
-    (term, vote, lost_tail): (u64, u64, bool),
-) -> io::Result<()> {
+fn store_state(member_dir: &Path, kind: MemberKind, state: MemberState) -> io::Result<()> {
+    let MemberState { term, vote, lost_tail } = state;
+    let vote = MemberId::to_raw(vote);
     let text = format!("{} {term} {vote} {}\n", kind_name(kind), u8::from(lost_tail));
     file::write_atomically(&member_dir.join("state"), text.as_bytes())
 }

@@ -1,6 +1,7 @@
 //! Tests of WAL replay, compaction and crash recovery.
 
 use super::*;
+use crate::ids::{GroupId, LogIndex, MemberId, Term};
 
 #[test]
 fn shared_rdb_file_is_removed_with_last_member() {
@@ -8,16 +9,16 @@ fn shared_rdb_file_is_removed_with_last_member() {
     let file = dir.path().join("saved.rdb");
     fs::write(&file, "data").expect("write");
     let data = file.as_os_str().as_encoded_bytes().to_vec().into();
-    let mut log = MemberLog::bootstrap(&[1]);
+    let mut log = MemberLog::bootstrap(&[MemberId(1)]);
     log.snapshot = Arc::new(GroupSnapshot { data, ..(*log.snapshot).clone() });
     for member in [1, 2] {
-        Wal::open(dir.path(), 7, member, MemberKind::Data, &log).expect("open WAL");
+        Wal::open(dir.path(), GroupId(7), MemberId(member), MemberKind::Data, &log).expect("open WAL");
     }
     let exists_after_removing = |member| {
-        remove_member_files(dir.path(), 7, member).expect("remove member");
+        remove_member_files(dir.path(), GroupId(7), member).expect("remove member");
         file.exists()
     };
-    assert_eq!((exists_after_removing(1), exists_after_removing(2)), (true, false));
+    assert_eq!((exists_after_removing(MemberId(1)), exists_after_removing(MemberId(2))), (true, false));
 }
 
 fn entries(range: std::ops::Range<u64>) -> WalBatch {
@@ -28,40 +29,51 @@ fn entries(range: std::ops::Range<u64>) -> WalBatch {
 #[test]
 fn replay_skips_superseded_segment_and_flags_truncated_tail() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let mut wal =
-        Wal::open(dir.path(), 1, 1, MemberKind::Witness, &MemberLog::bootstrap(&[1])).expect("open WAL");
+    let mut wal = Wal::open(
+        dir.path(),
+        GroupId(1),
+        MemberId(1),
+        MemberKind::Witness,
+        &MemberLog::bootstrap(&[MemberId(1)]),
+    )
+    .expect("open WAL");
     wal.write(&entries(2..50)).expect("write");
     let old = wal.segments.last().expect("active segment").path.clone();
     let bytes = fs::read(&old).expect("read file");
-    let last_included = LogId { term: 1, index: 1000 };
-    let snapshot =
-        Some(Arc::new(GroupSnapshot { last_included, ..(*MemberLog::bootstrap(&[1]).snapshot).clone() }));
+    let last_included = LogId { term: Term(1), index: LogIndex(1000) };
+    let snapshot = Some(Arc::new(GroupSnapshot {
+        last_included,
+        ..(*MemberLog::bootstrap(&[MemberId(1)]).snapshot).clone()
+    }));
     wal.write(&WalBatch { install_snapshot: snapshot, ..WalBatch::default() }).expect("write");
     fs::write(&old, bytes).expect("restore old segment");
     wal.write(&entries(1001..1003)).expect("write");
     let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-    assert_eq!((log.base, log.last_id().index, log.lost_tail), (last_included, 1002, false));
+    assert_eq!((log.base, log.last_id().index.0, log.lost_tail), (last_included, 1002, false));
     // The truncated record may have been acknowledged.
     let last = wal.segments.last().expect("active segment").path.clone();
     let bytes = fs::read(&last).expect("read file");
     fs::write(&last, &bytes[..bytes.len() - 3]).expect("truncate segment");
     let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-    assert_eq!((log.last_id().index, log.lost_tail), (1001, true));
+    assert_eq!((log.last_id().index.0, log.lost_tail), (1001, true));
     // Once the member has recovered, the old truncation must not set the flag again.
-    let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Witness, &log).expect("open WAL");
+    let mut wal =
+        Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Witness, &log).expect("open WAL");
     wal.write(&entries(1002..1003)).expect("write");
     wal.write(&WalBatch { lost_tail: Some(false), ..WalBatch::default() }).expect("write");
     let log = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-    assert_eq!((log.last_id().index, log.lost_tail), (1002, false));
+    assert_eq!((log.last_id().index.0, log.lost_tail), (1002, false));
 }
 
 /// A new leader may truncate the log to an index before the start of the last segment.
 #[test]
 fn replay_restores_log_truncated_across_segments() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let reopen = |log: &MemberLog| Wal::open(dir.path(), 1, 1, MemberKind::Data, log).expect("open WAL");
+    let reopen = |log: &MemberLog| {
+        Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Data, log).expect("open WAL")
+    };
     let read = || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-    reopen(&MemberLog::bootstrap(&[1])).write(&entries(2..101)).expect("write");
+    reopen(&MemberLog::bootstrap(&[MemberId(1)])).write(&entries(2..101)).expect("write");
     let later = |range: std::ops::Range<u64>| {
         let entries = range.map(|index| Entry { index, term: 2, ..Entry::default() }).collect();
         WalBatch { entries, ..WalBatch::default() }
@@ -70,24 +82,24 @@ fn replay_restores_log_truncated_across_segments() {
     reopen(&read()).write(&later(96..97)).expect("write");
     let log = read();
     assert_eq!(
-        (log.last_id(), log.term_of(89), log.term_of(90)),
-        (LogId { term: 2, index: 96 }, Some(1), Some(2))
+        (log.last_id(), log.term_of(LogIndex(89)), log.term_of(LogIndex(90))),
+        (LogId { term: Term(2), index: LogIndex(96) }, Some(Term(1)), Some(Term(2)))
     );
     // Compaction deletes the first segment, and with it the entry that the second segment follows.
     let mut wal = reopen(&log);
     wal.write(&later(97..151)).expect("write");
-    let last_included = LogId { term: 2, index: 150 };
+    let last_included = LogId { term: Term(2), index: LogIndex(150) };
     let snapshot = Some(Arc::new(GroupSnapshot { last_included, ..(*log.snapshot).clone() }));
-    wal.write(&WalBatch { snapshot, compact_index: 120, ..WalBatch::default() }).expect("write");
+    wal.write(&WalBatch { snapshot, compact_index: LogIndex(120), ..WalBatch::default() }).expect("write");
     let log = read();
-    assert_eq!((log.base.term, log.last_id()), (2, last_included));
+    assert_eq!((log.base.term, log.last_id()), (Term(2), last_included));
 }
 
 #[test]
 fn offloaded_entries_use_no_heap_and_stay_readable() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let mut log = MemberLog::bootstrap(&[1]);
-    let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &log).expect("open WAL");
+    let mut log = MemberLog::bootstrap(&[MemberId(1)]);
+    let mut wal = Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Data, &log).expect("open WAL");
     let data = |index: u64| Bytes::from(vec![index as u8; 1000]);
     let write = |range: std::ops::Range<u64>, term: u64| {
         let entry = |index| Entry { index, term, data: data(index), ..Entry::default() };
@@ -111,19 +123,28 @@ fn offloaded_entries_use_no_heap_and_stay_readable() {
     assert!(all > 20_000_000 && log.heap_bytes() < 13_000_000, "{} of {all}", log.heap_bytes());
     let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
     assert!(
-        reloaded.heap_bytes() < 5_000_000 && reloaded.entry(20_001).is_some_and(|e| e.data == data(20_001))
+        reloaded.heap_bytes() < 5_000_000
+            && reloaded.entry(LogIndex(20_001)).is_some_and(|e| e.data == data(20_001))
     );
     // The mappings stay readable after the files are deleted.
-    remove_member_files(dir.path(), 1, 1).expect("remove member");
-    assert!((2..20_002).all(|index| log.entry(index).is_some_and(|entry| entry.data == data(index))));
+    remove_member_files(dir.path(), GroupId(1), MemberId(1)).expect("remove member");
+    assert!(
+        (2..20_002).all(|index| log.entry(LogIndex(index)).is_some_and(|entry| entry.data == data(index)))
+    );
 }
 
 /// On a full disk, even the truncation after a failed write can fail.
 #[test]
 fn torn_write_is_truncated_before_next_append() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let mut wal =
-        Wal::open(dir.path(), 1, 1, MemberKind::Data, &MemberLog::bootstrap(&[1])).expect("open WAL");
+    let mut wal = Wal::open(
+        dir.path(),
+        GroupId(1),
+        MemberId(1),
+        MemberKind::Data,
+        &MemberLog::bootstrap(&[MemberId(1)]),
+    )
+    .expect("open WAL");
     let entry = |index| Entry { index, term: 1, data: vec![index as u8; 9].into(), ..Entry::default() };
     let write = |index| WalBatch { entries: vec![entry(index)], ..WalBatch::default() };
     wal.write(&write(2)).expect("write");
@@ -131,7 +152,7 @@ fn torn_write_is_truncated_before_next_append() {
     wal.has_torn_write = true;
     wal.write(&write(3)).expect("write");
     let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-    assert_eq!((reloaded.last_id().index, reloaded.lost_tail), (3, false));
+    assert_eq!((reloaded.last_id().index.0, reloaded.lost_tail), (3, false));
 }
 
 /// The crash happens after the snapshot file is written and before the next segment is created.
@@ -140,17 +161,23 @@ fn crash_during_snapshot_install_is_completed_on_open() {
     // The old log either ends before the snapshot or conflicts with it.
     for old in [50, 2000] {
         let dir = tempfile::tempdir().expect("temp dir");
-        let first = MemberLog::bootstrap(&[1]);
-        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &first).expect("open WAL");
+        let first = MemberLog::bootstrap(&[MemberId(1)]);
+        let mut wal =
+            Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Data, &first).expect("open WAL");
         wal.write(&entries(2..old)).expect("write");
-        let last_included = LogId { term: 2, index: 1000 };
+        let last_included = LogId { term: Term(2), index: LogIndex(1000) };
         wal.write_snapshot(&GroupSnapshot { last_included, ..(*first.snapshot).clone() }).expect("write");
         drop(wal);
         let read = || load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
-        let mut wal = Wal::open(dir.path(), 1, 1, MemberKind::Data, &read()).expect("open WAL");
+        let mut wal =
+            Wal::open(dir.path(), GroupId(1), MemberId(1), MemberKind::Data, &read()).expect("open WAL");
         let entry = Entry { index: 1001, term: 2, ..Entry::default() };
         wal.write(&WalBatch { entries: vec![entry], ..WalBatch::default() }).expect("write");
         let log = read();
-        assert_eq!((log.base, log.last_id()), (last_included, LogId { term: 2, index: 1001 }), "{old}");
+        assert_eq!(
+            (log.base, log.last_id()),
+            (last_included, LogId { term: Term(2), index: LogIndex(1001) }),
+            "{old}"
+        );
     }
 }

@@ -8,10 +8,11 @@ use crate::keyspace::HashedKey;
 use crate::rdb::{Compression, dump};
 use crate::resp::{QueryBuffer, RequestLimits};
 use crate::server::Server;
+use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_cluster::topology::TopologyChange;
-use aikv_cluster::topology::slot_migration::{ACK_REJECTED, ACK_RESTART, Cutover, SlotMigration};
+use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, SlotMigration};
 use aikv_sys::log;
 use std::sync::Arc;
 
@@ -71,7 +72,10 @@ impl Server {
         if let Some(cluster) = &mut self.cluster
             && export.state.take_cancel_due(self.time.now.mono())
         {
-            cluster.propose(TopologyChange::CancelMigrations(vec![export.id], self.time.now.wall_ms));
+            cluster.propose(TopologyChange::CancelMigrations {
+                migration_ids: vec![export.id],
+                time: self.time.now.unix(),
+            });
         }
     }
 
@@ -81,10 +85,10 @@ impl Server {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = Arc::clone(cluster.topology());
         let is_first = |migration: &&SlotMigration| {
-            migration.source.0 == cluster.shard_id()
+            Some(migration.source.shard_id) == cluster.shard_id()
                 && topology
                     .active_migrations()
-                    .find(|other| other.target.0 == migration.target.0)
+                    .find(|other| other.target.shard_id == migration.target.shard_id)
                     .is_some_and(|first| first.id == migration.id)
         };
         if let Some(migration) = topology.active_migrations().find(is_first) {
@@ -140,10 +144,12 @@ impl Server {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = Arc::clone(cluster.topology());
         let to = topology.active_migrations().find(|migration| migration.id == export.id);
-        let Some(to) = to.and_then(|migration| topology.primary_of(migration.target.0)) else { return };
+        let Some(to) = to.and_then(|migration| topology.primary_of(migration.target.shard_id)) else {
+            return;
+        };
         export.window.maybe_rewind(now);
         while let Some((offset, bytes)) = export.window.next_chunk() {
-            cluster.send(ClusterRequest::Send(to.clone(), export.chunk(offset, bytes, None)));
+            cluster.send(ClusterRequest::Send { to: to.clone(), message: export.chunk(offset, bytes, None) });
         }
         match export.state.advance(&export.cursor, &export.window, now) {
             Some(CutoverStep::Start) => {
@@ -157,26 +163,29 @@ impl Server {
     }
 
     /// Sends the empty final chunk, which allows the target to propose the cutover.
-    fn send_final_chunk(&mut self, export: &SlotExport, to: &str) {
+    fn send_final_chunk(&mut self, export: &SlotExport, to: &NodeId) {
         let Some(cluster) = &mut self.cluster else { return };
         let Some(term) = cluster.shard.term() else { return };
         let cutover = Cutover { attempt: export.state.attempt(), member: cluster.shard.member_id(), term };
         let chunk = export.chunk(export.window.end_offset(), Vec::new(), Some(cutover));
-        cluster.send(ClusterRequest::Send(to.to_owned(), chunk));
+        cluster.send(ClusterRequest::Send { to: to.clone(), message: chunk });
     }
 
     /// Proposes invalidating the current cutover attempt. Requests stay postponed until the result is known,
     /// because the target's cutover may still win.
     fn abort_cutover(&mut self, export: &mut SlotExport) {
         if let Some(cluster) = &mut self.cluster {
-            let change = TopologyChange::NewCutoverAttempt(export.id, export.state.attempt() + 1);
+            let change = TopologyChange::NewCutoverAttempt {
+                migration_id: export.id,
+                attempt: export.state.attempt() + 1,
+            };
             export.state.begin_abort(cluster.propose_tracked(change));
         }
     }
 
     /// Resumes serving the slots if the given proposal has aborted the cutover attempt. If its outcome is
     /// unknown, it is proposed again.
-    pub(super) fn on_abort_result(&mut self, proposal_id: u64, is_unknown: bool) {
+    pub(super) fn on_abort_result(&mut self, proposal_id: ProposalId, is_unknown: bool) {
         let aborted = self.slot_migrations.export.take_if(|export| export.state.is_aborted_by(proposal_id));
         let Some(mut export) = aborted else { return };
         if is_unknown {
@@ -192,9 +201,8 @@ impl Server {
         self.resume_postponed_clients();
     }
 
-    /// Handles the target's acknowledgment. `offset` is the number of stream bytes received, or a special
-    /// value that requests a restart or rejects the migration.
-    pub(crate) fn handle_import_ack(&mut self, id: u64, stream_id: u64, offset: u64) {
+    /// Handles the target's response to a chunk.
+    pub(crate) fn handle_import_ack(&mut self, id: MigrationId, stream_id: u64, status: ImportStatus) {
         let now = self.time.now.mono();
         let Some(export) = self
             .slot_migrations
@@ -208,16 +216,18 @@ impl Server {
             // The target responds to the chunks that were still in flight with restart requests. Ignore them.
             return;
         }
-        if offset == ACK_RESTART {
-            export.state.request_restart();
-            if export.state.is_streaming() {
-                self.slot_migrations.export = None;
+        match status {
+            ImportStatus::Restart => {
+                export.state.request_restart();
+                if export.state.is_streaming() {
+                    self.slot_migrations.export = None;
+                }
             }
-        } else if offset == ACK_REJECTED {
-            log::error!("Slot migration {id:040x} rejected; see the target's server log");
-            export.state.fail();
-        } else {
-            export.window.ack(offset, now);
+            ImportStatus::Rejected => {
+                log::error!("Slot migration {id:040x} rejected; see the target's server log");
+                export.state.fail();
+            }
+            ImportStatus::Received(offset) => export.window.ack(offset, now),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::key_cursor::KeyCursor;
 use super::send_window::{RETRANSMIT_INTERVAL_MS, SendWindow};
+use aikv_cluster::ids::ProposalId;
 use aikv_sys::clock::MonoMs;
 
 /// The cutover starts when at most this many bytes are unacknowledged. The threshold doubles for each second
@@ -20,7 +21,7 @@ enum Phase {
     /// Requests for the slots are postponed for the cutover.
     Paused { since: MonoMs, final_chunk_sent: MonoMs },
     /// The proposal invalidates the cutover attempt. Requests remain postponed.
-    Aborting { proposal_id: u64 },
+    Aborting { proposal_id: ProposalId },
 }
 
 /// The source's next action in a cutover.
@@ -100,11 +101,11 @@ impl ExportState {
         }
     }
 
-    pub fn begin_abort(&mut self, proposal_id: u64) {
+    pub fn begin_abort(&mut self, proposal_id: ProposalId) {
         self.phase = Phase::Aborting { proposal_id };
     }
 
-    pub fn is_aborted_by(&self, id: u64) -> bool {
+    pub fn is_aborted_by(&self, id: ProposalId) -> bool {
         matches!(self.phase, Phase::Aborting { proposal_id } if proposal_id == id)
     }
 

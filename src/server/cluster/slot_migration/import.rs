@@ -5,15 +5,16 @@ use crate::propagation::ReplOffset;
 use crate::resp::QueryBuffer;
 use crate::server::Server;
 use crate::server::lifecycle::PauseReason;
+use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::TopologyChange;
-use aikv_cluster::topology::slot_migration::{ACK_REJECTED, ACK_RESTART, Cutover, MigrationChunk};
+use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
 use aikv_sys::log;
 
 /// The target side of an atomic slot migration.
 pub(super) struct SlotImport {
-    id: u64,
+    id: MigrationId,
     stream_id: u64,
     /// Number of stream bytes received.
     received_offset: u64,
@@ -23,11 +24,11 @@ pub(super) struct SlotImport {
     /// The cutover to propose once this shard has committed its writes up to the given offset.
     pending_cutover: Option<(ReplOffset, Cutover)>,
     /// The cutover proposal in flight, and its ID.
-    proposed_cutover: Option<(u64, Cutover)>,
+    proposed_cutover: Option<(ProposalId, Cutover)>,
 }
 
 impl SlotImport {
-    pub fn migration_id(&self) -> u64 {
+    pub fn migration_id(&self) -> MigrationId {
         self.id
     }
 
@@ -41,10 +42,12 @@ impl SlotImport {
 
 impl Server {
     /// Applies a chunk of a migration stream from node `from` and acknowledges it.
-    pub(crate) fn handle_import_chunk(&mut self, from: &str, chunk: MigrationChunk) {
+    pub(crate) fn handle_import_chunk(&mut self, from: &NodeId, chunk: MigrationChunk) {
         let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_primary()) else { return };
-        let migration =
-            cluster.topology().active_migrations().find(|migration| migration.target.0 == cluster.shard_id());
+        let migration = cluster
+            .topology()
+            .active_migrations()
+            .find(|migration| Some(migration.target.shard_id) == cluster.shard_id());
         let Some(migration) = migration.filter(|migration| migration.id == chunk.migration_id) else {
             return;
         };
@@ -61,13 +64,13 @@ impl Server {
                 return;
             }
             let slots: Vec<u16> = migration.iter_slots().collect();
-            let is_new = |slot: &u16| !cluster.topology().can_trim_slot(*slot, cluster.shard_id());
+            let is_new = |slot: &u16| !cluster.can_trim_slot(*slot);
             let new_slots: Vec<u16> = slots.iter().copied().filter(is_new).collect();
             if !new_slots.is_empty() {
                 return self.propose_begin_import(from, chunk, &new_slots);
             }
             if chunk.offset > 0 {
-                return self.send_import_ack(from, &chunk, ACK_RESTART);
+                return self.send_import_ack(from, &chunk, ImportStatus::Restart);
             }
             self.trim_slots(&slots);
             self.start_slot_import(&chunk);
@@ -85,13 +88,13 @@ impl Server {
             }
             if import.client.close.is_some() || errors != self.stats.counters.unexpected_error_replies {
                 // Reject the migration. After a cutover, the source would delete keys that are missing here.
-                return self.send_import_ack(from, &chunk, ACK_REJECTED);
+                return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }
             if let Some(cutover) = chunk.cutover {
                 import.schedule_cutover(self.repl_stream.end_offset(), cutover);
             }
         }
-        self.send_import_ack(from, &chunk, import.received_offset);
+        self.send_import_ack(from, &chunk, ImportStatus::Received(import.received_offset));
         self.slot_migrations.import = Some(import);
         self.maybe_propose_cutover();
     }
@@ -99,7 +102,7 @@ impl Server {
     /// Proposes `BeginImport` and buffers chunks until it is applied. Imported keys are deleted if the
     /// migration fails or restarts, so the topology must first record that they are only copies. The
     /// migration is rejected if `new_slots` already have keys here, because those may exist nowhere else.
-    fn propose_begin_import(&mut self, from: &str, chunk: MigrationChunk, new_slots: &[u16]) {
+    fn propose_begin_import(&mut self, from: &NodeId, chunk: MigrationChunk, new_slots: &[u16]) {
         if chunk.offset == 0 {
             self.slot_migrations.early_chunks.clear();
             if let Some(slot) = new_slots.iter().find(|slot| self.keyspace.db(0).slot_len(**slot) > 0) {
@@ -107,7 +110,7 @@ impl Server {
                     "Cannot import slot {slot}: this node has keys in it that may exist nowhere else. Move \
                     them to the slot's owner first (see Moving slots in docs/cluster.md)"
                 );
-                return self.send_import_ack(from, &chunk, ACK_REJECTED);
+                return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }
             if let Some(cluster) = &mut self.cluster {
                 cluster.propose(TopologyChange::BeginImport(chunk.migration_id));
@@ -116,7 +119,7 @@ impl Server {
             // The first chunk is missing. The source will retransmit both in order.
             return;
         }
-        self.slot_migrations.early_chunks.push((from.to_owned(), chunk));
+        self.slot_migrations.early_chunks.push((from.clone(), chunk));
     }
 
     pub(super) fn start_slot_import(&mut self, chunk: &MigrationChunk) {
@@ -134,12 +137,16 @@ impl Server {
         self.slot_migrations.import = Some(Box::new(import));
     }
 
-    fn send_import_ack(&mut self, to: &str, chunk: &MigrationChunk, offset: u64) {
+    fn send_import_ack(&mut self, to: &NodeId, chunk: &MigrationChunk, status: ImportStatus) {
         if let Some(cluster) = &mut self.cluster {
-            cluster.send(ClusterRequest::Send(
-                to.to_owned(),
-                ClusterMessage::MigrationAck(chunk.migration_id, chunk.stream_id, offset),
-            ));
+            cluster.send(ClusterRequest::Send {
+                to: to.clone(),
+                message: ClusterMessage::MigrationAck {
+                    migration_id: chunk.migration_id,
+                    stream_id: chunk.stream_id,
+                    status,
+                },
+            });
         }
     }
 
@@ -151,7 +158,8 @@ impl Server {
         let Some(sink) = cluster.shard.sink() else { return };
         let committed = self.repl_stream.fsynced_offset(sink);
         if let Some((_, cutover)) = import.pending_cutover.take_if(|(offset, _)| *offset <= committed) {
-            let change = TopologyChange::Cutover(import.id, cutover, self.time.now.wall_ms);
+            let change =
+                TopologyChange::Cutover { migration_id: import.id, cutover, time: self.time.now.unix() };
             import.proposed_cutover = Some((cluster.propose_tracked(change), cutover));
             cluster.routing.set_import_cutover_pending(true);
         }
@@ -159,7 +167,7 @@ impl Server {
 
     /// Handles a proposal result if it is that of the cutover. If the outcome is unknown, the cutover is
     /// proposed again.
-    pub(super) fn on_cutover_result(&mut self, proposal_id: u64, is_unknown: bool) {
+    pub(super) fn on_cutover_result(&mut self, proposal_id: ProposalId, is_unknown: bool) {
         let (Some(cluster), Some(import)) = (&mut self.cluster, &mut self.slot_migrations.import) else {
             return;
         };

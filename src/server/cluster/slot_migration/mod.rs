@@ -24,8 +24,8 @@ mod tests;
 use crate::keyspace::change_log::KeyspaceChange;
 use crate::resp::OwnedArgs;
 use crate::server::Server;
-use aikv_cluster::multi_raft::NO_QUORUM;
-use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::ids::{MigrationId, ProposalId};
+use aikv_cluster::topology::{TopologyChange, TopologyError};
 use import::SlotImport;
 use state::SlotMigrationState;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ impl Server {
     pub(crate) fn reconcile_slot_migrations(&mut self) {
         let Some(cluster) = &mut self.cluster else { return };
         let topology = Arc::clone(cluster.topology());
-        let is_moving = |id: u64| topology.active_migrations().any(|migration| migration.id == id);
+        let is_moving = |id: MigrationId| topology.active_migrations().any(|migration| migration.id == id);
         if self.slot_migrations.export.as_ref().is_some_and(|export| !is_moving(export.id)) {
             self.slot_migrations.export = None;
             cluster.routing.unpause_slots();
@@ -48,7 +48,7 @@ impl Server {
         let migration_of = |import: &SlotImport| {
             topology.active_migrations().find(|migration| migration.id == import.migration_id())
         };
-        let is_new = |slot: u16| !topology.can_trim_slot(slot, cluster.shard_id());
+        let is_new = |slot: u16| !cluster.can_trim_slot(slot);
         if let Some(migration) = self.slot_migrations.import.as_deref().and_then(migration_of)
             && migration.iter_slots().any(is_new)
         {
@@ -81,9 +81,13 @@ impl Server {
     }
 
     /// Handles the result of a cutover proposal (on the target) or an abort proposal (on the source).
-    pub(crate) fn on_migration_proposal_result(&mut self, proposal_id: u64, result: &Result<(), String>) {
+    pub(crate) fn on_migration_proposal_result(
+        &mut self,
+        proposal_id: ProposalId,
+        result: &Result<(), TopologyError>,
+    ) {
         // Without a quorum, the proposal may or may not have been applied.
-        let is_unknown = result.as_ref().is_err_and(|error| error == NO_QUORUM);
+        let is_unknown = *result == Err(TopologyError::NoQuorum);
         self.on_cutover_result(proposal_id, is_unknown);
         self.on_abort_result(proposal_id, is_unknown);
     }

@@ -5,8 +5,8 @@ use super::export_state::ExportState;
 use super::import::SlotImport;
 use super::key_cursor::KeyCursor;
 use super::send_window::SendWindow;
+use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
-use aikv_cluster::topology::NodeId;
 use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::key_slot;
@@ -25,11 +25,11 @@ pub struct SlotMigrationState {
 
 /// The source side of an atomic slot migration.
 pub(super) struct SlotExport {
-    pub id: u64,
+    pub id: MigrationId,
     /// Identifies this stream. A restarted export gets a new ID.
     pub stream_id: u64,
-    /// All slots of the migration, as inclusive ranges.
-    pub ranges: Vec<(u16, u16)>,
+    /// All slots of the migration.
+    pub ranges: Vec<SlotRange>,
     pub cursor: KeyCursor,
     pub window: SendWindow,
     pub state: ExportState,
@@ -78,7 +78,7 @@ impl SlotMigrationState {
     }
 
     /// Returns the ID of the current export and its unacknowledged bytes.
-    pub fn export_progress(&self) -> Option<(u64, usize)> {
+    pub fn export_progress(&self) -> Option<(MigrationId, usize)> {
         self.export.as_ref().map(|export| (export.id, export.window.unacked().len()))
     }
 }
@@ -86,25 +86,28 @@ impl SlotMigrationState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use aikv_cluster::topology::slot_migration::MigrationState;
+    use aikv_cluster::ids::ShardId;
+    use aikv_cluster::topology::slot_migration::{MigrationEndpoint, MigrationState};
+    use aikv_sys::clock::UnixMs;
 
-    fn migration_of(slots: Vec<(u16, u16)>) -> SlotMigration {
+    fn migration_of(slots: Vec<SlotRange>) -> SlotMigration {
         SlotMigration {
-            id: 1,
-            source: (1, "a".to_owned()),
-            target: (2, "b".to_owned()),
+            id: MigrationId(1),
+            source: MigrationEndpoint { shard_id: ShardId::new(1), node_id: "a".into() },
+            target: MigrationEndpoint { shard_id: ShardId::new(2), node_id: "b".into() },
             slots,
             attempt: 0,
             state: MigrationState::InProgress,
-            start_ms: 0,
-            end_ms: 0,
+            start_time: UnixMs::default(),
+            end_time: UnixMs::default(),
         }
     }
 
     #[test]
     fn write_is_forwarded_only_if_target_has_all_its_keys() {
         let slot = key_slot(b"{x}a");
-        let mut export = SlotExport::new(&migration_of(vec![(slot, slot)]), 1, MonoMs::default());
+        let mut export =
+            SlotExport::new(&migration_of(vec![SlotRange::new(slot, slot)]), 1, MonoMs::default());
         let is_forwarded = |export: &mut SlotExport, keys: &[&[u8]]| {
             let before = export.window.unacked().len();
             export.track_write(keys, [&b"X"[..]].into_iter());
@@ -126,7 +129,7 @@ mod tests {
     #[test]
     fn large_value_does_not_count_as_lag() {
         let now = MonoMs::from_ms(5_000);
-        let mut export = SlotExport::new(&migration_of(vec![(0, 1)]), 1, now);
+        let mut export = SlotExport::new(&migration_of(vec![SlotRange::new(0, 1)]), 1, now);
         assert_eq!(export.state.earliest_cutover(), Some(now), "the cutover has not started");
         export.window.push_key([&[0; 1000][..]].into_iter());
         assert_eq!(export.window.lag_bytes(), 0);

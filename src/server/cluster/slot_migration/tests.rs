@@ -9,6 +9,7 @@ use crate::propagation::{ReplOffset, SinkAck, SinkKind};
 use crate::resp::{QueryBuffer, push_request};
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
+use aikv_cluster::ids::{MigrationId, ProposalId, ShardId, SlotRange, Term};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::node_file::NodeIdentity;
@@ -16,17 +17,17 @@ use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{
-    ACK_REJECTED, ACK_RESTART, Cutover, MigrationChunk, MigrationState, SlotMigration,
+    Cutover, ImportStatus, MigrationChunk, MigrationEndpoint, MigrationState, SlotMigration,
 };
 use aikv_sys::background::Background;
-use aikv_sys::clock::{Clock, MonoMs};
+use aikv_sys::clock::{Clock, MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::SLOTS;
 
 fn node(config: Config) -> Server {
     let clock = Clock::fake(1_767_225_600_000);
     let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
     let identity = NodeIdentity {
-        node_id: "a".to_owned(),
+        node_id: ("a".to_owned()).into(),
         cluster_secret: String::new(),
         incarnation: 1,
         boot_id: String::new(),
@@ -55,25 +56,26 @@ fn requests(lines: &[&str]) -> Vec<u8> {
 /// Returns a migration of all slots between two shards.
 fn all_slots_migration(from: u64, to: u64) -> SlotMigration {
     SlotMigration {
-        id: 1,
-        source: (from, "a".to_owned()),
-        target: (to, "b".to_owned()),
-        slots: vec![(0, SLOTS - 1)],
+        id: MigrationId(1),
+        source: MigrationEndpoint { shard_id: ShardId::new(from), node_id: "a".into() },
+        target: MigrationEndpoint { shard_id: ShardId::new(to), node_id: "b".into() },
+        slots: vec![SlotRange::new(0, SLOTS - 1)],
         attempt: 0,
         state: MigrationState::InProgress,
-        start_ms: 0,
-        end_ms: 0,
+        start_time: UnixMs::default(),
+        end_time: UnixMs::default(),
     }
 }
 
 /// Makes the server a primary that is the target of a migration of all slots.
 fn prepare_import(server: &mut Server) -> SlotMigration {
     let cluster = server.cluster.as_mut().unwrap();
-    let migration = all_slots_migration(cluster.shard_id() + 2, cluster.shard_id());
+    let my_shard = cluster.shard_id().unwrap().get();
+    let migration = all_slots_migration(my_shard + 2, my_shard);
     let topology = cluster.topology_mut();
-    topology.slot_owners.fill(migration.source.0);
+    topology.slot_owners.fill(Some(migration.source.shard_id));
     topology.migrations.push(migration.clone());
-    cluster.shard.become_primary(1);
+    cluster.shard.become_primary(Term(1));
     migration
 }
 
@@ -81,15 +83,18 @@ fn prepare_import(server: &mut Server) -> SlotMigration {
 fn apply_begin_import(server: &mut Server) {
     let topology = server.cluster.as_mut().unwrap().topology_mut();
     topology
-        .apply(topology.version + 1, &TopologyChange::BeginImport(1))
+        .apply(topology.version + 1, &TopologyChange::BeginImport(MigrationId(1)))
         .expect("the migration is in progress");
     server.reconcile_slot_migrations();
 }
 
-fn has_acked(server: &mut Server, offset: u64) -> bool {
+fn has_acked(server: &mut Server, expected: ImportStatus) -> bool {
     let outbox = server.cluster.as_mut().unwrap().take_outbox();
     outbox.iter().any(|request| match request {
-        ClusterRequest::Send(_, ClusterMessage::MigrationAck(1, _, at)) => *at == offset,
+        ClusterRequest::Send {
+            message: ClusterMessage::MigrationAck { migration_id: MigrationId(1), status, .. },
+            ..
+        } => *status == expected,
         _ => false,
     })
 }
@@ -100,21 +105,27 @@ fn import_waits_for_begin_import_in_topology() {
     prepare_import(&mut server);
     let bytes = requests(&["SET a 1", "SET b 1"]);
     let chunk = |from: usize, upto: usize| MigrationChunk {
-        migration_id: 1,
+        migration_id: MigrationId(1),
         stream_id: 1,
         offset: from as u64,
         bytes: bytes[from..upto].to_vec(),
         cutover: None,
     };
-    server.handle_import_chunk("b", chunk(10, bytes.len()));
+    server.handle_import_chunk(&"b".into(), chunk(10, bytes.len()));
     assert!(server.cluster.as_mut().unwrap().take_outbox().is_empty(), "the first chunk is missing");
-    server.handle_import_chunk("b", chunk(0, 10));
-    server.handle_import_chunk("b", chunk(10, bytes.len()));
+    server.handle_import_chunk(&"b".into(), chunk(0, 10));
+    server.handle_import_chunk(&"b".into(), chunk(10, bytes.len()));
     let outbox = server.cluster.as_mut().unwrap().take_outbox();
-    assert!(matches!(outbox[..], [ClusterRequest::Propose(_, TopologyChange::BeginImport(1))]), "{outbox:?}");
+    assert!(
+        matches!(
+            outbox[..],
+            [ClusterRequest::Propose { change: TopologyChange::BeginImport(MigrationId(1)), .. }]
+        ),
+        "{outbox:?}"
+    );
     assert!(server.slot_migrations.import.is_none());
     apply_begin_import(&mut server);
-    assert!(has_acked(&mut server, bytes.len() as u64));
+    assert!(has_acked(&mut server, ImportStatus::Received(bytes.len() as u64)));
     assert!(server.keyspace.peek(0, HashedKey::new(b"b")).is_some());
 }
 
@@ -125,9 +136,9 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
     prepare_import(&mut server);
     apply_begin_import(&mut server);
     server.handle_import_chunk(
-        "b",
+        &"b".into(),
         MigrationChunk {
-            migration_id: 1,
+            migration_id: MigrationId(1),
             stream_id: 1,
             offset: 0,
             bytes: requests(&["SET a 1"]),
@@ -137,13 +148,16 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
     let proposes = |server: &mut Server| {
         server.reconcile_slot_migrations();
         let outbox = server.cluster.as_mut().unwrap().take_outbox();
-        outbox
-            .iter()
-            .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::BeginImport(1))))
+        outbox.iter().any(|request| {
+            matches!(
+                request,
+                ClusterRequest::Propose { change: TopologyChange::BeginImport(MigrationId(1)), .. }
+            )
+        })
     };
     assert!(!proposes(&mut server));
     let cluster = server.cluster.as_mut().unwrap();
-    let shard_id = cluster.shard_id();
+    let shard_id = cluster.shard_id().unwrap();
     cluster.topology_mut().shards.get_mut(&shard_id).unwrap().migrated_slots.clear();
     assert!(proposes(&mut server));
     apply_begin_import(&mut server);
@@ -155,7 +169,7 @@ fn cutover_is_proposed_only_after_keys_are_committed() {
     let mut server = node(Config { cluster_write_acks: WriteAcks::Local, ..Config::default() });
     let sink = server.add_sink(SinkKind::RaftGroup);
     server.start_slot_import(&MigrationChunk {
-        migration_id: 1,
+        migration_id: MigrationId(1),
         stream_id: 1,
         offset: 0,
         bytes: Vec::new(),
@@ -168,9 +182,9 @@ fn cutover_is_proposed_only_after_keys_are_committed() {
     let proposes = |server: &mut Server| {
         server.maybe_propose_cutover();
         let outbox = server.cluster.as_mut().unwrap().take_outbox();
-        outbox
-            .iter()
-            .any(|request| matches!(request, ClusterRequest::Propose(_, TopologyChange::Cutover(..))))
+        outbox.iter().any(|request| {
+            matches!(request, ClusterRequest::Propose { change: TopologyChange::Cutover { .. }, .. })
+        })
     };
     assert!(!proposes(&mut server), "the key is not committed yet");
     server.repl_stream.ack(sink, SinkAck::Fsynced(end));
@@ -188,30 +202,36 @@ fn rejected_key_cancels_migration() {
         let bytes = requests(&[payload]);
         let upto = bytes.len() as u64;
         server.handle_import_chunk(
-            "b",
+            &"b".into(),
             MigrationChunk {
-                migration_id: 1,
+                migration_id: MigrationId(1),
                 stream_id,
                 offset: 0,
                 bytes,
                 cutover: Some(Cutover::default()),
             },
         );
-        assert!(has_acked(&mut server, if is_rejected { ACK_REJECTED } else { upto }), "{payload}");
+        assert!(
+            has_acked(
+                &mut server,
+                if is_rejected { ImportStatus::Rejected } else { ImportStatus::Received(upto) }
+            ),
+            "{payload}"
+        );
         assert_eq!(server.slot_migrations.import.is_none(), is_rejected);
     }
     // The source does not resend the stream and cancels the migration.
     let export = SlotExport::new(&migration, 2, MonoMs::default());
     server.slot_migrations.export = Some(Box::new(export));
-    server.handle_import_ack(1, 2, ACK_REJECTED);
+    server.handle_import_ack(MigrationId(1), 2, ImportStatus::Rejected);
     // The response to a chunk that was still in flight.
-    server.handle_import_ack(1, 2, ACK_RESTART);
+    server.handle_import_ack(MigrationId(1), 2, ImportStatus::Restart);
     server.advance_slot_export();
     let outbox = server.cluster.as_mut().unwrap().take_outbox();
     assert!(
         outbox.iter().any(|request| matches!(
             request,
-            ClusterRequest::Propose(_, TopologyChange::CancelMigrations(..))
+            ClusterRequest::Propose { change: TopologyChange::CancelMigrations { .. }, .. }
         )),
         "{outbox:?}"
     );
@@ -224,7 +244,7 @@ fn aborted_cutover_backs_off_exponentially() {
     server.slot_migrations.export =
         Some(Box::new(SlotExport::new(&all_slots_migration(1, 3), 1, MonoMs::default())));
     let now = server.time.now.mono();
-    let pauses = (1..9).map(|proposal_id| {
+    let pauses = (1..9).map(ProposalId).map(|proposal_id| {
         let export = server.slot_migrations.export.as_mut().unwrap();
         export.state.begin_abort(proposal_id);
         server.on_migration_proposal_result(proposal_id, &Ok(()));

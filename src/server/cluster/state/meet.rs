@@ -1,6 +1,7 @@
 //! State of the `CLUSTER MEET` handshakes. The protocol is in `server::cluster::meet`.
 
 use crate::config::PrimaryAddress;
+use aikv_cluster::ids::ProposalId;
 use aikv_sys::clock::MonoMs;
 
 /// After agreeing to join a cluster, a node rejects other handshakes for this long.
@@ -10,33 +11,33 @@ const JOIN_EXCLUSION_MS: u64 = 5_000;
 #[derive(Default)]
 pub struct MeetState {
     /// Handshakes in progress, each with the other server's client address.
-    handshakes: Vec<(u64, PrimaryAddress)>,
+    handshakes: Vec<(ProposalId, PrimaryAddress)>,
     /// Handshakes to repeat, each with the time to do so.
-    retries: Vec<(u64, MonoMs)>,
+    retries: Vec<(ProposalId, MonoMs)>,
     joining_until: Option<MonoMs>,
 }
 
 impl MeetState {
-    pub fn begin(&mut self, proposal_id: u64, to: PrimaryAddress) {
+    pub fn begin(&mut self, proposal_id: ProposalId, to: PrimaryAddress) {
         self.handshakes.push((proposal_id, to));
     }
 
     /// Returns the other server's address, or `None` if the handshake is not in progress.
-    pub fn address(&self, proposal_id: u64) -> Option<&PrimaryAddress> {
+    pub fn address(&self, proposal_id: ProposalId) -> Option<&PrimaryAddress> {
         self.handshakes.iter().find(|(id, _)| *id == proposal_id).map(|(_, to)| to)
     }
 
     /// Ends a handshake. A retry that is still scheduled then does nothing.
-    pub fn end(&mut self, proposal_id: u64) {
+    pub fn end(&mut self, proposal_id: ProposalId) {
         self.handshakes.retain(|(id, _)| *id != proposal_id);
     }
 
-    pub fn schedule_retry(&mut self, proposal_id: u64, at: MonoMs) {
+    pub fn schedule_retry(&mut self, proposal_id: ProposalId, at: MonoMs) {
         self.retries.push((proposal_id, at));
     }
 
     /// Removes the retries that are due and returns their proposal IDs.
-    pub fn take_due_retries(&mut self, now: MonoMs) -> Vec<u64> {
+    pub fn take_due_retries(&mut self, now: MonoMs) -> Vec<ProposalId> {
         self.retries.extract_if(.., |(_, at)| *at <= now).map(|(id, _)| id).collect()
     }
 

@@ -10,9 +10,10 @@ mod slot_trim;
 mod snapshot;
 
 use crate::client_id::ClientId;
+use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
-use aikv_cluster::topology::{NodeAddress, NodeId, Topology, TopologyChange};
+use aikv_cluster::topology::{NodeAddress, Topology, TopologyChange};
 use aikv_sys::util::rng::Rng;
 use meet::MeetState;
 use proposals::PendingProposals;
@@ -41,7 +42,8 @@ pub struct ClusterState {
     my_id: NodeId,
     cluster_secret: String,
     topology: Arc<Topology>,
-    shard_id: u64,
+    /// `None` after the cluster has forgotten this node.
+    shard_id: Option<ShardId>,
     trim: SlotTrim,
     dir: PathBuf,
     rng: Rng,
@@ -52,7 +54,7 @@ impl ClusterState {
     /// Creates the state of a node that starts as a replica. `member_id` identifies its data group member.
     pub fn new(
         identity: &NodeIdentity,
-        member_id: u64,
+        member_id: MemberId,
         topology: Topology,
         dir: PathBuf,
         rng: Rng,
@@ -68,7 +70,7 @@ impl ClusterState {
             fsync_always: Arc::default(),
             my_id: identity.node_id.clone(),
             cluster_secret: identity.cluster_secret.clone(),
-            shard_id: topology.nodes.get(&identity.node_id).map_or(0, |node| node.shard_id),
+            shard_id: topology.nodes.get(&identity.node_id).map(|node| node.shard_id),
             topology: Arc::new(topology),
             trim: SlotTrim::default(),
             dir,
@@ -96,10 +98,14 @@ impl ClusterState {
         &self.dir
     }
 
-    /// Returns a random nonzero ID, for example for a member or a slot migration. IDs are unique across the
+    /// Returns a random nonzero ID, for example for a slot migration or its stream. IDs are unique across the
     /// cluster with overwhelming probability.
     pub fn random_id(&mut self) -> u64 {
         self.rng.next_u64() | 1
+    }
+
+    pub fn random_member_id(&mut self) -> MemberId {
+        MemberId::random(&mut self.rng)
     }
 
     // ---- topology ----
@@ -115,25 +121,33 @@ impl ClusterState {
         Arc::make_mut(&mut self.topology)
     }
 
-    /// Returns the ID of this node's shard according to the topology.
+    /// Returns the ID of this node's shard according to the topology, or `None` if the cluster has forgotten
+    /// this node.
     #[inline]
-    pub fn shard_id(&self) -> u64 {
+    pub fn shard_id(&self) -> Option<ShardId> {
         self.shard_id
+    }
+
+    /// Returns the node that the topology records as the primary of this node's shard.
+    pub fn recorded_primary(&self) -> Option<&NodeId> {
+        self.topology.primary_of(self.shard_id?)
     }
 
     /// Installs a new topology and recomputes the routing cache and the slots to trim.
     pub fn set_topology(&mut self, topology: Arc<Topology>) {
-        let shard_id = topology.nodes.get(&self.my_id).map_or(0, |node| node.shard_id);
-        if shard_id == self.shard_id {
+        let shard_id = topology.nodes.get(&self.my_id).map(|node| node.shard_id);
+        if shard_id == self.shard_id
+            && let Some(shard_id) = shard_id
+        {
             self.trim.on_topology_change(&self.topology, &topology, shard_id);
             if self.topology.has_slots(shard_id) && !topology.has_slots(shard_id) {
-                let target = self.trim.slots().last().map(|slot| topology.slot_owners[usize::from(*slot)]);
+                let target = self.trim.slots().last().and_then(|slot| topology.owner_of(*slot));
                 self.replica_migration.set_last_slot_target(target);
             }
         } else {
             self.trim.set_slots(Vec::new());
         }
-        if topology.primary_of(shard_id).is_some_and(|primary| *primary != self.my_id) {
+        if shard_id.and_then(|id| topology.primary_of(id)).is_some_and(|primary| *primary != self.my_id) {
             // Another node is primary, so requests can be redirected instead of postponed.
             self.shard.clear_leaderless();
         }
@@ -159,10 +173,10 @@ impl ClusterState {
         let old_address = std::mem::replace(&mut myself.address, address.clone());
         let old_no_failover = std::mem::replace(&mut myself.no_failover, no_failover);
         if address != old_address {
-            self.propose(TopologyChange::SetAddress(self.my_id.clone(), address));
+            self.propose(TopologyChange::SetAddress { node_id: self.my_id.clone(), address });
         }
         if no_failover != old_no_failover {
-            self.propose(TopologyChange::SetNoFailover(self.my_id.clone(), no_failover));
+            self.propose(TopologyChange::SetNoFailover { node_id: self.my_id.clone(), no_failover });
         }
     }
 
@@ -182,20 +196,31 @@ impl ClusterState {
 
     /// Returns true if this shard owns `slot` or is `IMPORTING` it key by key.
     pub fn owns_or_imports(&self, slot: u16) -> bool {
-        self.topology.slot_owners[usize::from(slot)] == self.shard_id
-            || self.topology.is_importing(slot, self.shard_id)
+        self.topology.owner_of(slot) == self.shard_id || self.is_importing(slot)
+    }
+
+    /// Returns true if this shard is `IMPORTING` the slot key by key.
+    pub fn is_importing(&self, slot: u16) -> bool {
+        self.shard_id.is_some_and(|id| self.topology.is_importing(slot, id))
+    }
+
+    /// Returns true if another shard owns `slot` and has all the keys that this shard may hold in it.
+    pub fn can_trim_slot(&self, slot: u16) -> bool {
+        self.shard_id.is_some_and(|id| self.topology.can_trim_slot(slot, id))
     }
 
     /// Returns true if this shard owns `slot` or imports it, either key by key or by atomic slot migration.
     pub fn may_hold_keys(&self, slot: u16) -> bool {
-        self.owns_or_imports(slot) || self.topology.is_migrating_to(slot, self.shard_id)
+        self.owns_or_imports(slot) || self.shard_id.is_some_and(|id| self.topology.is_migrating_to(slot, id))
     }
 
     /// Returns the slots whose keys are stored here but hidden from clients: those in an atomic import and
     /// those waiting to be trimmed.
     pub fn invisible_slots(&self) -> Vec<u16> {
-        let imports =
-            self.topology.active_migrations().filter(|migration| migration.target.0 == self.shard_id);
+        let imports = self
+            .topology
+            .active_migrations()
+            .filter(|migration| Some(migration.target.shard_id) == self.shard_id);
         imports
             .flat_map(|migration| migration.iter_slots())
             .chain(self.trim.slots().iter().copied())
@@ -212,14 +237,14 @@ impl ClusterState {
     /// key is deleted before the no-op is applied. See [`ClusterState::take_slots_to_trim`].
     pub fn propose_trim_barrier(&mut self) {
         if self.is_primary() && self.trim.needs_barrier() {
-            let proposal_id = self.propose_tracked(TopologyChange::NOOP);
+            let proposal_id = self.propose_tracked(TopologyChange::Noop);
             self.trim.begin_barrier(proposal_id);
         }
     }
 
     /// Returns the slots whose keys can now be deleted. The list is empty unless the given proposal is the
     /// trim barrier, it was applied, and this node is still primary.
-    pub fn take_slots_to_trim(&mut self, proposal_id: u64, is_applied: bool) -> Vec<u16> {
+    pub fn take_slots_to_trim(&mut self, proposal_id: ProposalId, is_applied: bool) -> Vec<u16> {
         if !self.trim.end_barrier(proposal_id) || !is_applied || !self.is_primary() {
             return Vec::new();
         }
@@ -240,10 +265,15 @@ impl ClusterState {
     /// A new leader must wait for this proposal before it serves clients, for two reasons. Its topology may
     /// be older than the entries that its shard has committed. And once the proposal is applied, a previous
     /// primary can no longer give slots away.
-    pub fn propose_promotion(&mut self, term: u64) -> bool {
+    pub fn propose_promotion(&mut self, term: Term) -> bool {
         let is_new = self.shard.term() != Some(term);
         if is_new {
-            let change = TopologyChange::SetPrimary(self.shard_id, self.shard.member_id(), term);
+            let change = match self.shard_id {
+                Some(shard_id) => {
+                    TopologyChange::SetPrimary { shard_id, member_id: self.shard.member_id(), term }
+                }
+                None => TopologyChange::Noop,
+            };
             let proposal_id = self.propose_tracked(change);
             self.shard.begin_promotion(term, proposal_id);
         }
@@ -253,7 +283,7 @@ impl ClusterState {
     /// Handles a proposal result for the pending promotion. Returns the term in which this node may now serve
     /// as primary, or `None` if the result is for another proposal. A failed promotion is proposed again and
     /// also returns `None`.
-    pub fn on_promotion_result(&mut self, proposal_id: u64, is_applied: bool) -> Option<u64> {
+    pub fn on_promotion_result(&mut self, proposal_id: ProposalId, is_applied: bool) -> Option<Term> {
         let term = self.shard.promotion_term(proposal_id)?;
         if !is_applied {
             self.propose_promotion(term);
@@ -299,19 +329,19 @@ impl ClusterState {
 
     /// Proposes a topology change whose result is not needed.
     pub fn propose(&mut self, change: TopologyChange) {
-        self.send(ClusterRequest::Propose(0, change));
+        self.send(ClusterRequest::Propose { proposal_id: None, change });
     }
 
     /// Proposes a topology change and returns the ID under which its result will be reported.
-    pub fn propose_tracked(&mut self, change: TopologyChange) -> u64 {
+    pub fn propose_tracked(&mut self, change: TopologyChange) -> ProposalId {
         let proposal_id = self.proposals.next_id();
-        self.send(ClusterRequest::Propose(proposal_id, change));
+        self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
         proposal_id
     }
 
     /// Removes the requests that are complete and returns their clients. See
     /// [`PendingProposals::take_completed`].
-    pub fn take_completed(&mut self, proposal_id: Option<u64>) -> Vec<ClientId> {
+    pub fn take_completed(&mut self, proposal_id: Option<ProposalId>) -> Vec<ClientId> {
         self.proposals.take_completed(proposal_id, &self.topology)
     }
 }

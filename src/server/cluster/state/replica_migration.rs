@@ -1,22 +1,23 @@
 //! State of replica migration. The policy is in `server::cluster::replica_migration`.
 
+use aikv_cluster::ids::ShardId;
 use aikv_sys::clock::MonoMs;
 
 /// The reasons for this node to move to another shard.
 #[derive(Default)]
 pub struct ReplicaMigrationState {
     /// The shard that received this shard's last slot.
-    last_slot_target: Option<u64>,
+    last_slot_target: Option<ShardId>,
     /// When this node was first selected to replicate an orphaned primary.
     selected_since: Option<MonoMs>,
 }
 
 impl ReplicaMigrationState {
-    pub fn set_last_slot_target(&mut self, shard_id: Option<u64>) {
+    pub fn set_last_slot_target(&mut self, shard_id: Option<ShardId>) {
         self.last_slot_target = shard_id;
     }
 
-    pub fn take_last_slot_target(&mut self) -> Option<u64> {
+    pub fn take_last_slot_target(&mut self) -> Option<ShardId> {
         self.last_slot_target.take()
     }
 

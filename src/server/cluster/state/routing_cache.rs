@@ -1,5 +1,6 @@
 //! The state that request routing reads for every command.
 
+use aikv_cluster::ids::{ShardId, SlotRange};
 use aikv_cluster::topology::Topology;
 use aikv_cluster::topology::slot_migration::ranges_contain;
 use aikv_sys::util::hash_slot::SLOTS;
@@ -16,8 +17,8 @@ pub struct RoutingCache {
     /// such slots without further checks.
     stable_slots: Box<[bool]>,
     has_full_coverage: bool,
-    /// Inclusive slot ranges in the cutover phase of an export. Requests for them are postponed.
-    paused_slots: Vec<(u16, u16)>,
+    /// Slots in the cutover phase of an export. Requests for them are postponed.
+    paused_slots: Vec<SlotRange>,
     is_import_cutover_pending: bool,
     /// True if requests were postponed until an election or a slot cutover completes.
     has_postponed_clients: bool,
@@ -38,11 +39,11 @@ impl RoutingCache {
     }
 
     /// Recomputes everything that derives from the topology.
-    pub(super) fn rebuild(&mut self, topology: &Topology, shard_id: u64) {
+    pub(super) fn rebuild(&mut self, topology: &Topology, shard_id: Option<ShardId>) {
         self.stable_slots = topology.slot_owners.iter().map(|owner| *owner == shard_id).collect();
         topology.migrating.keys().for_each(|slot| self.stable_slots[usize::from(*slot)] = false);
         self.has_full_coverage =
-            topology.failed_slot_count() == 0 && topology.slot_owners.iter().all(|owner| *owner != 0);
+            topology.failed_slot_count() == 0 && topology.slot_owners.iter().all(Option::is_some);
     }
 
     /// Caches the slot of the next request's first key, so that routing does not hash the key again. `index`
@@ -83,8 +84,8 @@ impl RoutingCache {
 
     // ---- cutovers ----
 
-    /// Postpones requests for the given inclusive ranges during the cutover of an export.
-    pub fn pause_slots(&mut self, ranges: &[(u16, u16)]) {
+    /// Postpones requests for the given slots during the cutover of an export.
+    pub fn pause_slots(&mut self, ranges: &[SlotRange]) {
         ranges.clone_into(&mut self.paused_slots);
     }
 

@@ -1,6 +1,7 @@
 //! This node's role in its shard, and its progress in the shard's Raft log.
 
 use crate::propagation::{ReplOffset, SinkId};
+use aikv_cluster::ids::{LogIndex, MemberId, ProposalId, Term};
 use aikv_cluster::raft_group::{ApplyTask, SnapshotSource};
 use aikv_sys::clock::MonoMs;
 use std::collections::VecDeque;
@@ -10,21 +11,21 @@ enum ShardRole {
     /// Applies committed entries from the shard's Raft log.
     Replica,
     /// Serves clients as the primary.
-    Primary { term: u64 },
+    Primary { term: Term },
     /// Primary with clients paused while leadership is transferred.
-    Transferring { term: u64 },
+    Transferring { term: Term },
 }
 
 /// This node becomes primary in `term` once the proposal is applied.
 #[derive(Clone, Copy)]
 struct PendingPromotion {
-    term: u64,
-    proposal_id: u64,
+    term: Term,
+    proposal_id: ProposalId,
 }
 
 /// The main thread's view of this node's member of the data group.
 pub struct ShardState {
-    member_id: u64,
+    member_id: MemberId,
     role: ShardRole,
     has_uncommitted_writes: bool,
     pending_promotion: Option<PendingPromotion>,
@@ -34,12 +35,12 @@ pub struct ShardState {
     /// Apply tasks from the Raft thread. They queue up while data is loading or a busy script is suspended.
     apply_queue: VecDeque<ApplyTask>,
     /// Index of the last applied Raft entry. `None` if the data has changed by other means since then.
-    applied_index: Option<u64>,
+    applied_index: Option<LogIndex>,
 }
 
 impl ShardState {
     /// Creates the state of a replica that has applied nothing yet.
-    pub(super) fn new(member_id: u64) -> ShardState {
+    pub(super) fn new(member_id: MemberId) -> ShardState {
         ShardState {
             member_id,
             role: ShardRole::Replica,
@@ -54,12 +55,12 @@ impl ShardState {
     }
 
     /// Returns the Raft ID of the data group member whose data is in the keyspace.
-    pub fn member_id(&self) -> u64 {
+    pub fn member_id(&self) -> MemberId {
         self.member_id
     }
 
     /// Switches to the member of another shard. The queued tasks for the old member are obsolete.
-    pub fn switch_member(&mut self, member_id: u64) {
+    pub fn switch_member(&mut self, member_id: MemberId) {
         self.member_id = member_id;
         self.applied_index = None;
         self.apply_queue.clear();
@@ -76,19 +77,19 @@ impl ShardState {
     /// Returns the term in which this node is primary, including during a leadership transfer. Returns
     /// `None` on a replica.
     #[inline]
-    pub fn term(&self) -> Option<u64> {
+    pub fn term(&self) -> Option<Term> {
         match self.role {
             ShardRole::Primary { term } | ShardRole::Transferring { term } => Some(term),
             ShardRole::Replica => None,
         }
     }
 
-    pub(super) fn begin_promotion(&mut self, term: u64, proposal_id: u64) {
+    pub(super) fn begin_promotion(&mut self, term: Term, proposal_id: ProposalId) {
         self.pending_promotion = Some(PendingPromotion { term, proposal_id });
     }
 
     /// Returns the term of the pending promotion, if it waits for the given proposal.
-    pub(super) fn promotion_term(&self, proposal_id: u64) -> Option<u64> {
+    pub(super) fn promotion_term(&self, proposal_id: ProposalId) -> Option<Term> {
         self.pending_promotion
             .filter(|pending| pending.proposal_id == proposal_id)
             .map(|pending| pending.term)
@@ -110,14 +111,14 @@ impl ShardState {
     }
 
     /// Starts serving as primary, after [`ShardState::begin_term`] or after a failed leadership transfer.
-    pub fn become_primary(&mut self, term: u64) {
+    pub fn become_primary(&mut self, term: Term) {
         self.role = ShardRole::Primary { term };
         self.leaderless_since = None;
         self.has_uncommitted_writes = false;
     }
 
     /// Stops serving while leadership is transferred.
-    pub fn begin_transfer(&mut self, term: u64) {
+    pub fn begin_transfer(&mut self, term: Term) {
         self.role = ShardRole::Transferring { term };
     }
 
@@ -169,7 +170,8 @@ impl ShardState {
     pub fn push_apply_task(&mut self, task: ApplyTask) {
         if let ApplyTask::LoadSnapshot(_) = task {
             // The snapshot supersedes these tasks, and an older snapshot file may already be deleted.
-            self.apply_queue.retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply(..)));
+            self.apply_queue
+                .retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply { .. }));
         }
         self.apply_queue.push_back(task);
     }
@@ -180,7 +182,7 @@ impl ShardState {
 
     /// Records that the keyspace reflects the log up to `index`. Earlier local writes are then either
     /// committed or replaced by a snapshot.
-    pub fn record_applied(&mut self, index: u64) {
+    pub fn record_applied(&mut self, index: LogIndex) {
         self.applied_index = Some(index);
         self.has_uncommitted_writes = false;
     }

@@ -1,5 +1,6 @@
 //! Slots that have migrated to another shard and whose remaining keys must be deleted here.
 
+use aikv_cluster::ids::{ProposalId, ShardId};
 use aikv_cluster::topology::Topology;
 use aikv_sys::util::hash_slot::SLOTS;
 
@@ -9,7 +10,7 @@ use aikv_sys::util::hash_slot::SLOTS;
 pub(super) struct SlotTrim {
     slots: Vec<u16>,
     /// Proposal ID of the barrier in flight.
-    barrier_id: Option<u64>,
+    barrier_id: Option<ProposalId>,
 }
 
 impl SlotTrim {
@@ -26,13 +27,13 @@ impl SlotTrim {
     }
 
     /// Updates the slots for a topology change that leaves this node in the same shard.
-    pub fn on_topology_change(&mut self, old: &Topology, new: &Topology, shard_id: u64) {
-        let was_owned = |slot: &u16| old.slot_owners[usize::from(*slot)] == shard_id;
+    pub fn on_topology_change(&mut self, old: &Topology, new: &Topology, shard_id: ShardId) {
+        let was_owned = |slot: &u16| old.owner_of(*slot) == Some(shard_id);
         let is_migrated = |slot: &u16| new.can_trim_slot(*slot, shard_id);
         self.slots.extend((0..SLOTS).filter(was_owned).filter(is_migrated));
         // Also trim the keys received by an import that has been aborted.
         let needs_trim = |slot: &u16| is_migrated(slot) && !new.is_migrating_to(*slot, shard_id);
-        let old_imports = old.active_migrations().filter(|migration| migration.target.0 == shard_id);
+        let old_imports = old.active_migrations().filter(|migration| migration.target.shard_id == shard_id);
         self.slots.extend(old_imports.flat_map(|migration| migration.iter_slots()).filter(needs_trim));
         self.slots.retain(needs_trim);
         self.slots.sort_unstable();
@@ -44,12 +45,12 @@ impl SlotTrim {
         !self.slots.is_empty() && self.barrier_id.is_none()
     }
 
-    pub fn begin_barrier(&mut self, proposal_id: u64) {
+    pub fn begin_barrier(&mut self, proposal_id: ProposalId) {
         self.barrier_id = Some(proposal_id);
     }
 
     /// Ends the barrier and returns true, if it is the given proposal.
-    pub fn end_barrier(&mut self, proposal_id: u64) -> bool {
+    pub fn end_barrier(&mut self, proposal_id: ProposalId) -> bool {
         self.barrier_id.take_if(|id| *id == proposal_id).is_some()
     }
 }

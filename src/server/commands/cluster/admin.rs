@@ -10,8 +10,10 @@ use crate::command::error::{self, CmdError, CmdResult};
 use crate::config::PrimaryAddress;
 use crate::server::ServerCtx;
 use crate::server::environment::NetOp;
+use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode};
-use aikv_cluster::topology::{SlotState, TopologyChange};
+use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
+use aikv_cluster::wal::ResetMode;
 use aikv_sys::util::num;
 
 /// Switches a standalone server to cluster mode.
@@ -24,8 +26,8 @@ fn ensure_cluster_mode(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
 pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdResult {
     let can_block = !ctx.server.unit.deny_blocking;
     let Some(cluster) = &mut ctx.server.cluster else { return Err(DISABLED) };
-    let proposal_id = if can_block { cluster.proposals.add(ctx.client.id) } else { 0 };
-    cluster.send(ClusterRequest::Propose(proposal_id, change));
+    let proposal_id = can_block.then(|| cluster.proposals.add(ctx.client.id));
+    cluster.send(ClusterRequest::Propose { proposal_id, change });
     if can_block {
         ctx.server.blocked.block(ctx.client, BlockReason::Cluster)
     } else {
@@ -34,8 +36,13 @@ pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdRes
     Ok(Outcome::Done)
 }
 
-fn my_shard(ctx: &ServerCtx<'_>) -> Result<u64, CmdError> {
-    Ok(cluster_state(ctx)?.shard_id())
+/// Returns this node's shard. A node that the cluster has forgotten has none, and cannot change slots.
+fn my_shard(ctx: &ServerCtx<'_>) -> Result<ShardId, CmdError> {
+    Ok(cluster_state(ctx)?.shard_id().ok_or(TopologyError::NodeMoved)?)
+}
+
+fn node_id_arg(ctx: &ServerCtx<'_>, index: usize) -> NodeId {
+    string_arg(ctx, index).into()
 }
 
 fn string_arg(ctx: &ServerCtx<'_>, index: usize) -> String {
@@ -45,13 +52,13 @@ fn string_arg(ctx: &ServerCtx<'_>, index: usize) -> String {
 // ---- slots ----
 
 /// Parses the slot arguments as sorted single-slot ranges. A repeated slot is an error.
-fn single_slots(ctx: &ServerCtx<'_>) -> Result<Vec<(u16, u16)>, CmdError> {
+fn single_slots(ctx: &ServerCtx<'_>) -> Result<Vec<SlotRange>, CmdError> {
     let slots: Result<Vec<u16>, CmdError> =
         (2..ctx.args.len()).map(|index| parse_slot(ctx.args.get(index))).collect();
-    sorted_disjoint(slots?.into_iter().map(|slot| (slot, slot)))
+    sorted_disjoint(slots?.into_iter().map(|slot| SlotRange::new(slot, slot)))
 }
 
-fn slot_ranges(ctx: &ServerCtx<'_>) -> Result<Vec<(u16, u16)>, CmdError> {
+fn slot_ranges(ctx: &ServerCtx<'_>) -> Result<Vec<SlotRange>, CmdError> {
     if !ctx.args.len().is_multiple_of(2) {
         let name = format!("cluster|{}", string_arg(ctx, 1).to_lowercase());
         return Err(error::wrong_arity(&name));
@@ -62,17 +69,17 @@ fn slot_ranges(ctx: &ServerCtx<'_>) -> Result<Vec<(u16, u16)>, CmdError> {
             let text = format!("ERR start slot number {first} is greater than end slot number {last}");
             return Err(CmdError::text(text));
         }
-        Ok((first, last))
+        Ok(SlotRange { first, last })
     };
-    let pairs: Result<Vec<(u16, u16)>, CmdError> = (2..ctx.args.len()).step_by(2).map(pair).collect();
+    let pairs: Result<Vec<SlotRange>, CmdError> = (2..ctx.args.len()).step_by(2).map(pair).collect();
     sorted_disjoint(pairs?.into_iter())
 }
 
-fn sorted_disjoint(ranges: impl Iterator<Item = (u16, u16)>) -> Result<Vec<(u16, u16)>, CmdError> {
-    let mut ranges: Vec<(u16, u16)> = ranges.collect();
+fn sorted_disjoint(ranges: impl Iterator<Item = SlotRange>) -> Result<Vec<SlotRange>, CmdError> {
+    let mut ranges: Vec<SlotRange> = ranges.collect();
     ranges.sort_unstable();
-    match ranges.windows(2).find(|pair| pair[0].1 >= pair[1].0) {
-        Some(pair) => Err(CmdError::text(format!("ERR Slot {} specified multiple times", pair[1].0))),
+    match ranges.windows(2).find(|pair| pair[0].last >= pair[1].first) {
+        Some(pair) => Err(CmdError::text(format!("ERR Slot {} specified multiple times", pair[1].first))),
         None => Ok(ranges),
     }
 }
@@ -80,36 +87,36 @@ fn sorted_disjoint(ranges: impl Iterator<Item = (u16, u16)>) -> Result<Vec<(u16,
 pub fn add_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let slots = single_slots(ctx)?;
     ensure_cluster_mode(ctx)?;
-    let shard = my_shard(ctx)?;
-    propose(ctx, TopologyChange::AddSlots(shard, slots))
+    let shard_id = my_shard(ctx)?;
+    propose(ctx, TopologyChange::AddSlots { shard_id, slots })
 }
 
 pub fn add_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let slots = slot_ranges(ctx)?;
     ensure_cluster_mode(ctx)?;
-    let shard = my_shard(ctx)?;
-    propose(ctx, TopologyChange::AddSlots(shard, slots))
+    let shard_id = my_shard(ctx)?;
+    propose(ctx, TopologyChange::AddSlots { shard_id, slots })
 }
 
 pub fn remove_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let shard = my_shard(ctx)?;
+    let shard_id = my_shard(ctx)?;
     let slots = single_slots(ctx)?;
-    propose(ctx, TopologyChange::DelSlots(shard, slots))
+    propose(ctx, TopologyChange::DelSlots { shard_id, slots })
 }
 
 pub fn remove_ranges(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let shard = my_shard(ctx)?;
+    let shard_id = my_shard(ctx)?;
     let slots = slot_ranges(ctx)?;
-    propose(ctx, TopologyChange::DelSlots(shard, slots))
+    propose(ctx, TopologyChange::DelSlots { shard_id, slots })
 }
 
 pub fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let shard = my_shard(ctx)?;
+    let shard_id = my_shard(ctx)?;
     if !ctx.server.keyspace.db(0).is_empty() {
         return Err(CmdError::new("ERR DB must be empty to perform CLUSTER FLUSHSLOTS."));
     }
-    let slots = cluster_state(ctx)?.topology().slot_ranges(shard);
-    propose(ctx, TopologyChange::DelSlots(shard, slots))
+    let slots = cluster_state(ctx)?.topology().slot_ranges(shard_id);
+    propose(ctx, TopologyChange::DelSlots { shard_id, slots })
 }
 
 pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -117,9 +124,9 @@ pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (slot, arg) = (parse_slot(ctx.args.get(2))?, ctx.args.get(3));
     let state = match (ctx.args.len(), arg) {
         (4, arg) if is_keyword(arg, "stable") => SlotState::Stable,
-        (5, arg) if is_keyword(arg, "migrating") => SlotState::Migrating(string_arg(ctx, 4)),
-        (5, arg) if is_keyword(arg, "importing") => SlotState::Importing(string_arg(ctx, 4)),
-        (5, arg) if is_keyword(arg, "node") => SlotState::Owner(string_arg(ctx, 4)),
+        (5, arg) if is_keyword(arg, "migrating") => SlotState::Migrating(node_id_arg(ctx, 4)),
+        (5, arg) if is_keyword(arg, "importing") => SlotState::Importing(node_id_arg(ctx, 4)),
+        (5, arg) if is_keyword(arg, "node") => SlotState::Owner(node_id_arg(ctx, 4)),
         _ => {
             let text = "ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP";
             return Err(CmdError::new(text));
@@ -133,9 +140,9 @@ pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     if let SlotState::Owner(new) = &state {
         let topology = cluster_state(ctx)?.topology();
-        let shard = my_shard(ctx)?;
-        let leaves_shard = topology.slot_owners[slot as usize] == shard
-            && topology.nodes.get(new).is_some_and(|node| node.shard_id != shard);
+        let shard_id = cluster_state(ctx)?.shard_id();
+        let leaves_shard = topology.owner_of(slot) == shard_id
+            && topology.nodes.get(new).is_some_and(|node| Some(node.shard_id) != shard_id);
         if leaves_shard && ctx.server.keyspace.db(0).slot_len(slot) > 0 {
             return Err(CmdError::text(format!(
                 "ERR Can't assign hashslot {slot} to a different node while I still hold keys for this hash \
@@ -143,7 +150,7 @@ pub fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
             )));
         }
     }
-    propose(ctx, TopologyChange::SetSlot(slot, name, state))
+    propose(ctx, TopologyChange::SetSlot { slot, node_id: name, state })
 }
 
 // ---- nodes ----
@@ -169,7 +176,7 @@ pub fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let name = string_arg(ctx, 2);
+    let name = node_id_arg(ctx, 2);
     if name == *cluster.my_id() {
         return Err(CmdError::new("ERR I tried hard but I can't forget myself..."));
     }
@@ -184,7 +191,7 @@ pub fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let (my_id, primary) = (cluster.my_id().clone(), string_arg(ctx, 2));
+    let (my_id, primary) = (cluster.my_id().clone(), node_id_arg(ctx, 2));
     if !cluster.topology().nodes.contains_key(&primary) {
         return Err(CmdError::text(format!("ERR Unknown node {primary}")));
     }
@@ -199,8 +206,8 @@ pub fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let text = "ERR To set a master the node must be empty and without assigned slots.";
         return Err(CmdError::new(text));
     }
-    let member = ctx.server.cluster.as_mut().map_or(0, |cluster| cluster.random_id());
-    propose(ctx, TopologyChange::AddReplica(my_id, primary, member))
+    let member_id = ctx.server.cluster.as_mut().ok_or(DISABLED)?.random_member_id();
+    propose(ctx, TopologyChange::AddReplica { node_id: my_id, primary_id: primary, member_id })
 }
 
 pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -211,7 +218,7 @@ pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
         Some(arg) if is_keyword(arg, "force") => FailoverMode::Force,
         // TAKEOVER is also allowed on a primary, which may be needed to restore the metadata group.
         Some(arg) if is_keyword(arg, "takeover") => {
-            FailoverMode::Takeover(if can_block { cluster.proposals.add(ctx.client.id) } else { 0 })
+            FailoverMode::Takeover(can_block.then(|| cluster.proposals.add(ctx.client.id)))
         }
         Some(_) => return Err(error::SYNTAX),
     };
@@ -220,9 +227,7 @@ pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     cluster.send(ClusterRequest::Failover(mode));
     match mode {
-        FailoverMode::Takeover(proposal_id) if proposal_id > 0 => {
-            ctx.server.blocked.block(ctx.client, BlockReason::Cluster)
-        }
+        FailoverMode::Takeover(Some(_)) => ctx.server.blocked.block(ctx.client, BlockReason::Cluster),
         _ => ctx.client.reply.ok(),
     }
     Ok(Outcome::Done)
@@ -230,10 +235,10 @@ pub fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let hard = match ctx.args.try_get(2) {
-        None => false,
-        Some(arg) if is_keyword(arg, "soft") => false,
-        Some(arg) if is_keyword(arg, "hard") => true,
+    let mode = match ctx.args.try_get(2) {
+        None => ResetMode::Soft,
+        Some(arg) if is_keyword(arg, "soft") => ResetMode::Soft,
+        Some(arg) if is_keyword(arg, "hard") => ResetMode::Hard,
         Some(_) => return Err(error::SYNTAX),
     };
     if cluster.topology().is_primary(cluster.my_id()) && !ctx.server.keyspace.db(0).is_empty() {
@@ -242,8 +247,8 @@ pub fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.unit.deny_blocking {
         return Err(CmdError::new("ERR CLUSTER RESET is not allowed inside a transaction"));
     }
-    let proposal_id = ctx.server.cluster.as_mut().map_or(0, |cluster| cluster.proposals.add(ctx.client.id));
-    ctx.server.env.request(NetOp::LeaveCluster { hard, proposal_id });
+    let proposal_id = ctx.server.cluster.as_mut().ok_or(DISABLED)?.proposals.add(ctx.client.id);
+    ctx.server.env.request(NetOp::LeaveCluster { mode, proposal_id });
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }

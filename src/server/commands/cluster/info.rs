@@ -9,6 +9,7 @@ use crate::config::EndpointType;
 use crate::resp::Reply;
 use crate::server::cluster::state::ClusterState;
 use crate::server::{Server, ServerCtx};
+use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::topology::{ClusterNode, NodeAddress, Shard, Topology};
 use aikv_sys::util::hash_slot::{self, SLOTS};
 use std::fmt::Write;
@@ -133,12 +134,12 @@ pub fn my_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 /// Formats a shard ID or migration ID as clients see it: 40 hex digits.
-pub fn format_id(id: u64) -> String {
+pub fn format_id(id: impl std::fmt::LowerHex) -> String {
     format!("{id:040x}")
 }
 
 pub fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let name = format_id(cluster_state(ctx)?.shard_id());
+    let name = format_id(cluster_state(ctx)?.shard_id().map_or(0, ShardId::get));
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
@@ -146,7 +147,13 @@ pub fn my_shard_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
 // ---- nodes ----
 
 /// Formats one line of CLUSTER NODES.
-fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Client, now_ms: i64) -> String {
+fn node_line(
+    cluster: &ClusterState,
+    name: &NodeId,
+    node: &ClusterNode,
+    client: &Client,
+    now_ms: i64,
+) -> String {
     let (topology, address) = (cluster.topology(), &node.address);
     let port = address.port_for(client.conn.is_tls);
     let mut line = format!("{name} {}:{port}@{}", address.host, address.cluster_port);
@@ -154,8 +161,8 @@ fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Cl
         line.push_str(&format!(",{}", address.hostname));
     }
     let is_primary = topology.is_primary(name);
-    let has_slot_in = |slots: &std::collections::BTreeMap<u16, String>| {
-        is_primary && slots.keys().any(|slot| topology.slot_owners[*slot as usize] == node.shard_id)
+    let has_slot_in = |slots: &std::collections::BTreeMap<u16, NodeId>| {
+        is_primary && slots.keys().any(|slot| topology.owner_of(*slot) == Some(node.shard_id))
     };
     let mut flags = vec![];
     let mut flag = |on: bool, flag_name: &'static str| flags.extend(on.then_some(flag_name));
@@ -178,12 +185,12 @@ fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Cl
     write!(line, " {} {primary} 0 {pong_received_ms} {epoch} {state}", flags.join(","))
         .expect("writing to a String cannot fail");
     if is_primary {
-        for (first, last) in topology.slot_ranges(node.shard_id) {
+        for SlotRange { first, last } in topology.slot_ranges(node.shard_id) {
             line.push_str(&if first == last { format!(" {first}") } else { format!(" {first}-{last}") });
         }
     }
     if name == cluster.my_id() && is_primary {
-        let is_owned = |slot: &u16| topology.slot_owners[*slot as usize] == node.shard_id;
+        let is_owned = |slot: &u16| topology.owner_of(*slot) == Some(node.shard_id);
         topology
             .migrating
             .iter()
@@ -191,7 +198,7 @@ fn node_line(cluster: &ClusterState, name: &str, node: &ClusterNode, client: &Cl
             .for_each(|(s, to)| line.push_str(&format!(" [{s}->-{to}]")));
         let importing =
             topology.importing.iter().filter(|(slot, _)| topology.is_importing(**slot, node.shard_id));
-        importing.for_each(|(slot, (_, from))| line.push_str(&format!(" [{slot}-<-{from}]")));
+        importing.for_each(|(slot, import)| line.push_str(&format!(" [{slot}-<-{}]", import.source)));
     }
     line
 }
@@ -211,7 +218,7 @@ pub fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
+    let name = NodeId::from(String::from_utf8_lossy(ctx.args.get(2)).into_owned());
     let Some(node) = cluster.topology().nodes.get(&name) else {
         return Err(CmdError::text(format!("ERR Unknown node {name}")));
     };
@@ -233,7 +240,7 @@ pub fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
-    let name = String::from_utf8_lossy(ctx.args.get(2)).into_owned();
+    let name = NodeId::from(String::from_utf8_lossy(ctx.args.get(2)).into_owned());
     let node = cluster
         .topology()
         .nodes
@@ -247,7 +254,7 @@ pub fn failure_reports(ctx: &mut ServerCtx<'_>) -> CmdResult {
 // ---- slots and shards ----
 
 /// Returns the nodes of a shard, primary first.
-fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a String, &'a ClusterNode)> {
+fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a NodeId, &'a ClusterNode)> {
     let mut members: Vec<_> = shard.members.iter().collect();
     members.sort_by_key(|(member, _)| **member != shard.primary);
     members.into_iter().filter_map(|(_, name)| Some((name, topology.nodes.get(name)?))).collect()
@@ -257,13 +264,13 @@ pub fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
     let is_tls = ctx.client.conn.is_tls;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
-    let mut ranges: Vec<((u16, u16), u64)> = Vec::new();
+    let mut ranges: Vec<(SlotRange, ShardId)> = Vec::new();
     for id in topology.shards.keys() {
         ranges.extend(topology.slot_ranges(*id).into_iter().map(|range| (range, *id)));
     }
     ranges.sort_unstable();
     reply.array(ranges.len());
-    for ((first, last), id) in ranges {
+    for (SlotRange { first, last }, id) in ranges {
         let mut nodes = nodes_primary_first(topology, &topology.shards[&id]);
         // Omit failed replicas, so that clients do not try to read from them.
         nodes.retain(|(name, node)| !node.failed || topology.is_primary(name));
@@ -303,7 +310,7 @@ pub fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.map(2);
         reply.bulk_str("slots");
         reply.array(2 * ranges.len());
-        ranges.iter().flat_map(|(first, last)| [first, last]).for_each(|slot| reply.int(i64::from(*slot)));
+        ranges.iter().flat_map(|range| [range.first, range.last]).for_each(|slot| reply.int(i64::from(slot)));
         reply.bulk_str("nodes");
         let nodes = nodes_primary_first(topology, shard);
         reply.array(nodes.len());
@@ -381,7 +388,7 @@ pub fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
 pub fn info_text(server: &Server) -> Option<String> {
     let cluster = server.cluster.as_deref()?;
     let topology = cluster.topology();
-    let assigned = topology.slot_owners.iter().filter(|owner| **owner != 0).count();
+    let assigned = topology.slot_owners.iter().filter(|owner| owner.is_some()).count();
     let failing = topology.failed_slot_count();
     let is_topology_stale = cluster.raft_status.is_topology_stale.load(Ordering::Relaxed);
     let is_ok = server.is_cluster_up() && failing == 0 && !is_topology_stale;

@@ -9,8 +9,9 @@ use crate::command::args::is_keyword;
 use crate::command::error::{self, CmdError, CmdResult};
 use crate::resp::Reply;
 use crate::server::ServerCtx;
-use aikv_cluster::topology::slot_migration::{MigrationState, SlotMigration};
-use aikv_cluster::topology::{Topology, TopologyChange};
+use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
+use aikv_cluster::topology::slot_migration::{MigrationEndpoint, MigrationState, SlotMigration};
+use aikv_cluster::topology::{Topology, TopologyChange, slots_in};
 use aikv_sys::util::num;
 
 const NOT_PRIMARY: CmdError = CmdError::new("ERR Slot migrations can only be started on a primary");
@@ -18,7 +19,7 @@ const NO_SLOTS: CmdError = CmdError::new("ERR No slot ranges specified");
 
 /// Parses slot ranges starting at argument `index`, up to the first non-numeric argument, and advances
 /// `index` past them.
-fn parse_ranges(ctx: &ServerCtx<'_>, index: &mut usize) -> Result<Vec<(u16, u16)>, CmdError> {
+fn parse_ranges(ctx: &ServerCtx<'_>, index: &mut usize) -> Result<Vec<SlotRange>, CmdError> {
     let mut ranges = Vec::new();
     while ctx.args.try_get(*index).is_some_and(|arg| num::parse_i64(arg).is_some()) {
         let first = parse_slot(ctx.args.get(*index))?;
@@ -27,7 +28,7 @@ fn parse_ranges(ctx: &ServerCtx<'_>, index: &mut usize) -> Result<Vec<(u16, u16)
             let text = format!("ERR start slot number {first} is greater than end slot number {last}");
             return Err(CmdError::text(text));
         }
-        ranges.push((first, last));
+        ranges.push(SlotRange { first, last });
         *index += 2;
     }
     if ranges.is_empty() { Err(NO_SLOTS) } else { Ok(ranges) }
@@ -36,15 +37,17 @@ fn parse_ranges(ctx: &ServerCtx<'_>, index: &mut usize) -> Result<Vec<(u16, u16)
 /// Builds a migration of `slots` between the primaries `from` and `to`.
 fn new_migration(
     ctx: &mut ServerCtx<'_>,
-    from: &str,
-    to: &str,
-    slots: Vec<(u16, u16)>,
+    from: &NodeId,
+    to: &NodeId,
+    slots: Vec<SlotRange>,
 ) -> Result<SlotMigration, CmdError> {
-    let now_ms = ctx.server.time.now.wall_ms;
+    let now = ctx.server.time.now.unix();
     let cluster = ctx.server.cluster.as_mut().ok_or(super::DISABLED)?;
-    let id = cluster.random_id();
-    let shard = |name: &str| match cluster.topology().nodes.get(name) {
-        Some(node) if cluster.topology().is_primary(name) => Ok((node.shard_id, name.to_owned())),
+    let id = MigrationId(cluster.random_id());
+    let shard = |name: &NodeId| match cluster.topology().nodes.get(name) {
+        Some(node) if cluster.topology().is_primary(name) => {
+            Ok(MigrationEndpoint { shard_id: node.shard_id, node_id: name.clone() })
+        }
         Some(_) => Err(CmdError::text(format!("ERR Node {name} is not a primary"))),
         None => Err(CmdError::text(format!("ERR Unknown node {name}"))),
     };
@@ -55,8 +58,8 @@ fn new_migration(
         slots,
         attempt: 0,
         state: MigrationState::InProgress,
-        start_ms: now_ms,
-        end_ms: now_ms,
+        start_time: now,
+        end_time: now,
     })
 }
 
@@ -79,7 +82,7 @@ pub fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
             .try_get(index + 1)
             .filter(|_| is_keyword(ctx.args.get(index), "node"))
             .ok_or(error::SYNTAX)?;
-        let to = String::from_utf8_lossy(to).into_owned();
+        let to = NodeId::from(String::from_utf8_lossy(to).into_owned());
         index += 2;
         migrations.push(new_migration(ctx, &my_id, &to, slots)?);
     }
@@ -89,18 +92,20 @@ pub fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 /// Returns this shard's migrations, newest first, each with a flag that is true for an export.
 fn shard_migrations(ctx: &ServerCtx<'_>) -> Result<Vec<(SlotMigration, bool)>, CmdError> {
     let cluster = cluster_state(ctx)?;
-    let shard_id = cluster.shard_id();
+    let Some(shard_id) = cluster.shard_id() else { return Ok(Vec::new()) };
     let newest_first = cluster.topology().migrations.iter().rev();
-    let of_shard =
-        newest_first.filter(|migration| [migration.source.0, migration.target.0].contains(&shard_id));
-    Ok(of_shard.map(|migration| (migration.clone(), migration.source.0 == shard_id)).collect())
+    let of_shard = newest_first
+        .filter(|migration| [migration.source.shard_id, migration.target.shard_id].contains(&shard_id));
+    Ok(of_shard.map(|migration| (migration.clone(), migration.source.shard_id == shard_id)).collect())
 }
 
 fn ranges_text(migration: &SlotMigration) -> String {
-    let ranges = migration
-        .slots
-        .iter()
-        .map(|(first, last)| if first == last { first.to_string() } else { format!("{first}-{last}") });
+    let ranges =
+        migration.slots.iter().map(
+            |SlotRange { first, last }| {
+                if first == last { first.to_string() } else { format!("{first}-{last}") }
+            },
+        );
     ranges.collect::<Vec<_>>().join(" ")
 }
 
@@ -137,13 +142,14 @@ pub fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 ("name", &format_id(migration.id)),
                 ("operation", if *is_export { "EXPORT" } else { "IMPORT" }),
                 ("slot_ranges", &ranges_text(migration)),
-                ("target_node", &migration.target.1),
-                ("source_node", &migration.source.1),
+                ("target_node", &migration.target.node_id),
+                ("source_node", &migration.source.node_id),
             ],
         );
-        let times = [("create_time", migration.start_ms), ("last_update_time", migration.end_ms)];
+        let times =
+            [("create_time", migration.start_time.as_ms()), ("last_update_time", migration.end_time.as_ms())];
         write_integers(reply, &times.map(|(name, ms)| (name, ms / 1000)));
-        write_integers(reply, &[("last_ack_time", migration.end_ms / 1000)]);
+        write_integers(reply, &[("last_ack_time", migration.end_time.as_ms() / 1000)]);
         write_strings(reply, &[("state", state), ("message", error_message(migration.state))]);
         let bytes = progress.map_or(0, |(_, bytes)| bytes as i64);
         write_integers(reply, &[("cow_size", 0), ("remaining_repl_size", bytes)]);
@@ -164,10 +170,10 @@ fn cancel(ctx: &mut ServerCtx<'_>, filter: impl Fn(&SlotMigration, bool) -> bool
     let all = all.filter(|(migration, is_export)| {
         migration.state == MigrationState::InProgress && filter(migration, *is_export)
     });
-    let ids: Vec<u64> = all.map(|(migration, _)| migration.id).collect();
-    let (count, now_ms) = (ids.len(), ctx.server.time.now.wall_ms);
+    let migration_ids: Vec<MigrationId> = all.map(|(migration, _)| migration.id).collect();
+    let (count, time) = (migration_ids.len(), ctx.server.time.now.unix());
     if let Some(cluster) = ctx.server.cluster.as_mut().filter(|_| count > 0) {
-        cluster.propose(TopologyChange::CancelMigrations(ids, now_ms));
+        cluster.propose(TopologyChange::CancelMigrations { migration_ids, time });
     }
     Ok(count)
 }
@@ -211,21 +217,22 @@ pub fn migration_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
             MigrationState::Cancelled => "canceled",
             MigrationState::Failed => "failed",
         };
-        let end_ms = if migration.state == MigrationState::InProgress { 0 } else { migration.end_ms };
+        let end_ms =
+            if migration.state == MigrationState::InProgress { 0 } else { migration.end_time.as_ms() };
         reply.map(12);
         write_strings(
             reply,
             &[
                 ("id", &format_id(migration.id)),
                 ("slots", &ranges_text(migration)),
-                ("source", &migration.source.1),
-                ("dest", &migration.target.1),
+                ("source", &migration.source.node_id),
+                ("dest", &migration.target.node_id),
                 ("operation", if *is_export { "migrate" } else { "import" }),
                 ("state", state),
                 ("last_error", error_message(migration.state)),
             ],
         );
-        let start_ms = migration.start_ms;
+        let start_ms = migration.start_time.as_ms();
         write_integers(reply, &[("retries", migration.attempt as i64), ("create_time", start_ms)]);
         write_integers(reply, &[("start_time", start_ms), ("end_time", end_ms), ("write_pause_ms", 0)]);
     }
@@ -242,16 +249,15 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !cluster.is_primary() {
         return Err(NOT_PRIMARY);
     }
-    let owner =
-        cluster.topology().primary_of(cluster.topology().slot_owners[usize::from(slots[0].0)]).cloned();
+    let owner = cluster.topology().primary_of_slot(slots[0].first).cloned();
     let my_id = cluster.my_id().clone();
     let mut topology = Topology::clone(cluster.topology());
-    let owner = owner.ok_or_else(|| CmdError::text(format!("ERR Slot {} is not served", slots[0].0)))?;
+    let owner = owner.ok_or_else(|| CmdError::text(format!("ERR Slot {} is not served", slots[0].first)))?;
     let migration = new_migration(ctx, &owner, &my_id, slots)?;
     let name = format_id(migration.id);
     let change = TopologyChange::StartMigrations(vec![migration]);
     // The reply is the migration ID, not the proposal result, so validate the change on a copy first.
-    topology.apply(topology.version + 1, &change).map_err(CmdError::text)?;
+    topology.apply(topology.version + 1, &change)?;
     if let Some(cluster) = &mut ctx.server.cluster {
         cluster.propose(change);
     }
@@ -270,7 +276,7 @@ pub fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if index < ctx.args.len() || num::parse_i64(ctx.args.get(3)) != i64::try_from(ranges.len()).ok() {
         return Err(error::SYNTAX);
     }
-    let slots: Vec<u16> = ranges.iter().flat_map(|(first, last)| *first..=*last).collect();
+    let slots: Vec<u16> = slots_in(&ranges).collect();
     let cluster = cluster_state(ctx)?;
     if matches!(ctx.client.role, ClientRole::Normal | ClientRole::Script)
         && let Some(slot) = slots

@@ -20,6 +20,7 @@ use crate::command::error::{CmdError, CmdResult};
 use crate::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
 use crate::server::cluster::state::ClusterState;
 use crate::server::{ServerCtx, ServerHandler};
+use aikv_cluster::topology::TopologyError;
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
 const TOPOLOGY_READ: Flags = Flags::STALE;
@@ -519,6 +520,12 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
 ];
 
 const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
+
+impl From<TopologyError> for CmdError {
+    fn from(error: TopologyError) -> CmdError {
+        CmdError::text(error.to_string())
+    }
+}
 
 /// Returns the cluster state, or an error outside cluster mode.
 fn cluster_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdError> {

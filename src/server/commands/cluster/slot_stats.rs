@@ -75,8 +75,7 @@ pub fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn collect_rows(ctx: &ServerCtx<'_>, first: u16, last: u16) -> Vec<SlotRow> {
     let Some(cluster) = &ctx.server.cluster else { return Vec::new() };
     let (db, usage) = (ctx.server.keyspace.db(0), &ctx.server.stats.slots);
-    let owned = (first..=last)
-        .filter(|slot| cluster.topology().slot_owners[usize::from(*slot)] == cluster.shard_id());
+    let owned = (first..=last).filter(|slot| cluster.topology().owner_of(*slot) == cluster.shard_id());
     owned.map(|slot| SlotRow { slot, key_count: db.slot_len(slot) as u64, usage: usage.get(slot) }).collect()
 }
 

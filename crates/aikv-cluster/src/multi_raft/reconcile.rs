@@ -1,0 +1,162 @@
+//! Reacts to topology changes: starts and drops local members, and sets the membership that each group should
+//! have.
+
+use super::groups::ShardGroup;
+use super::merge::MergeState;
+use super::{ClusterEvent, MultiRaft, MultiRaftReady};
+use crate::ids::{MemberId, NodeId, ShardId, Term};
+use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog};
+use crate::topology::{Shard, Topology, TopologyChange};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+impl MultiRaft {
+    /// Applies the committed entries of a metadata member, reacts to the new topology and reports proposal
+    /// results.
+    pub(super) fn apply_meta_output(
+        &mut self,
+        id: MemberId,
+        out: &mut GroupReady,
+        ready: &mut MultiRaftReady,
+    ) {
+        let next_meta = self.groups.next_meta_mut().filter(|next_meta| next_meta.group.id() == id);
+        let is_next = next_meta.is_some();
+        let meta = match next_meta {
+            Some(next_meta) => next_meta,
+            None => self.groups.meta_mut(),
+        };
+        let (changed, outcomes) = meta.run_apply_tasks(out);
+        if is_next {
+            let lists_this_node =
+                meta.topology().nodes.get(&self.node_id).is_some_and(|node| node.meta_member_id == id);
+            if !changed || !lists_this_node {
+                return;
+            }
+            ready.dropped_members.push(self.groups.promote_next_meta());
+            // The new topology does not yet record the term in which this node is primary.
+            self.announced_term = Term::default();
+            self.merge_state = MergeState::Idle;
+            self.is_forgotten = false;
+            ready.log_lines.push(format!("Joined a cluster of {} nodes", self.topology().nodes.len()));
+        }
+        if changed {
+            self.maybe_begin_merge_wait();
+            self.reconcile_with_topology(ready);
+            ready.events.push(ClusterEvent::Topology(Arc::clone(self.topology())));
+        }
+        for outcome in outcomes.into_iter().filter(|outcome| outcome.node_id == self.node_id) {
+            if let Some(proposal_id) = self.proposals.complete(outcome.seq) {
+                ready.events.push(ClusterEvent::ProposalResult { proposal_id, result: outcome.result });
+            }
+        }
+    }
+
+    /// Starts and drops local members to match the topology, and sets the desired membership of each group.
+    pub(super) fn reconcile_with_topology(&mut self, ready: &mut MultiRaftReady) {
+        let topology = Arc::clone(self.topology());
+        let local_member = |members: &BTreeMap<MemberId, NodeId>| {
+            members.iter().find(|(_, node_id)| **node_id == self.node_id).map(|(member, _)| *member)
+        };
+        let data_member = topology
+            .shard_of(&self.node_id)
+            .and_then(|(id, shard)| Some((id, local_member(&shard.members)?)));
+        let witness_roles: Vec<(ShardId, MemberId)> = topology
+            .shards
+            .iter()
+            .filter_map(|(id, shard)| Some((*id, local_member(&shard.witnesses)?)))
+            .collect();
+        self.groups.mark_assigned(witness_roles.iter().chain(&data_member).map(|(_, member)| *member));
+        self.groups.mark_assigned(topology.shards.values().filter_map(|shard| shard.seeded_from));
+        // After a restart, the topology may be outdated. Until it is current, do not start witnesses or
+        // change shard memberships based on it.
+        let group = &self.groups.meta().group;
+        self.topology_is_current |=
+            if group.is_leader() { group.is_serving() } else { group.has_caught_up() };
+        let topology_is_current = self.topology_is_current;
+        if let Some((shard_id, member_id)) = data_member
+            && self.groups.data().id() != member_id
+            // A crash during a shard change leaves both members, and the topology may no longer list the old
+            // one.
+            && (self.groups.was_assigned(self.groups.data().id())
+                || (topology_is_current && self.groups.has_other(member_id)))
+        {
+            self.switch_shard(shard_id, member_id, ready);
+        }
+        for (shard_id, member_id) in witness_roles.into_iter().filter(|_| topology_is_current) {
+            if !self.groups.has_other(member_id) {
+                let group = self.create_member(member_id, MemberKind::Witness, MemberLog::default());
+                self.groups.add_other(ShardGroup { shard_id, group });
+            }
+        }
+        self.groups.drop_dissolved(&topology, &mut ready.dropped_members);
+        self.groups.meta_mut().group.set_desired_membership(desired_meta_membership(&topology));
+        if !self.topology_is_current {
+            return;
+        }
+        for ShardGroup { shard_id, group } in self.groups.shards_mut() {
+            if let Some(shard) = topology.shards.get(shard_id) {
+                group.set_desired_membership(desired_shard_membership(&topology, shard));
+            }
+        }
+    }
+
+    /// Makes `member_id` this node's data member. The previous one stays as a witness until its group removes
+    /// it.
+    fn switch_shard(&mut self, shard_id: ShardId, member_id: MemberId, ready: &mut MultiRaftReady) {
+        let mut group = match self.groups.take_other(member_id) {
+            Some(group) => group,
+            None if self.should_seed_shard(shard_id) => self.seed_shard(shard_id, member_id, ready),
+            None => {
+                let log = MemberLog::default();
+                self.create_persisted_member(shard_id.group_id(), member_id, MemberKind::Data, log, ready)
+            }
+        };
+        group.reload_state_machine();
+        ready.dropped_members.extend(self.groups.replace_data(ShardGroup { shard_id, group }));
+        self.announced_term = Term::default();
+    }
+
+    /// Proposes replacing each local member whose committed log conflicts with its leader's.
+    pub(super) fn replace_conflicting_members(&mut self, ready: &mut MultiRaftReady) {
+        let conflicting = self.groups.shards().filter(|local| local.group.has_log_conflict());
+        let members: Vec<_> = conflicting.map(|local| (local.shard_id, local.group.id())).collect();
+        for (shard_id, old_member_id) in members {
+            let is_listed = self
+                .topology()
+                .shards
+                .get(&shard_id)
+                .is_some_and(|shard| shard.node_of(old_member_id).is_some());
+            if is_listed && !self.proposals.has_background_proposal() {
+                ready.log_lines.push(format!(
+                    "Shard {shard_id:x} lost entries in a power failure that this node had committed; \
+                     discarding the local copy and resynchronizing"
+                ));
+                let new_member_id = MemberId::random(&mut self.rng);
+                self.propose(None, &TopologyChange::ReplaceMember { shard_id, old_member_id, new_member_id });
+            }
+        }
+    }
+}
+
+fn desired_meta_membership(topology: &Topology) -> DesiredMembership {
+    let data_voters: BTreeSet<MemberId> = topology.meta_voters().into_iter().collect();
+    let members = topology.nodes.values().map(|node| node.meta_member_id);
+    let learners = members.filter(|id| !data_voters.contains(id)).collect();
+    DesiredMembership { data_voters, learners, ..DesiredMembership::default() }
+}
+
+fn desired_shard_membership(topology: &Topology, shard: &Shard) -> DesiredMembership {
+    // `no_failover` does not apply to the recorded primary: its reelection is not a failover.
+    let is_no_failover = |id: MemberId, node_id: &NodeId| {
+        id != shard.primary && topology.nodes.get(node_id).is_some_and(|node| node.no_failover)
+    };
+    let no_failover = shard.members.iter().filter(|(id, node_id)| is_no_failover(**id, node_id));
+    let voters = topology.data_voters(shard);
+    DesiredMembership {
+        learners: shard.members.keys().copied().filter(|id| !voters.contains(id)).collect(),
+        data_voters: voters.into_iter().collect(),
+        witnesses: shard.witnesses.keys().copied().collect(),
+        witness_pending: topology.next_witness(shard).is_some(),
+        no_failover: no_failover.map(|(id, _)| *id).collect(),
+    }
+}

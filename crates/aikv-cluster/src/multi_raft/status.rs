@@ -1,0 +1,79 @@
+//! Publishes the state of the groups to the main thread, through [`SharedRaftStatus`].
+
+use super::{ClusterEvent, LEADERLESS_TIMEOUT_US, MultiRaft, MultiRaftReady, SharedRaftStatus};
+use crate::ids::{MemberId, NodeId};
+use crate::raft_group::Follower;
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+
+/// Time without a message from any node after which this node assumes that it is partitioned. Equals the
+/// default election timeout, so the others may have elected a new leader by then.
+const PARTITION_TIMEOUT_US: u64 = 400_000;
+/// Interval at which the shared status is refreshed while the main thread is not watching the followers.
+const STATUS_INTERVAL_US: u64 = 10_000;
+
+/// The times from which the shared status is derived.
+pub(super) struct StatusTimes {
+    /// When the shared status was last refreshed.
+    refreshed_us: u64,
+    /// When the metadata group last had a reachable leader.
+    meta_leader_seen_us: u64,
+    /// When the shard last had a reachable leader.
+    shard_leader_seen_us: u64,
+}
+
+impl StatusTimes {
+    pub(super) fn new(now_us: u64) -> StatusTimes {
+        StatusTimes { refreshed_us: 0, meta_leader_seen_us: now_us, shard_leader_seen_us: now_us }
+    }
+}
+
+impl MultiRaft {
+    /// Refreshes the status that the main thread reads, and emits events for write stalls and follower
+    /// progress.
+    pub fn publish_status(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
+        status.lease_expiry_us.store(self.groups.data().lease_expiry_us().unwrap_or(0), Ordering::Release);
+        let groups = self.groups.current().map(|(_, group)| group);
+        status.log_bytes.store(groups.map(|group| group.log().heap_bytes()).sum(), Ordering::Relaxed);
+        self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Ordering::Relaxed));
+        self.update_write_stall(ready);
+        let is_watched = status.watch_followers.load(Ordering::SeqCst);
+        if is_watched || self.now_us >= self.status_times.refreshed_us + STATUS_INTERVAL_US {
+            self.status_times.refreshed_us = self.now_us;
+            // A node with a stalled disk cannot apply topology changes.
+            if self.groups.meta().group.has_leader() && !self.groups.meta().group.is_disk_stalled() {
+                self.status_times.meta_leader_seen_us = self.now_us;
+            }
+            status.is_topology_stale.store(
+                self.now_us > self.status_times.meta_leader_seen_us + LEADERLESS_TIMEOUT_US,
+                Ordering::Relaxed,
+            );
+            if self.groups.data().has_leader() {
+                self.status_times.shard_leader_seen_us = self.now_us;
+            }
+            let is_stale = self.now_us > self.status_times.shard_leader_seen_us + LEADERLESS_TIMEOUT_US;
+            status.is_stale.store(is_stale, Ordering::Relaxed);
+            if is_stale {
+                self.groups.data_mut().reset_staleness_probe();
+            }
+            status.leader_id.store(MemberId::to_raw(self.groups.data().live_leader_id()), Ordering::Relaxed);
+            let nodes = &self.groups.meta().topology().nodes;
+            let is_other = |node_id: &NodeId| *node_id != self.node_id && nodes.contains_key(node_id);
+            let seen_us = self.detector.last_contact_us(is_other);
+            let is_partitioned = seen_us.is_some_and(|seen_us| self.now_us > seen_us + PARTITION_TIMEOUT_US);
+            status.is_partitioned.store(is_partitioned, Ordering::Relaxed);
+            status.is_voter.store(self.groups.data().is_voter(), Ordering::Relaxed);
+            status.is_forgotten.store(self.is_forgotten, Ordering::Relaxed);
+            status.has_caught_up.store(self.groups.data().has_caught_up(), Ordering::Relaxed);
+            let followers = self.groups.data().followers();
+            let mut published = status.followers.lock().unwrap_or_else(PoisonError::into_inner);
+            let has_advanced = |(old, new): (&Follower, &Follower)| old.acked_offset != new.acked_offset;
+            if is_watched
+                && (published.len() != followers.len() || published.iter().zip(&followers).any(has_advanced))
+            {
+                ready.events.push(ClusterEvent::FollowersAdvanced);
+            }
+            *published = followers;
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The entries of the metadata Raft log, and the reasons for which one can be rejected.
+
+use super::slot_migration::{Cutover, SlotMigration};
+use super::{JoinTarget, JoiningNode, NodeAddress, Topology};
+use crate::ids::{MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
+use aikv_sys::clock::UnixMs;
+
+/// The subcommand of `CLUSTER SETSLOT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SlotState {
+    /// `MIGRATING`: the slot moves key by key to the given node.
+    Migrating(NodeId),
+    /// `IMPORTING`: the slot arrives key by key from the given node.
+    Importing(NodeId),
+    /// `NODE`: assigns the slot to the given node's shard.
+    Owner(NodeId),
+    /// `STABLE`: clears the migrating and importing states.
+    Stable,
+}
+
+/// One entry of the metadata Raft log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TopologyChange {
+    /// A change without effect, used as a read barrier: once its result arrives, the local topology includes
+    /// every change that was committed before it was proposed.
+    Noop,
+    /// Adds a single node with its shard and slots.
+    AddNode(JoiningNode),
+    /// First step of a cluster merge: adds all nodes and shards of the incoming topology.
+    MergeIn(Box<Topology>),
+    /// Second step of a merge: commits this cluster to joining `target`. Rejected unless `checksum` still
+    /// matches this topology, which proves that the target has an up-to-date copy.
+    JoinCluster { target: JoinTarget, checksum: u64 },
+    /// Removes a node (`CLUSTER FORGET`).
+    ForgetNode(NodeId),
+    /// Assigns unassigned slots to a shard (`CLUSTER ADDSLOTS`).
+    AddSlots { shard_id: ShardId, slots: Vec<SlotRange> },
+    /// Unassigns slots of a shard (`CLUSTER DELSLOTS`).
+    DelSlots { shard_id: ShardId, slots: Vec<SlotRange> },
+    /// `CLUSTER SETSLOT`, as executed on `node_id`.
+    SetSlot { slot: u16, node_id: NodeId, state: SlotState },
+    /// Records the primary that a shard elected.
+    SetPrimary { shard_id: ShardId, member_id: MemberId, term: Term },
+    /// Moves a node into the shard of the node `primary_id`, under a new member ID (`CLUSTER REPLICATE`).
+    AddReplica { node_id: NodeId, primary_id: NodeId, member_id: MemberId },
+    /// Replaces a shard that lost its quorum with a new shard, seeded from the log of `node_id`, which
+    /// becomes its member `member_id` (`CLUSTER FAILOVER TAKEOVER`).
+    ForceNewShard { node_id: NodeId, old_shard_id: ShardId, new_shard_id: ShardId, member_id: MemberId },
+    /// Makes a node a witness of a shard.
+    AddWitness { shard_id: ShardId, node_id: NodeId, member_id: MemberId },
+    /// Removes a witness.
+    RemoveWitness { shard_id: ShardId, member_id: MemberId },
+    /// Re-adds a replica or witness with a new ID and an empty log.
+    ReplaceMember { shard_id: ShardId, old_member_id: MemberId, new_member_id: MemberId },
+    /// Sets or clears a node's `fail` flag.
+    SetFailed { node_id: NodeId, failed: bool },
+    /// Updates a node's address.
+    SetAddress { node_id: NodeId, address: NodeAddress },
+    /// Updates a node's `cluster-replica-no-failover` setting.
+    SetNoFailover { node_id: NodeId, no_failover: bool },
+    /// Starts atomic slot migrations, either all of them or none.
+    StartMigrations(Vec<SlotMigration>),
+    /// Records that the target starts importing. Its keys in these slots are from now on copies that may be
+    /// deleted if the migration fails.
+    BeginImport(MigrationId),
+    /// Switches ownership of the migration's slots to the target.
+    Cutover { migration_id: MigrationId, cutover: Cutover, time: UnixMs },
+    /// Invalidates all earlier cutover attempts.
+    NewCutoverAttempt { migration_id: MigrationId, attempt: u64 },
+    /// Cancels migrations. Their slots stay with the source.
+    CancelMigrations { migration_ids: Vec<MigrationId>, time: UnixMs },
+}
+
+/// The reason why a topology change or a failover did not succeed. `Display` gives the RESP error text,
+/// which starts with the error code.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TopologyError {
+    /// The proposal timed out. The change may still be committed later.
+    #[error("ERR Timed out waiting for a majority of the cluster nodes; the change was probably not applied")]
+    NoQuorum,
+    #[error("ERR Unknown topology change; it may come from a newer version")]
+    UnknownChange,
+    #[error("ERR Unknown node {0}")]
+    UnknownNode(NodeId),
+    #[error("ERR Unknown shard")]
+    UnknownShard,
+    #[error("ERR The node has moved to another shard")]
+    NodeMoved,
+    #[error("ERR The node still has slots; move them to other nodes first")]
+    NodeHasSlots,
+    #[error("ERR To set a master the node must be empty and without assigned slots.")]
+    NodeNotEmpty,
+    #[error("ERR Slot {0} is already busy")]
+    SlotBusy(u16),
+    #[error("ERR Slot {0} is already unassigned")]
+    SlotUnassigned(u16),
+    #[error("ERR Slot {0} is assigned on both nodes; delete it from one of them first")]
+    SlotOnBothNodes(u16),
+    #[error("ERR Slot {0} is assigned in both clusters; delete it from one of them first")]
+    SlotInBothClusters(u16),
+    #[error("ERR Slot {0} is already being migrated")]
+    SlotMigrating(u16),
+    #[error("ERR Slot {0} is not served by this node")]
+    SlotNotServed(u16),
+    #[error("ERR I'm not the owner of hash slot {0}")]
+    NotSlotOwner(u16),
+    #[error("ERR I'm already the owner of hash slot {0}")]
+    AlreadySlotOwner(u16),
+    #[error("ERR Target node is not a master")]
+    TargetNotPrimary,
+    #[error("ERR The target must be a primary of another shard")]
+    InvalidMigrationTarget,
+    #[error("ERR No such migration")]
+    UnknownMigration,
+    #[error("ERR The cutover attempt was aborted")]
+    CutoverAborted,
+    #[error("ERR The primary of the source shard has changed")]
+    SourcePrimaryChanged,
+    #[error("ERR Node {0} is unreachable; all nodes must be online to merge clusters")]
+    NodeUnreachable(NodeId),
+    #[error("TRYAGAIN The cluster is merging into another cluster")]
+    Merging,
+    #[error("TRYAGAIN The cluster topology changed during the merge")]
+    ChangedDuringMerge,
+    /// The response to `CLUSTER MEET` while a join is in progress. The requesting node retries.
+    #[error("TRYAGAIN This node is just joining a cluster")]
+    JoinInProgress,
+    /// A takeover was requested on a node that is already the primary.
+    #[error("ERR You should send CLUSTER FAILOVER to a replica")]
+    AlreadyPrimary,
+    /// A takeover was requested, but another member remains the leader.
+    #[error("ERR Failover rejected: the primary is reachable and did not transfer leadership")]
+    PrimaryReachable,
+    /// A takeover was requested on a replica with an empty log.
+    #[error("ERR Failover rejected: this node has not received any data from its shard yet")]
+    NoData,
+}
+
+impl TopologyError {
+    /// Returns true for the `TRYAGAIN` errors, after which the same request may succeed.
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            TopologyError::Merging | TopologyError::ChangedDuringMerge | TopologyError::JoinInProgress
+        )
+    }
+}
