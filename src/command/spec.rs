@@ -214,6 +214,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     HEALTH_CHECK = 44, "";
     /// Moves keys of a migrating slot, and therefore runs locally instead of being redirected.
     MOVES_KEYS = 46, "";
+    /// The reply depends on the dataset, although the command has neither `READONLY` nor `WRITE`.
+    REVEALS_DATA = 47, "";
     /// Provided by a module in Redis, and therefore in neither `@fast` nor `@slow`.
     MODULE = 45, "module";
 }

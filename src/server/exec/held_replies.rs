@@ -22,8 +22,9 @@ use crate::server::Server;
 
 /// Returns true if the command's reply can reveal keys or values.
 pub(crate) fn reveals_data(command: &Command) -> bool {
-    let data_flags = Flags::READONLY | Flags::WRITE | Flags::EXEC | Flags::SCRIPT_RUNNER;
-    command.spec.flags.any(data_flags) || command.spec.name.ends_with("keysinslot")
+    let data_flags =
+        Flags::READONLY | Flags::WRITE | Flags::EXEC | Flags::SCRIPT_RUNNER | Flags::REVEALS_DATA;
+    command.spec.flags.any(data_flags)
 }
 
 impl Server {

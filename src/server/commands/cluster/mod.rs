@@ -24,6 +24,7 @@ use aikv_cluster::topology::TopologyError;
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
 const TOPOLOGY_READ: Flags = Flags::STALE;
+const SLOT_KEYS_READ: Flags = Flags::STALE.with(Flags::REVEALS_DATA);
 const LOADING: Flags = Flags::LOADING.with(Flags::STALE);
 const ADMIN: Flags = Flags::ADMIN.with(Flags::STALE);
 const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
@@ -151,7 +152,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|countkeysinslot",
             arity: 3,
-            flags: TOPOLOGY_READ,
+            flags: SLOT_KEYS_READ,
             usage: "slot",
             summary: "Counts the keys in a slot.",
             ..CLUSTER
@@ -220,7 +221,7 @@ pub const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|getkeysinslot",
             arity: 4,
-            flags: TOPOLOGY_READ,
+            flags: SLOT_KEYS_READ,
             usage: "slot count",
             summary: "Returns the names of keys in a hash slot.",
             complexity: "O(N) where N is the number of keys requested.",
