@@ -124,7 +124,6 @@ fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
         write_number(unsafe { info.si_addr() }.addr() as u64, 16);
     }
     write_parts(&[b"\n"]);
-    write_activity();
     write_stack_trace();
     write_parts(&[b"=== AIKV BUG REPORT END ===\n"]);
 }
@@ -134,14 +133,7 @@ extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mu
     // signal.
     let from_timer = unsafe { (*info).si_pid() } == 0;
     write_parts(&[if from_timer { b"\n--- WATCHDOG TIMER EXPIRED ---\n" } else { b"\nReceived SIGALRM\n" }]);
-    write_activity();
     write_stack_trace();
-}
-
-fn write_activity() {
-    if !panic::note().is_empty() {
-        write_parts(&[b"Running: ", panic::note().as_bytes(), b"\n"]);
-    }
 }
 
 fn write_stack_trace() {
@@ -215,7 +207,6 @@ mod tests {
             // SAFETY: both descriptors are open.
             unsafe { libc::dup2(writer.as_raw_fd(), report_fd()) };
             install_crash_handler("00000000").unwrap();
-            panic::set_note("call: debug");
             action();
             0
         });
@@ -231,8 +222,7 @@ mod tests {
         let (report, end) =
             run_in_child(|| unsafe { std::ptr::without_provenance_mut::<u8>(64).write_volatile(1) });
         assert_eq!(end, ChildExit::Killed(libc::SIGSEGV));
-        for part in ["BUG REPORT START", "crashed by signal: 11, si_code: 1", "Address: 0x40", "call: debug"]
-        {
+        for part in ["BUG REPORT START", "crashed by signal: 11, si_code: 1", "Address: 0x40"] {
             assert!(report.contains(part), "{part} missing in {report}");
         }
         assert!(report.ends_with("=== AIKV BUG REPORT END ===\n"), "{report}");

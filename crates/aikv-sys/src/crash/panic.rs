@@ -1,27 +1,10 @@
-//! The panic hook. It logs the location, message, current activity and stack trace, then aborts. The server
-//! never continues with a broken invariant; it recovers on the next start.
+//! The panic hook. It logs the location, message and stack trace, then aborts. The server never continues
+//! with a broken invariant; it recovers on the next start.
 
 use std::backtrace::Backtrace;
-use std::cell::Cell;
 use std::panic::PanicHookInfo;
 
 use crate::{fork, logging};
-
-thread_local! {
-    static NOTE: Cell<&'static str> = const { Cell::new("") };
-}
-
-/// Records the calling thread's current activity, such as "call: get", for crash and panic reports. Costs one
-/// store.
-#[inline]
-pub fn set_note(note: &'static str) {
-    NOTE.set(note);
-}
-
-/// Returns the calling thread's last [`set_note`] value.
-pub fn note() -> &'static str {
-    NOTE.get()
-}
 
 /// Installs a hook that reports a panic in any thread and then aborts with SIGABRT. In a fork child, only the
 /// child aborts.
@@ -38,9 +21,6 @@ fn report(info: &PanicHookInfo<'_>) {
     let location = location.as_deref().unwrap_or("unknown location");
     logging::log_without_lock("=== AIKV BUG REPORT START ===");
     logging::log_without_lock(&format!("=== ASSERTION FAILED === {message} ({location})"));
-    if !note().is_empty() {
-        logging::log_without_lock(&format!("Running: {}", note()));
-    }
     // Capturing a backtrace takes locks, which is forbidden in a fork child.
     if !fork::in_child() {
         let thread = std::thread::current();
@@ -57,14 +37,6 @@ fn report(info: &PanicHookInfo<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn note_is_thread_local() {
-        set_note("call: get");
-        let other = std::thread::spawn(|| note().to_owned()).join().unwrap();
-        assert_eq!((note(), other.as_str()), ("call: get", ""));
-        set_note("");
-    }
 
     #[test]
     fn panic_aborts_with_sigabrt() {
