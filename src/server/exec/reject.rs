@@ -26,8 +26,8 @@ impl Server {
     ) -> RequestResult {
         if looks_like_http(&args) {
             log::warn!(
-                "Possible SECURITY ATTACK detected. It looks like somebody is sending POST or Host: \
-                 commands to AiKv. Connection from {} aborted.",
+                "Possible SECURITY ATTACK detected. Closing the connection from {}: it sent a POST or Host: \
+                 command, which indicates a cross-protocol attack over HTTP.",
                 client.conn.addr
             );
             client.close_now();
