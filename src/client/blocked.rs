@@ -293,10 +293,11 @@ impl BlockedClients {
     /// `found`. `None` means that the key does not exist.
     pub fn next_waiter(
         &self,
-        (db, key): &DbKey,
+        db_key: &DbKey,
         found: Option<ValueType>,
         from: BlockSeq,
     ) -> Option<(BlockSeq, ClientId)> {
+        let (db, key) = db_key;
         let entry = self.by_key.get(*db)?.get(key)?;
         let any = entry.first_from(WakeCondition::ANY_WRITE, from);
         let of_kind = found.and_then(|kind| entry.first_from(WakeCondition::of(Some(kind)), from));
@@ -390,7 +391,7 @@ impl BlockedClients {
         match change {
             KeyspaceChange::Key { kind: ChangeKind::EventOnly | ChangeKind::MetadataOnly, .. }
             | KeyspaceChange::Fields { .. } => {}
-            KeyspaceChange::Key { db, key, kind: effect, .. } => self.on_key_changed(*db, key, *effect),
+            KeyspaceChange::Key { db, key, kind, .. } => self.on_key_changed(*db, key, *kind),
             KeyspaceChange::Flush(Some(db)) => self.on_flush(&[*db]),
             KeyspaceChange::Flush(None) => self.on_flush(&Vec::from_iter(0..self.by_key.len())),
             KeyspaceChange::Swap(a, b) => {
@@ -409,10 +410,10 @@ impl BlockedClients {
         (0..self.by_key.len()).for_each(|db| self.mark_db_ready(db));
     }
 
-    fn on_key_changed(&mut self, db: usize, key: &[u8], effect: ChangeKind) {
+    fn on_key_changed(&mut self, db: usize, key: &[u8], kind: ChangeKind) {
         let Some(entry) = self.by_key.get(db).and_then(|keys| keys.get(key)) else { return };
         if !entry.watchers.is_empty() {
-            let touched = |existed: bool| existed || effect != ChangeKind::Expired;
+            let touched = |existed: bool| existed || kind != ChangeKind::Expired;
             let watchers = entry.watchers.iter().filter(|(_, existed)| touched(**existed));
             let watchers: Vec<ClientId> = watchers.map(|(id, _)| *id).collect();
             self.mark_dirty(watchers);

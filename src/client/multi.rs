@@ -39,9 +39,9 @@ impl MultiQueue {
     }
 
     fn get(&self, index: usize) -> Option<(&'static Command, Args<'_>, KeyHashHint)> {
-        let QueuedCommand { command, hash_hint: hashed, end } = self.commands.get(index)?;
+        let QueuedCommand { command, hash_hint, end } = self.commands.get(index)?;
         let start = index.checked_sub(1).map_or(0, |previous| self.commands[previous].end);
-        Some((command, self.args.slice(start..*end), *hashed))
+        Some((command, self.args.slice(start..*end), *hash_hint))
     }
 
     /// Iterates over all commands and their arguments.

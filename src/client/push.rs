@@ -60,11 +60,11 @@ impl Push<'_> {
                 reply.bulk(channel);
                 reply.bulk(text);
             }
-            Push::Moved { channel, remaining: left } => {
+            Push::Moved { channel, remaining } => {
                 reply.push(3);
                 reply.bulk(b"sunsubscribe");
                 reply.bulk(channel);
-                reply.len_int(left);
+                reply.len_int(remaining);
             }
             Push::Invalidate { keys, redirected } => {
                 match reply.proto {

@@ -68,7 +68,8 @@ impl BlockingSocketConn {
         let socket = self.stream.socket().try_clone()?;
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
-        (self.read_timeout, self.write_timeout) = (Some(timeout), Some(timeout));
+        self.read_timeout = Some(timeout);
+        self.write_timeout = Some(timeout);
         let mut tls = TlsStream::connect(socket, context, host)?;
         match tls.handshake() {
             Ok(true) => {}

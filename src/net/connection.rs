@@ -203,6 +203,13 @@ impl Connections {
 }
 
 impl Connection {
+    /// Puts the connection into normal service once it is connected and any TLS handshake is complete.
+    pub fn mark_established(&mut self) {
+        self.connecting = false;
+        self.writable = true;
+        self.readable = true;
+    }
+
     /// Enables Nagle's algorithm, so that the kernel coalesces small writes while earlier data is
     /// unacknowledged.
     pub fn enable_coalescing(&self) {

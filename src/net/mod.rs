@@ -412,7 +412,8 @@ impl Reactor {
         });
         match registered {
             Ok(mut connection) => {
-                (connection.connecting, connection.readable) = (true, false);
+                connection.connecting = true;
+                connection.readable = false;
                 self.connections.insert(index, connection);
             }
             Err(error) => self.server.on_primary_connect_failed(index, &io_error_text(&error)),
@@ -424,7 +425,7 @@ impl Reactor {
         match connection.connect_result() {
             None => {}
             Some(Ok(conn_info)) => {
-                (connection.connecting, connection.writable, connection.readable) = (false, true, true);
+                connection.mark_established();
                 self.server.on_primary_connected(index, conn_info);
                 self.enqueue_next(index);
             }
@@ -580,7 +581,8 @@ impl Reactor {
             log::error!("Failed to bind the new listening addresses: {error}");
             let config = &mut self.server.config;
             let process = &self.server.env.process;
-            (config.port, config.tls_port) = (process.port, process.tls_port);
+            config.port = process.port;
+            config.tls_port = process.tls_port;
             config.bind = process.bind.clone();
             if let Err(error) = self.listen(self.server.config.clone()) {
                 log::error!("Failed to restore the previous listening addresses: {error}");

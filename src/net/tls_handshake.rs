@@ -100,7 +100,7 @@ impl Reactor {
     /// Finishes a successful handshake and puts the connection into normal service.
     fn finish_handshake(&mut self, index: ClientIndex) {
         let Some(connection) = self.connections.get_mut(index) else { return };
-        (connection.connecting, connection.writable, connection.readable) = (false, true, true);
+        connection.mark_established();
         let has_blocked_output = std::mem::take(&mut connection.blocked_on_write);
         let authenticate_by_cn = self.server.config.tls_auth_clients_user == TlsAuthClientsUser::CommonName;
         match self.server.clients.get(index).map(|client| client.role) {

@@ -51,7 +51,7 @@ impl Server {
             return;
         }
         self.shutdown_cron();
-        if self.lifecycle.is_exiting {
+        if self.lifecycle.is_exiting() {
             return;
         }
         self.maybe_defragment();

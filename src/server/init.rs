@@ -72,8 +72,8 @@ impl Server {
         self.begin_iteration();
         let mut rng = aikv_sys::util::rng::Rng::from_seed(seed);
         self.env.process.run_id = aikv_sys::util::rng::random_hex(&mut rng, 40);
-        let id = aikv_sys::util::rng::random_hex(&mut rng, 40);
-        self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, ReplOffset::default());
+        let replid = aikv_sys::util::rng::random_hex(&mut rng, 40);
+        self.repl_stream.set_repl_ids(ReplIds { replid, previous: None }, ReplOffset::default());
         self.lifecycle.set_replica(self.config.replicaof.is_some());
         self.env.process.started_unix = self.time.now.unix();
         self.env.process.started_mono = self.time.now.mono();

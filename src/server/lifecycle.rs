@@ -50,7 +50,7 @@ pub struct PendingShutdown {
 /// Loading, pause, replica and shutdown state of the server.
 #[derive(Default)]
 pub struct Lifecycle {
-    pub pending_shutdown: Option<PendingShutdown>,
+    pending_shutdown: Option<PendingShutdown>,
     /// `None` while the server is serving normally.
     loading: Option<LoadSource>,
     /// Indexed by `PauseReason`.
@@ -63,8 +63,7 @@ pub struct Lifecycle {
     is_applying: bool,
     /// A shutdown signal that has not been acted on yet.
     shutdown_signal: Option<Signal>,
-    /// Set once the files are in their final state. The process exits at the end of this iteration.
-    pub is_exiting: bool,
+    is_exiting: bool,
 }
 
 impl Lifecycle {
@@ -78,7 +77,8 @@ impl Lifecycle {
 
     /// Ends both normal and async loading.
     pub fn finish_loading(&mut self) {
-        (self.loading, self.async_loading) = (None, false);
+        self.loading = None;
+        self.async_loading = false;
     }
 
     pub fn is_async_loading(&self) -> bool {
@@ -159,6 +159,30 @@ impl Lifecycle {
     /// Takes the pending shutdown signal, in order to act on it or cancel it.
     pub fn take_shutdown_signal(&mut self) -> Option<Signal> {
         self.shutdown_signal.take()
+    }
+
+    /// Returns the shutdown that is waiting for replicas, if any.
+    pub fn pending_shutdown(&self) -> Option<PendingShutdown> {
+        self.pending_shutdown
+    }
+
+    /// Delays a shutdown until the replicas have caught up.
+    pub fn defer_shutdown(&mut self, shutdown: PendingShutdown) {
+        self.pending_shutdown = Some(shutdown);
+    }
+
+    /// Cancels the shutdown that is waiting for replicas. Returns false if there is none.
+    pub fn cancel_pending_shutdown(&mut self) -> bool {
+        self.pending_shutdown.take().is_some()
+    }
+
+    /// Records that the files are in their final state. The process exits at the end of this iteration.
+    pub fn begin_exit(&mut self) {
+        self.is_exiting = true;
+    }
+
+    pub fn is_exiting(&self) -> bool {
+        self.is_exiting
     }
 
     /// Returns how expired keys must be treated in the current state. `active` is false if active expiry is

@@ -89,7 +89,7 @@ impl Server {
         if self.is_loading() {
             return Some("loading data".to_owned());
         }
-        if self.lifecycle.pending_shutdown.is_some() {
+        if self.lifecycle.pending_shutdown().is_some() {
             return Some("shutting down".to_owned());
         }
         self.persistence

@@ -36,7 +36,7 @@ impl Server {
 
     /// Starts the shutdown that a signal requested, or continues one that is waiting for replicas.
     pub(crate) fn shutdown_cron(&mut self) {
-        if self.lifecycle.pending_shutdown.is_some() {
+        if self.lifecycle.pending_shutdown().is_some() {
             return self.continue_shutdown();
         }
         let Some(signal) = self.lifecycle.take_shutdown_signal() else { return };
@@ -56,7 +56,7 @@ impl Server {
     /// Shuts down now, or pauses writes and waits for lagging replicas first, like `prepareForShutdown` in
     /// Redis.
     pub(super) fn begin_shutdown(&mut self, flags: ShutdownFlags) -> ShutdownResult {
-        if self.lifecycle.pending_shutdown.is_some() {
+        if self.lifecycle.pending_shutdown().is_some() {
             return ShutdownResult::Waiting;
         }
         log::warn!("User requested shutdown...");
@@ -70,7 +70,7 @@ impl Server {
         }
         self.request_replica_acks();
         let until = self.time.now.mono().plus_ms(wait_ms);
-        self.lifecycle.pending_shutdown = Some(PendingShutdown { flags, until });
+        self.lifecycle.defer_shutdown(PendingShutdown { flags, until });
         self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
         log::info!("Waiting for replicas before shutting down.");
         ShutdownResult::Waiting
@@ -78,15 +78,12 @@ impl Server {
 
     /// Finishes a pending shutdown once the replicas have caught up or `shutdown-timeout` has passed.
     fn continue_shutdown(&mut self) {
-        let Some(pending) = self.lifecycle.pending_shutdown else { return };
+        let Some(pending) = self.lifecycle.pending_shutdown() else { return };
         if self.time.now.mono() < pending.until && self.lagging_replicas() > 0 {
             return;
         }
         if !self.finish_shutdown(pending.flags) {
-            log::warn!(
-                "Errors trying to shut down the server. Check the logs for more \
-            information."
-            );
+            log::warn!("Errors trying to shut down the server. Check the logs for more information.");
             self.cancel_shutdown();
         }
     }
@@ -94,7 +91,7 @@ impl Server {
     /// Cancels a pending shutdown and fails the clients blocked in SHUTDOWN. Returns false if none was
     /// pending.
     pub(super) fn cancel_shutdown(&mut self) -> bool {
-        if self.lifecycle.pending_shutdown.take().is_none() {
+        if !self.lifecycle.cancel_pending_shutdown() {
             return false;
         }
         let is_waiting = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Shutdown));
@@ -137,11 +134,9 @@ impl Server {
         let saved = !should_save
             || (self.final_rdb_save()
                 && (!archives_aof || self.with_persistence(Persistence::archive_incomplete_aof)));
-        let (persisted, action) = match has_aof {
-            true if aof_flushed && aof_incomplete => (saved, "save the DB"),
-            true => (aof_flushed, "write the AOF"),
-            false => (saved, "save the DB"),
-        };
+        let relies_on_rdb = !has_aof || (aof_flushed && aof_incomplete);
+        let (persisted, action) =
+            if relies_on_rdb { (saved, "save the DB") } else { (aof_flushed, "write the AOF") };
         if !persisted && !flags.contains(ShutdownFlags::FORCE) {
             log::error!("Error trying to {action}, can't exit.");
             signals::set_mode(SignalMode::Normal);
@@ -150,7 +145,7 @@ impl Server {
         log::warn!("AiKv is now ready to exit, bye bye...");
         // Commands later in this iteration would be acknowledged but not persisted.
         self.begin_pause(PauseReason::Shutdown, Pause { all: true, until: MonoMs::MAX });
-        self.lifecycle.is_exiting = true;
+        self.lifecycle.begin_exit();
         self.env.request(NetOp::Exit(0));
         true
     }

@@ -49,7 +49,8 @@ pub struct Tracker {
     /// Whether CLIENT CACHING applies to the next command.
     pub caching: bool,
     /// The BCAST prefixes. None is a prefix of another.
-    pub prefixes: BTreeSet<Box<[u8]>>,
+    prefixes: BTreeSet<Box<[u8]>>,
+    /// Approximate memory usage of `prefixes`.
     bytes: usize,
 }
 
@@ -80,6 +81,11 @@ impl Tracker {
         }
     }
 
+    /// Returns the BCAST prefixes.
+    pub fn prefixes(&self) -> &BTreeSet<Box<[u8]>> {
+        &self.prefixes
+    }
+
     /// Returns the redirect target as CLIENT GETREDIR reports it: the client ID, or 0 if there is none.
     pub fn reported_redirect(&self) -> i64 {
         self.redirect.map_or(0, |id| id.get() as i64)
@@ -95,9 +101,9 @@ impl Tracker {
 #[derive(Debug, PartialEq, Eq)]
 pub enum PrefixOverlap {
     /// A new prefix and one that the client already has.
-    Existing(Box<[u8]>, Box<[u8]>),
+    Existing { new: Box<[u8]>, existing: Box<[u8]> },
     /// Two prefixes in the same command.
-    Provided(Box<[u8]>, Box<[u8]>),
+    Provided { first: Box<[u8]>, second: Box<[u8]> },
 }
 
 /// The subscribers and pending invalidations of one BCAST prefix.
@@ -195,8 +201,10 @@ impl Tracking {
             }
         }
         let tracker = self.clients.entry(id).or_insert_with(|| Tracker::new(mode));
-        (tracker.mode, tracker.noloop, tracker.redirect, tracker.redirect_broken) =
-            (mode, noloop, redirect, false);
+        tracker.mode = mode;
+        tracker.noloop = noloop;
+        tracker.redirect = redirect;
+        tracker.redirect_broken = false;
         for prefix in prefixes {
             self.prefixes.entry(prefix.clone()).or_default().clients.insert(id);
             let bytes = prefix.len() + PREFIX_BYTES;
@@ -295,7 +303,9 @@ impl Tracking {
 
     /// Removes all keys from the table.
     pub fn clear(&mut self) {
-        (self.table, self.indexes, self.items) = Default::default();
+        self.table = Vec::new();
+        self.indexes = HashMap::new();
+        self.items = 0;
     }
 
     /// Evicts a bounded number of random keys if the table has more than `max` (0 means no limit). Returns
@@ -320,10 +330,10 @@ fn check_overlap(current: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> 
     let mut seen: BTreeSet<Box<[u8]>> = BTreeSet::new();
     for prefix in given {
         if let Some(existing) = current.and_then(|current| overlapping(current, prefix)) {
-            return Err(PrefixOverlap::Existing(prefix.clone(), existing.into()));
+            return Err(PrefixOverlap::Existing { new: prefix.clone(), existing: existing.into() });
         }
         if let Some(first) = overlapping(&seen, prefix) {
-            return Err(PrefixOverlap::Provided(first.into(), prefix.clone()));
+            return Err(PrefixOverlap::Provided { first: first.into(), second: prefix.clone() });
         }
         seen.insert(prefix.clone());
     }
@@ -428,10 +438,13 @@ mod tests {
             |prefixes: &[&str]| tracking.enable(CLIENT, options(TrackingMode::Broadcast, prefixes));
         assert_eq!(
             enable(&["foobar", "foo"]),
-            Err(PrefixOverlap::Provided((*b"foobar").into(), (*b"foo").into()))
+            Err(PrefixOverlap::Provided { first: (*b"foobar").into(), second: (*b"foo").into() })
         );
         assert_eq!(enable(&["foo", "bar"]), Ok(()));
-        assert_eq!(enable(&["x", "fo"]), Err(PrefixOverlap::Existing((*b"fo").into(), (*b"foo").into())));
+        assert_eq!(
+            enable(&["x", "fo"]),
+            Err(PrefixOverlap::Existing { new: (*b"fo").into(), existing: (*b"foo").into() })
+        );
         tracking.record_change(b"foo:1", Some(ClientId::new(7)));
         tracking.record_change(b"none", Some(ClientId::new(7)));
         tracking.record_change(b"foo:1", Some(ClientId::new(8)));

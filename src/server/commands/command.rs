@@ -211,7 +211,7 @@ fn write_key_spec(reply: &mut Reply, spec: &KeySpec) {
             write_search_head(reply, "keyword", 2);
             reply.bulk_str("keyword");
             reply.bulk_str(keyword);
-            write_number(reply, ("startfrom", from));
+            write_number(reply, "startfrom", from);
         }
         BeginSearch::Unknown => write_search(reply, "unknown", &[]),
     }
@@ -237,10 +237,10 @@ fn write_search_head(reply: &mut Reply, kind: &str, fields: usize) {
 
 fn write_search(reply: &mut Reply, kind: &str, fields: &[(&str, i32)]) {
     write_search_head(reply, kind, fields.len());
-    fields.iter().for_each(|field| write_number(reply, *field));
+    fields.iter().for_each(|(name, number)| write_number(reply, name, *number));
 }
 
-fn write_number(reply: &mut Reply, (name, number): (&str, i32)) {
+fn write_number(reply: &mut Reply, name: &str, number: i32) {
     reply.bulk_str(name);
     reply.int(i64::from(number));
 }

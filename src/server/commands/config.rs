@@ -231,8 +231,8 @@ impl Server {
 
     /// Runs `apply` if it is a hook that can fail, and returns the reason on failure.
     /// [`Server::apply_infallible`] handles the other hooks.
-    fn apply_fallible(&mut self, apply_fallible: ApplyHook) -> Result<(), String> {
-        match apply_fallible {
+    fn apply_fallible(&mut self, apply: ApplyHook) -> Result<(), String> {
+        match apply {
             ApplyHook::Bind => self.apply_listeners("Failed to bind to specified addresses."),
             ApplyHook::Port => self.apply_listeners("Unable to listen on this port. Check server logs."),
             ApplyHook::Tls => self.load_tls().map_err(tls_error),

@@ -184,7 +184,7 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), CmdError> {
 fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let hello = parse_hello(ctx)?;
     if let Some((user, password)) = hello.auth {
-        ctx.server.authenticate(ctx.client, ctx.args, (user, password))?;
+        ctx.server.authenticate(ctx.client, ctx.args, user, password)?;
     }
     if !ctx.client.is_authenticated() && ctx.server.must_authenticate() {
         return Err(HELLO_NO_AUTH);
@@ -239,7 +239,7 @@ fn auth(ctx: &mut ServerCtx<'_>) -> CmdResult {
         3 => (ctx.args.get(1), ctx.args.get(2)),
         _ => return Err(error::SYNTAX),
     };
-    ctx.server.authenticate(ctx.client, ctx.args, (user, password))?;
+    ctx.server.authenticate(ctx.client, ctx.args, user, password)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

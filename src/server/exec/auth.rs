@@ -124,7 +124,7 @@ impl Server {
             DenialReason::Command | DenialReason::Auth => command.spec.name.as_bytes(),
         };
         let (object, user) = (object.to_vec(), user.name.clone());
-        self.log_denial(client, args, (denied.reason, context), object, user);
+        self.log_denial(client, args, denied.reason, context, object, user);
         Some(denied)
     }
 
@@ -132,7 +132,8 @@ impl Server {
         &mut self,
         client: &Client,
         args: &Args<'_>,
-        (reason, context): (DenialReason, DenialContext),
+        reason: DenialReason,
+        context: DenialContext,
         object: Vec<u8>,
         user: Vec<u8>,
     ) {
@@ -201,7 +202,8 @@ impl Server {
         &mut self,
         client: &mut Client,
         args: Args<'_>,
-        (name, password): (&[u8], &[u8]),
+        name: &[u8],
+        password: &[u8],
     ) -> Result<(), CmdError> {
         if let Some(user) = self.acl.authenticate(name, password) {
             client.set_user(user.clone());
@@ -209,7 +211,7 @@ impl Server {
             return Ok(());
         }
         let context = if client.multi.is_some() { DenialContext::Multi } else { DenialContext::Toplevel };
-        self.log_denial(client, &args, (DenialReason::Auth, context), args.get(0).to_vec(), name.to_vec());
+        self.log_denial(client, &args, DenialReason::Auth, context, args.get(0).to_vec(), name.to_vec());
         Err(error::WRONG_PASSWORD)
     }
 

@@ -1,4 +1,12 @@
 //! The request path: parsing, admission checks, `call`, execution units, blocking and held replies.
+//!
+//! Entry points:
+//! - From the event loop: `process_input` and `prefetch_for`.
+//! - Running a command: `enter_unit` and `leave_unit`, or `begin_command` and `finish_command`, around `call`
+//!   or `call_non_blocking`. Transactions use `exec_queue`, and scripts `admit_in_script`.
+//! - Blocking: `wait_for_acks`, `unblock`, `unblock_with_reply`, `serve_ready_keys` and
+//!   `handle_blocked_timeouts`.
+//! - Users: `authenticate`, `change_user`, `change_all_users` and `remove_user`.
 
 pub mod admission;
 pub mod auth;

@@ -47,8 +47,8 @@ impl Server {
     /// Resolves the commands of the next requests, appends them to `batch`, and prefetches their first keys.
     #[inline(never)]
     fn resolve_batch(&self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
-        let (ready, batch_start) =
-            (&input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)], batch.len());
+        let ready = &input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)];
+        let batch_start = batch.len();
         let (mut hashes, mut keys, mut with_members) = ([0; PREFETCH_BATCH_SIZE], 0, false);
         for request in ready {
             let args = input.args(*request);
@@ -58,7 +58,8 @@ impl Server {
                 && let Some(key) = args.try_get(command.first_key)
             {
                 resolved.hash_hint = KeyHashHint { index: command.first_key as u32, hash: hash_key(key) };
-                (hashes[keys], keys) = (resolved.hash_hint.hash, keys + 1);
+                hashes[keys] = resolved.hash_hint.hash;
+                keys += 1;
                 with_members |= command.spec.member > 0;
             }
             batch.push(resolved);

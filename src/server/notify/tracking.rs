@@ -66,11 +66,11 @@ impl Server {
     /// Sends the invalidations for one change.
     pub(crate) fn track_change(&mut self, change: &KeyspaceChange) {
         match change {
-            KeyspaceChange::Key { key, kind: effect, event, .. }
-                if !matches!(effect, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
+            KeyspaceChange::Key { key, kind, event, .. }
+                if !matches!(kind, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
             {
                 // An expiry is not attributed to any client, so NOLOOP does not suppress it.
-                let expired = *effect == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
+                let expired = *kind == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
                 let writer = (!expired).then_some(self.unit.client_id);
                 self.tracking.record_change(key, writer);
                 let ids = self.tracking.take(key);

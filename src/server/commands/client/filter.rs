@@ -16,6 +16,13 @@ pub(crate) struct ClientFilter<'a> {
     skip_caller: bool,
 }
 
+/// The command whose arguments are parsed as a filter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FilterCommand {
+    List,
+    Kill,
+}
+
 enum Condition<'a> {
     /// The IDs in argument order, and as a set for fast lookup.
     Ids(Vec<i64>, HashSet<i64>),
@@ -43,7 +50,8 @@ impl<'a> ClientFilter<'a> {
     }
 
     /// Parses the filters of CLIENT LIST or CLIENT KILL. KILL skips the caller unless SKIPME NO is passed.
-    pub fn parse(ctx: &ServerCtx<'a>, is_kill: bool) -> Result<ClientFilter<'a>, CmdError> {
+    pub fn parse(ctx: &ServerCtx<'a>, command: FilterCommand) -> Result<ClientFilter<'a>, CmdError> {
+        let is_kill = command == FilterCommand::Kill;
         let mut filter = ClientFilter { conditions: Vec::new(), skip_caller: is_kill };
         let mut cursor = ArgCursor::new(ctx.args, 2);
         while !cursor.is_done() {

@@ -15,7 +15,7 @@ use crate::server::exec::blocking::UNBLOCKED;
 use crate::server::lifecycle::{Pause, PauseReason};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_sys::util::num;
-use filter::ClientFilter;
+use filter::{ClientFilter, FilterCommand};
 
 const BASE_FLAGS: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::KEEPS_CACHING);
 const ADMIN: Flags = BASE_FLAGS.with(Flags::ADMIN);
@@ -367,7 +367,7 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let filter = ClientFilter::parse(ctx, false)?;
+    let filter = ClientFilter::parse(ctx, FilterCommand::List)?;
     let running = RunningCommand { argv_bytes: ctx.args.bytes() };
     let caller_id = ctx.client.id;
     let mut clients = open_clients(ctx);
@@ -397,7 +397,7 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let filter = match ctx.args.len() {
         // The old form takes only an address, and may kill the caller itself.
         3 => ClientFilter::by_addr(ctx.args.get(2)),
-        _ => ClientFilter::parse(ctx, true)?,
+        _ => ClientFilter::parse(ctx, FilterCommand::Kill)?,
     };
     let caller = ctx.client.id;
     let open = open_clients(ctx);

@@ -114,8 +114,8 @@ fn trackinginfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("redirect");
     reply.int(tracker.map_or(-1, Tracker::reported_redirect));
     reply.bulk_str("prefixes");
-    reply.array(tracker.map_or(0, |t| t.prefixes.len()));
-    tracker.iter().flat_map(|t| &t.prefixes).for_each(|prefix| reply.bulk(prefix));
+    reply.array(tracker.map_or(0, |t| t.prefixes().len()));
+    tracker.iter().flat_map(|t| t.prefixes()).for_each(|prefix| reply.bulk(prefix));
     Ok(Outcome::Done)
 }
 
@@ -226,8 +226,8 @@ fn enable(ctx: &mut ServerCtx<'_>, args: TrackingArgs) -> Result<(), CmdError> {
 
 fn overlap(overlap: PrefixOverlap) -> CmdError {
     let (prefix, which, other) = match &overlap {
-        PrefixOverlap::Existing(prefix, other) => (prefix, &b"an existing prefix"[..], other),
-        PrefixOverlap::Provided(prefix, other) => (prefix, &b"another provided prefix"[..], other),
+        PrefixOverlap::Existing { new, existing } => (new, &b"an existing prefix"[..], existing),
+        PrefixOverlap::Provided { first, second } => (first, &b"another provided prefix"[..], second),
     };
     let suffix = b"'. Prefixes for a single client must not overlap.";
     CmdError::text([b"ERR Prefix '", &**prefix, b"' overlaps with ", which, b" '", other, suffix].concat())

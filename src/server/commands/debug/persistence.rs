@@ -80,9 +80,9 @@ pub(crate) fn disk_fault(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let (operation, errno) = (cursor.take()?, cursor.take()?);
         let operation = OPERATIONS.iter().find(|(name, _)| is_keyword(operation, name));
         let errno = ERRORS.iter().find(|(name, _)| is_keyword(errno, name));
-        let after = if cursor.is_done() { 0 } else { args::int(cursor.take()?)?.max(0) as u64 };
+        let after_bytes = if cursor.is_done() { 0 } else { args::int(cursor.take()?)?.max(0) as u64 };
         let ((_, operation), (_, errno)) = operation.zip(errno).ok_or(error::SYNTAX)?;
-        Some(DiskFault { operation: *operation, errno: *errno, after_bytes: after })
+        Some(DiskFault { operation: *operation, errno: *errno, after_bytes })
     };
     if !cursor.is_done() {
         return Err(error::SYNTAX);

@@ -151,7 +151,7 @@ fn server(s: &Server, f: &mut Fields) {
     if !s.config.availability_zone.is_empty() {
         f.add("availability_zone", &s.config.availability_zone);
     }
-    if let Some(shutdown) = s.lifecycle.pending_shutdown {
+    if let Some(shutdown) = s.lifecycle.pending_shutdown() {
         f.add("shutdown_in_milliseconds", shutdown.until.ms_since(s.time.now.mono()));
     }
     for (i, listener) in s.env.process.listeners.iter().enumerate() {
@@ -572,10 +572,11 @@ fn replicas(s: &Server, f: &mut Fields) {
     }
     let first_index = s.replication.replicas.len();
     for (i, replica) in s.shard_replicas().into_iter().enumerate() {
-        let ShardReplica { host, port, offset: has, idle_ms: silent_ms, is_online } = replica;
-        let (state, lag_s) = (if is_online { "online" } else { "send_bulk" }, silent_ms / 1000);
-        let (offset, lag_bytes) = (has.0, s.repl_stream.end_offset().0.saturating_sub(has.0));
-        let lag = format_args!("lag={lag_s},lag_bytes={lag_bytes},lag_ms={silent_ms}");
+        let ShardReplica { host, port, offset, idle_ms, is_online } = replica;
+        let (state, lag_s) = (if is_online { "online" } else { "send_bulk" }, idle_ms / 1000);
+        let offset = offset.0;
+        let lag_bytes = s.repl_stream.end_offset().0.saturating_sub(offset);
+        let lag = format_args!("lag={lag_s},lag_bytes={lag_bytes},lag_ms={idle_ms}");
         f.add(
             format_args!("slave{}", first_index + i),
             format_args!("ip={host},port={port},state={state},offset={offset},{lag}"),
