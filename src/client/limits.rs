@@ -111,7 +111,7 @@ impl BufferPeaks {
 }
 
 /// Client limits, cached from the configuration for the hot path, and the current time for checking them.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientLimits {
     pub output: BufferLimits,
     /// Whether new connections must authenticate.

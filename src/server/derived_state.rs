@@ -17,6 +17,19 @@ impl Server {
             let always = self.config.appendfsync == Appendfsync::Always;
             cluster.fsync_always.store(always, Ordering::Relaxed);
         }
+        self.active_checks = self.compute_active_checks();
+        self.memory.eviction.eviction_paused = self.is_eviction_paused();
+        self.slow_threshold_ns = self.compute_slow_threshold_ns();
+        self.refresh_expire_policy();
+        let had_limit = self.clients.limits.memory_max > 0;
+        self.clients.limits = self.compute_client_limits();
+        if !had_limit {
+            self.clients.mark_all_memory_dirty();
+        }
+        self.refresh_change_observers();
+    }
+
+    fn compute_active_checks(&self) -> AdmissionFlags {
         let checks = [
             (AdmissionFlags::LOADING, self.lifecycle.is_loading()),
             (AdmissionFlags::CLUSTER, self.cluster.is_some()),
@@ -34,12 +47,11 @@ impl Server {
                 !self.replication.is_primary_or_connected() && !self.config.replica_serve_stale_data,
             ),
         ];
-        self.active_checks = checks.into_iter().filter(|(_, on)| *on).map(|(flag, _)| flag).collect();
-        self.memory.eviction.eviction_paused = self.is_eviction_paused();
-        self.slow_threshold_ns = self.compute_slow_threshold_ns();
-        self.refresh_expire_policy();
-        let had_limit = self.clients.limits.memory_max > 0;
-        self.clients.limits = ClientLimits {
+        checks.into_iter().filter(|(_, on)| *on).map(|(flag, _)| flag).collect()
+    }
+
+    fn compute_client_limits(&self) -> ClientLimits {
+        ClientLimits {
             output: self.config.client_output_buffer_limit,
             must_authenticate: self.acl.must_authenticate(),
             memory_max: client_memory_max(&self.config),
@@ -47,11 +59,7 @@ impl Server {
             keep_reply_buffers: self.config.debug.keep_reply_buffers,
             idle_timeout_s: self.config.timeout,
             now: self.time.now.mono(),
-        };
-        if !had_limit {
-            self.clients.mark_all_memory_dirty();
         }
-        self.refresh_change_observers();
     }
 
     /// Marks the start or end of applying commands from the primary.
@@ -62,10 +70,14 @@ impl Server {
 
     /// Recomputes only the expire policy. This is cheap enough for `set_applying`.
     pub(super) fn refresh_expire_policy(&mut self) {
-        self.keyspace.expire_policy = match self.lifecycle.expire_policy(self.config.debug.active_expire) {
+        self.keyspace.expire_policy = self.compute_expire_policy();
+    }
+
+    fn compute_expire_policy(&self) -> ExpirePolicy {
+        match self.lifecycle.expire_policy(self.config.debug.active_expire) {
             ExpirePolicy::Active | ExpirePolicy::LazyOnly if self.config.import_mode => ExpirePolicy::Hide,
-            expiry => expiry,
-        };
+            policy => policy,
+        }
     }
 
     /// Returns true if this server does not evict: in import mode, and on a replica that leaves eviction to
@@ -106,6 +118,10 @@ impl Server {
     /// Recomputes the mask of subsystems that observe the change log. This is part of
     /// `refresh_derived_state`, and is called on its own when clients block, watch or subscribe.
     pub(super) fn refresh_change_observers(&mut self) {
+        self.keyspace.changes.subscriptions = self.compute_change_observers();
+    }
+
+    fn compute_change_observers(&self) -> u32 {
         let mut mask = 0;
         let mut observe = |on: bool, bits: u32| mask |= if on { bits } else { 0 };
         observe(!self.blocked.has_no_watchers(), subscriber::WATCH);
@@ -120,6 +136,38 @@ impl Server {
         observe(!self.pubsub.has_no_event_subscribers(), self.config.notify_keyspace_events.published());
         let fields = self.config.notify_keyspace_events.has_field_channels();
         observe(!self.pubsub.has_no_event_subscribers() && fields, subscriber::FIELDS);
-        self.keyspace.changes.subscriptions = mask;
+        mask
+    }
+
+    /// Asserts that the cached state equals a fresh computation, to detect a missing refresh. Debug builds
+    /// call this at the end of each event-loop iteration.
+    pub(super) fn check_derived_state(&self) {
+        // A load that fails fatally keeps rejecting commands until the process exits.
+        if self.env.has_failed() {
+            return;
+        }
+        if let Some(cluster) = &self.cluster {
+            let always = self.config.appendfsync == Appendfsync::Always;
+            assert_eq!(cluster.fsync_always.load(Ordering::Relaxed), always, "stale fsync_always");
+        }
+        // MONITORS stays set after a monitor that has turned into a replica disconnects.
+        let checks = self.compute_active_checks() | (self.active_checks & AdmissionFlags::MONITORS);
+        assert_eq!(self.active_checks, checks, "stale admission checks");
+        assert_eq!(self.memory.eviction.eviction_paused, self.is_eviction_paused(), "stale eviction pause");
+        // Hot-key sampling lowers the threshold in some iterations.
+        if !self.stats.hot_keys.is_sampling() {
+            assert_eq!(self.slow_threshold_ns, self.compute_slow_threshold_ns(), "stale slow threshold");
+        }
+        // In import mode, an admission check sets the policy for each command.
+        if !self.config.import_mode {
+            assert_eq!(self.keyspace.expire_policy, self.compute_expire_policy(), "stale expire policy");
+        }
+        let limits = ClientLimits { now: self.clients.limits.now, ..self.compute_client_limits() };
+        assert_eq!(self.clients.limits, limits, "stale client limits");
+        // Two observers can outlive their purpose, which only records unneeded changes: DURABILITY if an
+        // acknowledgment ends the holding of replies, and WATCH if the AOF contains a WATCH.
+        let observers = self.keyspace.changes.subscriptions;
+        let lingering = observers & (subscriber::DURABILITY | subscriber::WATCH);
+        assert_eq!(observers, self.compute_change_observers() | lingering, "stale change observers");
     }
 }

@@ -133,8 +133,6 @@ pub struct ProcessInfo {
     pub addresses: Vec<SocketAddr>,
     /// The value of `bind` that is currently in effect.
     pub bind: Vec<String>,
-    /// The fatal error that is ending the process, if any.
-    pub failure: Option<String>,
 }
 
 /// Tests whether the configured addresses can be bound, given those that are already bound. Provided by
@@ -148,6 +146,7 @@ pub type OpenBlockingSocket = fn(i32) -> Box<dyn DebuggerConn>;
 pub struct Environment {
     pub process: ProcessInfo,
     net_requests: Vec<NetOp>,
+    has_failed: bool,
     /// Lets CONFIG SET validate new listener addresses.
     pub listen_check: ListenCheck,
     /// `None` if clients have no real sockets, as in tests.
@@ -169,6 +168,7 @@ impl Default for Environment {
         Environment {
             process: ProcessInfo::default(),
             net_requests: Vec::new(),
+            has_failed: false,
             listen_check: |_, _| Ok(()),
             open_blocking_socket: None,
             shutdown_socket: |_| {},
@@ -190,7 +190,13 @@ impl ProcessInfo {
 impl Environment {
     /// Queues a request for the network layer.
     pub fn request(&mut self, op: NetOp) {
+        self.has_failed |= matches!(op, NetOp::Fail(_));
         self.net_requests.push(op);
+    }
+
+    /// Returns true once a fatal error has been reported with [`NetOp::Fail`].
+    pub fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     /// Takes the queued requests.

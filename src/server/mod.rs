@@ -151,6 +151,9 @@ impl Server {
         counters.loop_commands_max = counters.loop_commands_max.max(commands);
         counters.loop_command_us += std::mem::take(&mut self.unit.command_ns) / 1000;
         self.update_hot_key_sampling();
+        if cfg!(debug_assertions) {
+            self.check_derived_state();
+        }
         if self.config.enable_debug_assert && !self.scripting.is_suspended() {
             self.check_invariants();
         }
