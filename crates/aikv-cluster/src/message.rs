@@ -375,8 +375,7 @@ mod tests {
     use super::*;
     use raft::eraftpb::{Entry, MessageType};
 
-    #[test]
-    fn messages_round_trip_and_truncated_input_does_not_panic() {
+    fn raft_messages() -> [ClusterMessage; 5] {
         let status = SenderStatus {
             last_id: LogId { term: Term(4), index: LogIndex(5) },
             lost_tail: true,
@@ -403,10 +402,14 @@ mod tests {
             MessageBody::RecoveryResponse { request_id: 1, term: Term(2), last_index: LogIndex(3) },
             MessageBody::MemberRemoved,
         ];
-        let raft_messages = bodies.map(|body| ClusterMessage::Raft {
+        bodies.map(|body| ClusterMessage::Raft {
             group_id: GroupId(77),
             envelope: RaftMessage { from: MemberId(1), to: MemberId(2), status, body },
-        });
+        })
+    }
+
+    #[test]
+    fn messages_round_trip_and_truncated_input_does_not_panic() {
         let others = [
             ClusterMessage::Propose("a 1 forget b".to_owned()),
             ClusterMessage::LeaderProbe {
@@ -438,7 +441,7 @@ mod tests {
                 status: ImportStatus::Received(3),
             },
         ];
-        for original in raft_messages.into_iter().chain(others) {
+        for original in raft_messages().into_iter().chain(others) {
             let encoded = original.encode();
             let bytes = Bytes::from(encoded.to_vec());
             assert_eq!(

@@ -700,6 +700,14 @@ impl Sim {
                 self.machines[idx].snapshot_reports.push((to, succeeded));
                 self.wake_raft_thread(idx, 0);
             }
+            other => self.handle_global_event(other),
+        }
+        Ok(())
+    }
+
+    /// Handles the events that do not belong to one machine's process.
+    fn handle_global_event(&mut self, event: SimEvent) {
+        match event {
             SimEvent::Deliver(message) => {
                 if let Some(idx) =
                     self.machine_of(message.to).filter(|idx| self.machines[*idx].group.is_some())
@@ -723,14 +731,6 @@ impl Sim {
                     );
                 }
             }
-            other => self.handle_global_event(other),
-        }
-        Ok(())
-    }
-
-    /// Handles the events that do not belong to one machine's process.
-    fn handle_global_event(&mut self, event: SimEvent) {
-        match event {
             SimEvent::ClientReply { op_id, reply } => self.on_reply(op_id, reply),
             SimEvent::ClientTimeout(op_id) => {
                 let client = self.ops[op_id].client;

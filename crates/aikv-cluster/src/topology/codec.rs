@@ -287,6 +287,14 @@ impl TopologyChange {
                 no_failover: tokens.number::<u8>()? != 0,
             },
             "move" => TopologyChange::SetAddress { node_id: tokens.node_id()?, address: tokens.address()? },
+            verb => return TopologyChange::read_migration_change(verb, tokens),
+        };
+        Some(change)
+    }
+
+    /// Reads the arguments of a change to an atomic slot migration. Returns `None` for any other verb.
+    fn read_migration_change(verb: &str, tokens: &mut Tokens<'_>) -> Option<TopologyChange> {
+        let change = match verb {
             "carry" => {
                 let count = tokens.number::<u16>()?;
                 TopologyChange::StartMigrations(

@@ -20,10 +20,9 @@ fn migration(id: u64, slots: Vec<SlotRange>, state: MigrationState) -> SlotMigra
     }
 }
 
-#[test]
-fn changes_and_topologies_round_trip() {
+fn node_and_slot_changes() -> Vec<TopologyChange> {
     let name = || NodeId::from("a");
-    let changes = [
+    vec![
         TopologyChange::AddNode(JoiningNode::example(
             "b",
             2,
@@ -77,6 +76,11 @@ fn changes_and_topologies_round_trip() {
             node_id: name(),
             address: NodeAddress { hostname: "h".to_owned(), tls_port: 7, ..NodeAddress::default() },
         },
+    ]
+}
+
+fn migration_changes() -> Vec<TopologyChange> {
+    vec![
         TopologyChange::StartMigrations(vec![
             migration(1, vec![SlotRange::new(0, 1)], MigrationState::InProgress),
             migration(2, vec![SlotRange::new(3, 3), SlotRange::new(5, 5)], MigrationState::InProgress),
@@ -93,7 +97,12 @@ fn changes_and_topologies_round_trip() {
             time: UnixMs::from_ms(7),
         },
         TopologyChange::CancelMigrations { migration_ids: vec![], time: UnixMs::from_ms(7) },
-    ];
+    ]
+}
+
+#[test]
+fn changes_and_topologies_round_trip() {
+    let changes = [node_and_slot_changes(), migration_changes()].concat();
     let mut topology = Topology::single_node(JoiningNode::example("a", 1, vec![SlotRange::new(0, 5)]));
     for (i, change) in changes.iter().enumerate() {
         assert_eq!(TopologyChange::decode(&change.encode()).as_ref(), Some(change));
