@@ -1,67 +1,74 @@
-# make            build ./aikv (release)
-# make profile    count what a server does most, in some 20 minutes (needs Rust's llvm-tools, and fetches them by
-#                 rustup): with that, builds in this folder need 5 to 15 % less CPU, until `make clean`
-# make test       formatting, lints, all tests (and tests-tcl, where tclsh and redis-cli are)
-# make docs       write the generated pages anew: config.toml, docs/config.md, docs/commands.md
-# make bench      compare with the servers that AIKV_PEERS=COMMAND:COMMAND names, or with redis-server and
-#                 valkey-server, where they are on PATH, and show kevy beside them (cargo install kevy); fails when
-#                 a row has become worse (tests/bench/peers.rs); AIKV_BULLMQ=FOLDER adds a real queue
-# make fuzz       a million random frames (tests/fuzz_frames.rs), damaged snapshots (tests/fuzz_rdb.rs),
-#                 hostile scripts (tests/fuzz_scripts.rs)
-# make sim        10,000 seeds of each kind of fault for the groups of a cluster, and for whole clusters
-# make install    copy the program to $(PREFIX)/bin
-# make deb        a Debian package in $(TARGET)/debian (by cargo-deb, which is installed if it is missing)
-# make dist       a tarball in $(TARGET)/dist with a program that runs on any Linux of this architecture (needs
-#                 Rust's target for musl, and musl-gcc: rustup target add, apt-get install musl-tools)
+# make            Build a release binary and link it as ./aikv.
+# make check      Check formatting, run Clippy, and run the tests that need no server process.
+# make test       Check formatting, run Clippy, and run all tests. The Tcl suites need tclsh and redis-cli.
+# make docs       Regenerate config.toml, docs/config.md, docs/commands.md and the generated files in packaging/.
+# make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files and 40,000 scripts.
+# make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
+# make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
+# make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
+#                 use it until `make clean` and need 5 to 15% less CPU. Installs llvm-tools with rustup.
+# make install    Install the binary in $(PREFIX)/bin.
+# make deb        Build a Debian package in $(TARGET)/debian. Installs cargo-deb if it is missing.
+# make dist       Build a tarball with a static binary in $(TARGET)/dist. Needs Rust's musl target
+#                 (rustup target add) and musl-gcc (apt-get install musl-tools).
 
 PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all profile test lint docs bench install deb dist fuzz sim clean
+.PHONY: all profile check test lint docs bench install deb dist fuzz sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
-# What has changed since the profile was made is built without it: no need to say so for each function.
-OLDER := -Cllvm-args=-no-pgo-warn-mismatch
+# A function that has changed since the profile was recorded is built without it. Do not warn about each one.
+IGNORE_STALE := -Cllvm-args=-no-pgo-warn-mismatch
 ifneq ($(wildcard $(PROFILE)/counts.profdata),)
-all install deb bench: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(OLDER)
+all install deb: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(IGNORE_STALE)
 bench: export AIKV_PROFILED := yes
 endif
 
-# A link, not a copy: a running server does not stop the next build from taking its name.
+# Use a symbolic link, because a copy could not be overwritten while a server is running from it.
 all:
 	$(CARGO) build --release
 	ln -sf $(TARGET)/release/aikv aikv
 
-# Counts of build scripts, which run while it builds, are of no interest.
+# `cargo bench` builds its own server with the `test-util` feature, which changes the symbol hashes, so a
+# profile of that binary would not match a release build. AIKV_PROGRAM therefore selects the binary of
+# `cargo build --release`. The `quick` profile keeps `cargo bench` from overwriting that binary.
+COMPARE := $(CARGO) bench --profile quick --bench compare --
+
+# Build scripts are instrumented too. Their counts are deleted before the training run.
 LLVM_TOOLS = $$(rustc --print target-libdir)/../bin
 profile:
 	test -x $(LLVM_TOOLS)/llvm-profdata || rustup component add llvm-tools
 	rm -rf $(PROFILE)
-	export RUSTFLAGS=-Cprofile-generate=$(PROFILE)/counts CARGO_TARGET_DIR=$(PROFILE)/build && \
-		$(CARGO) bench --bench peers --no-run && rm -rf $(PROFILE)/counts && \
-		$(CARGO) bench --bench peers -- --train
+	RUSTFLAGS=-Cprofile-generate=$(PROFILE)/counts CARGO_TARGET_DIR=$(PROFILE)/build $(CARGO) build --release
+	rm -rf $(PROFILE)/counts
+	AIKV_PROGRAM=$(PROFILE)/build/release/aikv $(COMPARE) --train
 	$(LLVM_TOOLS)/llvm-profdata merge -o $(PROFILE)/counts.profdata $(PROFILE)/counts
 	rm -rf $(PROFILE)/build $(PROFILE)/counts
 	$(MAKE) all
+
+# Selecting packages with `-p` would change the enabled features, and `make test` would have to rebuild.
+check: lint
+	$(CARGO) test --lib --test in_process -- --skip sim::
 
 test: lint
 	$(CARGO) test
 	if [ -n "$${CI+set}" ] || { command -v tclsh && command -v redis-cli; } >/dev/null; then \
 		$(MAKE) all && tests-tcl/run; \
-	else echo "tests-tcl is left out: tclsh or redis-cli is missing"; fi
+	else echo "Skipping tests-tcl: tclsh or redis-cli is missing"; fi
 
 lint:
-	$(CARGO) fmt --check
+	$(CARGO) fmt --all --check
 	$(CARGO) clippy --all-targets -- -D warnings
 
 docs:
-	AIKV_UPDATE_DOCS=1 $(CARGO) test --test docs --test conformance
+	AIKV_UPDATE_DOCS=1 $(CARGO) test --test in_process -- docs:: conformance::
 
-# `make bench ROWS="--only GET"` runs some rows only; without it all are run, and docs/performance.md is written.
+# By default, all benchmarks run and docs/performance.md is updated. `make bench ROWS="--only GET"` runs a subset.
 ROWS ?= --write
-bench:
-	$(CARGO) bench --bench peers -- $(ROWS)
+bench: all
+	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(COMPARE) $(ROWS)
 
 install: all
 	install -D -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
@@ -74,23 +81,24 @@ VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
 ARCH := $(shell uname -m)
 STATIC := $(ARCH)-unknown-linux-musl
 DIST := aikv-$(VERSION)-linux-$(ARCH)
+DIST_FILES := config.toml README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE docs packaging
 dist:
 	$(CARGO) build --release --locked --target $(STATIC)
 	rm -rf $(TARGET)/dist/$(DIST)
 	mkdir -p $(TARGET)/dist/$(DIST)
-	cp -r $(TARGET)/$(STATIC)/release/aikv config.toml README.md LICENSE docs packaging $(TARGET)/dist/$(DIST)
+	cp -r $(TARGET)/$(STATIC)/release/aikv $(DIST_FILES) $(TARGET)/dist/$(DIST)
 	tar -C $(TARGET)/dist -czf $(TARGET)/dist/$(DIST).tar.gz $(DIST)
 	@ls -lh $(TARGET)/dist/$(DIST).tar.gz
 
-# A million random frames against the parser and every command; half a million damaged snapshots; 40,000 scripts.
 fuzz:
-	$(CARGO) test --test fuzz_frames --test fuzz_rdb --test fuzz_scripts -- --ignored --nocapture
+	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
+	$(CARGO) test --test integration fuzz_scripts:: -- --ignored --nocapture
 
 SEEDS ?= 10000
 
 sim:
-	AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick --lib cluster::sim -- --nocapture
-	AIKV_SEED=1 AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick --test fleet -- --include-ignored --nocapture
+	AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick -p aikv-cluster --lib sim:: -- --nocapture
+	AIKV_SEED=1 AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick --test cluster_sim -- --include-ignored --nocapture
 
 clean:
 	$(CARGO) clean
