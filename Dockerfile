@@ -1,4 +1,4 @@
-# docker build -t aikv . && docker run -p 127.0.0.1:6379:6379 -v aikv:/data aikv
+# Usage: docker build -t aikv . && docker run -p 127.0.0.1:6379:6379 -v aikv:/data aikv
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
@@ -11,8 +11,8 @@ USER aikv
 WORKDIR /data
 VOLUME /data
 EXPOSE 6379 9121
-# Other containers reach the server only without protected mode. Publish the port to other machines with a
-# password only: docker run ... aikv --requirepass SECRET
+# Protected mode is off so that other containers can connect. Set a password before you publish the port to
+# other machines: docker run ... aikv --requirepass SECRET
 ENTRYPOINT ["aikv", "--engine", "aidb", "--data-dir", "/data"]
 CMD ["--protected-mode", "no"]
 STOPSIGNAL SIGTERM
