@@ -106,7 +106,7 @@ impl Section {
         (Section::Pubsub, "pubsub", "Keyspace notifications"),
         (Section::Lua, "lua", "Scripts and functions"),
         (Section::Replication, "replication", "Replication"),
-        (Section::Cluster, "Cluster mode", "Cluster"),
+        (Section::Cluster, "cluster", "Cluster mode"),
         (Section::Tls, "tls", "TLS"),
     ];
 
