@@ -164,8 +164,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "zremrangebylex",
-            since: "Removes the members of a sorted set within a lexicographic range.",
-            summary: "Removes the members of a sorted set within a range of bytes.",
+            since: "2.8.9",
+            summary: "Removes the members of a sorted set within a lexicographic range.",
             ..REMOVE
         },
         |ctx| remove(ctx, RangeType::Lex, KeyspaceEvent::new(class::ZSET, "zremrangebylex")),
