@@ -446,7 +446,7 @@ mod tests {
     use crate::client::ConnInfo;
     use crate::client_id::ClientIndex;
     use crate::command::BlockOn;
-    use crate::command::table::{Command, CommandTable};
+    use crate::command::table::{Command, data_command};
     use crate::keyspace::change_log::event;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use crate::resp::OwnedArgs;
@@ -463,7 +463,7 @@ mod tests {
     }
 
     fn command() -> &'static Command {
-        CommandTable::new(std::iter::empty(), &[]).unwrap().get(b"blpop").unwrap()
+        data_command("blpop")
     }
 
     fn keyspace() -> Keyspace {

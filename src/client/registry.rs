@@ -404,7 +404,7 @@ mod tests {
     use crate::client::limits::BufferSizes;
     use crate::client::multi::MultiQueue;
     use crate::command::KeyHashHint;
-    use crate::command::table::CommandTable;
+    use crate::command::table::data_command;
     use crate::resp::{OwnedArgs, QueryBuffer};
     use crate::tracking::Tracking;
 
@@ -528,7 +528,7 @@ mod tests {
     #[test]
     fn query_buffer_limit_ignores_spare_multi_capacity() {
         const KIB: usize = 1024;
-        let set = CommandTable::new(std::iter::empty(), &[]).unwrap().get(b"set").unwrap();
+        let set = data_command("set");
         let args = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; KIB]]);
         let (mut clients, mut queue) = (Clients::default(), MultiQueue::default());
         (0..900).for_each(|_| queue.push(set, &args.as_args(), KeyHashHint::default()));

@@ -99,16 +99,10 @@ impl CommandTable {
         server: impl Iterator<Item = (&'static Spec, Handler)>,
         renames: &[(String, String)],
     ) -> Result<CommandTable, (String, RenameError)> {
-        let data = crate::command::COMMAND_GROUPS.iter().copied().flatten();
-        let mut specs: Vec<(&'static Spec, Handler)> = Vec::new();
-        let handler = |spec: &Spec, run: DataFn| {
-            if spec.flags.has(Flags::CONTAINER) { Handler::Container } else { Handler::Data(run) }
-        };
-        specs.extend(data.map(|(spec, f)| (spec, handler(spec, *f))));
-        specs.extend(server);
-        // The entries are leaked, so build them once and share them among all servers in the process.
+        // The entries are leaked, so build them once and share them among all servers in the process. Every
+        // caller must therefore pass the same `server` commands.
         static COMMANDS: OnceLock<Vec<&'static Command>> = OnceLock::new();
-        let commands = COMMANDS.get_or_init(|| build_commands(specs)).clone();
+        let commands = COMMANDS.get_or_init(|| build_commands(data_specs().chain(server).collect())).clone();
         let mut names: HashMap<String, &'static Command> = HashMap::new();
         for command in commands.iter().filter(|c| c.spec.container().is_none()) {
             let previous = names.insert(command.spec.name.to_string(), command);
@@ -195,6 +189,20 @@ impl CommandTable {
 /// Looks up a subcommand by its short name, ignoring case.
 pub fn subcommand(command: &'static Command, name: &[u8]) -> Option<&'static Command> {
     command.subcommands.iter().find(|(sub, _)| name.eq_ignore_ascii_case(sub.as_bytes())).map(|(_, c)| *c)
+}
+
+fn data_specs() -> impl Iterator<Item = (&'static Spec, Handler)> {
+    crate::command::COMMAND_GROUPS.iter().copied().flatten().map(|(spec, run)| {
+        (spec, if spec.flags.has(Flags::CONTAINER) { Handler::Container } else { Handler::Data(*run) })
+    })
+}
+
+/// Returns a data command for the tests of layers that cannot name the server commands. Unlike
+/// [`CommandTable::new`], this leaves the process-wide table alone.
+#[cfg(test)]
+pub fn data_command(name: &str) -> &'static Command {
+    let commands = build_commands(data_specs().collect());
+    commands.into_iter().find(|command| command.spec.name == name).expect("the command exists")
 }
 
 /// Builds the table entries and attaches subcommands to their containers.
