@@ -117,7 +117,7 @@ fn hash_encodings_match_redis() {
     assert!(set_expiry(&mut entry, b"b", Some(100)));
     assert_eq!(encoding(&entry), "listpackex");
     set_expiry(&mut entry, b"b", None);
-    assert_eq!(encoding(&entry), "the encoding never converts back", "never back");
+    assert_eq!(encoding(&entry), "listpackex", "the encoding never converts back");
     let mut copy = crate::value::duplicate(&entry, b"copy");
     set(&mut copy, &limits, b"d", b"1", FieldTtl::Clear);
     assert_eq!(encoding(&copy), "hashtable");
