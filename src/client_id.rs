@@ -1,5 +1,5 @@
-//! The two ways to refer to a client. They are below the `client` module, so that pub/sub, tracking,
-//! persistence and replication can use them.
+//! The two ways to refer to a client. These types are defined outside the `client` module, so that pub/sub,
+//! tracking, persistence and replication can use them without depending on that module.
 
 use std::fmt;
 

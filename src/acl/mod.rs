@@ -303,7 +303,8 @@ fn parse_line(
                 let error = RuleError::Unknown;
                 errors.push_str(&format!("{location}: Error in applying operation '{rule}': {error}. "));
             }
-            // Report only the first of the other errors, because it may cause the rest.
+            // For all other kinds of error, report only the first on each line, because the later errors may
+            // be caused by the first.
             Err(error) if !reported => {
                 errors.push_str(&format!("{location}: {error}. "));
                 reported = true;

@@ -31,7 +31,7 @@ pub struct Selector {
     rules: Vec<(bool, String)>,
     /// Bitmap of allowed commands, indexed by command ID.
     allowed: Vec<u64>,
-    /// True after `+@all` until any command is removed.
+    /// Set by `+@all`, and cleared when any command is removed.
     all_commands: bool,
     /// For otherwise denied commands, the first arguments that are allowed (`+select|0`).
     first_args: HashMap<CommandId, Vec<Vec<u8>>>,

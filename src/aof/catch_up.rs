@@ -61,7 +61,7 @@ impl AofOffsetIndex {
         self.entries.clear();
     }
 
-    /// Drops the entries of every other file, which releases those files.
+    /// Keeps only the entries that refer to `file`, which releases all other files. `None` drops all entries.
     pub fn retain_file(&mut self, file: Option<&Arc<AofWriter>>) {
         self.entries.retain(|entry| file.is_some_and(|file| Arc::ptr_eq(&entry.file, file)));
     }
@@ -89,8 +89,8 @@ impl AofOffsetIndex {
     }
 }
 
-/// Adds a pair to the offsets collected during loading, if the previous pair is at least
-/// [`INDEX_INTERVAL_BYTES`] earlier. Does nothing if there is no previous pair.
+/// Appends `(repl_offset, file_offset)` to the offsets collected during loading, if the stream has advanced
+/// by at least [`INDEX_INTERVAL_BYTES`] since the last pair. Does nothing if `index` is empty.
 pub fn record_loaded_offset(index: &mut Vec<(u64, u64)>, repl_offset: u64, file_offset: u64) {
     if index.last().is_some_and(|(last, _)| repl_offset >= last + INDEX_INTERVAL_BYTES) {
         index.push((repl_offset, file_offset));

@@ -371,7 +371,8 @@ impl AofDir {
         }
     }
 
-    /// Returns the path of a manifest that was archived because the RDB file is more complete than its AOF.
+    /// Returns the path of the archived manifest. A manifest is archived when the RDB file is more complete
+    /// than the AOF.
     pub fn archived_manifest(&self) -> PathBuf {
         archived_path(self.manifest_path())
     }
@@ -392,8 +393,8 @@ impl AofDir {
     /// others get `lost-<now_s>-`.
     pub fn archive_orphans(&self, now_s: i64) -> io::Result<()> {
         let old = Manifest::load(&self.archived_manifest()).ok().flatten().unwrap_or_default();
-        // If the `old-` name is taken, an interrupted startup has created a different file with the same
-        // name.
+        // If `old-<name>` exists, the original file is already archived. The file now called `name` is then a
+        // different one, created by an interrupted startup.
         let is_archived = |name: &String| old.contains(name) && !self.file(&archived_name(name)).exists();
         let (old, lost): (Vec<_>, Vec<_>) =
             self.orphans(&Manifest::default()).into_iter().partition(is_archived);
@@ -421,9 +422,9 @@ impl AofDir {
     }
 }
 
-/// Returns the path under which a manifest or legacy AOF is archived so that the next start loads the RDB
-/// file. An AOF archived this way is later deleted, so the suffix is one that an operator would not choose
-/// for a manual backup.
+/// Returns the archive path for a manifest or legacy AOF. Moving the file there makes the next start load the
+/// RDB file. An AOF archived this way is later deleted, so the suffix is one that an operator would not
+/// choose for a manual backup.
 pub fn archived_path(path: PathBuf) -> PathBuf {
     let mut path = path.into_os_string();
     path.push(".replaced-by-snapshot");

@@ -387,9 +387,10 @@ pub enum TailState {
 
 /// Distinguishes a truncated tail from corruption.
 ///
-/// An unexpected end of file can also result from a corrupt length. If a checksum annotation follows the
-/// error at the offset that it records, the file was once complete up to there, so it is corrupt. A
-/// zero-filled tail counts as truncated, because some file systems leave one after a power failure.
+/// An unexpected end of file can also result from a corrupt length. To detect that case, this function
+/// searches past the error for a checksum annotation whose recorded offset matches its actual position. Such
+/// an annotation proves that the file was once complete up to there, so the file is corrupt. A zero-filled
+/// tail counts as truncated, because some file systems leave one after a power failure.
 pub fn classify_tail(mut file: impl Read + Seek, error: &AofError) -> io::Result<TailState> {
     match error.kind {
         AofErrorKind::UnexpectedEof => {

@@ -276,7 +276,7 @@ impl Annotator {
         Some(custom_line)
     }
 
-    /// Returns a `#TS` line to append, or `None` if the last one is for this second or a later one.
+    /// Returns a `#TS` line to append, or `None` if `unix_seconds` is not later than the last timestamp.
     pub fn timestamp_line(&mut self, unix_seconds: i64) -> Option<Vec<u8>> {
         if unix_seconds <= self.last_timestamp_s {
             return None;

@@ -47,7 +47,7 @@ impl PartialOrd for BlockSeq {
 struct KeyWaiters {
     /// Blocked clients, ordered by wake condition and then by arrival.
     waiters: BTreeMap<(WakeCondition, BlockSeq), ClientId>,
-    /// Watching clients, each with whether the key existed at the time of WATCH.
+    /// The clients that watch the key. The `bool` is true if the key existed at the time of WATCH.
     watchers: BTreeMap<ClientId, bool>,
     /// Whether the key is in the ready queue.
     ready: bool,
@@ -79,7 +79,7 @@ impl KeyWaiters {
 /// The keys that one client watches.
 #[derive(Default)]
 pub struct WatchedKeys {
-    /// Each key, with whether it existed and was not expired at the time of WATCH.
+    /// The watched keys. The `bool` is true if the key existed and was not expired at the time of WATCH.
     keys: Vec<(DbKey, bool)>,
     /// Total length of the keys.
     keys_bytes: usize,
@@ -263,12 +263,12 @@ impl BlockedClients {
         self.retries.extend(at.map(|at| (at, id)));
     }
 
-    /// Returns the clients that wait for a local fsync up to at most `offset`.
+    /// Returns the clients that wait for a local fsync and whose target offset is at most `offset`.
     pub fn aof_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
         self.aof_waiters.range(..=(offset, ClientId::MAX)).map(|(_, id)| *id).collect()
     }
 
-    /// Returns the clients that wait for replicas to acknowledge at most `offset`.
+    /// Returns the clients that wait for replica acknowledgments and whose target offset is at most `offset`.
     pub fn replica_waiters_up_to(&self, offset: ReplOffset) -> Vec<ClientId> {
         self.replica_waiters.range(..=(offset, ClientId::MAX)).map(|(_, id)| *id).collect()
     }
@@ -289,8 +289,8 @@ impl BlockedClients {
         self.last_seq
     }
 
-    /// Returns the first client with a sequence number of at least `from` that is woken by a value of type
-    /// `found`. `None` means that the key does not exist.
+    /// Returns the first client that is woken by a value of type `found`, skipping clients with a sequence
+    /// number below `from`. `found` is `None` if the key does not exist.
     pub fn next_waiter(
         &self,
         db_key: &DbKey,
@@ -373,8 +373,8 @@ impl BlockedClients {
         }
     }
 
-    /// Marks the clients that watch a key in `dbs` for which `touched` returns true. Its second argument is
-    /// whether the key existed at the time of WATCH.
+    /// Calls `touched` for watched keys in `dbs`, and marks the watching client as dirty if the result is
+    /// true. The second argument of `touched` is true if the key existed at the time of WATCH.
     fn mark_dirty_in_dbs(&mut self, dbs: &[usize], touched: impl Fn(&DbKey, bool) -> bool) {
         for watching in self.watching.values_mut() {
             let is_touched =

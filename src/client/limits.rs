@@ -14,7 +14,7 @@ const IDLE_SHRINK_MS: u64 = 2000;
 const REPLY_BUFFER_MIN: usize = 1024;
 /// Maximum size in bytes that is preallocated for an output buffer.
 const REPLY_BUFFER_MAX: usize = 16 * 1024;
-/// A larger query buffer is shrunk if less than half of it was used recently.
+/// A query buffer above this size is shrunk if less than half of the buffer was used recently.
 const QUERY_BUF_SHRINK_THRESHOLD: usize = 32 * 1024;
 
 /// Output up to this size never counts as over a limit.
@@ -227,7 +227,7 @@ impl Clients {
     }
 
     /// Discards the output of a client that has reached the hard limit. Called between the commands of a
-    /// transaction, which must all run.
+    /// transaction, because the remaining commands must still run.
     pub fn drop_excess_output(&mut self, client: &mut Client) {
         if self.is_over_output_limit(client) {
             self.check_output(client);

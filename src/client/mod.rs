@@ -124,11 +124,12 @@ pub struct ClientFlags {
 /// extends to the next `HeldReply`, or to the end of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldReply {
-    /// The first held byte, counted in all bytes ever written to the client.
+    /// Offset of the first held byte, measured from the first byte ever written to the client.
     pub output_offset: u64,
     /// The replication offset that must be durable.
     pub repl_offset: ReplOffset,
-    /// Whether the output acknowledges the client's own write, as opposed to only revealing a write.
+    /// True if the output acknowledges the client's own write. False if the output only reveals the effect of
+    /// a write, as the reply to a read does.
     pub wrote: bool,
 }
 
@@ -485,7 +486,8 @@ impl Client {
         }
     }
 
-    /// Returns the end of the pending output, counted in all bytes ever written to the client.
+    /// Returns the offset at which the pending output ends, measured from the first byte ever written to the
+    /// client.
     #[inline]
     pub fn output_end(&self) -> u64 {
         self.bytes_out + self.reply.pending_bytes() as u64

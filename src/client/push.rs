@@ -126,8 +126,8 @@ impl<'a> EncodedPush<'a> {
         }
     }
 
-    /// Encodes the push in both protocols for a checked-out client, whose current command may switch
-    /// protocols.
+    /// Encodes the push in both protocols for a checked-out client. Both are needed because the client's
+    /// current command may switch protocols.
     pub(super) fn encode_pending(&mut self, index: ClientIndex) -> PendingPush {
         let needs_subscription = self.push.needs_subscription();
         let resp2 = self.bytes(Proto::Resp2).clone();

@@ -1,6 +1,7 @@
 //! The client registry. Code that modifies a client checks it out and checks it in again. Checking in is the
 //! one place that schedules the resulting I/O: output to write, requests to resume, or a connection to close.
-//! The `net` module drains these three lists. Entries are never removed early; stale ones are skipped.
+//! The `net` module drains these three lists. An entry that becomes stale stays in its list and is skipped
+//! when the list is drained.
 
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
 use super::push::{EncodedPush, PendingPush};
@@ -218,8 +219,8 @@ impl Clients {
         !self.pending_io.write.is_empty() || !self.pending_io.resume.is_empty()
     }
 
-    /// Takes the list of clients with output to write. `spare` is an empty vector that replaces it, to reuse
-    /// its allocation.
+    /// Takes the list of clients with output to write. The empty vector `spare` becomes the new list, so that
+    /// the allocation of `spare` is reused.
     pub fn take_pending_writes(&mut self, spare: Vec<ClientIndex>) -> Vec<ClientIndex> {
         std::mem::replace(&mut self.pending_io.write, spare)
     }
@@ -361,8 +362,8 @@ impl Clients {
         self.iter().filter(is_unacknowledged).map(|client| client.index).collect()
     }
 
-    /// Clamps each client's write offset after the dataset and the replication stream were replaced. Earlier
-    /// writes are part of neither.
+    /// Clamps each client's write offset after the dataset and the replication stream were replaced. The
+    /// client's earlier writes are in neither the new dataset nor the new stream.
     pub fn clamp_write_offsets(&mut self, offset: ReplOffset) {
         for client in self.iter_mut() {
             client.write_offset = client.write_offset.min(offset);

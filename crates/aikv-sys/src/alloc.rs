@@ -23,8 +23,8 @@ pub struct Jemalloc;
 /// Options that jemalloc reads on first use:
 ///
 /// - One arena, because the main thread does nearly all allocation.
-/// - Free pages return to the OS after 500 ms, because loading small keys leaves about a tenth of their size
-///   in free pages.
+/// - Free pages return to the OS after 500 ms, because loading small keys leaves free pages behind. Those
+///   pages amount to about a tenth of the size of the keys.
 /// - No thread caching of blocks above 4 KiB.
 #[cfg(not(miri))]
 #[used]
@@ -97,7 +97,8 @@ static PUBLISHED: AtomicI64 = AtomicI64::new(0);
 struct Counters {
     allocated: *const u64,
     deallocated: *const u64,
-    /// This thread's contribution to [`PUBLISHED`], which its own reading must not count twice.
+    /// This thread's contribution to [`PUBLISHED`]. The thread's own counters include these bytes too, so
+    /// they must not be counted twice when the thread reads the used memory.
     published: i64,
 }
 

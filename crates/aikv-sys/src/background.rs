@@ -58,7 +58,8 @@ struct Shared {
     freed_objects: AtomicU64,
     pending_syncs: AtomicU64,
     completions: Mutex<Vec<Completion>>,
-    /// Tokens of [`Background::notify_when_freed`] whose earlier jobs have finished.
+    /// Tokens passed to [`Background::notify_when_freed`]. A token is added once all jobs queued before it
+    /// have finished.
     freed_tokens: Mutex<Vec<u64>>,
     wake: OwnedFd,
 }
@@ -246,7 +247,7 @@ impl Background {
     }
 
     /// Makes [`Background::take_freed_tokens`] return `token` once all values submitted so far have been
-    /// dropped, or immediately if the queue is full.
+    /// dropped. If the queue is full, the token is reported immediately.
     pub fn notify_when_freed(&self, token: u64) {
         self.submit_or_run(|workers| &workers.free, Job::Notify(token));
     }

@@ -6,8 +6,8 @@
 //! (a *bin*). A slab is released only when all its blocks are free. As in Redis, a block is moved if its slab
 //! is no fuller than the average of the bin's non-full slabs and is not the slab that currently serves
 //! allocations. The numbers come from jemalloc's `experimental.utilization.query`, at about 70 ns per query.
-//! That query does not report the number of full slabs, so it is read once per time slice and then tracked
-//! incrementally.
+//! That query does not report the number of full slabs. That number is read from the bin statistics once per
+//! time slice and then tracked incrementally.
 
 use crate::alloc;
 use std::alloc::{Layout, handle_alloc_error};

@@ -67,7 +67,8 @@ pub fn temp_path_for_pid(path: &Path, pid: u32) -> PathBuf {
 
 /// Deletes temporary files that killed processes left in `directory`. `path_for_pid` returns the file that a
 /// given process writes. Files of other running processes are kept. Files with this process's PID are
-/// deleted: it has none at startup, and in a container every earlier run had the same PID.
+/// deleted, because this process has no temporary files yet at startup. Such files come from an earlier run:
+/// in a container, every run has the same PID.
 pub fn remove_stale_temp_files(directory: &Path, path_for_pid: impl Fn(u32) -> PathBuf) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -393,8 +394,8 @@ impl DiskFault {
         NTH.store(nth, Ordering::Release);
     }
 
-    /// Returns the number of operations before the first failure. A negative result counts the operations
-    /// since then.
+    /// Returns the number of operations before the first failure. The result turns negative at that failure
+    /// and keeps decreasing by one per operation.
     pub fn until_nth() -> i64 {
         NTH.load(Ordering::Acquire)
     }

@@ -235,9 +235,9 @@ fn rebase_after_tsc_reset(mapping: &Cell<TscMapping>, calibrated: &Cell<Calibrat
     calibrated.set(CalibrationPoint { count, system_ns });
 }
 
-/// Returns the mapping to use from `count` on. Its rate is the one measured since the last calibration,
-/// slewed by at most 10% so that the current error disappears over a similar interval. Time never steps
-/// backward.
+/// Returns the mapping to use from `count` on. The new mapping uses the TSC rate measured since the last
+/// calibration. That rate is adjusted by at most 10%, so that the current error disappears over about one
+/// more calibration interval. Time never steps backward.
 fn adjust_mapping(mapping: TscMapping, last: CalibrationPoint, count: u64, system_ns: u64) -> TscMapping {
     let (counts, ns) = (count - last.count, system_ns - last.system_ns);
     let measured = ((u128::from(ns) << 32) / u128::from(counts)) as u64;

@@ -1,11 +1,11 @@
-//! The server log. Each event is one line, written with a single write(2), in the format that the guides
-//! quote:
+//! The server log. Each event is one line, written with a single write(2), in the format shown in the user
+//! guides:
 //!
 //! `2026-11-22T13:18:30.874Z INFO  aikv: Starting AiKv server on 127.0.0.1:6379`
 //!
-//! Other code logs through the [`macros`], and this module handles filtering and output. The
-//! logger is registered through `simplelog`. Its built-in writers print brackets and cannot reopen files, so
-//! formatting and file handling are implemented here.
+//! Other code logs through the [`macros`], and this module handles filtering and output. The logger is
+//! registered through `simplelog`. The writers built into `simplelog` print brackets and cannot reopen files,
+//! so formatting and file handling are implemented here.
 //!
 //! A fork child may log: it takes none of the locks below and writes to the inherited descriptors.
 

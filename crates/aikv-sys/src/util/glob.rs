@@ -28,7 +28,7 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
         return pattern.is_empty();
     }
     // Only the most recent star needs backtracking. Extending an earlier star could only make the rest of the
-    // pattern start later, which the most recent star has already tried.
+    // pattern start later. Extending the most recent star already covers those later positions.
     let (mut p, mut t) = (0, 0);
     let mut retry: Option<(usize, usize)> = None;
     let mut stars = 0;

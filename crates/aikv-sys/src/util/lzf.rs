@@ -15,7 +15,7 @@ const MAX_MATCH: usize = 264;
 const MAX_DISTANCE: usize = 1 << 13;
 /// Minimum match length that is worth a back reference.
 const MIN_MATCH: usize = 4;
-/// The search stride grows by one for every this many bytes without a match.
+/// Each time this many bytes pass without a match, the search stride grows by one.
 const SKIP_TRIGGER: usize = 64;
 /// Maximum expansion ratio: a 3-byte back reference produces at most 264 bytes.
 const MAX_EXPANSION: usize = MAX_MATCH / 3;

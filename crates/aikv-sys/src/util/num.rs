@@ -67,7 +67,7 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
         [b'+', rest @ ..] => (false, rest),
         rest => (false, rest),
     };
-    // The standard parser takes a sign of its own; a second one is garbage.
+    // The sign was removed above. Reject a second sign here, because Rust's parser would accept it.
     if matches!(body, [] | [b'-' | b'+', ..]) {
         return None;
     }
@@ -81,7 +81,8 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
 }
 
 /// Like [`parse_f64`], but an empty string is 0, leading whitespace is skipped, and out-of-range values
-/// become infinity or zero. This matches `strtod` with only the end pointer checked.
+/// become infinity or zero. This matches C code that calls `strtod` and checks only that the entire text was
+/// consumed.
 pub fn parse_f64_lax(text: &[u8]) -> Option<f64> {
     if text.is_empty() {
         return Some(0.0);

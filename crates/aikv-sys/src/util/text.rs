@@ -27,9 +27,8 @@ pub fn levenshtein(left: &str, right: &str) -> usize {
     row[right.len()]
 }
 
-/// Returns the known name closest to a mistyped one, for a "did you mean" hint. Returns `None` if every
-/// candidate needs more edits than a third of the name's length, or than 2 for a short name. Ties go to the
-/// first candidate.
+/// Returns the known name closest to a mistyped one, for a "did you mean" hint. Returns `None` if no
+/// candidate is within `max(2, name.len() / 3)` edits. Ties go to the first candidate.
 pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let limit = (name.len() / 3).max(2);
     let near = known.into_iter().map(|candidate| (levenshtein(name, candidate), candidate));
