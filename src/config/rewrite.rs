@@ -133,8 +133,8 @@ fn classify_line(line: &mut String, loaded: &mut Loader) -> LineKind {
     }
 }
 
-/// Overwrites the lines at `indexes` with `wanted`, one each. Extra values follow the last line, and lines
-/// left without a value are deleted.
+/// Replaces each line at `indexes` with the next line of `wanted`. If `wanted` is longer, its remaining lines
+/// are inserted after the last replaced line. If it is shorter, the surplus old lines are deleted.
 fn replace(text: &mut [String], indexes: &[usize], wanted: Vec<String>) {
     let mut wanted = wanted.into_iter();
     for (i, index) in indexes.iter().enumerate() {

@@ -21,12 +21,13 @@ pub const HIDDEN: OptionFlags = 16;
 pub const DENY_LOADING: OptionFlags = 32;
 /// The apply hook runs even if the value is unchanged, because the file that it names may have changed.
 pub const VOLATILE: OptionFlags = 64;
-/// Lets CONFIG SET set an `IMMUTABLE` option to its current value. Used for AiKv-specific options: tools that
-/// write back everything from CONFIG GET skip only the options that are immutable in Redis.
+/// Lets CONFIG SET set an `IMMUTABLE` option to its current value. Some tools write back everything that
+/// CONFIG GET returns, skipping only the options that are immutable in Redis. AiKv-specific options use this
+/// flag so that those tools work.
 pub const ALLOW_SAME_VALUE: OptionFlags = 128;
 
-/// The action needed to put a changed option into effect. The server matches on this, so that the
-/// configuration does not depend on other subsystems. Variants are named after their option or subsystem.
+/// The action needed to put a changed option into effect. The server performs the action, so that the
+/// `config` module does not depend on other subsystems. Variants are named after their option or subsystem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs)]
 pub enum ApplyHook {

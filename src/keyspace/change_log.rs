@@ -200,7 +200,8 @@ impl ChangeLog {
         std::mem::take(&mut self.entries)
     }
 
-    /// Restores the vector returned by [`ChangeLog::take`], either with its changes or emptied for reuse.
+    /// Puts back the vector returned by [`ChangeLog::take`]. The vector may still hold its changes, or the
+    /// caller may have emptied it so that only the allocation is reused.
     ///
     /// # Panics
     /// Panics if a change was recorded in between.

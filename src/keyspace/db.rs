@@ -237,7 +237,7 @@ impl Db {
     // ---- expire times ----
 
     /// Updates the counts and the wheel after a key's expire time changed. A later time needs no new wheel
-    /// item, because the existing item is rescheduled when it comes up.
+    /// item, because the existing item is rescheduled when it becomes due.
     #[inline]
     pub(super) fn update_key_expiry(&mut self, hash: u64, old: Option<i64>, new: Option<i64>, now_ms: i64) {
         if old != new {
@@ -307,8 +307,9 @@ impl Db {
         }
     }
 
-    /// Runs a refill step immediately if volatile keys have become rare, because eviction then samples them
-    /// from the wheel and could outpace the scan. Returns false if there was nothing to do.
+    /// Runs a refill step immediately if volatile keys have become rare. Eviction samples rare volatile keys
+    /// from the wheel, and could remove them faster than the refill scan adds them. Returns false if there
+    /// was nothing to do.
     pub(super) fn refill_if_volatile_rare(&mut self, now_ms: i64) -> bool {
         let is_due = self.volatile() > 0 && self.expire_window.should_become_unbounded(self.totals);
         if is_due {
@@ -349,7 +350,7 @@ impl Db {
         table.into_iter().flatten().take(max).map(|entry| entry.key().into()).collect()
     }
 
-    /// Removes and returns all entries of a hash slot. Their wheel items are discarded when they come up.
+    /// Removes and returns all entries of a hash slot. Their wheel items are discarded when they become due.
     pub fn take_slot(&mut self, slot: u16) -> SlotTable {
         let table = self.tables.replace_slot(slot, SlotTable::default());
         self.totals.update(table.counts, KeyCounts::default());

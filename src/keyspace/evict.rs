@@ -179,8 +179,8 @@ impl Keyspace {
         sample_volatile(database, rng, POOL_SIZE, &mut |hash, e| {
             found = found.or_else(|| is_eligible(hash, e).then_some(hash));
         });
-        // Sampling found no eligible key. The wheel holds every volatile key within the expire window and few
-        // other items.
+        // Sampling found no eligible key. Search the wheel next: it holds every volatile key within the
+        // expire window, and few of its items are stale.
         if let Some(hash) = found.or_else(|| database.find_scheduled(is_eligible)) {
             return Some(hash);
         }
@@ -194,8 +194,8 @@ impl Keyspace {
     }
 }
 
-/// Returns true if an entry may be evicted. Keys of a slot that is being imported may not, because its owner
-/// is still sending changes to them.
+/// Returns true if an entry may be evicted. Keys in a slot that is being imported must not be evicted,
+/// because the slot's owner is still sending changes to them.
 fn is_evictable(
     invisible_slots: &Option<Box<[bool]>>,
     scope: EvictionScope,

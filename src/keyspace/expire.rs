@@ -10,7 +10,7 @@ const EXPIRE_BUDGET: usize = 400;
 /// Wheel items swept per iteration when active expiry is off. Higher, because a primary can send many writes
 /// in one iteration.
 const SWEEP_BUDGET: usize = 4000;
-/// A wheel is swept once it holds this many items more than twice the number of volatile keys.
+/// Extra items that a wheel may hold before it is swept, on top of two items per volatile key.
 const MAX_STALE_ITEMS: usize = 1024;
 
 /// Returns the wheel size above which most items are duplicates or stale, so that a sweep is needed.
@@ -81,8 +81,8 @@ impl Keyspace {
         let Some(mut wheel) = self.dbs[db].wheel.take() else { return false };
         let stale = wheel.len() > sweep_threshold(&self.dbs[db]);
         let mut field_budget = FIELD_EXPIRE_BUDGET;
-        // An expired key whose deletion is postponed must stay in the wheel even if its retry time is outside
-        // the window, because no refill scan would schedule it again.
+        // If the deletion of an expired key is postponed, the key must stay in the wheel, even if its retry
+        // time is outside the window. No refill scan would schedule the key again.
         let window = self.dbs[db].expire_window();
         let should_keep = |at: &i64| window.covers(*at) || *at <= now_ms + INVISIBLE_RECHECK_MS;
         let mut resolve = |hash| self.resolve_due(db, hash, &mut field_budget).filter(should_keep);

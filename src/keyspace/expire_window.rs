@@ -15,8 +15,9 @@ const REFILL_LEAD_MS: i64 = 5 * 60_000;
 pub(super) const REFILL_STEP_ENTRIES: usize = 2000;
 /// With fewer volatile keys, a bounded window is not worthwhile.
 pub(super) const MIN_VOLATILE_KEYS: usize = 4096;
-/// The window becomes bounded once one key in this many is volatile, and stays so until that share halves.
-/// Eviction samples the wheel only when volatile keys are rarer still.
+/// The window becomes bounded when at least `1 / VOLATILE_RATIO` of the keys are volatile. It becomes
+/// unbounded again when their share drops to half of that threshold. Eviction samples the wheel only at an
+/// even lower share.
 const VOLATILE_RATIO: usize = 4;
 /// End time of an unbounded window.
 const UNBOUNDED: i64 = i64::MAX;
@@ -29,7 +30,7 @@ pub(super) struct ExpireWindow {
     scan: Option<RefillScan>,
 }
 
-/// A table scan that schedules the expire times that the window has advanced to cover.
+/// A table scan that runs after the window has advanced. It adds the newly covered expire times to the wheel.
 #[derive(Clone, Copy)]
 pub(super) struct RefillScan {
     /// The previous end of the window. Expire times up to this are already scheduled.
@@ -78,7 +79,8 @@ impl ExpireWindow {
     #[inline]
     pub fn due_ms(&self, totals: KeyCounts, now_ms: i64) -> Option<i64> {
         match self.scan {
-            // Any other due time has either passed or predates a backward jump of the clock.
+            // A step is scheduled at most 1 ms ahead. Any other due time has either passed or was set before
+            // the clock jumped backward, so the step is due now.
             Some(scan) => Some(if scan.due_ms == now_ms + 1 { scan.due_ms } else { now_ms }),
             None if self.end_ms == UNBOUNDED => None,
             None if is_volatile_rare(totals) => Some(now_ms),

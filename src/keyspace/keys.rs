@@ -152,8 +152,8 @@ impl Keyspace {
         self.dbs[db].get(HashedKey::new(key))?.expiry()
     }
 
-    /// Deletes a key if it has expired, even under `ExpirePolicy::Hide`. For keys that no primary will
-    /// delete.
+    /// Deletes a key if it has expired, even under `ExpirePolicy::Hide`. Used for keys that clients wrote to
+    /// a writable replica, because the primary will never delete them.
     pub fn force_expire(&mut self, db: usize, key: &[u8]) {
         let key = HashedKey::new(key);
         if self.is_expired(db, key)

@@ -131,8 +131,8 @@ pub struct Keyspace {
     pub touch_on_access: bool,
     /// Which values are freed on the background thread.
     pub lazy_free: LazyFreeOptions,
-    /// List elements of at least this many bytes get a plain node (for tests). With 0, only elements above
-    /// the node size limit do.
+    /// List elements of at least this many bytes get a plain node (for tests). If the value is 0, only
+    /// elements above the node size limit get a plain node.
     pub list_plain_threshold: usize,
     /// Hash slots whose keys are stored but invisible to clients, because they are being imported or already
     /// belong to another shard. Their keys are neither actively expired nor evicted.

@@ -1,6 +1,6 @@
 //! Finds the largest keys without a client-side scan. A slow background scan visits a few hundred keys at a
-//! time and keeps the largest. A pass over a million keys takes a few minutes, so keys that commands were
-//! seen to access are also checked.
+//! time and keeps the largest. A pass over a million keys takes a few minutes, so keys are also checked when
+//! a command is observed accessing them.
 
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::Entry;
@@ -23,7 +23,7 @@ const MIN_BYTES: usize = 1024;
 /// Keys with longer names are not tracked, because their names would be copied once per second.
 const MAX_KEY_LEN: usize = 1024;
 
-/// The size of a tracked value with more elements than this is estimated instead of measured again.
+/// If a tracked value has more elements than this, its size is estimated instead of being measured again.
 const MAX_REMEASURED_ELEMENTS: usize = 4096;
 
 /// A key found by the big-key scan.
@@ -109,8 +109,9 @@ impl BigKeys {
     }
 }
 
-/// Returns the memory usage of an entry. Measuring a list takes time proportional to its nodes, so for a
-/// large tracked value this scales the known size by the length until the scan reaches the key again.
+/// Returns the memory usage of an entry. Measuring a list takes time proportional to its number of nodes. For
+/// a large tracked value, the result is therefore an estimate: the last known size, scaled by the change in
+/// length. The scan measures the value again when it next reaches the key.
 fn estimate_bytes<'a>(entry: &Entry, known: impl FnOnce() -> Option<&'a BigKey>) -> usize {
     match value::free_effort_exceeds(entry, MAX_REMEASURED_ELEMENTS).then(known).flatten() {
         Some(big) if big.len > 0 => (big.bytes as f64 * value::len(entry) as f64 / big.len as f64) as usize,

@@ -221,9 +221,9 @@ impl DefragState {
         self.run_slice(ctx, conditions, now_ns, share_ns.min(max_slice_ns))
     }
 
-    /// Decides whether to start a pass and with what effort, once per second or when the options change. The
-    /// effort of a running pass only increases unless the options change, because its own progress lowers
-    /// fragmentation.
+    /// Decides whether to start a pass and with what effort, once per second or when the options change. A
+    /// running pass lowers fragmentation, which would in turn lower its effort. To prevent that, the effort
+    /// can decrease during a pass only if the options change.
     fn update_effort(&mut self, config: &Config, conditions: DefragConditions, now_ns: u64) {
         let settings = DefragSettings::from_config(config);
         let changed = self.pass.as_ref().is_some_and(|pass| pass.settings != settings);

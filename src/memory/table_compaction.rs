@@ -1,13 +1,13 @@
-//! Reclaims the gaps that key tables leave in allocator slabs when their segments grow or shrink, which cost
-//! 2 to 3 resident bytes per key. Segments are few and moving one reads no keys, so this runs even if
-//! `activedefrag` is off, whenever the key count has stabilized at a new level.
+//! Reclaims the gaps that key tables leave in allocator slabs when their segments grow or shrink. These gaps
+//! cost 2 to 3 resident bytes per key. Compaction runs whenever the key count has stabilized at a new level.
+//! It runs even if `activedefrag` is off, because there are few segments and moving one reads no keys.
 
 use crate::keyspace::Keyspace;
 use aikv_sys::defrag::Defragger;
 
-/// A smaller change in the key count leaves no significant gaps.
+/// Minimum change in the key count that starts a compaction. A smaller change leaves no significant gaps.
 const MIN_KEY_CHANGE: usize = 50_000;
-/// The key count must also have changed by at least one in this many keys.
+/// The key count must also have changed by at least `1 / MIN_CHANGE_RATIO` of its current value.
 const MIN_CHANGE_RATIO: usize = 16;
 /// The key count is stable if it changed by at most this much since the last call.
 const MAX_STABLE_CHANGE: usize = 1000;
