@@ -22,8 +22,8 @@ use std::time::Duration;
 const SLICES_MAX: usize = 64;
 /// Maximum bytes written to one connection per iteration, so that a huge reply does not delay other clients.
 const WRITE_BUDGET: usize = 1024 * 1024;
-/// Minimum receive low-water mark in bytes. Below this, setting the mark costs as much as the iteration it
-/// saves.
+/// Minimum receive low-water mark in bytes. Setting a lower mark would cost as much as the event loop
+/// iteration that it saves.
 const LOW_WATER_MIN: usize = 64 * 1024;
 /// Maximum receive low-water mark in bytes.
 const LOW_WATER_MAX: usize = 1024 * 1024;

@@ -269,7 +269,8 @@ impl Reactor {
     }
 
     /// Adds a client to the next iteration's ready list unless it is already queued. A client that is still
-    /// connecting is skipped: the call may be meant for a closed client whose index it has reused.
+    /// connecting is skipped: it may have reused the index of a closed client, and the call may be meant for
+    /// that closed client.
     fn enqueue_next(&mut self, index: ClientIndex) {
         if let Some(connection) = self.connections.get_mut(index)
             && !connection.queued

@@ -14,7 +14,8 @@ use std::os::fd::BorrowedFd;
 pub(super) const READ_BUDGET: usize = 16 * 1024;
 /// The read budget for the link to the primary, which sends in bulk.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
-/// Input of up to this many bytes is too short a pipeline to overlap its own cache misses.
+/// Input of up to this many bytes counts as short. It holds too few requests for prefetching to overlap their
+/// cache misses.
 const SHORT_INPUT: usize = 256;
 /// Buffer size per client in a batched read.
 const BATCH_READ_BYTES: usize = 2048;
@@ -125,8 +126,8 @@ impl Reactor {
         true
     }
 
-    /// Prefetches for and runs the deferred clients. None of them holds the shared query buffer, because
-    /// another client may be using it now.
+    /// Prefetches the keys of the deferred clients, then runs their requests. None of these clients holds the
+    /// shared query buffer, because another client may be using it now.
     fn run_prefetch_batch(&mut self) {
         let mut batch = std::mem::take(&mut self.prefetch_batch);
         self.server.prefetch_for(&batch);
@@ -205,9 +206,9 @@ impl Reactor {
         result == BatchResult::More || self.should_read_again(index)
     }
 
-    /// Returns true if the socket may have more data and the client should be read again; epoll will not
-    /// repeat the event for that data or for EOF. Reading stops while requests are waiting that cannot run
-    /// yet, unless the client has disconnected while blocked on other clients.
+    /// Returns true if the socket may have more data and the client should be read again. epoll will not
+    /// repeat the event for that data or for EOF. A client is not read while its earlier requests are waiting
+    /// to run. The exception is a client that has disconnected while blocked on other clients.
     fn should_read_again(&self, index: ClientIndex) -> bool {
         let Some(connection) = self.connections.get(index).filter(|c| c.readable) else { return false };
         let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);

@@ -147,7 +147,8 @@ impl Reactor {
             self.handshakes.incoming.pop_front();
             match connection {
                 None => {}
-                // The client is waiting for this server, so restart its timeout.
+                // The handshake is still queued on this server, so the client is not at fault. Restart its
+                // timeout.
                 Some(connection) if connection.queued => self.handshakes.incoming.push_back((token, now)),
                 Some(_) => self.fail_handshake(index, &io::ErrorKind::TimedOut.into()),
             }

@@ -54,8 +54,9 @@ pub struct PersistCtx<'a> {
 /// A result of a persistence operation that the server must act on.
 #[derive(Debug)]
 pub enum PersistEvent {
-    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write: those
-    /// whose reply is held for an offset past `durable`, or reports a write past `written`.
+    /// An AOF write or fsync failed. The server must disconnect clients with an unacknowledged write. A write
+    /// is unacknowledged if its reply is held for an offset past `durable`, or if the write lies past
+    /// `written` and the client has unsent output.
     AofFailed {
         /// The durable offset at the time of the failure.
         durable: ReplOffset,

@@ -67,7 +67,8 @@ impl Sub for ReplOffset {
 /// A replication ID: 40 hex digits that identify one history of writes.
 pub type ReplId = String;
 
-/// Distance by which a replica may start before the retained range, if those bytes are still in memory.
+/// A replica may start reading up to this many bytes before the oldest offset that a sink or the backlog
+/// needs, provided that those bytes are still in memory.
 const BACKLOG_SLACK_BYTES: u64 = 64 * 1024;
 
 /// The current and previous replication IDs. An offset is meaningful only together with an ID.
@@ -336,8 +337,8 @@ impl ReplStream {
     /// Registers a sink that starts reading at `from`, and forces a `SELECT` before the next command. Returns
     /// `None` if that offset is not in memory.
     pub fn add_sink(&mut self, kind: SinkKind, from: ReplOffset) -> Option<SinkId> {
-        // An oversized block can keep old bytes in memory by accident. Let a replica use no more of them than
-        // a normal block would hold.
+        // An oversized block can keep old bytes in memory by accident. A replica may use those bytes, but
+        // only as many as a normal block would hold.
         let too_old = kind == SinkKind::Replica && from + BACKLOG_SLACK_BYTES < self.retained_from();
         if from < self.start_offset() || from > self.end_offset() || too_old {
             return None;
@@ -466,8 +467,8 @@ impl ReplStream {
         self.update_durable_offset();
     }
 
-    /// Sets whether the AOF is currently unable to write at the end of each event-loop iteration. Replies are
-    /// held under every policy while it is.
+    /// Sets whether the AOF is currently unable to write at the end of each event-loop iteration. While
+    /// `deferred` is true, replies are held under every policy.
     pub fn set_aof_write_deferred(&mut self, deferred: bool) {
         self.aof_write_deferred = deferred;
         self.update_durable_offset();

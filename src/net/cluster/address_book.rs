@@ -1,7 +1,7 @@
 //! Finds nodes whose address has changed. The topology normally has each node's address, but one node or all
-//! of them may restart elsewhere. When a node is observed at another address, a probe checks that it responds
-//! there and not at its recorded address. The node is then dialed at the new address and sent an
-//! `ObservedAddress` message, so that it proposes the topology change.
+//! of them may restart elsewhere. When a node is observed at another address, a probe checks that the node
+//! responds there and not at its recorded address. This node then dials the new address and sends an
+//! `ObservedAddress` message, which makes the moved node propose the topology change.
 
 use super::{RaftThread, RaftThreadMsg, blocking};
 use aikv_cluster::ids::NodeId;
@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 /// Interval between comparisons of the observed addresses with the topology.
 const RECONCILE_INTERVAL_US: u64 = 1_000_000;
-/// Delay before a probe is repeated. If the node responded at its recorded address, the second constant is
+/// Delay before a probe is repeated. If the node responded at its recorded address, [`PROBE_BACKOFF_US`] is
 /// added to the delay.
 const PROBE_RETRY_INTERVAL_US: u64 = 5_000_000;
 const PROBE_BACKOFF_US: u64 = 60_000_000;
@@ -162,8 +162,9 @@ impl RaftThread {
         }
     }
 
-    /// Returns true if this node listens on the IP address that the topology has for it. A node that cannot
-    /// reach it there then has a network problem, and its `ObservedAddress` message is ignored.
+    /// Returns true if this node listens on the IP address that the topology has for it. In that case, a peer
+    /// that cannot reach this node at that address has a network problem, and the peer's `ObservedAddress`
+    /// message is ignored.
     pub(super) fn is_at_recorded_address(&self) -> bool {
         let my_ip =
             self.multi_raft.topology().nodes.get(&self.my_id).and_then(|node| node.address.host.parse().ok());

@@ -161,7 +161,8 @@ impl NodeConn {
         self.output.push_copy(&bytes[copied..]);
     }
 
-    /// Moves the queued frames of `other`, which must never have opened, to this connection.
+    /// Moves the queued frames of `other` to this connection. `other` must never have reached the `Open`
+    /// state.
     pub fn take_queue_from(&mut self, other: &mut NodeConn) {
         self.output.append(&mut other.output);
         self.last_span = None;

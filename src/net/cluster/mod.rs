@@ -363,7 +363,8 @@ impl RaftThread {
             self.identity.cluster_secret = cluster_secret;
             self.write_identity();
         }
-        // Connect first: the other node may be unable to reach this one if the cluster port was in use.
+        // Dial the other node instead of waiting for it to connect. If this node's cluster port was in use,
+        // the other node may be unable to reach this one.
         let resolved = (host.as_str(), cluster_port).to_socket_addrs();
         if let Some(address) = resolved.ok().and_then(|mut addresses| addresses.next()) {
             self.record_observed_address(node_id.clone(), address);

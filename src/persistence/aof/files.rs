@@ -22,7 +22,8 @@ pub struct AofFiles {
     manifest: Manifest,
     /// The incr file that is open for appending.
     writer: Option<Arc<AofWriter>>,
-    /// Set while `writer` is, and between loading the last incr file and opening it.
+    /// Set whenever `writer` is set. Also set after the last incr file has been loaded but before it is
+    /// opened.
     annotator: Option<Annotator>,
     /// Maps replication offsets to file offsets, for AOF catch-up.
     offset_index: AofOffsetIndex,

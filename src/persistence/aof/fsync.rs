@@ -116,7 +116,8 @@ impl Persistence {
         let current = self.aof.files.writer().is_some_and(|file| Arc::ptr_eq(file, &job.file));
         match (completion.result, outcome) {
             (Ok(()), _) => {
-                // Once a file broke, only a rewrite makes its positions durable.
+                // If the file is broken, a successful fsync proves nothing. Only a rewrite makes its writes
+                // durable.
                 if !matches!(self.aof.failure, Some(AofFailure::Broken(_))) {
                     self.ack_aof(ctx, SinkAck::Fsynced(job.end_offset));
                 }

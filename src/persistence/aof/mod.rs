@@ -269,8 +269,8 @@ impl Persistence {
     }
 
     /// Flushes the AOF once per event-loop iteration, before replies are sent. Under `always`, applies
-    /// backpressure by blocking while the buffer exceeds [`MAX_BUFFER_BYTES`]. Blocking is safe only here,
-    /// because `flush_aof` also runs inside the handlers of completed jobs.
+    /// backpressure by blocking while the buffer exceeds [`MAX_BUFFER_BYTES`]. `flush_aof` itself cannot
+    /// block safely, because it also runs inside the handlers of completed jobs.
     pub fn flush_aof_before_sleep(&mut self, ctx: &mut PersistCtx<'_>) {
         self.flush_aof(ctx);
         while self.aof.buffered_bytes() > MAX_BUFFER_BYTES

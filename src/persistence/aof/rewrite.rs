@@ -90,8 +90,8 @@ enum RewritePhase {
         file: SharedWriter,
     },
     Running(PendingBase),
-    /// The fsync thread is installing the new base and storing `manifest`, from which it then removes the
-    /// history.
+    /// The fsync thread is installing the new base and storing `manifest`. It then removes the history files
+    /// from the manifest.
     Finishing {
         token: u64,
         manifest: Arc<Mutex<Manifest>>,
@@ -267,7 +267,8 @@ impl Persistence {
     }
 
     /// Retries a failed write before switching to a new incr file. After the switch, only a new base could
-    /// restore the missing commands, and a disk too full for the write cannot hold a base either.
+    /// restore the missing commands. However, a disk that is too full for the write cannot hold a base
+    /// either.
     fn require_successful_write(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         self.retry_write(ctx);
         match &self.aof.failure {
@@ -278,8 +279,8 @@ impl Persistence {
         }
     }
 
-    /// Prepares the AOF directory while the AOF is disabled. The directory may contain an earlier AOF, whose
-    /// manifest is loaded, or the AOF of another running server, which is an error.
+    /// Prepares the AOF directory while the AOF is disabled. If the directory contains an earlier AOF, loads
+    /// its manifest. Fails if the directory contains the AOF of another running server.
     pub(crate) fn prepare_aof_dir(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
         let aof_dir = self.configured_aof_dir(ctx)?;
         aof_dir.check_unused().map_err(|e| e.to_string())?;

@@ -114,12 +114,13 @@ impl WriteQueue {
         std::mem::take(&mut self.buffer)
     }
 
-    /// Computes the delay of the next batch after one with `batch_writers` clients became durable.
+    /// Computes the delay of the next batch. Called when a batch with writes from `batch_writers` clients has
+    /// become durable.
     pub(super) fn on_batch_fsynced(&mut self, batch_writers: u64, job_ns: u64, now_ns: u64) {
         self.group_commit = GroupCommitDelay::after(self.writers + batch_writers, job_ns, now_ns);
     }
 
-    /// Puts a batch that could not be written back in front of the bytes buffered since.
+    /// Returns an unwritten batch to the queue, ahead of any bytes that were buffered after it.
     pub(super) fn put_back(&mut self, mut batch: AofBuffer) {
         batch.append(&mut self.buffer);
         self.buffer = batch;
@@ -127,8 +128,9 @@ impl WriteQueue {
 
     // ---- postponed writes ----
 
-    /// Postpones the write of the buffer, which ends at `end_offset`, while its replies are sent. Returns false
-    /// if it has already been postponed for [`MAX_POSTPONE_MS`] and must be written now.
+    /// Postpones writing the buffer, which ends at `end_offset`. The replies to the buffered commands are
+    /// still sent. Returns false if the buffer has already been postponed for [`MAX_POSTPONE_MS`] and must be
+    /// written now.
     pub(super) fn try_postpone(&mut self, now: MonoMs, end_offset: ReplOffset) -> bool {
         let since = *self.postponed_since.get_or_insert(now);
         if now.ms_since(since) < MAX_POSTPONE_MS {

@@ -305,8 +305,8 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     }
 
     fn on_resize_db(&mut self, keys: u64, volatile: u64) {
-        // Keys with a TTL may be skipped as expired, so do not reserve for them. The cap keeps a false count
-        // from allocating more memory than the file is long.
+        // Keys with a TTL may be skipped as expired, so do not reserve for them. The cap ensures that a
+        // corrupt key count cannot reserve more memory than the size of the file.
         let keys = keys.saturating_sub(volatile).min(self.bytes_left / MIN_BYTES_PER_KEY);
         self.keyspace.reserve(self.stats.db, keys as usize);
     }
