@@ -40,8 +40,9 @@ impl Server {
         Ok(index)
     }
 
-    /// Frees a connection by closing a client that is only waiting for a held reply before it closes. Such a
-    /// client may already be gone. Returns false if there is none.
+    /// Makes room for a new connection by closing a lingering client: one that is marked for closing but
+    /// still has a held reply. Its peer may already have disconnected. Returns false if no client is
+    /// lingering.
     fn close_lingering_client(&mut self) -> bool {
         let is_lingering =
             |client: &&Client| client.close == Some(CloseMode::AfterReply) && client.has_held_output();
@@ -74,9 +75,9 @@ impl Server {
         self.clients.check_in(client);
     }
 
-    /// Schedules a client that is not checked out for closing. Unless it still has a reply to send, it is
-    /// unblocked and unsubscribed immediately, so that it cannot consume an element that another blocked
-    /// client should get.
+    /// Marks a client for closing. Does nothing if the client is checked out. Unless a reply must still be
+    /// sent first, the client is unblocked and unsubscribed immediately, so that it cannot consume an element
+    /// that another blocked client should get.
     pub fn close_client(&mut self, index: ClientIndex, mode: CloseMode) {
         let Some(mut client) = self.clients.check_out(index) else { return };
         client.close = Some(mode);

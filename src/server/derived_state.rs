@@ -81,7 +81,7 @@ impl Server {
     }
 
     /// Returns true if this server does not evict: in import mode, and on a replica that leaves eviction to
-    /// its primary. Cluster replicas always do.
+    /// its primary. Cluster replicas always leave eviction to the primary.
     fn ignores_maxmemory(&self) -> bool {
         let ignores = self.config.replica_ignore_maxmemory || self.cluster.is_some();
         self.config.import_mode || (self.lifecycle.is_replica() && ignores)
@@ -94,7 +94,7 @@ impl Server {
         is_loading || self.ignores_maxmemory() || self.lifecycle.current_pause().is_some()
     }
 
-    /// Returns the duration from which a command is passed to `record_slow_command`.
+    /// Returns the slow threshold. Commands that take at least this long are passed to `record_slow_command`.
     pub(super) fn compute_slow_threshold_ns(&self) -> u64 {
         let c = &self.config;
         // These features use the slow log's hook and must see every command.
@@ -164,8 +164,9 @@ impl Server {
         }
         let limits = ClientLimits { now: self.clients.limits.now, ..self.compute_client_limits() };
         assert_eq!(self.clients.limits, limits, "stale client limits");
-        // Two observers can outlive their purpose, which only records unneeded changes: DURABILITY if an
-        // acknowledgment ends the holding of replies, and WATCH if the AOF contains a WATCH.
+        // Two observers can stay enabled after they are no longer needed. The only effect is that extra
+        // changes are recorded. DURABILITY stays enabled if the server stops holding replies because of an
+        // acknowledgment. WATCH stays enabled if the AOF contains a WATCH command.
         let observers = self.keyspace.changes.subscriptions;
         let lingering = observers & (subscriber::DURABILITY | subscriber::WATCH);
         assert_eq!(observers, self.compute_change_observers() | lingering, "stale change observers");

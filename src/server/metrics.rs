@@ -97,8 +97,8 @@ impl Server {
             .map(|error| error.trim_start_matches("MISCONF ").to_owned())
     }
 
-    /// Records a command for hot key tracking. A HOTKEYS session sees all commands; the dashboard sees those
-    /// of sampled iterations.
+    /// Records a command for hot key tracking. A HOTKEYS session sees all commands; the dashboard sees only
+    /// the commands that run in sampled event loop iterations.
     #[cold]
     pub(super) fn record_hot_keys(
         &mut self,
@@ -108,7 +108,8 @@ impl Server {
         mark: ReplyMark,
         ns: u64,
     ) {
-        // Count work once: a script as a whole, and a transaction by its commands.
+        // Avoid double counting: a script counts as one command, and the commands of a transaction count
+        // individually.
         if client.role != ClientRole::Script && !command.has_flag(Flags::EXEC) {
             let bytes: usize = args.iter().map(<[u8]>::len).sum();
             let bytes = (bytes + client.reply.bytes_since(mark)) as u64;
@@ -158,8 +159,8 @@ impl Server {
         }
     }
 
-    /// While a dashboard is open, samples all commands of one in [`SAMPLE_INTERVAL_ITERATIONS`] iterations. A
-    /// threshold of 0 routes each command through the slow log hook.
+    /// While a dashboard is open, selects one of every [`SAMPLE_INTERVAL_ITERATIONS`] iterations for
+    /// sampling. In that iteration the slow threshold is 0, so every command goes through the slow log hook.
     #[inline]
     pub(super) fn update_hot_key_sampling(&mut self) {
         if self.stats.hot_keys.is_sampling() {

@@ -128,7 +128,7 @@ impl Server {
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
         let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && !self.is_loading();
-        // Do not archive an AOF that will still be written because this shutdown fails.
+        // If the shutdown is going to fail, the server keeps writing to the AOF, so do not archive it.
         let archives_aof =
             aof_incomplete && (!has_aof || aof_flushed || flags.contains(ShutdownFlags::FORCE));
         let saved = !should_save
@@ -150,9 +150,9 @@ impl Server {
         true
     }
 
-    /// Flushes and fsyncs the AOF. Returns true if it contains every acknowledged write. That can hold
-    /// despite a write error, because the missing writes were rejected or never acknowledged, unless the
-    /// flush had been postponed.
+    /// Flushes and fsyncs the AOF. Returns true if the AOF contains every acknowledged write. A write error
+    /// usually loses only writes that were rejected or never acknowledged, so the result can still be true.
+    /// Acknowledged writes can be missing if their flush had been postponed.
     fn final_aof_flush(&mut self) -> bool {
         if self.persistence.aof.is_open() {
             log::info!("Calling fsync() on the AOF file.");
@@ -176,8 +176,8 @@ impl Server {
     /// Returns true if the shutdown may kill or skip an AOF rewrite.
     ///
     /// The rewrite is needed if the AOF has no base file yet, or if it is missing writes that this server
-    /// made while it was a replica. An RDB file can stand in for it, but not under NOSAVE: a script may be
-    /// half done, or the dataset may be worse than the AOF.
+    /// made while it was a replica. Saving an RDB file can replace the rewrite, except under NOSAVE. With
+    /// NOSAVE, a script may be half done, or the operator may trust the AOF more than the dataset in memory.
     fn can_abort_rewrite(&self, flags: ShutdownFlags) -> bool {
         let is_first = self.persistence.aof.state() == AofState::WaitRewrite;
         let is_needed = self.config.appendonly && self.persistence.aof.is_incomplete();

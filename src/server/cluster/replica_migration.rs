@@ -26,8 +26,8 @@ fn healthy_replicas<'a>(topology: &'a Topology, shard: &'a Shard) -> impl Iterat
 }
 
 /// Returns the replica that should migrate and the orphaned primary that it should replicate. The replica
-/// comes from the shard with the most replicas, and only if that shard keeps at least `barrier` of them, and
-/// never fewer than one.
+/// comes from the shard with the most replicas. That shard must keep at least `max(barrier, 1)` replicas;
+/// otherwise no replica migrates.
 fn next_replica_migration(topology: &Topology, barrier: usize) -> Option<ReplicaMigration<'_>> {
     let with_slots =
         || topology.shards.iter().filter(|(id, _)| topology.has_slots(**id)).map(|(_, shard)| shard);
@@ -53,7 +53,8 @@ impl Server {
         let is_idle = cluster.shard_id().is_some_and(|id| topology.is_idle(id));
         let mut new_shard = cluster.replica_migration.take_last_slot_target().filter(|_| is_idle);
         if !self.keyspace.db(0).is_empty() {
-            // Never discard keys: those of slots released with DELSLOTS exist nowhere else.
+            // Changing shards would discard this node's keys, so wait until there are none. Keys in slots
+            // released with DELSLOTS exist nowhere else.
             cluster.replica_migration.set_last_slot_target(new_shard.take());
         }
         let primary = new_shard.and_then(|shard| topology.primary_of(shard)).or_else(|| {

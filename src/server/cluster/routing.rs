@@ -260,7 +260,7 @@ impl Server {
             return match self.count_keys(request) {
                 KeyCounts { missing: 0, .. } => Ok(()),
                 KeyCounts { missing, total } if missing == total => {
-                    // Another node may lead its shard by now.
+                    // The target shard's primary may have changed since the migration started.
                     let primary = topology.nodes.get(to).and_then(|node| topology.primary_of(node.shard_id));
                     Err(self.redirect(RouteError::Ask, slot, primary.unwrap_or(to), client))
                 }
@@ -309,7 +309,7 @@ impl Server {
     }
 
     /// Returns the shard's Raft leader if the topology is late in naming a new primary. This happens when
-    /// this node receives messages but its own are lost.
+    /// this node still receives messages but its outgoing messages are lost.
     fn unannounced_leader<'a>(&self, cluster: &'a ClusterState) -> Option<&'a NodeId> {
         let since = cluster.shard.leaderless_since()?;
         let leader = cluster.raft_status.leader_id()?;
@@ -326,8 +326,8 @@ impl Server {
         })
     }
 
-    /// Unblocks the clients that are blocked on keys of a slot that has moved, with MOVED. If the cluster is
-    /// down, unblocks all clients blocked on keys, with CLUSTERDOWN.
+    /// Unblocks a client with a MOVED error if it is blocked on keys whose slot has moved. If the cluster is
+    /// down, every client blocked on keys gets CLUSTERDOWN.
     pub(crate) fn redirect_blocked_clients(&mut self) {
         let Some(cluster) = &self.cluster else { return };
         let is_up = self.is_cluster_up();

@@ -294,7 +294,7 @@ impl Server {
     }
 
     /// Checks that the configured addresses can be bound and requests a rebind from the network layer.
-    /// Returns `failure` otherwise.
+    /// Returns `failure` as the error if an address cannot be bound.
     fn apply_listeners(&mut self, failure: &str) -> Result<(), String> {
         if let Err(error) = (self.env.listen_check)(&self.config, &self.env.process.addresses) {
             log::warn!("Could not listen: {error}");

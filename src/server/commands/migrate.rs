@@ -101,8 +101,9 @@ fn parse<'a>(argv: &Args<'a>) -> Result<MigrateOptions<'a>, CmdError> {
     Ok(options)
 }
 
-/// Finds the keys with the command's own parser, so that none can bypass ACL checks (a password may be the
-/// string KEYS). After a syntax error, only the key argument is reported.
+/// Finds the keys with the command's own parser, so that no key can bypass ACL checks. Searching for the KEYS
+/// keyword would not be enough, because a password may also be the string KEYS. After a syntax error, only
+/// the key argument is reported.
 fn find_keys(argv: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
     match parse(argv) {
         Ok(options) => out.extend(options.keys.map(|i| (i, KEY_ACCESS))),
@@ -140,7 +141,7 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Err(MigrateError { retryable: true, .. }) = result {
         result = job.run(server);
     }
-    // Acknowledged keys were deleted, so propagate that even if others failed.
+    // Acknowledged keys were deleted, so propagate their deletion even if other keys failed.
     ctx.propagate = if removed.is_empty() || !server.is_propagating() {
         Propagate::Never
     } else {
@@ -223,8 +224,8 @@ impl MigrateJob<'_, '_> {
         self.read_replies(server, conn)
     }
 
-    /// Sends AUTH and SELECT as needed and waits for their replies. Redis pipelines them with the keys, which
-    /// then end up in the wrong database if SELECT fails.
+    /// Sends AUTH and SELECT as needed and waits for their replies. Redis instead pipelines these commands
+    /// with the keys, so the keys end up in the wrong database if SELECT fails.
     fn auth_and_select(&self, conn: &mut MigrateConn) -> Result<(), MigrateError> {
         let (mut out, mut replies) = (Vec::new(), 0);
         if !self.destination.login.is_empty() {

@@ -291,11 +291,12 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     let receivers = ctx.server.publish_from_client(ctx.client, kind, ctx.args.get(1), ctx.args.get(2));
     ctx.client.reply.len_int(receivers);
     if ctx.server.cluster.is_some() {
-        // Forward the message directly. From the Raft log, each shard member would publish it again.
+        // Forward the message directly. If it went through the Raft log, each shard member would publish it
+        // again.
         ctx.server.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
     } else if ctx.server.has_recent_replicas() && ctx.server.persistence.aof.failure().is_none() {
-        // Propagate it for the subscribers on replicas. It then also reaches the AOF, so skip this after an
-        // AOF failure, when it would accumulate in memory.
+        // Propagate the message for the subscribers on replicas. Propagated messages also go to the AOF.
+        // After an AOF failure they would accumulate in memory, so they are not propagated then.
         ctx.propagate = Propagate::Always;
     }
     Ok(Outcome::Done)

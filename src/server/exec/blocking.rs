@@ -82,8 +82,8 @@ impl Server {
         matched
     }
 
-    /// Unblocks a client that is blocked on keys or in WAIT or WAITAOF. It receives `error`, or its timeout
-    /// reply if that is `None`. Returns false for any other client.
+    /// Unblocks a client that is blocked on keys or in WAIT or WAITAOF. The client receives `error`, or its
+    /// timeout reply if `error` is `None`. Returns false for any other client.
     pub(crate) fn unblock(&mut self, id: ClientId, error: Option<&CmdError>) -> bool {
         let predicate = |reason: &BlockReason| matches!(reason, BlockReason::Keys(_) | BlockReason::Acks(_));
         self.unblock_with_reply(id, predicate, |server, client, reason| match reason {
@@ -127,7 +127,8 @@ impl Server {
         if std::mem::replace(&mut self.unit.serving_blocked, true) {
             return;
         }
-        // Their commands are local even if a write from the primary woke them.
+        // The blocked clients' commands run as local commands, even if a write from the primary made their
+        // keys ready.
         let was_applying = self.lifecycle.is_applying();
         if was_applying {
             self.set_applying(false);
@@ -212,8 +213,8 @@ impl Server {
 
     // ---- Lazy free ----
 
-    /// Frees a value in the background and replies OK when that is done. If CLIENT REPLY suppresses the
-    /// reply, frees it inline, because a deferred reply could not be distinguished from that of a later
+    /// Frees a value in the background and then replies OK. If CLIENT REPLY suppresses the reply, the value
+    /// is freed inline instead, because a deferred reply could not be distinguished from the reply to a later
     /// command.
     pub(crate) fn free_then_reply(&mut self, client: &mut Client, garbage: Garbage) {
         if client.reply_mode != ReplyMode::On {

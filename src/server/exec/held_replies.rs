@@ -56,7 +56,7 @@ impl Server {
         self.repl_stream.end_offset() != call_start.repl_offset && !command.has_flag(Flags::PUBSUB)
     }
 
-    /// Holds the client's output from `held.output_offset` on, unless its offset is already durable.
+    /// Holds the client's output from `held.output_offset` on, unless `held.repl_offset` is already durable.
     pub(crate) fn hold_output(&mut self, client: &mut Client, held: HeldReply) {
         if self.repl_stream.is_holding_replies() && held.repl_offset > self.repl_stream.durable_offset() {
             self.clients.hold(client, held);

@@ -204,9 +204,9 @@ impl Server {
     }
 
     /// Finishes a client's command: leaves the execution unit, applies CLIENT REPLY, ends CLIENT CACHING,
-    /// holds the reply if it is not durable yet, and appends pending pushes. For a blocked client, all but
-    /// the first step run when it is unblocked. If `args` is `None`, the reply depends on the client's last
-    /// write.
+    /// holds the reply if it is not durable yet, and appends pending pushes. If the client is blocked, the
+    /// unit is left now, and the other steps run when the client is unblocked. If `args` is `None`, the reply
+    /// depends on the client's last write.
     #[inline(always)]
     pub(crate) fn finish_command(
         &mut self,
@@ -271,7 +271,7 @@ impl Server {
     // ---- Transactions ----
 
     /// Runs the queued commands of a transaction. If one of them is a script that gets suspended, the rest of
-    /// the queue is saved and runs after it.
+    /// the queue is saved and runs when the script has finished.
     pub(crate) fn exec_queue(&mut self, client: &mut Client, mut queue: MultiQueue) -> Outcome {
         while let Some((command, args, hash_hint)) = queue.take_next() {
             // Cluster mode hashes keys differently, and may have been enabled since the command was queued.

@@ -19,9 +19,9 @@ pub struct ExecutionUnit {
     pub commands: u64,
     /// True inside a transaction or script, where a command must produce exactly one reply without blocking.
     pub deny_blocking: bool,
-    /// Whether the propagated commands are wrapped in MULTI/EXEC. Set by a command that names its keys, so
-    /// that the deletions of the expired keys and fields that it finds are atomic with it. Deletions by
-    /// keyspace scans and by the server itself are propagated individually.
+    /// Whether the propagated commands are wrapped in MULTI/EXEC. A command that names its keys sets this
+    /// flag. If the command finds expired keys or fields, their deletions are then propagated atomically with
+    /// the command. Deletions by keyspace scans and by the server itself are propagated individually.
     pub atomic: bool,
     /// Whether `redis.set_repl` has disabled propagation of the current command.
     pub(crate) propagation_disabled: bool,

@@ -7,7 +7,8 @@ use crate::persistence::Persistence;
 use crate::propagation::{Atomicity, SinkId, SinkKind};
 use crate::server::Server;
 
-/// Change log capacity retained between units. A long script's changes are processed before they reach it.
+/// Change log capacity retained between units. During a long script, changes are processed before the log
+/// grows to this size.
 const CHANGE_LOG_CAPACITY: usize = 1024;
 
 impl Server {
@@ -66,7 +67,8 @@ impl Server {
         }
     }
 
-    /// Leaves the last change in the log, so that `leave_unit` still sees that the unit changed something.
+    /// Processes all changes except the last. That one stays in the log, so that `leave_unit` still sees that
+    /// the unit changed something.
     #[cold]
     fn drain_all_but_last_change(&mut self) {
         let mut changes = self.keyspace.changes.take();
@@ -100,7 +102,7 @@ impl Server {
     }
 
     /// Sends the invalidations and keyspace events for the unit's changes so far. Called before a PUBLISH or
-    /// a tracked read, which must not overtake them.
+    /// a tracked read, which must not overtake these notifications.
     pub(crate) fn notify_pending_changes(&mut self) {
         let changes = self.keyspace.changes.take();
         changes[self.unit.notified_changes..].iter().for_each(|change| self.notify_change(change));

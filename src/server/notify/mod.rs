@@ -24,7 +24,7 @@ use crate::client_id::ClientIndex;
 use crate::command::spec::Flags;
 use aikv_sys::log;
 
-/// Prefetch distances, in receivers, for client structs and for their output buffers.
+/// How many receivers ahead to prefetch the client struct. The next constant applies to the output buffer.
 const PREFETCH_CLIENTS_AHEAD: usize = 8;
 const PREFETCH_BUFFERS_AHEAD: usize = 4;
 /// Up to this many receivers stay in the CPU cache. Prefetching them would add 5% to the cost of a PUBLISH.

@@ -94,7 +94,8 @@ impl Server {
             match self.tracking.get(id) {
                 None => {}
                 Some(tracker) if tracker.mode == TrackingMode::Broadcast => {}
-                // A NOLOOP client knows its own write, but must be notified of the next one.
+                // A NOLOOP client is not notified of its own write. Keep tracking the key, so that the client
+                // is notified of the next write.
                 Some(tracker) if tracker.noloop && Some(id) == writer => self.tracking.remember(id, key),
                 Some(_) => self.send_invalidation(id, &mut message),
             }

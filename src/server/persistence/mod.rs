@@ -1,6 +1,6 @@
-//! Connects the server to [`Persistence`]. Operations run through `Server::with_persistence`, which lends the
-//! server state and then handles the consequences in one place: releasing held replies, unblocking or
-//! disconnecting clients, and rejecting writes after a disk error.
+//! Connects the server to [`Persistence`]. Operations run through `Server::with_persistence`, which gives
+//! them access to the server state and then handles their effects in one place: releasing held replies,
+//! unblocking or disconnecting clients, and rejecting writes after a disk error.
 
 pub mod load;
 pub mod progress;

@@ -166,7 +166,7 @@ fn run_session(
     let mut conn = open_conn(ctx.client.conn.fd);
     if !server.unit.deny_blocking && ctx.client.reply_mode == ReplyMode::On {
         // Send earlier replies before any debugger output. Inside a transaction, the buffer holds the
-        // unfinished EXEC reply, which must stay.
+        // unfinished EXEC reply, which must not be sent yet.
         send_replies(ctx.client, &mut *conn);
     }
     let limit_ms = match server.config.busy_reply_threshold {

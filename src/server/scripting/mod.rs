@@ -199,8 +199,9 @@ impl Server {
         }
     }
 
-    /// Returns true if the script must yield to the event loop, based on the cached time: it has exceeded the
-    /// threshold or, if already busy, its time slice.
+    /// Returns true if the script must yield to the event loop. A script first yields when it reaches
+    /// `busy-reply-threshold`. After that it is busy and yields at the end of each time slice. Uses the
+    /// cached time.
     fn should_yield(&self) -> bool {
         let now_ns = self.time.now.mono_ns;
         // Another node may have become leader. The server can learn that only between time slices.
@@ -279,8 +280,8 @@ impl Server {
 
     /// Runs a command for the script. Afterward, the output buffer of `client` contains only that reply.
     fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
-        // The AOF and replicas share one stream. If there is a backlog, the replica flag of `redis.set_repl`
-        // decides for both; otherwise the AOF flag does.
+        // The AOF and replicas share one stream. A single `redis.set_repl` flag therefore controls
+        // propagation to both: the replica flag if there is a backlog, and the AOF flag otherwise.
         let has_backlog = self.repl_stream.backlog_size() > 0;
         let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };

@@ -114,8 +114,8 @@ impl Server {
         export.window.push_key(args.into_iter());
     }
 
-    /// Passes newly propagated commands to the export, which forwards those that affect keys it has already
-    /// sent.
+    /// Passes newly propagated commands to the export, which forwards a command if it affects keys that were
+    /// already sent.
     pub(crate) fn track_writes_for_export(&mut self, commands: &[u8]) {
         let Some(export) = &mut self.slot_migrations.export else { return };
         let mut input = QueryBuffer::new();
@@ -183,8 +183,8 @@ impl Server {
         }
     }
 
-    /// Resumes serving the slots if the given proposal has aborted the cutover attempt. If its outcome is
-    /// unknown, it is proposed again.
+    /// Resumes serving the slots if the given proposal has aborted the cutover attempt. If the proposal's
+    /// outcome is unknown, proposes the abort again.
     pub(super) fn on_abort_result(&mut self, proposal_id: ProposalId, is_unknown: bool) {
         let aborted = self.slot_migrations.export.take_if(|export| export.state.is_aborted_by(proposal_id));
         let Some(mut export) = aborted else { return };
@@ -213,7 +213,8 @@ impl Server {
             return;
         };
         if export.state.has_failed() {
-            // The target responds to the chunks that were still in flight with restart requests. Ignore them.
+            // The export has failed, but some chunks may still be in flight. The target requests a restart
+            // when it receives them. Ignore those requests.
             return;
         }
         match status {

@@ -6,7 +6,7 @@ use aikv_cluster::ids::ProposalId;
 use aikv_sys::clock::MonoMs;
 
 /// The cutover starts when at most this many bytes are unacknowledged. The threshold doubles for each second
-/// in which it is not reached.
+/// that the cutover has to wait.
 const CUTOVER_THRESHOLD_BYTES: u64 = 64 * 1024;
 /// Interval between repeated proposals to cancel a migration.
 const CANCEL_RETRY_INTERVAL_MS: u64 = 10_000;
@@ -20,7 +20,8 @@ enum Phase {
     Streaming { earliest_cutover: MonoMs },
     /// Requests for the slots are postponed for the cutover.
     Paused { since: MonoMs, final_chunk_sent: MonoMs },
-    /// The proposal invalidates the cutover attempt. Requests remain postponed.
+    /// Waiting for the result of the proposal that invalidates the cutover attempt. Requests remain
+    /// postponed.
     Aborting { proposal_id: ProposalId },
 }
 
@@ -54,7 +55,8 @@ impl ExportState {
         }
     }
 
-    /// Returns the number of the current cutover attempt. The topology rejects a cutover with any other.
+    /// Returns the number of the current cutover attempt. The topology rejects a cutover that has a different
+    /// attempt number.
     pub fn attempt(&self) -> u64 {
         self.attempt
     }

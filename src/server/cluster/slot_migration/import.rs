@@ -32,7 +32,8 @@ impl SlotImport {
         self.id
     }
 
-    /// Schedules the cutover for when this shard has committed `offset`, unless it is already proposed.
+    /// Schedules the cutover for when this shard has committed `offset`. Does nothing if the cutover is
+    /// already proposed.
     pub fn schedule_cutover(&mut self, offset: ReplOffset, cutover: Cutover) {
         if self.proposed_cutover.is_none() {
             self.pending_cutover = Some((offset, cutover));
@@ -116,7 +117,7 @@ impl Server {
                 cluster.propose(TopologyChange::BeginImport(chunk.migration_id));
             }
         } else if self.slot_migrations.early_chunks.is_empty() {
-            // The first chunk is missing. The source will retransmit both in order.
+            // The first chunk is missing. Drop this chunk; the source will retransmit the chunks in order.
             return;
         }
         self.slot_migrations.early_chunks.push((from.clone(), chunk));
@@ -165,8 +166,8 @@ impl Server {
         }
     }
 
-    /// Handles a proposal result if it is that of the cutover. If the outcome is unknown, the cutover is
-    /// proposed again.
+    /// Handles the result of the cutover proposal and ignores other proposals. If the outcome is unknown, the
+    /// cutover is proposed again.
     pub(super) fn on_cutover_result(&mut self, proposal_id: ProposalId, is_unknown: bool) {
         let (Some(cluster), Some(import)) = (&mut self.cluster, &mut self.slot_migrations.import) else {
             return;

@@ -13,7 +13,7 @@ pub struct KeyCursor {
     /// sent.
     keys: Vec<Box<[u8]>>,
     sent_keys: usize,
-    /// Keys to send again, with their then-current values, after all other keys.
+    /// Keys to send again after all other keys. Each value is read when its key is resent.
     keys_to_resend: BTreeSet<Vec<u8>>,
 }
 
@@ -49,7 +49,7 @@ impl KeyCursor {
     }
 
     /// Handles a write to `keys`. Returns true if the target has current values of all of them, so that the
-    /// write can be forwarded. Otherwise, marks the keys that were already sent to be resent.
+    /// write can be forwarded. Otherwise, any of `keys` that were already sent are marked for resending.
     pub fn track_write(&mut self, keys: &[&[u8]]) -> bool {
         let sent_keys: Vec<&[u8]> = keys.iter().copied().filter(|key| !self.is_unsent(key)).collect();
         if sent_keys.len() == keys.len() && !sent_keys.iter().any(|key| self.keys_to_resend.contains(*key)) {

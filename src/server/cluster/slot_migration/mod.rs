@@ -63,8 +63,8 @@ impl Server {
         }
     }
 
-    /// Restarts the migrations after the keyspace was flushed. Flushes are postponed during a cutover, so
-    /// none can be in progress here.
+    /// Restarts the migrations after the keyspace was flushed. No cutover can be in progress here, because
+    /// flushes are postponed during a cutover.
     pub(crate) fn on_flush_restart_migrations(&mut self) {
         if !std::mem::take(&mut self.slot_migrations.is_trimming) {
             self.reset_slot_migrations();

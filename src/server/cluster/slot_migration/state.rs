@@ -48,7 +48,7 @@ impl SlotExport {
     }
 
     /// Handles a write to `keys` during the export. The command is forwarded if the target has current values
-    /// of all its keys. Otherwise, the keys that were already sent are marked to be resent.
+    /// of all its keys. Otherwise, any of `keys` that were already sent are marked for resending.
     pub fn track_write<'a>(&mut self, keys: &[&[u8]], request: impl ExactSizeIterator<Item = &'a [u8]>) {
         let is_exported = |key: &&[u8]| ranges_contain(&self.ranges, key_slot(key));
         if !self.state.has_failed() && keys.iter().any(is_exported) && self.cursor.track_write(keys) {

@@ -156,7 +156,7 @@ impl ClusterState {
         self.topology = topology;
     }
 
-    /// Shows the last persisted topology to clients that arrive before the Raft groups have started. The
+    /// Installs the last persisted topology for clients that arrive before the Raft groups have started. The
     /// shard ID and the routing cache do not change until [`ClusterState::set_topology`].
     pub fn set_provisional_topology(&mut self, topology: Topology) {
         self.topology = Arc::new(topology);
@@ -204,7 +204,8 @@ impl ClusterState {
         self.shard_id.is_some_and(|id| self.topology.is_importing(slot, id))
     }
 
-    /// Returns true if another shard owns `slot` and has all the keys that this shard may hold in it.
+    /// Returns true if this shard may delete its keys in `slot`, because another shard owns the slot and has
+    /// all of those keys.
     pub fn can_trim_slot(&self, slot: u16) -> bool {
         self.shard_id.is_some_and(|id| self.topology.can_trim_slot(slot, id))
     }
@@ -243,7 +244,7 @@ impl ClusterState {
     }
 
     /// Returns the slots whose keys can now be deleted. The list is empty unless the given proposal is the
-    /// trim barrier, it was applied, and this node is still primary.
+    /// trim barrier and was applied, and this node is still primary.
     pub fn take_slots_to_trim(&mut self, proposal_id: ProposalId, is_applied: bool) -> Vec<u16> {
         if !self.trim.end_barrier(proposal_id) || !is_applied || !self.is_primary() {
             return Vec::new();

@@ -55,7 +55,7 @@ impl PendingProposals {
     }
 
     /// Removes the requests that are complete and returns their clients. A request that waits for a node is
-    /// complete once that node is in the topology. Any other is complete if its proposal ID matches.
+    /// complete once that node is in the topology. Any other request is complete if its proposal ID matches.
     pub(super) fn take_completed(
         &mut self,
         proposal_id: Option<ProposalId>,
@@ -68,8 +68,8 @@ impl PendingProposals {
         self.pending.extract_if(.., is_complete).filter_map(|pending| pending.client).collect()
     }
 
-    /// Returns the proposal IDs of the requests whose deadline has passed. They stop waiting for a node, and
-    /// the caller must complete them.
+    /// Returns the proposal IDs of the requests whose deadline has passed. These requests stop waiting for a
+    /// node, and the caller must complete them.
     pub fn time_out(&mut self, now: MonoMs) -> Vec<ProposalId> {
         let mut timed_out = Vec::new();
         for pending in &mut self.pending {

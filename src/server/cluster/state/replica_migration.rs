@@ -21,7 +21,7 @@ impl ReplicaMigrationState {
         self.last_slot_target.take()
     }
 
-    /// Records that this node is selected. Returns for how many milliseconds it has been.
+    /// Records that this node is selected. Returns the milliseconds since it was first selected.
     pub fn select(&mut self, now: MonoMs) -> u64 {
         now.ms_since(*self.selected_since.get_or_insert(now))
     }

@@ -88,7 +88,7 @@ impl ShardState {
         self.pending_promotion = Some(PendingPromotion { term, proposal_id });
     }
 
-    /// Returns the term of the pending promotion, if it waits for the given proposal.
+    /// Returns the term of the pending promotion if `proposal_id` identifies that promotion's proposal.
     pub(super) fn promotion_term(&self, proposal_id: ProposalId) -> Option<Term> {
         self.pending_promotion
             .filter(|pending| pending.proposal_id == proposal_id)
@@ -156,7 +156,7 @@ impl ShardState {
         *self.leaderless_since.get_or_insert(now)
     }
 
-    /// Returns when the first request arrived that found the shard without a primary.
+    /// Returns the time at which a request first found the shard without a primary.
     pub fn leaderless_since(&self) -> Option<MonoMs> {
         self.leaderless_since
     }

@@ -49,7 +49,7 @@ impl SlotTrim {
         self.barrier_id = Some(proposal_id);
     }
 
-    /// Ends the barrier and returns true, if it is the given proposal.
+    /// If `proposal_id` identifies the barrier in flight, ends the barrier and returns true.
     pub fn end_barrier(&mut self, proposal_id: ProposalId) -> bool {
         self.barrier_id.take_if(|id| *id == proposal_id).is_some()
     }

@@ -10,7 +10,8 @@ use aikv_sys::util::num;
 use std::collections::HashSet;
 use std::mem::discriminant;
 
-/// A set of conditions that a client must all meet. The `bool` of a condition is false if it is negated.
+/// A set of conditions. A client matches if it meets all of them. Each condition is paired with its expected
+/// result, which is false for a negated condition.
 pub(crate) struct ClientFilter<'a> {
     conditions: Vec<(bool, Condition<'a>)>,
     skip_caller: bool,

@@ -1,6 +1,7 @@
-//! The CLUSTER command, plus ASKING, READONLY and READWRITE. Outside cluster mode they return an error, by
-//! which clients detect the mode; as in Redis, that includes CLUSTER HELP. The exceptions are CLUSTER MEET,
-//! INVITE, ADDSLOTS and ADDSLOTSRANGE, which switch an empty standalone server to cluster mode.
+//! The CLUSTER command, plus ASKING, READONLY and READWRITE. Outside cluster mode these commands return an
+//! error, which clients use to detect the mode. As in Redis, even CLUSTER HELP returns that error. The
+//! exceptions are CLUSTER MEET, INVITE, ADDSLOTS and ADDSLOTSRANGE, which switch an empty standalone server
+//! to cluster mode.
 //!
 //! - `info`: subcommands that report the cluster's state.
 //! - `admin`: subcommands that change the topology.

@@ -526,7 +526,8 @@ fn primary_link(s: &Server, f: &mut Fields) {
         "slave_read_repl_offset",
         s.repl_stream.end_offset().0 + if link.is_up() { read as u64 } else { 0 },
     );
-    // Sentinel promotes the replica with the highest offset, so report 1 without the primary's data.
+    // Sentinel promotes the replica with the highest offset, so a replica that does not have the primary's
+    // data reports offset 1.
     let has_data = link.is_up() || (link.resume_from.is_some() && !link.is_syncing());
     f.add("slave_repl_offset", if has_data { s.repl_stream.end_offset().0 } else { 1 });
     if let LinkState::Receiving(incoming) = &link.state {

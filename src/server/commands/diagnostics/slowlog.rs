@@ -179,7 +179,7 @@ fn log_named(name: &[u8]) -> Result<LogSelector, CmdError> {
 /// examine every command.
 const RECENCY_ADDED: &[(&str, &str)] = &[("valkey 9.2.0", "Added the `RECENCY` option.")];
 
-/// Checks that the type is followed by nothing or by RECENCY.
+/// Checks the arguments after the log type. Only an optional RECENCY is allowed.
 fn check_recency_option(args: &Args<'_>, at: usize) -> Result<(), CmdError> {
     let is_valid = args.len() == at || (args.len() == at + 1 && is_keyword(args.get(at), "recency"));
     if is_valid { Ok(()) } else { Err(error::SYNTAX) }

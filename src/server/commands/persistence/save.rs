@@ -86,7 +86,8 @@ fn bgsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
     match child_kind(ctx) {
         Some(ChildKind::Rdb) => return Err(SAVE_RUNNING),
         Some(ChildKind::AofRewrite) if !scheduled && !in_transaction => return Err(OTHER_CHILD),
-        // Wait for the other child. Inside a transaction, a fork would capture a partial result.
+        // Defer the save while another child is running. Also defer it inside a transaction, where a fork
+        // would capture only some of the transaction's writes.
         kind if kind.is_some() || in_transaction => {
             ctx.server.persistence.rdb.scheduled = true;
             ctx.client.reply.simple("Background saving scheduled");

@@ -208,8 +208,8 @@ pub(crate) fn key_count(ctx: &ServerCtx<'_>, not_a_number: CmdError) -> Result<u
     }
 }
 
-/// Feeds the current command to MONITOR clients. This happens up front, so that it precedes the script's own
-/// commands and appears even if the script fails.
+/// Feeds the current command to MONITOR clients. This happens before the script runs, so that the command
+/// precedes the script's own commands and appears even if the script fails.
 pub(crate) fn feed_monitors_early(ctx: &mut ServerCtx<'_>) {
     if ctx.server.clients.has_monitors() {
         ctx.server.show_to_monitors(ctx.client, ctx.command, ctx.args);

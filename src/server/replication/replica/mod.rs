@@ -310,8 +310,8 @@ impl Server {
         }
     }
 
-    /// Deletes the locally written keys that have expired. The primary does not know them and will send no
-    /// `DEL`.
+    /// Deletes the locally written keys that have expired. The primary does not have these keys and will send
+    /// no `DEL`.
     fn expire_local_keys(&mut self) {
         let now_ms = self.time.now.wall_ms;
         if self.replication.local_expires.first().is_none_or(|(at, ..)| *at > now_ms)
