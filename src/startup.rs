@@ -249,9 +249,9 @@ fn enter_data_dir(config: &Config) -> Result<(), StartupError> {
 /// lock file open.
 ///
 /// Engine `aidb` locks the whole data directory. Engine `memory` with `appendonly` takes that lock only if
-/// the lock file exists, so that it stays out of a directory that an `aidb` server is using. Both also check
-/// that no running server has the same AOF open, because that server may have started before the lock file
-/// was created.
+/// the lock file exists, so that it stays out of a directory that an `aidb` server is using. Both engines
+/// also check that no running server has the same AOF open. The lock alone would miss a server that started
+/// before the lock file was created.
 fn lock_persistence(config: &mut Config) -> Result<Option<File>, StartupError> {
     let is_exclusive = config.storage_engine == Engine::Aidb;
     config.appendonly |= is_exclusive;

@@ -79,8 +79,9 @@ impl Histogram {
         0
     }
 
-    /// Returns cumulative counts as (limit in µs, values at or below it) for power-of-two limits, from the
-    /// first nonzero count to the limit that covers all values.
+    /// Returns pairs of a limit in µs and the number of values at or below that limit. The limits are powers
+    /// of two. The list starts at the first limit with a nonzero count and ends at the first that covers all
+    /// values.
     pub fn powers_of_two_us(&self) -> Vec<(u64, u64)> {
         let mut out = Vec::new();
         let (mut seen, mut i, mut limit_us) = (0, 0, 1u64);

@@ -83,7 +83,8 @@ pub struct HotkeysSession {
     started_unix: UnixMs,
     started: MonoMs,
     ended: Option<MonoMs>,
-    /// While the session runs, the process total at its start. Afterwards, the session's usage.
+    /// While the session runs, this is the total CPU time of the process when the session started.
+    /// Afterwards, it is the CPU time used during the session.
     cpu_time: CpuTime,
     totals: SessionTotals,
     by_ns: TopK,

@@ -1,6 +1,6 @@
-//! A top-k sketch using the Space-Saving algorithm. It has a fixed number of counters, and a key without one
-//! takes over the smallest. Any key with more than `1 / capacity` of the total weight is guaranteed to be
-//! present, and weights are never underestimated.
+//! A top-k sketch using the Space-Saving algorithm. The sketch has a fixed number of counters. A key that has
+//! no counter takes over the counter with the smallest weight. Any key with more than `1 / capacity` of the
+//! total weight is guaranteed to be present, and weights are never underestimated.
 
 use aikv_collections::hash::hash_key;
 use std::collections::HashMap;

@@ -72,7 +72,7 @@ struct CiphertextIn {
 }
 
 impl CiphertextIn {
-    /// Moves in the ciphertext that a connection had saved.
+    /// Moves a connection's saved ciphertext into this buffer.
     fn load(&mut self, saved: &mut Vec<u8>) {
         self.filled = 0;
         if !saved.is_empty() {
@@ -452,8 +452,9 @@ impl<S: Read + Write> TlsStream<S> {
         }
     }
 
-    /// Reports `flushed` bytes from an earlier call as written, but no more than the caller `offered` now.
-    /// The caller may be holding back the rest, which is reported when it is offered again.
+    /// Returns the number of bytes to report as written. `flushed` bytes from an earlier call have been sent,
+    /// but the result cannot exceed `offered`, the size of the current write. The caller may be holding back
+    /// the remaining bytes, which are reported when the caller passes them again.
     fn report_written(&mut self, flushed: usize, offered: usize) -> usize {
         let counted = flushed.min(offered);
         self.unreported = flushed - counted;

@@ -110,7 +110,8 @@ pub enum PrefixOverlap {
 #[derive(Default)]
 struct PrefixState {
     clients: BTreeSet<ClientId>,
-    /// Changed keys, each with the client that changed it. `None` means no client or several.
+    /// Changed keys, each with the client that changed it. `None` if the change came from no client or from
+    /// several clients.
     keys: BTreeMap<Box<[u8]>, Option<ClientId>>,
 }
 
@@ -340,8 +341,8 @@ fn check_overlap(current: Option<&BTreeSet<Box<[u8]>>>, given: &[Box<[u8]>]) -> 
     Ok(())
 }
 
-/// Returns a member of `set` that starts with `prefix` or is a prefix of it. The members must not overlap
-/// each other.
+/// Returns a member of `set` that overlaps `prefix`, meaning that one of the two starts with the other. The
+/// members must not overlap each other.
 fn overlapping<'a>(set: &'a BTreeSet<Box<[u8]>>, prefix: &[u8]) -> Option<&'a [u8]> {
     // Only the empty prefix can coexist with others, because it is added by default without a check.
     let before = set.first().filter(|first| first.is_empty());

@@ -199,8 +199,9 @@ pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&intset::EMPTY)
 }
 
-/// Selects the encoding before `adding` members, starting with `first`, are inserted. This avoids filling an
-/// encoding that would be converted right away. Redis: `setTypeCreate` and `setTypeMaybeConvert`.
+/// Selects the encoding before members are inserted. `adding` is their number, and `first` is the first of
+/// them. This avoids filling an encoding that would be converted right away. Redis: `setTypeCreate` and
+/// `setTypeMaybeConvert`.
 pub fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usize) {
     let is_int = matches!(ListpackValue::new(first), ListpackValue::Int(_));
     match view(entry) {

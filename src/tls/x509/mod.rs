@@ -1,7 +1,7 @@
 //! Reads what rustls does not expose of an X.509 certificate: the common name, the raw public key, and the
 //! fields needed to verify version 1 certificates, which rustls cannot parse. `openssl x509 -req` produces
-//! those, and many Redis deployments use them. All input is untrusted, and trust decisions are made in
-//! [`super::verify`].
+//! version 1 certificates, and many Redis deployments use them. All input is untrusted, and trust decisions
+//! are made in [`super::verify`].
 //!
 //! The `x509-cert` crate does the decoding, one field at a time. Its `Certificate` type is not used, because
 //! it does not keep the signed bytes, and because it rejects certificates in real use, such as those with a
@@ -101,8 +101,8 @@ impl<'a> Certificate<'a> {
     }
 
     /// Returns the subject's first common name. Returns `None` if the name is not UTF-8 or contains a NUL
-    /// byte, because C code would read a different name. Of a multi-valued name component, only the first
-    /// attribute is considered.
+    /// byte, because C code would read a different name. If a name component has several attributes, only the
+    /// first is considered.
     pub fn common_name(&self) -> Option<&'a [u8]> {
         let mut components = SliceReader::new(self.subject).ok()?;
         loop {

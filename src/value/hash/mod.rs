@@ -332,8 +332,8 @@ pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Converts to a hash table in advance if `fields` new fields, whose names and values are `strings`, would
-/// not fit in a listpack. Redis: `hashTypeTryConversion`.
+/// Converts to a hash table in advance if the new fields would not fit in a listpack. `fields` is their
+/// number, and `strings` yields their names and values. Redis: `hashTypeTryConversion`.
 pub fn prepare<'a>(
     entry: &mut Entry,
     limits: &HashLimits,

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 #[derive(Default)]
 pub struct FieldTable {
     fields: Dict<HashField>,
-    /// Pairs of expire time (Unix time in ms) and field name hash. Fields that have both in common share one
-    /// pair.
+    /// Pairs of expire time (Unix time in ms) and field name hash. Fields with the same expire time and the
+    /// same hash share one pair.
     expire_index: BTreeSet<(i64, u64)>,
 }
 
@@ -45,7 +45,7 @@ impl FieldTable {
     }
 
     /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL;
-    /// otherwise the inner value replaces it.
+    /// otherwise the inner `Option` is the new expire time, with `Some(None)` removing the TTL.
     pub fn set(&mut self, name: &[u8], value: &[u8], expiry: Option<Option<i64>>) -> bool {
         let hash = hash_bytes(name);
         let Some(mut field) = self.fields.get_mut(hash, name) else {

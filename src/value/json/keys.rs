@@ -1,7 +1,7 @@
 //! Key lists of JSON objects. An application's documents usually have the same structure, so objects with the
 //! same keys in the same order share one list, and each member costs only its value. Lists are interned in a
-//! small direct-mapped cache; eviction from it only prevents further sharing. Long lists are not interned and
-//! are modified in place.
+//! small direct-mapped cache; an evicted list stays valid, but new objects no longer share it. Long lists are
+//! not interned and are modified in place.
 
 use super::text::JsonString;
 use aikv_collections::hash::hash_bytes;

@@ -83,9 +83,9 @@ fn measure(node: &Node, nodes: usize) -> usize {
 /// Defragments a subtree from `cursor`. Returns true when it is finished, or false with `cursor` set to the
 /// resume position.
 ///
-/// The cursor is a mixed-radix number: the child index plus the cursor within that child times the radix,
-/// which is the number of children plus one. It must stay below `cursor_limit`, so very deep subtrees are
-/// processed without pausing.
+/// The cursor is the mixed-radix number `child_index + radix * child_cursor`. `radix` is the number of
+/// children plus one, and `child_cursor` is the cursor within that child. The cursor must stay below
+/// `cursor_limit`, so very deep subtrees are processed without pausing.
 fn defrag_subtree(
     node: &mut Node,
     cursor: &mut u64,

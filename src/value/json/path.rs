@@ -42,7 +42,7 @@ pub(super) enum Selector {
     Wildcard,
     /// The node and all its descendants (`..`).
     Descend,
-    /// The children that match the filter. A scalar is tested itself.
+    /// The children that match the filter. For a scalar, the filter tests the scalar itself.
     Filter(Filter),
 }
 
@@ -172,8 +172,8 @@ impl JsonPath {
         Ok(all)
     }
 
-    /// Returns the location of each matching node and the result of `predicate` for it. Each match is also
-    /// charged by its size, to bound the update that follows.
+    /// Returns the location of each matching node and the result of `predicate` for it. The size of each
+    /// matching node also counts toward a work limit, which bounds the cost of the update that follows.
     ///
     /// # Errors
     /// Fails if the evaluation exceeds its budget or matches too many nodes.

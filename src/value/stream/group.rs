@@ -210,7 +210,7 @@ impl ConsumerGroup {
         Some((*self.pending.first_key_value()?.0, *self.pending.last_key_value()?.0))
     }
 
-    /// Returns the first pending ID within the lower bound `from`.
+    /// Returns the first pending ID in the range that starts at `from`.
     pub fn next_pending(&self, from: Bound<StreamId>) -> Option<StreamId> {
         self.pending.range((from, Bound::Unbounded)).next().map(|(id, _)| *id)
     }
@@ -302,8 +302,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Assigns an ID to `consumer` and returns the new PEL entry. An ID that was not pending counts as
-    /// delivered once before.
+    /// Assigns an ID to `consumer` and returns the new PEL entry. If the ID was not pending, its delivery
+    /// count starts at 1 before `deliveries` is applied.
     pub fn claim(
         &mut self,
         id: StreamId,

@@ -196,8 +196,8 @@ pub fn view_mut(entry: &mut Entry) -> &mut Stream {
     }
 }
 
-/// Whether this process has ever created (0) a stream and (1) stream data that needs the RDB format of Redis
-/// 8.6 or later.
+/// Element 0 is true if this process has ever created a stream. Element 1 is true if it has ever created
+/// stream data that needs the RDB format of Redis 8.6 or later.
 static FEATURES_USED: [AtomicBool; 2] = [AtomicBool::new(false), AtomicBool::new(false)];
 
 /// Returns true if this process has ever stored a stream. If not, an RDB does not need a version with the
@@ -410,8 +410,9 @@ impl Stream {
     }
 
     /// Returns up to `count` IDs that have been pending in `group` for at least `min_ms`, longest idle first.
-    /// The second result is the time in ms until the last ID examined has been idle that long (0 if it
-    /// already has), or `None` if no ID is pending. IDs of deleted entries are ignored.
+    /// The second result is the time in ms until the last ID examined will have been idle for `min_ms`. That
+    /// time is 0 if the ID is already idle long enough, and `None` if no ID is pending. IDs of deleted
+    /// entries are ignored.
     pub fn idle_pending_ids(
         &mut self,
         group: &[u8],

@@ -197,8 +197,8 @@ pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Converts to a tree in advance if `adding` members, the longest of which has `longest` bytes, would not fit
-/// in a listpack.
+/// Converts to a tree in advance if the new members would not fit in a listpack. `adding` is their number,
+/// and `longest` is the length of the longest one in bytes.
 pub fn prepare(entry: &mut Entry, limits: &ZsetLimits, adding: usize, longest: usize) {
     let new = view(entry).is_empty();
     if adding > limits.max_listpack_entries || (new && longest > limits.max_listpack_value) {
