@@ -348,8 +348,8 @@ impl PartialValue {
         let extra = match self.elements {
             ElementLayout::ExpiringFields { base: since } => match input.length()? {
                 0 => MemberExtra::Ttl(hash::FieldTtl::Clear),
-                // Release candidates of Redis 7.4 store the absolute time. Later versions store the offset
-                // from `base` plus one.
+                // Release candidates of Redis 7.4 store the absolute time. Later versions store
+                // `expire time - base + 1`.
                 ttl => {
                     let at = since.map_or(Some(ttl), |base| (ttl - 1).checked_add(base));
                     MemberExtra::Ttl(validate_field_expiry(input, at)?)

@@ -1,5 +1,5 @@
-//! Encodes values as RDB. Each value uses the type of the lowest RDB version that represents it without loss,
-//! unless the caller allows a later version. Packed encodings are written verbatim.
+//! Encodes values as RDB. By default, each value is written with a type from the lowest RDB version that can
+//! represent it without loss. The caller may allow a later version. Packed encodings are written verbatim.
 
 use super::format::{
     VERSION_ACTIVE_CONSUMERS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, container, kind as types,
@@ -132,7 +132,7 @@ fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
             out.length(hash.len() as u64);
             for item in hash.iter() {
                 if let Some(next) = next {
-                    // Store the offset from the earliest expire time plus one. Zero means no TTL.
+                    // Store `expire time - earliest expire time + 1`. Zero means no TTL.
                     out.length(item.expiry.map_or(0, |at| (at - next) as u64 + 1));
                 }
                 out.value(item.field);

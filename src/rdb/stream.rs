@@ -30,9 +30,9 @@ pub(super) fn rdb_type_for(stream: &Stream) -> u8 {
     }
 }
 
-/// Returns the preceding stream type, for readers that are older than the data, or `None` if there is none. A
-/// downgrade loses no entries or pending IDs: nacked entries are assigned to the first consumer and can be
-/// claimed immediately.
+/// Returns the next older stream type, or `None` if there is none. Used to downgrade a stream for readers
+/// that do not support `rdb_type`. A downgrade loses no entries or pending IDs: nacked entries are assigned
+/// to the first consumer and can be claimed immediately.
 pub(super) fn older_type(rdb_type: u8) -> Option<u8> {
     match rdb_type {
         types::STREAM_LISTPACKS_5 => Some(types::STREAM_LISTPACKS_4),

@@ -100,7 +100,8 @@ pub struct Replica {
     pub pending_catch_up: Option<Box<AofCatchUp>>,
     /// Bytes to send before any other output: the `PSYNC` reply, the RDB header or a keepalive.
     pub psync_reply: Vec<u8>,
-    /// The offset at which the resync started. During AOF catch-up, also the last acknowledged offset.
+    /// The offset at which the resync started. During AOF catch-up, this field advances to the last offset
+    /// that the replica acknowledged.
     pub start_offset: ReplOffset,
     /// Monotonic time of the last `REPLCONF ACK`.
     pub last_ack_ms: u64,

@@ -452,8 +452,8 @@ impl Reply {
         }
     }
 
-    /// Inserts the header that `head` writes at `mark`, for an aggregate whose length is known only after its
-    /// elements are written. The counterpart of Redis' `setDeferredArrayLen`.
+    /// Calls `head` to encode a header and inserts that header at `mark`. Used for an aggregate whose length
+    /// is known only after its elements are written. The counterpart of Redis' `setDeferredArrayLen`.
     pub fn insert_header(&mut self, mark: ReplyMark, head: impl FnOnce(&mut Reply)) {
         let mut tmp = Reply::new(self.proto);
         head(&mut tmp);

@@ -21,15 +21,16 @@ const BIG_READ_BYTES: usize = 1 << 20;
 const CRLF_BYTES: usize = 2;
 /// Maximum memory allocated for a big argument before its data arrives.
 const BIG_ARG_PREALLOC_BYTES: usize = 16 << 20;
-/// Growth factor of a big argument's buffer after that. A 512 MiB argument then needs one copy of 16 MiB,
-/// which delays other clients by a few milliseconds. Untouched capacity costs only address space.
+/// Growth factor of a big argument's buffer once it exceeds [`BIG_ARG_PREALLOC_BYTES`]. A 512 MiB argument
+/// then needs one copy of 16 MiB, which delays other clients by a few milliseconds. Untouched capacity costs
+/// only address space.
 const BIG_ARG_GROWTH_FACTOR: usize = 32;
 /// Maximum buffered size of one request, because argument offsets are 32 bits wide.
 const INPUT_BYTES_MAX: usize = u32::MAX as usize - 2 * BIG_ARG_BYTES;
 /// The consumed prefix of the buffer is always discarded once it exceeds this size.
 const CONSUMED_BYTES_MAX: usize = 1 << 30;
-/// Leftover input of up to this size is copied into the shared query buffer. A client with more reads into
-/// its own buffer.
+/// Leftover input of up to this size is copied into the shared query buffer. If a client has more leftover
+/// input, the next read uses the client's own buffer.
 const SHARED_COPY_BYTES_MAX: usize = 16 * 1024;
 /// Minimum free space made available for a read.
 const READ_BYTES_MIN: usize = 16 * 1024;
@@ -222,9 +223,9 @@ impl QueryBuffer {
         }
     }
 
-    /// Takes the shared query buffer for the next read, unless this client has much input left or a buffer at
-    /// least as large. Most requests are read and executed at once, so an idle client holds no more than a
-    /// partial request.
+    /// Takes the shared query buffer for the next read, unless this client has too much leftover input to
+    /// copy or its own buffer is at least as large. Most requests are read and executed at once, so an idle
+    /// client holds no more than a partial request.
     pub fn borrow_shared(&mut self, shared: &mut Vec<u8>) {
         if self.filled <= SHARED_COPY_BYTES_MAX && self.buf.len() < shared.len() {
             shared[..self.filled].copy_from_slice(&self.buf[..self.filled]);
@@ -232,8 +233,8 @@ impl QueryBuffer {
         }
     }
 
-    /// Moves any remaining input to a buffer of its exact size and returns the current buffer to `shared`.
-    /// Only compacts if `shared` is not empty.
+    /// Moves any remaining input to an exactly sized buffer and returns the current buffer to `shared`. If
+    /// `shared` already holds a buffer, this method only calls [`QueryBuffer::compact`].
     pub fn return_shared(&mut self, shared: &mut Vec<u8>) {
         self.compact();
         if !shared.is_empty() || self.buf.is_empty() {
@@ -445,8 +446,8 @@ impl QueryBuffer {
         &self.requests[self.next..]
     }
 
-    /// Returns true if requests remain without a further read: either parsed, or in bytes that did not fit in
-    /// the last batch.
+    /// Returns true if more requests may be available without another read. They are either already parsed,
+    /// or in buffered input that did not fit in the last batch.
     pub fn has_more(&self) -> bool {
         self.has_unparsed_requests || self.next < self.requests.len()
     }
@@ -759,8 +760,7 @@ impl QueryBuffer {
     }
 }
 
-/// The largest number that [`short_header`] accepts, which is the largest length of an argument that is not
-/// big.
+/// The largest number that [`short_header`] accepts. Any longer argument is a big argument.
 const SHORT_MAX: usize = BIG_ARG_BYTES - 1;
 
 /// Parses the header line at `offset` if it has the type byte `kind` and a number of at most [`SHORT_MAX`].

@@ -107,7 +107,8 @@ impl Server {
         cluster.schedule_trim(migrated.collect());
     }
 
-    /// Deletes the remaining keys of migrated slots if the given proposal is the applied trim barrier.
+    /// Deletes the remaining keys of migrated slots if the given proposal is the trim barrier and was
+    /// applied. The trim barrier is a no-op proposal that ensures that the local topology is current.
     pub(super) fn trim_migrated_slots(&mut self, proposal_id: ProposalId, is_applied: bool) {
         let slots = self
             .cluster
@@ -186,8 +187,9 @@ impl Server {
     }
 
     /// Holds the client's replies from output offset `start` if they depend on data and the leader lease has
-    /// expired. Without a lease, another node may already be primary, and the replies could be stale. They
-    /// are released once a later entry commits; a PING is appended if no uncommitted entry exists.
+    /// expired. Without a lease, another node may already be primary, and the replies could be stale. The
+    /// replies are released once a later entry commits. If there is no uncommitted entry, a PING is appended
+    /// to create one.
     pub(crate) fn hold_reply_without_lease(
         &mut self,
         client: &mut Client,

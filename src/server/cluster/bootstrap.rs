@@ -208,12 +208,12 @@ impl Server {
         }
     }
 
-    /// Keeps the previous default cluster port if it derives from either current client port. The default
-    /// would otherwise change with `tls-cluster`, and after a restart of all nodes none of them could find
-    /// the others.
+    /// Reuses the previous cluster port if it is the default for the current plaintext or TLS client port.
+    /// Otherwise, changing `tls-cluster` would change the default port, and the nodes could not find each
+    /// other after they all restart.
     fn restore_cluster_port(&mut self, dir: &Path, recorded: Option<&NodeAddress>) {
-        // Older versions did not persist the port, so fall back to the topology. An announced port there may
-        // differ from the listening port and cannot be used.
+        // Older versions did not persist the port, so fall back to the topology. Skip the fallback if
+        // `cluster-announce-bus-port` is set, because the announced port may differ from the listening port.
         let recorded = recorded.filter(|_| self.config.cluster_announce_bus_port == 0);
         let last_port = node_file::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
         let ClientPorts { plain, tls } = self.client_ports();

@@ -95,8 +95,8 @@ impl Server {
         self.run_apply_tasks();
     }
 
-    /// Replies to the clients that were waiting for the given proposal, or for a node that is now in the
-    /// topology.
+    /// Replies to the clients that were waiting for the given proposal. Also replies to the clients that were
+    /// waiting for a node to join, if that node is now in the topology.
     pub(crate) fn complete_proposals(
         &mut self,
         proposal_id: Option<ProposalId>,

@@ -59,8 +59,9 @@ impl Server {
         Ok(())
     }
 
-    /// Disconnects the clients that use or watch a database other than 0, because cluster mode has only that
-    /// one. They get an error if they select it again. The calling client is switched to database 0 instead.
+    /// Disconnects the clients that use or watch a database other than 0, because cluster mode has only
+    /// database 0. They get an error if they reconnect and select another database. The calling client is
+    /// switched to database 0 instead.
     fn disconnect_other_databases(&mut self, client: &mut Client) {
         let watches_others = |watching: &WatchedKeys| watching.databases().any(|db| db != 0);
         let uses_others =
@@ -141,8 +142,8 @@ impl Server {
                 Err(format!("ERR CLUSTER MEET with {}:{} failed: {error}", to.host, to.port))
             }
             Ok(response) => {
-                // After any other response, the handshake is repeated until the other node has this one in
-                // its topology too.
+                // The handshake ends if this node joins as a single node or the other node already knows it.
+                // Otherwise the handshake is repeated until this node is in the other node's topology.
                 let joins_alone = response.starts_with("come ") && cluster.topology().nodes.len() == 1;
                 if joins_alone || response.starts_with("known ") {
                     cluster.meet.end(proposal_id);
@@ -158,8 +159,8 @@ impl Server {
         self.complete_proposals(None, &Ok(()));
     }
 
-    /// Handles the result of a proposal made for a handshake. Returns true if the handshake is repeated and
-    /// the client stays blocked, which continues until each node is in the other's topology.
+    /// Handles the result of a proposal made for a handshake. Returns true if the handshake will be repeated,
+    /// in which case the client stays blocked. Retries continue until each node is in the other's topology.
     pub(crate) fn maybe_retry_meet(
         &mut self,
         proposal_id: ProposalId,
@@ -285,9 +286,8 @@ impl Server {
 }
 
 impl ClusterState {
-    /// Handles the other server's response in a `CLUSTER MEET` handshake.
-    /// Returns the node that the Raft thread must connect to, with the secret of its cluster, if there is
-    /// one.
+    /// Handles the other server's response in a `CLUSTER MEET` handshake. If the Raft thread must connect to
+    /// a node, returns that node and the secret of its cluster.
     ///
     /// # Errors
     /// Returns an error reply for the client if the response is malformed.
@@ -384,9 +384,10 @@ impl ClusterState {
 
     /// Handles a meet request from another multi-node cluster and returns the response.
     ///
-    /// The requester retries until both steps of the merge are done: the larger cluster copies the smaller
-    /// one's topology, and once that copy is current, the smaller cluster commits to joining. `requester`
-    /// identifies the other cluster, and `come` is the response that directs its nodes to this node.
+    /// The requester retries until both steps of the merge are done. First, the larger cluster copies the
+    /// smaller one's topology. Then, once that copy is current, the smaller cluster commits to joining.
+    /// `requester` identifies the other cluster. `come` is the response that directs the other cluster's
+    /// nodes to this node.
     fn handle_merge_request(
         &mut self,
         theirs: Topology,
