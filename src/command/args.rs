@@ -113,7 +113,8 @@ impl<'a> ArgCursor<'a> {
     }
 }
 
-/// Maximum number of elements for a negative count. Clients cannot read longer arrays.
+/// Maximum number of elements that HRANDFIELD, SRANDMEMBER or ZRANDMEMBER returns for a negative count.
+/// Clients cannot read longer arrays.
 const MAX_REPEATED_PICKS: u64 = u32::MAX as u64;
 
 /// Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER. Rejects `i64::MIN`, which cannot be negated.

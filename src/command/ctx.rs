@@ -1,7 +1,7 @@
 //! [`Ctx`], the execution context of a data command.
 //!
-//! A handler has no access to clients, sockets or the AOF. The handler reports its changes to the keyspace
-//! and sets [`Propagate`] to control what the AOF and replicas receive.
+//! A handler has no access to clients, sockets or the AOF. The handler records its changes by calling the
+//! keyspace, and sets [`Propagate`] to control what the AOF and replicas receive.
 
 use super::error::CmdError;
 use crate::config::Config;
@@ -144,7 +144,8 @@ impl<'a> Ctx<'a> {
         }
     }
 
-    /// Returns true if propagated commands have a consumer. Otherwise a handler can skip building them.
+    /// Returns true if propagated commands have a consumer, such as the AOF or a replica. Otherwise a handler
+    /// can skip building those commands.
     pub fn is_propagating(&self) -> bool {
         self.ks.changes.subscriptions & subscriber::PROPAGATION != 0
     }

@@ -15,8 +15,8 @@ pub struct Spec {
     /// ACL categories in addition to those implied by the flags.
     pub acl: Acl,
     pub keys: &'static [KeySpec],
-    /// Index of the first argument that names a member of the collection at the first key, such as a hash
-    /// field. Used for prefetching. 0 if there is none.
+    /// Index of the first argument that names a collection member, such as a hash field, or 0 if there is
+    /// none. The member belongs to the command's first key. Used for prefetching.
     pub member: usize,
     /// The arguments that are channel names, for ACL checks.
     pub channels: ChannelArgs,

@@ -260,7 +260,8 @@ fn fold(name: &[u8]) -> Option<u128> {
         return None;
     }
     let word = load_le(name);
-    // Set bit 7 of each byte in `A..=Z`, then shift it to the ASCII case bit.
+    // Build a mask that has bit 7 set for each byte in `A..=Z`. Shifting the mask right by 2 moves that bit
+    // to the ASCII lowercase bit.
     const ONES: u128 = u128::MAX / 255;
     let low = word & (ONES * 0x7f);
     let above_at = low + ONES * (0x7f - 0x40);

@@ -172,8 +172,8 @@ fn lex(usage: &str) -> Vec<&str> {
     lexemes
 }
 
-/// Parses alternatives up to the closing bracket `until`, or to the end. The `bool` is true if they end with
-/// `...`.
+/// Parses alternatives up to the closing bracket `until`, or to the end. The returned `bool` is true if the
+/// alternatives end with `...`.
 fn read_alternatives(
     lexemes: &[&str],
     at: &mut usize,

@@ -9,7 +9,7 @@ use super::{Config, OPTIONS, redis_conf, toml_file};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// Read if it exists and no configuration file is given.
+/// The file that is loaded if no configuration file is given. A missing default file is not an error.
 const DEFAULT_FILE: &str = "config.toml";
 
 /// The syntax of a configuration file.

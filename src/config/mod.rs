@@ -42,7 +42,8 @@ pub fn lookup(name: &[u8]) -> Option<&'static OptionSpec> {
     OPTIONS.iter().find(|option| option.names().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
 }
 
-/// The circumstances of a CONFIG SET that decide whether protected and `DENY_LOADING` options may be set.
+/// The client and server state during a CONFIG SET. This state determines whether protected and
+/// `DENY_LOADING` options may be set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConfigCaller {
     /// The client is connected through the Unix socket or loopback.
@@ -143,8 +144,8 @@ impl Config {
     }
 
     /// Sets several options atomically and returns the hooks that the caller must apply, without duplicates.
-    /// If one of those fails, roll back with [`Config::restore`]. [`Config::set_for`] adds the checks on the
-    /// caller.
+    /// If one of those fails, roll back with [`Config::restore`]. [`Config::set_for`] also checks that the
+    /// client may set the options.
     ///
     /// # Errors
     ///

@@ -437,7 +437,7 @@ fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
 }
 
 /// Copies the elements of the source. If they need sorting, copies all of them and returns the LIMIT range.
-/// Otherwise copies only that range and returns `None`.
+/// Otherwise copies only the elements in the LIMIT range and returns `None`.
 fn load_elements(
     ctx: &mut Ctx<'_>,
     plan: &mut Plan<'_>,

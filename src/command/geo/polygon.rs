@@ -56,8 +56,9 @@ impl Polygon {
             (spread(|vertex| vertex.longitude), spread(|vertex| vertex.latitude));
         let middle =
             Point { longitude: unwrap_longitude((west + east) / 2.0, 0.0), latitude: (south + north) / 2.0 };
-        // The farthest point of the bounding box is a corner, the point of a meridian edge nearest to the
-        // equator, or the midpoint of an edge.
+        // Find the point of the bounding box that is farthest from `middle`. The candidates are the corners,
+        // the midpoints of the edges, and the points where the east and west edges come closest to the
+        // equator.
         let widest = 0.0f64.clamp(south, north);
         let far = [south, north, widest, middle.latitude].into_iter().flat_map(|latitude| {
             [west, east, (west + east) / 2.0].map(|longitude| Point { longitude, latitude })

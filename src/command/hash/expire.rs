@@ -661,7 +661,7 @@ fn report_set(
     let mut argv: Vec<&[u8]> = vec![b"HSET", key.bytes];
     argv.extend(ctx.args.iter().skip(set.first));
     let mut commands = vec![OwnedArgs::from_slices(&argv)];
-    // HSET clears the TTLs of its fields, so set them again.
+    // The propagated HSET clears the TTLs of its fields, so further commands must set the TTLs.
     let mut fields_by_expire_time: BTreeMap<i64, Vec<&[u8]>> = BTreeMap::new();
     if let Some(update) = update {
         fields_by_expire_time.insert(update.at, fields.to_vec());

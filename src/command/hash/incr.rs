@@ -92,7 +92,8 @@ fn hincrbyfloat(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.ks.record_field_event(ctx.db, key.bytes, HINCRBYFLOAT, [field]);
     ctx.reply.bulk(&text);
     ctx.propagate_as(&[b"HSET", key.bytes, field, &text]);
-    // HSET clears the TTL of the field but HINCRBYFLOAT keeps it, so set it again.
+    // HINCRBYFLOAT keeps the field's TTL, but the propagated HSET clears it. Propagate a second command that
+    // restores the TTL.
     if let (Some(at), crate::command::Propagate::As(commands)) = (expiry, &mut ctx.propagate) {
         let at = at.to_string();
         let expire_argv: &[&[u8]] = &[b"HPEXPIREAT", key.bytes, at.as_bytes(), b"FIELDS", b"1", field];

@@ -302,8 +302,8 @@ fn hsetnx(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Passes the current value of a field to the closure before a write. An expired field is passed as `None`
-/// and deleted.
+/// Passes the current value of a field to the closure before a write. If the field has expired, the closure
+/// receives `None` and the field is deleted.
 pub(super) fn get_field_for_write<R>(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,
@@ -355,8 +355,8 @@ fn hdel(ctx: &mut Ctx<'_>) -> CmdResult {
 
 // ---- reading ----
 
-/// Calls the closure to reply about the field in argument 2. An expired field is passed as `None` and
-/// deleted.
+/// Looks up the field named by argument 2 and calls the closure, which writes the reply. If the field has
+/// expired, the closure receives `None` and the field is deleted.
 #[inline]
 fn with_field(
     ctx: &mut Ctx<'_>,

@@ -244,8 +244,9 @@ pub(super) fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
 
 // ---- DEL ----
 
-/// Orders locations as RedisJSON does for deletion, which determines the order of the remaining members:
-/// names before numbers, and higher numbers first. Here, a parent sorts before its descendants.
+/// Orders locations for deletion as RedisJSON does: names before numbers, and higher numbers first. The
+/// deletion order matters because it determines the order of the remaining members. In AiKv, a parent sorts
+/// before its descendants.
 fn deletion_order(a: &NodeLocation, b: &NodeLocation) -> Ordering {
     let number = |segment: &PathSegment| match segment {
         PathSegment::Index(index) => Some(*index as usize),

@@ -378,8 +378,8 @@ fn pop(ctx: &mut Ctx<'_>, end: ListEnd) -> CmdResult {
 #[derive(Clone, Copy)]
 pub(super) struct Removal {
     pub(super) count: usize,
-    /// Number of elements that remain. If this is 0, the entry may still hold elements, because deleting the
-    /// key is faster than removing them first.
+    /// Number of elements that remain. If this is 0, the removed elements may still be stored in the entry.
+    /// The key is about to be deleted, which is faster than emptying the list first.
     pub(super) remaining: usize,
 }
 

@@ -51,8 +51,8 @@ pub const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-/// Builds the XCLAIM that replicates the state of a pending entry. An unowned entry can only get here after
-/// it was deleted from the stream, and is replicated as XACK.
+/// Builds the XCLAIM that replicates the state of a pending entry. For a pending entry without a consumer,
+/// builds an XACK instead. Callers pass such an entry only after it was deleted from the stream.
 pub(crate) fn claim_command(
     key: &[u8],
     group: &ConsumerGroup,

@@ -70,7 +70,8 @@ pub(crate) struct IdmpOption<'a> {
 
 impl<'a> IdmpOption<'a> {
     /// Consumes `IDMP producer-id idempotent-id` or `IDMPAUTO producer-id`. Returns `None` if the next
-    /// argument is neither. `old` is the option parsed earlier, if any, and makes a second one an error.
+    /// argument is neither. `old` is the option parsed earlier, if any. A second IDMP or IDMPAUTO option is
+    /// an error.
     pub fn take(
         cursor: &mut ArgCursor<'a>,
         old: Option<IdmpOption<'a>>,
@@ -219,7 +220,8 @@ fn xidmprecord(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let mut entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Stream)?.ok_or(error::NO_SUCH_KEY)?;
     let stream = stream::view_mut(&mut entry);
-    // When applying, the entry may be missing because the XADD that added it also trimmed it.
+    // If the command comes from the AOF or the primary, the entry may be missing: the preceding XADD may have
+    // trimmed its own new entry.
     if !is_applying && stream.get(id).is_none() {
         return Err(NO_ENTRY);
     }

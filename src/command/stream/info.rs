@@ -148,8 +148,8 @@ fn field_int_if(reply: &mut Reply, name: &str, n: Option<i64>) {
 /// clients do not expect.
 type IdmpInfo<'a> = Option<(&'a IdmpState, i64)>;
 
-/// Writes the map header and the fields common to both forms of XINFO STREAM. The caller writes `others` more
-/// fields.
+/// Writes the map header and the fields common to both forms of XINFO STREAM. `others` is the number of
+/// additional fields that the caller writes afterward.
 fn reply_common_fields(reply: &mut Reply, stream: &Stream, others: usize, idmp: IdmpInfo<'_>) {
     reply.map(others + if idmp.is_some() { 13 } else { 7 });
     let meta = stream.meta();

@@ -398,7 +398,8 @@ impl Trim {
         }
     }
 
-    /// Returns the threshold with which an exact trim has the same result, or `None` if this trim was exact.
+    /// Returns the threshold that makes an exact trim produce the same result as this approximate trim.
+    /// Returns `None` if this trim was already exact.
     fn exact_threshold(&self, stream: &Stream) -> Option<Vec<u8>> {
         match (self.precision, self.keep) {
             (TrimPrecision::Exact, _) => None,

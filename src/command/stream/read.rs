@@ -233,8 +233,8 @@ impl Budget {
                 || self.max.bytes.is_some_and(|max| reply.bytes_since(self.start) >= max))
     }
 
-    /// Returns how many entries to read in the next batch from a stream with the limit `count` (0 for none),
-    /// given the number already returned from it.
+    /// Returns how many entries to read from a stream in the next batch. `count` is the limit per stream, or
+    /// 0 for no limit. `returned` is the number of entries already returned from this stream.
     fn next_batch_size(&self, count: usize, returned: usize) -> usize {
         let requested = if count == 0 { usize::MAX } else { count - returned };
         let left = self.max.entries.map_or(usize::MAX, |max| max - self.entries);

@@ -136,8 +136,9 @@ pub(crate) fn removal_commands(key: &[u8], stream: &Stream, removed: &RemovedIds
     commands
 }
 
-/// Deletes entries and writes the per-ID replies. `take` runs first for each ID. It returns `None` to skip
-/// the ID, or else the reply to use if the entry does not exist.
+/// Deletes entries and writes the per-ID replies. `take` is called for each ID before the deletion. If `take`
+/// returns `None`, the ID is skipped and gets the reply [`MISSING`]. `Some` holds the reply to use if the
+/// entry turns out not to exist.
 fn delete_all(
     ctx: &mut Ctx<'_>,
     (refs, ids): (RefPolicy, Vec<StreamId>),
@@ -280,7 +281,8 @@ fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
         group.nack(id, deliveries);
         nacked += 1;
         if propagating {
-            // Send the count explicitly. Rereading a pending entry increments it but is not propagated.
+            // Propagate the delivery count explicitly, because a replica may have a different count.
+            // Rereading a pending entry increments the count, and such reads are not propagated.
             let mut count = itoa::Buffer::new();
             let count = count.format(deliveries.min(i64::MAX as u64)).as_bytes();
             let argv: [&[u8]; 9] =

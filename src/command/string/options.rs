@@ -1,5 +1,5 @@
-//! The condition and expiration options of SET, GETEX, MSETEX and INCREX. Also builds the SET as which these
-//! commands are propagated, in a form that older servers support.
+//! The condition and expiration options of SET, GETEX, MSETEX and INCREX. Also builds the SET command that is
+//! propagated in place of these commands. That SET uses only options that older servers support.
 
 use super::compare::ValueCondition;
 use crate::command::args::{ArgCursor, int, is_keyword};

@@ -112,7 +112,7 @@ struct End {
     direction: Direction,
     /// The keyspace event.
     event: KeyspaceEvent,
-    /// The command as which every pop from this end is propagated.
+    /// Every pop from this end is propagated as this command.
     command: &'static [u8],
 }
 
