@@ -1,5 +1,5 @@
-//! Identifiers and positions in a cluster. Each has its own type, so that swapping two of them does not
-//! compile. They become plain integers only in the codecs and at the boundary to the `raft` crate.
+//! Identifiers and positions in a cluster. Each has its own type, so the compiler rejects code that mixes
+//! them up. They become plain integers only in the codecs and at the boundary to the `raft` crate.
 
 use aikv_sys::util::rng::Rng;
 use std::borrow::Borrow;

@@ -81,7 +81,8 @@ pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -
     check_real_time_order(events)
 }
 
-/// Checks real-time order: no operation observes an older state than one that completed before it started.
+/// Checks real-time order: if operation A completed before operation B started, B must not observe an older
+/// state than A.
 fn check_real_time_order(mut events: Vec<HistoryEvent>) -> Result<(), String> {
     // At equal times, invocations sort before completions, so those operations count as concurrent.
     events.sort_unstable();

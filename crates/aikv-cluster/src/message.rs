@@ -33,13 +33,15 @@ pub enum ClusterMessage {
     /// A liveness signal from `node_id`, which other nodes relay to the metadata leader. `proposal` is the
     /// node's oldest pending proposal as in [`ClusterMessage::Propose`], or empty.
     LeaderProbe { node_id: NodeId, proposal: String },
-    /// Sent to a shard's leader, requests a leadership transfer to the member. Sent to the member itself,
-    /// invites it to take over; if it is ready, it sends the same message back.
+    /// The meaning depends on the receiver. For the shard's leader, this is a request to transfer leadership
+    /// to `member_id`. For `member_id` itself, this is an invitation to take over. A member that is ready
+    /// accepts the invitation by sending the same message back.
     TransferLeadership { shard_id: ShardId, member_id: MemberId },
     /// The sender is about to force a takeover. A receiver with the same plan and a higher node ID postpones
     /// its own takeover.
     TakeoverIntent,
-    /// The host at which the sender reached the receiver, which differs from the one in the topology.
+    /// The host at which the sender reached the receiver. Sent when that host differs from the receiver's
+    /// host in the topology.
     ObservedAddress(String),
     /// A Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
     Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 const DEFAULT_DIR: &str = "cluster";
 /// Lock file that keeps other processes out of the node directory.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// Stored instead of the boot ID until every member has persisted that its unsynced WAL tail may be lost.
+/// Stored instead of the boot ID when unsynced WAL data may have been lost. The marker stays until every
+/// member has persisted its lost-tail flag.
 const LOST_MARKER: &str = "lost";
 /// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
 const COPIED_MARKER: &str = "copied";
@@ -26,8 +27,8 @@ fn dir_for_port(port: u16) -> PathBuf {
     PathBuf::from(format!("{DEFAULT_DIR}-{port}"))
 }
 
-/// Returns true if the port-specific directory has a node file. This is how a server that became a cluster
-/// node at run time, without `cluster-enabled yes`, detects that after a restart.
+/// Returns true if the port-specific directory has a node file. A server can become a cluster node at run
+/// time, without `cluster-enabled yes`. After a restart, this check shows that the server is a cluster node.
 pub fn has_node_file(port: u16) -> bool {
     dir_for_port(port).join("node").exists()
 }
@@ -66,9 +67,9 @@ pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
     }
 }
 
-/// Returns true if the server on `port` may use the default directory: it has no recorded owner, this port
-/// owns it, or no port-specific directory exists. In the last case the only server is assumed to have changed
-/// its port.
+/// Returns true if the server on `port` may use the default directory. That is allowed if the directory has
+/// no recorded owner or belongs to this port. It is also allowed if no port-specific directory exists, on the
+/// assumption that there is only one server and its port has changed.
 fn can_use_default_dir(default_dir: &Path, port: u16) -> io::Result<bool> {
     let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
     if last_port.is_empty() || last_port == port.to_string() {
@@ -158,8 +159,8 @@ impl NodeIdentity {
             old if old == boot_id => DiskIntegrity::Intact,
             _ => DiskIntegrity::PowerLoss,
         };
-        // A restored backup has an old counter. The wall clock keeps the incarnation above those in use
-        // since.
+        // A restored backup has an old incarnation. Using the wall clock as a minimum keeps the new
+        // incarnation above any that were used after the backup was taken.
         let incarnation = (incarnation + 1).max(wall_ms.try_into().unwrap_or(0));
         let mut identity = NodeIdentity {
             node_id: node_id.into(),

@@ -1,5 +1,5 @@
 //! The interface between [`MultiRaft`](super::MultiRaft) and the server: requests from the main thread,
-//! events for it, the work for the Raft thread, and the status that both threads share.
+//! events for the main thread, the work for the Raft thread, and the status that both threads share.
 
 use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
 use crate::message::ClusterMessage;

@@ -34,7 +34,7 @@ pub struct FailureDetector {
     /// exchange messages.
     leader_since_us: u64,
     /// Minimum time as leader before transferring leadership because of a broken link. Grows with each
-    /// attempt, because no node may be able to reach all others.
+    /// attempt, because it is possible that no node can reach all the others.
     transfer_backoff_us: u64,
 }
 
@@ -63,7 +63,7 @@ impl FailureDetector {
         self.last_seen_us.insert(from.clone(), now_us);
     }
 
-    /// Discounts a pause of this thread, so that it does not count as silence of other nodes.
+    /// Excludes a pause of this thread from the time for which other nodes count as silent.
     pub fn skip_pause(&mut self, pause_us: u64) {
         self.last_seen_us.values_mut().for_each(|seen_us| *seen_us += pause_us);
     }
@@ -126,9 +126,11 @@ impl FailureDetector {
 }
 
 impl MultiRaft {
-    /// Sends a probe, with the oldest pending proposal, to all nodes if no metadata leader is reachable. A
-    /// shard leader always probes the metadata leader, so that it is not marked as failed while it still
-    /// serves with a stalled disk.
+    /// Sends a probe to all nodes if no metadata leader is reachable. The probe carries the oldest pending
+    /// proposal.
+    ///
+    /// A shard leader also probes a reachable metadata leader. Otherwise a shard leader with a stalled disk
+    /// would be marked as failed while it is still serving.
     pub(super) fn send_leader_probe(&mut self, ready: &mut MultiRaftReady) {
         let is_early = self.now_us < self.detector.last_probe_us + PROBE_INTERVAL_US;
         let has_leader = self.groups.meta().group.has_leader();

@@ -119,8 +119,8 @@ impl Groups {
         &mut self.data.group
     }
 
-    /// Makes `data` the data member. The previous one becomes a witness if its shard still exists. Otherwise
-    /// it is returned, so that its files can be deleted.
+    /// Makes `data` the data member. The previous data member becomes a witness if its shard still exists.
+    /// Otherwise the previous member is returned, so that its files can be deleted.
     pub(super) fn replace_data(&mut self, data: ShardGroup) -> Option<GroupMember> {
         let mut old = std::mem::replace(&mut self.data, data);
         if !self.meta.topology().shards.contains_key(&old.shard_id) {
@@ -159,7 +159,8 @@ impl Groups {
         self.assigned.contains(&id)
     }
 
-    /// Stops the members without data whose shard no longer exists, and adds them to `dropped`.
+    /// Stops each member that holds no data and belongs to a shard that no longer exists. Adds the stopped
+    /// members to `dropped`.
     pub(super) fn drop_dissolved(&mut self, topology: &Topology, dropped: &mut Vec<GroupMember>) {
         let is_dissolved = |other: &mut ShardGroup| {
             !topology.shards.contains_key(&other.shard_id) && self.assigned.contains(&other.group.id())

@@ -17,7 +17,8 @@ pub(super) enum MergeState {
         switch_at_us: u64,
         leader: Option<MemberId>,
         index: LogIndex,
-        /// The leader stops waiting for other nodes at this time, because one may have a full disk.
+        /// The leader stops waiting for other nodes at this time, because a node with a full disk may never
+        /// catch up.
         deadline_us: u64,
     },
     /// The main thread was notified, and this node accepts the other cluster's metadata group.

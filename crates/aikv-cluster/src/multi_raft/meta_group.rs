@@ -67,8 +67,9 @@ impl MetaGroup {
                 ApplyTask::Apply { payloads, last_index } => {
                     for entry in &payloads {
                         let outcome = apply_entry(Arc::make_mut(&mut self.topology), entry);
-                        // A rejected change must not publish a topology. The main thread reproposes whatever
-                        // it still needs on every new topology, so that would loop forever.
+                        // A rejected change must not publish a topology. On every new topology, the main
+                        // thread proposes the changes that it still needs, so a rejected change would be
+                        // proposed again forever.
                         changed |= outcome.as_ref().is_some_and(|outcome| outcome.result.is_ok());
                         results.extend(outcome);
                     }
@@ -124,8 +125,8 @@ pub fn recover_topology(members: &[RecoveredMember]) -> Option<Topology> {
     replay_topology(current_meta_member(members)?)
 }
 
-/// Returns the current metadata member. A crash during a join or takeover can leave two; the higher group ID
-/// wins, then the larger cluster.
+/// Returns the current metadata member. A crash during a join or takeover can leave two. The member with the
+/// higher group ID is current. If the IDs are equal, the member whose topology has more nodes is current.
 pub(super) fn current_meta_member(members: &[RecoveredMember]) -> Option<&RecoveredMember> {
     let nodes =
         |recovered: &RecoveredMember| replay_topology(recovered).map_or(0, |topology| topology.nodes.len());

@@ -282,8 +282,8 @@ impl MultiRaft {
     /// Returns the metadata member that receives a message, or `None` if the message must be ignored.
     ///
     /// This node may not have that member yet, because it is joining a cluster or a takeover has replaced the
-    /// metadata group. The member is then created, and replaces the old one once its topology lists this
-    /// node.
+    /// metadata group. In that case a new member is created. The new member replaces the old one once the new
+    /// group's topology lists this node.
     fn meta_receiver(&mut self, to: GroupMember) -> Option<&mut RaftGroup> {
         let meta = self.groups.meta();
         if meta.member() == to {
@@ -474,8 +474,8 @@ impl MultiRaft {
         let topology = self.groups.meta().topology();
         let (leader_id, primary) = (self.groups.data().live_leader_id(), topology.primary_of(shard_id));
         let leader = leader_id.and_then(|id| topology.shards.get(&shard_id)?.node_of(id));
-        // If all replicas have `no_failover` set, a witness becomes leader. It transfers leadership on
-        // request, but this node would miss that while campaigning.
+        // If all replicas have `no_failover` set, a witness becomes leader. The witness transfers leadership
+        // on request, but this node would miss the transfer if it were campaigning.
         let leader_is_interim = leader.is_some() && leader != primary;
         let primary = leader.or(primary).filter(|node_id| **node_id != self.node_id);
         let sent_request = primary.is_some();

@@ -1,5 +1,6 @@
-//! This node's pending topology proposals. Each is sent to the metadata leader and retried until this node
-//! applies it, which yields the result. A per-node sequence number makes the retries idempotent.
+//! This node's pending topology proposals. Each proposal is sent to the metadata leader and retried until
+//! this node applies it. Applying the proposal determines its result. A per-node sequence number makes the
+//! retries idempotent.
 
 use super::meta_group::MetaGroup;
 use super::{ClusterEvent, MultiRaftReady};
@@ -69,8 +70,8 @@ impl Proposals {
         self.withheld_until_us = Some(now_us + JOIN_TIMEOUT_US);
     }
 
-    /// Returns true if a proposal is pending whose result is not wanted. Periodic checks then propose
-    /// nothing, because they would repeat their earlier change.
+    /// Returns true if a background proposal is pending, that is, one whose result is not reported. The
+    /// periodic checks propose nothing in the meantime, because they would repeat the pending change.
     pub(super) fn has_background_proposal(&self) -> bool {
         self.in_flight.iter().any(|proposal| proposal.proposal_id.is_none())
     }
@@ -88,8 +89,8 @@ impl Proposals {
             return;
         }
         let leader_id = meta.group.leader_id();
-        // Send one proposal at a time, in order. One that is overtaken by a later one would be taken for a
-        // duplicate.
+        // Send one proposal at a time, in order. If a later proposal reached the log first, the earlier one
+        // would be discarded as a duplicate.
         let Some(proposal) = self.in_flight.iter_mut().min_by_key(|proposal| proposal.seq) else { return };
         if proposal.sent_to == leader_id && now_us < proposal.sent_us + PROPOSAL_RETRY_US {
             return;

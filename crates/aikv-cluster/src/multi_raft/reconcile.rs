@@ -75,8 +75,8 @@ impl MultiRaft {
         let topology_is_current = self.topology_is_current;
         if let Some((shard_id, member_id)) = data_member
             && self.groups.data().id() != member_id
-            // A crash during a shard change leaves both members, and the topology may no longer list the old
-            // one.
+            // A crash during a shard change leaves both the old and the new data member on disk, and the
+            // topology may no longer list the old one.
             && (self.groups.was_assigned(self.groups.data().id())
                 || (topology_is_current && self.groups.has_other(member_id)))
         {

@@ -18,8 +18,9 @@ use std::sync::Arc;
 
 /// Time to wait for a regular election before forcing a takeover.
 const TAKEOVER_GRACE_US: u64 = 3_000_000;
-/// For this long after its promotion, a primary replies OK to a takeover. A takeover on another node may have
-/// restored the metadata quorum and thereby let this node fail over on its own.
+/// For this long after its promotion, a primary replies OK to `CLUSTER FAILOVER TAKEOVER`. The node may have
+/// been promoted just before the command arrived: a takeover on another node can restore the metadata quorum,
+/// which lets this node fail over automatically.
 const RECENT_PROMOTION_US: u64 = 30_000_000;
 
 /// A forced takeover that is waiting for its grace period to end.
@@ -73,8 +74,8 @@ impl MultiRaft {
                     .messages
                     .extend(others.map(|node_id| (node_id.clone(), ClusterMessage::TakeoverIntent)));
             } else if proposal_id.is_some() {
-                // The failover has succeeded. Stay armed in case the metadata leader was lost at the same
-                // time.
+                // The failover has succeeded. Keep the takeover pending in case the metadata leader was lost
+                // at the same time.
                 self.propose(proposal_id, &TopologyChange::Noop);
                 self.pending_takeover = Some(PendingTakeover { proposal_id: None, due_us });
             }

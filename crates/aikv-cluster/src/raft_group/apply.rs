@@ -130,7 +130,7 @@ pub struct ApplyState {
     pending_snapshot: Option<(LogId, Option<Bytes>)>,
     /// Sequence number of the latest [`ApplyTask::SaveSnapshot`].
     snapshot_seq: u64,
-    /// The result of that task is still expected.
+    /// The result of the latest [`ApplyTask::SaveSnapshot`] is still expected.
     snapshot_requested: bool,
     /// No snapshot is requested before this tick, because the last one failed.
     snapshot_retry_tick: u64,

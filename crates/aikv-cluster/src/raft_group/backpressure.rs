@@ -1,8 +1,8 @@
 //! Handling of slow, stalled or full disks and of lagging replicas.
 //!
-//! - A follower whose disk is stalled behaves as if it were down: it neither responds nor campaigns, and it
-//!   queues no new writes for messages that would be obsolete. A primary with a stalled disk invites replicas
-//!   to take over.
+//! - A follower whose disk is stalled behaves as if it were down: it neither responds nor campaigns. The
+//!   follower also queues no new WAL writes, because the messages that wait for those writes would be
+//!   obsolete by the time they could be sent. A primary with a stalled disk invites replicas to take over.
 //! - The primary stalls writes for a replica that is slow but making progress. A witness retains only a
 //!   bounded log, so a replica that lags further could not take over.
 //! - A replica whose data lags by several seconds stops serving reads.
@@ -13,7 +13,7 @@ use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use std::mem::take;
 
-/// Throughput assumed of even a slow disk. Extends the stall timeout for large writes.
+/// Minimum throughput expected of a disk, even a slow one. Extends the stall timeout for large writes.
 const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 
 /// A replica that may become primary and has caught up before. The primary limits how far it runs ahead of
@@ -37,7 +37,7 @@ pub struct StalenessProbe {
     last_index: LogIndex,
     /// The tick at which the sample was taken.
     sample_tick: u64,
-    /// The previous sample was reached within the stall timeout.
+    /// The replica applied the log up to the previously sampled index within the stall timeout.
     was_on_time: bool,
 }
 
@@ -63,8 +63,8 @@ impl RaftGroup {
     }
 
     /// Drains outgoing messages without creating a `Ready`, so that no batches pile up for a stalled disk. A
-    /// leader's messages need no persistence and are sent. A follower's would be obsolete by the time they
-    /// could be sent, and are dropped.
+    /// leader's messages need no persistence and are sent. A follower's messages are dropped, because they
+    /// would be obsolete by the time they could be sent.
     pub(super) fn drain_without_disk(&mut self, now_us: u64, out: &mut GroupReady) {
         let messages = take(&mut self.raft.raft.msgs);
         if self.raft.raft.state == StateRole::Leader {
@@ -147,8 +147,8 @@ impl RaftGroup {
 
     // ---- replica staleness ----
 
-    /// Handles the leader's last index from a heartbeat. Takes a new sample once the previous one has been
-    /// applied.
+    /// Handles the leader's last index from a heartbeat. Takes a new sample once the log has been applied up
+    /// to the previously sampled index.
     pub(super) fn sample_leader_index(&mut self, term: Term, last_index: LogIndex) {
         if term > self.staleness.term {
             // A new leader's log may be shorter than the sampled one.

@@ -50,8 +50,8 @@ enum VoteResult {
 }
 
 impl RaftGroup {
-    /// Tallies a vote response. Rejections reach `raft` immediately, and granted votes once they are safe to
-    /// count.
+    /// Tallies a vote response. A rejection is passed to `raft` immediately. A granted vote is withheld until
+    /// it is safe to count.
     pub(super) fn on_vote_response(&mut self, message: Message, status: SenderStatus) {
         let (term, state) = (self.term(), self.raft.raft.state);
         let (from, response_term) = (MemberId(message.from), Term(message.term));
@@ -112,7 +112,8 @@ impl RaftGroup {
         for voters in [&members.voters, &members.voters_outgoing] {
             let ids = || voters.iter().copied().map(MemberId);
             let quorum = voters.len() / 2 + 1;
-            // This many voters intersect every quorum, so one of them has each committed entry.
+            // Any set of this many voters overlaps every quorum. If none of them is recovering, each
+            // committed entry is on at least one of them.
             let min_intact = (voters.len() + 1).saturating_sub(quorum);
             if ids().filter(|id| has_granted(*id) && !is_recovering(*id)).count() >= min_intact {
                 continue;
@@ -127,7 +128,8 @@ impl RaftGroup {
         let last_id = self.last_log_id();
         if result == VoteResult::Lossy {
             let newer_log_exists = responses.values().any(|status| status.last_id > last_id);
-            // A witness cannot send a snapshot, so some other member's log must reach the start of its own.
+            // A witness cannot send a snapshot. It may therefore win only if another member can catch up from
+            // entries alone: that member's log must reach the start of the witness's log.
             let can_catch_up_member =
                 responses.values().any(|status| status.last_id.index >= self.log().base.index);
             if newer_log_exists || (self.kind == MemberKind::Witness && !can_catch_up_member) {

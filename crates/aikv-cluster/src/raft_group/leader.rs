@@ -154,8 +154,9 @@ impl RaftGroup {
         configs.iter().all(|ids| ids.is_empty() || ids.iter().filter(is_reachable).count() > ids.len() / 2)
     }
 
-    /// Steps down after losing contact with the quorum. The partition may be one-way, with this leader's
-    /// heartbeats still suppressing elections, so it also sends `MsgTimeoutNow` to the best successor.
+    /// Steps down after losing contact with the quorum. Also sends `MsgTimeoutNow` to the best successor,
+    /// because the partition may be one-way. In that case this leader's heartbeats have kept the followers
+    /// from starting an election.
     fn step_down_without_quorum(&mut self, out: &mut GroupReady) {
         if let Some(successor) = self.successors().first() {
             let message = Message {
@@ -190,8 +191,8 @@ impl RaftGroup {
     /// Starts transferring leadership to the voter `to`. A primary first pauses execution, so that all of its
     /// writes are in the log.
     ///
-    /// Does nothing if this member is not the leader, a transfer is in progress, or the election would need a
-    /// vote that this member's stalled disk cannot persist.
+    /// Does nothing if this member is not the leader, a transfer is in progress, or this member's disk is
+    /// stalled and the election would need its vote. A stalled disk cannot persist a vote.
     pub fn transfer_leadership(&mut self, to: MemberId, out: &mut GroupReady) {
         if self.is_disk_stalled() && !self.has_quorum_without_self() {
             return;

@@ -34,8 +34,8 @@ pub struct DesiredMembership {
     pub witnesses: BTreeSet<MemberId>,
     /// Members that hold the data but do not vote.
     pub learners: BTreeSet<MemberId>,
-    /// The topology is about to assign a witness. Until then, no member is removed and a sole voter stays the
-    /// only one.
+    /// The topology is about to assign a witness. Until then, no member is removed, and a group with one
+    /// voter does not grow to two.
     pub witness_pending: bool,
     /// Members that become primary only on `CLUSTER FAILOVER`.
     pub no_failover: BTreeSet<MemberId>,
@@ -327,8 +327,10 @@ impl RaftGroup {
         let _ignored = self.raft.propose_conf_change(Vec::new(), change);
     }
 
-    /// Returns true if a learner has caught up enough to become a voter. A new witness cannot supply entries
-    /// from before it joined, so all data voters must also be up to date and past the start of its log.
+    /// Returns true if a learner has caught up enough to become a voter.
+    ///
+    /// A new witness cannot supply entries from before it joined. Promoting a witness therefore also requires
+    /// that every data voter is up to date and has replicated the log up to the start of the witness's log.
     fn can_promote(&self, id: MemberId) -> bool {
         let committed = self.commit_index();
         let matched = |id: MemberId| self.match_index(id).unwrap_or_default();

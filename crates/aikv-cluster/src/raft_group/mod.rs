@@ -59,8 +59,8 @@ pub struct RaftConfig {
     pub max_message_bytes: u64,
     /// Maximum number of unacknowledged append messages per follower.
     pub max_inflight_messages: usize,
-    /// Entries to keep before a snapshot's index, so that slightly lagging members need no snapshot. Also
-    /// limited to half of `snapshot_threshold_bytes`.
+    /// Number of entries to keep before a snapshot's index, so that slightly lagging members need no
+    /// snapshot. Their total size is limited to half of `snapshot_threshold_bytes`.
     pub retained_entries: u64,
     /// Entry bytes since the last snapshot that trigger a new snapshot.
     pub snapshot_threshold_bytes: u64,
@@ -406,8 +406,9 @@ impl RaftGroup {
 
     /// Draws a new election timeout when the term or role has changed (Raft paper, section 5.2).
     ///
-    /// To avoid split votes, each voter draws from the third of the range that its rank selects. Members that
-    /// cannot serve, such as witnesses, time out after all others.
+    /// To avoid split votes, the timeout range is divided into thirds. A voter's position in member ID order,
+    /// modulo 3, selects the third from which it draws. Members that cannot serve, such as witnesses, time
+    /// out after all others.
     fn randomize_election_timeout(&mut self) {
         let (term, role) = (self.term(), self.raft.raft.state);
         if (self.election_timeout.term, self.election_timeout.role) != (term, role) {
@@ -426,9 +427,9 @@ impl RaftGroup {
         self.election_timeout.ticks + if self.cannot_serve() { spread } else { 0 }
     }
 
-    /// Keeps a follower's election timer from firing if the member has `no_failover` set, cannot campaign
-    /// yet, or could not persist its vote because its disk is stalled. The leader ID is still cleared, so
-    /// that the member can vote for others.
+    /// Keeps a follower's election timer from firing if the member must not campaign: it has `no_failover`
+    /// set, it is a sole voter with unpersisted entries, or its disk is stalled and cannot persist a vote.
+    /// The leader ID is still cleared, so that the member can vote for others.
     fn suppress_campaign(&mut self) {
         let suppress = self.membership.is_no_failover(self.id)
             || self.is_unpersisted_sole_voter()
@@ -488,8 +489,8 @@ impl RaftGroup {
             return;
         }
         if self.conflicts_with_committed(&message) {
-            // Drop the message. `raft` assumes that committed entries match the leader's and would
-            // acknowledge it.
+            // Drop the message. `raft` would acknowledge it, because `raft` assumes that committed entries
+            // match the leader's.
             self.log_conflict = true;
             return;
         }
@@ -667,7 +668,8 @@ impl RaftGroup {
             last_id: self.last_log_id(),
             lost_tail: self.log().lost_tail,
             conf_index: self.membership.durable_conf_index,
-            // A witness has no data. It reports the index up to which it may be unable to supply entries.
+            // A witness has no data. It reports its snapshot index to show which entries it can supply: those
+            // up to that index may be missing from its log.
             snapshot_index: if self.kind == MemberKind::Witness {
                 self.log().snapshot.last_included.index
             } else {
@@ -728,9 +730,9 @@ impl RaftGroup {
     /// Returns the first index to retain when a snapshot covers the log up to `index`.
     ///
     /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
-    /// reachable members still need, in particular those after a snapshot in transfer, which would otherwise
-    /// be obsolete on arrival. That extra log is limited to the size of a snapshot or
-    /// `max_witness_log_bytes`, whichever is larger.
+    /// reachable members still need. In particular, it keeps the entries that follow a snapshot being
+    /// transferred, because that snapshot would otherwise be obsolete on arrival. These extra entries are
+    /// limited to the size of a snapshot or `max_witness_log_bytes`, whichever is larger.
     fn first_retained_index(&self, index: LogIndex) -> LogIndex {
         let baseline = index.saturating_sub(self.config.retained_entries) + 1;
         let baseline =

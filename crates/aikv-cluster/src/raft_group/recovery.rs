@@ -14,7 +14,8 @@ use raft::eraftpb::{Message, MessageType};
 pub struct RecoveryState {
     /// ID of the current recovery request.
     request_id: u64,
-    /// The apparent leader. Needed because a member without a log has no membership to send requests to.
+    /// The member that appears to be the leader. A member without a log does not know the group's membership,
+    /// so it needs this hint to address its recovery requests.
     leader_hint: Option<MemberId>,
     /// `None` until the leader has responded.
     target: Option<RecoveryTarget>,

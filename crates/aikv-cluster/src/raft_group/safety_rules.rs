@@ -33,8 +33,8 @@ pub enum SafetyRule {
     SyncConfChanges,
     /// A removed member keeps running until all remaining voters have durably committed its removal.
     DelayRemoval,
-    /// A member that may have lost its WAL tail has the leader reset its progress, and is recovering until it
-    /// has caught up.
+    /// A member that may have lost its WAL tail asks the leader to reset its replication progress. The member
+    /// counts as recovering until it has caught up.
     RecoverLostTail,
     /// An election can rely on the votes of recovering members only after all voters have responded.
     RecoveringVotes,

@@ -22,8 +22,9 @@ const RETIRED_VERB_SEEDED_FROM: &str = "heir";
 /// [`TopologyChange::Noop`] is encoded as the removal of a witness from a shard that cannot exist.
 const NOOP_TEXT: &str = "dismiss 0 0";
 
-/// Prefixes of the changes for shard 0, which have no effect. Apart from the no-op, an older version proposes
-/// them on a node that was forgotten. They must still advance the topology version, as they do there.
+/// Prefixes of the changes for shard 0, which have no effect. One such change is the no-op. The others come
+/// from forgotten nodes that run an older AiKv release. These changes must still advance the topology
+/// version, because they do so in older releases.
 const NO_SHARD_PREFIXES: [&str; 4] = ["dismiss 0 ", "add 0 ", "remove 0 ", "lead 0 "];
 
 /// Reads space-separated tokens. The token `-` encodes an empty string.

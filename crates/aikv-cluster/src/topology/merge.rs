@@ -45,7 +45,8 @@ impl Topology {
 
     /// Returns true if this topology already includes the current state of `incoming`.
     pub fn includes(&self, incoming: &Topology) -> bool {
-        // Keys in migrated slots may be deleted, so this copy must not list a slot that `incoming` does not.
+        // Keys in migrated slots may be deleted. The local copy of a shard must therefore list a slot as
+        // migrated only if `incoming` does too.
         let is_safe = |(id, incoming_shard): (&ShardId, &Shard)| {
             self.shards
                 .get(id)

@@ -11,9 +11,9 @@ const MAX_META_VOTERS: usize = 5;
 impl Topology {
     /// Returns the member IDs that should vote in the metadata group.
     ///
-    /// The count is odd and at most [`MAX_META_VOTERS`]. Healthy nodes come first, then one node per host
-    /// before a second node of any host, then the oldest nodes. A smaller count is chosen if that keeps any
-    /// single host from holding a majority.
+    /// The count is odd and at most [`MAX_META_VOTERS`]. Healthy nodes are preferred. Among those, every host
+    /// gets one voter before any host gets a second. Remaining ties go to the oldest node. A smaller count is
+    /// chosen if that keeps any single host from holding a majority.
     pub fn meta_voters(&self) -> Vec<MemberId> {
         let mut nodes: Vec<&ClusterNode> = self.nodes.values().collect();
         nodes.sort_by_key(|node| (node.failed, node.joined_version, node.meta_member_id));
@@ -86,8 +86,9 @@ impl Topology {
         move |node| hosts.iter().filter(|host| **host == &node.address.host).count()
     }
 
-    /// Returns the node to add as witness, if the shard needs one and has none, has a failed one, or has one
-    /// for which a node with fewer colocated data members is available.
+    /// Returns the node to add as witness, if the shard needs a witness and has none. Also returns a node if
+    /// the current witness should be replaced: either that witness has failed, or another node shares its
+    /// host with fewer of the shard's data members.
     ///
     /// This runs for every shard four times per second, so it must be cheap for a shard with a well-placed
     /// witness.

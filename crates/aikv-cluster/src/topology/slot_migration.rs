@@ -161,8 +161,8 @@ impl Topology {
         active.find(|migration| migration.id == id).ok_or(TopologyError::UnknownMigration)
     }
 
-    /// Marks the target's keys in the migrating slots as copies. The target has verified that it had no keys
-    /// there, and the source keeps all keys until the cutover.
+    /// Marks the target's keys in the migrating slots as copies, which may be deleted if the migration fails.
+    /// The target has verified that it had no keys there, and the source keeps all keys until the cutover.
     pub(crate) fn begin_import(&mut self, id: MigrationId) -> Result<(), TopologyError> {
         let migration = self.active_migration_mut(id)?.clone();
         migration.iter_slots().for_each(|slot| self.set_migrated(slot, migration.target.shard_id, true));

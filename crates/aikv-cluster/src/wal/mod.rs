@@ -274,8 +274,9 @@ fn read_member(member_dir: &Path, integrity: DiskIntegrity) -> io::Result<(Membe
             log.base = segment.prev;
         }
         let is_complete = replay_segment(&segment.path, &mut log)?;
-        // Only a truncated last segment is news. Every start opens a new segment, after it has persisted the
-        // lost-tail flag for any earlier truncation.
+        // Only a truncation in the last segment sets the lost-tail flag. A previous start has already handled
+        // any truncation in an earlier segment, because every start persists the flag before it opens a new
+        // segment.
         log.lost_tail |=
             !is_complete && !always_syncs && segment.seq == segments.last().map_or(0, |last| last.seq);
     }
