@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 const HEADER_BYTES: usize = size_of::<Header>();
 const ALIGN: usize = 8;
-/// Appending doubles the capacity below this size and adds this much above it, like `SDS_MAX_PREALLOC` in
-/// Redis.
+/// Below this size, a blob grows by doubling. Above it, a blob grows by this many bytes. Corresponds to
+/// `SDS_MAX_PREALLOC` in Redis.
 const MAX_PREALLOC: usize = 1 << 20;
 /// The header stores lengths in 48 bits.
 const MAX_LEN: usize = (1 << 48) - 1;
@@ -142,8 +142,8 @@ impl Blob {
         self.append(bytes);
     }
 
-    /// Passes `max_len` bytes of uninitialized spare capacity to `read` and appends the prefix that `read`
-    /// fills and returns. Returns the number of bytes appended.
+    /// Passes `max_len` bytes of uninitialized spare capacity to `read`, which must fill a prefix and return
+    /// it. That prefix is appended to the blob. Returns the number of bytes appended.
     ///
     /// # Panics
     /// Panics if `read` returns a non-empty slice that is not a prefix of its argument.

@@ -1,8 +1,9 @@
 //! Elements of hash-table-encoded sets and hashes: a set member, or a hash field with its value and optional
 //! expire time. Each is one allocation of exact size behind an 8-byte handle.
 //!
-//! The overhead is one length byte per string (9 bytes from a length of 255), plus a flag byte per field and
-//! 8 bytes for an expire time. Short members whose length is a multiple of 8 need no length byte.
+//! The overhead is one length byte per string (9 bytes for a string of 255 bytes or more), plus a flag byte
+//! per field and 8 bytes for an expire time. Short members whose length is a multiple of 8 need no length
+//! byte.
 
 use crate::dict::{DictElement, DictRef};
 use crate::size_class;
@@ -68,8 +69,9 @@ pub(super) unsafe fn read_prefixed<'a>(at: NonNull<u8>) -> &'a [u8] {
     }
 }
 
-/// Members up to this length that exactly fill their allocation keep the length in the low bits of the
-/// handle, which the alignment leaves free. A length byte would cost them 8 more bytes.
+/// Maximum member length that can be stored in the low bits of the handle, which the alignment leaves free.
+/// Only lengths that are a multiple of 8 are stored there. Such members exactly fill their allocation, so a
+/// length byte would cost them 8 more bytes.
 const MAX_TAGGED_LEN: usize = 7 * ALIGN;
 
 /// Returns the low bits of the handle for a member of `len` bytes: `len / 8`, or 0 if the length is stored in

@@ -85,13 +85,13 @@ const WIDE_FLOAT: usize = 7;
 const TEXT: usize = 8;
 const ARRAY: usize = 9;
 const OBJECT: usize = 10;
-/// From this value on, the tag encodes the length of an inline string.
+/// The tag of an inline string is this value plus the string's length.
 const INLINE_TEXT: usize = 16;
 /// Maximum length of an inline string.
 const MAX_INLINE_TEXT: usize = 7;
 
-/// Divisors of decimals. Both these and the 48-bit integers are exact as doubles, so the quotient is the
-/// double closest to the decimal, which is also the result of parsing its digits.
+/// The powers of ten by which a decimal's 48-bit integer is divided. Both operands are exact as doubles, so
+/// the quotient is the double closest to the decimal. Parsing the decimal's digits gives the same double.
 const POWERS: [f64; 10] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 
 /// Encodes `value` as an integer and a power of ten. Returns `None` if no such pair is exact.
@@ -389,7 +389,8 @@ impl<K, H> Drop for NodeMut<'_, K, H> {
     }
 }
 
-/// The shared keys of an object. Comparing and printing nodes needs the keys, so their type implements both.
+/// The shared keys of an object. Nodes cannot be compared or printed without their keys, so this trait
+/// provides both operations.
 pub trait KeySet: Sized {
     /// Returns true if both nodes represent the same JSON value.
     fn nodes_equal(a: &JsonNode<Arc<Self>>, b: &JsonNode<Arc<Self>>) -> bool;

@@ -9,8 +9,8 @@
 //! - Elements are laid out in hash order. A scan cursor is therefore a position in hash space and stays valid
 //!   when segments grow, split, merge or shrink.
 //! - Cursors reveal where elements are. Each table therefore remixes hashes with its own seed, so that
-//!   information from one table is useless against another. A client that picks elements based on cursors of
-//!   the same table can make a segment clustered, and that segment is then rehashed with a salt.
+//!   information from one table is useless against another. A client can still use a table's own cursors to
+//!   pick elements that cluster in one segment. Such a segment is rehashed with a salt.
 //!
 //! Read `segment` first: it defines the bit layouts and the terms lane, slot word, window and home bucket.
 
@@ -214,8 +214,8 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
-    /// Drops up to `max` elements. Returns true when none are left, and the table can then be reused. Between
-    /// the first call and that point, the table may only be drained further or dropped.
+    /// Drops up to `max` elements. Returns true once the table is empty and can be reused. A partially
+    /// drained table may only be drained further or dropped.
     pub fn drain_some(&mut self, max: usize) -> bool {
         let mut remaining = max;
         while let Some(&word) = self.directory.last() {
@@ -328,7 +328,8 @@ impl<E: DictElement> Dict<E> {
         let word = segment.take(found.bucket, found.lane);
         let header = segment.header();
         self.len -= 1;
-        // Checking the sibling segment costs a cache miss, so try to merge only at every eighth count.
+        // Checking the sibling segment costs a cache miss, so try to merge only when the element count is a
+        // multiple of 8.
         if header.count < header.shrink_below
             || (header.count.is_multiple_of(8) && header.count <= MAX_MERGED_LEN / 2)
         {
@@ -359,8 +360,9 @@ impl<E: DictElement> Dict<E> {
         self.full_depth_segments = segments;
     }
 
-    /// Returns the maximum segment depth. This allows a directory eight times larger than good hashes need,
-    /// and keeps crafted hashes from growing it beyond half a byte per element.
+    /// Returns the maximum segment depth. The limit lets the directory grow eight times larger than
+    /// well-distributed hashes require. Even with crafted hashes, the directory cannot grow beyond half a
+    /// byte per element.
     fn depth_limit(&self) -> u32 {
         self.len.max(1).ilog2().saturating_sub(4).min(MAX_DEPTH)
     }

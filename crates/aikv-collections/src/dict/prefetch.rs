@@ -58,9 +58,9 @@ impl<E: DictElement> Dict<E> {
         prefetch(self.header_line(hash));
     }
 
-    /// Stage 3, once the buckets are cached: prefetches the likely element, and a second cache line if its
-    /// first `span` bytes (at most 64) cross into one. If there is no candidate, prefetches the segment
-    /// header that an insertion would update.
+    /// Stage 3, once the buckets are cached: prefetches the likely element. If the element's first `span`
+    /// bytes (at most 64) cross a cache line boundary, prefetches both lines. If there is no candidate,
+    /// prefetches the segment header that an insertion would update.
     #[inline]
     pub fn prefetch_entry(&self, hash: u64, span: usize) {
         prefetch_lines(self.element_lines(hash, span).0);

@@ -190,8 +190,9 @@ impl<E: DictElement> Dict<E> {
         if self.is_empty() {
             return None;
         }
-        // Rejection sampling over lanes. To make all lanes equally likely, a segment counts only at its first
-        // directory word, and the bucket is drawn from the same range for every segment.
+        // Rejection sampling over lanes. Two rules make all lanes equally likely. A draw is rejected unless
+        // it hits the first of the segment's directory words, and the bucket is drawn from the same range for
+        // every segment.
         let range = if self.directory.len() == 1 { self.segment_at(0)?.length } else { MAX_REGULAR_LENGTH };
         for _ in 0..MAX_RANDOM_TRIES {
             let bits = random();

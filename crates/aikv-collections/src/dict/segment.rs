@@ -5,17 +5,19 @@
 //! the element's hash.
 //!
 //! The top `depth` bits of a hash select the segment. The following bits select the *home* bucket as a
-//! fraction of the segment's length, so buckets are in hash order. The window starts at `depth` rounded down
-//! to a multiple of four. That is enough to reject nearly all other elements in a bucket, and to reposition
-//! an element without reading it after a resize or in three splits out of four.
+//! fraction of the segment's length, so buckets are in hash order. The window starts at the hash bit `depth`,
+//! rounded down to a multiple of four. Comparing windows rejects nearly all other elements in a bucket. The
+//! window also determines an element's new position after a resize and in three out of four splits, so the
+//! element itself need not be read.
 //!
 //! All buckets between an element's home and its actual bucket are full, so a lookup stops at the first
-//! bucket that is not. Removal preserves this by shifting elements back (Knuth's algorithm 6.4R), so there
-//! are no tombstones.
+//! bucket with an empty lane. Removal preserves this invariant by shifting elements back (Knuth's algorithm
+//! 6.4R), so there are no tombstones.
 //!
-//! A *clustered* segment, which in practice only crafted keys produce, is rehashed with its own salt, and its
-//! slot words then hold 16 bits of the salted hash. A *salted* segment is no longer in hash order, so a scan
-//! visits it in one call. Segments above the regular maximum length are always salted.
+//! A segment is *clustered* if its elements are, on average, too far from their home buckets. In practice,
+//! only crafted keys cause clustering. A clustered segment is rehashed with its own salt, and its slot words
+//! then hold 16 bits of the salted hash. A *salted* segment is no longer in hash order, so a scan visits it
+//! in one call. Segments above the regular maximum length are always salted.
 
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
@@ -55,13 +57,13 @@ pub(super) fn window(hash: u64, depth: u32) -> u64 {
     (hash << window_start(depth)) >> 48
 }
 
-/// Returns how many window bits (13 to 16) follow the bits that select the segment.
+/// Returns how many window bits (13 to 16) remain after removing those that select the segment.
 #[inline(always)]
 pub(super) fn fraction_bits(depth: u32) -> u32 {
     16 - (depth & 3)
 }
 
-/// Returns the window bits that follow the bits that select the segment.
+/// Returns the window without its leading bits that select the segment.
 #[inline(always)]
 pub(super) fn fraction(window: u64, depth: u32) -> u64 {
     window & ((1 << fraction_bits(depth)) - 1)

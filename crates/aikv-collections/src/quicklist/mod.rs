@@ -472,7 +472,8 @@ impl Quicklist {
             return match direction {
                 Direction::Backward => before,
                 Direction::Forward if last => None,
-                // The next node has moved to this position, or the next chunk to this chunk's position.
+                // The next node has moved into this position. If the whole chunk was removed, the next chunk
+                // has taken its index.
                 Direction::Forward if !last_of_chunk => Some(pos),
                 Direction::Forward if self.chunks.len() < chunks => {
                     Some(NodePosition { chunk: pos.chunk, node: 0 })

@@ -31,7 +31,8 @@ pub struct QuicklistLimits {
     pub fill: i32,
     /// `list-compress-depth`: uncompressed nodes at each end. 0 disables compression.
     pub compress_depth: u32,
-    /// Elements of at least this length get a plain node. With 0, only elements above the node size limit do.
+    /// Elements of at least this length get a plain node. If the threshold is 0, only elements above the node
+    /// size limit get a plain node.
     pub plain_threshold: usize,
 }
 

@@ -24,7 +24,7 @@ const LEAF_FILL_LIMIT: usize = LEAF_CAPACITY * 7 / 8;
 /// A node with fewer entries is merged with a sibling or takes some of the sibling's entries.
 const LEAF_MIN: usize = LEAF_CAPACITY / 3;
 const INNER_MIN: usize = INNER_CAPACITY / 3;
-/// More than any tree with fewer than 2^32 members needs.
+/// Upper bound on the height of a tree with fewer than 2^32 members.
 const MAX_HEIGHT: usize = 12;
 
 /// A B+ tree with subtree counts. Owns its nodes but not the members.

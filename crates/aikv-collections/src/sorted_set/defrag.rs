@@ -1,8 +1,8 @@
 //! Incremental active defragmentation of a large sorted set: first the tree nodes and members, leaf by leaf,
 //! and then the hash table.
 //!
-//! A member's address is stored in the table, in a leaf, and in every inner node entry of which it is the
-//! first member. A leaf's address is stored in its parent and its neighbors.
+//! A member's address is stored in the table, in a leaf, and in the inner node entry of every subtree that
+//! starts with that member. A leaf's address is stored in its parent and its neighbors.
 
 use super::SortedSet;
 use super::btree::BTree;
@@ -46,8 +46,8 @@ impl SortedSet {
 }
 
 impl BTree {
-    /// Moves the leaf that contains `rank` and the inner nodes whose first leaf it is, and calls `member` to
-    /// move each of its members. Returns the first rank after the leaf, if any.
+    /// Moves the leaf that contains `rank`, and every inner node whose subtree starts with that leaf. Calls
+    /// `member` to move each member of the leaf. Returns the first rank after the leaf, if any.
     fn defrag_leaf(
         &mut self,
         rank: usize,

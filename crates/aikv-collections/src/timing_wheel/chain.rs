@@ -39,7 +39,8 @@ impl Chain {
         chunks.flat_map(|chunk| chunk.items[..chunk.len].iter().copied())
     }
 
-    /// Returns the items of the chunk after the first `skip`, or of the last chunk if the chain is shorter.
+    /// Skips `skip` chunks and returns the items of the next one. If the chain is too short, returns the
+    /// items of its last chunk.
     pub(super) fn chunk_items(&self, skip: usize) -> &[u64] {
         let Some(mut chunk) = self.0.as_deref() else { return &[] };
         for _ in 0..skip {

@@ -6,14 +6,15 @@
 //! - Level 0 has slots of 1 ms, and a slot of each higher level spans 128 slots of the level below. Six
 //!   levels of 256 slots cover 278 years; anything later is kept in one overflow list.
 //! - An item is scheduled in the lowest level in which its deadline is fewer than 256 slots ahead.
-//! - The items of a higher-level slot cascade down while the preceding slot elapses. Two slots span exactly
-//!   the 256 slots of the level below, so the items fit there from the start. The work for a million items in
-//!   one slot is thus spread over that period and finishes long before they are due.
+//! - The items of a higher-level slot cascade down while the preceding slot elapses. Those two slots together
+//!   span exactly the 256 slots of the level below, so the items fit in the lower level as soon as the
+//!   cascade starts. Even for a million items in one slot, the work is spread over the preceding slot's
+//!   duration and finishes long before the items are due.
 //! - All work is counted in items and limited by the caller's budget.
 //!
-//! The owner must schedule an item whenever a key gets a deadline earlier than the one its existing item, if
-//! any, was scheduled for. A hash may be scheduled more than once; [`TimingWheel::compact`] removes the
-//! duplicates.
+//! The owner must schedule an item when a key gets a deadline and has no item yet. It must schedule another
+//! item when the new deadline is earlier than the time for which the existing item was scheduled. A hash may
+//! be scheduled more than once; [`TimingWheel::compact`] removes the duplicates.
 
 mod chain;
 mod defrag;
@@ -94,9 +95,11 @@ struct RescheduleQueue {
     seen: Option<Box<SeenHashes>>,
 }
 
-/// A lossy, direct-mapped set of hashes for which the slots hold an item or whose key no longer existed. A
-/// collision can evict a hash. Its duplicate then survives until the next sweep, which uses a different
-/// mapping.
+/// The hashes that a compaction sweep has already resolved. For each of them, either a slot holds an item or
+/// the key no longer existed.
+///
+/// The set is direct-mapped and lossy: a collision evicts the earlier hash. A duplicate of an evicted hash
+/// survives until the next sweep, which maps hashes to buckets differently.
 struct SeenHashes {
     buckets: Vec<u64>,
     /// Odd multiplier that differs in each sweep.
@@ -175,8 +178,8 @@ impl TimingWheel {
     /// used for eviction and estimates.
     pub fn sample(&self, random: &mut dyn FnMut() -> u64, n: usize, visit: &mut dyn FnMut(u64)) {
         const PER_SLOT: usize = 4;
-        /// Sampling skips up to 2^this chunks of a chain, but rarely that many. The mean cost stays low, and
-        /// deep items are still seen occasionally.
+        /// Sampling skips up to `2^MAX_SKIP_BITS` chunks of a chain, but rarely that many. The mean cost
+        /// stays low, and deep items are still seen occasionally.
         const MAX_SKIP_BITS: u64 = 12;
         let mut remaining = n;
         let mut sample_chain = |chain: &Chain, random: &mut dyn FnMut() -> u64| {
@@ -263,9 +266,9 @@ impl TimingWheel {
         self.track_chunks(change);
     }
 
-    /// Returns the earliest time at which `advance` has work, or `None` if the wheel is empty. This is often
-    /// before the earliest deadline, and never after it unless that deadline had already passed at the last
-    /// call.
+    /// Returns the earliest time at which `advance` has work, or `None` if the wheel is empty. The result is
+    /// often before the earliest deadline. It is after that deadline only if the deadline had already passed
+    /// at the last call to `advance`.
     pub fn next_due_ms(&self) -> Option<i64> {
         let rescheduling = self.rescheduling.chains.front().map_or(i64::MAX, |&(event, _)| event);
         if self.is_empty() { None } else { Some(self.next_event.min(rescheduling)) }
@@ -338,8 +341,8 @@ impl TimingWheel {
         }
     }
 
-    /// Reschedules the items of all pending chains whose time is at or before `until`, to no earlier than
-    /// `earliest`. Returns false if the budget ran out first.
+    /// Reschedules the items of all pending chains whose time is at or before `until`. No item is scheduled
+    /// earlier than `earliest`. Returns false if the budget ran out first.
     fn reschedule_until(
         &mut self,
         until: i64,
@@ -403,8 +406,9 @@ impl TimingWheel {
 
     /// Resolves an item that was removed from its slot and reschedules it if its key still has a deadline.
     fn resolve_item(&mut self, hash: u64, earliest: i64, resolve: &mut dyn FnMut(u64) -> Option<i64>) {
-        // Mark the hash here and not in `schedule`: the owner may schedule a later deadline while an older
-        // item represents the earliest one.
+        // Mark the hash here and not in `schedule`. The owner may schedule a later deadline for a hash whose
+        // older item still represents the earliest deadline. That older item must not be dropped as a
+        // duplicate.
         self.rescheduling.mark_seen(hash);
         if let Some(deadline) = resolve(hash) {
             self.schedule(hash, deadline.max(earliest));
@@ -420,7 +424,7 @@ impl TimingWheel {
     }
 
     /// Moves all chains from their slots to the reschedule queue, ordered by the time at which they must be
-    /// processed, or all with the time `at`.
+    /// processed. If `at` is given, it replaces that time for every chain.
     fn take_all(&mut self, at: Option<i64>) {
         let mut chains = Vec::new();
         for level in 0..LEVELS {
