@@ -348,7 +348,8 @@ fn truncated(number: f64) -> i64 {
 }
 
 unsafe fn write_table(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut ReplyCursor) {
-    // A matching field stays above the table, so both must be popped.
+    // If the table has a special field such as `ok`, that field's value stays on the stack above the table.
+    // Both must then be popped.
     let mut popped = 2;
     if push_field(l, name::ERR) == ffi::LUA_TSTRING {
         cursor.count_string(l);

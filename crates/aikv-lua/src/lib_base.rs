@@ -173,7 +173,8 @@ const MIN_INSERT_INDEX: c_int = -1000;
 unsafe extern "C-unwind" fn insert(l: LuaState) -> c_int {
     check_writable(l);
     if ffi::lua_gettop(l) == 3 {
-        // Truncate the index as Lua does. Lua shifts every position from there up, even empty ones.
+        // Truncate the index as Lua does. Lua shifts every position from the index to the end of the table,
+        // even empty ones.
         let index = ffi::luaL_checkinteger(l, 2) as c_int;
         if index < MIN_INSERT_INDEX {
             argument_error(l, 2, c"position out of bounds");

@@ -427,8 +427,8 @@ pub(super) unsafe extern "C-unwind" fn protected_call_with_handler(l: LuaState) 
     ffi::lua_gettop(l)
 }
 
-/// Calls the script's `xpcall` handler unless the script has been killed. In that case the handler would run
-/// inside the hook, where hooks are disabled and nothing could stop it.
+/// Calls the script's `xpcall` handler unless the script has been killed. The handler of a killed script
+/// would run inside the count hook. Lua disables hooks there, so nothing could stop the handler.
 unsafe extern "C-unwind" fn call_handler_unless_killed(l: LuaState) -> c_int {
     if (*context(l)).killed.is_none() {
         ffi::lua_pushvalue(l, ffi::lua_upvalueindex(1));

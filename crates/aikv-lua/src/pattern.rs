@@ -1,6 +1,6 @@
 //! Lua pattern matching: `string.find`, `match`, `gmatch` and `gsub`, as specified in the Lua 5.1 manual.
-//! Lua's own matcher cannot be interrupted, although some patterns take years on a short string, and it does
-//! not limit its recursion. This implementation does both.
+//! Lua's own matcher cannot be interrupted, although some patterns take years on a short string. It also has
+//! no recursion limit. This implementation is interruptible and limits its recursion depth.
 
 use crate::state::{
     LuaState, argument_error, bytes_at, c, charge, check_bytes, error, push, raise_top, reserve_stack,

@@ -16,7 +16,8 @@ pub(super) type CFunction = ffi::lua_CFunction;
 
 /// Default number of instructions between interrupts.
 pub(super) const HOOK_INSTRUCTIONS: c_int = 10_000;
-/// Each multiple of this size in one allocation, typically a table, adds 1 to [`VmContext::weight`].
+/// A large allocation, typically a table, raises [`VmContext::weight`] to at least the allocation's size
+/// divided by this value.
 const TABLE_WEIGHT_BYTES: usize = 16 * 1024 * 1024;
 /// The shared buffer is freed at the end of a script if its capacity exceeds this.
 const BUFFER_KEPT_BYTES: usize = 64 * 1024;
@@ -67,8 +68,8 @@ pub(super) struct VmContext {
     pub interruptible: bool,
     /// The caller has requested an interrupt right after the current reply is delivered.
     pub interrupt_requested: bool,
-    /// Work charged by library functions and long strings since they last caused an interrupt, in instruction
-    /// equivalents.
+    /// Work charged for library functions and long strings, measured in Lua instructions. Counts from the
+    /// last interrupt that such work caused.
     pub charged_steps: usize,
     /// Estimates how much longer than usual one instruction can take. See [`VmContext::raise_weight`].
     pub weight: usize,

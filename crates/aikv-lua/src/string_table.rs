@@ -2,10 +2,10 @@
 //! the linker uses them and omits that file. Lua 5.1 hashes at most 32 bytes of a long string; strings that
 //! differ only in other bytes all collide, and a reply with many of them took seconds to convert.
 //!
-//! Two hashes are used. The bucket in the string table comes from a secretly seeded hash, which is recomputed
-//! when the table is resized. Lua tables use the hash stored in the string. For short strings that is Lua's
-//! original hash, because it determines the field order of `pairs` and `cjson`. For long strings it covers
-//! all bytes.
+//! Two hashes are used. A secretly seeded hash selects the bucket in the string table, and is recomputed when
+//! that table is resized. A second hash is stored in the string and used by Lua tables. For short strings,
+//! the stored hash is Lua's original hash, because it determines the field order of `pairs` and `cjson`. For
+//! long strings, the stored hash covers all bytes.
 
 use crate::layout::{
     GlobalState, STRING, SWEEPING_STRINGS, TString, USERDATA, Udata, WHITES, bytes_of, global,
@@ -19,7 +19,7 @@ const LONG_BYTES: usize = 32;
 /// Creating a string of at least this length is charged, because the instruction count does not reflect its
 /// cost.
 const BIG_BYTES: usize = 4096;
-/// Each multiple of this size in one string adds 1 to `VmContext::weight`.
+/// A long string raises `VmContext::weight` to at least the string's length divided by this value.
 pub(super) const STRING_WEIGHT_BYTES: usize = 128 * 1024;
 /// Number of bytes that can be copied, hashed and compared in the time of one instruction.
 const BYTES_PER_STEP: usize = 64;
@@ -122,8 +122,8 @@ unsafe fn insert(l: LuaState, text: &[u8], bucket: *mut *mut TString) -> *mut c_
     new.cast()
 }
 
-/// Charges for creating a long string and raises the weight, since later instructions may scan it. Yielding
-/// is not possible here, so this requests an interrupt at the next instruction.
+/// Charges for creating a long string. Also raises `VmContext::weight`, because later instructions may scan
+/// the string. Yielding is not possible here, so this requests an interrupt at the next instruction.
 #[cold]
 unsafe fn charge_long_string(l: LuaState, ctx: *mut VmContext, len: usize) {
     VmContext::raise_weight(ctx, len / STRING_WEIGHT_BYTES);

@@ -1,9 +1,9 @@
 //! The Lua VM: compiles code, runs it on a fiber and exposes the result.
 //!
 //! A run passes through four phases. `prepare_call` or `prepare_load` takes the VM from idle to ready.
-//! `start` makes it running, and it stays so while the caller handles each [`ScriptStep`] and resumes it.
-//! After [`ScriptStep::Done`], the caller reads the result and calls `reset` or `finish_load` to return to
-//! idle.
+//! `start` moves it to the running phase, where it stays while the caller handles each [`ScriptStep`] and
+//! resumes the script. After [`ScriptStep::Done`], the caller reads the result and calls `reset` or
+//! `finish_load` to return to idle.
 
 use crate::convert::{self, ReplyCursor, ReplyWriter, WriteProgress};
 use crate::register::Registration;
