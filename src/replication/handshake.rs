@@ -160,7 +160,9 @@ impl PrimaryLink {
                 match id.zip(start_offset) {
                     Some((id, start_offset)) => {
                         log::info!("Full resync from master: {id}:{start_offset}");
-                        self.expect_rdb(Some((id.to_owned(), ReplOffset(start_offset))))
+                        self.full_resync_point = Some((id.to_owned(), ReplOffset(start_offset)));
+                        self.state = LinkState::Receiving(Box::default());
+                        HandshakeEvent::FullResync
                     }
                     None => {
                         HandshakeEvent::Failed("Master replied with wrong +FULLRESYNC syntax.".to_owned())
@@ -174,21 +176,11 @@ impl PrimaryLink {
             Some("-NOMASTERLINK" | "-LOADING" | "-MASTERDOWN") => HandshakeEvent::Failed(format!(
                 "Master is currently unable to PSYNC but should be in the future: {reply}"
             )),
-            Some("-ERR") if reply.contains("unknown command") => {
-                log::info!("Master does not support PSYNC (reply: {reply})");
-                log::info!("Retrying with SYNC...");
-                self.expect_rdb(None);
-                HandshakeEvent::Send(b"SYNC\r\n".to_vec())
-            }
+            Some("-ERR") if reply.contains("unknown command") => HandshakeEvent::Failed(format!(
+                "Master does not support PSYNC; replication requires Redis 2.8 or later: {reply}"
+            )),
             _ => HandshakeEvent::Failed(format!("Unexpected reply to PSYNC from master: {reply}")),
         }
-    }
-
-    fn expect_rdb(&mut self, full_resync_point: Option<(ReplId, ReplOffset)>) -> HandshakeEvent {
-        self.pre_psync = full_resync_point.is_none();
-        self.full_resync_point = full_resync_point;
-        self.state = LinkState::Receiving(Box::default());
-        HandshakeEvent::FullResync
     }
 }
 
@@ -260,6 +252,7 @@ mod tests {
             (&["+PONG", "+OK", "+OK", "+OK", "+CONTINUE"], "Unexpected reply"),
             (&["+PONG", "+OK", "+OK", "+OK", "$12"], "Unexpected reply"),
             (&["+PONG", "+OK", "+OK", "+OK", "-LOADING wait"], "currently unable"),
+            (&["+PONG", "+OK", "+OK", "+OK", "-ERR unknown command 'PSYNC'"], "does not support PSYNC"),
         ] {
             let mut link = link(None);
             let last = replies.iter().map(|reply| link.handle_reply(reply.as_bytes(), &params)).last();

@@ -38,7 +38,7 @@ pub struct PrimaryLink {
     pub down_since_s: Option<i64>,
     /// The replication ID and offset from which to request a partial resync. `None` forces a full resync.
     pub resume_from: Option<(ReplId, ReplOffset)>,
-    /// The replication ID and offset from `+FULLRESYNC`; `None` if the primary supports only `SYNC`.
+    /// The replication ID and offset from `+FULLRESYNC`, kept until the RDB is loaded.
     pub full_resync_point: Option<(ReplId, ReplOffset)>,
     /// The received bytes of an incomplete transaction, which are forwarded after its `EXEC`.
     pub partial_unit: Vec<u8>,
@@ -48,8 +48,6 @@ pub struct PrimaryLink {
     pub ack_requested: bool,
     /// Monotonic time of the last periodic `REPLCONF ACK` or keepalive.
     pub last_ack_ms: u64,
-    /// True if the primary predates Redis 2.8 and has no replication offsets.
-    pub pre_psync: bool,
     /// Number of consecutive failures to receive, load or apply the primary's data.
     pub failures: u32,
     /// Delay between the end of this connection and the next attempt.
@@ -73,7 +71,6 @@ impl PrimaryLink {
             stalled_on_disk: false,
             ack_requested: false,
             last_ack_ms: 0,
-            pre_psync: false,
             failures: 0,
             backoff_ms: 0,
         }

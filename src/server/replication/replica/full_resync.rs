@@ -347,10 +347,7 @@ impl Server {
             }
         }
         let Some(link) = &mut self.replication.link else { return };
-        let (id, offset) = link
-            .full_resync_point
-            .take()
-            .unwrap_or_else(|| (crate::server::replication::primary::new_repl_id(), ReplOffset::default()));
+        let (id, offset) = link.full_resync_point.take().expect("a full resync starts with +FULLRESYNC");
         (link.state, link.down_since_s, link.failures) = (LinkState::Up, None, 0);
         let client = link.client.and_then(|id| self.clients.index_of(id));
         self.reset_repl_stream(id, offset);

@@ -264,7 +264,6 @@ impl Server {
         (link.last_ack_ms, link.ack_requested) = (self.time.now.mono_ms(), false);
         let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
         let ack = match link.state {
-            LinkState::Up if link.pre_psync => return,
             LinkState::Up => self.encode_replconf_ack(),
             _ => b"\n".to_vec(),
         };
