@@ -4,8 +4,8 @@
 //! --test fuzz_rdb -- --ignored`.
 
 use aikv::config::Config;
-use aikv::keyspace::Keyspace;
 use aikv::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use aikv::keyspace::{Keyspace, LazyFreeHandle};
 use aikv::rdb::read::{ChecksumMode, RejectReason};
 use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump};
 use aikv::value::digest::value_digest;
@@ -15,7 +15,6 @@ use aikv::value::{
 };
 use aikv_collections::hash::seed_hashes;
 use aikv_sys::alloc::used_memory;
-use aikv_sys::background::Background;
 use aikv_sys::util::rng::Rng;
 
 /// Number of rounds in the default run.
@@ -154,7 +153,7 @@ fn assert_round_trips(entry: &Entry, limits: &EncodingLimits) {
 }
 
 fn snapshot(rng: &mut Rng, limits: &EncodingLimits) -> Vec<u8> {
-    let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, NOW_MS), 1, Background::inline());
+    let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, NOW_MS), 1, LazyFreeHandle::inline());
     ks.begin(NOW_MS);
     for i in 0..1 + rng.below(5) {
         assert!(ks.insert_restored(0, random_entry(rng, format!("key:{i}").as_bytes(), limits)).is_ok());

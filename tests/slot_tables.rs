@@ -6,13 +6,12 @@ use aikv::config::Config;
 use aikv::keyspace::defrag::KeyspaceDefrag;
 use aikv::keyspace::evict::{EvictionOrder, EvictionScope};
 use aikv::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
+use aikv::keyspace::{DeleteReason, HashedKey, Keyspace, LazyFreeHandle, TtlUpdate};
 use aikv::rdb::read::{ChecksumMode, RejectReason};
 use aikv::rdb::{self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions};
 use aikv::value::{EncodingLimits, Entry, ValueType};
 use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::enable_slot_hashes;
-use aikv_sys::background::Background;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::rng::{Rng, test_seed};
@@ -24,7 +23,7 @@ type Keys = BTreeMap<Vec<u8>, Option<i64>>;
 
 fn keyspace(by_slot: bool) -> Keyspace {
     enable_slot_hashes();
-    let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, Background::inline());
+    let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, LazyFreeHandle::inline());
     if by_slot {
         ks.use_slot_tables();
     }

@@ -447,10 +447,10 @@ mod tests {
     use crate::client_id::ClientIndex;
     use crate::command::BlockOn;
     use crate::command::table::{Command, data_command};
+    use crate::keyspace::LazyFreeHandle;
     use crate::keyspace::change_log::event;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use crate::resp::OwnedArgs;
-    use aikv_sys::background::Background;
     use aikv_sys::util::rng::Rng;
     use std::cell::Cell;
 
@@ -467,7 +467,7 @@ mod tests {
     }
 
     fn keyspace() -> Keyspace {
-        Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, 0), 1, Background::inline())
+        Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, 0), 1, LazyFreeHandle::inline())
     }
 
     fn client(id: u64) -> Client {

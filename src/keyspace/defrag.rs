@@ -140,10 +140,9 @@ mod tests {
     use super::*;
     use crate::keyspace::expire::tests::run_expire_cycles;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-    use crate::keyspace::{DeleteReason, TtlUpdate};
+    use crate::keyspace::{DeleteReason, LazyFreeHandle, TtlUpdate};
     use crate::value::{self, ValueType, digest, set, zset};
     use aikv_collections::entry::NewPayload;
-    use aikv_sys::background::Background;
     use aikv_sys::defrag::DefragSelection;
     use aikv_sys::util::rng::{Rng, test_seed};
     use std::collections::HashMap;
@@ -191,7 +190,7 @@ mod tests {
             let key = HashedKey::new(name.as_bytes());
             let entry = ks.peek(*db, key).expect("model key must exist");
             let mut other =
-                Keyspace::new(1, AccessClock::new(AccessPolicy::Lru, START_MS), 5, Background::inline());
+                Keyspace::new(1, AccessClock::new(AccessPolicy::Lru, START_MS), 5, LazyFreeHandle::inline());
             fill(&mut other, 0, key, *number, *expiry);
             let expected = other.peek(0, key).expect("key was just created");
             assert_eq!(digest::value_digest(&entry), digest::value_digest(&expected), "{name}");
@@ -204,7 +203,8 @@ mod tests {
     #[test]
     fn defrag_preserves_data_during_concurrent_changes() {
         let mut rng = Rng::from_seed(test_seed());
-        let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, Background::inline());
+        let mut ks =
+            Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, LazyFreeHandle::inline());
         let (mut model, mut now_ms, mut passes) = (Model::new(), START_MS, 0);
         let (mut pass, mut defragger) = (KeyspaceDefrag::default(), Defragger::new(DefragSelection::All));
         ks.begin(now_ms);

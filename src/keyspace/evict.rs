@@ -93,8 +93,8 @@ impl Keyspace {
         self.stats.evicted += 1;
         self.changes.record_removal(db, entry.key(), removal_command(self.lazy_free.eviction));
         self.changes.record(db, entry.key(), event::EVICTED, ChangeKind::Modified);
-        let lazy = self.lazy_free.eviction && self.background.pending_bytes() <= MAX_LAZY_FREE_BACKLOG;
-        freed.measure(|| free_entry(&self.background, entry, lazy));
+        let lazy = self.lazy_free.eviction && self.free_thread.pending_bytes() <= MAX_LAZY_FREE_BACKLOG;
+        freed.measure(|| free_entry(&self.free_thread, entry, lazy));
         Some(freed.bytes)
     }
 

@@ -103,10 +103,9 @@ pub(super) mod tests {
     use crate::keyspace::evict::{EvictionOrder, EvictionScope};
     use crate::keyspace::expire_window::{MIN_VOLATILE_KEYS, WINDOW_MS};
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-    use crate::keyspace::{DeleteReason, HashedKey, TtlUpdate};
+    use crate::keyspace::{DeleteReason, HashedKey, LazyFreeHandle, TtlUpdate};
     use crate::value::ValueType;
     use aikv_collections::entry::NewPayload;
-    use aikv_sys::background::Background;
     use aikv_sys::util::rng::{Rng, test_seed};
     use std::collections::HashMap;
 
@@ -114,7 +113,7 @@ pub(super) mod tests {
 
     pub(crate) fn keyspace(databases: usize) -> Keyspace {
         let access = AccessClock::new(AccessPolicy::Lru, START_MS);
-        let mut ks = Keyspace::new(databases, access, 5, Background::inline());
+        let mut ks = Keyspace::new(databases, access, 5, LazyFreeHandle::inline());
         ks.begin(START_MS);
         ks
     }

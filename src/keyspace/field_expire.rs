@@ -127,7 +127,7 @@ impl Keyspace {
             let is_expired = |e: &Entry| e.expiry().is_some_and(|at| at <= now_ms);
             let entry = database.remove_by_hash(hash, is_expired)?;
             super::record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-            free_entry(&self.background, entry, self.lazy_free.expire);
+            free_entry(&self.free_thread, entry, self.lazy_free.expire);
             return None;
         }
         let name = entry.key().to_vec();
@@ -144,14 +144,13 @@ impl Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::TtlUpdate;
     use crate::keyspace::change_log::subscriber;
     use crate::keyspace::expire::tests::run_expire_cycles;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+    use crate::keyspace::{LazyFreeHandle, TtlUpdate};
     use crate::value::hash::{FieldTtl, HashLimits};
     use crate::value::{ValueType, entry_type};
     use aikv_collections::entry::NewPayload;
-    use aikv_sys::background::Background;
     use aikv_sys::util::rng::{Rng, test_seed};
     use std::collections::{BTreeMap, HashMap};
 
@@ -160,7 +159,8 @@ mod tests {
     const LIMITS: HashLimits = HashLimits { max_listpack_entries: 4, max_listpack_value: 64 };
 
     fn keyspace() -> Keyspace {
-        let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, Background::inline());
+        let mut ks =
+            Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, START_MS), 5, LazyFreeHandle::inline());
         ks.begin(START_MS);
         ks
     }

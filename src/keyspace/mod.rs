@@ -9,6 +9,7 @@ mod expire;
 mod expire_window;
 mod field_expire;
 mod keys;
+mod lazy_free;
 mod load;
 pub mod lru_lfu;
 mod slot_tables;
@@ -19,10 +20,10 @@ use crate::value::{entry_type, free_effort_exceeds, memory_bytes, next_field_exp
 use aikv_collections::dict::{DictMut, DictRef, PREFETCH_BATCH_SIZE};
 use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::hash_key;
-use aikv_sys::background::Background;
 use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, event};
 pub use db::Db;
+pub use lazy_free::LazyFreeHandle;
 use lru_lfu::AccessClock;
 pub use slot_tables::SlotTable;
 
@@ -137,7 +138,7 @@ pub struct Keyspace {
     /// Hash slots whose keys are stored but invisible to clients, because they are being imported or already
     /// belong to another shard. Their keys are neither actively expired nor evicted.
     invisible_slots: Option<Box<[bool]>>,
-    background: Background,
+    free_thread: LazyFreeHandle,
     pool: evict::EvictionPool,
     now_ms: i64,
 }
@@ -151,7 +152,7 @@ const MAX_SYNC_FREE_EFFORT: usize = 1024;
 
 impl Keyspace {
     /// Creates a keyspace with `databases` empty databases.
-    pub fn new(databases: usize, access: AccessClock, seed: u64, background: Background) -> Self {
+    pub fn new(databases: usize, access: AccessClock, seed: u64, free_thread: LazyFreeHandle) -> Self {
         Keyspace {
             dbs: (0..databases).map(|_| Db::default()).collect(),
             changes: ChangeLog::default(),
@@ -163,7 +164,7 @@ impl Keyspace {
             lazy_free: LazyFreeOptions::default(),
             list_plain_threshold: 0,
             invisible_slots: None,
-            background,
+            free_thread,
             pool: evict::EvictionPool::default(),
             now_ms: 0,
         }
@@ -265,7 +266,7 @@ impl Keyspace {
             }
             db::EntryLookup::Expired(entry) => {
                 record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-                free_entry(&self.background, entry, self.lazy_free.expire);
+                free_entry(&self.free_thread, entry, self.lazy_free.expire);
             }
             db::EntryLookup::Missing => {}
         }
@@ -290,7 +291,7 @@ impl Keyspace {
             }
             db::EntryLookup::Expired(entry) => {
                 record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-                free_entry(&self.background, entry, self.lazy_free.expire);
+                free_entry(&self.free_thread, entry, self.lazy_free.expire);
                 None
             }
             db::EntryLookup::Missing => None,
@@ -350,7 +351,7 @@ impl Keyspace {
                     field_expiry.1 = next_field_expiry(&entry);
                     crate::value::string::clear_modified_flag(&mut entry);
                     if is_big {
-                        self.background.drop_measured(Box::new(old), bytes);
+                        self.free_thread.drop_measured(Box::new(old), bytes);
                     }
                 }
                 let old = entry.expiry();
@@ -363,7 +364,7 @@ impl Keyspace {
             }
             db::EntryLookup::Expired(entry) => {
                 record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-                free_entry(&self.background, entry, self.lazy_free.expire);
+                free_entry(&self.free_thread, entry, self.lazy_free.expire);
                 None
             }
             db::EntryLookup::Missing => None,
@@ -426,7 +427,7 @@ impl Keyspace {
             DeleteReason::Expired => self.lazy_free.expire,
             DeleteReason::Unlink => true,
         };
-        free_entry(&self.background, entry, lazy);
+        free_entry(&self.free_thread, entry, lazy);
         true
     }
 
@@ -444,7 +445,7 @@ impl Keyspace {
         let entry = self.dbs[db].remove(key)?;
         if entry.expiry().is_some_and(|at| at <= cutoff_ms) {
             record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
-            free_entry(&self.background, entry, self.lazy_free.expire);
+            free_entry(&self.free_thread, entry, self.lazy_free.expire);
             return None;
         }
         Some(entry)
@@ -517,18 +518,18 @@ impl Keyspace {
 
     /// Drops `garbage` on the background thread. `weight` is its free effort.
     pub fn drop_later(&self, garbage: Box<dyn std::any::Any + Send>, weight: usize) {
-        self.background.drop_later(garbage, weight);
+        self.free_thread.drop_later(garbage, weight);
     }
 
-    /// Returns the handle to the background threads for lazy free and fsync.
-    pub fn background(&self) -> &Background {
-        &self.background
+    /// Returns the handle to the lazy-free thread.
+    pub fn free_thread(&self) -> &LazyFreeHandle {
+        &self.free_thread
     }
 
-    /// Replaces the background handle and returns the old one. A fork child needs this because it has no
+    /// Replaces the lazy-free handle and returns the old one. A fork child needs this because it has no
     /// threads.
-    pub fn replace_background(&mut self, background: Background) -> Background {
-        std::mem::replace(&mut self.background, background)
+    pub fn replace_free_thread(&mut self, free_thread: LazyFreeHandle) -> LazyFreeHandle {
+        std::mem::replace(&mut self.free_thread, free_thread)
     }
 
     /// Leaks all databases just before the process exits. The kernel reclaims the memory faster than freeing
@@ -578,10 +579,10 @@ fn set_clock(entry: &mut Entry, old: u32, new: u32) {
 
 /// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit, or
 /// if freeing it here would block clients.
-fn free_entry(background: &Background, entry: Entry, lazy: bool) {
+fn free_entry(free_thread: &LazyFreeHandle, entry: Entry, lazy: bool) {
     if free_effort_exceeds(&entry, if lazy { LAZY_FREE_THRESHOLD } else { MAX_SYNC_FREE_EFFORT }) {
         let bytes = memory_bytes(&entry);
-        background.drop_measured(Box::new(entry), bytes);
+        free_thread.drop_measured(Box::new(entry), bytes);
     }
 }
 

@@ -133,15 +133,15 @@ fn remeasure(largest: &[BigKey], keyspace: &Keyspace) -> Vec<BigKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keyspace::LazyFreeHandle;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use aikv_collections::blob::Blob;
     use aikv_collections::entry::NewPayload;
-    use aikv_sys::background::Background;
 
     #[test]
     fn key_with_long_name_is_not_tracked() {
         let access = AccessClock::new(AccessPolicy::Lru, 0);
-        let mut keyspace = Keyspace::new(1, access, 1, Background::inline());
+        let mut keyspace = Keyspace::new(1, access, 1, LazyFreeHandle::inline());
         for name in [&b"short"[..], &[b'k'; 1 << 20]] {
             let value = NewPayload::Blob(Blob::from_slice(&[b'v'; 5000]));
             keyspace.set(

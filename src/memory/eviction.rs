@@ -77,7 +77,7 @@ impl EvictionState {
         let max = (config.maxmemory as usize).saturating_add(self.uncounted_bytes);
         match alloc::used_memory().saturating_sub(max) {
             0 => 0,
-            over => over.saturating_sub(keyspace.background().pending_bytes()),
+            over => over.saturating_sub(keyspace.free_thread().pending_bytes()),
         }
     }
 
@@ -137,7 +137,7 @@ impl EvictionState {
             }
             let Some(bytes) = keyspace.evict_one(scope, order, samples) else {
                 // Pending lazy frees may still bring memory below the limit.
-                let pending = keyspace.background().pending_objects() > 0;
+                let pending = keyspace.free_thread().pending_objects() > 0;
                 return if pending { EvictionResult::WithinLimit } else { EvictionResult::NothingLeft };
             };
             freed += bytes;

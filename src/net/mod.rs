@@ -112,7 +112,7 @@ impl Reactor {
         let mut listeners = Listeners::default();
         listeners.bind(&server.config, poll.registry())?;
         poll.registry().register(&mut SourceFd(&signals.fd()), SIGNALS, Interest::READABLE)?;
-        let wake_fd = server.keyspace.background().wake_fd();
+        let wake_fd = server.background.wake_fd();
         poll.registry().register(&mut SourceFd(&wake_fd), BACKGROUND, Interest::READABLE)?;
         let resolver = Resolver::new(poll.registry(), WAKER)?;
         let mut reactor = Reactor {

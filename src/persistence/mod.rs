@@ -20,6 +20,7 @@ use crate::keyspace::Keyspace;
 use crate::propagation::{ReplOffset, ReplStream};
 use crate::scripting::functions::Functions;
 use crate::stats::Stats;
+use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, Now};
 pub use aof::failure::AofFailure;
 pub use aof::open::{StartupAof, aof_dir_in};
@@ -35,6 +36,7 @@ pub const LOCK_FILE: &str = "aikv.lock";
 /// The server state that persistence operations borrow for one call.
 pub struct PersistCtx<'a> {
     pub keyspace: &'a mut Keyspace,
+    pub background: &'a Background,
     /// Function libraries, which are persisted along with the keys.
     pub functions: &'a mut Functions,
     pub repl_stream: &'a mut ReplStream,
@@ -123,14 +125,14 @@ impl Persistence {
 
     /// Handles the file jobs that the fsync thread has finished.
     pub fn handle_completions(&mut self, ctx: &mut PersistCtx<'_>) {
-        for completion in ctx.keyspace.background().take_completions() {
+        for completion in ctx.background.take_completions() {
             self.on_aof_job_done(ctx, completion);
         }
     }
 
     /// Blocks until the background threads are idle, then handles their results.
     fn wait_for_threads(&mut self, ctx: &mut PersistCtx<'_>) {
-        ctx.keyspace.background().wait_idle();
+        ctx.background.wait_idle();
         self.handle_completions(ctx);
         self.events.push(PersistEvent::BackgroundJobsDone);
     }

@@ -3,13 +3,12 @@
 use super::format::{VERSION_DEFAULT, VERSION_FIELD_EXPIRY};
 use super::read::{ChecksumMode, RejectReason};
 use super::*;
-use crate::keyspace::Keyspace;
 use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use crate::keyspace::{Keyspace, LazyFreeHandle};
 use crate::value::digest::value_digest;
 use crate::value::stream::{self, Stream};
 use crate::value::{EncodingLimits, Entry, Object, ValueType, hash, json, list, set, string, zset};
 use aikv_collections::entry::NewPayload;
-use aikv_sys::background::Background;
 use aikv_sys::util::rng::Rng;
 use std::io::Cursor;
 use std::ops::ControlFlow;
@@ -115,7 +114,7 @@ const START_MS: i64 = 1_767_225_600_000;
 
 pub(super) fn keyspace() -> Keyspace {
     aikv_collections::hash::seed_hashes(7);
-    let mut ks = Keyspace::new(4, AccessClock::new(AccessPolicy::Lru, START_MS), 1, Background::inline());
+    let mut ks = Keyspace::new(4, AccessClock::new(AccessPolicy::Lru, START_MS), 1, LazyFreeHandle::inline());
     ks.begin(START_MS);
     ks
 }

@@ -11,8 +11,8 @@ use super::scripting::state::ScriptState;
 use crate::acl::{Acl, CommandCatalog};
 use crate::client::{AdmissionFlags, BlockedClients, Clients};
 use crate::config::Config;
-use crate::keyspace::Keyspace;
 use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
+use crate::keyspace::{Keyspace, LazyFreeHandle};
 use crate::memory::MemoryState;
 use crate::persistence::Persistence;
 use crate::propagation::{ReplIds, ReplOffset, ReplStream};
@@ -22,6 +22,7 @@ use crate::stats::Stats;
 use crate::tracking::Tracking;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{CachedClock, Clock};
+use std::sync::Arc;
 
 impl Server {
     /// Creates a server with empty databases. `seed` makes its random choices reproducible.
@@ -31,13 +32,16 @@ impl Server {
     pub fn new(config: Config, clock: Clock, seed: u64, background: Background) -> Result<Server, String> {
         let (table, handlers) = registry::build_table(&config.renamed_commands)?;
         let access = AccessClock::new(AccessPolicy::from_config(&config), clock.wall_ms());
-        let keyspace = Keyspace::new(config.databases as usize, access, seed, background);
+        let background = Arc::new(background);
+        let keyspace =
+            Keyspace::new(config.databases as usize, access, seed, LazyFreeHandle::new(&background));
         let acl = Acl::new(CommandCatalog::new(table.commands().iter().map(|c| c.spec).collect()));
         let stats = Stats::new(table.commands().len());
         let scripting = ScriptState::new(config.lua_memory_limit as usize, seed);
         let mut server = Server {
             config,
             keyspace,
+            background,
             clients: Clients::default(),
             table,
             handlers,

@@ -40,6 +40,7 @@ use crate::resp::Args;
 use crate::server::cluster::state::ClusterState;
 use crate::stats::Stats;
 use crate::tracking::Tracking;
+use aikv_sys::background::Background;
 use aikv_sys::clock::CachedClock;
 use cluster::slot_migration::state::SlotMigrationState;
 pub use commands::registry::command_table;
@@ -48,6 +49,7 @@ use environment::Environment;
 use lifecycle::Lifecycle;
 use persistence::state::LoadJob;
 use scripting::state::ScriptState;
+use std::sync::Arc;
 
 /// The handler of a command that needs the whole server instead of only the keyspace.
 pub type ServerFn = fn(&mut ServerCtx<'_>) -> CmdResult;
@@ -79,6 +81,9 @@ pub struct ServerCtx<'a> {
 pub struct Server {
     pub config: Config,
     pub keyspace: Keyspace,
+    /// The lazy-free and fsync threads, shared only with `keyspace`. Dropping them waits for their queued
+    /// jobs, so this field must precede `persistence`, which holds the files and locks that the jobs rely on.
+    pub background: Arc<Background>,
     pub clients: Clients,
     /// The command table.
     pub table: CommandTable,

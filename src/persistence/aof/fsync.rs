@@ -65,8 +65,8 @@ impl Persistence {
             shared.outcome = Some(outcome);
             result
         };
-        ctx.keyspace.background().submit_io(Box::new(work), token);
-        if ctx.keyspace.background().pending_syncs() == 0 {
+        ctx.background.submit_io(Box::new(work), token);
+        if ctx.background.pending_syncs() == 0 {
             self.handle_completions(ctx);
         }
     }
@@ -93,7 +93,7 @@ impl Persistence {
         let end_offset = ctx.repl_stream.written_offset(sink);
         self.aof.queue.take_writers();
         let (token, file) = self.aof.register_job(end_offset, ctx.clock.mono_ns(), None);
-        ctx.keyspace.background().submit_io(Box::new(move || file.fsync()), token);
+        ctx.background.submit_io(Box::new(move || file.fsync()), token);
     }
 
     /// Handles a job completed by the fsync thread.
@@ -149,7 +149,7 @@ impl Persistence {
         let Some(sink) = self.aof.sink else { return };
         let synced = ctx.repl_stream.fsynced_offset(sink);
         let (token, file) = self.aof.register_job(synced, ctx.clock.mono_ns(), None);
-        ctx.keyspace.background().submit_io(Box::new(move || file.check_path()), token);
+        ctx.background.submit_io(Box::new(move || file.check_path()), token);
     }
 
     pub(super) fn wait_for_aof_jobs(&mut self, ctx: &mut PersistCtx<'_>) {

@@ -278,7 +278,7 @@ impl Persistence {
             && self.aof.failure.is_none()
             && !self.aof.fsync.is_idle()
         {
-            ctx.keyspace.background().wait_synced();
+            ctx.background.wait_synced();
             self.handle_completions(ctx);
             self.flush_aof(ctx);
             self.events.push(PersistEvent::BackgroundJobsDone);

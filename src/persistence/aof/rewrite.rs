@@ -326,8 +326,8 @@ impl Persistence {
         work: Box<dyn FnOnce() -> io::Result<()> + Send>,
         token: u64,
     ) {
-        ctx.keyspace.background().submit_io(work, token);
-        if ctx.keyspace.background().pending_syncs() == 0 {
+        ctx.background.submit_io(work, token);
+        if ctx.background.pending_syncs() == 0 {
             self.handle_completions(ctx);
         }
     }

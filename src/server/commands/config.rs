@@ -167,7 +167,7 @@ fn config_resetstat(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.clients.limit_stats = Default::default();
     ctx.server.memory.reset_stats(ctx.server.time.now.mono_ns);
     ctx.server.keyspace.stats = Default::default();
-    ctx.server.keyspace.background().reset_freed_objects();
+    ctx.server.background.reset_freed_objects();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

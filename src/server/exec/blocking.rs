@@ -221,7 +221,7 @@ impl Server {
             drop(garbage);
             return client.reply.ok();
         }
-        let background = self.keyspace.background();
+        let background = &self.background;
         background.drop_later(garbage.value, garbage.free_effort);
         if background.pending_objects() == 0 {
             return client.reply.ok();
@@ -232,7 +232,7 @@ impl Server {
 
     /// Replies to the clients whose background free has finished.
     pub(crate) fn unblock_lazy_free_clients(&mut self) {
-        for token in self.keyspace.background().take_freed_tokens() {
+        for token in self.background.take_freed_tokens() {
             self.unblock_with_reply(
                 ClientId::new(token),
                 |reason| matches!(reason, BlockReason::LazyFree),

@@ -35,6 +35,7 @@ impl Server {
             (self.repl_stream_status(), self.unit.deny_blocking || self.scripting.is_suspended());
         let mut ctx = PersistCtx {
             keyspace: &mut self.keyspace,
+            background: &self.background,
             functions: &mut self.scripting.scripts.functions,
             repl_stream: &mut self.repl_stream,
             stats: &mut self.stats,

@@ -14,6 +14,7 @@ use crate::client::{Client, CloseMode, DebugMode, ReplyMode};
 use crate::client_id::ClientIndex;
 use crate::command::Outcome;
 use crate::command::error::{CmdError, CmdResult};
+use crate::keyspace::LazyFreeHandle;
 use crate::persistence::child;
 use crate::scripting::ScriptStep;
 use crate::scripting::debugger::{Debugger, DebuggerAction, DebuggerConn};
@@ -24,6 +25,7 @@ use aikv_sys::fork::{self, Pid};
 use aikv_sys::log;
 use aikv_sys::{logging as logger, process};
 use std::mem;
+use std::sync::Arc;
 
 /// Maximum number of concurrent forked sessions. Their connections no longer count toward `maxclients`.
 const FORKED_SESSIONS_MAX: usize = 64;
@@ -145,7 +147,8 @@ impl Server {
         child::set_oom_score(&self.config, self.env.process.oom_base);
         // Leak these instead of dropping them: their threads exist only in the parent, and their descriptors
         // are already closed.
-        mem::forget(self.keyspace.replace_background(Background::inline()));
+        mem::forget(mem::replace(&mut self.background, Arc::new(Background::inline())));
+        mem::forget(self.keyspace.replace_free_thread(LazyFreeHandle::new(&self.background)));
         mem::forget(mem::take(&mut self.persistence));
         self.repl_stream.detach_sinks();
         self.clients.clear_monitors();

@@ -104,7 +104,7 @@ impl TestEnv {
     /// Waits for the background threads and lets the server handle their results.
     pub(super) fn drain_background(&mut self) {
         for _ in 0..5 {
-            self.server.keyspace.background().wait_idle();
+            self.server.background.wait_idle();
             self.server.on_background_jobs_done();
             self.server.begin_iteration();
             self.server.before_sleep();

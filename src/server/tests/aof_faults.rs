@@ -244,7 +244,7 @@ fn deleted_aof_dir_rejects_writes_until_rewrite() {
         if policy == "always" {
             env.send(client, &["SET b 2"]);
             for _ in 0..5 {
-                env.server.keyspace.background().wait_idle();
+                env.server.background.wait_idle();
                 env.server.on_background_jobs_done();
             }
             let disconnected = env.server.clients.get(client).is_none_or(|client| client.close.is_some());

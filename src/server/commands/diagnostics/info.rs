@@ -235,8 +235,8 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("mem_allocator", alloc::name());
     f.add("mem_overhead_db_hashtable_rehashing", 0);
     f.add("active_defrag_running", s.memory.defrag.cpu_percent);
-    f.add("lazyfree_pending_objects", s.keyspace.background().pending_objects());
-    f.add("lazyfreed_objects", s.keyspace.background().freed_objects());
+    f.add("lazyfree_pending_objects", s.background.pending_objects());
+    f.add("lazyfreed_objects", s.background.freed_objects());
 }
 
 /// Returns the size of the replication backlog.

@@ -255,7 +255,7 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     let (old, object_count) = ctx.server.scripting.scripts.functions.flush();
     if is_async {
-        ctx.server.keyspace.background().drop_later(old, object_count)
+        ctx.server.background.drop_later(old, object_count)
     } else {
         drop(old)
     }

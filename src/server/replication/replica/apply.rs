@@ -119,7 +119,7 @@ impl Server {
         let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
         // Replicated commands never block, so only the lazy-free outcome needs handling.
         if let Outcome::FreeThenReply(garbage) = self.call(client, command, args, resolved.hash_hint) {
-            self.keyspace.background().drop_later(garbage.value, garbage.free_effort);
+            self.background.drop_later(garbage.value, garbage.free_effort);
         }
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);

@@ -7,7 +7,7 @@ use super::input::{LinkStep, take_line};
 use crate::client::Client;
 use crate::config::DisklessLoadMode;
 use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use crate::keyspace::{Db, ExpirePolicy, Keyspace};
+use crate::keyspace::{Db, ExpirePolicy, Keyspace, LazyFreeHandle};
 use crate::persistence::Persistence;
 use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
 use crate::propagation::{ReplId, ReplIds, ReplOffset};
@@ -18,7 +18,6 @@ use crate::scripting::functions::RestorePolicy as LibraryPolicy;
 use crate::server::Server;
 use crate::server::lifecycle::LoadSource;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
-use aikv_sys::background::Background;
 use aikv_sys::file::{self, rename_durably};
 use aikv_sys::log;
 use aikv_sys::process;
@@ -117,8 +116,9 @@ impl Server {
     fn new_temp_keyspace(&self) -> Box<Keyspace> {
         let access = AccessClock::new(AccessPolicy::from_config(&self.config), self.time.now.wall_ms);
         // This keyspace only receives inserts, so it needs no lazy-free thread.
-        let (seed, background) = (process::os_random_u64(), Background::inline());
-        let mut temp_keyspace = Keyspace::new(self.keyspace.databases(), access, seed, background);
+        let free_thread = LazyFreeHandle::inline();
+        let seed = process::os_random_u64();
+        let mut temp_keyspace = Keyspace::new(self.keyspace.databases(), access, seed, free_thread);
         temp_keyspace.expire_policy = ExpirePolicy::Ignore;
         temp_keyspace.begin(self.time.now.wall_ms);
         Box::new(temp_keyspace)
