@@ -181,7 +181,8 @@ impl Manifest {
             }
             AofFileKind::History => {
                 // The history file may still exist, so a new file must not reuse its name.
-                (self.base_seq, self.incr_seq) = (self.base_seq.max(entry.seq), self.incr_seq.max(entry.seq));
+                self.base_seq = self.base_seq.max(entry.seq);
+                self.incr_seq = self.incr_seq.max(entry.seq);
                 self.history.push(entry);
             }
         }

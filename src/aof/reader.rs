@@ -167,8 +167,10 @@ impl<R: Read> AofReader<R> {
     /// the preceding bytes are unknown.
     pub fn starting_at(source: R, buffered: Vec<u8>, offset: u64, length: u64) -> Self {
         let mut reader = AofReader::new(source, length, AofChecksumMode::Skip);
-        (reader.buffer, reader.buffer_offset, reader.item_offset, reader.crc) =
-            (buffered, offset, offset, None);
+        reader.buffer = buffered;
+        reader.buffer_offset = offset;
+        reader.item_offset = offset;
+        reader.crc = None;
         reader.verified.0 = offset;
         reader
     }

@@ -89,7 +89,8 @@ impl Backup {
 
     fn fail(&mut self, now_s: i64, error: String) {
         log::error!("BACKUP failed: {error}");
-        (self.phase, self.ended_s) = (BackupState::Failed(error), now_s);
+        self.phase = BackupState::Failed(error);
+        self.ended_s = now_s;
     }
 
     /// Hard-links an AOF file into the backup directory.
@@ -237,7 +238,8 @@ impl Persistence {
         };
         match &result {
             Ok(()) => {
-                (self.backup.phase, self.backup.ended_s) = (BackupState::Sealed, ctx.now.wall_ms / 1000)
+                self.backup.phase = BackupState::Sealed;
+                self.backup.ended_s = ctx.now.wall_ms / 1000;
             }
             Err(error) => self.fail_backup(ctx, error.clone()),
         }

@@ -244,7 +244,7 @@ impl Persistence {
             ChildKind::Rdb => self.on_bgsave_exit(ctx, &child, end),
             ChildKind::RdbToReplicas => self.on_transfer_exit(&child, end),
             ChildKind::RaftSnapshot => {
-                self.events.push(PersistEvent::RaftSnapshotSaved(end == ChildExit::Exited(0)))
+                self.events.push(PersistEvent::RaftSnapshotSaved { success: end == ChildExit::Exited(0) })
             }
             ChildKind::AofRewrite => self.on_rewrite_child_exit(ctx, &child, end),
         }
@@ -276,8 +276,8 @@ impl Persistence {
         }
         file::remove_if_exists(&child.temp_file);
         match kind {
-            ChildKind::Rdb => self.events.push(PersistEvent::RdbSaved(false)),
-            ChildKind::RaftSnapshot => self.events.push(PersistEvent::RaftSnapshotSaved(false)),
+            ChildKind::Rdb => self.events.push(PersistEvent::RdbSaved { success: false }),
+            ChildKind::RaftSnapshot => self.events.push(PersistEvent::RaftSnapshotSaved { success: false }),
             ChildKind::AofRewrite => self.aof.rewrite.on_child_killed(self.aof.state() != AofState::Off),
             ChildKind::RdbToReplicas => {}
         }

@@ -75,10 +75,10 @@ pub enum PersistEvent {
     /// The main thread waited for the background threads, so unrelated jobs such as lazy frees may have
     /// finished too.
     BackgroundJobsDone,
-    /// A `BGSAVE` child exited. The flag is true on success.
-    RdbSaved(bool),
-    /// The child that writes the shard's Raft snapshot exited. The flag is true on success.
-    RaftSnapshotSaved(bool),
+    /// A `BGSAVE` child exited.
+    RdbSaved { success: bool },
+    /// The child that writes the shard's Raft snapshot exited.
+    RaftSnapshotSaved { success: bool },
 }
 
 /// The state of the AOF, RDB saving, `BACKUP` and the fork child.
@@ -116,10 +116,12 @@ impl Persistence {
 
     /// Returns the `MISCONF` error for rejected writes, or `None` if there is no persistence error.
     pub fn write_rejection(&self, config: &Config) -> Option<String> {
-        match self.is_stopped_by_bgsave_error(config) {
-            true => Some(self::rdb::save::MISCONF.to_owned()),
-            false if self.is_aof_missing(config) => Some(aof::failure::AOF_START_FAILED.to_owned()),
-            false => self.aof_error(),
+        if self.is_stopped_by_bgsave_error(config) {
+            Some(self::rdb::save::MISCONF.to_owned())
+        } else if self.is_aof_missing(config) {
+            Some(aof::failure::AOF_START_FAILED.to_owned())
+        } else {
+            self.aof_error()
         }
     }
 

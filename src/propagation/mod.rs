@@ -210,7 +210,8 @@ impl ReplStream {
     pub fn forward(&mut self, bytes: &[u8], db: usize) -> ReplOffset {
         assert!(self.pending.is_empty(), "a replica must not propagate commands of its own");
         self.buffer.append(bytes);
-        (self.selected_db, self.forwarding) = (db, true);
+        self.selected_db = db;
+        self.forwarding = true;
         self.buffer.end()
     }
 
@@ -265,7 +266,9 @@ impl ReplStream {
         self.buffer.restart_at(offset);
         self.unsynced_keys = UnsyncedKeys::default();
         for sink in &mut self.sinks {
-            (sink.read_offset, sink.written, sink.fsynced) = (offset, offset, offset);
+            sink.read_offset = offset;
+            sink.written = offset;
+            sink.fsynced = offset;
         }
         self.policies.abandon_before(offset);
     }

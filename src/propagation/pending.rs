@@ -70,7 +70,8 @@ impl PendingCommands {
             push_select(&mut self.buffer, db);
         }
         push_request(&mut self.buffer, args.iter());
-        (self.count, self.last_db) = (self.count + 1, db);
+        self.count += 1;
+        self.last_db = db;
     }
 
     /// Queues the deletions that the keyspace made on its own through expiry or eviction.

@@ -271,7 +271,8 @@ impl<R: Read> RdbInput<R> {
         self.update_checksum();
         self.buffer_offset += self.pos as u64;
         self.buffer.drain(..self.pos);
-        (self.pos, self.checksummed) = (0, 0);
+        self.pos = 0;
+        self.checksummed = 0;
         if self.buffer.capacity() > MAX_RETAINED_BUFFER && n <= CHUNK_BYTES {
             self.buffer.shrink_to(CHUNK_BYTES);
         }

@@ -88,7 +88,8 @@ fn ziplist(strings: &[&str]) -> Vec<u8> {
                 body.extend_from_slice(text.as_bytes());
             }
         }
-        (before, last) = (body.len() - start, 10 + start);
+        before = body.len() - start;
+        last = 10 + start;
     }
     let total = body.len() as u32 + 11;
     let head =

@@ -165,7 +165,8 @@ pub(super) fn read_metadata<R: Read>(
     let (len, last_id) = (input.length()?, read_id(input)?);
     let mut meta = StreamMeta { len, last_id, entries_added: len, ..StreamMeta::default() };
     if rdb_type != types::STREAM_LISTPACKS {
-        (meta.first_id, meta.max_deleted_id) = (read_id(input)?, read_id(input)?);
+        meta.first_id = read_id(input)?;
+        meta.max_deleted_id = read_id(input)?;
         meta.entries_added = input.length()?;
     }
     let loaded = stream.load_meta(meta);
@@ -192,7 +193,8 @@ fn read_idmp<R: Read>(input: &mut RdbInput<R>) -> RdbResult<Option<Box<IdmpState
             idmp.record(&producer, &message, id);
         }
     }
-    (idmp.added, idmp.duplicates) = (input.length()?, input.length()?);
+    idmp.added = input.length()?;
+    idmp.duplicates = input.length()?;
     Ok((!idmp.is_empty() || idmp.added > 0).then(|| Box::new(idmp)))
 }
 

@@ -210,7 +210,8 @@ impl Persistence {
             };
             if let Section::Rdb(rdb_load) = &mut current.content {
                 self.load_rdb_section(ctx, rdb_load, &current.source, until - loader.done_bytes)?;
-                (loader.repl_position, loader.stream_db) = (rdb_load.repl_position(), rdb_load.stream_db());
+                loader.repl_position = rdb_load.repl_position();
+                loader.stream_db = rdb_load.stream_db();
                 loader.finish_rdb_section();
             } else if self.read_command(ctx, loader)? {
                 return Ok(AofLoadStep::Command);
@@ -268,8 +269,9 @@ impl Persistence {
                         Some(db) => loader.stream_db = db,
                         None => loader.offsets.push((at, reader.position())),
                     }
-                    (loader.repl_position, loader.forwarded, loader.transaction_bytes) =
-                        ((stream, at), db.is_some(), 0);
+                    loader.repl_position = (stream, at);
+                    loader.forwarded = db.is_some();
+                    loader.transaction_bytes = 0;
                 }
                 Ok(AofItem::Timestamp(_) | AofItem::Checksum) => {}
                 Ok(AofItem::Eof) if loader.in_transaction => {

@@ -150,7 +150,8 @@ impl AofRewrite {
 
     /// Returns to the idle phase after the child was killed.
     pub(crate) fn on_child_killed(&mut self, reschedule: bool) {
-        (self.phase, self.scheduled) = (RewritePhase::Idle, reschedule);
+        self.phase = RewritePhase::Idle;
+        self.scheduled = reschedule;
     }
 
     /// Returns true in every phase except idle.
@@ -177,7 +178,8 @@ impl AofRewrite {
     /// `urgent` means that writes are rejected until a rewrite succeeds.
     fn is_backing_off(&mut self, now_s: i64, urgent: bool) -> bool {
         if self.failures < FAILURES_BEFORE_BACKOFF {
-            (self.retry_at_s, self.delay_minutes) = (None, 0);
+            self.retry_at_s = None;
+            self.delay_minutes = 0;
             return false;
         }
         if urgent {
@@ -553,12 +555,14 @@ impl Persistence {
         let aof = &mut self.aof;
         aof.files.on_rewrite_installed(manifest, size);
         let rewrite = &mut aof.rewrite;
-        (rewrite.failures, rewrite.captures_unlogged_writes) = (0, false);
+        rewrite.failures = 0;
+        rewrite.captures_unlogged_writes = false;
         rewrite.count += 1;
         rewrite.last_ok = true;
         rewrite.last_seconds = Some((ctx.now.wall_ms - rewrite.started_ms) / 1000);
         if aof.state == AofState::WaitRewrite {
-            (aof.state, aof.start_failed) = (AofState::On, false);
+            aof.state = AofState::On;
+            aof.start_failed = false;
         }
         log::info!("Background AOF rewrite finished successfully");
         self.ack_aof(ctx, SinkAck::Fsynced(fork_offset));

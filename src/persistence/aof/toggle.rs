@@ -95,7 +95,8 @@ impl Persistence {
         self.detach_aof_sink(ctx);
         let aof = &mut self.aof;
         aof.state = AofState::Off;
-        (aof.failure, aof.start_failed) = (None, false);
+        aof.failure = None;
+        aof.start_failed = false;
         aof.has_unlogged_writes = false;
         aof.rewrite.on_aof_disabled();
         self.update_durability(ctx);

@@ -248,7 +248,7 @@ impl Persistence {
         let seconds = ctx.now.mono_ms().saturating_sub(child.started_ms) / 1000;
         self.rdb.last_duration_s = Some(seconds);
         self.rdb.last_cow_bytes = child.cow_peak;
-        self.events.push(PersistEvent::RdbSaved(end == ChildExit::Exited(0) && !child.killed));
+        self.events.push(PersistEvent::RdbSaved { success: end == ChildExit::Exited(0) && !child.killed });
         match end {
             // The child may have finished just before the kill. Ignore its result, so that it cannot override
             // a more recent save.
@@ -286,7 +286,8 @@ impl Persistence {
             &[writer.as_raw_fd()],
             |ctx, reporter| {
                 let mut options = rdb_options(ctx, RdbPurpose::Snapshot);
-                (options.content, options.aux_fields) = (content, repl_aux_fields_if_shared(ctx.repl_stream));
+                options.content = content;
+                options.aux_fields = repl_aux_fields_if_shared(ctx.repl_stream);
                 options.version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
                 let (keyspace, libraries) = (&*ctx.keyspace, ctx.functions.sources());
                 rdb::write(Unseekable(&mut writer), keyspace, &libraries, &options, reporter)?;

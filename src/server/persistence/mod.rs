@@ -105,8 +105,8 @@ impl Server {
                 }
             }
             PersistEvent::BackgroundJobsDone => self.unblock_lazy_free_clients(),
-            PersistEvent::RdbSaved(saved) => self.on_bgsave_done(saved),
-            PersistEvent::RaftSnapshotSaved(saved) => self.on_raft_snapshot_saved(saved),
+            PersistEvent::RdbSaved { success } => self.on_bgsave_done(success),
+            PersistEvent::RaftSnapshotSaved { success } => self.on_raft_snapshot_saved(success),
         }
     }
 

@@ -98,7 +98,8 @@ impl Server {
             (None, false) => return self.replication.getack_pending = true,
         };
         let failover = self.replication.failover.as_mut().expect("a failover is in progress");
-        (failover.target, failover.promoting) = (Some(target.clone()), true);
+        failover.target = Some(target.clone());
+        failover.promoting = true;
         self.set_primary(PrimaryAddress { host: target.0, port: target.1 });
     }
 

@@ -122,7 +122,8 @@ impl Server {
             "Replica {} exceeded its output buffer limit; serving it from the AOF until it catches up.",
             replica.name()
         );
-        (replica.pending_catch_up, replica.over_soft_limit_since_ms) = (Some(Box::new(catch_up)), None);
+        replica.pending_catch_up = Some(Box::new(catch_up));
+        replica.over_soft_limit_since_ms = None;
         let was_streaming = matches!(replica.state, ReplicaState::Online { streaming: true });
         if was_streaming {
             replica.start_streaming();

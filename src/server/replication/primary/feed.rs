@@ -3,6 +3,7 @@
 //! Replica output buffers are filled only here, at the end of each event-loop iteration, from the diskless
 //! pipe, the RDB file, the AOF or the in-memory stream. All replicas receive the same stream bytes.
 
+use super::full_resync::StreamStart;
 use crate::aof::catch_up::AofCatchUp;
 use crate::client::Client;
 use crate::client_id::ClientId;
@@ -149,7 +150,8 @@ impl Server {
                 } else if let Some(sink) =
                     self.repl_stream.add_sink(SinkKind::Replica, ReplOffset(catch_up.offset()))
                 {
-                    (replica.sink, replica.state) = (Some(sink), ReplicaState::Online { streaming: true });
+                    replica.sink = Some(sink);
+                    replica.state = ReplicaState::Online { streaming: true };
                 }
             }
             ReplicaState::Online { streaming: true } => {
@@ -168,7 +170,7 @@ impl Server {
         }
         self.clients.check_in(client);
         if complete {
-            self.put_replica_online(id, true);
+            self.put_replica_online(id, StreamStart::Now);
         }
     }
 

@@ -22,6 +22,22 @@ use std::path::Path;
 /// Maximum number of reads from the diskless pipe per event-loop iteration.
 const MAX_PIPE_READS_PER_ITERATION: usize = 4;
 
+/// How a diskless transfer ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PipeOutcome {
+    /// The entire RDB was read from the pipe.
+    Complete,
+    Aborted,
+}
+
+/// When the replication stream starts for a replica that has been sent its RDB.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StreamStart {
+    Now,
+    /// After the replica's first `REPLCONF ACK`, which shows that it has seen the EOF mark.
+    AfterFirstAck,
+}
+
 impl Server {
     /// Attaches a replica to a running `BGSAVE` that serves another replica with the same filter. Returns
     /// true if a `BGSAVE` is running, even if the replica has to wait for the next one.
@@ -65,7 +81,8 @@ impl Server {
         if replica.filter.stream {
             replica.sink = self.repl_stream.add_sink(SinkKind::Replica, offset);
         }
-        (replica.state, replica.start_offset) = (ReplicaState::WaitBgsaveEnd(target), offset);
+        replica.state = ReplicaState::WaitBgsaveEnd(target);
+        replica.start_offset = offset;
         if !replica.pre_psync {
             replica
                 .psync_reply
@@ -187,15 +204,15 @@ impl Server {
                         self.write_to_replica(id, |client| client.reply.encoded(&chunk));
                     }
                     if complete {
-                        return self.finish_rdb_pipe(true);
+                        return self.finish_rdb_pipe(PipeOutcome::Complete);
                     }
                 }
                 Ok(PipeRead::WouldBlock) => return,
-                Ok(PipeRead::Closed) => return self.finish_rdb_pipe(false),
+                Ok(PipeRead::Closed) => return self.finish_rdb_pipe(PipeOutcome::Aborted),
                 Err(error) => {
                     let what = "read error sending DB to replicas";
                     log::warn!("Diskless rdb transfer, {what}: {error}");
-                    return self.finish_rdb_pipe(false);
+                    return self.finish_rdb_pipe(PipeOutcome::Aborted);
                 }
             }
         }
@@ -221,14 +238,14 @@ impl Server {
 
     /// Ends the diskless transfer. Puts the replicas online if the RDB was complete, and otherwise
     /// disconnects them.
-    pub(super) fn finish_rdb_pipe(&mut self, complete: bool) {
+    pub(super) fn finish_rdb_pipe(&mut self, outcome: PipeOutcome) {
         self.replication.rdb_pipe = None;
         let receivers = self.diskless_replicas();
         let up = receivers.len();
         log::info!("Diskless rdb transfer, done reading from pipe, {up} replicas still up.");
         for id in receivers {
-            if complete {
-                self.put_replica_online(id, false);
+            if outcome == PipeOutcome::Complete {
+                self.put_replica_online(id, StreamStart::AfterFirstAck);
             } else {
                 log::warn!("SYNC failed. BGSAVE child returned an error");
                 self.close_replica(id, CloseMode::Now);
@@ -261,9 +278,9 @@ impl Server {
         }
     }
 
-    /// Puts a replica online after the entire RDB was queued. If `streaming` is false, the stream starts only
-    /// after the replica's first acknowledgment.
-    pub(super) fn put_replica_online(&mut self, id: ClientId, streaming: bool) {
+    /// Puts a replica online after the entire RDB was queued.
+    pub(super) fn put_replica_online(&mut self, id: ClientId, start: StreamStart) {
+        let streaming = start == StreamStart::Now;
         let now_ms = self.time.now.mono_ms();
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         let name = replica.name();

@@ -10,6 +10,7 @@ mod feed;
 mod full_resync;
 pub mod psync;
 
+use self::full_resync::PipeOutcome;
 use super::replica::apply::first_error;
 use crate::client::{Client, CloseMode};
 use crate::client_id::ClientId;
@@ -85,7 +86,7 @@ impl Server {
         {
             log::warn!("Diskless rdb transfer, last replica dropped, killing fork child.");
             self.persistence.kill_child(ChildKind::RdbToReplicas);
-            self.finish_rdb_pipe(false);
+            self.finish_rdb_pipe(PipeOutcome::Aborted);
         }
         // Without save points, the `BGSAVE` is useless once its last replica is gone.
         let still_needed = self.persistence.has_save_points(&self.config) || !last_of_file;

@@ -37,7 +37,8 @@ impl Server {
                 let replica = self.make_replica(client, state);
                 let id_suffix = if replica.capa.psync2 { format!(" {id}") } else { String::new() };
                 replica.psync_reply = format!("+CONTINUE{id_suffix}\r\n").into_bytes();
-                (replica.sink, replica.start_offset) = (sink, start);
+                replica.sink = sink;
+                replica.start_offset = start;
                 return self.refresh_derived_state();
             }
             self.replication.stats.sync_partial_err += u64::from(!id.starts_with(b"?"));

@@ -348,7 +348,9 @@ impl Server {
         }
         let Some(link) = &mut self.replication.link else { return };
         let (id, offset) = link.full_resync_point.take().expect("a full resync starts with +FULLRESYNC");
-        (link.state, link.down_since_s, link.failures) = (LinkState::Up, None, 0);
+        link.state = LinkState::Up;
+        link.down_since_s = None;
+        link.failures = 0;
         let client = link.client.and_then(|id| self.clients.index_of(id));
         self.reset_repl_stream(id, offset);
         self.repl_stream.forward(&[], stream_db);
@@ -361,7 +363,8 @@ impl Server {
             // The connection closed during the load. Keep the data and reconnect with a partial resync.
             let (resume_from, now) = (self.repl_stream.psync_point(), self.time.now);
             if let Some(link) = &mut self.replication.link {
-                (link.state, link.resume_from) = (LinkState::Down(now.mono_ms()), resume_from);
+                link.state = LinkState::Down(now.mono_ms());
+                link.resume_from = resume_from;
                 link.down_since_s = Some(now.wall_ms / 1000);
             }
         }

@@ -109,7 +109,8 @@ impl Server {
     fn finish_partial_resync(&mut self, id: Option<ReplId>) {
         let Some(link) = &mut self.replication.link else { return };
         let Some((requested_id, offset)) = link.resume_from.clone() else { return };
-        (link.state, link.down_since_s) = (LinkState::Up, None);
+        link.state = LinkState::Up;
+        link.down_since_s = None;
         let id = id.unwrap_or_else(|| requested_id.clone());
         if id != self.repl_stream.repl_ids().replid {
             log::info!("Master replication ID changed to {id}");

@@ -152,7 +152,9 @@ impl Server {
         let mut client = self.clients.check_out(index).expect("just added");
         client.role = ClientRole::Primary;
         client.set_authenticated(true);
-        (link.client, link.state, link.last_io_ms) = (Some(client.id), LinkState::Connecting, now_ms);
+        link.client = Some(client.id);
+        link.state = LinkState::Connecting;
+        link.last_io_ms = now_ms;
         self.clients.check_in(client);
         let from = self.config.bind_source_addr.clone();
         self.env.request(NetOp::Connect(
@@ -228,7 +230,8 @@ impl Server {
         let is_paused = self.lifecycle.current_pause().is_some();
         let Some(link) = &mut self.replication.link else { return };
         if link.stalled_on_disk && can_write {
-            (link.stalled_on_disk, link.last_io_ms) = (false, now_ms);
+            link.stalled_on_disk = false;
+            link.last_io_ms = now_ms;
             if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
                 client.wake();
                 self.clients.check_in(client);
@@ -261,7 +264,8 @@ impl Server {
     /// Sends `REPLCONF ACK` to the primary, or a newline as a keepalive if the link is not up yet.
     pub(crate) fn send_ack_to_primary(&mut self) {
         let Some(link) = &mut self.replication.link else { return };
-        (link.last_ack_ms, link.ack_requested) = (self.time.now.mono_ms(), false);
+        link.last_ack_ms = self.time.now.mono_ms();
+        link.ack_requested = false;
         let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
         let ack = match link.state {
             LinkState::Up => self.encode_replconf_ack(),
