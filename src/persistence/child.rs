@@ -5,7 +5,7 @@
 use super::{AofState, PersistCtx, PersistEvent, Persistence};
 use crate::config::{Config, OomClass};
 use crate::rdb::SaveObserver;
-use aikv_sys::clock::Clock;
+use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::file;
 use aikv_sys::fork::{self, ChildExit, Pid};
 use aikv_sys::log;
@@ -32,14 +32,13 @@ pub enum ChildKind {
 pub struct Child {
     pub pid: Pid,
     pub kind: ChildKind,
-    /// Start time in monotonic milliseconds.
-    pub started_ms: u64,
+    pub started_at: MonoMs,
     /// Number of keys at the time of the fork.
     pub keys_total: u64,
     /// The latest progress report.
     pub info: ChildInfo,
-    /// Time at which `info` was received, in monotonic milliseconds.
-    pub reported_ms: u64,
+    /// Time at which `info` was received.
+    pub reported_at: MonoMs,
     /// Peak copy-on-write size in bytes.
     pub cow_peak: u64,
     /// True if the server killed the child on purpose, which does not count as a failure.
@@ -183,14 +182,14 @@ impl Persistence {
         };
         self.record_fork(ctx, start_ns);
         let keys = (0..ctx.keyspace.databases()).map(|db| ctx.keyspace.db(db).len() as u64).sum();
-        let now_ms = ctx.now.mono_ms();
+        let now = ctx.now.mono();
         self.child = Some(Child {
             pid,
             kind,
-            started_ms: now_ms,
+            started_at: now,
             keys_total: keys,
             info: ChildInfo::default(),
-            reported_ms: now_ms,
+            reported_at: now,
             cow_peak: 0,
             killed: false,
             temp_file: file(pid),
@@ -212,12 +211,12 @@ impl Persistence {
 
     /// Drains the child's progress reports from the pipe.
     fn read_reports(&mut self, ctx: &PersistCtx<'_>) {
-        let now_ms = ctx.now.mono_ms();
+        let now = ctx.now.mono();
         let Some(child) = &mut self.child else { return };
         let mut bytes = [0; REPORT_BYTES];
         while let Ok(REPORT_BYTES) = child.pipe.read(&mut bytes) {
             child.info = ChildInfo::decode(&bytes);
-            child.reported_ms = now_ms;
+            child.reported_at = now;
             child.cow_peak = child.cow_peak.max(child.info.cow_bytes);
         }
     }

@@ -1,6 +1,8 @@
 //! State of the `FAILOVER` command. The primary pauses writes and waits for a replica to catch up. It then
 //! becomes a replica of that server and promotes it with `PSYNC ... FAILOVER`.
 
+use aikv_sys::clock::MonoMs;
+
 /// A replica's host and listening port.
 pub type ReplicaAddress = (String, u16);
 
@@ -9,8 +11,8 @@ pub type ReplicaAddress = (String, u16);
 pub struct Failover {
     /// The replica to promote; `None` selects the first one that catches up.
     pub target: Option<ReplicaAddress>,
-    /// End of the wait for the replica, in monotonic milliseconds; `None` waits indefinitely.
-    pub deadline_ms: Option<u64>,
+    /// End of the wait for the replica; `None` waits indefinitely.
+    pub deadline: Option<MonoMs>,
     /// True to promote the target at the deadline even if it still lags.
     pub force: bool,
     /// True once this server has become the target's replica and is requesting its promotion.

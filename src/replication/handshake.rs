@@ -193,9 +193,10 @@ fn request(args: &[&[u8]]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aikv_sys::clock::MonoMs;
 
     fn link(resume_from: Option<(ReplId, ReplOffset)>) -> PrimaryLink {
-        let mut link = PrimaryLink::new(resume_from, 0, 0);
+        let mut link = PrimaryLink::new(resume_from, MonoMs::default(), 0);
         assert_eq!(link.start_handshake(), b"*1\r\n$4\r\nPING\r\n");
         link
     }

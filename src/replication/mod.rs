@@ -16,6 +16,7 @@ pub mod rdb_receiver;
 pub mod replicas;
 
 use crate::propagation::ReplOffset;
+use aikv_sys::clock::MonoMs;
 pub use failover::Failover;
 pub use primary_link::PrimaryLink;
 use rdb_pipe::RdbPipe;
@@ -62,10 +63,10 @@ pub struct Replication {
     pub min_catch_up_offset: ReplOffset,
     /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
     pub rdb_is_for_sync: bool,
-    /// Monotonic time at which the server last had a replica.
-    pub no_replicas_since_ms: u64,
-    /// Monotonic time of the last `PING` to the replicas.
-    pub last_ping_ms: u64,
+    /// Time at which the server last had a replica.
+    pub no_replicas_since: MonoMs,
+    /// Time of the last `PING` to the replicas.
+    pub last_ping_at: MonoMs,
 }
 
 impl Replication {

@@ -11,11 +11,12 @@ use super::handshake::HandshakeStep;
 use super::rdb_receiver::RdbReceiver;
 use crate::client_id::ClientId;
 use crate::propagation::{ReplId, ReplOffset};
+use aikv_sys::clock::MonoMs;
 
 /// The state of a replica's link to its primary (`repl_state` in Redis).
 pub enum LinkState {
-    /// Disconnected. Holds the time of the next attempt in monotonic milliseconds.
-    Down(u64),
+    /// Disconnected. Holds the time of the next attempt.
+    Down(MonoMs),
     Connecting,
     /// Waiting for the reply to a handshake command.
     Handshake(HandshakeStep),
@@ -32,8 +33,8 @@ pub struct PrimaryLink {
     pub state: LinkState,
     /// ID of the client that represents the connection.
     pub client: Option<ClientId>,
-    /// Monotonic time of the last input from the primary.
-    pub last_io_ms: u64,
+    /// Time of the last input from the primary.
+    pub last_io_at: MonoMs,
     /// Unix time since which the link has been down; `None` while it is up.
     pub down_since_s: Option<i64>,
     /// The replication ID and offset from which to request a partial resync. `None` forces a full resync.
@@ -46,8 +47,8 @@ pub struct PrimaryLink {
     pub stalled_on_disk: bool,
     /// True if the primary sent `REPLCONF GETACK` and the acknowledgment is still to be sent.
     pub ack_requested: bool,
-    /// Monotonic time of the last periodic `REPLCONF ACK` or keepalive.
-    pub last_ack_ms: u64,
+    /// Time of the last periodic `REPLCONF ACK` or keepalive.
+    pub last_ack_at: MonoMs,
     /// Number of consecutive failures to receive, load or apply the primary's data.
     pub failures: u32,
     /// Delay between the end of this connection and the next attempt.
@@ -59,18 +60,18 @@ pub const RECONNECT_INTERVAL_MS: u64 = 1000;
 
 impl PrimaryLink {
     /// Creates a link in the `Down` state, due to connect immediately.
-    pub fn new(resume_from: Option<(ReplId, ReplOffset)>, now_ms: u64, now_s: i64) -> PrimaryLink {
+    pub fn new(resume_from: Option<(ReplId, ReplOffset)>, now: MonoMs, now_s: i64) -> PrimaryLink {
         PrimaryLink {
-            state: LinkState::Down(now_ms),
+            state: LinkState::Down(now),
             client: None,
-            last_io_ms: now_ms,
+            last_io_at: now,
             down_since_s: Some(now_s),
             resume_from,
             full_resync_point: None,
             partial_unit: Vec::new(),
             stalled_on_disk: false,
             ack_requested: false,
-            last_ack_ms: 0,
+            last_ack_at: MonoMs::default(),
             failures: 0,
             backoff_ms: 0,
         }

@@ -12,6 +12,7 @@
 use crate::aof::catch_up::AofCatchUp;
 use crate::client_id::{ClientId, ClientIndex};
 use crate::propagation::{ReplOffset, ReplStream, SinkId};
+use aikv_sys::clock::MonoMs;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 
@@ -52,8 +53,8 @@ pub enum ReplicaState {
     /// The client has sent `REPLCONF`, but not yet `PSYNC` or `SYNC`.
     #[default]
     Handshake,
-    /// Waiting for the RDB child to be forked. Holds the start of the wait in monotonic milliseconds.
-    WaitBgsaveStart(u64),
+    /// Waiting for the RDB child to be forked. Holds the start of the wait.
+    WaitBgsaveStart(MonoMs),
     /// The child is writing the RDB. In a diskless transfer, the replica receives it at the same time.
     WaitBgsaveEnd(RdbTarget),
     /// The RDB file is being sent. Holds the file and the number of bytes remaining.
@@ -103,12 +104,14 @@ pub struct Replica {
     /// The offset at which the resync started. During AOF catch-up, this field advances to the last offset
     /// that the replica acknowledged.
     pub start_offset: ReplOffset,
-    /// Monotonic time of the last `REPLCONF ACK`.
-    pub last_ack_ms: u64,
-    /// The connection's input byte count, and the monotonic time in milliseconds at which it last changed.
-    pub last_input: (u64, u64),
-    /// Monotonic time since which the replica has exceeded the soft output buffer limit.
-    pub over_soft_limit_since_ms: Option<u64>,
+    /// Time of the last `REPLCONF ACK`.
+    pub last_ack_at: MonoMs,
+    /// The connection's input byte count when it was last checked.
+    pub input_bytes: u64,
+    /// Time at which `input_bytes` last changed.
+    pub last_input_at: MonoMs,
+    /// Time since which the replica has exceeded the soft output buffer limit.
+    pub over_soft_limit_since: Option<MonoMs>,
     /// The lag in the last warning, or 0 if the replica has since caught up.
     pub logged_lag_bytes: u64,
 }
@@ -180,8 +183,8 @@ pub struct Replicas {
     all: BTreeMap<ClientId, Replica>,
     /// Number of entries that are past the `Handshake` state.
     attached: usize,
-    /// (monotonic milliseconds, end offset) samples, used to convert a lag in bytes to a lag in time.
-    offset_samples: VecDeque<(u64, ReplOffset)>,
+    /// (time, end offset) samples, used to convert a lag in bytes to a lag in time.
+    offset_samples: VecDeque<(MonoMs, ReplOffset)>,
 }
 
 /// Minimum interval between offset samples.
@@ -249,10 +252,9 @@ impl Replicas {
 
     /// Counts the online replicas that sent an acknowledgment within `max_lag_ms`, for
     /// `min-replicas-to-write`.
-    pub fn count_good(&self, max_lag_ms: u64, now_ms: u64) -> usize {
-        let is_good = |replica: &Replica| {
-            replica.is_online() && now_ms.saturating_sub(replica.last_ack_ms) <= max_lag_ms
-        };
+    pub fn count_good(&self, max_lag_ms: u64, now: MonoMs) -> usize {
+        let is_good =
+            |replica: &Replica| replica.is_online() && now.ms_since(replica.last_ack_at) <= max_lag_ms;
         self.iter().filter(|(_, replica)| is_good(replica)).count()
     }
 
@@ -262,11 +264,11 @@ impl Replicas {
     }
 
     /// Samples the stream's end offset for [`Replicas::lag_ms`].
-    pub fn sample_offset(&mut self, now_ms: u64, end: ReplOffset) {
+    pub fn sample_offset(&mut self, now: MonoMs, end: ReplOffset) {
         if self
             .offset_samples
             .back()
-            .is_some_and(|(at, last)| *last == end || now_ms - at < SAMPLE_INTERVAL_MS)
+            .is_some_and(|(at, last)| *last == end || now.ms_since(*at) < SAMPLE_INTERVAL_MS)
         {
             return;
         }
@@ -278,13 +280,13 @@ impl Replicas {
                 at > MAX_SAMPLES / 2 || at % 2 == 0
             });
         }
-        self.offset_samples.push_back((now_ms, end));
+        self.offset_samples.push_back((now, end));
     }
 
     /// Returns the approximate age of the oldest write after `acked`, or 0 if there is none.
-    pub fn lag_ms(&self, acked: ReplOffset, now_ms: u64) -> u64 {
+    pub fn lag_ms(&self, acked: ReplOffset, now: MonoMs) -> u64 {
         let first_unacked = self.offset_samples.partition_point(|(_, end)| *end <= acked);
-        self.offset_samples.get(first_unacked).map_or(0, |(at, _)| now_ms.saturating_sub(*at))
+        self.offset_samples.get(first_unacked).map_or(0, |(at, _)| now.ms_since(*at))
     }
 }
 
@@ -297,7 +299,7 @@ mod tests {
         let mut replicas = Replicas::default();
         replicas.get_or_insert(ClientId::new(5)).port = 7000;
         assert!(replicas.is_empty() && replicas.ids().is_empty());
-        replicas.attach(ClientId::new(5), ReplicaState::WaitBgsaveStart(0)).peer_addr =
+        replicas.attach(ClientId::new(5), ReplicaState::WaitBgsaveStart(MonoMs::default())).peer_addr =
             "[::1]:4000".to_owned();
         assert_eq!(
             (replicas.len(), replicas.get(ClientId::new(5)).unwrap().name()),
@@ -318,14 +320,14 @@ mod tests {
     fn lag_ms_is_derived_from_offset_samples() {
         let mut replicas = Replicas::default();
         for i in 1..=3000u64 {
-            replicas.sample_offset(i * SAMPLE_INTERVAL_MS, ReplOffset(i * 10));
+            replicas.sample_offset(MonoMs::from_ms(i * SAMPLE_INTERVAL_MS), ReplOffset(i * 10));
         }
-        let now_ms = 3000 * SAMPLE_INTERVAL_MS;
+        let now = MonoMs::from_ms(3000 * SAMPLE_INTERVAL_MS);
         assert!(replicas.offset_samples.len() <= MAX_SAMPLES);
-        assert_eq!(replicas.lag_ms(ReplOffset(30_000), now_ms), 0);
-        assert_eq!(replicas.lag_ms(ReplOffset(29_990), now_ms + 5), 5);
-        assert_eq!(replicas.lag_ms(ReplOffset(29_900), now_ms), 9 * SAMPLE_INTERVAL_MS);
-        let long = replicas.lag_ms(ReplOffset(15_000), now_ms);
+        assert_eq!(replicas.lag_ms(ReplOffset(30_000), now), 0);
+        assert_eq!(replicas.lag_ms(ReplOffset(29_990), now.plus_ms(5)), 5);
+        assert_eq!(replicas.lag_ms(ReplOffset(29_900), now), 9 * SAMPLE_INTERVAL_MS);
+        let long = replicas.lag_ms(ReplOffset(15_000), now);
         assert!((140_000..=150_000).contains(&long), "{long}");
     }
 }

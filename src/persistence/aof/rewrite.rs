@@ -21,6 +21,7 @@ use crate::config::{Appendfsync, Engine};
 use crate::persistence::child::{self, ChildKind};
 use crate::persistence::{AofFailure, AofState, LOCK_FILE, PersistCtx, PersistEvent, Persistence};
 use crate::propagation::{ReplOffset, SinkAck};
+use aikv_sys::clock::UnixMs;
 use aikv_sys::fork::{ChildExit, Pid};
 use aikv_sys::log;
 use aikv_sys::util::text::io_error_text;
@@ -57,7 +58,7 @@ pub struct AofRewrite {
     retry_at_s: Option<i64>,
     delay_minutes: i64,
     phase: RewritePhase,
-    started_ms: i64,
+    started_at: UnixMs,
     /// IDs of the clients blocked in `BGREWRITEAOF` until the child is forked.
     blocked_clients: Vec<ClientId>,
 }
@@ -75,7 +76,7 @@ impl Default for AofRewrite {
             retry_at_s: None,
             delay_minutes: 0,
             phase: RewritePhase::Idle,
-            started_ms: 0,
+            started_at: UnixMs::default(),
             blocked_clients: Vec::new(),
         }
     }
@@ -171,7 +172,7 @@ impl AofRewrite {
 
     /// Returns the seconds since the rewrite started, or `None` if none is running. `now_ms` is Unix time.
     pub fn elapsed_seconds(&self, now_ms: i64) -> Option<i64> {
-        self.is_running().then(|| (now_ms - self.started_ms) / 1000)
+        self.is_running().then(|| UnixMs::from_ms(now_ms).ms_since(self.started_at) / 1000)
     }
 
     /// Returns true if the next attempt must wait after repeated failures (`aofRewriteLimited` in Redis).
@@ -184,7 +185,7 @@ impl AofRewrite {
         }
         if urgent {
             // `abs_diff` keeps a backward clock step from extending the delay.
-            return now_s.abs_diff(self.started_ms / 1000) < URGENT_RETRY_INTERVAL_S;
+            return now_s.abs_diff(self.started_at.as_secs()) < URGENT_RETRY_INTERVAL_S;
         }
         if let Some(at) = self.retry_at_s {
             if now_s >= at {
@@ -242,7 +243,7 @@ impl Persistence {
     pub(crate) fn start_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), ()> {
         self.aof.rewrite.scheduled = false;
         self.aof.rewrite.captures_unlogged_writes |= std::mem::take(&mut self.aof.has_unlogged_writes);
-        self.aof.rewrite.started_ms = ctx.now.wall_ms;
+        self.aof.rewrite.started_at = ctx.now.unix();
         self.reenter_data_dir(ctx).map_err(|error| self.rewrite_failed(ctx, &error))?;
         let aof = &mut self.aof;
         let started = match aof.state {
@@ -559,7 +560,7 @@ impl Persistence {
         rewrite.captures_unlogged_writes = false;
         rewrite.count += 1;
         rewrite.last_ok = true;
-        rewrite.last_seconds = Some((ctx.now.wall_ms - rewrite.started_ms) / 1000);
+        rewrite.last_seconds = Some(ctx.now.unix().ms_since(rewrite.started_at) / 1000);
         if aof.state == AofState::WaitRewrite {
             aof.state = AofState::On;
             aof.start_failed = false;
@@ -588,7 +589,7 @@ impl Persistence {
         rewrite.phase = RewritePhase::Idle;
         rewrite.last_ok = false;
         rewrite.failures += 1;
-        rewrite.last_seconds = Some((ctx.now.wall_ms - rewrite.started_ms) / 1000);
+        rewrite.last_seconds = Some(ctx.now.unix().ms_since(rewrite.started_at) / 1000);
         self.fail_backup(ctx, error.to_owned());
         self.notify_rewrite_clients();
         self.drop_temporary_incr(ctx);
@@ -647,8 +648,8 @@ impl Persistence {
         }
         let now_s = ctx.now.wall_ms / 1000;
         if self.aof.state == AofState::Off && self.aof.start_failed {
-            if now_s.abs_diff(self.aof.rewrite.started_ms / 1000) >= URGENT_RETRY_INTERVAL_S {
-                self.aof.rewrite.started_ms = ctx.now.wall_ms;
+            if now_s.abs_diff(self.aof.rewrite.started_at.as_secs()) >= URGENT_RETRY_INTERVAL_S {
+                self.aof.rewrite.started_at = ctx.now.unix();
                 self.restart_aof_after_resync(ctx);
             }
             return;

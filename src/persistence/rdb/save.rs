@@ -245,7 +245,7 @@ impl Persistence {
 
     /// Handles the exit of a `BGSAVE` child.
     pub(crate) fn on_bgsave_exit(&mut self, ctx: &mut PersistCtx<'_>, child: &Child, end: ChildExit) {
-        let seconds = ctx.now.mono_ms().saturating_sub(child.started_ms) / 1000;
+        let seconds = ctx.now.mono().ms_since(child.started_at) / 1000;
         self.rdb.last_duration_s = Some(seconds);
         self.rdb.last_cow_bytes = child.cow_peak;
         self.events.push(PersistEvent::RdbSaved { success: end == ChildExit::Exited(0) && !child.killed });

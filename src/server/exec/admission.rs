@@ -169,7 +169,7 @@ impl Server {
         let lag_ms = u64::from(self.config.min_replicas_max_lag) * 1000 + 999;
         let followers = self.shard_replicas();
         let good = followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= lag_ms).count();
-        good + self.replication.replicas.count_good(lag_ms, self.time.now.mono_ms())
+        good + self.replication.replicas.count_good(lag_ms, self.time.now.mono())
     }
 
     /// Rejects the command if a persistence error currently blocks writes.

@@ -201,7 +201,7 @@ impl Server {
             self.repl_stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous }, offset);
         }
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
-        self.replication.no_replicas_since_ms = self.time.now.mono_ms();
+        self.replication.no_replicas_since = self.time.now.mono();
         self.refresh_change_observers();
         if expired_keys.is_empty() || is_replica {
             return;

@@ -36,7 +36,7 @@ impl Server {
             log::info!("Receiving RDB from the primary: {received} received");
         }
         let Some(child) = &self.persistence.child else { return };
-        let elapsed_s = now_ms.saturating_sub(child.started_ms) / 1000;
+        let elapsed_s = self.time.now.mono().ms_since(child.started_at) / 1000;
         if elapsed_s >= MIN_LOGGED_DURATION_S {
             let operation = match child.kind {
                 ChildKind::Rdb => "Saving RDB",

@@ -44,8 +44,8 @@ impl Server {
             return Err(rejection);
         }
         log::info!("FAILOVER requested to {}.", target_name(target.as_ref()));
-        let deadline_ms = (timeout_ms > 0).then(|| self.time.now.mono_ms().saturating_add(timeout_ms));
-        self.replication.failover = Some(Failover { target, deadline_ms, force, promoting: false });
+        let deadline = (timeout_ms > 0).then(|| self.time.now.mono().plus_ms(timeout_ms));
+        self.replication.failover = Some(Failover { target, deadline, force, promoting: false });
         self.replication.getack_pending = true;
         self.begin_pause(PauseReason::Failover, Pause { all: false, until: MonoMs::MAX });
         Ok(())
@@ -83,7 +83,7 @@ impl Server {
         };
         let ready = self.replication.replicas.iter().find(|(_, replica)| is_ready(replica));
         let ready = ready.map(|(_, replica)| (replica.host().to_owned(), replica.port));
-        let timed_out = failover.deadline_ms.is_some_and(|at| self.time.now.mono_ms() >= at);
+        let timed_out = failover.deadline.is_some_and(|at| self.time.now.mono() >= at);
         let target = match (ready, timed_out) {
             (Some(target), _) => {
                 log::info!("Failover target {} is synced, failing over.", target_name(Some(&target)));

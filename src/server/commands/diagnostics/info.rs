@@ -272,7 +272,7 @@ fn persistence(s: &Server, f: &mut Fields) {
     let (saved, job) = (&s.persistence.rdb, s.persistence.child.as_ref().map(|child| child.kind));
     let seconds = |seconds: Option<u64>| seconds.map_or(-1, |seconds| seconds as i64);
     let current = s.persistence.child.as_ref().filter(|child| child.kind == ChildKind::Rdb);
-    let current = current.map(|child| s.time.now.mono_ms().saturating_sub(child.started_ms) / 1000);
+    let current = current.map(|child| s.time.now.mono().ms_since(child.started_at) / 1000);
     f.add("rdb_changes_since_last_save", s.persistence.unsaved_changes(&s.keyspace));
     f.add("rdb_bgsave_in_progress", u8::from(matches!(job, Some(ChildKind::Rdb | ChildKind::RdbToReplicas))));
     f.add("rdb_last_save_time", saved.last_save_s);
@@ -301,7 +301,7 @@ fn child(s: &Server, f: &mut Fields) {
     let report = child.info;
     f.add("current_cow_peak", child.cow_peak);
     f.add("current_cow_size", report.cow_bytes);
-    let age_s = s.time.now.mono_ms().saturating_sub(child.reported_ms) / 1000;
+    let age_s = s.time.now.mono().ms_since(child.reported_at) / 1000;
     f.add("current_cow_size_age", if report.cow_bytes == 0 { 0 } else { age_s });
     f.add("current_fork_perc", format_args!("{:.2}", percent(report.keys, child.keys_total)));
     f.add("current_save_keys_processed", report.keys);
@@ -517,7 +517,7 @@ fn primary_link(s: &Server, f: &mut Fields) {
     f.add("master_host", &primary.host);
     f.add("master_port", primary.port);
     f.add("master_link_status", if link.is_up() { "up" } else { "down" });
-    let idle_s = now.mono_ms().saturating_sub(link.last_io_ms) / 1000;
+    let idle_s = now.mono().ms_since(link.last_io_at) / 1000;
     f.add("master_last_io_seconds_ago", if link.is_up() { idle_s as i64 } else { -1 });
     f.add("master_sync_in_progress", u8::from(link.is_syncing()));
     let client = link.client.and_then(|id| s.clients.get(s.clients.index_of(id)?));
@@ -548,17 +548,17 @@ fn primary_link(s: &Server, f: &mut Fields) {
 
 /// Adds one line per replica. `lag_bytes` and `lag_ms` are AiKv extensions.
 fn replicas(s: &Server, f: &mut Fields) {
-    let now_ms = s.time.now.mono_ms();
+    let now = s.time.now.mono();
     for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {
         let acked = replica.acked_offset(&s.repl_stream);
         let is_streaming = matches!(replica.state, ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_));
-        let lag_secs = if is_streaming { now_ms.saturating_sub(replica.last_ack_ms) / 1000 } else { 0 };
+        let lag_secs = if is_streaming { now.ms_since(replica.last_ack_at) / 1000 } else { 0 };
         // A replica that is waiting for its RDB has no offset, and so no lag.
         let reached = acked.max(replica.start_offset);
         let (lag_bytes, lag_ms) = if reached.0 == 0 {
             (0, 0)
         } else {
-            (s.repl_stream.end_offset() - reached, s.replication.replicas.lag_ms(reached, now_ms))
+            (s.repl_stream.end_offset() - reached, s.replication.replicas.lag_ms(reached, now))
         };
         f.add(
             format_args!("slave{i}"),

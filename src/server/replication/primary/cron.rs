@@ -6,6 +6,7 @@ use crate::client_id::ClientId;
 use crate::propagation::SinkAck;
 use crate::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use crate::server::Server;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
 /// The lag at which the first warning is logged.
@@ -15,7 +16,7 @@ impl Server {
     /// Runs the primary's periodic tasks: failover progress, pings, replica timeouts and limits, and freeing
     /// an unused backlog.
     pub(crate) fn replicas_cron(&mut self) {
-        let now_ms = self.time.now.mono_ms();
+        let now = self.time.now.mono();
         self.failover_cron();
         let needs_file = |replica: &Replica| {
             matches!(
@@ -30,43 +31,43 @@ impl Server {
             self.remove_sync_file();
         }
         if self.replication.replicas.is_empty() {
-            self.replication.last_ping_ms = now_ms;
-            return self.maybe_free_backlog(now_ms);
+            self.replication.last_ping_at = now;
+            return self.maybe_free_backlog(now);
         }
-        self.replication.no_replicas_since_ms = now_ms;
-        self.replication.replicas.sample_offset(now_ms, self.repl_stream.end_offset());
+        self.replication.no_replicas_since = now;
+        self.replication.replicas.sample_offset(now, self.repl_stream.end_offset());
         let ping_ms = u64::from(self.config.repl_ping_replica_period) * 1000;
         if !self.lifecycle.is_replica()
             && self.replication.failover.is_none()
-            && now_ms - self.replication.last_ping_ms >= ping_ms
+            && now.ms_since(self.replication.last_ping_at) >= ping_ms
         {
-            self.replication.last_ping_ms = now_ms;
+            self.replication.last_ping_at = now;
             self.repl_stream.append_control_command(&[b"PING"]);
         }
         for id in self.replication.replicas.ids() {
-            self.replica_cron(id, now_ms);
+            self.replica_cron(id, now);
         }
     }
 
-    fn replica_cron(&mut self, id: ClientId, now_ms: u64) {
+    fn replica_cron(&mut self, id: ClientId, now: MonoMs) {
         let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
         let end = self.repl_stream.end_offset();
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         let Some(client) = self.clients.get(replica.client_index) else { return };
         let pending = client.reply.pending_bytes() as u64;
-        if replica.last_input.0 != client.bytes_in {
-            replica.last_input = (client.bytes_in, now_ms);
+        if replica.input_bytes != client.bytes_in {
+            replica.input_bytes = client.bytes_in;
+            replica.last_input_at = now;
         }
         let timed_out = match replica.state {
             ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_) if replica.pre_psync => None,
             ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_)
-                if now_ms.saturating_sub(replica.last_input.1.max(replica.last_ack_ms)) > timeout_ms =>
+                if now.ms_since(replica.last_input_at.max(replica.last_ack_at)) > timeout_ms =>
             {
                 Some("streaming sync")
             }
             ReplicaState::WaitBgsaveEnd(RdbTarget::Sockets) | ReplicaState::SendBulk(..) => {
-                let stuck =
-                    pending > 0 && now_ms.saturating_sub(client.info.last_active_at.as_ms()) > timeout_ms;
+                let stuck = pending > 0 && now.ms_since(client.info.last_active_at) > timeout_ms;
                 stuck.then_some("full sync")
             }
             _ => None,
@@ -76,10 +77,8 @@ impl Server {
             replica.state,
             ReplicaState::WaitBgsaveStart(_) | ReplicaState::WaitBgsaveEnd(RdbTarget::File)
         );
-        if needs_keepalive
-            && now_ms.saturating_sub(client.info.last_active_at.as_ms().max(replica.last_ack_ms)) >= 1000
-        {
-            replica.last_ack_ms = now_ms;
+        if needs_keepalive && now.ms_since(client.info.last_active_at.max(replica.last_ack_at)) >= 1000 {
+            replica.last_ack_at = now;
             replica.psync_reply.push(b'\n');
         }
         if let Some(phase) = timed_out {
@@ -93,11 +92,11 @@ impl Server {
         let backlog_size = self.config.repl_backlog_size;
         let from_disk = matches!(replica.state, ReplicaState::AofCatchUp(_));
         let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size) && !from_disk;
-        replica.over_soft_limit_since_ms =
-            exceeds(limit.soft).then(|| replica.over_soft_limit_since_ms.unwrap_or(now_ms));
+        replica.over_soft_limit_since =
+            exceeds(limit.soft).then(|| replica.over_soft_limit_since.unwrap_or(now));
         let too_long = replica
-            .over_soft_limit_since_ms
-            .is_some_and(|ms| now_ms - ms > limit.soft_seconds.saturating_mul(1000));
+            .over_soft_limit_since
+            .is_some_and(|since| now.ms_since(since) > limit.soft_seconds.saturating_mul(1000));
         if exceeds(limit.hard) || too_long {
             if let Some(catch_up) = read_offset
                 .and_then(|taken| self.persistence.aof.files().offset_index().catch_up_from(taken.0))
@@ -111,7 +110,7 @@ impl Server {
             self.clients.limit_stats.output_limit_disconnects += 1;
             return self.close_replica(id, CloseMode::Now);
         }
-        self.log_replica_lag(id, now_ms);
+        self.log_replica_lag(id, now);
     }
 
     /// Switches a replica that exceeded its output buffer limit to AOF catch-up, and releases the stream
@@ -123,7 +122,7 @@ impl Server {
             replica.name()
         );
         replica.pending_catch_up = Some(Box::new(catch_up));
-        replica.over_soft_limit_since_ms = None;
+        replica.over_soft_limit_since = None;
         let was_streaming = matches!(replica.state, ReplicaState::Online { streaming: true });
         if was_streaming {
             replica.start_streaming();
@@ -139,13 +138,13 @@ impl Server {
 
     /// Logs when a replica's lag reaches [`LAG_WARNING_BYTES`], each time the lag doubles, and when the
     /// replica has caught up.
-    fn log_replica_lag(&mut self, id: ClientId, now_ms: u64) {
+    fn log_replica_lag(&mut self, id: ClientId, now: MonoMs) {
         let end = self.repl_stream.end_offset();
         let Some(replica) = self.replication.replicas.get(id).filter(|replica| replica.is_online()) else {
             return;
         };
         let acked = replica.acked_offset(&self.repl_stream).max(replica.start_offset);
-        let (lag_bytes, lag_ms) = (end - acked, self.replication.replicas.lag_ms(acked, now_ms));
+        let (lag_bytes, lag_ms) = (end - acked, self.replication.replicas.lag_ms(acked, now));
         let (name, logged) = (replica.name(), replica.logged_lag_bytes);
         let new_logged = if lag_bytes >= LAG_WARNING_BYTES.max(2 * logged) {
             log::warn!("Replica {name} lags by {lag_bytes} bytes, {lag_ms} ms");
@@ -162,9 +161,9 @@ impl Server {
     }
 
     /// Frees the backlog of a primary that has had no replicas for `repl-backlog-ttl` seconds.
-    fn maybe_free_backlog(&mut self, now_ms: u64) {
+    fn maybe_free_backlog(&mut self, now: MonoMs) {
         let ttl_ms = self.config.repl_backlog_ttl.saturating_mul(1000);
-        let idle_ms = now_ms - self.replication.no_replicas_since_ms;
+        let idle_ms = now.ms_since(self.replication.no_replicas_since);
         if self.repl_stream.backlog_size() == 0
             || ttl_ms == 0
             || idle_ms <= ttl_ms

@@ -44,7 +44,7 @@ impl Server {
     /// Returns true if there are replicas, or if the last one disconnected less than `repl-timeout` ago and
     /// may return with a partial resync.
     pub(crate) fn has_recent_replicas(&self) -> bool {
-        let idle_ms = self.time.now.mono_ms() - self.replication.no_replicas_since_ms;
+        let idle_ms = self.time.now.mono().ms_since(self.replication.no_replicas_since);
         let no_replicas = self.replication.replicas.is_empty();
         self.repl_stream.backlog_size() > 0
             && (!no_replicas || idle_ms < u64::from(self.config.repl_timeout).saturating_mul(1000))
@@ -76,14 +76,15 @@ impl Server {
 
     /// Logs the lag of the replicas at shutdown.
     pub(crate) fn log_replica_lag_at_shutdown(&self) {
-        let (all, now_ms) = (self.replication.replicas.len(), self.time.now.mono_ms());
+        let all = self.replication.replicas.len();
+        let now = self.time.now.mono();
         for (_, replica) in self.replication.replicas.iter() {
             let lag = self.repl_stream.end_offset() - replica.acked_offset(&self.repl_stream);
             if lag > 0 {
                 log::info!(
                     "Lagging replica {} reported offset {lag} behind master, lag={}, state={}.",
                     replica.name(),
-                    now_ms.saturating_sub(replica.last_ack_ms) / 1000,
+                    now.ms_since(replica.last_ack_at) / 1000,
                     replica.state_name()
                 );
             }
@@ -192,9 +193,9 @@ impl Server {
         written: ReplOffset,
         fsynced: Option<ReplOffset>,
     ) {
-        let now_ms = self.time.now.mono_ms();
+        let now = self.time.now.mono();
         let Some(replica) = self.replication.replicas.get_mut(client.id) else { return };
-        replica.last_ack_ms = now_ms;
+        replica.last_ack_at = now;
         if replica.is_online() {
             replica.start_streaming();
         }

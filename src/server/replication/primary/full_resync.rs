@@ -105,13 +105,13 @@ impl Server {
         if self.persistence.has_child() || self.replication.rdb_pipe.is_some() || inconsistent {
             return;
         }
-        let now_ms = self.time.now.mono_ms();
+        let now = self.time.now.mono();
         let (mut ids, mut waited_ms, mut diskless) = (Vec::new(), 0, true);
         for (id, replica) in self.replication.replicas.iter() {
-            let ReplicaState::WaitBgsaveStart(since_ms) = replica.state else { continue };
+            let ReplicaState::WaitBgsaveStart(since) = replica.state else { continue };
             if replica.filter == filter {
                 ids.push(id);
-                waited_ms = waited_ms.max(now_ms.saturating_sub(since_ms));
+                waited_ms = waited_ms.max(now.ms_since(since));
                 diskless &= replica.capa.eof;
             }
         }
@@ -281,10 +281,10 @@ impl Server {
     /// Puts a replica online after the entire RDB was queued.
     pub(super) fn put_replica_online(&mut self, id: ClientId, start: StreamStart) {
         let streaming = start == StreamStart::Now;
-        let now_ms = self.time.now.mono_ms();
+        let now = self.time.now.mono();
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         let name = replica.name();
-        replica.last_ack_ms = now_ms;
+        replica.last_ack_at = now;
         replica.state = ReplicaState::Online { streaming };
         if streaming {
             replica.start_streaming();

@@ -75,7 +75,7 @@ impl Server {
         }
         log::info!("Connection with replica {} lost.", replica.name());
         if self.replication.replicas.is_empty() {
-            self.replication.no_replicas_since_ms = self.time.now.mono_ms();
+            self.replication.no_replicas_since = self.time.now.mono();
         }
         let no_others =
             |target| !self.replication.replicas.iter().any(|(_, other)| other.is_waiting_for_rdb(target));

@@ -21,7 +21,7 @@ impl Server {
         self.ensure_backlog();
         let name = self.replica_name(client);
         log::info!("Replica {name} asks for synchronization");
-        let now_ms = self.time.now.mono_ms();
+        let now = self.time.now.mono();
         if let Some((id, offset)) = from {
             if let Some(start) = self.resolve_psync_offset(&name, id, offset)
                 && let Some((state, sink)) = self.try_partial_resync(start)
@@ -44,7 +44,7 @@ impl Server {
             self.replication.stats.sync_partial_err += u64::from(!id.starts_with(b"?"));
         }
         self.replication.stats.sync_full += 1;
-        self.make_replica(client, ReplicaState::WaitBgsaveStart(now_ms)).pre_psync = from.is_none();
+        self.make_replica(client, ReplicaState::WaitBgsaveStart(now)).pre_psync = from.is_none();
         if !self.try_attach_to_bgsave(client.id) && self.config.repl_diskless_sync_delay > 0 {
             log::info!("Delay next BGSAVE for diskless SYNC");
         }
@@ -139,7 +139,7 @@ impl Server {
         let replica = self.replication.replicas.attach(client.id, state);
         replica.client_index = client.index;
         replica.peer_addr = client.conn.addr.clone();
-        replica.last_ack_ms = self.time.now.mono_ms();
+        replica.last_ack_at = self.time.now.mono();
         replica
     }
 

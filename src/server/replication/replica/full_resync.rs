@@ -312,7 +312,7 @@ impl Server {
             // too.
             link.back_off();
         }
-        link.state = LinkState::Down(self.time.now.mono_ms() + std::mem::take(&mut link.backoff_ms));
+        link.state = LinkState::Down(self.time.now.mono().plus_ms(std::mem::take(&mut link.backoff_ms)));
         if let Some(index) = link.client.take().and_then(|id| self.clients.index_of(id)) {
             self.close_client(index, crate::client::CloseMode::Now);
         }
@@ -363,7 +363,7 @@ impl Server {
             // The connection closed during the load. Keep the data and reconnect with a partial resync.
             let (resume_from, now) = (self.repl_stream.psync_point(), self.time.now);
             if let Some(link) = &mut self.replication.link {
-                link.state = LinkState::Down(now.mono_ms());
+                link.state = LinkState::Down(now.mono());
                 link.resume_from = resume_from;
                 link.down_since_s = Some(now.wall_ms / 1000);
             }

@@ -42,13 +42,13 @@ impl Server {
     }
 
     fn step_primary_link(&mut self, client: &mut Client) -> LinkStep {
-        let now_ms = self.time.now.mono_ms();
+        let now = self.time.now.mono();
         let has_disk_error = self.is_replica_stalled_on_disk();
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         if link.client != Some(client.id) {
             return LinkStep::Stop;
         }
-        link.last_io_ms = now_ms;
+        link.last_io_at = now;
         match &link.state {
             LinkState::Handshake(_) => self.handle_handshake_reply(client),
             LinkState::Receiving(_) => self.receive_rdb(client),

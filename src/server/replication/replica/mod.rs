@@ -55,7 +55,7 @@ impl Server {
     fn start_replicating(&mut self, resume_from: Option<(ReplId, ReplOffset)>) {
         let now = self.time.now;
         self.lifecycle.set_replica(true);
-        self.replication.link = Some(PrimaryLink::new(resume_from, now.mono_ms(), now.wall_ms / 1000));
+        self.replication.link = Some(PrimaryLink::new(resume_from, now.mono(), now.wall_ms / 1000));
         self.on_repl_role_change();
         self.connect_to_primary();
     }
@@ -89,7 +89,7 @@ impl Server {
         self.close_replicas();
         self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: Some((old, end)) }, end);
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
-        self.replication.no_replicas_since_ms = self.time.now.mono_ms();
+        self.replication.no_replicas_since = self.time.now.mono();
         self.replication.local_expires.clear();
         self.on_repl_role_change();
         self.restart_aof_if_stopped();
@@ -144,17 +144,15 @@ impl Server {
         let Some(PrimaryAddress { host, port }) = self.config.replicaof.clone() else { return };
         let Some(link) = &mut self.replication.link else { return };
         log::info!("Connecting to MASTER {host}:{port}");
-        let now_ms = self.time.now.mono_ms();
-        let index = self.clients.add(
-            ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() },
-            self.time.now.mono(),
-        );
+        let now = self.time.now.mono();
+        let index =
+            self.clients.add(ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() }, now);
         let mut client = self.clients.check_out(index).expect("just added");
         client.role = ClientRole::Primary;
         client.set_authenticated(true);
         link.client = Some(client.id);
         link.state = LinkState::Connecting;
-        link.last_io_ms = now_ms;
+        link.last_io_at = now;
         self.clients.check_in(client);
         let from = self.config.bind_source_addr.clone();
         self.env.request(NetOp::Connect(
@@ -197,15 +195,15 @@ impl Server {
             // it.
             return;
         }
-        let next_ms = now.mono_ms() + std::mem::take(&mut link.backoff_ms);
-        match std::mem::replace(&mut link.state, LinkState::Down(next_ms)) {
+        let retry_at = now.mono().plus_ms(std::mem::take(&mut link.backoff_ms));
+        match std::mem::replace(&mut link.state, LinkState::Down(retry_at)) {
             LinkState::Up => {
                 log::warn!("Connection with master lost.");
                 link.down_since_s = Some(now.wall_ms / 1000);
                 link.resume_from = self.repl_stream.psync_point();
             }
             LinkState::Receiving(_) | LinkState::Loading => self.abort_full_resync(),
-            _ => link.state = LinkState::Down(now.mono_ms() + RECONNECT_INTERVAL_MS),
+            _ => link.state = LinkState::Down(now.mono().plus_ms(RECONNECT_INTERVAL_MS)),
         }
         self.refresh_derived_state();
     }
@@ -223,7 +221,7 @@ impl Server {
     /// Runs the replica's periodic tasks: expiring local keys, reconnecting, detecting timeouts and sending
     /// acknowledgments.
     pub(crate) fn primary_link_cron(&mut self) {
-        let now_ms = self.time.now.mono_ms();
+        let now = self.time.now.mono();
         self.expire_local_keys();
         let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
         let can_write = !self.is_replica_stalled_on_disk();
@@ -231,7 +229,7 @@ impl Server {
         let Some(link) = &mut self.replication.link else { return };
         if link.stalled_on_disk && can_write {
             link.stalled_on_disk = false;
-            link.last_io_ms = now_ms;
+            link.last_io_at = now;
             if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
                 client.wake();
                 self.clients.check_in(client);
@@ -239,9 +237,9 @@ impl Server {
         }
         // Suspend the timeout while this server is not reading from the connection.
         let is_reading = !link.stalled_on_disk && !is_paused;
-        let timed_out = is_reading && now_ms.saturating_sub(link.last_io_ms) > timeout_ms;
+        let timed_out = is_reading && now.ms_since(link.last_io_at) > timeout_ms;
         let message = match &link.state {
-            LinkState::Down(at) if now_ms >= *at => return self.connect_to_primary(),
+            LinkState::Down(at) if now >= *at => return self.connect_to_primary(),
             LinkState::Connecting | LinkState::Handshake(_) if timed_out => {
                 "Timeout connecting to the MASTER..."
             }
@@ -250,7 +248,7 @@ impl Server {
                  'repl-timeout' parameter to a larger value."
             }
             LinkState::Up if timed_out => "MASTER timeout: no data nor PING received...",
-            LinkState::Up | LinkState::Loading if now_ms - link.last_ack_ms >= ACK_INTERVAL_MS => {
+            LinkState::Up | LinkState::Loading if now.ms_since(link.last_ack_at) >= ACK_INTERVAL_MS => {
                 return self.send_ack_to_primary();
             }
             _ => return,
@@ -264,7 +262,7 @@ impl Server {
     /// Sends `REPLCONF ACK` to the primary, or a newline as a keepalive if the link is not up yet.
     pub(crate) fn send_ack_to_primary(&mut self) {
         let Some(link) = &mut self.replication.link else { return };
-        link.last_ack_ms = self.time.now.mono_ms();
+        link.last_ack_at = self.time.now.mono();
         link.ack_requested = false;
         let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
         let ack = match link.state {
