@@ -18,14 +18,21 @@ struct IndexEntry {
     file: Arc<AofWriter>,
 }
 
+/// A replication offset and the file offset that corresponds to it, found while loading an AOF file.
+#[derive(Clone, Copy, Debug)]
+pub struct LoadedOffset {
+    pub repl_offset: u64,
+    pub file_offset: u64,
+}
+
 /// A sparse index from replication offsets to AOF file offsets. The stream is on disk without gaps from the
 /// first entry on.
 #[derive(Default)]
 pub struct AofOffsetIndex {
     entries: Vec<IndexEntry>,
-    /// (replication offset, file offset) pairs collected while the last incr file was loaded. They become
-    /// entries when that file is opened for appending.
-    loaded: Vec<(u64, u64)>,
+    /// The offsets collected while the last incr file was loaded. They become entries when that file is
+    /// opened for appending.
+    loaded: Vec<LoadedOffset>,
 }
 
 impl AofOffsetIndex {
@@ -47,12 +54,16 @@ impl AofOffsetIndex {
         let loaded = std::mem::take(&mut self.loaded);
         self.entries = loaded
             .into_iter()
-            .map(|(repl_offset, file_offset)| IndexEntry { repl_offset, file_offset, file: file.clone() })
+            .map(|LoadedOffset { repl_offset, file_offset }| IndexEntry {
+                repl_offset,
+                file_offset,
+                file: file.clone(),
+            })
             .collect();
     }
 
     /// Stores the offsets collected while the last incr file was loaded.
-    pub fn set_loaded(&mut self, loaded: Vec<(u64, u64)>) {
+    pub fn set_loaded(&mut self, loaded: Vec<LoadedOffset>) {
         self.loaded = loaded;
     }
 
@@ -91,9 +102,9 @@ impl AofOffsetIndex {
 
 /// Appends `(repl_offset, file_offset)` to the offsets collected during loading, if the stream has advanced
 /// by at least [`INDEX_INTERVAL_BYTES`] since the last pair. Does nothing if `index` is empty.
-pub fn record_loaded_offset(index: &mut Vec<(u64, u64)>, repl_offset: u64, file_offset: u64) {
-    if index.last().is_some_and(|(last, _)| repl_offset >= last + INDEX_INTERVAL_BYTES) {
-        index.push((repl_offset, file_offset));
+pub fn record_loaded_offset(index: &mut Vec<LoadedOffset>, repl_offset: u64, file_offset: u64) {
+    if index.last().is_some_and(|last| repl_offset >= last.repl_offset + INDEX_INTERVAL_BYTES) {
+        index.push(LoadedOffset { repl_offset, file_offset });
     }
 }
 

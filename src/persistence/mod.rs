@@ -53,6 +53,14 @@ pub struct PersistCtx<'a> {
     pub oom_base: Option<i32>,
 }
 
+/// The replication ID and offset stored in an RDB file or an AOF.
+#[derive(Clone, Debug, Default)]
+pub struct StoredReplPosition {
+    /// Empty if the file has no replication ID.
+    pub replid: String,
+    pub offset: u64,
+}
+
 /// A result of a persistence operation that the server must act on.
 #[derive(Debug)]
 pub enum PersistEvent {

@@ -18,9 +18,9 @@ const MAX_QUEUED_ITEMS: usize = 64;
 /// A recorded visitor callback.
 enum Item {
     Format(RdbFormat),
-    AuxField(Vec<u8>, Vec<u8>),
+    AuxField { name: Vec<u8>, value: Vec<u8> },
     Select(u64),
-    Sizes(u64, u64),
+    Sizes { keys: u64, volatile: u64 },
     Entry(Entry, AccessInfo),
     Empty(Vec<u8>),
     Library(Vec<u8>),
@@ -32,9 +32,9 @@ impl Item {
     fn dispatch(self, visitor: &mut impl RdbVisitor) -> Result<(), RejectReason> {
         match self {
             Item::Format(format) => visitor.on_header(format),
-            Item::AuxField(name, value) => visitor.on_aux_field(&name, &value),
+            Item::AuxField { name, value } => visitor.on_aux_field(&name, &value),
             Item::Select(db) => return visitor.on_select_db(db),
-            Item::Sizes(keys, volatile) => visitor.on_resize_db(keys, volatile),
+            Item::Sizes { keys, volatile } => visitor.on_resize_db(keys, volatile),
             Item::Entry(entry, age) => return visitor.on_entry(entry, age),
             Item::Empty(key) => visitor.on_empty_key(&key),
             Item::Library(source) => return visitor.on_function_library(&source),
@@ -229,7 +229,7 @@ impl RdbVisitor for Collector<'_> {
     }
 
     fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
-        self.enqueue(Item::AuxField(name.to_vec(), value.to_vec()));
+        self.enqueue(Item::AuxField { name: name.to_vec(), value: value.to_vec() });
     }
 
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
@@ -238,7 +238,7 @@ impl RdbVisitor for Collector<'_> {
     }
 
     fn on_resize_db(&mut self, keys: u64, volatile: u64) {
-        self.enqueue(Item::Sizes(keys, volatile));
+        self.enqueue(Item::Sizes { keys, volatile });
     }
 
     fn on_key_start(&mut self, _: RdbType, _: &[u8]) {}

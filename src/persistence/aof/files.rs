@@ -3,7 +3,7 @@
 
 use super::load::AofSource;
 use super::write_queue::WriteQueue;
-use crate::aof::catch_up::AofOffsetIndex;
+use crate::aof::catch_up::{AofOffsetIndex, LoadedOffset};
 use crate::aof::manifest::{AofDir, AofFileKind, BaseFormat, Manifest};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::writer::{Annotator, AofWriter, CHECKSUM_INTERVAL_BYTES};
@@ -96,7 +96,7 @@ impl AofFiles {
         source: &AofSource,
         length: u64,
         checksum: Option<u64>,
-        offsets: Vec<(u64, u64)>,
+        offsets: Vec<LoadedOffset>,
     ) {
         if self.writer.is_some() {
             return;

@@ -2,13 +2,13 @@
 //! are returned one at a time for the server to execute. A truncated tail is removed if `aof-load-truncated`
 //! allows it; corruption fails the load.
 
-use crate::aof::catch_up::record_loaded_offset;
+use crate::aof::catch_up::{LoadedOffset, record_loaded_offset};
 use crate::aof::manifest::{AofFile, AofFileKind};
 use crate::aof::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
 };
 use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
-use crate::persistence::{PersistCtx, Persistence};
+use crate::persistence::{PersistCtx, Persistence, StoredReplPosition};
 use crate::rdb::RdbLoadStatus;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use crate::resp::{Args, OwnedArgs};
@@ -47,7 +47,7 @@ pub struct AofLoader {
     /// File offset of the open transaction's `MULTI`.
     multi_offset: u64,
     /// The replication ID and offset reached so far. The ID is empty if unknown.
-    repl_position: (String, u64),
+    repl_position: StoredReplPosition,
     /// The database selected at that offset.
     stream_db: usize,
     /// True if the current commands were forwarded from a primary.
@@ -58,7 +58,7 @@ pub struct AofLoader {
     /// Bytes of the open transaction. They are added to the offset only after `EXEC`.
     transaction_bytes: u64,
     /// (replication offset, file offset) pairs for the current file, used to build the AOF offset index.
-    offsets: Vec<(u64, u64)>,
+    offsets: Vec<LoadedOffset>,
     /// Total size of the files already loaded.
     done_bytes: u64,
     /// Total size of all files.
@@ -133,7 +133,7 @@ impl AofLoader {
     }
 
     /// Returns the replication ID and offset reached so far. The ID is empty if unknown.
-    pub fn repl_position(&self) -> (String, u64) {
+    pub fn repl_position(&self) -> StoredReplPosition {
         self.repl_position.clone()
     }
 
@@ -159,7 +159,10 @@ impl AofLoader {
         let Some(OpenFile { source, content: Section::Commands(reader) }) = &self.current else { return };
         self.stream_db = db;
         if std::mem::take(&mut self.skip_next_in_offset) {
-            return self.offsets.push((self.repl_position.1, reader.position()));
+            return self.offsets.push(LoadedOffset {
+                repl_offset: self.repl_position.offset,
+                file_offset: reader.position(),
+            });
         }
         self.transaction_bytes += reader.position() - self.command_offset;
         if in_transaction && !self.in_transaction {
@@ -167,8 +170,8 @@ impl AofLoader {
         }
         self.in_transaction = in_transaction;
         if !in_transaction && source.kind == AofFileKind::Incr {
-            self.repl_position.1 += std::mem::take(&mut self.transaction_bytes);
-            record_loaded_offset(&mut self.offsets, self.repl_position.1, reader.position());
+            self.repl_position.offset += std::mem::take(&mut self.transaction_bytes);
+            record_loaded_offset(&mut self.offsets, self.repl_position.offset, reader.position());
         }
     }
 
@@ -257,19 +260,21 @@ impl Persistence {
                 Ok(AofItem::UnknownAnnotation) => {
                     log::warn!("{}: ignoring unknown annotation at offset {at}", source.path.display())
                 }
-                Ok(AofItem::ReplPosition(ReplAnnotation { replid: stream, offset: at, db })) => {
+                Ok(AofItem::ReplPosition(ReplAnnotation { replid, offset, db })) => {
                     // The index stays valid across a change of replication ID, but not across a gap in the
                     // offsets.
-                    if loader.repl_position.1 < at {
+                    if loader.repl_position.offset < offset {
                         loader.offsets.clear();
                     }
-                    loader.offsets.retain(|(before, _)| *before < at);
+                    loader.offsets.retain(|loaded| loaded.repl_offset < offset);
                     loader.skip_next_in_offset = db.is_some();
                     match db {
                         Some(db) => loader.stream_db = db,
-                        None => loader.offsets.push((at, reader.position())),
+                        None => loader
+                            .offsets
+                            .push(LoadedOffset { repl_offset: offset, file_offset: reader.position() }),
                     }
-                    loader.repl_position = (stream, at);
+                    loader.repl_position = StoredReplPosition { replid, offset };
                     loader.forwarded = db.is_some();
                     loader.transaction_bytes = 0;
                 }

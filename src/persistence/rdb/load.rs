@@ -3,7 +3,7 @@
 
 use crate::keyspace::lru_lfu::AccessPolicy;
 use crate::keyspace::{DeleteReason, HashedKey, Keyspace};
-use crate::persistence::{PersistCtx, Persistence, child};
+use crate::persistence::{PersistCtx, Persistence, StoredReplPosition, child};
 use crate::rdb::format::RdbFormat;
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, StreamingLoader};
@@ -174,7 +174,7 @@ impl RdbLoad {
     }
 
     /// Returns the replication ID and offset from the aux fields. The ID is empty if the RDB has none.
-    pub fn repl_position(&self) -> (String, u64) {
+    pub fn repl_position(&self) -> StoredReplPosition {
         self.stats.repl_position.clone()
     }
 
@@ -203,7 +203,7 @@ struct LoadStats {
     empty_keys: u64,
     used_memory: u64,
     /// The `repl-id` and `repl-offset` aux fields.
-    repl_position: (String, u64),
+    repl_position: StoredReplPosition,
     /// The `repl-stream-db` aux field.
     stream_db: usize,
     /// Keys skipped as expired. Collected only if the RDB has a replication ID.
@@ -280,9 +280,9 @@ impl RdbVisitor for KeyspaceInserter<'_> {
                 let age = self.now_s - text.parse().unwrap_or(self.now_s);
                 log::info!("RDB age {} seconds", age.max(0));
             }
-            b"repl-id" => self.stats.repl_position.0 = text.into_owned(),
+            b"repl-id" => self.stats.repl_position.replid = text.into_owned(),
             b"repl-stream-db" => self.stats.stream_db = text.parse().unwrap_or_default(),
-            b"repl-offset" => self.stats.repl_position.1 = text.parse().unwrap_or_default(),
+            b"repl-offset" => self.stats.repl_position.offset = text.parse().unwrap_or_default(),
             b"used-mem" => {
                 self.stats.used_memory = text.parse().unwrap_or(0);
                 let megabytes = self.stats.used_memory as f64 / (1 << 20) as f64;
@@ -314,7 +314,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     fn on_entry(&mut self, mut entry: Entry, age: AccessInfo) -> Result<(), RejectReason> {
         if entry.expiry().is_some_and(|at| at <= self.keyspace.expiry_cutoff_ms()) {
             self.stats.loaded.expired += 1;
-            if !self.stats.repl_position.0.is_empty() {
+            if !self.stats.repl_position.replid.is_empty() {
                 self.stats.expired_keys.push((self.stats.db, entry.key().into()));
             }
             return Ok(());

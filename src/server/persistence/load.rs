@@ -10,7 +10,7 @@ use crate::command::table::Command;
 use crate::command::{KeyHashHint, Outcome};
 use crate::persistence::aof::load::{AofLoadStep, AofLoader, AofSource, LoadFailure};
 use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
-use crate::persistence::{Persistence, StartupAof, child};
+use crate::persistence::{Persistence, StartupAof, StoredReplPosition, child};
 use crate::propagation::{ReplIds, ReplOffset};
 use crate::rdb::RdbLoadStatus;
 use crate::resp::{Args, OwnedArgs, ReplyMark};
@@ -181,23 +181,24 @@ impl Server {
     /// across a restart. Does nothing if no ID was stored or the stream already has a sink.
     fn restore_repl_ids(
         &mut self,
-        (id, offset): (String, u64),
+        position: StoredReplPosition,
         db: usize,
         expired_keys: Vec<(usize, Box<[u8]>)>,
     ) {
-        if id.is_empty() || self.repl_stream.has_sinks() {
+        let StoredReplPosition { replid, offset } = position;
+        if replid.is_empty() || self.repl_stream.has_sinks() {
             return;
         }
         let (offset, is_replica) = (ReplOffset(offset), self.lifecycle.is_replica());
         // Restore the selected database even on a primary, which may become a replica later.
         self.repl_stream.forward(&[], db);
         if is_replica {
-            self.repl_stream.set_repl_ids(ReplIds { replid: id, previous: None }, offset);
+            self.repl_stream.set_repl_ids(ReplIds { replid, previous: None }, offset);
             self.repl_stream.mark_shared();
         } else {
             // Replicas may have received writes that never reached this server's disk. Use a new ID, so that
             // new writes at those offsets cannot be mistaken for the lost ones.
-            let previous = Some((id, offset));
+            let previous = Some((replid, offset));
             self.repl_stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous }, offset);
         }
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
@@ -230,8 +231,7 @@ impl Server {
         match asked {
             LoadRequester::FullResync => self.finish_full_resync(from),
             LoadRequester::RaftGroup => {
-                let (repl_id, offset) = repl_position;
-                self.on_raft_snapshot_loaded(repl_id, ReplOffset(offset))
+                self.on_raft_snapshot_loaded(repl_position.replid, ReplOffset(repl_position.offset))
             }
             LoadRequester::Startup(ready) => {
                 self.restore_repl_ids(repl_position, db, expired_keys);
